@@ -47,6 +47,7 @@ async fn the_second_cluster_takes_over_under_traffic_and_the_first_returns() {
     east_2.crash().await;
     reports(&west, "none of its gateways answers").await;
     reports(&west, "run in us-west: isthmus registry takeover").await;
+    reports(&west, "once there is a quorum again: isthmus cluster leave us-east").await;
     west.refuses(["registry", "takeover"], "no answer   us-east/gw-1, us-east/gw-2").await;
     west.ask(TAKE_OVER).await;
     export(&west, "ratings");

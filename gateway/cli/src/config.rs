@@ -70,7 +70,9 @@ fn check(file: &Path, output: Output) -> Result<(), CliError> {
         Output::Table if loaded.is_ok() => {
             print("ok\n")?;
             let (obstacles, others) = warnings.split_at(obstacles);
-            obstacles.iter().for_each(|warning| notify(format_args!("here, the gateway would not start: {warning}")));
+            for obstacle in obstacles {
+                notify(format_args!("the file is valid, but on this machine the gateway would not start: {obstacle}"));
+            }
             others.iter().for_each(notify);
         }
         Output::Table => {}

@@ -106,9 +106,17 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     };
     let mut stopped = std::pin::pin!(tokio::signal::ctrl_c());
     let (ends, mut shown, mut seen, mut is_over) = (Instant::now() + args.lasts, 0, 0, false);
+    let mut has_warned = false;
     let last = loop {
         let answer = asker.client.post("/v1/tap", &request).await?;
         let last: Tapped = serde_json::from_value(answer).map_err(|error| client::unreadable(&error))?;
+        if last.sidecars == 0 && !has_warned {
+            has_warned = true;
+            let service = &request.service;
+            notify(format_args!(
+                "no instance of {service} in this cluster has a sidecar, and only sidecars show requests"
+            ));
+        }
         seen += last.seen;
         shown += last.requests.len();
         for tapped in &last.requests {

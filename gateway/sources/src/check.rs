@@ -212,6 +212,20 @@ mod tests {
     }
 
     #[test]
+    fn an_annotation_that_is_written_as_a_field_of_the_metadata_is_reported() {
+        let file = tempfile::NamedTempFile::with_suffix(".yaml").expect("a file");
+        let export = "
+apiVersion: multicluster.x-k8s.io/v1beta1
+kind: ServiceExport
+metadata: {name: ratings, uid: a1, share: 10}
+";
+        std::fs::write(&file, export).expect("written");
+        let problems = check(file.path(), &ReadOptions::default()).expect("read").problems;
+        let [problem] = &problems[..] else { panic!("{problems:?}") };
+        assert!(problem.reason.contains("field metadata.share is not known"), "{problem}");
+    }
+
+    #[test]
     fn references_to_objects_outside_the_files_are_found() {
         let directory = tempfile::tempdir().expect("a directory");
         let manifests = "

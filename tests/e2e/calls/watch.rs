@@ -37,7 +37,9 @@ async fn requests_are_shown_and_logged_for_a_while() {
     let lines: Vec<Value> = shown.lines().map(|line| serde_json::from_str(line).expect("JSON")).collect();
     assert!(!lines.is_empty() && lines.iter().all(|line| line["path"] == "/seen"), "{shown}{stderr}");
     assert!(lines[0]["source_workload"] == "productpage" && lines[0]["header.x-request-id"] == "7", "{}", lines[0]);
-    assert!(stderr.contains("1 of 1 sidecars answered"), "{stderr}");
+    assert!(stderr.contains("1 of 1 sidecars answered") && !stderr.contains("no instance"), "{stderr}");
+    let unwatched = east.cli(["tap", "shop/ratings", "--for", "1s"]).await;
+    assert!(String::from_utf8_lossy(&unwatched.stderr).contains("no instance of shop/ratings"), "{unwatched:?}");
     let refused = east.cli(["tap", "shop/reviews", "--header", "authorization"]).await;
     assert!(String::from_utf8_lossy(&refused.stderr).contains("tap_headers"));
     let by_port = format!("http://{}", east.at(port::ADMIN));

@@ -237,3 +237,13 @@ fn a_check_of_files_accepts_principals_of_any_federation() {
     assert!(policies.contains("us-west.acme.mesh/") && checked.status.success(), "{checked:?}");
     assert!(!stdout(&checked).contains("warning"), "{}", stdout(&checked));
 }
+
+#[test]
+fn a_check_of_files_accepts_loopback_addresses_on_request() {
+    let file = tempfile::NamedTempFile::with_suffix(".yaml").expect("a file");
+    std::fs::write(&file, "{service: shop/reviews, port: 9080, instances: [127.0.0.21]}").expect("written");
+    let check = |flag| isthmus(&format!("check --strict -f {}{flag}", file.path().display()));
+    let refused = check("");
+    assert!(!refused.status.success() && stdout(&refused).contains("is a loopback address"), "{refused:?}");
+    assert_eq!(stdout(&check(" --allow-loopback")), "ok\n");
+}

@@ -56,6 +56,9 @@ pub(crate) struct Args {
     /// Check this manifest, or all in this directory; with --context, also whether the cluster has what they refer to
     #[arg(short, long, value_name = "FILE|DIR")]
     file: Option<PathBuf>,
+    /// Accept instances at loopback addresses, as the demo's gateways do
+    #[arg(long, requires = "file")]
+    allow_loopback: bool,
     /// Check whether Isthmus can be installed in the cluster
     #[arg(long, conflicts_with = "file")]
     pre: bool,
@@ -85,10 +88,14 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
     let (mut foreign, mut platform) = (BTreeMap::new(), None);
     let findings = match &args.file {
         Some(path) => {
-            // The trust domain is arbitrary: policies refer to the local cluster as `cluster.local`.
-            let trust_domain = "own.example.mesh".parse().ok();
-            let options =
-                ReadOptions { has_gateways: true, trust_domain, is_federation_unknown: true, ..ReadOptions::default() };
+            let options = ReadOptions {
+                has_gateways: true,
+                // It is arbitrary: policies refer to the local cluster as `cluster.local`.
+                trust_domain: "own.example.mesh".parse().ok(),
+                is_federation_unknown: true,
+                allow_loopback: args.allow_loopback,
+                ..ReadOptions::default()
+            };
             let checked = isthmus_sources::check(path, &options);
             let checked = checked.map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))?;
             let finding = |problem: &Problem| Finding { severity: problem.severity, ..broken(problem.to_string(), "") };

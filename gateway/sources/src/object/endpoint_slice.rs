@@ -240,7 +240,7 @@ fn address(text: &str, family: fn(&IpAddr) -> bool, expected: &str, rules: &Read
     } else if is_metadata_service(address) {
         "is link-local or a cloud's metadata service: never an endpoint"
     } else if address.is_loopback() && !rules.allow_loopback {
-        "is a loopback address: it means another machine to every reader; allow it only where all is on one machine"
+        "is a loopback address, which only a gateway on loopback accepts: give the address that other machines use"
     } else {
         return Ok(address);
     };

@@ -10,6 +10,9 @@ use super::FieldError;
 
 /// The most unknown fields reported per object; more would add no information.
 const UNKNOWN_FIELDS_MAX: usize = 8;
+/// The fields of Kubernetes' `ObjectMeta`, with spaces between them.
+const METADATA_FIELDS: &str = "name namespace labels annotations creationTimestamp deletionGracePeriodSeconds \
+    deletionTimestamp finalizers generateName generation managedFields ownerReferences resourceVersion selfLink uid";
 
 /// A manifest of a kind that k8s-openapi lacks, with the specification `S`.
 #[derive(Deserialize, Serialize)]
@@ -48,7 +51,11 @@ pub(super) fn typed<T: DeserializeOwned + Serialize>(
     warnings: &mut Vec<FieldError>,
 ) -> Result<T, FieldError> {
     let object: T = serde_path_to_error::deserialize(manifest).map_err(mistyped)?;
-    let understood = serde_json::to_value(&object).map_err(|error| FieldError::new(error.to_string()))?;
+    let mut understood = serde_json::to_value(&object).map_err(|error| FieldError::new(error.to_string()))?;
+    // Our own types keep the metadata as a map, which takes any field.
+    if let Some(Value::Object(metadata)) = understood.get_mut("metadata") {
+        metadata.retain(|name, _| METADATA_FIELDS.split(' ').any(|known| known == name));
+    }
     let mut unknown = Vec::new();
     unknown_fields(manifest, &understood, "", &mut unknown);
     warnings.extend(unknown.into_iter().map(|(path, field)| {

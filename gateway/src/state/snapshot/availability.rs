@@ -20,6 +20,8 @@ impl GatewaySnapshot {
     pub(super) fn outages(&self) -> Vec<Problem> {
         let registry = self.disk_failure().or_else(|| self.lost_quorum());
         let mut problems = Vec::from_iter(registry.map(|why| Problem::about("registry".to_owned(), "error", &why)));
+        // `cluster leave` is a write.
+        let when = if self.status.stale_since.is_some() { ", once there is a quorum again" } else { "" };
         for cluster in self.clusters().clusters {
             let name = &cluster.name;
             if cluster.reach == Reach::Down {
@@ -27,7 +29,7 @@ impl GatewaySnapshot {
                 let why = format!(
                     "none of its gateways answers: check them, the network to them, and whether that cluster has fenced \
                      this one.{tried} If it has a new address: isthmus cluster set-address {name} ADDRESS. \
-                     If it is gone for good: isthmus cluster leave {name} --now"
+                     If it is gone for good{when}: isthmus cluster leave {name} --now"
                 );
                 // A shop or a laptop may be switched off.
                 let severity = if cluster.role == Some(ClusterRole::Guest) { "warning" } else { "error" };
