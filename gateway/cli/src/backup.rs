@@ -25,15 +25,14 @@ Examples:
   isthmus backup show federation.backup --identity backup.key";
 
 const CREATE_KEY_EXAMPLES: &str = "\
-Keep the file away from the gateways: who has it and a backup can become the federation's root.
+Keep the file away from the gateways: with it and a backup, anyone can get the root's key.
 Only the recipient goes to standard output; it is no secret.
 
 Examples:
   isthmus backup create-key --out backup.key";
 
 const CREATE_EXAMPLES: &str = "\
-Ask a gateway that votes: it has the root's key, unless that is kept offline. Needs the Unix socket:
---admin unix:PATH. A file that exists is not replaced.
+Ask a gateway of a keeper: it has the root's key, unless that is kept offline. Needs the Unix socket: --admin unix:PATH. An existing file is not replaced.
 
 Examples:
   isthmus backup create federation.backup --recipient isthmus-recipient1.AbC...
@@ -47,9 +46,9 @@ Examples:
   isthmus backup show federation.backup --identity backup.key -o json | jq .members";
 
 const RESTORE_EXAMPLES: &str = "\
-Prepares the gateway's data directory; `isthmus gateway` then starts the federation from it, with this gateway
-as the only voter. Every other gateway comes back with `isthmus registry discard`. Use it only when the
-federation's quorum is lost for good. docs/how-to/restore.md has the whole drill.
+Prepares the gateway's data directory; `isthmus gateway` then starts the federation from it, with this gateway as the only voter. \
+Every other gateway comes back with `isthmus registry discard`. Use it only when the federation's quorum is lost for good. \
+docs/how-to/restore.md has all steps.
 
 Examples:
   isthmus backup restore federation.backup --identity backup.key --config gateway.yaml
