@@ -89,7 +89,7 @@ bench *NAMES:
 soak MINUTES="10":
     cargo bench --profile dist -p isthmus --bench soak -- {{MINUTES}}
 
-# Three Kubernetes clusters under load while everything is restarted, upgraded, rotated and lost once (docs/explanation/benchmarks.md)
+# Three Kubernetes clusters under load while everything is restarted, upgraded, rotated and lost once
 soak-kubernetes IMAGE NEXT_IMAGE MINUTES="120":
     tests/kubernetes/soak {{MINUTES}} {{IMAGE}} {{NEXT_IMAGE}}
 
