@@ -14,8 +14,8 @@ use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// A deadline far longer than any expected wait.
-const DEADLINE: Duration = Duration::from_secs(20);
+/// A deadline far longer than any expected wait. Unoptimized, reading the hostile files takes 16 s of a slow core.
+const DEADLINE: Duration = Duration::from_secs(60);
 
 const SERVICE: &str = "apiVersion: v1
 kind: Service
