@@ -22,7 +22,7 @@ reference:
 verify:
     .ci/run
 
-# The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and lost nodes and clusters
+# The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests on Kubernetes
 nightly: (sim-nightly "100")
     cargo build --locked --release
     target/release/isthmus demo --check

@@ -4,7 +4,6 @@
 //!
 //! The clusters of a pair are joined once. Each test then takes whichever pair is free, in any order.
 
-// Tests start in the order of their names, and this one takes longest.
 mod administration;
 mod bookinfo;
 mod clock;

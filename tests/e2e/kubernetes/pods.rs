@@ -172,6 +172,7 @@ async fn a_rolling_update_fails_no_call_from_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes two minutes: `just nightly` runs it"]
 async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
     let Some(clusters) = Clusters::joined().await else { return };
     // One more than leave: without any other, those that end are called as long as they serve.
@@ -296,6 +297,7 @@ async fn a_service_moves_to_other_pods_without_a_failed_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "takes three minutes: `just nightly` runs it"]
 async fn gateways_restart_without_breaking_an_answer() {
     /// Seconds: both gateways of a cluster stop one after the other, each within half a minute, and start again.
     const CALLED_FOR: u32 = 160;
