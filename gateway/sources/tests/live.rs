@@ -320,7 +320,7 @@ async fn five_thousand_files_are_read_in_bounded_time() {
     assert_eq!(live.now().catalog.services.len(), 5_000);
     live.write("export.yaml", &EXPORT.replace("name: reviews", "name: s4999"));
     live.wait_for(|state| service(state, "shop/s4999").is_some_and(|last| last.exported)).await;
-    assert!(started.elapsed() < DEADLINE, "{:?}", started.elapsed());
+    assert!(started.elapsed() < Duration::from_secs(20), "{:?}", started.elapsed());
 }
 
 #[tokio::test(flavor = "multi_thread")]
