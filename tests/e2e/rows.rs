@@ -1,5 +1,5 @@
 //! Hostile and malformed input on the listeners that only the real processes have: the ports and sockets for operators
-//! and scrapers, and the gRPC services. `proxy/tests` replays the same input on listeners that forward to an
+//! and scrapers, and the gRPC services. `tests/data_plane` replays the same input on listeners that forward to an
 //! application.
 
 use std::net::SocketAddr;

@@ -164,8 +164,8 @@ async fn try_join(token: BearerToken, number: usize, newcomer: u16, setting: Set
 }
 
 impl Clients {
-    /// Starts clients at all gateways of `world`, and mints `tokens` tokens for newcomers to compete for.
-    pub(crate) async fn start(world: &mut World, tokens: usize) -> Self {
+    /// Starts clients at all gateways of `world`, and mints `tokens` tokens with `uses` uses for newcomers to compete for.
+    pub(crate) async fn start(world: &mut World, tokens: usize, uses: u32) -> Self {
         let last = world.hosts.len() - 1;
         let rules = Command::SetAdministrator { cluster: cluster(1), administrator: true };
         world.handle(0).propose(rules).await.expect("agreed");
@@ -176,7 +176,7 @@ impl Clients {
             tokens: Vec::new(),
         };
         for number in 0..tokens {
-            let mut token = world.mint(0, &format!("n{number}")).await;
+            let mut token = world.mint(0, &format!("n{number}"), uses).await;
             token.contacts =
                 (0..=last).map(|_| crate::host::address(world.chance.gen_range(0..=last)).into()).collect();
             clients.tokens.push(token);

@@ -23,6 +23,8 @@ pub(crate) enum Trial {
     Right,
     /// Power failures with disks that lose synced data, as if writes were acknowledged before their sync.
     LyingDisks,
+    /// The same faults as `Right`, with tokens that admit two gateways where the checker expects one.
+    ReusableTokens,
 }
 
 /// The result of a run.
@@ -41,13 +43,14 @@ pub(crate) async fn ordeal(world: &mut World, trial: Trial) -> Judgement {
     if world.chance.gen_bool(0.5) {
         world.handle(0).propose(Command::RequireSignatures).await.expect("all gateways can sign");
     }
-    let mut clients = Clients::start(world, FAULTS).await;
+    let uses = if trial == Trial::ReusableTokens { 2 } else { 1 };
+    let mut clients = Clients::start(world, FAULTS, uses).await;
     let mut recoveries = Vec::new();
     for number in 0..FAULTS {
         clients.send_newcomers(world, number);
         tokio::time::sleep(Duration::from_millis(world.chance.gen_range(0..3_000))).await;
         let fault = match trial {
-            Trial::Right => world.draw_fault(),
+            Trial::Right | Trial::ReusableTokens => world.draw_fault(),
             Trial::LyingDisks => {
                 world.hosts.iter_mut().for_each(|host| host.lies = true);
                 Fault::Blackout

@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use isthmus_federation::status::Role;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::token::NEVER_USED_UP;
 use isthmus_model::service::{Export, ServiceSettings};
 use isthmus_tests::wan::{Fault as Lane, Shape};
 use tokio::time::Instant;
@@ -206,9 +205,7 @@ fn writes_acknowledged_before_they_are_synced_are_found() {
 
 #[test]
 fn a_token_that_admits_two_is_found() {
-    NEVER_USED_UP.set(true);
-    let found = (0..SEEDS_FOR_A_BUG).find_map(|seed| finding(seed, Trial::Right));
-    NEVER_USED_UP.set(false);
+    let found = (0..SEEDS_FOR_A_BUG).find_map(|seed| finding(seed, Trial::ReusableTokens));
     let found = found.expect("a seed finds it");
     println!("{found}");
     assert!(found.contains("Token"), "something else was found");

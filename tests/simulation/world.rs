@@ -58,7 +58,7 @@ impl World {
                 let roles = Command::SetRole { cluster: self.hosts[0].name.cluster.clone(), role: ClusterRole::Keeper };
                 self.handle(0).propose(roles).await.expect("it is the administrator");
             } else {
-                let token = self.mint(0, &format!("c{machine}")).await;
+                let token = self.mint(0, &format!("c{machine}"), 1).await;
                 if let Err(error) = self.hosts[machine].join(&token, PATIENCE).await {
                     panic!("{machine} does not join: {error}");
                 }
@@ -130,8 +130,8 @@ impl World {
         }
     }
 
-    /// Mints a token at a host for one gateway.
-    pub(crate) async fn mint(&mut self, host: usize, cluster: &str) -> BearerToken {
+    /// Mints a token at a host for `uses` gateways.
+    pub(crate) async fn mint(&mut self, host: usize, cluster: &str, uses: u32) -> BearerToken {
         let handle = self.handle(host);
         let root = handle.registry().borrow().trust().expect("founded").issuer().key;
         let cluster_name = cluster.parse().expect("valid");
@@ -142,6 +142,7 @@ impl World {
             grant: Grant::Join(Invitation {
                 cluster: token.cluster.clone(),
                 role: Some(ClusterRole::Keeper),
+                uses,
                 ..Invitation::default()
             }),
             expires_at: self.hosts[host].time().saturating_add(TOKEN_LIFE),

@@ -18,7 +18,7 @@ const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager",
 /// Words that stand in for the noun with which a comment should begin.
 const PRONOUNS: [&str; 5] = ["What", "Who", "Whoever", "Whom", "Those"];
 /// Which of our crates may depend on which.
-const ALLOWED: [(&str, &[&str]); 15] = [
+const ALLOWED: [(&str, &[&str]); 16] = [
     ("isthmus-model", &[]),
     ("isthmus-wire", &["isthmus-model"]),
     ("isthmus-identity", &["isthmus-model"]),
@@ -80,6 +80,7 @@ const ALLOWED: [(&str, &[&str]); 15] = [
     ),
     ("isthmus", &["isthmus-cli", "isthmus-gateway", "isthmus-demo"]),
     ("isthmus-tests", &[]),
+    ("isthmus-test-features", &["isthmus-model"]),
 ];
 /// The floors of the large crates and of the model's rules, by directory, from the bottom up. A module uses only modules of
 /// lower floors. ARCHITECTURE.md shows the same rows.
@@ -171,7 +172,9 @@ fn short(path: &Path) -> String {
 
 fn is_test(path: &Path) -> bool {
     let path = short(path);
-    path.ends_with("/tests.rs") || path.split('/').skip(1).any(|part| part == "tests" || part == "benches")
+    path.ends_with("/tests.rs")
+        || path.starts_with("tests/data_plane/")
+        || path.split('/').skip(1).any(|part| part == "tests" || part == "benches")
 }
 
 /// The text of a file before its own tests.
@@ -279,9 +282,10 @@ fn dependencies_point_one_way() {
         };
         for dependency in package["dependencies"].as_array().expect("a list") {
             let to = dependency["name"].as_str().expect("a dependency has a name");
-            // For its tests a crate may use the test kit, and itself with another feature. The end-to-end tests, which are the binary's, may
-            // use all.
-            let for_tests = dependency["kind"] == "dev" && (["isthmus-tests", name].contains(&to) || name == "isthmus");
+            // For its tests a crate may use the test kit, and itself with another feature. The packages of the end-to-end
+            // tests and of the data plane's tests may use all.
+            let may_use = ["isthmus-tests", name].contains(&to) || ["isthmus", "isthmus-tests"].contains(&name);
+            let for_tests = dependency["kind"] == "dev" && may_use;
             if allowed_table_has(to) && !allowed.contains(&to) && !for_tests {
                 offenders.push(format!("{name} -> {to}"));
             }
@@ -434,18 +438,31 @@ fn the_sidecar_stays_small() {
     assert_none(&heavy, "the proxy must not depend on these, not even through others");
 }
 
-/// Cargo gives a library every feature that one of the selected packages asks for.
+/// The libraries of the selected packages, each in a line with its features. Cargo gives a library every feature that one
+/// of these packages asks for.
+fn libraries(selection: &[&str]) -> BTreeSet<String> {
+    let tree = cargo(&[&["tree", "--offline", "--prefix", "none", "--format", "{p} {f}"], selection].concat());
+    tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
+}
+
 #[test]
-fn features_for_tests_reach_no_program() {
+fn features_for_tests_reach_no_installed_program() {
     let with_test_features = |selection: &[&str]| {
-        let tree = cargo(&[&["tree", "--offline", "--prefix", "none", "--format", "{p} {f}"], selection].concat());
-        let is_for_tests = |line: &&str| line.split([' ', ',']).any(|word| TEST_FEATURES.contains(&word));
-        tree.lines().filter(is_for_tests).map(str::to_owned).collect::<Vec<_>>()
+        let is_for_tests = |line: &String| line.split([' ', ',']).any(|word| TEST_FEATURES.contains(&word));
+        libraries(selection).into_iter().filter(is_for_tests).collect::<Vec<_>>()
     };
     assert!(with_test_features(&["--workspace"]).len() >= TEST_FEATURES.len(), "the tests' build has them");
-    for members in [&["--edges", "no-dev"][..], &["--edges", "no-dev", "--workspace"]] {
-        assert_none(&with_test_features(members), "ask for this feature under [dev-dependencies]");
-    }
+    let programs = ["--edges", "no-dev", "--workspace", "--exclude", "isthmus-test-features"];
+    assert_none(&with_test_features(&programs), "ask for this feature under [dev-dependencies]");
+}
+
+#[test]
+fn the_tests_reuse_the_libraries_of_the_demo() {
+    let name = |line: &String| line.split(' ').take(2).collect::<String>();
+    let in_demo: BTreeSet<String> = libraries(&["--edges", "no-dev", "-p", "isthmus"]).iter().map(name).collect();
+    let changed = &libraries(&["--edges", "no-dev"]) - &libraries(&["--workspace"]);
+    let again = changed.into_iter().filter(|line| in_demo.contains(&name(line)) && !line.starts_with("isthmus"));
+    assert_none(&again.collect::<Vec<_>>(), "the tests add features to these: enable them in tests/features");
 }
 
 /// The lines of a manifest that declare dependencies, in the sections whose header `wanted` picks.

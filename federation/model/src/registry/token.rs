@@ -14,12 +14,6 @@ use crate::name::{ClusterName, Label};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-#[cfg(feature = "fixture")]
-thread_local! {
-    /// Injects a bug that the simulation must detect: on this thread, a token admits any number of gateways.
-    pub static NEVER_USED_UP: std::cell::Cell<bool> = const { std::cell::Cell::new(false) };
-}
-
 /// The public part of a token: 16 lower-case hexadecimal digits.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
@@ -276,10 +270,6 @@ impl Token {
     /// Whether the token has admitted its maximum number of gateways.
     #[must_use]
     pub fn is_used_up(&self) -> bool {
-        #[cfg(feature = "fixture")]
-        if NEVER_USED_UP.get() {
-            return false;
-        }
         match &self.grant {
             Grant::Join(Invitation { uses, lasting: None, .. }) => self.redemptions.len() >= *uses as usize,
             Grant::Join(_) | Grant::Workload { .. } => false,

@@ -1,0 +1,14 @@
+//! The program `isthmus-proxy`. This test also makes `cargo test` build it, for the demo's sidecars.
+
+use std::process::Command;
+
+#[test]
+fn a_missing_configuration_is_named() {
+    let mut sidecar = Command::new(env!("CARGO_BIN_EXE_isthmus-proxy"));
+    let output = sidecar.args(["--config", "missing.yaml"]).output().expect("it runs");
+    let error = String::from_utf8_lossy(&output.stderr);
+    assert!(
+        !output.status.success() && error.starts_with("isthmus-proxy: ") && error.contains("missing.yaml"),
+        "{error}"
+    );
+}
