@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 use data_plane::{federation, surfaces};
 use federation::{HOST, TCP, get, status};
 use isthmus_tests::harness::http::connect_via_proxy;
-use isthmus_tests::harness::{peak, resident};
+use isthmus_tests::harness::{HANG_GUARD, peak, resident};
 use isthmus_tests::hostile::frames::{END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, WINDOW_UPDATE, frame, request};
 use isthmus_tests::hostile::http2::{self, Flood};
 use isthmus_tests::hostile::{Recorder, Request, grpc};
@@ -26,8 +26,6 @@ use tokio::time::{sleep, timeout};
 
 /// Requests of one flood that may reach the application: some begin before they are too many.
 const REACHED_MAX: usize = 2_000;
-/// How long one flood may keep anybody busy. Each is megabytes of frames, and this is not a release build.
-const OVER_WITHIN: Duration = Duration::from_secs(30);
 /// How long a flood that need not end goes on: many times what the sockets' buffers hold.
 const LASTS: Duration = Duration::from_secs(1);
 /// How much the process may grow by one flood: its buffers on both ends, and what the allocator keeps.
@@ -77,7 +75,7 @@ async fn stuck(surfaces: &Surfaces) {
     let mut echo = async |length: usize| {
         let ((mut from, mut to), sent, mut back) = (tunnel.split(), vec![7; length], vec![0; length]);
         let both = async { tokio::try_join!(to.write_all(&sent), from.read_exact(&mut back)) };
-        timeout(OVER_WITHIN, both).await.expect("the tunnel goes on").expect("unbroken");
+        timeout(HANG_GUARD, both).await.expect("the tunnel goes on").expect("unbroken");
     };
     echo(300 << 10).await;
     let before = resident(std::process::id());
@@ -97,7 +95,7 @@ async fn stuck(surfaces: &Surfaces) {
         }
         sleep(SENT_WITHIN).await;
         for _ in 0..MEANWHILE {
-            let answer = timeout(OVER_WITHIN, get(address, "/")).await.expect("served meanwhile");
+            let answer = timeout(HANG_GUARD, get(address, "/")).await.expect("served meanwhile");
             assert_eq!(status(&answer), "200", "{answer}");
         }
         echo(100 << 10).await;
@@ -137,7 +135,7 @@ async fn flooded(surfaces: &Surfaces, way: Way, Flood { what, frames, ends }: &F
     assert!(!ends || matches!(outcome, Outcome::GoAway(_) | Outcome::Closed), "{what} at {way:?}: {outcome:?}");
     assert!(reached < REACHED_MAX, "{what} at {way:?}: {reached} reached the application");
     assert!(grown < GROWTH_MAX, "{what} at {way:?}: grew by {grown}");
-    assert!(took < OVER_WITHIN, "{what} at {way:?}: {took:?}");
+    assert!(took < HANG_GUARD, "{what} at {way:?}: {took:?}");
     assert!(bystander.is_served().await, "{what} at {way:?}: the bystander");
     assert_eq!(status(&get(surfaces.east.address, "/").await), "200", "{what} at {way:?}");
 }
@@ -176,7 +174,7 @@ async fn call(surfaces: &Surfaces, way: Way, message: &grpc::Message) -> u16 {
     let mut stream = surfaces.open(way).await;
     stream.write_all(&message.in_http1("/", &authority())).await.expect("written");
     let mut answer = Vec::new();
-    timeout(OVER_WITHIN, stream.read_to_end(&mut answer)).await.expect("an end in time").expect("an end");
+    timeout(HANG_GUARD, stream.read_to_end(&mut answer)).await.expect("an end in time").expect("an end");
     status(&String::from_utf8_lossy(&answer)).parse().unwrap_or(0)
 }
 
@@ -195,7 +193,7 @@ async fn unread(surfaces: &Surfaces, way: Way) {
             peer.send(&frame(HEADERS, END_HEADERS | END_STREAM, 2 * number + 1, &block)).await;
         }
         for _ in 0..MEANWHILE {
-            let served = timeout(OVER_WITHIN, bystander.is_served()).await;
+            let served = timeout(HANG_GUARD, bystander.is_served()).await;
             assert!(served.is_ok_and(|served| served), "{way:?}: the bystander");
         }
         peer
@@ -204,6 +202,6 @@ async fn unread(surfaces: &Surfaces, way: Way) {
     let (grown, took) = (most.saturating_sub(before), began.elapsed());
     println!("unread at {way:?}: {} MiB, {took:?}", grown >> 20);
     assert!(grown < UNREAD_MAX, "{way:?}: grew by {grown}");
-    assert!(took < OVER_WITHIN, "{way:?}: {took:?}");
+    assert!(took < HANG_GUARD, "{way:?}: {took:?}");
     drop(peer);
 }

@@ -354,6 +354,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use isthmus_model::service::Place;
+    use isthmus_tests::harness::HANG_GUARD;
     use tokio::sync::watch;
     use tokio::time::timeout;
 
@@ -364,8 +365,6 @@ mod tests {
     use crate::listeners::OutboundPolicy;
     use crate::net::unix::Callers;
     use crate::pipeline::authorize::Inbound;
-
-    const PATIENCE: Duration = Duration::from_secs(20);
 
     /// Returns a configuration with ephemeral ports on one loopback address.
     fn config(federation: &Federation, gateway: SocketAddr) -> SidecarConfig {
@@ -414,17 +413,17 @@ mod tests {
         let (agent, shutdown) = (sidecar.agent.clone(), CancellationToken::new());
         let addresses = [Some(sidecar.outbound_addr()), Some(sidecar.inbound_addr()), sidecar.status_addr()];
         let serving = tokio::spawn(sidecar.serve(shutdown.clone()));
-        timeout(PATIENCE, agent.ready()).await.expect("in time");
+        timeout(HANG_GUARD, agent.ready()).await.expect("in time");
         for address in addresses.into_iter().flatten() {
             // The inbound port opens a moment after the agent is ready.
             let listening = async { while tokio::net::TcpStream::connect(address).await.is_err() {} };
-            timeout(PATIENCE, listening).await.expect("listening");
+            timeout(HANG_GUARD, listening).await.expect("listening");
         }
         let client = spiffe::WorkloadApiClient::connect_to(format!("unix://{}", socket.display()));
         client.await.expect("listening").fetch_x509_svid().await.expect("certified");
         shutdown.cancel();
-        timeout(PATIENCE, serving).await.expect("in time").expect("no panic");
-        timeout(PATIENCE, agent.demand.closed()).await.expect("the agent ends too");
+        timeout(HANG_GUARD, serving).await.expect("in time").expect("no panic");
+        timeout(HANG_GUARD, agent.demand.closed()).await.expect("the agent ends too");
         assert!(!socket.exists(), "it takes its socket away");
     }
 

@@ -18,8 +18,6 @@ use tokio::time::sleep;
 const PER_FILE: usize = 500;
 /// Time after which the memory for reading the files has been released.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
-/// The timeout for reading all files.
-const PATIENCE: Duration = Duration::from_secs(180);
 const SERVICES: usize = 10_000;
 /// The target for a gateway with that many.
 const MEMORY_MAX: Quantity = Quantity::Bytes(120_000_000);
@@ -41,7 +39,7 @@ async fn many_services(report: &mut Report) -> io::Result<()> {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     write(&east, (0..SERVICES).map(|number| export(&east, &format!("s-{number}"))));
     let has_all = async || west.admin("/v1/status").await.is_some_and(|status| status["services"] == SERVICES);
-    wait_until(PATIENCE, "all services in the other cluster", has_all).await;
+    wait_until("all services in the other cluster", has_all).await;
     sleep(SETTLED_AFTER).await;
     for (which, cluster) in [("exporting", &mut east), ("other", &mut west)] {
         let what = format!("{SERVICES} services: the {which} gateway, resident");
@@ -58,7 +56,7 @@ async fn over_limit(report: &mut Report, name: &str, manifests: impl Iterator<It
         // Files that were written earlier have been read once this one applies.
         cluster.write("first.yaml", &export(&cluster, "first"));
         let is_known = async || !cluster.dig(&federation::host("first"), A).await.addresses().is_empty();
-        wait_until(PATIENCE, "the files to be read", is_known).await;
+        wait_until("the files to be read", is_known).await;
         sleep(SETTLED_AFTER).await;
         let begun = Instant::now();
         cluster.write("second.yaml", &export(&cluster, "second"));

@@ -10,7 +10,7 @@ use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Extent, Service};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics::{Direction, DirectionLabels};
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{HANG_GUARD, wait_until};
 use isthmus_tests::hostile::frames::{END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, WINDOW_UPDATE, frame, request};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -24,7 +24,6 @@ use crate::federation::{
 const LARGE: usize = 16 << 20;
 /// Clients that ask for that and do not read it.
 const STALLED: usize = 200;
-const SOON: Duration = Duration::from_secs(10);
 
 /// An application whose `/large` is large.
 async fn app() -> SocketAddr {
@@ -66,7 +65,7 @@ async fn clients_that_do_not_read_stall_nobody_else() {
         stalled.push(stream);
     }
     for _ in 0..STALLED {
-        let answer = timeout(SOON, get(east.address, "/small")).await.expect("not stalled");
+        let answer = timeout(HANG_GUARD, get(east.address, "/small")).await.expect("not stalled");
         assert_eq!(status(&answer), "200", "{answer}");
     }
 }
@@ -108,7 +107,7 @@ async fn is_given_up(east: &crate::federation::Outbound, address: SocketAddr) {
     let outcome = peer.outcome(1).await;
     assert!(matches!(outcome, Outcome::Answered(_)), "{outcome:?}");
     let began = Instant::now();
-    wait_until(Duration::from_secs(60), "it to be given up", async || open.get() == 0).await;
+    wait_until("it to be given up", async || open.get() == 0).await;
     assert!(began.elapsed() > Duration::from_secs(10), "it had time to read");
     drop(peer);
 }
@@ -117,7 +116,7 @@ async fn is_given_up(east: &crate::federation::Outbound, address: SocketAddr) {
 async fn say(streams: &mut [TcpStream]) {
     for stream in streams {
         stream.write_all(b"x").await.expect("open");
-        assert_eq!(timeout(SOON, stream.read_u8()).await.expect("in time").expect("echoed"), b'x');
+        assert_eq!(timeout(HANG_GUARD, stream.read_u8()).await.expect("in time").expect("echoed"), b'x');
     }
 }
 
@@ -141,7 +140,7 @@ async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_ha
     say(&mut silent).await;
     // The reset may arrive before the connect has returned.
     let surplus = async { TcpStream::connect(bytes).await?.read_u8().await };
-    let refusal = timeout(SOON, surplus).await.expect("in time").expect_err("refused");
+    let refusal = timeout(HANG_GUARD, surplus).await.expect("in time").expect_err("refused");
     assert_eq!(refusal.kind(), std::io::ErrorKind::ConnectionReset);
     // Requests have a separate limit.
     let asked = format!("GET /small HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\nConnection: close\r\n\r\n");
@@ -155,5 +154,5 @@ async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_ha
             }
         }
     };
-    timeout(SOON, again).await.expect("a place that was left is given again");
+    timeout(HANG_GUARD, again).await.expect("a place that was left is given again");
 }

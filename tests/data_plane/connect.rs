@@ -1,7 +1,6 @@
 //! CONNECT: bytes to ports that take bytes, requests to ports that take requests.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, Uri};
@@ -10,7 +9,7 @@ use hyper::client::conn::http2;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::metrics::{Direction, DirectionLabels};
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{HANG_GUARD, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
@@ -123,7 +122,7 @@ async fn http2_connect_tunnels_count_as_connections() {
     assert_eq!(open.get(), 1 + i64::try_from(TUNNELS).expect("few"));
     client.abort();
     drop((send, tunnels));
-    wait_until(Duration::from_secs(10), "all of them to be given back", async || open.get() == 0).await;
+    wait_until("all of them to be given back", async || open.get() == 0).await;
 }
 
 /// The caller's data plane may not check: it may be older, or another implementation.
@@ -168,6 +167,6 @@ async fn more_tunnels_at_once_than_a_session_takes_are_all_opened() {
             (read_head(&mut stream).await, stream)
         });
     }
-    let opened = timeout(Duration::from_secs(20), opening.join_all()).await.expect("none waits for another to end");
+    let opened = timeout(HANG_GUARD, opening.join_all()).await.expect("none waits for another to end");
     assert!(opened.iter().all(|(head, _)| status(head) == "200"), "{:?}", opened.first());
 }

@@ -13,6 +13,7 @@ use isthmus_model::service::selection::{SidecarGroup, SidecarId};
 use isthmus_model::view::{RemoteBackend, Service, View};
 use isthmus_proxy::net::preface::Preface;
 use isthmus_proxy::net::splice::relay;
+use isthmus_tests::harness::HANG_GUARD;
 use isthmus_tests::harness::http::connect_via_proxy;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
@@ -25,8 +26,6 @@ use crate::federation::{
 use crate::first_word::{Turn, turning};
 
 const NAMES: [&str; 4] = ["one", "two", "three", "four"];
-/// Much less than a session stays open without a sign of life.
-const SOON: Duration = Duration::from_secs(20);
 /// Enough to tell equal shares from others.
 const REQUESTS: usize = 600;
 
@@ -163,7 +162,7 @@ async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<Socket
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move {
         while let Ok((mut client, _)) = listener.accept().await {
-            let hello = Preface::new(&mut client, SOON).client_hello().await.expect("TLS");
+            let hello = Preface::new(&mut client, HANG_GUARD).client_hello().await.expect("TLS");
             let upstream = TcpStream::connect(turn(&hello.sni).unwrap_or(usual)).await.expect("connected");
             // The gateways' own relay: it delivers a refusal even if a write to the refusing side has failed.
             tokio::spawn(async move { relay(client, hello.bytes, upstream, &metrics()).await });
@@ -204,6 +203,6 @@ async fn a_caller_with_one_session_leaves_a_sidecar_that_stands_still() {
                 false => drop(instance(&request(east.address, "GET", "/", "", "").await)),
             }
         };
-        timeout(SOON, call).await.unwrap_or_else(|_| panic!("it waits for the frozen one; tunnel: {is_tunnel}"));
+        timeout(HANG_GUARD, call).await.unwrap_or_else(|_| panic!("it waits for the frozen one; tunnel: {is_tunnel}"));
     }
 }

@@ -3,13 +3,13 @@
 //! served.
 
 use std::sync::Arc;
-use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
 use isthmus_model::rules::path::canonical;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::Protocol;
 use isthmus_proxy::pipeline::classify::detect_protocol;
+use isthmus_tests::harness::HANG_GUARD;
 use isthmus_tests::hostile::frames::{
     COMPRESSION_ERROR, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, HEADERS, Outcome, PROTOCOL_ERROR, Stream, field,
     frame, request, split_last,
@@ -22,8 +22,6 @@ use tokio::time::timeout;
 use crate::federation::{Federation, HOST, HTTP, TCP, service, status};
 use crate::surfaces::{BALANCERS_HEADER, BYSTANDER, Bystander, CLIENTS, SESSIONS, SNI, Surfaces, Way, authority};
 
-/// A connection that is refused is closed by then.
-const CLOSED_WITHIN: Duration = Duration::from_secs(10);
 /// More than a server accepts as a head: it closes with data unread, so its response may be lost.
 const TOO_LARGE: usize = 64 * 1024;
 
@@ -40,7 +38,7 @@ async fn say_all(stream: impl Stream, bytes: &[u8], what: &str) -> String {
         let _ = write.write_all(bytes).await;
         let _ = write.flush().await;
     };
-    let reading = timeout(CLOSED_WITHIN, read.read_to_end(&mut answer));
+    let reading = timeout(HANG_GUARD, read.read_to_end(&mut answer));
     let (closed, ()) = tokio::join!(reading, writing);
     assert!(closed.is_ok(), "{what}: still open after {}", String::from_utf8_lossy(&answer));
     String::from_utf8_lossy(&answer).into_owned()
@@ -310,7 +308,7 @@ async fn data_sent_before_a_tunnel_opens_is_held() {
                 stream.shutdown().await.expect("half closed");
             }
             let mut answer = Vec::new();
-            timeout(CLOSED_WITHIN, stream.read_to_end(&mut answer)).await.expect("in time").expect("an end");
+            timeout(HANG_GUARD, stream.read_to_end(&mut answer)).await.expect("in time").expect("an end");
             let answer = String::from_utf8_lossy(&answer);
             let (head, rest) = answer.split_once("\r\n\r\n").expect("an answer");
             let note = format!("port {port} at {way:?}: {answer}");

@@ -1,7 +1,6 @@
 //! Interim responses: early hints and `100 Continue`.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use isthmus_tests::harness::wait_until;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -97,6 +96,6 @@ async fn an_upload_is_sent_when_the_application_wants_it() {
                 assert!(heard.contains("connection: close"), "{heard}");
             }
         }
-        wait_until(Duration::from_secs(5), "the body", async || *came.borrow() == number * LENGTH).await;
+        wait_until("the body", async || *came.borrow() == number * LENGTH).await;
     }
 }

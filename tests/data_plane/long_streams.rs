@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::upstream::session::SESSIONS_MAX;
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -15,7 +16,6 @@ use crate::federation::{
     splicing_gateway, status,
 };
 
-const SOON: Duration = Duration::from_secs(20);
 const MIB: usize = 1 << 20;
 
 /// An application that begins a long response for `/long`, and never ends it.
@@ -68,7 +68,7 @@ impl Call {
                 sleep(Duration::from_millis(10)).await;
             }
         };
-        assert!(timeout(SOON, reached).await.is_ok(), "{} sessions instead of {count}", self.sessions());
+        assert!(timeout(HANG_GUARD, reached).await.is_ok(), "{} sessions instead of {count}", self.sessions());
     }
 }
 

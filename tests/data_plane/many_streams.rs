@@ -1,13 +1,13 @@
 //! More requests at once than an HTTP/2 application takes streams on one connection.
 
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Empty;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use isthmus_model::service::AppProtocol;
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -16,7 +16,6 @@ use crate::federation::{ANY_PORT, Federation, endpoint, get, reviews, status};
 
 /// The application's limit of concurrent streams per connection.
 const STREAMS: u32 = 20;
-const SOON: Duration = Duration::from_secs(10);
 
 /// An HTTP/2 application that never answers `/stay`, with how many of these are there.
 async fn patient_app() -> (SocketAddr, watch::Receiver<u32>) {
@@ -57,7 +56,7 @@ async fn streams_that_stay_do_not_hold_up_the_others() {
         tokio::spawn(async move { get(address, "/stay").await });
     }
     let all = staying.wait_for(|count| *count == 3 * STREAMS);
-    timeout(SOON, all).await.expect("each has a stream").expect("the application runs");
-    let answer = timeout(SOON, get(east.address, "/")).await.expect("there is room on another connection");
+    timeout(HANG_GUARD, all).await.expect("each has a stream").expect("the application runs");
+    let answer = timeout(HANG_GUARD, get(east.address, "/")).await.expect("there is room on another connection");
     assert_eq!(status(&answer), "200", "{answer}");
 }

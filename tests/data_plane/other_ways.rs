@@ -9,6 +9,7 @@ use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::rules::traffic::{RetryBudget, TrafficPolicy};
 use isthmus_model::view::Service;
 use isthmus_proxy::net::handshake::HANDSHAKE_WITHIN;
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -17,8 +18,6 @@ use crate::federation::{
     ANY_PORT, Federation, Outbound, SERVICE, Workload, app, counting_app, distant_gateway, echo, endpoint, frozen,
     gateway, get, read_head, remote, request, reviews, splicing_gateway, status,
 };
-
-const SOON: Duration = Duration::from_secs(20);
 
 /// A near region behind a gateway that can freeze, and a far one whose application reads requests and never answers.
 struct Regions {
@@ -61,13 +60,13 @@ impl Regions {
     async fn freeze_under(&mut self, method: &'static str) -> tokio::task::JoinHandle<String> {
         let address = self.east.address;
         let response = tokio::spawn(async move { request(address, method, "/slow", "", "").await });
-        timeout(SOON, self.near.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
+        timeout(HANG_GUARD, self.near.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
         self.freeze.send_replace(true);
         response
     }
 
     async fn far_gets_the_request(&mut self) {
-        timeout(SOON, self.far.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
+        timeout(HANG_GUARD, self.far.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
     }
 }
 
@@ -77,7 +76,7 @@ async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
     let response = regions.freeze_under("GET").await;
     regions.far_gets_the_request().await;
     regions.freeze.send_replace(false);
-    let response = timeout(SOON, response).await.expect("in time").expect("joined");
+    let response = timeout(HANG_GUARD, response).await.expect("in time").expect("joined");
     assert!(response.contains("\r\n\r\nwest|"), "{response}");
     assert_eq!(*regions.near.borrow(), 1);
 }
@@ -98,7 +97,7 @@ async fn a_request_that_may_not_be_repeated_waits() {
     let response = regions.freeze_under("POST").await;
     sleep(Duration::from_secs(2)).await;
     regions.freeze.send_replace(false);
-    assert_eq!(status(&timeout(SOON, response).await.expect("in time").expect("joined")), "200");
+    assert_eq!(status(&timeout(HANG_GUARD, response).await.expect("in time").expect("joined")), "200");
     assert_eq!((*regions.near.borrow(), *regions.far.borrow()), (1, 0));
 }
 

@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
+use isthmus_tests::harness::HANG_GUARD;
 use isthmus_tests::hostile::frames::{
     DATA, END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, Stream, WINDOW_UPDATE, field, frame, request,
 };
@@ -16,7 +17,6 @@ use crate::federation::{ANY_PORT, Federation, echo, endpoint, read_head, reviews
 const HOST: &str = "www.example.com";
 /// The idle timeout in these tests.
 const QUIET: Duration = Duration::from_secs(1);
-const SOON: Duration = Duration::from_secs(10);
 /// More than any buffer on the way.
 const LARGE: usize = 16 << 20;
 /// The error code for a stream that is not needed any more.
@@ -93,7 +93,7 @@ impl Edge {
 
     /// Waits until all connections to the application are closed.
     async fn is_left(&mut self, what: &str) {
-        let left = timeout(SOON, self.app.wait_for(|open| *open == 0)).await;
+        let left = timeout(HANG_GUARD, self.app.wait_for(|open| *open == 0)).await;
         assert!(matches!(left, Ok(Ok(_))), "{what}: the application is held yet");
     }
 }
@@ -141,7 +141,7 @@ async fn an_idle_http1_request_ends_its_connection() {
         let mut client = edge.connect().await;
         client.write_all(format!("{head}Host: {HOST}\r\n\r\n{sent}").as_bytes()).await.expect("written");
         let mut answer = String::new();
-        timeout(SOON, client.read_to_string(&mut answer)).await.expect("in time").expect("an end");
+        timeout(HANG_GUARD, client.read_to_string(&mut answer)).await.expect("in time").expect("an end");
         assert_eq!(status(&answer), expected, "{head}: {answer}");
         assert!(answer.to_ascii_lowercase().contains("connection: close\r\n"), "{head}: {answer}");
         edge.is_left(head).await;
@@ -185,7 +185,7 @@ async fn slow_but_active_requests_continue() {
     for stream in [&mut client as &mut dyn Stream, &mut http2] {
         stream.write_all(b"still here").await.expect("open");
         let mut back = [0; 10];
-        timeout(SOON, stream.read_exact(&mut back)).await.expect("in time").expect("echoed");
+        timeout(HANG_GUARD, stream.read_exact(&mut back)).await.expect("in time").expect("echoed");
         assert_eq!(&back, b"still here");
     }
 }
@@ -204,7 +204,7 @@ async fn websocket_by_http2(edge: &Edge) -> impl Stream + use<> {
     assert_eq!(response.status(), 200);
     // The connection lives as long as it is asked on.
     tokio::spawn(async move {
-        sleep(SOON).await;
+        sleep(HANG_GUARD).await;
         drop(send);
     });
     TokioIo::new(hyper::upgrade::on(response).await.expect("open"))

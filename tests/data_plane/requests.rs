@@ -547,10 +547,7 @@ async fn a_slow_request_outlives_the_announced_end_of_its_session() {
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
     let text = format!("POST / HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n");
     let drain = async {
-        wait_until(Duration::from_secs(10), "the application to have it", async || {
-            received.load(Ordering::Relaxed) > 0
-        })
-        .await;
+        wait_until("the application to have it", async || received.load(Ordering::Relaxed) > 0).await;
         west.shutdown.cancel();
     };
     let (response, ()) = tokio::join!(exchange(east.address, &text), drain);

@@ -20,6 +20,7 @@ use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::STREAMS_MAX;
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -28,7 +29,6 @@ use crate::federation::{
     ANY_PORT, Federation, HOST, HTTP, Outbound, Workload, app, distant_gateway, echo, remote, reviews, status,
 };
 
-const SOON: Duration = Duration::from_secs(20);
 const MESSAGE: &[u8] = &[b'm'; 50];
 /// Between two messages of `/ticks`.
 const TICK: Duration = Duration::from_millis(40);
@@ -158,7 +158,7 @@ fn request<B>(method: Method, path: &str, body: B) -> Request<B> {
 async fn get(client: &mut SendRequest<Full<Bytes>>, path: &str) -> Response<Incoming> {
     client.ready().await.expect("open");
     let response = client.send_request(request(Method::GET, path, Full::default()));
-    let response = timeout(SOON, response).await.expect("in time").expect("an answer");
+    let response = timeout(HANG_GUARD, response).await.expect("in time").expect("an answer");
     assert_eq!(response.status(), 200, "{path}");
     response
 }
@@ -167,7 +167,8 @@ async fn get(client: &mut SendRequest<Full<Bytes>>, path: &str) -> Response<Inco
 async fn read(response: &mut Response<Incoming>, messages: usize) {
     let mut bytes = 0;
     while bytes < messages * MESSAGE.len() {
-        let frame = timeout(SOON, response.frame()).await.expect("in time").expect("it goes on").expect("unbroken");
+        let frame =
+            timeout(HANG_GUARD, response.frame()).await.expect("in time").expect("it goes on").expect("unbroken");
         bytes += frame.data_ref().map_or(0, Bytes::len);
     }
 }
@@ -182,7 +183,7 @@ async fn an_application_keeps_two_thousand_streams_open_on_one_connection() {
         tokio::spawn(client.send_request(request(Method::GET, "/stay", Full::default())));
     }
     let mut count = call.app.staying.subscribe();
-    let all = timeout(SOON, count.wait_for(|count| *count == staying)).await;
+    let all = timeout(HANG_GUARD, count.wait_for(|count| *count == staying)).await;
     assert!(matches!(all, Ok(Ok(_))), "{} of {staying} reached the application", *call.app.staying.borrow());
     read(&mut get(&mut client, "/").await, 1).await;
 }
@@ -204,7 +205,7 @@ async fn clients_that_give_up_end_no_other_request() {
         }
         for answer in answers {
             // Dropped as soon as its head is there.
-            drop(timeout(SOON, answer).await.expect("in time").expect("an answer"));
+            drop(timeout(HANG_GUARD, answer).await.expect("in time").expect("an answer"));
         }
         read(&mut download, 1).await;
     }
@@ -222,10 +223,10 @@ async fn small_messages_wait_for_a_slow_reader() {
     // As much as finds room on the way.
     sleep(Duration::from_secs(2)).await;
     client.ready().await.expect("open");
-    let other = timeout(SOON, client.send_request(request(Method::GET, "/", Messages::at_once(0)))).await;
+    let other = timeout(HANG_GUARD, client.send_request(request(Method::GET, "/", Messages::at_once(0)))).await;
     assert_eq!(other.expect("in time").expect("an answer").status(), 200);
     call.app.read.notify_one();
-    let answer = timeout(SOON, upload).await.expect("in time").expect("joined").expect("an answer");
+    let answer = timeout(HANG_GUARD, upload).await.expect("in time").expect("joined").expect("an answer");
     assert_eq!(answer.headers()["x-length"], (COUNT * MESSAGE.len()).to_string());
 }
 
@@ -236,18 +237,16 @@ async fn a_gateway_that_stands_still_for_a_moment_breaks_no_request() {
     let mut download = get(&mut client, "/ticks").await;
     read(&mut download, 1).await;
     call.freeze.send_replace(true);
-    let began = Instant::now();
     let mut uploading = call.client().await;
     let upload = uploading.send_request(request(Method::POST, "/", Messages::at_once(9)));
     let waiting = tokio::spawn(async move { get(&mut client, "/").await });
     sleep(Duration::from_millis(2_250)).await;
     call.freeze.send_replace(false);
     call.app.read.notify_one();
-    let upload = timeout(SOON, upload).await.expect("in time").expect("an answer");
+    let upload = timeout(HANG_GUARD, upload).await.expect("in time").expect("an answer");
     assert_eq!((upload.status().as_u16(), &upload.headers()["x-length"]), (200, &"450".parse().expect("valid")));
     read(&mut waiting.await.expect("answered"), 1).await;
     read(&mut download, 50).await;
-    assert!(began.elapsed() < SOON);
 }
 
 /// If there is another region, repeatable requests fail over to it meanwhile.

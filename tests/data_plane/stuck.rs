@@ -20,8 +20,7 @@ use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, View};
-use isthmus_proxy::http::unsent::STUCK_AFTER;
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{HANG_GUARD, wait_until};
 use socket2::SockRef;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -32,9 +31,6 @@ use crate::federation::{ANY_PORT, Federation, HOST, HTTP, echo, remote, reviews}
 
 /// How many requests the service may have under way.
 const UPLOADS: u32 = 2;
-const SOON: Duration = Duration::from_secs(10);
-/// The time within which the data planes notice. Each of the two waits for every upload in turn, because the end of one makes room for the next.
-const NOTICED_WITHIN: Duration = STUCK_AFTER.saturating_mul(2 * UPLOADS + 1);
 const PIECE: usize = 64 << 10;
 
 /// How many answers an application has begun and not ended.
@@ -153,7 +149,7 @@ async fn get(proxy: SocketAddr) -> StatusCode {
     let (mut send, connection) = http2::handshake(TokioExecutor::new(), io).await.expect("a session");
     tokio::spawn(connection);
     let request = Request::get(format!("http://{HOST}:{HTTP}/")).body(Full::<Bytes>::default()).expect("a request");
-    timeout(SOON, send.send_request(request)).await.expect("in time").expect("an answer").status()
+    timeout(HANG_GUARD, send.send_request(request)).await.expect("in time").expect("an answer").status()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,8 +176,8 @@ async fn abandoned_uploads_count_against_the_limit_until_they_end() {
             upload_and_leave(east.address).await;
         }
         assert_eq!(get(east.address).await, StatusCode::SERVICE_UNAVAILABLE, "{protocol:?}: they count yet");
-        let ended = timeout(NOTICED_WITHIN, opened.wait_for(|open| *open == 0)).await;
+        let ended = timeout(HANG_GUARD, opened.wait_for(|open| *open == 0)).await;
         assert!(matches!(ended, Ok(Ok(_))), "{protocol:?}: the application is held yet");
-        wait_until(SOON, "room", async || get(east.address).await == StatusCode::OK).await;
+        wait_until("room", async || get(east.address).await == StatusCode::OK).await;
     }
 }

@@ -3,7 +3,6 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
 use isthmus_model::name::locality::Proximity::OtherRegion;
@@ -12,6 +11,7 @@ use isthmus_model::view::{Extent, View};
 use isthmus_proxy::listeners::{self, Role, serve_plaintext};
 use isthmus_proxy::metrics::Direction;
 use isthmus_proxy::net::accept::Accepting;
+use isthmus_tests::harness::HANG_GUARD;
 use isthmus_tests::hostile::Recorder;
 use isthmus_tests::hostile::frames::{END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, Stream, frame, request};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -264,9 +264,6 @@ async fn handshake(stream: TcpStream, identity: &LiveIdentity, sni: &str) -> std
     connector.connect(ServerName::try_from(sni.to_owned()).expect("a name"), stream).await
 }
 
-/// How long a bystander may have to wait, beside a flood and in a test build.
-const SERVED_WITHIN: Duration = Duration::from_secs(30);
-
 pub(crate) enum Bystander {
     Http1(Box<dyn Stream>),
     /// With the stream that comes next.
@@ -279,7 +276,7 @@ pub(crate) const BYSTANDER: &str = "/bystander";
 impl Bystander {
     /// Asks once more.
     pub(crate) async fn is_served(&mut self) -> bool {
-        timeout(SERVED_WITHIN, self.ask()).await.unwrap_or(false)
+        timeout(HANG_GUARD, self.ask()).await.unwrap_or(false)
     }
 
     async fn ask(&mut self) -> bool {

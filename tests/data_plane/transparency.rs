@@ -11,6 +11,7 @@ use isthmus_model::rules::traffic::{Keepalive, TcpSettings, TrafficPolicy};
 use isthmus_model::service::{Endpoint, TunnelRules};
 use isthmus_model::view::{Extent, Service, View};
 use isthmus_proxy::listeners::Role;
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
@@ -20,8 +21,6 @@ use crate::federation::{
     unsaid,
 };
 
-/// The time within which an end sees what the other has done.
-const SOON: Duration = Duration::from_secs(8);
 /// More bytes than all buffers on the way hold.
 const LONG: usize = 48 << 20;
 
@@ -94,7 +93,7 @@ impl Line {
 async fn reads(end: &mut TcpStream) -> String {
     let (mut count, mut space) = (0, vec![0; 1 << 16]);
     loop {
-        match timeout(SOON, end.read(&mut space)).await {
+        match timeout(HANG_GUARD, end.read(&mut space)).await {
             Ok(Ok(0)) => return format!("{count}, end"),
             Ok(Ok(more)) => count += more,
             Ok(Err(error)) => return format!("{count}, {:?}", error.kind()),
@@ -110,7 +109,7 @@ async fn writes(end: &mut TcpStream) -> &'static str {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    if timeout(SOON, writing).await.is_ok() { "writes fail" } else { "writes go on" }
+    if timeout(HANG_GUARD, writing).await.is_ok() { "writes fail" } else { "writes go on" }
 }
 
 /// The things that one end does.
@@ -212,7 +211,7 @@ async fn a_connection_without_a_word_arrives_and_a_refused_one_is_reset() {
     for way in MESH {
         let mut line = Line::new(way, |service| service).await;
         drop(TcpStream::connect(line.entry).await.expect("connected"));
-        let accepted = timeout(SOON, line.server.take().expect("it listens").accept()).await;
+        let accepted = timeout(HANG_GUARD, line.server.take().expect("it listens").accept()).await;
         assert_eq!(reads(&mut accepted.expect("in time").expect("accepted").0).await, "0, end", "{way:?}");
         let refused = match TcpStream::connect(line.entry).await {
             Ok(mut client) => reads(&mut client).await,

@@ -9,7 +9,7 @@ use std::process::Output;
 use isthmus_tests::harness::wait_until;
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, SOON, settled, start, text};
+use crate::federation::{Cluster, DOMAIN, settled, start, text};
 use crate::takeover::keepers;
 use crate::workload::{Mesh, Offer, manifests};
 
@@ -32,7 +32,7 @@ pub(crate) async fn keygen(cluster: &Cluster, name: &str) -> (PathBuf, String) {
 pub(crate) async fn backup(cluster: &Cluster, recipient: &str) -> PathBuf {
     let file = cluster.path("federation.backup");
     let what = format!("{} to make a backup", cluster.name);
-    wait_until(SOON, &what, async || {
+    wait_until(&what, async || {
         cluster.cli(["backup", "create", shown(&file), "--recipient", recipient]).await.status.success()
     })
     .await;
@@ -97,7 +97,7 @@ async fn refuses_altered_backups_and_wrong_keys(cluster: &Cluster, file: &Path, 
 /// Waits until a gateway reports that `other` has a different registry, and what to do.
 async fn reports_another_registry(cluster: &Cluster, other: &str) {
     let what = format!("{} to report the registry of {other}", cluster.name);
-    wait_until(SOON, &what, async || {
+    wait_until(&what, async || {
         let problems = cluster.admin("/v1/problems").await.unwrap_or_default()["problems"].take();
         let is_reported = |problem: &Value| {
             let reason = text(&problem["reason"]);
@@ -116,10 +116,10 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     // Three clusters, an export, a token of each kind.
     let [mut east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     east.write("ledger.yaml", &manifests("ledger", &[east.host(9)], Mesh::None, Offer::Exported));
-    wait_until(SOON, "west to hear of the export", async || knows_export(&west, "shop/ledger", "us-east").await).await;
+    wait_until("west to hear of the export", async || knows_export(&west, "shop/ledger", "us-east").await).await;
     let workload = west.token("--workload", "shop/ledger", "1h").await["id"].clone();
     let open = east.token("--cluster", "ap-south", "1h").await["id"].clone();
-    wait_until(SOON, "west to hear of both tokens", async || {
+    wait_until("west to hear of both tokens", async || {
         let tokens = west.ask(["token", "list"]).await["tokens"].clone();
         let ids: Vec<Value> = tokens.as_array().expect("a list").iter().map(|token| token["id"].clone()).collect();
         ids.contains(&workload) && ids.contains(&open)
@@ -179,7 +179,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     for cluster in [&east, &west, &eu] {
         settled(cluster, 3).await;
     }
-    wait_until(SOON, "eu to hear of the export", async || knows_export(&eu, "shop/ledger", "us-east").await).await;
+    wait_until("eu to hear of the export", async || knows_export(&eu, "shop/ledger", "us-east").await).await;
 
     // The restored root can sign: a fourth cluster joins.
     let token = west.join_token("ap-south").await;
@@ -192,7 +192,7 @@ async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
 
 /// Waits until the only voter that is left takes writes.
 async fn settled_alone(cluster: &Cluster) {
-    wait_until(SOON, "the only voter to lead", async || {
+    wait_until("the only voter to lead", async || {
         let Some(status) = cluster.admin("/v1/status").await else { return false };
         status["registry"]["role"] == "leader" && status["registry"]["stale_since"].is_null()
     })
@@ -231,7 +231,7 @@ async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backu
     // A gateway that lost its registry does not start with an empty one, unless an operator allows it.
     lose_registry(&west);
     west.start(None);
-    assert!(!west.process().wait(SOON).await.success());
+    assert!(!west.process().wait().await.success());
     assert!(west.process().stderr().contains("which this gateway had, is gone"), "{}", west.process().stderr());
     west.discard_registry().await;
     west.start(None);

@@ -14,7 +14,7 @@ use isthmus_tests::harness::{http, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::federation::{Cluster, SOON, host, metric, port, start};
+use crate::federation::{Cluster, host, metric, port, start};
 use crate::workload::{Client, HTTP, Mesh, Offer, TCP, Workload, answers_from, call, call_vip, converse};
 
 /// The most tunnel sessions that a data plane keeps to one destination.
@@ -173,7 +173,7 @@ async fn a_virtual_address_is_listened_on_as_long_as_the_service_is_offered() {
     let [east] = start(["us-east"]).await;
     let _workload = Workload::run(&east, "reviews", 20, Mesh::None, Offer::Exported).await;
     let vip: SocketAddr = (east.vip("reviews").await, HTTP).into();
-    wait_until(SOON, "the address to be served", async || call_vip(vip.ip(), "reviews").await.is_ok()).await;
+    wait_until("the address to be served", async || call_vip(vip.ip(), "reviews").await.is_ok()).await;
     east.remove("reviews.yaml");
-    wait_until(SOON, "the address to be closed", async || TcpStream::connect(vip).await.is_err()).await;
+    wait_until("the address to be closed", async || TcpStream::connect(vip).await.is_err()).await;
 }

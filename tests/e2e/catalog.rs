@@ -7,7 +7,7 @@ use isthmus_tests::harness::{Loopback, wait_for, wait_until};
 use serde_json::Value;
 use tokio::net::UdpSocket;
 
-use crate::federation::{Cluster, SOON, host, metric, port, start, start_with, text};
+use crate::federation::{Cluster, host, metric, port, start, start_with, text};
 use crate::workload::{HTTP, Mesh, Offer, TCP, answers_from, manifests, service_export};
 
 const NOERROR: u8 = 0;
@@ -16,7 +16,7 @@ const REFUSED: u8 = 5;
 
 async fn resolves(cluster: &Cluster, service: &str, wanted: bool) {
     let what = format!("{service} to {} in {}", if wanted { "resolve" } else { "be gone" }, cluster.name);
-    wait_until(SOON, &what, async || {
+    wait_until(&what, async || {
         let answer = cluster.dig(&host(service), RecordType::A).await;
         if wanted { answer.addresses().len() == 1 } else { answer.code == NXDOMAIN }
     })
@@ -25,7 +25,7 @@ async fn resolves(cluster: &Cluster, service: &str, wanted: bool) {
 
 /// The problems of a gateway's manifests, once there is one about `file`.
 pub(crate) async fn problem(cluster: &Cluster, file: &str) -> Value {
-    wait_for(SOON, &format!("a problem with {file}"), async || {
+    wait_for(&format!("a problem with {file}"), async || {
         let problems = cluster.ask(["problems"]).await;
         problems["problems"].as_array()?.iter().find(|problem| problem["file"] == file).cloned()
     })
@@ -57,7 +57,7 @@ async fn a_service_is_added_by_one_command_and_its_instances_are_checked() {
     assert!(String::from_utf8_lossy(&wrong.stderr).contains("write a path"), "{wrong:?}");
     assert!(east.cli(["service", "remove", "shop/reviews"]).await.status.success());
     let is_gone = async || east.ask(["services"]).await["services"].as_array().is_some_and(Vec::is_empty);
-    wait_until(SOON, "the service to be gone", is_gone).await;
+    wait_until("the service to be gone", is_gone).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -69,7 +69,7 @@ async fn an_export_reaches_every_cluster_and_goes_when_its_file_does() {
     west.write("reviews.yaml", &manifests("reviews", &[west.host(20)], Mesh::None, Offer::Private));
     let services =
         async || west.admin("/v1/services").await.is_some_and(|all| all.to_string().contains("shop/reviews"));
-    wait_until(SOON, "the cluster to know its service", services).await;
+    wait_until("the cluster to know its service", services).await;
     for cluster in everywhere {
         assert_eq!(cluster.dig(&host("reviews"), RecordType::A).await.code, NXDOMAIN, "{}", cluster.name);
     }
@@ -88,7 +88,7 @@ async fn an_export_reaches_every_cluster_and_goes_when_its_file_does() {
         let backends = east.ask(["services"]).await["services"][0]["backends"].clone();
         backends.as_array().is_some_and(|list| list.iter().all(|backend| backend["cluster"] != "us-west"))
     };
-    wait_until(SOON, "us-west to have withdrawn", withdrawn).await;
+    wait_until("us-west to have withdrawn", withdrawn).await;
     assert_eq!(east.vip("reviews").await, address);
     eu.remove("reviews.yaml");
     for cluster in everywhere {
@@ -150,7 +150,7 @@ async fn a_broken_manifest_is_reported_with_its_line_and_the_last_good_state_sta
     let invalid = good.replace("port: 9080", "port: 99080");
     for (broken, around, reason) in [(&unbalanced, "name: tcp", ""), (&invalid, "port: 99080", "99080")] {
         east.write("reviews.yaml", broken);
-        let problem = wait_for(SOON, "the new problem", async || {
+        let problem = wait_for("the new problem", async || {
             let found = problem(&east, "reviews.yaml").await;
             text(&found["reason"]).contains(reason).then_some(found)
         })
@@ -173,7 +173,7 @@ async fn a_broken_manifest_is_reported_with_its_line_and_the_last_good_state_sta
 
     // Fixing the file clears the problem.
     east.write("reviews.yaml", &good);
-    wait_until(SOON, "the problem to be gone", async || east.status().await["problems"] == 0).await;
+    wait_until("the problem to be gone", async || east.status().await["problems"] == 0).await;
     resolves(&east, "reviews", true).await;
 }
 

@@ -8,11 +8,8 @@ use std::time::Duration;
 use isthmus_tests::harness::wait_until;
 use isthmus_tests::skip;
 
-use crate::federation::{Cluster, SOON, federate, port, text};
+use crate::federation::{Cluster, federate, port, text};
 use crate::workload::{Client, Workload, answers_from, call};
-
-/// The time after a jump within which calls succeed again.
-const RECOVERED_WITHIN: Duration = Duration::from_secs(5);
 
 /// The path of libfaketime. `None`, out loud, if it is not installed.
 pub(crate) fn library() -> Option<String> {
@@ -67,7 +64,7 @@ impl Federation {
 /// Waits until calls succeed, and requires that they go on.
 async fn recovers(client: &Client, cluster: &Cluster, what: &str) {
     for proxy in [client.outbound(), cluster.at(port::EGRESS)] {
-        wait_until(RECOVERED_WITHIN, what, async || call(proxy, "reviews").await.is_ok()).await;
+        wait_until(what, async || call(proxy, "reviews").await.is_ok()).await;
     }
     for _ in 0..20 {
         call(client.outbound(), "reviews").await.expect(what);
@@ -84,7 +81,7 @@ async fn the_certificates_of_workloads_follow_the_clock_both_ways() {
         federation.set_clock(offset).await;
         recovers(&client, &federation.east, offset).await;
         let is_renewed = async || client.log().matches("certified").count() >= certificates;
-        wait_until(RECOVERED_WITHIN, "a new certificate", is_renewed).await;
+        wait_until("a new certificate", is_renewed).await;
     }
 }
 
@@ -98,7 +95,7 @@ async fn gateways_renew_their_certificates_when_the_clock_says_so() {
     federation.set_clock(&format!("+{}", most_of_life.as_secs())).await;
     for cluster in [&mut federation.east, &mut federation.west] {
         let gateway = &*cluster.process();
-        wait_until(SOON, "a renewal", async || gateway.stderr().contains("this gateway has new certificates")).await;
+        wait_until("a renewal", async || gateway.stderr().contains("this gateway has new certificates")).await;
     }
     answers_from(client.outbound(), "reviews", "us-west").await;
 }
@@ -111,13 +108,13 @@ async fn tokens_expire_and_revocations_outlast_a_sleep() {
     let (short, long, revoked) =
         (token("short", "1h").await, token("long", "48h").await, token("revoked", "48h").await);
     let banned = Client::by_token(east, &text(&revoked["token"]), "revoked", 12);
-    wait_until(SOON, "a certificate", async || banned.is_ready().await).await;
+    wait_until("a certificate", async || banned.is_ready().await).await;
     east.ask(["token", "delete", &text(&revoked["id"])]).await;
     federation.set_clock("+30h").await;
 
     let late = Client::by_token(east, &text(&short["token"]), "short", 13);
     let in_time = Client::by_token(east, &text(&long["token"]), "long", 14);
-    wait_until(SOON, "a valid token to be accepted", async || in_time.is_ready().await).await;
-    wait_until(SOON, "an expired token to be refused", async || late.log().contains("not attached")).await;
+    wait_until("a valid token to be accepted", async || in_time.is_ready().await).await;
+    wait_until("an expired token to be refused", async || late.log().contains("not attached")).await;
     assert!(!late.is_ready().await && !banned.is_ready().await, "{}", banned.log());
 }

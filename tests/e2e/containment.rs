@@ -35,7 +35,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::backup::{backup, keygen};
-use crate::federation::{Cluster, DOMAIN, SOON, port, start};
+use crate::federation::{Cluster, DOMAIN, port, start};
 use crate::hostile::takes_session;
 use crate::workload::{Client, INBOUND, Workload, answers_from};
 
@@ -415,7 +415,7 @@ async fn only_clusters_that_were_named_can_open_the_roots_key() {
         let keepers: Vec<serde_json::Value> = keepers().await;
         keepers == ["us-east"]
     };
-    wait_until(SOON, "the others to lose the key", is_alone).await;
+    wait_until("the others to lose the key", is_alone).await;
     let file = west.path("second.backup");
     let refused = west.cli(["backup", "create", file.to_str().expect("text"), "--recipient", &recipient]).await;
     assert!(!refused.status.success() && !file.exists());
@@ -437,7 +437,7 @@ async fn only_permitted_clusters_export_a_service() {
         let is_it = |problem: &serde_json::Value| problem["about"] == about && problem["severity"] == severity;
         problems.as_array().expect("a list").iter().any(is_it)
     };
-    wait_until(SOON, "the first exporter to be told", async || has_problem(&east, "exports", "notice").await).await;
+    wait_until("the first exporter to be told", async || has_problem(&east, "exports", "notice").await).await;
     let exports = async || {
         let clusters = east.ask(["clusters"]).await["clusters"].clone();
         clusters.as_array().expect("a list").iter().map(|one| one["exports"].clone()).collect::<Vec<_>>()
@@ -446,9 +446,9 @@ async fn only_permitted_clusters_export_a_service() {
     east.ask(["exporters", "set", "shop/reviews", "us-east"]).await;
     assert_eq!(exports().await, [1, 0], "it is withdrawn at once");
     let is_reported = async || has_problem(&west, "service shop/reviews", "error").await;
-    wait_until(SOON, "the second exporter to be told", is_reported).await;
+    wait_until("the second exporter to be told", is_reported).await;
     assert!(!has_problem(&east, "exports", "notice").await);
     assert!(!west.cli(["exporters", "unset", "shop/reviews"]).await.status.success(), "it does not decide that");
     east.ask(["exporters", "unset", "shop/reviews"]).await;
-    wait_until(SOON, "it to be exported again", async || exports().await == [1, 1]).await;
+    wait_until("it to be exported again", async || exports().await == [1, 1]).await;
 }

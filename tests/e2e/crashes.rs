@@ -7,7 +7,7 @@ use std::process::{Command, Stdio};
 use isthmus_tests::harness::wait_until;
 use isthmus_tests::skip;
 
-use crate::federation::{Cluster, SOON, copy, is_ok, port, settled};
+use crate::federation::{Cluster, copy, is_ok, port, settled};
 
 const SIGKILL: i32 = 9;
 /// More syncs than any operation needs.
@@ -25,13 +25,13 @@ async fn dies_at(cluster: &Cluster, syncs: usize, args: &[&str]) -> bool {
     let inject = format!("inject=fsync,fdatasync:signal=KILL:when={syncs}");
     let tracer = ["strace", "-f", "-o", "/dev/null", "-e", "trace=fsync,fdatasync", "-e", &inject];
     let mut process = cluster.spawn_by(&tracer, "dying", args.iter().copied());
-    wait_until(SOON, "it to end or to be ready", async || {
+    wait_until("it to end or to be ready", async || {
         process.ended().expect("a child").is_some() || is_ok(cluster.at(port::READINESS)).await
     })
     .await;
     let Some(status) = process.ended().expect("a child") else {
         drop(process);
-        wait_until(SOON, "its ports to be free", async || !is_ok(cluster.at(port::READINESS)).await).await;
+        wait_until("its ports to be free", async || !is_ok(cluster.at(port::READINESS)).await).await;
         return false;
     };
     let killed = status.signal() == Some(SIGKILL) || status.code() == Some(128 + SIGKILL);
@@ -91,7 +91,7 @@ async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repea
     let (key, file) = (cluster.path("backup.key"), cluster.path("federation.backup"));
     let recipient = cluster.ask(["backup", "keygen", "--out", key.to_str().expect("text")]).await["recipient"].clone();
     let create = ["backup", "create", file.to_str().expect("text"), "--recipient", recipient.as_str().expect("text")];
-    wait_until(SOON, "a backup", async || cluster.cli(create).await.status.success()).await;
+    wait_until("a backup", async || cluster.cli(create).await.status.success()).await;
     cluster.crash().await;
     let (data, before) = (cluster.path("data"), cluster.path("before"));
     fs::rename(&data, &before).expect("there");
@@ -111,11 +111,11 @@ async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repea
             let killed = dies_at(&cluster, syncs, args).await;
             let mut again = cluster.spawn("again", args.iter().copied());
             // The second run may fail if the first one completed.
-            let _ = again.wait(SOON).await;
+            let _ = again.wait().await;
             cluster.start(None);
             if args == discard {
                 // The gateway waits for another gateway's registry.
-                wait_until(SOON, "it to run", async || cluster.admin("/v1/status").await.is_some()).await;
+                wait_until("it to run", async || cluster.admin("/v1/status").await.is_some()).await;
             } else {
                 cluster.ready().await;
                 cluster.join_token("us-west").await;

@@ -5,7 +5,7 @@ use std::fs;
 use isthmus_tests::harness::wait_until;
 use serde_json::{Value, json};
 
-use crate::federation::{Cluster, DOMAIN, SOON, port, settled, text};
+use crate::federation::{Cluster, DOMAIN, port, settled, text};
 use crate::recovery::reports;
 use crate::takeover::keepers;
 
@@ -58,12 +58,12 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
     fs::copy(west.path("credential"), rebuilt.path("credential")).expect("copied");
     configure(&rebuilt, &east, "");
     rebuilt.start(Some("@credential"));
-    rebuilt.process().wait_for_output(SOON, "the credential waits").await;
+    rebuilt.process().wait_for_output("the credential waits").await;
     west.crash().await;
     rebuilt.ready().await;
     let is_replaced =
         async || entry(&east, "us-west").await.to_string().contains(&rebuilt.at(port::EAST_WEST).to_string());
-    wait_until(SOON, "the new gateway to be listed", is_replaced).await;
+    wait_until("the new gateway to be listed", is_replaced).await;
     assert_eq!(entry(&east, "us-west").await["gateways"].as_array().map(Vec::len), Some(1));
 
     // A fence holds, also when the declaration is applied again.
@@ -71,7 +71,7 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
     east.restart().await;
     lose(&mut rebuilt).await;
     rebuilt.start(Some("@credential"));
-    assert_eq!(rebuilt.process().wait(SOON).await.code(), Some(1));
+    assert_eq!(rebuilt.process().wait().await.code(), Some(1));
     let said = rebuilt.process().stderr();
     assert!(said.contains("revoked"), "{said}");
 }
@@ -94,14 +94,14 @@ async fn a_rebuilt_founder_does_not_found_again_and_waits_for_a_takeover() {
     // A declared list is restored after a command.
     west.ask(["export-rule", "delete", "shop/cards"]).await;
     let has_rule = async || west.ask(["export-rule", "list"]).await["rules"][0]["scope"] == "shop/cards";
-    wait_until(SOON, "the declared rule", has_rule).await;
+    wait_until("the declared rule", has_rule).await;
 
     lose(&mut east).await;
     east.start(None);
-    east.process().wait_for_output(SOON, "is not founded again").await;
-    east.process().wait(SOON).await;
+    east.process().wait_for_output("is not founded again").await;
+    east.process().wait().await;
     east.start(Some("@credential"));
-    east.process().wait_for_output(SOON, "isthmus registry takeover").await;
+    east.process().wait_for_output("isthmus registry takeover").await;
     reports(&west, "isthmus registry takeover").await;
     west.ask(["registry", "takeover", "--yes"]).await;
     east.ready().await;

@@ -5,13 +5,13 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use isthmus_tests::harness::dns::{Data, RecordType};
-use isthmus_tests::harness::{Process, Spawn, http, wait_for, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, Process, Spawn, http, wait_for, wait_until};
 use isthmus_tests::skip;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::federation::{Cluster, SOON, host, metric, port, start};
+use crate::federation::{Cluster, host, metric, port, start};
 use crate::interop::FROM_PYPI;
 use crate::workload::{Client, HTTP, Mesh, Offer, TCP, Workload, manifests, sidecar};
 
@@ -21,7 +21,7 @@ pub(crate) struct Conversation(Lines<BufReader<TcpStream>>);
 impl Conversation {
     pub(crate) async fn begin(proxy: SocketAddr, service: &str) -> Self {
         let authority = format!("{}:{TCP}", host(service));
-        let stream = wait_for(SOON, &authority, async || http::connect_via_proxy(proxy, &authority).await.ok()).await;
+        let stream = wait_for(&authority, async || http::connect_via_proxy(proxy, &authority).await.ok()).await;
         let mut lines = BufReader::new(stream).lines();
         lines.next_line().await.expect("a greeting");
         Self(lines)
@@ -30,7 +30,7 @@ impl Conversation {
     /// Whether a line comes back.
     pub(crate) async fn goes_on(&mut self) -> bool {
         let sent = self.0.get_mut().write_all(b"again\n").await;
-        sent.is_ok() && matches!(timeout(SOON, self.0.next_line()).await, Ok(Ok(Some(line))) if line == "again")
+        sent.is_ok() && matches!(timeout(HANG_GUARD, self.0.next_line()).await, Ok(Ok(Some(line))) if line == "again")
     }
 }
 
@@ -51,7 +51,7 @@ fn instance(number: usize) -> String {
 /// Waits until the name of an instance leads to `application`, by DNS and through the forward proxy. Returns its address.
 async fn leads_to(cluster: &Cluster, number: usize, application: &str) -> IpAddr {
     let name = instance(number);
-    wait_for(SOON, &format!("{name} to be {application}"), async || {
+    wait_for(&format!("{name} to be {application}"), async || {
         let address = *cluster.dig(&name, RecordType::A).await.addresses().first()?;
         let proxied = http::get_via_proxy(cluster.at(port::EGRESS), &format!("http://{name}:{HTTP}/")).await.ok()?;
         let direct = http::get_as((address, HTTP).into(), &name, "/").await.ok()?;
@@ -100,7 +100,7 @@ async fn each_instance_of_a_headless_service_has_a_name_and_a_lasting_address() 
     east.start(None);
     let is_told =
         async || east.admin("/v1/problems").await.is_some_and(|all| all.to_string().contains("flat_network: false"));
-    wait_until(SOON, "a problem that names the setting", is_told).await;
+    wait_until("a problem that names the setting", is_told).await;
     assert_eq!(leads_to(&east, 1, "third").await, west.host(22));
     let (works, text) = explain(&east, 1).await;
     assert!(!works && text.contains("resolves to its real address"), "{text}");
@@ -135,8 +135,7 @@ async fn pooled_connections_follow_the_primary() {
     }
     drop(patroni);
     for (proxy, conversation) in &mut pooled {
-        wait_until(SOON, &format!("the connection through {proxy} to end"), async || !conversation.goes_on().await)
-            .await;
+        wait_until(&format!("the connection through {proxy} to end"), async || !conversation.goes_on().await).await;
     }
 }
 
@@ -165,15 +164,15 @@ async fn long_streams_go_on_while_all_gateways_restart() {
     for gateway in [&east, &west, &west_2] {
         gateway.sees("db", "us-west", 1).await;
     }
-    wait_until(SOON, "the last server", async || TcpStream::connect((address, 7001)).await.is_ok()).await;
+    wait_until("the last server", async || TcpStream::connect((address, 7001)).await.is_ok()).await;
     let mut caller = streams(east.directory(), &["call", &host("db"), &client.outbound().to_string()]);
-    caller.wait_for_output(SOON, "all are open").await;
+    caller.wait_for_output("all are open").await;
     let mut gateways = [west, west_2, east, east_2];
     for turn in [0, 1, 0, 2, 3] {
         gateways[turn].restart().await;
     }
     caller.terminate().expect("it ran");
-    assert!(caller.wait(SOON).await.success(), "{}{}", caller.stdout(), caller.stderr());
+    assert!(caller.wait().await.success(), "{}{}", caller.stdout(), caller.stderr());
     println!("{}", caller.stdout());
     assert!(metric(client.status(), "isthmus_sessions_moved_total", "").await >= Some(2.0));
 }

@@ -10,7 +10,7 @@ use isthmus_tests::harness::wait_for;
 use isthmus_tests::skip;
 use isthmus_tests::wan::{Conditions, Pair, Route, RoutedWan, Transfer, Way};
 
-use crate::federation::{Cluster, SOON, binary, federate, metric};
+use crate::federation::{Cluster, binary, federate, metric};
 use crate::registry::mint;
 
 const WAYS: [Way; 2] = [Way::Sidecars, Way::Gateways];
@@ -129,7 +129,7 @@ async fn voters_that_are_600_ms_apart_commit_and_elect_with_default_settings() {
     let leader = clusters.iter().position(|cluster| status["registry"]["leader"]["cluster"] == cluster.name);
     clusters.remove(leader.expect("a leader")).crash().await;
     for cluster in &clusters {
-        wait_for(SOON, &format!("{} to commit under a new leader", cluster.name), async || mint(cluster).await).await;
+        wait_for(&format!("{} to commit under a new leader", cluster.name), async || mint(cluster).await).await;
     }
 }
 
@@ -139,7 +139,7 @@ async fn operators_see_the_round_trip_and_measure_the_link() {
     pair.line().set(Conditions::millis(120).mbit(10));
     let measured =
         async || metric(pair.metrics(), "isthmus_cluster_round_trip_seconds", "far").await.filter(|it| *it >= 0.12);
-    wait_for(SOON, "the metric to follow the line", measured).await;
+    wait_for("the metric to follow the line", measured).await;
     let listed = pair.isthmus(0, &["cluster", "list"]).await.expect("listed");
     assert!(
         listed.contains("ROUND-TRIP")

@@ -12,7 +12,7 @@ use isthmus_tests::skip;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket};
 
-use crate::federation::{Cluster, SOON, federate, port};
+use crate::federation::{Cluster, federate, port};
 use crate::hostile::odd_names;
 use crate::workload::{HTTP, Mesh, Offer, TCP, Workload, manifests, service_export};
 
@@ -165,7 +165,7 @@ async fn odd_server_names_are_shown_no_certificate_or_that_of_one_right_name() {
     // with more after that dot, gets the certificate for the name; each request's host is then checked against it.
     odd_names("edge", edge.east.at(HTTPS), "www.example.com", false).await;
     let served = async || curl(&edge.east, "www.example.com", "/app/", &[]).await.contains(" 200");
-    wait_until(SOON, "somebody who asks for one right name", served).await;
+    wait_until("somebody who asks for one right name", served).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -175,7 +175,7 @@ async fn clients_from_outside_reach_services_by_routes() {
     };
     let east = &edge.east;
     let forged = ["-H", "X-Forwarded-For: 1.2.3.4", "-H", "X-Forwarded-Client-Cert: URI=spiffe://forged"];
-    wait_until(SOON, "a route", async || curl(east, "www.example.com", "/app/", &[]).await.contains(" 200")).await;
+    wait_until("a route", async || curl(east, "www.example.com", "/app/", &[]).await.contains(" 200")).await;
     for version in ["--http1.1", "--http2"] {
         let answer = curl(east, "www.example.com", "/app/x%2Fy/../z?q=%2e", &[&[version], &forged[..]].concat()).await;
         let lower = answer.to_lowercase();
@@ -236,8 +236,7 @@ async fn clients_from_outside_reach_services_by_routes() {
     fs::write(east.path("tls/b.key"), "broken").expect("written");
     certify_in(east, "a", "DNS:www.example.com,DNS:www.example.net").await;
     assert!(curl(east, "www.example.com", "/app", &[]).await.contains(" 200"));
-    wait_until(SOON, "the new certificate", async || curl(east, "www.example.net", "/", &[]).await.contains(" 404"))
-        .await;
+    wait_until("the new certificate", async || curl(east, "www.example.net", "/", &[]).await.contains(" 404")).await;
     assert!(curl(east, "shop.example.org", "/", &[]).await.contains(" 404"), "the last good one is shown");
 }
 
@@ -262,7 +261,7 @@ async fn a_route_passes_tls_through() {
     east.write("vault.yaml", &format!("{service}---\n{route}"));
     // Nobody else has this certificate.
     let own = ["--cacert", &certificate, "--no-insecure"];
-    wait_until(SOON, "the route", async || curl(east, host, "/", &own).await.contains("s_server")).await;
+    wait_until("the route", async || curl(east, host, "/", &own).await.contains("s_server")).await;
     assert!(
         curl(east, "www.example.com", "/app/", &[]).await.contains(" 200"),
         "the gateway terminates TLS for other hosts"
@@ -279,7 +278,7 @@ async fn behind_a_load_balancer_the_proxy_header_names_the_client() {
     let its_address = east.host(BALANCER).to_string();
     let through = format!("www.example.com:{HTTPS}:{its_address}:{HTTPS}");
     let served = async || curl(east, "www.example.com", "/app/", &[]).await.contains(" 200");
-    wait_until(SOON, "a route", served).await;
+    wait_until("a route", served).await;
     for version in ["--http1.1", "--http2"] {
         let args = [version, "--connect-to", &through, "-H", "X-Forwarded-For: 1.2.3.4"];
         let answer = curl(east, "www.example.com", "/app/", &args).await;
@@ -319,10 +318,8 @@ async fn hosts_outside_may_be_called_if_they_are_listed() {
     if curl(&["http://api.example.com/"]).await.is_none() {
         return skip("hosts outside need curl");
     }
-    wait_until(SOON, "the entry", async || {
-        curl(&["http://api.example.com/"]).await.is_some_and(|a| a.contains(" 200"))
-    })
-    .await;
+    wait_until("the entry", async || curl(&["http://api.example.com/"]).await.is_some_and(|a| a.contains(" 200")))
+        .await;
     let secret = "X-Forwarded-Client-Cert: URI=spiffe://us-east.acme.mesh/ns/shop/sa/x";
     let answer = curl(&["-H", secret, "http://api.example.com/pay?a=b"]).await.expect("curl runs");
     assert!(answer.contains("GET /pay?a=b HTTP/1.1") && answer.contains("Host: api.example.com\n"), "{answer}");
@@ -342,7 +339,7 @@ async fn hosts_outside_may_be_called_if_they_are_listed() {
         assert!(answer.contains(expected), "{args:?}: {answer}");
     }
     east.remove("outside.yaml");
-    wait_until(SOON, "the entry to be gone", async || {
+    wait_until("the entry to be gone", async || {
         curl(&["http://api.example.com/"]).await.is_some_and(|answer| answer.contains(" 403"))
     })
     .await;

@@ -4,13 +4,13 @@ use std::fs;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{HANG_GUARD, wait_until};
 use rustix::process::{Pid, Resource, Rlimit, getrlimit, prlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::federation::{Cluster, SOON, host, port, resident, start};
+use crate::federation::{Cluster, host, port, resident, start};
 use crate::workload::{HTTP, Workload, answers_from};
 
 /// File descriptors that a gateway has left at first.
@@ -36,7 +36,7 @@ async fn ask(connection: &mut TcpStream, service: &str) -> String {
     let request = format!("GET http://{name}:{HTTP}/ HTTP/1.1\r\nhost: {name}:{HTTP}\r\n\r\n");
     connection.write_all(request.as_bytes()).await.expect("it is open");
     let mut head = [0; 1024];
-    let len = timeout(SOON, connection.read(&mut head)).await.expect("an answer").expect("an answer");
+    let len = timeout(HANG_GUARD, connection.read(&mut head)).await.expect("an answer").expect("an answer");
     String::from_utf8_lossy(&head[..len]).into_owned()
 }
 
@@ -64,14 +64,14 @@ async fn a_gateway_without_file_descriptors_serves_open_connections_and_recovers
     let most = descriptors(pid) + LEFT;
     let had = limit(pid, most);
     let crowd = crowd(east.at(port::EGRESS)).await;
-    wait_until(SOON, "the last descriptor to be taken", async || descriptors(pid) >= most).await;
+    wait_until("the last descriptor to be taken", async || descriptors(pid) >= most).await;
     println!("{} connections were opened; the gateway has {} descriptors", crowd.len(), descriptors(pid));
     // An existing client is still served, because that needs no new connection.
     assert!(ask(&mut before, "reviews").await.starts_with("HTTP/1.1 200"));
 
     // Once they close, everything works again: connections, the registry's disk, the gateway's own state.
     drop(crowd);
-    wait_until(SOON, "the admin socket to answer", async || east.cli(["status"]).await.status.success()).await;
+    wait_until("the admin socket to answer", async || east.cli(["status"]).await.status.success()).await;
     east.token("--workload", "shop/reviews", "1h").await;
     answers_from(east.at(port::EGRESS), "reviews", "us-east").await;
     let pid = Pid::from_raw(i32::try_from(pid).expect("a process id")).expect("a process id");

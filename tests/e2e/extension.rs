@@ -19,11 +19,11 @@ use hyper::client::conn::http1 as client;
 use hyper::server::conn::http1 as server;
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use isthmus_tests::harness::{Process, Spawn, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, Process, Spawn, wait_until};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
-use crate::federation::{Cluster, SOON, host, start};
+use crate::federation::{Cluster, host, start};
 use crate::interop::installed;
 use crate::workload::{Client, HTTP, Mesh, Offer, manifests, sidecar};
 
@@ -87,9 +87,10 @@ pub(crate) async fn ask(to: SocketAddr, method: Method, path: &str, header: (&st
         .header(header.0, header.1)
         .body(body)
         .expect("valid");
-    let answered = timeout(SOON, sender.send_request(request)).await.expect("an answer in time");
+    let answered = timeout(HANG_GUARD, sender.send_request(request)).await.expect("an answer in time");
     let (parts, body) = answered.expect("an answer").into_parts();
-    let body = timeout(SOON, body.collect()).await.expect("a whole body in time").expect("a whole body").to_bytes();
+    let body =
+        timeout(HANG_GUARD, body.collect()).await.expect("a whole body in time").expect("a whole body").to_bytes();
     Answer {
         status: parts.status.as_u16(),
         headers: shown(&parts.headers),
@@ -119,10 +120,8 @@ impl Shop {
         let client = Client::run(&east, "productpage", CLIENT).await;
         east.sees("echo", east.name, 1).await;
         east.sees("judge", east.name, 1).await;
-        wait_until(SOON, "the application to answer", async || {
-            get(client.outbound(), ("x-a", "b")).await.status == 200
-        })
-        .await;
+        wait_until("the application to answer", async || get(client.outbound(), ("x-a", "b")).await.status == 200)
+            .await;
         Self { east, client, sidecar }
     }
 }
@@ -169,6 +168,6 @@ pub(crate) async fn envoy(
     let arguments = ["-c", "envoy.yaml", "--concurrency", "1", "--base-id", &base, "-l", "error"];
     let process = Spawn::new("envoy", &binary).args(arguments).start(directory).expect("it runs");
     let address = SocketAddr::from(([127, 0, 0, 1], port));
-    wait_until(SOON, "Envoy to listen", async || TcpStream::connect(address).await.is_ok()).await;
+    wait_until("Envoy to listen", async || TcpStream::connect(address).await.is_ok()).await;
     Some((process, address))
 }

@@ -4,7 +4,6 @@ use std::fs;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
-use std::time::Duration;
 
 use isthmus_tests::harness::dns::{self, Answer, RecordType};
 pub(crate) use isthmus_tests::harness::resident;
@@ -19,8 +18,6 @@ pub(crate) fn binary() -> &'static str {
 }
 /// The federation's domain.
 pub(crate) const DOMAIN: &str = "acme.mesh";
-/// The deadline for anything that is expected to happen. Only a failing test waits that long.
-pub(crate) const SOON: Duration = Duration::from_secs(30);
 /// The gateway's host number in its cluster's block.
 const GATEWAY_HOST: u8 = 1;
 
@@ -193,7 +190,7 @@ impl Cluster {
     /// Stops the gateway gracefully, and waits until it is ready again.
     pub(crate) async fn restart(&mut self) {
         self.process().terminate().expect("it ran");
-        assert!(self.process().wait(SOON).await.success());
+        assert!(self.process().wait().await.success());
         self.start(None);
         self.ready().await;
     }
@@ -201,14 +198,14 @@ impl Cluster {
     /// Sets the stopped gateway's registry aside with `registry discard`.
     pub(crate) async fn discard_registry(&self) {
         let mut discard = self.spawn("discard", ["registry", "discard", "--config", "gateway.yaml"]);
-        let status = discard.wait(SOON).await;
+        let status = discard.wait().await;
         assert!(status.success(), "{}", discard.stderr());
     }
 
     /// Waits until the gateway is ready.
     pub(crate) async fn ready(&self) {
         let what = format!("the gateway of {} to be ready", self.name);
-        wait_until(SOON, &what, async || is_ok(self.at(port::READINESS)).await).await;
+        wait_until(&what, async || is_ok(self.at(port::READINESS)).await).await;
     }
 
     /// Runs `isthmus` against the gateway's admin socket.
@@ -236,7 +233,7 @@ impl Cluster {
     /// Waits until the federation survives this, as `isthmus status` puts it, and there are no problems.
     pub(crate) async fn survives(&self, line: &str) {
         let says = |status: Value| status["survives"] == line && status["problems"] == 0;
-        wait_until(SOON, &format!("{} to survive {line}", self.name), async || {
+        wait_until(&format!("{} to survive {line}", self.name), async || {
             self.admin("/v1/status").await.is_some_and(says)
         })
         .await;
@@ -250,9 +247,9 @@ impl Cluster {
         sibling
     }
 
-    /// `isthmus status`.
+    /// The JSON of `isthmus status`, from the admin API: many tests poll it.
     pub(crate) async fn status(&self) -> Value {
-        self.ask(["status"]).await
+        self.admin("/v1/status").await.expect("the gateway answers")
     }
 
     /// A route of the admin API; `None` while nobody answers.
@@ -296,7 +293,7 @@ impl Cluster {
     pub(crate) async fn vip(&self, service: &str) -> IpAddr {
         let what = format!("{service} to have an address in {}", self.name);
         let name = host(service);
-        wait_for(SOON, &what, async || {
+        wait_for(&what, async || {
             let answer = dns::query(self.at(port::DNS), &name, RecordType::A).await.ok()?;
             answer.addresses().first().copied()
         })
@@ -306,7 +303,7 @@ impl Cluster {
     /// Waits until the service has that many ready instances in `cluster`, as this gateway sees it.
     pub(crate) async fn sees(&self, service: &str, cluster: &str, ready: u64) {
         let what = format!("{} to see {ready} of {service} in {cluster}", self.name);
-        wait_until(SOON, &what, async || self.instances(service, cluster).await == Some(ready)).await;
+        wait_until(&what, async || self.instances(service, cluster).await == Some(ready)).await;
     }
 
     async fn instances(&self, service: &str, cluster: &str) -> Option<u64> {
@@ -351,7 +348,7 @@ pub(crate) async fn federate(clusters: &mut [Cluster]) {
 /// Waits until a gateway reaches that many clusters and sees the expected number of voters.
 pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
     let what = format!("{} to see {clusters} clusters and their voters", cluster.name);
-    wait_until(SOON, &what, async || {
+    wait_until(&what, async || {
         let Some(status) = cluster.admin("/v1/status").await else { return false };
         let [voters, learners] =
             ["voters", "learners"].map(|list| status["registry"][list].as_array().map_or(0, Vec::len));

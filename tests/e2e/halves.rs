@@ -12,7 +12,7 @@ use isthmus_tests::skip;
 use isthmus_tests::wan::RoutedWan;
 use tokio::runtime::Builder;
 
-use crate::federation::{Cluster, SOON, federate, host, settled};
+use crate::federation::{Cluster, federate, host, settled};
 use crate::load::Load;
 use crate::registry::{agreed, mint};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, manifests};
@@ -67,7 +67,7 @@ async fn one_agrees(halves: &mut [Half<'_>; 2]) -> BTreeSet<String> {
         [one, other]
     };
     let mut minted = BTreeSet::new();
-    wait_until(SOON, "a half to agree on something", async || {
+    wait_until("a half to agree on something", async || {
         let (one, other) = tokio::join!(write(&halves[0]), write(&halves[1]));
         minted.extend(one.into_iter().chain(other).flatten());
         !minted.is_empty()
@@ -75,7 +75,7 @@ async fn one_agrees(halves: &mut [Half<'_>; 2]) -> BTreeSet<String> {
     .await;
     println!("the halves are apart; one of them agreed on {} writes within {:?}", minted.len(), parted.elapsed());
     let stale = async |half: &Half<'_>| half.caller.status().await["registry"]["stale_for_ms"].as_u64().is_some();
-    wait_until(SOON, "a half to say that it is without a quorum", async || {
+    wait_until("a half to say that it is without a quorum", async || {
         stale(&halves[0]).await || stale(&halves[1]).await
     })
     .await;
@@ -110,7 +110,7 @@ async fn halves(wan: &RoutedWan) {
     wan.part(&one, &other);
     for cluster in &clusters {
         let what = format!("{} to see the other half gone", cluster.name);
-        wait_until(SOON, &what, async || cluster.status().await["clusters"]["down"] == 2).await;
+        wait_until(&what, async || cluster.status().await["clusters"]["down"] == 2).await;
     }
     for (load, half) in loads.iter().zip(&halves) {
         load.goes_on(SOME).await;
@@ -135,7 +135,7 @@ async fn halves(wan: &RoutedWan) {
     let healed = Instant::now();
     for cluster in &clusters {
         settled(cluster, clusters.len()).await;
-        wait_until(SOON, "all to have what both halves wrote", async || {
+        wait_until("all to have what both halves wrote", async || {
             known(cluster).await && agreed(cluster).await.0.is_superset(&minted)
         })
         .await;

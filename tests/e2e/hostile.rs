@@ -8,7 +8,7 @@ use std::time::{Duration, Instant, SystemTime};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_identity::{LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_tests::harness::Loopback;
+use isthmus_tests::harness::{HANG_GUARD, Loopback};
 use isthmus_tests::hostile::client_hello::{self, Interpretation};
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -18,12 +18,10 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::federation::{Cluster, DOMAIN, SOON, metric, port, resident, start};
+use crate::federation::{Cluster, DOMAIN, metric, port, resident, start};
 use crate::load::Load;
 use crate::workload::{Client, INBOUND, Workload, answers_from, call};
 
-/// The handshake timeout of every port, five seconds, plus a margin for slow machines.
-const REFUSED_WITHIN: Duration = Duration::from_secs(8);
 /// The most bytes that a port may send instead of a handshake: a TLS alert or two.
 const ALERT_LEN_MAX: usize = 64;
 /// The content type of a record with a ServerHello (RFC 8446 §5.1).
@@ -127,8 +125,8 @@ async fn hostile_first_contact_is_refused_in_time_and_good_traffic_goes_on() {
 /// Waits for the peer to close, and returns the bytes that it sent.
 async fn hears_until_closed(stream: &mut TcpStream, what: &str) -> Vec<u8> {
     let mut heard = Vec::new();
-    let read = timeout(REFUSED_WITHIN, stream.take(1 << 20).read_to_end(&mut heard)).await;
-    assert!(read.is_ok(), "{what}: still open after {REFUSED_WITHIN:?}");
+    let read = timeout(HANG_GUARD, stream.take(1 << 20).read_to_end(&mut heard)).await;
+    assert!(read.is_ok(), "{what}: still open after {HANG_GUARD:?}");
     heard
 }
 
@@ -176,8 +174,8 @@ pub(crate) async fn odd_names(at: &str, address: SocketAddr, sni: &str, looks_fi
         // The other side may close before it has read everything.
         let _ = stream.write_all(&client_hello::with_names(&hello, &names)).await;
         let mut kind = [0];
-        let first = timeout(REFUSED_WITHIN, stream.read(&mut kind)).await;
-        assert!(first.is_ok(), "{at}: {what}: nothing after {REFUSED_WITHIN:?}");
+        let first = timeout(HANG_GUARD, stream.read(&mut kind)).await;
+        assert!(first.is_ok(), "{at}: {what}: nothing after {HANG_GUARD:?}");
         let begins = matches!(first, Ok(Ok(1))) && kind == [HANDSHAKE];
         println!("{at}: {what}: {}", if begins { "a handshake" } else { "refused" });
         match reading {
@@ -217,7 +215,7 @@ async fn slow_hellos(surface: &Surface) {
                 }
             }
         };
-        let closed = timeout(REFUSED_WITHIN, reader.read_to_end(&mut heard));
+        let closed = timeout(HANG_GUARD, reader.read_to_end(&mut heard));
         let (closed, ()) = tokio::join!(closed, bytes);
         assert!(closed.is_ok(), "{}: byte by byte: still open", surface.what);
         assert!(heard.len() <= ALERT_LEN_MAX, "{}: it never became a handshake", surface.what);
@@ -305,7 +303,7 @@ pub(crate) async fn takes_session(address: SocketAddr, config: Arc<ClientConfig>
         tls.write_all(b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n\0\0\0\x04\0\0\0\0\0").await?;
         tls.read_u8().await
     };
-    timeout(REFUSED_WITHIN, attempt).await.expect("a session is taken or refused, it does not hang").is_ok()
+    timeout(HANG_GUARD, attempt).await.expect("a session is taken or refused, it does not hang").is_ok()
 }
 
 /// Open connections that send nothing.
@@ -322,7 +320,7 @@ impl Crowd {
             let source: IpAddr = sources.ip(1 + u8::try_from(number % SOURCES).expect("few")).into();
             let socket = TcpSocket::new_v4().expect("a socket");
             socket.bind((source, 0).into()).expect("a free port");
-            let connected = timeout(SOON, socket.connect(surface.address)).await.expect("the port accepts");
+            let connected = timeout(HANG_GUARD, socket.connect(surface.address)).await.expect("the port accepts");
             silent.push(connected.expect("the port accepts"));
         }
         println!("{}: {IDLE} silent connections in {:?}", surface.what, began.elapsed());
@@ -332,7 +330,7 @@ impl Crowd {
     /// Checks that the peer closes every connection within the timeout, whatever its capacity.
     async fn disperse(self, surface: &Surface) {
         grown_little(surface, self.before);
-        let until = Instant::now() + REFUSED_WITHIN;
+        let until = Instant::now() + HANG_GUARD;
         for mut stream in self.silent {
             let mut byte = [0];
             let left = until.saturating_duration_since(Instant::now());

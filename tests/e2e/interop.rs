@@ -17,13 +17,13 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::LazyLock;
 
-use isthmus_tests::harness::{Process, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, Process, wait_until};
 use isthmus_tests::skip;
 use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::timeout;
 
-use crate::federation::{Cluster, SOON, host, port, start};
+use crate::federation::{Cluster, host, port, start};
 use crate::workload::{Client, INBOUND, service_export, sidecar};
 
 /// The host numbers of the server and the client in their clusters' blocks.
@@ -95,7 +95,7 @@ impl Pair {
         let server = serve(west.directory(), address);
         for port in ports {
             let what = format!("{service} to listen on {}", port.at);
-            wait_until(SOON, &what, async || TcpStream::connect((address, port.at)).await.is_ok()).await;
+            wait_until(&what, async || TcpStream::connect((address, port.at)).await.is_ok()).await;
         }
         west.write("service.yaml", &manifest(service, ports, address));
         let sidecar = sidecar(&west, service, address, "").await;
@@ -104,7 +104,7 @@ impl Pair {
         let vip = east.vip(service).await;
         for port in ports {
             let what = format!("port {} of the virtual address", port.number);
-            wait_until(SOON, &what, async || TcpStream::connect((vip, port.number)).await.is_ok()).await;
+            wait_until(&what, async || TcpStream::connect((vip, port.number)).await.is_ok()).await;
         }
         Self { east, west, client, vip, server, _sidecar: sidecar }
     }
@@ -157,7 +157,7 @@ async fn run<T: AsRef<OsStr>>(program: &Path, args: impl IntoIterator<Item = T>,
     for name in ["http_proxy", "https_proxy", "grpc_proxy", "all_proxy", "no_proxy"] {
         command.env_remove(name).env_remove(name.to_uppercase());
     }
-    let output = timeout(SOON, command.envs(env.iter().cloned()).output()).await;
+    let output = timeout(HANG_GUARD, command.envs(env.iter().cloned()).output()).await;
     let output = output.expect("a client ends soon").expect("an installed program runs");
     Ended {
         success: output.status.success(),

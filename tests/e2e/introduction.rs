@@ -5,7 +5,7 @@ use std::fs;
 use isthmus_tests::harness::{http, wait_until};
 use serde_json::Value;
 
-use crate::federation::{Cluster, SOON, metric, start, text};
+use crate::federation::{Cluster, metric, start, text};
 use crate::workload::{Client, Workload, answers_from, call};
 
 fn own_uid() -> u32 {
@@ -24,7 +24,7 @@ async fn a_sidecar_is_the_workload_of_the_user_that_it_runs_as_and_no_token_is_n
     let _reviews = Workload::exported(&east, "reviews", 20).await;
     let client = Client::of_own_user(&east, "us-east.sock", "productpage", 30);
     let what = "the sidecar to be ready";
-    wait_until(SOON, what, async || client.is_ready().await).await;
+    wait_until(what, async || client.is_ready().await).await;
     answers_from(client.outbound(), "reviews", "us-east").await;
     let story = call(client.outbound(), "reviews").await.expect("answered");
     assert_eq!(story["caller"], "spiffe://us-east.acme.mesh/ns/shop/sa/productpage");
@@ -33,7 +33,7 @@ async fn a_sidecar_is_the_workload_of_the_user_that_it_runs_as_and_no_token_is_n
     east.crash().await;
     east.start(None);
     east.ready().await;
-    wait_until(SOON, "the sidecar to be attached again", async || {
+    wait_until("the sidecar to be attached again", async || {
         metric(client.status(), "isthmus_agent_attached", "").await == Some(1.0)
     })
     .await;
@@ -46,7 +46,7 @@ async fn a_user_that_is_not_listed_gets_nothing_over_the_socket() {
     east.ready().await;
     let stranger = Client::of_own_user(&east, "us-east.sock", "productpage", 30);
     let refusal = format!("user {} is no workload: see `control_socket.workloads`", own_uid());
-    wait_until(SOON, "the refusal", async || {
+    wait_until("the refusal", async || {
         http::get(stranger.status(), "/readyz").await.is_ok_and(|answer| answer.body.contains(&refusal))
     })
     .await;
@@ -56,7 +56,7 @@ async fn a_user_that_is_not_listed_gets_nothing_over_the_socket() {
     fs::create_dir_all(second.path("data")).expect("a directory");
     std::os::unix::fs::symlink(east.path("us-east.sock"), second.path("us-west.sock")).expect("linked");
     second.start(None);
-    let status = second.process().wait(SOON).await;
+    let status = second.process().wait().await;
     assert!(!status.success());
     let stderr = second.process().stderr();
     assert!(stderr.contains("control_socket: another process answers on"), "{stderr}");
@@ -74,12 +74,12 @@ async fn a_revoked_token_ends_the_streams_and_renewals_of_its_sidecars() {
     let id = text(&token["id"]);
     assert!(east.cli(["token", "revoke", &id]).await.status.success());
     let refusal = format!("the workload token {id} was revoked");
-    wait_until(SOON, "the stream to end", async || by_token.log().contains(&refusal)).await;
+    wait_until("the stream to end", async || by_token.log().contains(&refusal)).await;
     assert_eq!(metric(by_token.status(), "isthmus_agent_attached", "").await, Some(0.0));
     // Its certificate stays valid until it expires: the registry does not know its key.
     call(by_token.outbound(), "reviews").await.expect("answered");
 
     by_token.restart(&east).await;
-    wait_until(SOON, "the token to be refused", async || by_token.log().contains("was revoked")).await;
+    wait_until("the token to be refused", async || by_token.log().contains("was revoked")).await;
     assert!(!by_token.is_ready().await);
 }

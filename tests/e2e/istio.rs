@@ -12,10 +12,10 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use isthmus_tests::harness::{Process, Spawn};
+use isthmus_tests::harness::{HANG_GUARD, Process, Spawn};
 
 use crate::edge::{certify, certify_in, run};
-use crate::federation::{Cluster, SOON, federate, host};
+use crate::federation::{Cluster, federate, host};
 use crate::workload::{Client, HTTP, Mesh, Offer, manifests, sidecar};
 
 const INGRESS: u16 = 8080;
@@ -72,7 +72,7 @@ pub(crate) async fn until(what: &str, expected: &[&str], ask: impl AsyncFn() -> 
         if expected.iter().all(|part| answer.contains(part)) {
             return;
         }
-        assert!(began.elapsed() < SOON, "{what}\nexpected {expected:?}, and got:\n{answer}");
+        assert!(began.elapsed() < HANG_GUARD, "{what}\nexpected {expected:?}, and got:\n{answer}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
 }

@@ -8,7 +8,7 @@ use isthmus_tests::harness::{Loopback, Process, wait_until};
 use isthmus_tests::wan::{Direction, Link, Shape};
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, SOON, port, settled, start, text};
+use crate::federation::{Cluster, DOMAIN, port, settled, start, text};
 
 /// The delay of a join's response, so that a test can crash the joiner before it arrives.
 const ANSWER_DELAY: Duration = Duration::from_millis(700);
@@ -21,7 +21,7 @@ fn parse(token: &str) -> BearerToken {
 async fn refused(config: &str, cluster: &Cluster, token: &str) -> (Option<i32>, String) {
     fs::write(cluster.path("gateway.yaml"), config).expect("written");
     let mut process = cluster.spawn("refused", ["gateway", "--config", "gateway.yaml", "--join", token]);
-    let status = process.wait(SOON).await;
+    let status = process.wait().await;
     let stderr = process.stderr();
     fs::remove_file(cluster.path("refused.stderr")).expect("written");
     (status.code(), stderr)
@@ -56,7 +56,7 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
     let mut north = Cluster::new("ap-north", "");
     north.start(Some(&spent));
     settled(&north, 4).await;
-    wait_until(SOON, "the token to expire", async || {
+    wait_until("the token to expire", async || {
         state_of(&east, &text(&expired["id"])).await.as_deref() == Some("expired")
     })
     .await;
@@ -161,7 +161,7 @@ async fn a_member_starts_again_whatever_token_it_is_given() {
         settled(&west, 2).await;
         assert_eq!(west.status().await["registry"]["node"], node);
     }
-    west.process().wait_for_output(SOON, "the token is not needed").await;
+    west.process().wait_for_output("the token is not needed").await;
     assert_eq!(state_of(&east, &parse(&used).id.to_string()).await.as_deref(), Some("open"));
     assert_eq!(east.revision().await, before + 1, "only the token's own entry");
 }
@@ -188,7 +188,7 @@ async fn a_join_that_is_killed_half_way_is_finished_by_the_same_token() {
     // Kill the joiner after the redemption is committed, while the response is in flight.
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&slow.to_string()));
-    wait_until(SOON, "the token to be used", async || state_of(&east, &id).await.as_deref() == Some("used")).await;
+    wait_until("the token to be used", async || state_of(&east, &id).await.as_deref() == Some("used")).await;
     west.crash().await;
     assert!(west.path("data/identity.next").exists() && !west.path("data/node.json").exists(), "killed half way");
 
@@ -209,7 +209,7 @@ async fn a_join_that_is_killed_half_way_is_finished_by_the_same_token() {
         let mut joiner = Cluster::new(name, "");
         joiner.start(Some(&token));
         // The key exists only briefly, so the next stage is accepted too.
-        wait_until(SOON, file, async || joiner.path(file).exists() || joiner.path("data/node.json").exists()).await;
+        wait_until(file, async || joiner.path(file).exists() || joiner.path("data/node.json").exists()).await;
         joiner.crash().await;
         joiner.start(Some(&token));
         joiner.ready().await;
@@ -227,7 +227,7 @@ async fn a_joiner_waits_for_a_contact_that_is_not_up_yet() {
     // The joiner logs what it waits for, and does not give up.
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&token));
-    west.process().wait_for_output(SOON, "still waiting for a contact to answer the join").await;
+    west.process().wait_for_output("still waiting for a contact to answer the join").await;
     assert!(is_running(west.process()));
     east.start(None);
     settled(&west, 2).await;

@@ -28,10 +28,9 @@ mod steering;
 mod tenancy;
 
 use std::process::Stdio;
-use std::time::Duration;
 
 use futures_util::future::select_all;
-use isthmus_tests::harness::{wait_for, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, wait_for, wait_until};
 use isthmus_tests::skip;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
@@ -41,11 +40,6 @@ use tokio::time::timeout;
 
 use crate::federation::host;
 use crate::workload::service_export;
-
-/// How long anything may take on busy machines.
-const SOON: Duration = Duration::from_secs(180);
-/// The longest run of a command. Many of kubectl's have no limit of their own, and one that hangs would stop all tests.
-const COMMAND_WITHIN: Duration = Duration::from_secs(300);
 
 /// A Service whose pod answers with the headers that it gets, and a client's pod.
 const REVIEWS: &str = r#"
@@ -244,7 +238,7 @@ impl Kubernetes {
         let mut command = self.command(program, args);
         let mut running = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("it is installed");
         running.stdin.take().expect("piped").write_all(input.as_bytes()).await.expect("read");
-        let output = timeout(COMMAND_WITHIN, running.wait_with_output()).await;
+        let output = timeout(HANG_GUARD, running.wait_with_output()).await;
         let output = output.map_err(|_| &command).expect("it ends in time").expect("it ran");
         assert!(output.status.success(), "{command:?}");
         String::from_utf8(output.stdout).expect("text")
@@ -334,7 +328,7 @@ impl Kubernetes {
 
     /// The address of `books/reviews` for pods without a sidecar.
     async fn imported(&self) -> String {
-        wait_for(SOON, "a ServiceImport", async || {
+        wait_for("a ServiceImport", async || {
             let objects = self.kubectl(["-n", "books", "get", "serviceimports", "-o", "name"], "").await;
             if !objects.contains("reviews") {
                 return None;
@@ -349,7 +343,7 @@ impl Kubernetes {
     async fn wait_for_condition(&self, kind: &str) {
         let path = format!(".status.conditions[?(@.type==\"{kind}\")].status");
         let holds = async || self.get("books", "serviceexport/reviews", &path).await == "True";
-        wait_until(SOON, kind, holds).await;
+        wait_until(kind, holds).await;
     }
 
     /// Creates the namespaces, empty, and the kinds of other projects.

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
 
-use crate::federation::{SOON, text};
+use crate::federation::text;
 use crate::workload::call;
 
 /// Concurrent clients. Each sends its next request when the last is answered, but not before its turn.
@@ -69,14 +69,14 @@ impl Load {
     pub(crate) async fn reaches(&self, cluster: &str) {
         let from = Instant::now();
         let what = format!("traffic to reach {cluster}");
-        wait_until(SOON, &what, async || self.any_since(from, |sample| sample.outcome.as_deref() == Ok(cluster))).await;
+        wait_until(&what, async || self.any_since(from, |sample| sample.outcome.as_deref() == Ok(cluster))).await;
     }
 
     /// Waits until that many requests that began from now on have ended, so that a change had its effect on
     /// them.
     pub(crate) async fn goes_on(&self, requests: usize) {
         let from = Instant::now();
-        wait_until(SOON, "traffic to go on", async || {
+        wait_until("traffic to go on", async || {
             let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
             samples.iter().filter(|sample| sample.began >= from).count() >= requests
         })
@@ -86,7 +86,7 @@ impl Load {
     /// Waits until that many consecutive requests were answered by clusters other than `cluster`.
     pub(crate) async fn leaves(&self, cluster: &str, requests: usize) {
         let what = format!("traffic to leave {cluster}");
-        wait_until(SOON, &what, async || {
+        wait_until(&what, async || {
             let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
             let last = samples.iter().rev().take(requests);
             last.filter(|sample| matches!(&sample.outcome, Ok(by) if by != cluster)).count() == requests

@@ -4,13 +4,13 @@ use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
-use isthmus_tests::harness::{Process, Spawn, wait_for, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, Process, Spawn, wait_for, wait_until};
 use isthmus_tests::skip;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
-use crate::federation::{Cluster, SOON, federate, metric, port};
+use crate::federation::{Cluster, federate, metric, port};
 use crate::workload::{Client, Workload, answers_from};
 
 /// The load balancer's host number in its cluster's block.
@@ -29,7 +29,7 @@ async fn balance(cluster: &Cluster, option: &str) -> Option<Process> {
     fs::write(cluster.path("haproxy.cfg"), config).expect("written");
     let args = ["-db", "-f", "haproxy.cfg"];
     let process = Spawn::new("haproxy", Path::new("haproxy")).args(args).start(cluster.directory()).ok()?;
-    wait_until(SOON, "HAProxy to listen", async || TcpStream::connect(at).await.is_ok()).await;
+    wait_until("HAProxy to listen", async || TcpStream::connect(at).await.is_ok()).await;
     Some(process)
 }
 
@@ -48,7 +48,7 @@ async fn is_turned_away(source: Ipv4Addr, to: SocketAddr, words: &[u8]) {
     socket.bind((source, 0).into()).expect("a loopback address");
     let mut stream = socket.connect(to).await.expect("connected");
     stream.write_all(words).await.expect("written");
-    let heard = timeout(SOON, stream.read(&mut [0; 64])).await.expect("it is closed");
+    let heard = timeout(HANG_GUARD, stream.read(&mut [0; 64])).await.expect("it is closed");
     assert!(matches!(heard, Ok(0) | Err(_)), "{heard:?}");
 }
 
@@ -71,7 +71,7 @@ async fn through_haproxy(option: &str) {
     // A connection from the load balancer's address must begin with a PROXY header.
     let balancer = east.host(BALANCER_HOST);
     is_turned_away(balancer, east.at(port::EAST_WEST), b"\x16\x03\x01\x00\x05\x01\x00\x00\x01\x03").await;
-    wait_for(SOON, "the missing header to be counted", async || count().await.filter(|now| *now > before)).await;
+    wait_for("the missing header to be counted", async || count().await.filter(|now| *now > before)).await;
     // A PROXY header from another address is not parsed.
     is_turned_away(east.host(40), east.at(port::EAST_WEST), b"PROXY TCP4 192.0.2.1 192.0.2.2 1 2\r\n").await;
     assert_eq!(count().await, Some(before + 1.0), "that is no TLS, and no missing header");
@@ -101,5 +101,5 @@ async fn the_log_names_the_client_and_not_the_load_balancer() {
     let client = east.host(41);
     let to = SocketAddr::from((east.host(BALANCER_HOST), port::EAST_WEST));
     is_turned_away(client, to, b"GET / HTTP/1.1\r\n\r\n").await;
-    east.process().wait_for_output(SOON, &format!("cannot be routed peer={client}:")).await;
+    east.process().wait_for_output(&format!("cannot be routed peer={client}:")).await;
 }

@@ -7,7 +7,7 @@ use isthmus_tests::harness::{http, wait_until};
 use serde_json::Value;
 
 use crate::catalog::problem;
-use crate::federation::{SOON, metric, port, resident, start, text};
+use crate::federation::{metric, port, resident, start, text};
 use crate::workload::{Client, Mesh, Offer, manifests, service_export};
 
 /// The most that the gateway may grow during the test: some megabytes of text, plus their parsed form.
@@ -68,7 +68,7 @@ async fn hostile_manifests_are_reported_and_take_nothing_down() {
         east.remove(&format!("{file}.yaml"));
     }
     east.write("reviews.yaml", &good);
-    wait_until(SOON, "every problem to be gone", async || east.status().await["problems"] == 0).await;
+    wait_until("every problem to be gone", async || east.status().await["problems"] == 0).await;
     assert_eq!(east.vip("reviews").await, vip);
 }
 
@@ -84,7 +84,7 @@ async fn a_service_without_instances_is_a_problem_once_it_is_called() {
     }
     for (name, way, count) in [("one", client.outbound(), 1), ("other", east.at(port::EGRESS), 2)] {
         let url = format!("http://{name}.shop.svc.cluster.local/");
-        wait_until(SOON, "the service to be known", async || {
+        wait_until("the service to be known", async || {
             http::get_via_proxy(way, &url).await.is_ok_and(|response| response.status == 503)
         })
         .await;
@@ -97,5 +97,5 @@ async fn a_service_without_instances_is_a_problem_once_it_is_called() {
     for name in ["one", "other"] {
         east.write(&format!("{name}.yaml"), &manifests(name, &[east.host(20)], Mesh::None, Offer::Private));
     }
-    wait_until(SOON, "the problems to be gone", async || east.status().await["problems"] == 0).await;
+    wait_until("the problems to be gone", async || east.status().await["problems"] == 0).await;
 }

@@ -3,12 +3,12 @@
 use std::time::{Duration, Instant};
 
 use isthmus_tests::harness::dns::RecordType;
-use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, http, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::federation::{Cluster, SOON, host, port, settled, start, text};
+use crate::federation::{Cluster, host, port, settled, start, text};
 use crate::load::Load;
 use crate::workload::{Client, TCP, Workload, answers_from, call};
 
@@ -28,7 +28,7 @@ async fn connected(proxy: std::net::SocketAddr, service: &str) -> TcpStream {
 /// Returns the time at which an idle connection is closed.
 async fn closed(mut stream: TcpStream) -> Instant {
     let mut byte = [0];
-    let read = timeout(SOON, stream.read(&mut byte)).await.expect("it ends");
+    let read = timeout(HANG_GUARD, stream.read(&mut byte)).await.expect("it ends");
     assert!(matches!(read, Ok(0) | Err(_)), "something was said: {byte:?}");
     Instant::now()
 }
@@ -60,10 +60,8 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
 
     // The fenced cluster is excluded: no names, no calls in either direction, no part in the registry.
     for cluster in [&east, &eu] {
-        wait_until(SOON, "the export to be gone", async || {
-            cluster.dig(&host("details"), RecordType::A).await.code == 3
-        })
-        .await;
+        wait_until("the export to be gone", async || cluster.dig(&host("details"), RecordType::A).await.code == 3)
+            .await;
     }
     assert!(call(of_east.outbound(), "details").await.is_err());
     assert!(call(of_west.outbound(), "reviews").await.is_err());
@@ -87,7 +85,7 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
     west.crash().await;
     let token = east.join_token("us-west").await;
     west.start(None);
-    wait_until(SOON, "the old data to be refused", async || call(of_west.outbound(), "reviews").await.is_err()).await;
+    wait_until("the old data to be refused", async || call(of_west.outbound(), "reviews").await.is_err()).await;
     west.crash().await;
     std::fs::remove_dir_all(west.path("data")).expect("emptied");
     west.start(Some(&token));
@@ -107,7 +105,7 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
 
 /// Waits until a gateway sees two clusters, both up, with a leader among them.
 async fn settled_without(cluster: &Cluster, gone: &str) {
-    wait_until(SOON, "the others to be well", async || {
+    wait_until("the others to be well", async || {
         let status = cluster.status().await;
         let voters = status["registry"]["voters"].as_array().cloned().unwrap_or_default();
         status["clusters"]["up"] == 2

@@ -7,7 +7,7 @@ use std::process::Command;
 use isthmus_tests::harness::wait_until;
 use isthmus_tests::skip;
 
-use crate::federation::{Cluster, SOON, copy, metric, port, settled, start, text};
+use crate::federation::{Cluster, copy, metric, port, settled, start, text};
 use crate::recovery::reports;
 use crate::workload::{Mesh, Offer, Workload, answers_from};
 
@@ -17,7 +17,7 @@ async fn the_only_voter_hands_its_vote_to_a_sibling_before_it_stops() {
     let second = first.add_gateway("gw-2").await;
     second.join_token("us-east").await;
     first.process().terminate().expect("it runs");
-    assert!(first.process().wait(SOON).await.success());
+    assert!(first.process().wait().await.success());
     second.add_gateway("gw-3").await;
 }
 
@@ -37,14 +37,11 @@ async fn a_gateway_is_found_at_a_new_address_without_a_quorum() {
     copy(&west.path("data"), &moved.path("data"));
     moved.start(None);
     answers_from(shop.at(port::EGRESS), "reviews", "us-west").await;
-    wait_until(SOON, "its first proposal to fail", async || {
-        moved.process().stderr().contains("address is not agreed yet")
-    })
-    .await;
+    wait_until("its first proposal to fail", async || moved.process().stderr().contains("address is not agreed yet"))
+        .await;
     east.start(None);
     let address = moved.at(port::EAST_WEST).to_string();
-    wait_until(SOON, "the new address", async || shop.ask(["cluster", "list"]).await.to_string().contains(&address))
-        .await;
+    wait_until("the new address", async || shop.ask(["cluster", "list"]).await.to_string().contains(&address)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -53,7 +50,7 @@ async fn a_running_gateway_is_replaced_only_on_purpose() {
     for cluster in ["us-east", "us-west"] {
         let mut namesake = Cluster::new(cluster, "");
         namesake.start(Some(&east.join_token(cluster).await));
-        assert!(!namesake.process().wait(SOON).await.success());
+        assert!(!namesake.process().wait().await.success());
         let log = namesake.process().stderr();
         assert!(log.contains("has a running gateway named gw-1") && log.contains("--replace"), "{log}");
     }
@@ -92,7 +89,7 @@ async fn a_full_disk_is_reported_and_the_registry_goes_on_when_it_has_space() {
     assert_eq!(metric(east.at(port::METRICS), "isthmus_outages", "").await, Some(1.0));
 
     fs::remove_file(disk.0.join("filler")).expect("there");
-    wait_until(SOON, "the problem to end", async || east.status().await["problems"] == 0).await;
+    wait_until("the problem to end", async || east.status().await["problems"] == 0).await;
     east.join_token("us-east").await;
     assert!(east.ask(["token", "list"]).await["tokens"].as_array().expect("a list").len() > written);
 }

@@ -12,7 +12,7 @@ use isthmus_tests::harness::{Loopback, wait_until};
 use isthmus_tests::wan::{Direction, Fault, Link, Shape};
 use tokio::time::interval;
 
-use crate::federation::{Cluster, SOON, federate, host, port, settled};
+use crate::federation::{Cluster, federate, host, port, settled};
 use crate::load::Load;
 use crate::registry::{agreed, mint};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, manifests};
@@ -88,10 +88,10 @@ impl Network {
         for cluster in &self.clusters {
             settled(cluster, self.clusters.len()).await;
             let what = format!("{} to have everything that was confirmed", cluster.name);
-            wait_until(SOON, &what, async || agreed(cluster).await.0.is_superset(minted)).await;
+            wait_until(&what, async || agreed(cluster).await.0.is_superset(minted)).await;
         }
         let [east, west, eu] = &self.clusters;
-        wait_until(SOON, "all replicas to be at the same revision", async || {
+        wait_until("all replicas to be at the same revision", async || {
             let (a, b, c) = (east.revision().await, west.revision().await, eu.revision().await);
             a == b && b == c
         })
@@ -116,13 +116,13 @@ async fn partitioned_clusters_serve_themselves_and_recover_within_seconds() {
     }
     for cluster in &network.clusters {
         let what = format!("{} to say that it is alone", cluster.name);
-        wait_until(SOON, &what, async || {
+        wait_until(&what, async || {
             let status = cluster.status().await;
             status["clusters"]["down"] == 2 && status["registry"]["stale_for_ms"].as_u64().is_some()
         })
         .await;
     }
-    wait_until(SOON, "a log to name who does not answer", async || {
+    wait_until("a log to name who does not answer", async || {
         let has_logged = |cluster: &Cluster| {
             cluster.gateway.as_ref().is_some_and(|gateway| gateway.stderr().contains("a gateway is down"))
         };
@@ -141,7 +141,7 @@ async fn partitioned_clusters_serve_themselves_and_recover_within_seconds() {
     let healed = network.heal().await;
     for cluster in &network.clusters {
         settled(cluster, network.clusters.len()).await;
-        wait_until(SOON, "what was written meanwhile to be agreed", async || {
+        wait_until("what was written meanwhile to be agreed", async || {
             cluster.dig(&host("ledger"), RecordType::A).await.addresses().len() == 1
         })
         .await;

@@ -15,7 +15,7 @@ use isthmus_tests::skip;
 use isthmus_tests::wan::RoutedWan;
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, SOON, port, text};
+use crate::federation::{Cluster, DOMAIN, port, text};
 use crate::workload::{Client, Mesh, Offer, Workload, call};
 
 /// Lets the test call a sidecar from the router.
@@ -38,7 +38,7 @@ async fn found(wan: &RoutedWan, extra: &str) -> Cluster {
 /// Starts a gateway with a token from `via`, and waits until it has the registry.
 async fn join(mut cluster: Cluster, via: &Cluster) -> Cluster {
     cluster.start(Some(&via.join_token(cluster.name).await));
-    wait_until(SOON, &format!("{} to have the registry", cluster.name), async || {
+    wait_until(&format!("{} to have the registry", cluster.name), async || {
         cluster.admin("/v1/status").await.is_some_and(|status| status["clusters"]["up"].as_u64() >= Some(2))
     })
     .await;
@@ -60,7 +60,7 @@ async fn listed(cluster: &Cluster, other: &str) -> Value {
 
 /// Waits until `cluster` reaches every gateway of `other` by `path`.
 async fn has_path(cluster: &Cluster, other: &str, path: &str) {
-    wait_until(SOON, &format!("the path from {} to {other} to be {path}", cluster.name), async || {
+    wait_until(&format!("the path from {} to {other} to be {path}", cluster.name), async || {
         let gateways = listed(cluster, other).await["gateways"].clone();
         gateways.as_array().is_some_and(|all| all.iter().all(|gateway| gateway["path"] == path))
     })
@@ -69,7 +69,7 @@ async fn has_path(cluster: &Cluster, other: &str, path: &str) {
 
 /// Waits for a problem that has all of `parts`, and returns it.
 async fn has_problem(cluster: &Cluster, parts: &[&str]) -> String {
-    wait_for(SOON, &format!("{} to have a problem with {parts:?}", cluster.name), async || {
+    wait_for(&format!("{} to have a problem with {parts:?}", cluster.name), async || {
         let problems = cluster.admin("/v1/problems").await?;
         let mut reasons = problems["problems"].as_array()?.iter().map(|problem| text(&problem["reason"]));
         reasons.find(|reason| parts.iter().all(|part| reason.contains(part)))
@@ -101,7 +101,7 @@ impl Site {
         for (proxy, caller) in callers {
             for Workload { service, .. } in &other.services {
                 let what = format!("{service} to answer {own}/{caller}");
-                let story = wait_for(SOON, &what, async || call(proxy, service).await.ok()).await;
+                let story = wait_for(&what, async || call(proxy, service).await.ok()).await;
                 assert_eq!(story["caller"], format!("{own}/{caller}"), "{story}");
             }
         }

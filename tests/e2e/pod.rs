@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::SocketAddr;
-use std::time::Duration;
 
 use isthmus_tests::harness::{Netns, Process, http, wait_for, wait_until};
 use isthmus_tests::skip;
@@ -13,8 +12,6 @@ use crate::federation::{Cluster, binary, host, port, start, text};
 use crate::redirect::{application, namespace};
 use crate::workload::{Client, HTTP, Mesh, Offer, manifests};
 
-/// A long deadline, because each query inside the namespace starts a process.
-const PATIENCE: Duration = Duration::from_secs(60);
 /// The addresses of the pod and of its node, in both families.
 const POD: [&str; 2] = ["10.9.0.2", "fd09::2"];
 const NODE: [&str; 2] = ["10.9.0.1", "fd09::1"];
@@ -40,14 +37,14 @@ impl Pod {
         run(&own, format!("{}; ip route add default via {}", link(POD), NODE[0]));
         let mut cluster = Cluster::new("us-east", "found: true").within(own.name());
         cluster.start(None);
-        cluster.process().wait_for_output(PATIENCE, "founded the federation").await;
+        cluster.process().wait_for_output("founded the federation").await;
         Some(Self { cluster, own, node })
     }
 
     /// Starts a sidecar that waits for its node's agent.
     async fn sidecar(&self) -> Process {
         let create = async || self.cluster.cli(["token", "create", "--workload", "shop/reviews"]).await;
-        wait_until(PATIENCE, "the admin socket", async || create().await.status.success()).await;
+        wait_until("the admin socket", async || create().await.status.success()).await;
         let token = text(&self.cluster.token("--workload", "shop/reviews", "1h").await["token"]);
         let config = format!(
             "token: {token}\ngateways: [\"{}\"]\nworkload_address: {}\nworkload_addresses: \"{}\"\n\
@@ -81,10 +78,10 @@ fn get(address: &str, port: u16, target: &str) -> String {
 async fn a_sidecar_starts_only_after_the_rules_and_notices_translated_addresses() {
     let Some(pod) = Pod::new().await else { return };
     let mut sidecar = pod.sidecar().await;
-    sidecar.wait_for_output(PATIENCE, "waiting until the node's agent").await;
+    sidecar.wait_for_output("waiting until the node's agent").await;
     assert!(!pod.is_ready());
     pod.redirect();
-    wait_until(PATIENCE, "the sidecar to start", async || pod.is_ready()).await;
+    wait_until("the sidecar to start", async || pod.is_ready()).await;
     assert!(!sidecar.stderr().contains("hostNamespaceOnly"));
     sidecar.kill9().await.expect("it ran");
 
@@ -96,7 +93,7 @@ async fn a_sidecar_starts_only_after_the_rules_and_notices_translated_addresses(
          }}"
     );
     pod.own.run("nft", &[&translation]).expect("rules");
-    pod.sidecar().await.wait_for_output(PATIENCE, "socketLB.hostNamespaceOnly=true").await;
+    pod.sidecar().await.wait_for_output("socketLB.hostNamespaceOnly=true").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -115,7 +112,7 @@ async fn both_address_families_pass_the_sidecar() {
     let _sidecar = pod.sidecar().await;
     let answers = async |netns: &Netns, script: String, status: &str| {
         let has_status = |answer: &String| answer.starts_with(&format!("HTTP/1.1 {status}"));
-        wait_for(PATIENCE, &script, async || netns.run("bash", &["-c", &script]).ok().filter(has_status)).await
+        wait_for(&script, async || netns.run("bash", &["-c", &script]).ok().filter(has_status)).await
     };
 
     let (gateway, url) = (cluster.at(port::EGRESS), format!("http://{}:{HTTP}/", host("reviews")));

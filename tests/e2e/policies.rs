@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::{http, wait_until};
 
-use crate::federation::{SOON, host, port, start};
+use crate::federation::{host, port, start};
 use crate::workload::{Client, HTTP, Workload, answers_from};
 
 /// A policy for `reviews`, with rules in flow YAML.
@@ -53,7 +53,7 @@ async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
         (policy("DENY", "{when: [{key: experimental.x, values: [a]}]}"), "/", [403, 403, 403]),
     ] {
         east.write("policy.yaml", &policy);
-        wait_until(SOON, &format!("{expected:?} with {policy}"), async || {
+        wait_until(&format!("{expected:?} with {policy}"), async || {
             [status(0, path).await, status(1, path).await, status(2, path).await] == expected
         })
         .await;

@@ -5,14 +5,14 @@ use std::fs;
 use isthmus_tests::harness::wait_until;
 use serde_json::Value;
 
-use crate::federation::{Cluster, SOON, copy, settled, start, text};
+use crate::federation::{Cluster, copy, settled, start, text};
 use crate::workload::{Mesh, Offer, manifests};
 
 /// Runs `isthmus registry recover`; its output is kept under `name`.
 async fn recover(cluster: &Cluster, name: &str, flags: &[&str]) -> (Option<i32>, String, Value) {
     let args = ["-o", "json", "registry", "recover", "--config", "gateway.yaml"];
     let mut recover = cluster.spawn(name, args.into_iter().chain(flags.iter().copied()));
-    let status = recover.wait(SOON).await;
+    let status = recover.wait().await;
     (status.code(), recover.stderr(), serde_json::from_str(&recover.stdout()).unwrap_or_default())
 }
 
@@ -32,7 +32,7 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
     assert_eq!(code, Some(1));
     assert!(why.contains("another gateway uses this data directory. The gateway must not run"), "{why}");
     west.process().terminate().expect("it runs");
-    assert!(west.process().wait(SOON).await.success());
+    assert!(west.process().wait().await.success());
 
     // The command prints its plan, and carries it out only with `--force`.
     let (code, why, printed) = recover(&west, "plan", &[]).await;
@@ -75,14 +75,14 @@ async fn a_voter_that_forgot_its_registry_takes_no_part_in_it_again() {
     fs::rename(&own, eu.path("own.redb")).expect("there");
     fs::copy(west.path("data/registry.redb"), &own).expect("copied");
     eu.start(None);
-    assert!(!eu.process().wait(SOON).await.success());
+    assert!(!eu.process().wait().await.success());
     assert!(eu.process().stderr().contains("is not the one that this gateway had"), "{}", eu.process().stderr());
     fs::remove_file(&own).expect("there");
 
     // The federation was not restored, so this voter's vote could lose entries that it had acknowledged.
     eu.discard_registry().await;
     eu.start(None);
-    wait_until(SOON, "it to be told", async || eu.process().stderr().contains("join again with a new token")).await;
+    wait_until("it to be told", async || eu.process().stderr().contains("join again with a new token")).await;
     east.join_token("ap-south").await;
     let registry = east.ask(["registry", "status"]).await;
     let lags = |replica: &&Value| replica["member"]["cluster"] == "eu-central" && replica["lag_entries"] != 0;
@@ -123,7 +123,7 @@ async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
         eu.crash().await;
     }
     let mut discard = eu.spawn("discard", ["registry", "discard", "--config", "gateway.yaml"]);
-    assert!(discard.wait(SOON).await.success(), "{}", discard.stderr());
+    assert!(discard.wait().await.success(), "{}", discard.stderr());
     assert!(discard.stdout().contains("isthmus gateway --config gateway.yaml --join"), "{}", discard.stdout());
     let token = east.join_token("eu-central").await;
     eu.start(Some(&token));
@@ -142,7 +142,7 @@ async fn roll_back(cluster: &mut Cluster) {
 
 /// Waits until `isthmus problem list` of a gateway contains `text`.
 pub(crate) async fn reports(cluster: &Cluster, text: &str) {
-    wait_until(SOON, &format!("{} to report: {text}", cluster.name), async || {
+    wait_until(&format!("{} to report: {text}", cluster.name), async || {
         let problems = cluster.admin("/v1/problems").await.unwrap_or_default()["problems"].take();
         let is_reported = |problem: &Value| problem["reason"].as_str().is_some_and(|reason| reason.contains(text));
         problems.as_array().is_some_and(|problems| problems.iter().any(is_reported))
@@ -164,7 +164,7 @@ async fn an_only_voter_that_was_rolled_back_stops_writing() {
         east.join_token("ap-south").await;
     }
     let agreed = east.revision().await;
-    wait_until(SOON, "west to have all of it", async || west.revision().await >= agreed).await;
+    wait_until("west to have all of it", async || west.revision().await >= agreed).await;
     roll_back(&mut east).await;
     east.start(None);
     reports(&east, "was rolled back to an earlier state").await;

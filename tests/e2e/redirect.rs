@@ -3,16 +3,12 @@
 //! Needs root, `ip`, `iptables`, `nft` and `setpriv`: everything runs in a network namespace of the test's own.
 
 use std::path::Path;
-use std::time::Duration;
 
 use isthmus_tests::harness::{Netns, Spawn, wait_for};
 use isthmus_tests::skip;
 
 use crate::federation::{Cluster, host};
 use crate::workload::{HTTP, INBOUND, Mesh, OUTBOUND, Offer, TCP, manifests, sidecar};
-
-/// A long deadline, because each query inside the namespace starts a process.
-const PATIENCE: Duration = Duration::from_secs(60);
 
 /// The users that the application and the sidecar run as. The sidecar's own connections must not be redirected, or they
 /// would loop.
@@ -49,7 +45,7 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
     // Everything is inside: gateway, sidecars, application.
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     east.start(None);
-    east.process().wait_for_output(PATIENCE, "founded the federation").await;
+    east.process().wait_for_output("founded the federation").await;
     let (app, client) = (east.host(20), east.host(30));
     east.write("reviews.yaml", &manifests("reviews", &[app], Mesh::Sidecar, Offer::Exported));
     let (http, tcp) = (format!("{app}:{HTTP}"), format!("{app}:{TCP}"));
@@ -59,7 +55,7 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
     // REDIRECT sends connections that leave by loopback to 127.0.0.1.
     let redirected = format!("outbound: \"127.0.0.1:{OUTBOUND}\"\ninbound: \"{client}:{INBOUND}\"\n");
     let beside_client = sidecar(&east, "productpage", client, &redirected).await;
-    beside_client.wait_for_output(PATIENCE, "certified").await;
+    beside_client.wait_for_output("certified").await;
     redirect(&netns, &east.vip_range(), SIDECAR);
 
     // A client sends plain HTTP to the address from DNS. Its sidecar handles the call with the client's identity; if
@@ -70,11 +66,11 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
         let listed: serde_json::Value = serde_json::from_str(&listed).ok()?;
         listed["services"][0]["vip"].as_str().map(str::to_owned)
     };
-    let vip = wait_for(PATIENCE, "the virtual address", async || services()).await;
+    let vip = wait_for("the virtual address", async || services()).await;
     let authority = format!("{}:{HTTP}", host("reviews"));
     let request = format!("GET / HTTP/1.1\\r\\nHost: {authority}\\r\\nConnection: close\\r\\n\\r\\n");
     let script = format!("exec 3<>/dev/tcp/{vip}/{HTTP}; printf '{request}' >&3; cat <&3");
-    let answer = wait_for(PATIENCE, "an answer", async || {
+    let answer = wait_for("an answer", async || {
         application(&netns, &script).ok().filter(|answer| answer.starts_with("HTTP/1.1 200"))
     })
     .await;
@@ -90,7 +86,7 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
     let inside = ["netns", "exec", netns.name(), crate::federation::binary()];
     let _elsewhere = Spawn::new("elsewhere", Path::new("ip")).args(inside).args(elsewhere).start(east.directory());
     let script = "exec 3<>/dev/tcp/127.1.2.3/80; printf 'GET / HTTP/1.0\\r\\n\\r\\n' >&3; cat <&3";
-    wait_for(PATIENCE, "an answer from elsewhere", async || {
+    wait_for("an answer from elsewhere", async || {
         application(&netns, script).ok().filter(|answer| answer.contains("nowhere"))
     })
     .await;
@@ -98,7 +94,7 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
     // If the rules also catch the sidecar's own connections, those connections fail but the sidecar survives.
     redirect(&netns, "127.1.2.4", "1234");
     application(&netns, "exec 3<>/dev/tcp/127.1.2.4/80; cat <&3").expect("connected, then cut");
-    beside_client.wait_for_output(PATIENCE, "redirected to itself").await;
+    beside_client.wait_for_output("redirected to itself").await;
     redirect(&netns, "127.1.2.3", SIDECAR);
     let answer = application(&netns, script).expect("the sidecar serves on");
     assert!(answer.contains("nowhere"), "{answer}");
@@ -113,7 +109,7 @@ async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
     };
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     east.start(None);
-    east.process().wait_for_output(PATIENCE, "founded the federation").await;
+    east.process().wait_for_output("founded the federation").await;
     for (number, mode) in [(20, "permissive"), (21, "strict")] {
         let (service, app) = (format!("reviews-{mode}"), east.host(number));
         let manifests = manifests(&service, &[app], Mesh::Sidecar, Offer::Exported);
@@ -129,7 +125,7 @@ async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
         let inbound = u16::from(number) + INBOUND;
         let settings = format!("inbound: \"0.0.0.0:{inbound}\"\ninbound_mode: {mode}\n");
         let beside = sidecar(&east, &service, app, &settings).await;
-        beside.wait_for_output(PATIENCE, "certified").await;
+        beside.wait_for_output("certified").await;
         let rule = ["-t", "nat", "-A", "OUTPUT", "-p", "tcp", "-d", &app.to_string(), "-m", "owner", "--uid-owner"];
         let to = ["-j", "REDIRECT", "--to-ports", &inbound.to_string()];
         netns.run("iptables", &[&rule[..], &[APPLICATION], &to].concat()).expect("a rule");
@@ -146,7 +142,7 @@ async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
             }
             continue;
         }
-        let answer = wait_for(PATIENCE, "an answer", async || {
+        let answer = wait_for("an answer", async || {
             application(&netns, &requests).ok().filter(|answer| answer.starts_with("HTTP/1.1 200"))
         })
         .await;
@@ -156,7 +152,7 @@ async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
         let strict = "apiVersion: security.istio.io/v1\nkind: PeerAuthentication\n\
                       metadata: {name: default, namespace: shop}\nspec: {mtls: {mode: STRICT}}\n";
         east.write("strict.yaml", strict);
-        wait_for(PATIENCE, "clients without an identity to be refused", async || {
+        wait_for("clients without an identity to be refused", async || {
             let refused = application(&netns, &requests).is_ok_and(|answer| answer.starts_with("HTTP/1.1 403"));
             (refused && application(&netns, &greeting).unwrap_or_default().trim().is_empty()).then_some(())
         })

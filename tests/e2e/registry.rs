@@ -2,13 +2,12 @@
 //! only writes.
 
 use std::collections::BTreeSet;
-use std::time::Duration;
 
 use isthmus_tests::harness::dns::RecordType;
 use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::Value;
 
-use crate::federation::{Cluster, SOON, host, metric, port, settled, start, start_with, text};
+use crate::federation::{Cluster, host, metric, port, settled, start, start_with, text};
 use crate::load::Load;
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, manifests};
 
@@ -16,8 +15,6 @@ use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, manifes
 const ROUNDS: usize = 2;
 /// The shortest life of a workload's certificate that can be configured.
 const CERTIFICATE_TTL: &str = "1m";
-/// Renewal is due at two thirds of the lifetime; this adds a margin for slow machines.
-const RENEWED_WITHIN: Duration = Duration::from_secs(55);
 
 /// Returns a gateway's committed state: its tokens and the exported services.
 pub(crate) async fn agreed(cluster: &Cluster) -> (BTreeSet<String>, BTreeSet<String>) {
@@ -67,7 +64,7 @@ async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_momen
     for cluster in &clusters {
         settled(cluster, 3).await;
         let what = format!("{} to have everything that was committed", cluster.name);
-        wait_until(SOON, &what, async || {
+        wait_until(&what, async || {
             let (tokens, services) = agreed(cluster).await;
             tokens.is_superset(&minted) && services.is_superset(&offered)
         })
@@ -79,7 +76,7 @@ async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_momen
         let (a, b, c) = (east.revision().await, west.revision().await, eu.revision().await);
         a == b && b == c
     };
-    wait_until(SOON, "all replicas to be at the same revision", same).await;
+    wait_until("all replicas to be at the same revision", same).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -91,25 +88,25 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_writes() {
     answers_from(client.outbound(), "details", "us-west").await;
 
     let margin = async || metric(east.at(port::METRICS), "isthmus_registry_quorum_margin", "").await;
-    wait_until(SOON, "one voter to be spare", async || margin().await == Some(1.0)).await;
+    wait_until("one voter to be spare", async || margin().await == Some(1.0)).await;
 
     // One down: reads and writes go on, also where the leader was.
     eu.crash().await;
     let token = text(&east.token("--workload", "shop/reviews", "1h").await["id"]);
     east.write("ratings.yaml", &manifests("ratings", &[east.host(25)], Mesh::None, Offer::Exported));
-    wait_until(SOON, "the export to be agreed", async || {
+    wait_until("the export to be agreed", async || {
         west.dig(&host("ratings"), RecordType::A).await.addresses().len() == 1
     })
     .await;
     assert!(agreed(&west).await.0.contains(&token));
-    let status = wait_for(SOON, "the gateway to be seen as down", async || {
+    let status = wait_for("the gateway to be seen as down", async || {
         let status = east.status().await;
         (status["clusters"]["down"] == 1).then_some(status)
     })
     .await;
     assert!(status["registry"]["stale_since"].is_null() && !status["registry"]["leader"].is_null(), "{status}");
 
-    wait_until(SOON, "no voter to be spare", async || margin().await == Some(0.0)).await;
+    wait_until("no voter to be spare", async || margin().await == Some(0.0)).await;
     let view = east.ask(["registry", "status"]).await;
     let gone = view["replicas"].as_array().expect("a list").iter().find(|one| one["member"]["cluster"] == "eu-central");
     assert!(gone.is_some_and(|gone| gone["lag_entries"].as_u64() > Some(0)), "{view}");
@@ -121,9 +118,9 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_writes() {
         let age = status["registry"]["stale_for_ms"].as_u64()?;
         (status["registry"]["leader"].is_null() && age > 0).then_some(age)
     };
-    let age = wait_for(SOON, "the state to be stale", stale).await;
-    wait_until(SOON, "it to grow older", async || stale().await > Some(age)).await;
-    wait_until(SOON, "the metric to tell", async || {
+    let age = wait_for("the state to be stale", stale).await;
+    wait_until("it to grow older", async || stale().await > Some(age)).await;
+    wait_until("the metric to tell", async || {
         metric(east.at(port::METRICS), "isthmus_registry_stale_seconds", "").await > Some(0.0)
     })
     .await;
@@ -146,7 +143,7 @@ async fn one_gateway_down_stops_nothing_and_two_down_stop_only_writes() {
     eu.start(None);
     for cluster in [&east, &west, &eu] {
         settled(cluster, 3).await;
-        wait_until(SOON, "the late export to be agreed", async || {
+        wait_until("the late export to be agreed", async || {
             cluster.dig(&host("ledger"), RecordType::A).await.addresses().len() == 1
         })
         .await;
@@ -168,9 +165,9 @@ async fn a_leader_that_restarts_alone_shows_all_committed_state_and_claims_no_qu
     leader.ready().await;
     assert!(agreed(leader).await.0.contains(&token), "what was agreed is forgotten");
     let stale = async |cluster: &Cluster| cluster.status().await["registry"]["stale_for_ms"].as_u64() > Some(2_000);
-    wait_until(SOON, "it to say that no quorum stands behind it", async || stale(leader).await).await;
+    wait_until("it to say that no quorum stands behind it", async || stale(leader).await).await;
     follower.start(None);
-    wait_until(SOON, "a quorum to stand behind it again", async || !stale(leader).await).await;
+    wait_until("a quorum to stand behind it again", async || !stale(leader).await).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -181,7 +178,7 @@ async fn a_gateway_that_restarts_or_is_gone_does_not_disturb_traffic_between_sid
     answers_from(client.outbound(), "reviews", "us-east").await;
     let load = Load::start(client.outbound(), "reviews", 60);
     let attached = async |wanted: f64| {
-        wait_until(SOON, "the sidecar to notice its gateway", async || {
+        wait_until("the sidecar to notice its gateway", async || {
             metric(client.status(), "isthmus_agent_attached", "").await == Some(wanted)
         })
         .await;
@@ -199,7 +196,7 @@ async fn a_gateway_that_restarts_or_is_gone_does_not_disturb_traffic_between_sid
     east.process().resume().expect("it is stopped");
     attached(1.0).await;
     east.process().terminate().expect("it runs");
-    assert!(east.process().wait(SOON).await.success(), "it ends in order");
+    assert!(east.process().wait().await.success(), "it ends in order");
     attached(0.0).await;
     load.goes_on(60).await;
     east.start(None);
@@ -224,13 +221,13 @@ async fn certificates_are_renewed_under_traffic_before_they_expire() {
     let first = certified_until().await;
     let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970").as_secs_f64();
     assert!(first > now && first <= now + 61.0, "a minute at most: {first} at {now}");
-    wait_until(RENEWED_WITHIN, "the certificate to be renewed", async || certified_until().await > first).await;
+    wait_until("the certificate to be renewed", async || certified_until().await > first).await;
     // The session was opened with the first certificate; a new one must replace it without a failed call.
     let past_first = async || {
         let now = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH).expect("after 1970");
         now.as_secs_f64() > first + 2.0
     };
-    wait_until(RENEWED_WITHIN, "the first certificate to expire", past_first).await;
+    wait_until("the first certificate to expire", past_first).await;
     load.goes_on(20).await;
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);

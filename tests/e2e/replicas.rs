@@ -7,7 +7,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{interval, timeout};
 
-use crate::federation::{Cluster, SOON, host, metric, port, settled, start};
+use crate::federation::{Cluster, host, metric, port, settled, start};
 use crate::load::Load;
 use crate::workload::{Client, Mesh, Offer, TCP, Workload, answers_from, manifests};
 
@@ -28,7 +28,7 @@ async fn second(first: &Cluster, clusters: usize) -> Cluster {
 async fn restart(gateway: &mut Cluster) {
     let began = Instant::now();
     gateway.process().terminate().expect("it runs");
-    let status = gateway.process().wait(SOON).await;
+    let status = gateway.process().wait().await;
     assert!(status.success(), "{}", gateway.process().stderr());
     let took = began.elapsed();
     println!("{} stopped within {took:?}", gateway.name);
@@ -81,7 +81,7 @@ async fn a_gateway_that_stops_waits_until_the_other_knows_its_instances() {
     west.process().terminate().expect("it runs");
     load.goes_on(16).await;
     late.write("ratings.yaml", &manifests("ratings", &[west.host(21)], Mesh::None, Offer::Exported));
-    assert!(west.process().wait(SOON).await.success(), "{}", west.process().stderr());
+    assert!(west.process().wait().await.success(), "{}", west.process().stderr());
     load.goes_on(32).await;
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
@@ -100,21 +100,21 @@ async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else(
     // The gateway accepts no new connections, and the tunnel outlasts anything else that could delay the shutdown.
     west.process().terminate().expect("it runs");
     let closed = async || TcpStream::connect(west.at(port::EAST_WEST)).await.is_err();
-    wait_until(SOON, "the gateway to take nothing new", closed).await;
+    wait_until("the gateway to take nothing new", closed).await;
     let (mut turn, began) = (interval(Duration::from_millis(100)), Instant::now());
     while began.elapsed() < STOPS_WITHIN {
         turn.tick().await;
         lines.get_mut().write_all(b"again\n").await.expect("the tunnel is open");
         assert_eq!(lines.next_line().await.expect("the tunnel is open").as_deref(), Some("again"));
     }
-    let ends = west.process().wait(SOON);
+    let ends = west.process().wait();
     let ends = timeout(Duration::from_millis(100), ends).await;
     assert!(ends.is_err(), "it waits");
 
     // The gateway exits when the tunnel closes.
     drop(lines);
     let began = Instant::now();
-    let status = west.process().wait(SOON).await;
+    let status = west.process().wait().await;
     println!("stopped {:?} after its last tunnel", began.elapsed());
     assert!(status.success() && began.elapsed() < STOPS_WITHIN, "{}", west.process().stderr());
 }
@@ -134,14 +134,14 @@ async fn one_gateway_speaks_for_its_cluster_and_another_when_it_is_gone() {
     west.sees("details", "us-east", 1).await;
     west.sees("reviews", "us-east", 1).await;
     let attached = async || metric(client.status(), "isthmus_agent_attached", "").await == Some(1.0);
-    wait_until(SOON, "the sidecar to be attached to the second", attached).await;
+    wait_until("the sidecar to be attached to the second", attached).await;
     assert!(client.log().contains(&format!("gateway={}", second.at(port::CONTROL))), "{}", client.log());
     // The first gateway returns and has nothing to revert.
     let after = west.revision().await;
     first.start(None);
     first.ready().await;
     let what = "the first to know what the second has told";
-    wait_until(SOON, what, async || first.revision().await >= after).await;
+    wait_until(what, async || first.revision().await >= after).await;
     settled(&first, 3).await;
     west.sees("details", "us-east", 1).await;
     assert!(after > revision && west.revision().await == after, "nobody took anything back");

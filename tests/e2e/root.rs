@@ -8,7 +8,7 @@ use isthmus_tests::harness::wait_until;
 use isthmus_tests::skip;
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, SOON, metric, port, settled, text};
+use crate::federation::{Cluster, DOMAIN, metric, port, settled, text};
 use crate::vault::{SIGN, Vault, ca, done, imported, isthmus, refused, run, stderr_of};
 
 /// Far longer than the lifetime of a certificate that is due at once, and far shorter than one from `csr sign`.
@@ -73,7 +73,7 @@ pub(crate) async fn founded_from_files(vault: &Vault) -> Cluster {
 
     // Started too early, the gateway says what its founding waits for, and founds nothing else.
     let mut early = east.spawn("early", ["gateway", "--config", "gateway.yaml"]);
-    assert_eq!(early.wait(SOON).await.code(), Some(1));
+    assert_eq!(early.wait().await.code(), Some(1));
     assert!(early.stderr().contains("isthmus init --signed"), "{}", early.stderr());
     refused(east.directory(), &["init", "--config", "gateway.yaml"], "waits for its root").await;
 
@@ -106,7 +106,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     let east = founded_from_files(&vault).await;
 
     // The founder's renewal waits, and its present certificates serve meanwhile.
-    wait_until(SOON, "the renewal to wait", async || waiting(&east).await.len() == 1).await;
+    wait_until("the renewal to wait", async || waiting(&east).await.len() == 1).await;
     let renewal = waiting(&east).await.remove(0);
     let ends = renewal["certificates_end"].as_u64().expect("it has certificates");
     let status = east.status().await["issuance"].clone();
@@ -115,7 +115,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     let metrics = east.at(port::METRICS);
     assert_eq!(metric(metrics, "isthmus_issuance_waiting", "").await, Some(1.0));
     assert_eq!(metric(metrics, "isthmus_certificates_end_timestamp_seconds", "").await, Some((ends / 1000) as f64));
-    wait_until(SOON, "the wait to be counted", async || {
+    wait_until("the wait to be counted", async || {
         metric(metrics, "isthmus_issuance_longest_wait_seconds", "").await >= Some(1.0)
     })
     .await;
@@ -123,7 +123,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     assert!(exported.status.success(), "{}", stderr_of(&exported));
     vault.sign(&east).await;
     assert_eq!(imported(&east).await, true);
-    wait_until(SOON, "the new certificates", async || {
+    wait_until("the new certificates", async || {
         let issuance = east.status().await["issuance"].clone();
         issuance["waiting"] == 0 && issuance["own_certificates_end"].as_u64() > Some(ends + DAY_MS)
     })
@@ -133,7 +133,7 @@ async fn an_offline_root_founds_renews_and_admits_from_files() {
     let token = east.join_token("us-west").await;
     let mut west = Cluster::new("us-west", "");
     west.start(Some(&token));
-    west.process().wait_for_output(SOON, "waiting for an operator to sign this gateway's certificates").await;
+    west.process().wait_for_output("waiting for an operator to sign this gateway's certificates").await;
     let revision = east.revision().await;
     let asked = waiting(&east).await;
     assert_eq!((asked.len(), &asked[0]["cluster"]), (1, &Value::from("us-west")));

@@ -5,7 +5,7 @@ use std::fs;
 use isthmus_tests::harness::{Process, wait_for, wait_until};
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, SOON, settled, start, text};
+use crate::federation::{Cluster, DOMAIN, settled, start, text};
 use crate::load::Load;
 use crate::vault::{Vault, ca, imported, stderr_of};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from};
@@ -19,7 +19,7 @@ pub(crate) async fn roots(cluster: &Cluster) -> Vec<String> {
 /// Waits until the gateway trusts that one root and no other.
 async fn has_only(cluster: &Cluster, root: &str) {
     let what = format!("{} to trust the new root alone", cluster.name);
-    wait_until(SOON, &what, async || roots(cluster).await == [root]).await;
+    wait_until(&what, async || roots(cluster).await == [root]).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -78,7 +78,7 @@ pub(crate) fn rotate(cluster: &Cluster) -> Process {
 /// The rotation that is under way, as a gateway knows it, once it is in `phase`.
 pub(crate) async fn in_phase(cluster: &Cluster, phase: &str) -> Value {
     let what = format!("the rotation to be in phase {phase}");
-    wait_for(SOON, &what, async || {
+    wait_for(&what, async || {
         let ca = cluster.admin("/v1/ca").await?;
         (ca["rotation"]["phase"] == phase).then(|| ca["rotation"].clone())
     })
@@ -96,7 +96,7 @@ async fn a_rotation_whose_leader_is_killed_in_any_phase_is_finished_by_running_t
         running.kill9().await.expect("it ran");
         clusters[leader].crash().await;
         let survivor = &clusters[(leader + 1) % clusters.len()];
-        wait_until(SOON, "another one to lead", async || {
+        wait_until("another one to lead", async || {
             let led = survivor.status().await["registry"]["leader"]["cluster"].clone();
             led.is_string() && led != clusters[leader].name
         })
@@ -140,7 +140,7 @@ async fn an_unreachable_cluster_is_named_and_blocks_a_rotation_until_it_is_fence
 
 /// Waits until every cluster's signing request is pending for the offline root.
 async fn unsigned(cluster: &Cluster) {
-    wait_until(SOON, "every cluster to wait for the root", async || {
+    wait_until("every cluster to wait for the root", async || {
         let Some(ca) = cluster.admin("/v1/ca").await else { return false };
         let clusters = ca["rotation"]["clusters"].as_array().cloned().unwrap_or_default();
         !clusters.is_empty() && clusters.iter().all(|cluster| cluster["unsigned"] == true)
@@ -183,7 +183,7 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
     assert!(ca(&east, &["pending", "--export", "requests.json"]).await.status.success());
     vault.sign(&east).await;
     assert_eq!(imported(&east).await, true);
-    assert!(rotating.wait(SOON).await.success(), "{}", rotating.stderr());
+    assert!(rotating.wait().await.success(), "{}", rotating.stderr());
     let status = east.ask(["ca", "status"]).await;
     assert_eq!(
         (&status["roots"][0]["custody"], status["roots"].as_array().map(Vec::len)),

@@ -6,7 +6,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use isthmus_tests::harness::{http, wait_until};
 
-use crate::federation::{SOON, host, port, start};
+use crate::federation::{host, port, start};
 use crate::workload::{Client, HTTP, Workload, answers_from};
 
 /// Consecutive requests that show the routing: the chance that all miss a backend with a 20% share is about one in a
@@ -51,7 +51,7 @@ async fn a_route_in_a_file_moves_calls_and_goes_with_it() {
     }
     east.write("route.yaml", documented());
     for way in ways {
-        wait_until(SOON, "the route", async || asked(way, "/next/").await == "reviews-next").await;
+        wait_until("the route", async || asked(way, "/next/").await == "reviews-next").await;
         assert_eq!(several(way).await, BTreeSet::from(["reviews".to_owned(), "reviews-next".to_owned()]));
     }
     // Calls from the other cluster follow that cluster's routes.
@@ -59,7 +59,7 @@ async fn a_route_in_a_file_moves_calls_and_goes_with_it() {
     assert_eq!(far, BTreeSet::from(["reviews".to_owned()]));
     east.remove("route.yaml");
     for way in ways {
-        wait_until(SOON, "the route to be gone", async || several(way).await.len() == 1).await;
+        wait_until("the route to be gone", async || several(way).await.len() == 1).await;
     }
 }
 

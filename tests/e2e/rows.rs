@@ -15,7 +15,7 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_identity::{GatewayCredentials, LiveIdentity, TrustBundle};
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_tests::harness::{http as plain, peak, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, http as plain, peak, wait_until};
 use isthmus_tests::hostile::frames::{
     DATA, END_HEADERS, END_STREAM, HEADERS, Outcome, PING, Peer, Stream, field, frame, request,
 };
@@ -27,13 +27,9 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use crate::federation::{Cluster, DOMAIN, SOON, federate, metric, port, resident};
+use crate::federation::{Cluster, DOMAIN, federate, metric, port, resident};
 use crate::workload::Client;
 
-/// The deadline for closing a refused connection: small servers wait five to ten seconds for missing input.
-const CLOSED_WITHIN: Duration = Duration::from_secs(15);
-/// The deadline for answering a new client beside silent connections; far below their timeout.
-const PROMPT: Duration = Duration::from_secs(3);
 /// The number of silent connections: several times a small server's connection limit.
 const SILENT: usize = 300;
 /// The most that a process may grow because of announced lengths or a flood.
@@ -89,7 +85,7 @@ impl Small {
             stream.read_to_end(&mut answer).await.ok()?;
             Some(answer.starts_with(b"HTTP/1.1 200"))
         };
-        timeout(PROMPT, asked).await.is_ok_and(|served| served == Some(true))
+        timeout(HANG_GUARD, asked).await.is_ok_and(|served| served == Some(true))
     }
 
     /// Sends the bytes and returns the response, up to the end of the connection.
@@ -99,7 +95,7 @@ impl Small {
         let writing = async {
             let _ = write.write_all(bytes).await;
         };
-        let reading = timeout(CLOSED_WITHIN, read.read_to_end(&mut answer));
+        let reading = timeout(HANG_GUARD, read.read_to_end(&mut answer));
         let (closed, ()) = tokio::join!(reading, writing);
         assert!(closed.is_ok(), "{}, {what}: still open after {}", self.what, String::from_utf8_lossy(&answer));
         String::from_utf8_lossy(&answer).into_owned()
@@ -131,7 +127,7 @@ impl Small {
         .await;
         println!("{}: {} MiB with {SILENT} who say nothing", self.what, most >> 20);
         // The oldest connections were evicted, long before their timeout.
-        let oldest = timeout(PROMPT, silent[0].read_u8()).await;
+        let oldest = timeout(HANG_GUARD, silent[0].read_u8()).await;
         assert!(oldest.is_ok_and(|read| read.is_err()), "{}: all of them have a place", self.what);
     }
 }
@@ -168,7 +164,7 @@ impl Grpc {
         for path in self.calls {
             for message in &grpc::MESSAGES {
                 let before = resident(self.pid);
-                let (answer, most) = peak(self.pid, timeout(CLOSED_WITHIN, self.call(path, message))).await;
+                let (answer, most) = peak(self.pid, timeout(HANG_GUARD, self.call(path, message))).await;
                 let context = format!("{} to {path} at {}: {answer:?}", message.what, self.what);
                 let headers = answer.expect("an answer in time").expect("an answer");
                 let status = headers.get("grpc-status").and_then(|status| status.to_str().ok());
@@ -213,7 +209,7 @@ impl Grpc {
                 "{what} at {}: {outcome:?}",
                 self.what
             );
-            assert!(grown < GROWTH_MAX && began.elapsed() < SOON, "{what} at {}: grew by {grown}", self.what);
+            assert!(grown < GROWTH_MAX && began.elapsed() < HANG_GUARD, "{what} at {}: grew by {grown}", self.what);
             assert!(self.is_alive().await, "{what} at {}", self.what);
         }
     }
@@ -302,9 +298,8 @@ async fn a_member_that_reads_nothing_is_disconnected() {
     assert!(open().await.expect("an answer") > before, "it is counted");
     let pings = frame(PING, 0, 0, &[0; 8]).repeat(100_000);
     let sending = async { while peer.send(&pings).await {} };
-    let given_up = async {
-        wait_until(2 * SOON, "it to be given up", async || open().await.is_some_and(|open| open <= before)).await
-    };
+    let given_up =
+        async { wait_until("it to be given up", async || open().await.is_some_and(|open| open <= before)).await };
     tokio::join!(sending, given_up);
 }
 

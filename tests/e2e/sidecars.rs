@@ -4,14 +4,14 @@ use isthmus_tests::harness::wait_until;
 use serde_json::{Value, json};
 
 use crate::backup::{backup, keygen, lose_registry, restore};
-use crate::federation::{Cluster, SOON, text};
+use crate::federation::{Cluster, text};
 use crate::workload::{Client, Mesh, Offer, Workload, call, manifests};
 
 /// Makes a sidecar the instance of a service.
 async fn instance(cluster: &Cluster, sidecar: &Client, number: u8) -> Workload {
     let workload = Workload::run(cluster, "reviews", number, Mesh::None, Offer::Exported).await;
     cluster.write("reviews.yaml", &manifests("reviews", &[cluster.host(number)], Mesh::Sidecar, Offer::Exported));
-    wait_until(SOON, "the sidecar to be ready", async || sidecar.is_ready().await).await;
+    wait_until("the sidecar to be ready", async || sidecar.is_ready().await).await;
     cluster.sees("reviews", "us-east", 1).await;
     workload
 }
@@ -39,9 +39,9 @@ async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
     assert!(found["certificate_ends"].as_u64().is_some(), "{found}");
 
     // A restart after the token has expired.
-    wait_until(SOON, "the token to expire", async || state_of(&east, &token["id"]).await["state"] == "expired").await;
+    wait_until("the token to expire", async || state_of(&east, &token["id"]).await["state"] == "expired").await;
     reviews.restart(&east).await;
-    wait_until(SOON, "it to be back", async || call(client.outbound(), "reviews").await.is_ok()).await;
+    wait_until("it to be back", async || call(client.outbound(), "reviews").await.is_ok()).await;
 
     // The root is replaced while the sidecar is off.
     let open = east.token("--workload", "shop/ratings", "1h").await["id"].clone();
@@ -49,11 +49,10 @@ async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
     reviews.stop().await;
     east.sees("reviews", "us-east", 0).await;
     let mut rotate = east.spawn("rotate", ["--admin", "unix:data/admin.sock", "ca", "rotate"]);
-    assert!(rotate.wait(SOON).await.success(), "{}", rotate.stderr());
+    assert!(rotate.wait().await.success(), "{}", rotate.stderr());
     assert_eq!(state_of(&east, &open).await["outdated"], true);
     reviews.start(&east);
-    wait_until(SOON, "it to be back under the new root", async || call(client.outbound(), "reviews").await.is_ok())
-        .await;
+    wait_until("it to be back under the new root", async || call(client.outbound(), "reviews").await.is_ok()).await;
 
     // After a revocation it is refused, and the reason is reported.
     east.ask(["token", "revoke", &text(&token["id"])]).await;
@@ -62,7 +61,7 @@ async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
         let about = format!("sidecar of {}", east.host(9));
         problem["about"] == *about && text(&problem["reason"]).contains("revoked")
     };
-    wait_until(SOON, "its problem to be told", async || {
+    wait_until("its problem to be told", async || {
         let problems = east.admin("/v1/problems").await.unwrap_or_default()["problems"].take();
         problems.as_array().is_some_and(|problems| problems.iter().any(of_it))
     })
@@ -87,7 +86,7 @@ async fn a_sidecar_with_an_expired_token_returns_after_the_registry_was_restored
     let token = east.token("--workload", "shop/reviews", "5s").await;
     let mut reviews = Client::by_token(&east, &text(&token["token"]), "reviews", 9);
     let _app = instance(&east, &reviews, 9).await;
-    wait_until(SOON, "the token to expire", async || state_of(&east, &token["id"]).await["state"] == "expired").await;
+    wait_until("the token to expire", async || state_of(&east, &token["id"]).await["state"] == "expired").await;
 
     reviews.stop().await;
     east.crash().await;
@@ -97,6 +96,6 @@ async fn a_sidecar_with_an_expired_token_returns_after_the_registry_was_restored
     east.start(None);
     east.ready().await;
     reviews.start(&east);
-    wait_until(SOON, "the sidecar to be ready again", async || reviews.is_ready().await).await;
+    wait_until("the sidecar to be ready again", async || reviews.is_ready().await).await;
     east.sees("reviews", "us-east", 1).await;
 }

@@ -10,7 +10,7 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
 use crate::edge::certify_in;
-use crate::federation::{Cluster, DOMAIN, SOON, federate, host, port, start, text};
+use crate::federation::{Cluster, DOMAIN, federate, host, port, start, text};
 use crate::load::Load;
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, call, call_vip, manifests, service_export};
 
@@ -45,18 +45,18 @@ impl Cluster {
             let shown = self.cli(["service", "show", "shop/reviews"]).await;
             String::from_utf8_lossy(&shown.stdout).contains(rule)
         };
-        wait_until(SOON, &format!("{} to follow {rule:?}", self.name), says).await;
+        wait_until(&format!("{} to follow {rule:?}", self.name), says).await;
     }
 
     async fn lists(&self, problem: &str) {
-        wait_until(SOON, problem, async || self.ask(["problems"]).await.to_string().contains(problem)).await;
+        wait_until(problem, async || self.ask(["problems"]).await.to_string().contains(problem)).await;
     }
 }
 
 /// Waits until `cluster` answers this percentage of the calls through `proxy`. No call may fail.
 async fn has_share(proxy: SocketAddr, cluster: &str, percent: u32) {
     let noise = if percent.is_multiple_of(100) { 0 } else { NOISE_PERCENT };
-    wait_until(SOON, &format!("{cluster} to get {percent} %"), async || {
+    wait_until(&format!("{cluster} to get {percent} %"), async || {
         let mut answered = 0;
         for _ in 0..CALLS {
             answered += u32::from(call(proxy, "reviews").await.expect("no call fails")["cluster"] == cluster);
@@ -151,7 +151,7 @@ async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
     // A drain withdraws the exports, and keeps their names for the cluster's own callers.
     let address = west.vip("db").await;
     west.ask(["cluster", "drain", "us-west"]).await;
-    wait_until(SOON, "the withdrawal", async || call(east.at(port::EGRESS), "db").await.is_err()).await;
+    wait_until("the withdrawal", async || call(east.at(port::EGRESS), "db").await.is_err()).await;
     loads[1].goes_on(40).await;
     assert_eq!(west.vip("db").await, address);
     call_vip(address, "db").await.expect("the address works");
@@ -202,13 +202,13 @@ async fn one_cluster_is_called_by_its_name() {
     west.remove("export.yaml");
     west.write("reviews.yaml", &short);
     let client = Client::run(&east, "productpage", 30).await;
-    let address = wait_for(SOON, "an address", async || east.dig(NAME, RecordType::A).await.addresses().pop()).await;
+    let address = wait_for("an address", async || east.dig(NAME, RecordType::A).await.addresses().pop()).await;
     assert_ne!(address, east.vip("reviews").await);
     let by_name = async |name: &str| {
         http::get_via_proxy(client.outbound(), &format!("http://{name}:{HTTP}/")).await.expect("a response")
     };
     let is_from_west = async || call_vip(address, "reviews").await.is_ok_and(|story| story["cluster"] == "us-west");
-    wait_until(SOON, "the address to lead there", is_from_west).await;
+    wait_until("the address to lead there", is_from_west).await;
     assert_eq!(text(&by_name(NAME).await.json().expect("JSON")["cluster"]), "us-west");
     answers_from(client.outbound(), "reviews", "us-east").await;
 
@@ -255,7 +255,7 @@ async fn a_label_on_the_namespace_exports_its_services() {
             "shop.yaml",
             &format!("apiVersion: v1\nkind: Namespace\nmetadata: {{name: shop, labels: {{{labels}}}}}\n"),
         );
-        wait_until(SOON, labels, async || {
+        wait_until(labels, async || {
             let mut exported = Vec::new();
             for name in ["asks", "declines", "silent"] {
                 let answer = east.dig(&host(name), RecordType::A).await;

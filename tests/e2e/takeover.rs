@@ -3,7 +3,7 @@
 use isthmus_tests::harness::wait_until;
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, SOON, settled, start, text};
+use crate::federation::{Cluster, DOMAIN, settled, start, text};
 use crate::load::Load;
 use crate::recovery::reports;
 use crate::root::founded_from_files;
@@ -21,7 +21,7 @@ fn export(cluster: &Cluster, service: &str) {
 pub(crate) async fn keepers(cluster: &Cluster, count: usize) {
     let has_all =
         async || cluster.ask(["ca", "show"]).await["roots"][0]["keepers"].as_array().map(Vec::len) == Some(count);
-    wait_until(SOON, "the key to be sealed", has_all).await;
+    wait_until("the key to be sealed", has_all).await;
 }
 
 async fn take_over(cluster: &Cluster) {
@@ -199,7 +199,7 @@ async fn the_operator_of_an_offline_root_signs_the_takeover() {
     let (vault, other) = (Vault::new(DOMAIN).await, Vault::new(DOMAIN).await);
     let (mut east, mut west) = (founded_from_files(&vault).await, Cluster::new("us-west", ""));
     west.start(Some(&east.join_token("us-west").await));
-    wait_until(SOON, "the join and a renewal to wait", async || east.status().await["issuance"]["waiting"] == 2).await;
+    wait_until("the join and a renewal to wait", async || east.status().await["issuance"]["waiting"] == 2).await;
     ca(&east, &["pending", "--export", "requests.json"]).await;
     vault.sign(&east).await;
     ca(&east, &["import", "signed.json"]).await;

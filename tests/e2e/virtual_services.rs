@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use isthmus_tests::harness::{http, wait_until};
 
-use crate::federation::{Cluster, SOON, host, port, start};
+use crate::federation::{Cluster, host, port, start};
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, manifests};
 
 /// Two subsets of `reviews`, as a beginner's guide has them.
@@ -68,7 +68,7 @@ async fn answers(proxy: SocketAddr, path: &str, calls: usize) -> BTreeMap<String
 
 /// Waits until every response in a series is `expected`.
 async fn only(proxy: SocketAddr, path: &str, expected: &str) {
-    wait_until(SOON, &format!("only {expected}"), async || {
+    wait_until(&format!("only {expected}"), async || {
         answers(proxy, path, 20).await.into_keys().collect::<Vec<_>>() == [expected]
     })
     .await;
@@ -84,16 +84,14 @@ async fn a_virtual_service_splits_calls_between_subsets() {
     let versions = [("reviews-v1", 20, Mesh::Sidecar, "v1"), ("reviews-v2", 21, Mesh::Sidecar, "v2")];
     east.write("reviews.yaml", &reviews(&east, &versions));
     let client = Client::run(&east, "productpage", 30).await;
-    wait_until(SOON, "both versions", async || answers(client.outbound(), "/", 40).await.len() == 2).await;
+    wait_until("both versions", async || answers(client.outbound(), "/", 40).await.len() == 2).await;
 
     let split = format!("{{route: [{}, {}]}}", to("v1", 90), to("v2", 10));
     east.write("rules.yaml", &format!("{}---\n{SUBSETS}", rules(&split)));
     for way in [client.outbound(), east.at(port::EGRESS)] {
         // The rule sends one call in ten; an even split between two instances would not give so few of 100 by chance.
-        wait_until(SOON, "the rule", async || {
-            answers(way, "/", 100).await.get("reviews-v2").is_some_and(|few| *few < 30)
-        })
-        .await;
+        wait_until("the rule", async || answers(way, "/", 100).await.get("reviews-v2").is_some_and(|few| *few < 30))
+            .await;
         let answers = answers(way, "/", 1_000).await;
         let few = answers.get("reviews-v2").copied().unwrap_or_default();
         // Four standard deviations.
@@ -154,7 +152,7 @@ async fn a_subset_may_run_in_another_cluster() {
     east.write("rules.yaml", &format!("{rules}---\n{subsets}"));
     for way in [client.outbound(), east.at(port::EGRESS)] {
         for (path, version) in [("/second", "reviews-v2"), ("/third", "reviews-v3")] {
-            wait_until(SOON, &format!("only {version}"), async || {
+            wait_until(&format!("only {version}"), async || {
                 answers(way, path, 20).await.keys().all(|name| name.starts_with(version))
             })
             .await;
@@ -170,7 +168,7 @@ async fn a_subset_may_run_in_another_cluster() {
     east.write("rules.yaml", &format!("{rules}---\n{}", subsets.replace("  subsets:\n", hash)));
     for way in [client.outbound(), east.at(port::EGRESS)] {
         for path in ["/second", "/third"] {
-            wait_until(SOON, "each user to stay with an instance, and both to have users", async || {
+            wait_until("each user to stay with an instance, and both to have users", async || {
                 let mut used = BTreeMap::new();
                 for user in 0..20 {
                     let answers = answers(way, &format!("{path}?user={user}"), 5).await;

@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
 
-use crate::federation::{Cluster, DOMAIN, SOON, host, is_ok, port, text};
+use crate::federation::{Cluster, DOMAIN, host, is_ok, port, text};
 
 /// Every application's HTTP port.
 pub(crate) const HTTP: u16 = 9080;
@@ -124,7 +124,7 @@ impl Client {
     /// Stops the sidecar gracefully.
     pub(crate) async fn stop(&mut self) {
         self.sidecar.terminate().expect("it ran");
-        self.sidecar.wait(SOON).await;
+        self.sidecar.wait().await;
     }
 
     /// Starts the stopped sidecar again.
@@ -262,7 +262,7 @@ async fn start_sidecar(cluster: &Cluster, workload: &str, ip: Ipv4Addr) -> Proce
     let process = spawn_sidecar(cluster, workload);
     if !cluster.is_apart() {
         let what = format!("the sidecar of {workload} in {} to be ready", cluster.name);
-        wait_until(SOON, &what, async || is_ok((ip, SIDECAR_STATUS).into()).await).await;
+        wait_until(&what, async || is_ok((ip, SIDECAR_STATUS).into()).await).await;
     }
     process
 }
@@ -289,7 +289,7 @@ fn story(response: io::Result<http::Response>) -> Result<Value, String> {
 /// Waits until a service answers from `cluster`.
 pub(crate) async fn answers_from(proxy: SocketAddr, service: &str, cluster: &str) {
     let what = format!("{service} to be answered by {cluster}");
-    wait_until(SOON, &what, async || call(proxy, service).await.is_ok_and(|story| story["cluster"] == cluster)).await;
+    wait_until(&what, async || call(proxy, service).await.is_ok_and(|story| story["cluster"] == cluster)).await;
 }
 
 /// Reads the greeting of a TCP service, and then an echo.

@@ -1,7 +1,7 @@
 //! Runs the real binaries: on loopback addresses of their own, with their output kept, and gone afterwards.
 //!
 //! ```no_run
-//! # use std::time::Duration; use std::path::Path; use isthmus_tests::harness::*;
+//! # use std::path::Path; use isthmus_tests::harness::*;
 //! # async fn example() -> std::io::Result<()> {
 //! let block = Loopback::block();
 //! let directory = tempfile::tempdir()?;
@@ -9,7 +9,7 @@
 //! let mut gateway = Spawn::new("us-east", Path::new("target/debug/isthmus"))
 //!     .args(["gateway", "--config", "gateway.yaml"])
 //!     .start(directory.path())?;
-//! wait_until(Duration::from_secs(5), "the gateway to answer", async || http::get(admin, "/status").await.is_ok()).await;
+//! wait_until("the gateway to answer", async || http::get(admin, "/status").await.is_ok()).await;
 //! gateway.kill9().await?;
 //! # Ok(()) }
 //! ```
@@ -26,7 +26,7 @@ pub use loopback::Loopback;
 pub use memory::{anonymous, peak, resident};
 pub use netns::Netns;
 pub use process::{Process, Spawn, isthmus};
-pub use wait::{wait_for, wait_until};
+pub use wait::{HANG_GUARD, pace_clock, wait_and_confirm, wait_for, wait_until};
 
 #[cfg(test)]
 mod tests;

@@ -4,13 +4,8 @@ use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
-use std::time::Duration;
 
 use crate::skip;
-
-/// The time for a data plane to compile a plug-in. The tests' build has an unoptimized compiler, which takes 3 s on an
-/// idle machine, and ten times that beside other tests.
-pub const STARTS_WITHIN: Duration = Duration::from_secs(120);
 
 const TARGET: &str = "wasm32-unknown-unknown";
 /// The variable that names a `cargo` that can compile to WebAssembly, if the one that runs the tests cannot.

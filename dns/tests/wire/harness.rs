@@ -3,21 +3,18 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Duration;
 
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
 use isthmus_dns::{DnsConfig, DnsServer, Metrics};
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::{Coverage, Service, Site, View};
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-/// Ends a test that would hang. Far above what anything here takes.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 pub(crate) const REVIEWS: &str = "reviews.shop.svc.clusterset.local.";
 
@@ -96,7 +93,7 @@ impl UdpClient {
 
     pub(crate) async fn receive(&self) -> Vec<u8> {
         let mut buffer = vec![0; 65_535];
-        let len = timeout(PATIENCE, self.0.recv(&mut buffer)).await.expect("in time").expect("a datagram");
+        let len = timeout(HANG_GUARD, self.0.recv(&mut buffer)).await.expect("in time").expect("a datagram");
         buffer.truncate(len);
         buffer
     }
@@ -130,7 +127,7 @@ pub(crate) async fn read_framed(stream: &mut TcpStream) -> Option<Vec<u8>> {
         stream.read_exact(&mut message).await.ok()?;
         Some(message)
     };
-    timeout(PATIENCE, read).await.expect("in time")
+    timeout(HANG_GUARD, read).await.expect("in time")
 }
 
 /// The transport over which a question reached the upstream server.

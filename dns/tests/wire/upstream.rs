@@ -10,6 +10,7 @@ use hickory_proto::rr::rdata::{A, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use isthmus_dns::metrics::Outcome;
 use isthmus_dns::{DnsConfig, Limits};
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::net::UdpSocket;
 
 use crate::harness::{REVIEWS, Server, Upstream, Via, query};
@@ -211,7 +212,7 @@ async fn a_silent_upstream_is_asked_last_until_it_answers_again() {
             assert_true(&server.ask("example.com.", RecordType::A).await);
         }
     };
-    tokio::time::timeout(50 * TRY, returned).await.expect("the recovered upstream is asked first");
+    tokio::time::timeout(HANG_GUARD, returned).await.expect("the recovered upstream is asked first");
 }
 
 #[tokio::test]

@@ -16,6 +16,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation};
+use isthmus_tests::harness::HANG_GUARD;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
 use tokio_rustls::TlsAcceptor;
@@ -30,8 +31,6 @@ pub(crate) const TIMING: Timing = Timing {
 /// A lost voter is replaced soon, if there is a replacement.
 pub(crate) const VOTING: Voting = Voting { voters_max: 5, replace_after: Duration::from_secs(3) };
 pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(2) };
-/// A generous timeout: conditions take milliseconds unless the machine is very busy.
-pub(crate) const SOON: Duration = Duration::from_secs(30);
 
 /// A minimal gateway: its replica and a TLS listener.
 pub(crate) struct Gateway {
@@ -127,14 +126,14 @@ impl Gateway {
 
     pub(crate) async fn sees(&self, what: &str, condition: impl FnMut(&Arc<Registry>) -> bool) {
         let mut registry = self.handle.registry();
-        let seen = tokio::time::timeout(SOON, registry.wait_for(condition)).await;
+        let seen = tokio::time::timeout(HANG_GUARD, registry.wait_for(condition)).await;
         seen.unwrap_or_else(|_| panic!("{what}: not seen in time")).expect("the replica runs");
     }
 
     pub(crate) async fn stands(&self, what: &str, condition: impl FnMut(&RegistryStatus) -> bool) {
         let mut status = self.handle.status();
         let seen =
-            tokio::time::timeout(SOON, status.wait_for(condition)).await.map(|seen| drop(seen.expect("it runs")));
+            tokio::time::timeout(HANG_GUARD, status.wait_for(condition)).await.map(|seen| drop(seen.expect("it runs")));
         seen.unwrap_or_else(|_| panic!("{what}: not seen in time, but {:?}", *self.handle.status().borrow()));
     }
 

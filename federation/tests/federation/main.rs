@@ -10,7 +10,7 @@ mod versions;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use gateway::{Gateway, PATIENCE, Place, SOON, founder, joined};
+use gateway::{Gateway, PATIENCE, Place, founder, joined};
 use isthmus_federation::member::{self, EnrollError, Patience};
 use isthmus_federation::route::Connect;
 use isthmus_federation::status::Role;
@@ -21,6 +21,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::Introduction;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::service::{AppProtocol, Export, ServicePort};
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::net::TcpListener;
 
 fn export(port: u16) -> Export {
@@ -82,7 +83,7 @@ async fn writes_go_on_without_one_and_staleness_shows_without_two() {
     eu.stop().await;
     west.stands("staleness", |status| status.stale_since.is_some()).await;
     assert!(west.handle.registry().borrow().exports().contains_key(&reviews()));
-    let refused = tokio::time::timeout(SOON, west.handle.propose(set_export(9081))).await.expect("gives up");
+    let refused = tokio::time::timeout(HANG_GUARD, west.handle.propose(set_export(9081))).await.expect("gives up");
     assert!(matches!(refused, Err(ProposeError::NoQuorum { .. })), "{refused:?}");
     // The first gateway returns with its data: there is a quorum again, and nothing committed is lost.
     let listener = TcpListener::bind(east_address).await.expect("binds again");
@@ -333,7 +334,7 @@ async fn a_join_outlives_the_leader_that_took_it() {
     east.stop().await;
     // Another gateway finishes the same join. If the old leader had not signed yet, another keeper does.
     token.contacts = vec![eu.address.into()];
-    let patience = Patience { attempt: Duration::from_secs(10), deadline: SOON };
+    let patience = Patience { attempt: Duration::from_secs(10), deadline: HANG_GUARD };
     let member = member::join(&place.name, &place.data(), &token, patience, &[Connect::tcp()]).await.expect("joins");
     assert_eq!(member.node, 4);
     let registry = eu.handle.registry().borrow().clone();

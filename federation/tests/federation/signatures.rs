@@ -8,12 +8,13 @@ use isthmus_federation::raft::types::{Applied, LogEntry};
 use isthmus_federation::store::{self, Disk, LogStore, OpenError, StateMachine};
 use isthmus_model::registry::command::{Command, Entry, Signature};
 use isthmus_model::registry::outcome::Refusal;
+use isthmus_tests::harness::HANG_GUARD;
 use openraft::EntryPayload;
 use openraft::storage::{RaftLogReader, RaftStateMachine};
 use tokio::net::TcpListener;
 use tokio::time::Instant;
 
-use super::{Gateway, SOON, export, founder, joined, set_export};
+use super::{Gateway, export, founder, joined, set_export};
 
 /// Concurrent writes: more than the number of signatures that the registry remembers for one gateway.
 const WRITES: usize = 200;
@@ -21,7 +22,7 @@ const WRITES: usize = 200;
 /// Opens the registry of a stopped gateway. openraft's `shutdown` does not wait for the task of the state machine, which
 /// holds the file.
 async fn open_when_released(path: &Path) -> (LogStore, StateMachine) {
-    let deadline = Instant::now() + SOON;
+    let deadline = Instant::now() + HANG_GUARD;
     loop {
         match store::open(path, &Disk::Real) {
             Err(OpenError::InUse { .. }) if Instant::now() < deadline => tokio::task::yield_now().await,

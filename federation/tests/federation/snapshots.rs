@@ -28,7 +28,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::{Gateway, PATIENCE, Place, SOON, export, joined, set_export};
+use super::{Gateway, PATIENCE, Place, export, joined, set_export};
 
 /// The size of a large registry. One cluster's quota allows this many exports.
 const EXPORTS: usize = 50_000;
@@ -183,7 +183,7 @@ async fn a_transfer_resumes_each_time_its_link_is_cut() {
     let len = serde_json::to_vec(&*east.handle.registry().borrow()).expect("serializable").len() as u64;
     for part in 1..=5 {
         let there = async || link.inward.load(Ordering::Relaxed) >= len * part / 6;
-        isthmus_tests::harness::wait_until(SOON, "the transfer to go on", there).await;
+        isthmus_tests::harness::wait_until("the transfer to go on", there).await;
         link.cut.send_replace(());
     }
     west.sees("all the exports", |registry| registry.exports().len() >= EXPORTS).await;

@@ -10,12 +10,10 @@ use std::time::{Duration, Instant};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::LocalService;
 use isthmus_sources::{Kind, ReadOptions, Severity, Source, SourceError, SourceState};
+use isthmus_tests::harness::HANG_GUARD;
 use tempfile::TempDir;
 use tokio::sync::watch;
 use tokio::time::timeout;
-
-/// A deadline far longer than any expected wait. Unoptimized, reading the hostile files takes 16 s of a slow core.
-const DEADLINE: Duration = Duration::from_secs(60);
 
 const SERVICE: &str = "apiVersion: v1
 kind: Service
@@ -91,7 +89,7 @@ impl Live {
     }
 
     async fn wait_for(&mut self, what: impl Fn(&SourceState) -> bool) -> Arc<SourceState> {
-        let found = timeout(DEADLINE, self.state.wait_for(|state| what(state))).await;
+        let found = timeout(HANG_GUARD, self.state.wait_for(|state| what(state))).await;
         let found = found.map(|state| state.expect("the source runs").clone());
         found.unwrap_or_else(|_| unreachable!("waited in vain; the state is {:?}", self.now()))
     }
@@ -259,10 +257,10 @@ async fn a_config_map_swap_is_followed() {
     let current = state.borrow().clone();
     assert!(service(&current, "shop/reviews").is_some_and(|reviews| !reviews.exported));
     version("..2026_2", &format!("{SERVICE}---\n{EXPORT}"));
-    timeout(DEADLINE, state.wait_for(|state| exported(state))).await.expect("in time").expect("running");
+    timeout(HANG_GUARD, state.wait_for(|state| exported(state))).await.expect("in time").expect("running");
     fs::remove_dir_all(directory.path().join("..2026_1")).expect("removed");
     version("..2026_3", SERVICE);
-    let withdrawn = timeout(DEADLINE, state.wait_for(|state| !exported(state))).await;
+    let withdrawn = timeout(HANG_GUARD, state.wait_for(|state| !exported(state))).await;
     assert!(withdrawn.expect("in time").expect("running").problems.is_empty());
 }
 
@@ -335,7 +333,7 @@ async fn what_changes_nothing_is_not_published() {
             tokio::task::yield_now().await;
         }
     };
-    timeout(DEADLINE, looked).await.expect("the change is looked at");
+    timeout(HANG_GUARD, looked).await.expect("the change is looked at");
     assert!(!live.state.has_changed().expect("the source runs"));
 }
 

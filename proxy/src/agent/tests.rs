@@ -12,16 +12,14 @@ use isthmus_model::rules::authorization::{AccessRules, Action, AuthorizationPoli
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Service;
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::sync::watch;
 
 use super::*;
 
-/// The timeout of each wait, longer than any step takes.
-const PATIENCE: Duration = Duration::from_secs(20);
-
 async fn eventually<T: Clone>(watched: &watch::Receiver<T>, condition: impl FnMut(&T) -> bool) -> T {
     let mut watched = watched.clone();
-    let waiting = tokio::time::timeout(PATIENCE, watched.wait_for(condition));
+    let waiting = tokio::time::timeout(HANG_GUARD, watched.wait_for(condition));
     waiting.await.expect("in time").expect("the sender lives").clone()
 }
 
@@ -138,7 +136,7 @@ async fn a_lost_gateway_is_replaced_without_the_data_plane_noticing() {
     facts.send_modify(|facts| facts.agreement.leader = Some(federation.site().cluster));
     let mut from_second = false;
     while !from_second {
-        tokio::time::timeout(PATIENCE, views.changed()).await.expect("in time").expect("the agent lives");
+        tokio::time::timeout(HANG_GUARD, views.changed()).await.expect("in time").expect("the agent lives");
         let view = views.borrow_and_update().clone();
         assert!(matches!(view.find_service(&name("shop/reviews"), 80), Lookup::Service(..)));
         assert!(view.generation > generation, "generations grow over gateways");

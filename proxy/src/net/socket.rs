@@ -304,6 +304,7 @@ pub(crate) fn cut_when_revoked<S>(stream: S, peer: Arc<Peer>) -> Guarded<S> {
 
 #[cfg(test)]
 mod tests {
+    use isthmus_tests::harness::HANG_GUARD;
     use tokio::io::AsyncWriteExt;
     use tokio::net::TcpListener;
     use tokio::time::timeout;
@@ -317,7 +318,7 @@ mod tests {
         let (mut stream, _) = listener.accept().await.expect("accepted");
         set_user_timeout(&stream, Duration::from_millis(500));
         let writing = async { while stream.write_all(&[0; 65_536]).await.is_ok() {} };
-        timeout(Duration::from_secs(30), writing).await.expect("it breaks");
+        timeout(HANG_GUARD, writing).await.expect("it breaks");
         drop(peer);
     }
 

@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::{Locality, Proximity};
 use isthmus_model::view::{RemoteCluster, View};
+use isthmus_tests::harness::HANG_GUARD;
 use spiffe::WorkloadApiClient;
 use tempfile::TempDir;
 use tokio::net::UnixStream;
@@ -30,11 +31,8 @@ use crate::agent::{Agent, AgentConfig, AgentHandle, Introduction};
 use crate::config::WorkloadApiConfig;
 use crate::net::unix::Callers;
 
-/// More than any step takes; a test that waits this long has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
-
 async fn soon<T>(step: impl Future<Output = T>) -> T {
-    tokio::time::timeout(PATIENCE, step).await.expect("in time")
+    tokio::time::timeout(HANG_GUARD, step).await.expect("in time")
 }
 
 fn own_uid() -> u32 {

@@ -4,15 +4,12 @@ use std::io::{Read, Write};
 use std::os::fd::OwnedFd;
 use std::os::unix::net::UnixStream;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
 
+use isthmus_tests::harness::HANG_GUARD;
 use isthmus_wire::plugin::from_plugin::Message as FromMessage;
 use isthmus_wire::plugin::to_plugin::Message as ToMessage;
 use isthmus_wire::plugin::{FromPlugin, Part, Passed, Start, ToPlugin, Variable};
 use prost::Message;
-
-/// A read timeout longer than any expected wait.
-const READ_TIMEOUT: Duration = Duration::from_secs(60);
 
 struct Program {
     process: Child,
@@ -23,7 +20,7 @@ impl Program {
     /// Starts the binary with a plug-in in WebAssembly text format.
     fn start(plugin: &str) -> Self {
         let (socket, other) = UnixStream::pair().expect("a pair");
-        socket.set_read_timeout(Some(READ_TIMEOUT)).expect("set");
+        socket.set_read_timeout(Some(HANG_GUARD)).expect("set");
         let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus-wasm"));
         let process = command.stdin(Stdio::from(OwnedFd::from(other))).spawn().expect("it runs");
         let mut program = Self { process, socket };

@@ -107,7 +107,7 @@ async fn kubernetes() -> io::Result<Report> {
 
 async fn until_ready(address: SocketAddr) {
     let is_ready = async || http::get(address, "/readyz").await.is_ok_and(|response| response.status == 200);
-    wait_until(PATIENCE, "readiness", is_ready).await;
+    wait_until("readiness", is_ready).await;
 }
 
 /// Starts an application that responds with its address. Returns its port.

@@ -4,7 +4,6 @@ use std::io;
 use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use isthmus_tests::harness::{Process, Spawn, wait_for};
 use tempfile::TempDir;
@@ -83,10 +82,7 @@ impl Etcd {
         for (client, _) in ports {
             let endpoint = Channel::from_shared(format!("http://127.0.0.1:{client}")).map_err(io::Error::other)?;
             let client = Client(endpoint.connect_lazy());
-            wait_for(Duration::from_secs(30), "etcd to take a write", async || {
-                client.put(b"ready".to_vec(), Vec::new()).await.ok()
-            })
-            .await;
+            wait_for("etcd to take a write", async || client.put(b"ready".to_vec(), Vec::new()).await.ok()).await;
             clients.push(client);
         }
         Ok(Self { clients, _servers: servers, _directory: directory })

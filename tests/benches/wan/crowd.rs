@@ -18,7 +18,6 @@ const GATEWAYS: u8 = 100;
 const MESHED: u8 = 96;
 /// The gateways that join at once.
 const AT_ONCE: usize = 4;
-const JOINED_WITHIN: Duration = Duration::from_secs(60);
 /// The time over which the idle federation is measured.
 const MEASURED: Duration = Duration::from_secs(20);
 
@@ -54,7 +53,7 @@ pub(crate) async fn measure(wan: &RoutedWan, binary: &Path) -> io::Result<Report
         status.is_some_and(|status| status["clusters"]["up"] == clusters)
     };
     let (mut gateways, mut report, began) = (vec![start(0, &[])?], Report::default(), Instant::now());
-    wait_until(JOINED_WITHIN, "the relay to start", async || hears(0, 1).await).await;
+    wait_until("the relay to start", async || hears(0, 1).await).await;
     report.figure("memory of the relay alone", Quantity::Bytes(memory("VmHWM:", gateways[0].pid())?));
     for sites in Vec::from_iter(1..=GATEWAYS).chunks(AT_ONCE) {
         for site in sites {
@@ -65,8 +64,7 @@ pub(crate) async fn measure(wan: &RoutedWan, binary: &Path) -> io::Result<Report
         }
         let last = sites[sites.len() - 1];
         for site in 0..=if last <= MESHED { last } else { 0 } {
-            wait_until(JOINED_WITHIN, &format!("c{site} to hear {last} others"), async || hears(site, last + 1).await)
-                .await;
+            wait_until(&format!("c{site} to hear {last} others"), async || hears(site, last + 1).await).await;
         }
         println!("  {last} gateways after {} s", began.elapsed().as_secs());
     }

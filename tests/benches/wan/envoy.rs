@@ -2,7 +2,6 @@
 
 use std::io;
 use std::path::Path;
-use std::time::Duration;
 
 use isthmus_tests::harness::{Process, Spawn, wait_until};
 use isthmus_tests::wan::{Pair, Route};
@@ -20,8 +19,6 @@ const PAIRS: [(u8, [&str; 2]); 2] = [
         [include_str!("../peers/config/envoy-tcp-client.yaml"), include_str!("../peers/config/envoy-tcp-server.yaml")],
     ),
 ];
-/// The time in which an Envoy starts.
-const READY_WITHIN: Duration = Duration::from_secs(60);
 
 /// The running Envoys.
 pub(crate) struct Envoys {
@@ -53,8 +50,7 @@ impl Envoys {
                 let spawn = Spawn::new(&name, Path::new("ip")).args(["netns", "exec", pair.wan.namespace(site)]);
                 let args = ["-c", &file, "--concurrency", "1", "--disable-hot-restart", "--log-level", "warning"];
                 processes.push(spawn.args([program]).args(args).start(directory.path())?);
-                wait_until(READY_WITHIN, &name, async || TcpStream::connect((pair.ip(site, host), port)).await.is_ok())
-                    .await;
+                wait_until(&name, async || TcpStream::connect((pair.ip(site, host), port)).await.is_ok()).await;
             }
         }
         Ok(Self { _processes: processes, _directory: directory })

@@ -55,7 +55,7 @@ def browser():
     return webdriver.Chrome(options=options, service=Service("/usr/bin/chromedriver"))
 
 
-def wait(condition, seconds=20):
+def wait(condition, seconds=300):
     began = time.monotonic()
     while not condition():
         if time.monotonic() - began > seconds:

@@ -13,16 +13,13 @@ use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::process::Command;
 
 use crate::edge::run;
-use crate::federation::{Cluster, SOON, binary, host, port, start};
+use crate::federation::{Cluster, binary, host, port, start};
 use crate::interop::{FROM_PYPI, installed};
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, call, manifests};
 
 /// Text that a browser would execute if it were treated as HTML.
 const HOSTILE: &str =
     "apiVersion: v1\nkind: Service\nmetadata: {name: \"<img src=x onerror=alert(1)>\", namespace: shop}\n";
-
-/// An unoptimized gateway needs seven seconds of CPU to publish a thousand services, and shares two cores with browsers.
-const FOR_A_THOUSAND: Duration = Duration::from_secs(120);
 
 fn looking(cluster: &Cluster, what: &[&str]) -> Command {
     let mut command = Command::new(FROM_PYPI.join("python"));
@@ -76,7 +73,7 @@ async fn few_and_a_thousand_services_stay_readable() {
         east.write(&format!("part-{part}.yaml"), &services.collect::<Vec<_>>().join("---\n"));
     }
     let client = Client::run(&east, "productpage", 30).await;
-    wait_until(FOR_A_THOUSAND, "the last service", async || call(client.outbound(), "service-999").await.is_ok()).await;
+    wait_until("the last service", async || call(client.outbound(), "service-999").await.is_ok()).await;
     assert_eq!(seen(&east, "tangled").await["wrong"], json!([]));
     // The caller and its services; above 50, their namespace, in which 50 and a box for the others appear.
     for (count, boxes) in [(3, [4, 4]), (29, [30, 30]), (1_000, [1, 51])] {
@@ -91,7 +88,7 @@ async fn few_and_a_thousand_services_stay_readable() {
             }
         };
         let looking_at_all = async {
-            wait_until(FOR_A_THOUSAND, "all to be seen", async || {
+            wait_until("all to be seen", async || {
                 let calls = east.ask(["top"]).await["calls"].as_array().cloned().unwrap_or_default();
                 calls.iter().filter(|calls| calls["per_second"] != 0.0 && calls["cluster"] == "us-east").count()
                     >= count.min(900)
@@ -125,7 +122,7 @@ async fn the_dashboard_shows_failures_at_once() {
     let client = Client::run(&east, "productpage", 30).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     east.write("hostile.yaml", HOSTILE);
-    wait_until(SOON, "the problem", async || east.ask(["problems"]).await.to_string().contains("onerror")).await;
+    wait_until("the problem", async || east.ask(["problems"]).await.to_string().contains("onerror")).await;
     let url = format!("http://{}:{HTTP}/", host("reviews"));
     let calling = async {
         loop {

@@ -3,7 +3,7 @@
 use isthmus_tests::harness::wait_for;
 use serde_json::Value;
 
-use crate::federation::{Cluster, SOON, start};
+use crate::federation::{Cluster, start};
 use crate::workload::{Client, HTTP, Workload, answers_from};
 
 const DENY: &str = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: closed, namespace: shop}\n\
@@ -20,7 +20,7 @@ async fn explain(cluster: &Cluster, from: &str, to: &str) -> Value {
 
 /// Waits until the call fails at this step. Returns the text of the step and the remedy.
 async fn failing(cluster: &Cluster, [from, to, step]: [&str; 3]) -> String {
-    wait_for(SOON, &format!("{from} to {to} to fail at {step}"), async || {
+    wait_for(&format!("{from} to {to} to fail at {step}"), async || {
         let answer = explain(cluster, from, to).await;
         let steps = answer["steps"].as_array().expect("a list").clone();
         let bad = steps.into_iter().find(|found| found["state"] == "bad")?;
@@ -37,7 +37,7 @@ async fn a_cause_is_named_with_its_remedy() {
     answers_from(client.outbound(), "reviews", "us-west").await;
     let (from, to) = ("shop/productpage", format!("shop/reviews:{HTTP}"));
     let works = async || (explain(&east, from, &to).await["works"] == true).then_some(());
-    wait_for(SOON, "a whole way", works).await;
+    wait_for("a whole way", works).await;
 
     for (expected, way) in [
         ("ServiceExport", [from, "shop/none", "name"]),
@@ -55,17 +55,17 @@ async fn a_cause_is_named_with_its_remedy() {
         "{explanation}"
     );
     west.remove("deny.yaml");
-    wait_for(SOON, "the way to be open again", works).await;
+    wait_for("the way to be open again", works).await;
 
     east.write("route.yaml", ASTRAY);
     assert!(failing(&east, [from, &to, "route"]).await.contains("shop/none"));
     east.remove("route.yaml");
-    wait_for(SOON, "the route to be gone", works).await;
+    wait_for("the route to be gone", works).await;
 
     west.process().pause().expect("it runs");
     assert!(failing(&east, [from, &to, "gateway"]).await.contains("us-west"));
     west.process().resume().expect("it runs");
-    wait_for(SOON, "the gateway to answer again", works).await;
+    wait_for("the gateway to answer again", works).await;
 
     reviews.app.kill9().await.expect("it ran");
     failing(&east, [from, &to, "instance"]).await;

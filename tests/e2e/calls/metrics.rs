@@ -10,7 +10,7 @@ use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
 use crate::edge::run;
-use crate::federation::{Cluster, SOON, federate, host, metric, resident};
+use crate::federation::{Cluster, federate, host, metric, resident};
 use crate::workload::{Client, TCP, Workload, answers_from, converse};
 
 /// The labels by which Kiali distinguishes calls. Both ends must agree on them, or Kiali draws the call twice.
@@ -85,7 +85,7 @@ async fn both_ends_report_a_call_with_the_same_labels() {
             };
             series.into_iter().filter(|(labels, _)| is_meant(labels)).collect()
         };
-        wait_until(SOON, "both ends to tell the same", async || {
+        wait_until("both ends to tell the same", async || {
             let caller = served(kialis(client.status(), "source", name).await);
             !caller.is_empty() && caller == served(kialis(theirs, "destination", name).await)
         })

@@ -8,7 +8,7 @@ use std::process::Command;
 use isthmus_tests::harness::{Spawn, http, wait_until};
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, SOON, federate, host, port};
+use crate::federation::{Cluster, DOMAIN, federate, host, port};
 use crate::interop::installed;
 use crate::workload::{Client, HTTP, TCP, Workload, answers_from, converse};
 
@@ -113,7 +113,7 @@ async fn dashboards_and_other_tools_find_data() {
         http::get_via_proxy(east.at(port::EGRESS), &format!("{url}status/200")).await.expect("an answer");
     };
     for (panel, query) in queries().into_iter().chain(foreign_queries()) {
-        wait_until(SOON, &format!("data for {panel}: {query}"), async || {
+        wait_until(&format!("data for {panel}: {query}"), async || {
             call().await;
             !found(address, &query).await.is_empty()
         })
@@ -121,7 +121,7 @@ async fn dashboards_and_other_tools_find_data() {
     }
     let (_, query) = foreign_queries().into_iter().find(|(name, _)| name.starts_with("flagger: Share")).expect("one");
     // 8 of 11.
-    wait_until(SOON, "Flagger to see how many requests fail", async || {
+    wait_until("Flagger to see how many requests fail", async || {
         call().await;
         let found = found(address, &query).await;
         let share = found.first().and_then(|series| series["value"][1].as_str()?.parse::<f64>().ok());
@@ -136,7 +136,7 @@ async fn dashboard_shows_the_last_hour(east: &Cluster, prometheus: SocketAddr) {
     let page = "/v1/overview/services/shop/reviews";
     let now: Value = http::get(east.at(port::ADMIN), page).await.expect("an answer").json().expect("JSON");
     assert_eq!(now["ranges"], serde_json::json!([1, 6, 24, 168]));
-    wait_until(SOON, &format!("the last hour from {prometheus}"), async || {
+    wait_until(&format!("the last hour from {prometheus}"), async || {
         let answer = http::get(east.at(port::ADMIN), &format!("{page}?hours=1")).await.expect("an answer");
         let page: Value = answer.json().unwrap_or_default();
         page["clusters"][0]["name"] == "us-west"

@@ -7,7 +7,7 @@ use isthmus_tests::skip;
 use serde_json::Value;
 
 use crate::edge::run;
-use crate::federation::{Cluster, SOON, host, metric, start, start_with};
+use crate::federation::{Cluster, host, metric, start, start_with};
 use crate::interop::FROM_PYPI;
 use crate::workload::{Client, HTTP, Workload, answers_from};
 
@@ -49,7 +49,7 @@ async fn failures_and_requests_selected_by_telemetry_are_logged() {
     // An object for one service, without a restart.
     let sidecar = |workload: &Workload| workload.sidecar.as_ref().expect("it has one").stdout();
     east.write("telemetry.yaml", &telemetry("reviews", "response.code >= 200"));
-    wait_until(SOON, "requests of reviews to be logged", async || {
+    wait_until("requests of reviews to be logged", async || {
         get(&client, "reviews", "/wanted?token=secret").await;
         get(&client, "details", "/wanted").await;
         !logged(reviews.sidecar.as_ref().expect("it has one"), "/wanted").is_empty()
@@ -69,7 +69,7 @@ async fn failures_and_requests_selected_by_telemetry_are_logged() {
 
     // An audit-only policy.
     east.write("audit.yaml", AUDIT);
-    wait_until(SOON, "an audited request", async || {
+    wait_until("an audited request", async || {
         assert_eq!(get(&client, "details", "/audited").await, 200);
         let lines = logged(details.sidecar.as_ref().expect("it has one"), "/audited");
         lines.iter().any(|line| line["audit_policy"] == "shop/watch")
@@ -80,13 +80,13 @@ async fn failures_and_requests_selected_by_telemetry_are_logged() {
     // An unsupported expression is reported, and the last valid state stays.
     east.write("telemetry.yaml", &telemetry("reviews", "response.size > 5"));
     let problems = async || east.ask(["problems"]).await["problems"].to_string();
-    wait_until(SOON, "the problem", async || problems().await.contains("response.size")).await;
+    wait_until("the problem", async || problems().await.contains("response.size")).await;
     assert!(problems().await.contains("telemetry.yaml"), "{}", problems().await);
 
     // A failure is logged by its caller.
     reviews.crash_sidecar().await;
     reviews.app.kill9().await.expect("it ran");
-    let failed = wait_for(SOON, "a failure", async || {
+    let failed = wait_for("a failure", async || {
         get(&client, "reviews", "/bad").await;
         client.lines().into_iter().find(|line| line["path"] == "/bad")
     })
@@ -115,7 +115,7 @@ async fn both_clusters_show_the_call_graph() {
     };
     for cluster in [&east, &west] {
         let what = format!("{} to see the calls", cluster.name);
-        let seen = wait_for(SOON, &what, async || calls(cluster).await).await;
+        let seen = wait_for(&what, async || calls(cluster).await).await;
         assert_eq!(
             [&seen["service"], &seen["cluster"], &seen["source_cluster"]],
             ["shop/reviews", "us-west", "us-east"]
@@ -127,12 +127,12 @@ async fn both_clusters_show_the_call_graph() {
     let mut client = client;
     client.stop().await;
     let left = async || east.ask(["proxies"]).await["proxies"].as_array().is_some_and(Vec::is_empty);
-    wait_until(SOON, "the stopped sidecar to be gone", left).await;
+    wait_until("the stopped sidecar to be gone", left).await;
     let proxies = async || west.ask(["proxies"]).await["proxies"][0].clone();
-    wait_until(SOON, "the version", async || proxies().await["version"] == env!("CARGO_PKG_VERSION")).await;
+    wait_until("the version", async || proxies().await["version"] == env!("CARGO_PKG_VERSION")).await;
     assert_eq!(proxies().await["workload"], "shop/reviews");
     reviews.sidecar.as_ref().expect("it has one").pause().expect("it runs");
-    wait_until(SOON, "the frozen sidecar to be silent", async || proxies().await["silent_for_ms"].is_u64()).await;
+    wait_until("the frozen sidecar to be silent", async || proxies().await["silent_for_ms"].is_u64()).await;
 }
 
 /// Starts a collector of spans; `None` without the libraries that it needs.
@@ -158,19 +158,19 @@ async fn a_lost_collector_costs_spans_and_no_request() {
     let _reviews = Workload::exported(&east, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
     answers_from(client.outbound(), "reviews", "us-east").await;
-    wait_until(SOON, "a span", async || {
+    wait_until("a span", async || {
         client.send_many("reviews", 0..1).await;
         collecting.stdout().contains("productpage.shop")
     })
     .await;
     collecting.kill9().await.expect("it ran");
-    wait_until(SOON, "the buffer to be full", async || {
+    wait_until("the buffer to be full", async || {
         client.send_many("reviews", 0..500).await;
         metric(client.status(), "isthmus_spans_dropped_total", "").await > Some(0.0)
     })
     .await;
     let collecting = collector("second", &place).await.expect("it ran before");
-    wait_until(SOON, "spans to come again", async || {
+    wait_until("spans to come again", async || {
         client.send_many("reviews", 500..501).await;
         collecting.stdout().contains("/path-500")
     })
@@ -201,7 +201,7 @@ async fn a_trace_of_the_clients_has_spans_of_both_clusters() {
         {
             // The settings may not have reached the sidecars yet, and spans are batched.
             let mut traces = Vec::new();
-            let found = wait_for(SOON, "spans of both", async || {
+            let found = wait_for("spans of both", async || {
                 let trace = format!("{:032x}", (number + 1) << 32 | (traces.len() + 1));
                 let header = form.replace("{}", &trace).replace("{p}", parent);
                 let host = format!("{}\r\n{header}", host("reviews"));

@@ -5,7 +5,7 @@ use std::os::unix::fs::PermissionsExt;
 use isthmus_tests::harness::{http, wait_until};
 use serde_json::Value;
 
-use crate::federation::{SOON, host, port, start_with};
+use crate::federation::{host, port, start_with};
 use crate::workload::{Client, HTTP, Workload, answers_from};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,7 +49,7 @@ async fn requests_are_shown_and_logged_for_a_while() {
 
     assert_eq!(east.ask(["log", "shop/reviews", "--all", "--for", "1m"]).await["sidecars"], 1);
     let sidecar = reviews.sidecar.as_ref().expect("it has one");
-    wait_until(SOON, "a line about a good request", async || {
+    wait_until("a line about a good request", async || {
         get("/logged").await;
         sidecar.stdout().contains("/logged")
     })

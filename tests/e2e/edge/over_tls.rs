@@ -7,7 +7,7 @@ use data_encoding::BASE64_MIME;
 use isthmus_tests::harness::http::get_via_proxy;
 use isthmus_tests::harness::{Process, Spawn, wait_until};
 
-use crate::federation::{Cluster, SOON, host, port, settled};
+use crate::federation::{Cluster, host, port, settled};
 use crate::workload::{Client, HTTP, Mesh, Offer, manifests};
 
 /// Answers with the host that was called, and the version of TLS.
@@ -73,7 +73,7 @@ async fn an_application_may_speak_tls_itself() {
     let client = Client::run(&west, "client", 30).await;
     let url = format!("http://{}:{HTTP}/", host("app"));
     for proxy in [client.outbound(), east.at(port::EGRESS)] {
-        wait_until(SOON, "an answer over TLS", async || {
+        wait_until("an answer over TLS", async || {
             get_via_proxy(proxy, &url)
                 .await
                 .is_ok_and(|answer| answer.status == 200 && answer.body.contains("over TLSv1.3"))
@@ -82,7 +82,7 @@ async fn an_application_may_speak_tls_itself() {
     }
     west.remove("ca.yaml");
     let refused = async || get_via_proxy(client.outbound(), &url).await.is_ok_and(|answer| answer.status == 502);
-    wait_until(SOON, "nobody to be trusted", refused).await;
+    wait_until("nobody to be trusted", refused).await;
 
     let entry = format!(
         "apiVersion: networking.istio.io/v1\nkind: ServiceEntry\nmetadata: {{name: app, namespace: shop}}\nspec:\n  \
@@ -93,7 +93,7 @@ async fn an_application_may_speak_tls_itself() {
         east.host(20)
     );
     east.write("outside.yaml", &entry);
-    wait_until(SOON, "the host outside", async || {
+    wait_until("the host outside", async || {
         let answer = get_via_proxy(east.at(port::EGRESS), "http://app.example.com/").await;
         answer.is_ok_and(|answer| answer.body == "app.example.com over TLSv1.3")
     })

@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicBool, AtomicU32, Ordering};
 
 use http::Method;
 use isthmus_tests::harness::{Process, http as plain, wait_for, wait_until};
-use isthmus_tests::plugins::{STARTS_WITHIN, compiled};
+use isthmus_tests::plugins::compiled;
 use serde_json::Value;
 
 use crate::extension::{ECHO, JUDGE, Shop, ask, envoy, get, upstream};
-use crate::federation::{SOON, host};
+use crate::federation::host;
 use crate::workload::HTTP;
 
 /// A shop that has the plug-ins.
@@ -38,7 +38,7 @@ impl Shop {
         );
         let expected = fs::read(self.east.path("plugins").join(format!("{program}.wasm"))).expect("it is there");
         let expected = isthmus_identity::sha256(&expected).to_string();
-        wait_for(STARTS_WITHIN, &format!("the sidecar to run {program}"), async || {
+        wait_for(&format!("the sidecar to run {program}"), async || {
             let proxies = self.east.ask(["proxies"]).await;
             let plugins = proxies["proxies"].as_array()?.iter().find_map(|proxy| proxy["plugins"].as_array())?.clone();
             let of = plugins.into_iter().find(|plugin| plugin["name"] == format!("shop/{name}"))?;
@@ -108,7 +108,7 @@ async fn a_plugin_that_fails_harms_no_other_request() {
     for (strategy, status) in [("FAIL_CLOSE", 503), ("FAIL_OPEN", 200)] {
         shop.plug("tested", "hostile", &format!("  failStrategy: {strategy}\n")).await;
         // The plug-in is unchanged, so only its behaviour on failure shows which strategy applies.
-        wait_until(STARTS_WITHIN, strategy, async || get(to, ("x-harm", "trap")).await.status == status).await;
+        wait_until(strategy, async || get(to, ("x-harm", "trap")).await.status == status).await;
         let is_over = Arc::new(AtomicBool::new(false));
         let served = Arc::new(AtomicU32::new(0));
         let others = tokio::spawn({
@@ -143,7 +143,7 @@ async fn a_plugin_that_fails_harms_no_other_request() {
         let _ = others.await;
         assert!(served.load(Ordering::Relaxed) > 0);
         // Compiling the plug-ins may take longer than requests wait for them.
-        wait_until(STARTS_WITHIN, "new processes to serve", async || {
+        wait_until("new processes to serve", async || {
             let answer = get(to, ("x-harm", "none")).await;
             (answer.status, answer.headers.len()) == (200, 2)
         })
@@ -194,5 +194,5 @@ async fn a_new_version_takes_over_without_a_lost_request() {
     assert!(metrics.contains("plugin_requests{plugin=\"shop/tested\"} "), "{metrics}");
     assert!(shop.sidecar.stderr().contains("counted /a"), "its lines are in the sidecar's log");
     shop.east.remove("tested.plugin.yaml");
-    wait_until(SOON, "the plug-in to end", async || get(to, ("x-a", "b")).await.headers.is_empty()).await;
+    wait_until("the plug-in to end", async || get(to, ("x-a", "b")).await.headers.is_empty()).await;
 }

@@ -24,7 +24,6 @@ use tonic::{Response, Status, Streaming};
 use tonic_prost::ProstCodec;
 
 use crate::extension::{Answer, Shop, ask, envoy, get, upstream};
-use crate::federation::SOON;
 use crate::workload::{HTTP, Mesh, Offer, manifests};
 
 /// The processor's host number.
@@ -136,7 +135,7 @@ async fn a_processor_behaves_as_in_envoy() {
             envoy(directory.path(), &shop.east, &filter(fail_open), &upstream("labels", processor, HTTP2)).await;
         shop.east.write("policy.yaml", &policy(fail_open));
         let failed = if fail_open { 200 } else { 500 };
-        wait_until(SOON, "the processor to be asked", async || {
+        wait_until("the processor to be asked", async || {
             let failing = ask(to, Method::GET, "/fail", ("x-a", "b"), "").await;
             failing.status == failed && get(to, ("x-a", "b")).await.headers.contains_key("x-count")
         })

@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::time::Duration;
 
 use isthmus_tests::harness::http::connect_via_proxy;
-use isthmus_tests::harness::wait_until;
-use isthmus_tests::plugins::{STARTS_WITHIN, compiled};
+use isthmus_tests::harness::{HANG_GUARD, wait_until};
+use isthmus_tests::plugins::compiled;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -14,7 +14,7 @@ use tokio::time::{sleep, timeout};
 use super::plugins::open;
 use crate::edge::certify_in;
 use crate::extension::{ECHO, get, serve};
-use crate::federation::{Cluster, SOON, federate, host, port};
+use crate::federation::{Cluster, federate, host, port};
 use crate::workload::{HTTP, Mesh, Offer, TCP, manifests};
 
 /// Sends pieces with a pause between them, and returns all that comes back.
@@ -27,7 +27,7 @@ async fn exchange(mut stream: TcpStream, pieces: &[&str]) -> String {
     }
     let _ = stream.shutdown().await;
     let mut back = Vec::new();
-    let _ = timeout(SOON, stream.read_to_end(&mut back)).await.expect("an end");
+    let _ = timeout(HANG_GUARD, stream.read_to_end(&mut back)).await.expect("an end");
     String::from_utf8_lossy(&back).into_owned()
 }
 
@@ -36,7 +36,7 @@ async fn whole_answer(to: SocketAddr, request: &str) -> String {
     let mut client = TcpStream::connect(to).await.expect("it listens");
     client.write_all(request.as_bytes()).await.expect("written");
     let mut answer = String::new();
-    timeout(SOON, client.read_to_string(&mut answer)).await.expect("in time").expect("an answer");
+    timeout(HANG_GUARD, client.read_to_string(&mut answer)).await.expect("in time").expect("an answer");
     answer
 }
 
@@ -66,7 +66,7 @@ async fn no_request_passes_a_plugin_as_bytes() {
     // The mirror is not an HTTP server.
     let is_undeclared =
         async || send(&["GET / HTTP/1.1\r\nHost: a\r\n\r\n"]).await != "GET / HTTP/1.1\r\nHost: a\r\n\r\n";
-    wait_until(SOON, "the port to declare no protocol", is_undeclared).await;
+    wait_until("the port to declare no protocol", is_undeclared).await;
     let disguised: [&[&str]; 4] = [
         &["GET\t/admin HTTP/1.1\r\n\r\n"],
         &["GET", " /admin HTTP/1.1\r\n\r\n"],
@@ -100,7 +100,7 @@ async fn a_plugin_forges_neither_a_length_nor_a_line_of_the_log() {
     assert!(answer.starts_with("HTTP/1.1 200") && answer.contains("POST /a {} short"), "{answer}");
 
     assert_eq!(get(shop.client.outbound(), ("x-harm", "forge")).await.status, 200);
-    wait_until(SOON, "the plug-in's line", async || shop.sidecar.stderr().contains("ERROR forged")).await;
+    wait_until("the plug-in's line", async || shop.sidecar.stderr().contains("ERROR forged")).await;
     assert!(shop.sidecar.stderr().contains("first\\n2026"), "{}", shop.sidecar.stderr());
 }
 
@@ -130,7 +130,7 @@ async fn a_plugin_of_a_gateway_sees_no_call_from_another_cluster() {
          apiVersion: extensions.istio.io/v1alpha1\nkind: WasmPlugin\nmetadata: {name: headers, namespace: shop}\n\
          spec: {targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: public}], url: 'file://headers.wasm'}\n",
     );
-    wait_until(STARTS_WITHIN, "the plug-in to see requests from outside", async || {
+    wait_until("the plug-in to see requests from outside", async || {
         let request = "GET / HTTP/1.1\r\nHost: shop.example.com\r\nConnection: close\r\n\r\n";
         whole_answer(ingress, request).await.contains("x-plugin")
     })

@@ -9,7 +9,7 @@ use isthmus_tests::harness::{Process, Spawn, wait_until};
 use isthmus_tests::skip;
 
 use super::{Pair, Port, beside, installed, run};
-use crate::federation::{SOON, host};
+use crate::federation::host;
 
 pub(super) const PORT: u16 = 10_000;
 
@@ -90,7 +90,7 @@ async fn grpc_passes_its_own_interoperability_tests() {
     }
     pair.east.write("route.yaml", ROUTE);
     let routed = async || failing(&ruby, &name, Some(pair.sidecar()), &["empty_unary", "large_unary"]).await;
-    wait_until(SOON, "the GRPCRoute", async || routed().await.0 == ["large_unary"]).await;
+    wait_until("the GRPCRoute", async || routed().await.0 == ["large_unary"]).await;
     let (_, printed) = routed().await;
     assert!(printed.contains("GRPC::Unimplemented"), "{printed}");
 }

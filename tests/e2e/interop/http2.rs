@@ -7,7 +7,7 @@ use std::path::Path;
 use isthmus_tests::harness::{Spawn, wait_until};
 
 use super::{LARGE, Pair, Port, installed, nginx, run, url};
-use crate::federation::{SOON, host};
+use crate::federation::host;
 
 const SERVICE: &str = "files";
 const PORT: u16 = 9080;
@@ -40,7 +40,7 @@ async fn nghttp2_completes_every_stream() {
         many_streams(&h2load, at, &upload).await;
     }
     let what = "three uploads' trailers";
-    wait_until(SOON, what, async || pair.server.stdout().matches(SENT_TRAILER).count() == 3).await;
+    wait_until(what, async || pair.server.stdout().matches(SENT_TRAILER).count() == 3).await;
 }
 
 /// Bodies and trailers, down and up.

@@ -6,7 +6,7 @@ use isthmus_tests::harness::{Spawn, wait_until};
 use isthmus_tests::skip;
 
 use super::{FROM_PYPI, Pair, Port, beside, run, url};
-use crate::federation::{SOON, host};
+use crate::federation::host;
 
 const SERVICE: &str = "talk";
 const PORT: u16 = 9080;
@@ -36,5 +36,5 @@ async fn the_mesh_is_transparent_to_websockets() {
     }
     // The server received each client's close code and reason.
     let heard = async || pair.server.stdout().matches("closed with 4002: enough").count() == ways.len();
-    wait_until(SOON, "the server to hear why connections were closed", heard).await;
+    wait_until("the server to hear why connections were closed", heard).await;
 }

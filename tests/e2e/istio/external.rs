@@ -6,7 +6,7 @@ use isthmus_tests::harness::{Netns, Process, Spawn};
 use isthmus_tests::skip;
 
 use super::{app_arguments, certify_app, object, until};
-use crate::federation::{Cluster, SOON, host};
+use crate::federation::{Cluster, host};
 use crate::interop::installed;
 use crate::redirect::{application, namespace, redirect};
 use crate::workload::{HTTP, INBOUND, Mesh, OUTBOUND, Offer, SIDECAR_STATUS, manifests, sidecar};
@@ -96,7 +96,7 @@ async fn rules_for_external_hosts_apply_whatever_the_outbound_policy() {
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     certify_app(east.directory(), "DNS:api.example.com").await;
     east.start(None);
-    east.process().wait_for_output(SOON, "founded the federation").await;
+    east.process().wait_for_output("founded the federation").await;
     let (echo, client) = (east.host(20), east.host(30));
     east.write("echo.yaml", &manifests("echo", &[echo], Mesh::None, Offer::Exported));
     let http2 = Spawn::new("http2", Path::new("ip")).args(["netns", "exec", netns.name(), "nghttpd", "--no-tls"]);
@@ -119,7 +119,7 @@ async fn rules_for_external_hosts_apply_whatever_the_outbound_policy() {
     );
     let trusting = ["env", &format!("SSL_CERT_FILE={}", east.path("app.crt").display())];
     let sidecar = east.spawn_by(&trusting, "sidecar", ["proxy", "--config", "productpage.sidecar.yaml"]);
-    sidecar.wait_for_output(SOON, "certified").await;
+    sidecar.wait_for_output("certified").await;
     redirect(&netns, "127.1.2.0/24", "0");
 
     let curl = async |url: &str| {

@@ -3,12 +3,12 @@
 use std::fs;
 
 use isthmus_tests::harness::wait_until;
-use isthmus_tests::plugins::{STARTS_WITHIN, compiled};
+use isthmus_tests::plugins::compiled;
 
 use super::From::{Bare, Far, Near, Outside};
 use super::{Shop, app, certify_app, curl, front_door, object, until};
 use crate::edge::run;
-use crate::federation::{Cluster, SOON, metric, port};
+use crate::federation::{Cluster, metric, port};
 use crate::workload::{HTTP, Mesh, Offer, manifests, sidecar};
 
 pub(super) const ECHO: &str = "selector: {matchLabels: {app: echo}}";
@@ -83,7 +83,7 @@ async fn policies_apply_to_whom_they_name() {
         admits(&shop, &objects, statuses).await;
     }
     shop.apply(&policy("shop/a", ECHO).replace("name: a,", "name: a, annotations: {istio.io/dry-run: 'true'},"));
-    wait_until(SOON, "a denial that is only counted", async || {
+    wait_until("a denial that is only counted", async || {
         shop.call(Near, "/", &[]).await.starts_with("HTTP/1.1 200")
             && metric((shop.echo, port::METRICS).into(), "isthmus_dry_run_denials_total", "shop/a").await > Some(0.0)
     })
@@ -119,10 +119,8 @@ async fn a_policy_that_cannot_be_read_closes_what_it_selects() {
         shop.apply("");
         shop.expect(Near, "/", &[], &[" 200 "]).await;
         shop.apply(&object(kind, "shop/a", &format!("{ECHO}, unknown: 1")));
-        wait_until(SOON, kind, async || {
-            !shop.call(Near, "/", &["-H", "Authorization: Bearer a"]).await.contains(" 200 ")
-        })
-        .await;
+        wait_until(kind, async || !shop.call(Near, "/", &["-H", "Authorization: Bearer a"]).await.contains(" 200 "))
+            .await;
     }
 }
 
@@ -179,5 +177,5 @@ async fn a_program_is_pulled_with_the_login_of_a_secret() {
     let logins = format!(r#"{{"auths": {{"{registry}:5000": {{"username": "ann", "password": "secret"}}}}}}"#);
     east.write("secret.yaml", &format!("{{apiVersion: v1, kind: Secret, metadata: {{name: login, namespace: shop}}, stringData: {{.dockerconfigjson: '{logins}'}}}}"));
     let digest = isthmus_identity::sha256(&fs::read(program).expect("read")).to_string();
-    wait_until(STARTS_WITHIN, "the program", async || east.ask(["proxies"]).await.to_string().contains(&digest)).await;
+    wait_until("the program", async || east.ask(["proxies"]).await.to_string().contains(&digest)).await;
 }

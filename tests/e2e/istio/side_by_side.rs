@@ -3,7 +3,6 @@
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 
 use data_encoding::BASE64URL_NOPAD;
 use isthmus_tests::harness::{Netns, Process, Spawn, http, wait_until};
@@ -11,7 +10,7 @@ use isthmus_tests::skip;
 
 use super::{INGRESS, add_ingress, app, app_arguments, configure, curl, front_door, object, until};
 use crate::edge::run;
-use crate::federation::{Cluster, SOON, federate, host, port, text};
+use crate::federation::{Cluster, federate, host, port, text};
 use crate::interop::{FROM_PYPI, installed};
 use crate::redirect::{application, namespace};
 use crate::workload::{Client, HTTP, INBOUND, Mesh, Offer, SIDECAR_STATUS, TCP, converse, manifests, sidecar};
@@ -35,7 +34,7 @@ impl Istio {
         let istiod = within(netns.as_deref(), "istiod", &FROM_PYPI.join("python")).args([script]);
         let istiod = istiod.args([address.ip().to_string(), address.port().to_string()]).args(CALLERS);
         let istiod = istiod.start(&directory).expect("python runs");
-        istiod.wait_for_output(SOON, "serving").await;
+        istiod.wait_for_output("serving").await;
         Some(Self { istiod, address, envoy, directory, netns })
     }
 
@@ -133,7 +132,7 @@ async fn sidecars_and_gateways_call_istio_with_its_certificates() {
     let roots = east.path("shop-productpage/root-cert.pem");
     fs::write(&roots, fs::read_to_string(&roots).expect("written").repeat(2)).expect("written");
     let is_renewed = async || istio.istiod.stdout().matches("shop/productpage").count() == 2;
-    wait_until(Duration::from_secs(60), "a renewal", is_renewed).await;
+    wait_until("a renewal", is_renewed).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -178,7 +177,7 @@ async fn gateways_apply_the_policies_of_istios_workloads_and_pass_tokens_on() {
                  workloadSelector: {labels: {app: vm}}";
     east.write("vm.yaml", &object("ServiceEntry", "shop/vm", entry));
     fs::remove_file(east.path("isthmus-system-isthmus/root-cert.pem")).expect("removed");
-    wait_until(Duration::from_secs(60), "both problems", async || {
+    wait_until("both problems", async || {
         let problems = east.ask(["problem", "list"]).await.to_string();
         problems.contains("called in plaintext") && problems.contains("gets no certificate")
     })
@@ -213,7 +212,7 @@ async fn istio_calls_a_strict_workload_under_names_that_policies_see() {
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     let Some(istio) = Istio::start(&east, Some(&netns)).await else { return };
     east.start(None);
-    east.process().wait_for_output(SOON, "founded the federation").await;
+    east.process().wait_for_output("founded the federation").await;
     let (pod, [allowed, denied, foreign]) = (east.host(20), [31, 32, 33].map(|number| east.host(number)));
     let strict = object("PeerAuthentication", "shop/default", "mtls: {mode: STRICT}");
     let rules = "rules: [{from: [{source: {principals: [cluster.local/ns/shop/sa/productpage]}}]}]";
@@ -275,6 +274,6 @@ async fn istio_calls_a_strict_workload_under_names_that_policies_see() {
     east.crash().await;
     ours.kill9().await.expect("it ran");
     let again = east.spawn("again", ["proxy", "--config", "reviews.sidecar.yaml"]);
-    again.wait_for_output(SOON, "got a certificate from istiod").await;
+    again.wait_for_output("got a certificate from istiod").await;
     assert!(!get(&plaintext).contains("200 OK") && !get(&format!("{denied}:{HTTP}")).contains("200 OK"));
 }

@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::wait_until;
 
-use super::{Kubernetes, REVIEWS, SOON, Turn};
+use super::{Kubernetes, REVIEWS, Turn};
 use crate::guides::{Reader, blocks};
 use crate::interop::installed;
 
@@ -61,7 +61,7 @@ impl Reader {
     async fn fail_over(&mut self, clusters: &[Kubernetes; 2]) -> Vec<String> {
         self.run_block("--found").await;
         for cluster in clusters {
-            wait_until(SOON, "a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
+            wait_until("a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
             // It would read the change within a minute and a half.
             cluster.kubectl(["-n", "kube-system", "rollout", "restart", "deployment/coredns"], "").await;
         }
@@ -122,8 +122,7 @@ async fn the_commands_of_the_manual_work() {
     assert!(answer.contains(r#""caller": "spiffe://us-west.acme.mesh/"#), "{answer}");
     for cluster in clusters {
         let annotations = async || cluster.get("kube-system", "configmap/coredns", ".metadata.annotations").await;
-        wait_until(SOON, "the change of the DNS to be proven", async || !annotations().await.contains("unproven"))
-            .await;
+        wait_until("the change of the DNS to be proven", async || !annotations().await.contains("unproven")).await;
     }
     let tasks = ["isthmus check --context", "check -f", "diagnose", "export-rule", "share=90", "failover=clusterset"];
     for text in tasks.into_iter().chain(["evacuate", "access_log.requests", "isthmus upgrade"]) {
@@ -163,7 +162,7 @@ async fn with_helm(reader: &mut Reader, west: &Kubernetes) {
     reader.run("kubectl -n isthmus-system rollout status statefulset/isthmus --timeout=180s").await;
     west.apply(GATEWAY).await;
     let programmed = async || west.get("outside", "gateway/public", ".status.conditions[1].status").await;
-    wait_until(SOON, "the Gateway to be served", async || programmed().await == "True").await;
+    wait_until("the Gateway to be served", async || programmed().await == "True").await;
     let advice = reader.run("isthmus check || true").await;
     assert!(advice.contains("helm upgrade isthmus") && !advice.contains("isthmus install"), "{advice}");
     for (right, is_given) in RIGHTS {
@@ -178,6 +177,6 @@ async fn with_helm(reader: &mut Reader, west: &Kubernetes) {
     reader.follow("us-west", "helm upgrade").await;
     reader.follow("us-west", "helm uninstall").await;
     let left = "kubectl -n isthmus-system get -o name leases,secrets,services,jobs,pods,clusterproperties,gatewayclasses 2> /dev/null";
-    wait_until(SOON, "nothing to be left", async || reader.run(left).await.is_empty()).await;
+    wait_until("nothing to be left", async || reader.run(left).await.is_empty()).await;
     assert_eq!(programmed().await, "Unknown");
 }

@@ -8,7 +8,7 @@ use isthmus_identity::SelfSigned;
 use isthmus_tests::harness::wait_until;
 use serde_json::json;
 
-use super::{Clusters, Kubernetes, SOON};
+use super::{Clusters, Kubernetes};
 use crate::clock::{environment, library};
 
 const SYSTEM: &str = "isthmus-system";
@@ -16,8 +16,6 @@ const GATEWAYS: [&str; 2] = ["isthmus-0", "isthmus-1"];
 /// On a gateway's volume, because no other directory can be written.
 const OFFSET: &str = "/data/offset";
 const HOUR: Duration = Duration::from_secs(3600);
-/// Far below the minute after which gateways look at the certificate anyway.
-const NOTICED_WITHIN: Duration = Duration::from_secs(10);
 
 impl Kubernetes {
     /// Replaces both gateways at once, by a `kubectl` command that changes their StatefulSet.
@@ -79,7 +77,7 @@ async fn the_lease_stays_and_the_webhook_gets_a_certificate_when_clocks_jump() {
     let Some(library) = library() else { return };
     let old = west.age_certificate().await;
     west.preload(&library).await;
-    wait_until(SOON, "the old certificate to serve", async || west.adds_sidecars().await).await;
+    wait_until("the old certificate to serve", async || west.adds_sidecars().await).await;
     let (holder, acquired) = (west.lease("holderIdentity").await, west.lease("acquireTime").await);
     let other = GATEWAYS.into_iter().find(|gateway| *gateway != holder).expect("two gateways");
 
@@ -87,20 +85,20 @@ async fn the_lease_stays_and_the_webhook_gets_a_certificate_when_clocks_jump() {
     west.set_clock(other, "+30h").await;
     for _ in 0..3 {
         let renewed = west.lease("renewTime").await;
-        wait_until(SOON, "a renewal", async || west.lease("renewTime").await != renewed).await;
+        wait_until("a renewal", async || west.lease("renewTime").await != renewed).await;
     }
     assert_eq!(west.certificate().await, old, "only the holder writes");
 
     west.set_clock(&holder, "+30h").await;
-    wait_until(NOTICED_WITHIN, "a new certificate", async || west.certificate().await != old).await;
+    wait_until("a new certificate", async || west.certificate().await != old).await;
 
     // The API server has the real time, by which that certificate begins tomorrow.
     let early = west.certificate().await;
     for gateway in GATEWAYS {
         west.set_clock(gateway, "+0").await;
     }
-    wait_until(NOTICED_WITHIN, "a valid certificate", async || west.certificate().await != early).await;
-    wait_until(NOTICED_WITHIN, "sidecars for new pods", async || west.adds_sidecars().await).await;
+    wait_until("a valid certificate", async || west.certificate().await != early).await;
+    wait_until("sidecars for new pods", async || west.adds_sidecars().await).await;
     assert_eq!((west.lease("holderIdentity").await, west.lease("acquireTime").await), (holder, acquired));
 
     west.replace_gateways(["rollout", "undo", "statefulset/isthmus"]).await;

@@ -3,7 +3,7 @@
 use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::{Value, json};
 
-use super::{Clusters, Kubernetes, SOON};
+use super::{Clusters, Kubernetes};
 
 /// Servers that say their address before their clients say anything, and a client.
 const PODS: &str = r#"
@@ -73,7 +73,7 @@ fn export(name: &str, label: &str) -> Value {
 impl Kubernetes {
     /// A ServiceImport, once it is as it should be.
     async fn import(&self, name: &str, what: &str, is_right: impl Fn(&Value) -> bool) -> Value {
-        wait_for(SOON, &format!("{name} in {}: {what}", self.context), async || {
+        wait_for(&format!("{name} in {}: {what}", self.context), async || {
             let found = ["-n", "mcs", "get", "serviceimport", name, "--ignore-not-found", "-o", "json"];
             let import: Value = serde_json::from_str(&self.kubectl(found, "").await).unwrap_or_default();
             is_right(&import).then_some(import)
@@ -84,7 +84,7 @@ impl Kubernetes {
     async fn wait_for_conflict(&self, name: &str, reasons: &str) {
         let object = format!("serviceexport/{name}");
         let reason = async || self.get("mcs", &object, ".status.conditions[?(@.type==\"Conflict\")].reason").await;
-        wait_until(SOON, &format!("{name}: {reasons}"), async || reason().await == reasons).await;
+        wait_until(&format!("{name}: {reasons}"), async || reason().await == reasons).await;
     }
 
     async fn in_client(&self, command: &str) -> Vec<String> {
@@ -203,7 +203,7 @@ async fn one_exporter(east: &Kubernetes, west: &Kubernetes) {
         assert!(metadata["labels"]["own"].is_null(), "only exported labels: {metadata}");
         let address = spec["ips"][0].as_str().expect("an address").to_owned();
         let name = host("alone");
-        wait_until(SOON, "its name", async || cluster.resolve("A", &name).await == [address.clone()]).await;
+        wait_until("its name", async || cluster.resolve("A", &name).await == [address.clone()]).await;
         assert_eq!(cluster.resolve("SRV", &name).await, ["0", "0", "42", &format!("{name}.")]);
         let own = cluster.get("mcs", "service/alone", ".spec.clusterIP").await;
         assert_eq!(cluster.resolve("A", "alone.mcs.svc.cluster.local").await, [own]);
@@ -268,20 +268,20 @@ async fn headless(east: &Kubernetes, west: &Kubernetes) {
     for cluster in [east, west] {
         let import = cluster.import("pods", "is headless", |import| import["spec"]["type"] == "Headless").await;
         assert!(import["spec"]["ips"].is_null(), "{import}");
-        wait_until(SOON, "all instances", async || cluster.resolve("A", &name).await.len() == 2).await;
+        wait_until("all instances", async || cluster.resolve("A", &name).await.len() == 2).await;
         let addresses = cluster.resolve("A", &name).await;
         assert_eq!(
             addresses == servers,
             cluster.context == east.context,
             "other clusters give them addresses of their own"
         );
-        wait_until(SOON, "their slices", async || cluster.slices("pods").await == addresses).await;
+        wait_until("their slices", async || cluster.slices("pods").await == addresses).await;
         let records = cluster.in_client(&format!("dig +short SRV {name}")).await;
         for pod in ["hello-0", "hello-1"] {
             let address = east.get("mcs", &format!("pod/{pod}"), ".status.podIP").await;
             let name = format!("{pod}.us-east.{name}");
             let connect = format!("python3 -c '{CONNECT}' {name} 42 || true");
-            wait_until(SOON, &name, async || cluster.in_client(&connect).await == [address.as_str(); 10]).await;
+            wait_until(&name, async || cluster.in_client(&connect).await == [address.as_str(); 10]).await;
             assert!(records.contains(&format!("{name}.")), "{records:?}");
         }
         assert_eq!(records.len(), 8, "one for TCP and UDP: {records:?}");
@@ -295,7 +295,7 @@ async fn withdraw(east: &Kubernetes, west: &Kubernetes) {
     for cluster in [east, west] {
         for name in ["alone", "pods"] {
             cluster.import(name, "is gone", Value::is_null).await;
-            wait_until(SOON, "no slices", async || cluster.slices(name).await.is_empty()).await;
+            wait_until("no slices", async || cluster.slices(name).await.is_empty()).await;
         }
         let is_second = |import: &Value| import["metadata"]["labels"]["team"] == "second";
         cluster.import("labels", "the other export is left", is_second).await;

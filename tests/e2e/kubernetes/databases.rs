@@ -6,7 +6,7 @@ use std::time::Duration;
 use isthmus_tests::harness::{wait_for, wait_until};
 use tokio::time::sleep;
 
-use super::{Clusters, Kubernetes, SOON};
+use super::{Clusters, Kubernetes};
 
 /// The manifests with their namespaces. In `mixed`, only the pods of us-east have sidecars.
 const RECIPES: [(&str, &str); 3] = [
@@ -39,7 +39,7 @@ impl Pod<'_> {
 
     /// Waits until a script prints `words` so many times.
     async fn says(self, script: &str, words: &str, times: usize) {
-        wait_until(SOON, &format!("{} in {}: {script}", self.2, self.0.context), async || {
+        wait_until(&format!("{} in {}: {script}", self.2, self.0.context), async || {
             let said = self.run(script).await;
             println!("{script}: {said}");
             sleep(Duration::from_secs(1)).await;
@@ -50,7 +50,7 @@ impl Pod<'_> {
 
     async fn address_of(self, name: &str) -> IpAddr {
         let found = async || self.run(&format!("getent hosts {name}")).await.split(' ').next()?.parse().ok();
-        wait_for(SOON, name, found).await
+        wait_for(name, found).await
     }
 
     async fn delete(self) {

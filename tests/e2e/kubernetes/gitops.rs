@@ -11,7 +11,7 @@ use isthmus_tests::harness::wait_until;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use super::{Kubernetes, SOON, Turn};
+use super::{Kubernetes, Turn};
 use crate::federation::{DOMAIN, host};
 use crate::interop::installed;
 use crate::vault::{Vault, isthmus};
@@ -49,7 +49,7 @@ impl Kubernetes {
     /// Gives the gateways' Service its node's address once a gateway is ready, and waits for the other one.
     async fn balance(&self) {
         let is_ready = async || !self.get(SYSTEM, "statefulset/isthmus", ".status.readyReplicas").await.is_empty();
-        wait_until(2 * SOON, "a ready gateway", is_ready).await;
+        wait_until("a ready gateway", is_ready).await;
         self.kubectl(["-n", SYSTEM, "wait", "--for=jsonpath={.status.phase}=Bound", "pvc", "--all"], "").await;
         self.machines(&["stop", "kit"]).await;
         let status =
@@ -60,7 +60,7 @@ impl Kubernetes {
             sleep(Duration::from_secs(1)).await;
             self.kubectl(patch, "").await.contains("no change")
         };
-        wait_until(SOON, "the address to stay", has_stayed).await;
+        wait_until("the address to stay", has_stayed).await;
         self.has_all_gateways().await;
     }
 
@@ -69,7 +69,7 @@ impl Kubernetes {
             let log = self.command("kubectl", ["-n", SYSTEM, "logs", "isthmus-0"]).output().await.expect("it ran");
             String::from_utf8_lossy(&log.stdout).contains(text)
         };
-        wait_until(SOON, text, has_said).await;
+        wait_until(text, has_said).await;
     }
 
     async fn roots(&self) -> Value {

@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use isthmus_tests::harness::{http, wait_until};
 
-use super::{Clusters, SOON};
+use super::Clusters;
 use crate::edge::{certify, run};
 
 const INGRESS: &str = "
@@ -57,10 +57,10 @@ async fn a_gateway_has_an_address_where_requests_come_in() {
     cluster.kubectl(secret, "").await;
     cluster.apply(INGRESS).await;
     let address = async || cluster.get("mesh", "gateway/public", ".status.addresses[*].value").await;
-    wait_until(SOON, "an address", async || !address().await.is_empty()).await;
+    wait_until("an address", async || !address().await.is_empty()).await;
     let address: SocketAddr = format!("{}:80", address().await).parse().expect("an address");
     let status = async |host| http::get_as(address, host, "/").await.map(|answer| answer.status).unwrap_or(0);
-    wait_until(SOON, "an answer", async || status("www.example.com").await == 200).await;
+    wait_until("an answer", async || status("www.example.com").await == 200).await;
     assert_eq!(status("example.org").await, 404);
     let other = http::get_as((address.ip(), 8080).into(), "example.org", "/moved").await.expect("an answer");
     assert_eq!(other.field("location"), Some("http://example.org:8080/moved"));
@@ -69,13 +69,13 @@ async fn a_gateway_has_an_address_where_requests_come_in() {
 
     // With a certificate of another namespace, which permits it.
     let tls = async || cluster.get("mesh", "gateway/public", ".status.listeners[2].conditions[1].reason").await;
-    wait_until(SOON, "a remark about the Secret", async || tls().await == "InvalidCertificateRef").await;
+    wait_until("a remark about the Secret", async || tls().await == "InvalidCertificateRef").await;
     let role = ["create", "role", "isthmus-certificates", "--verb=get", "--resource=secrets"];
     cluster.kubectl(["-n", "books"].into_iter().chain(role), "").await;
     let binding = ["create", "rolebinding", "isthmus-certificates", "--role=isthmus-certificates"];
     let binding = binding.into_iter().chain(["--serviceaccount=isthmus-system:isthmus"]);
     cluster.kubectl(["-n", "books"].into_iter().chain(binding), "").await;
-    wait_until(SOON, "the certificate", async || tls().await == "ResolvedRefs").await;
+    wait_until("the certificate", async || tls().await == "ResolvedRefs").await;
     let resolve = format!("www.example.com:443:{}", address.ip());
     let answer = run("curl", &["-sSk", "--resolve", &resolve, "https://www.example.com/"]).await.expect("curl runs");
     assert!(answer.status.success(), "{}", String::from_utf8_lossy(&answer.stderr));

@@ -1,17 +1,12 @@
 //! Clusters join, export and import services, disagree, and leave.
 
-use std::time::Duration;
-
 use isthmus_tests::harness::{http, wait_until};
 use serde_json::Value;
 
 use super::door::Door;
-use super::{Clusters, Kubernetes, REVIEWS, SOON, Turn};
+use super::{Clusters, Kubernetes, REVIEWS, Turn};
 use crate::federation::{Cluster, DOMAIN, host, port};
 use crate::workload::service_export;
-
-/// The time in which a gateway reads a change after the API server is back, and a second for it to reach another cluster.
-const CAUGHT_UP_WITHIN: Duration = Duration::from_secs(3);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn what_kubectl_exports_answers_in_another_cluster() {
@@ -22,7 +17,7 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
         ("crd/serviceexports.multicluster.x-k8s.io", ".status.conditions[?(@.type==\"Established\")].status");
     // `kubectl wait` fails where there are no conditions yet.
     let is_established = async || kubernetes.get("default", definition, established).await == "True";
-    wait_until(SOON, "the definition", is_established).await;
+    wait_until("the definition", is_established).await;
     let namespace = "apiVersion: v1\nkind: Namespace\nmetadata: {name: shop}\n";
     kubernetes.apply(namespace).await;
 
@@ -47,19 +42,19 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
     kubernetes.kubectl(["-n", "shop", "rollout", "status", "deployment/reviews", "--timeout=60s"], "").await;
     assert!(!answers().await, "it is not exported");
     kubernetes.apply(&service_export("reviews")).await;
-    wait_until(SOON, "the export to answer in us-west", answers).await;
+    wait_until("the export to answer in us-west", answers).await;
 
     // An overloaded API server: the gateway says how old its data is, and catches up at once.
     api.set_busy(true);
     let stale_ms = async || east.status().await["services_stale_for_ms"].as_u64();
-    wait_until(SOON, "old data to be reported", async || stale_ms().await > Some(20_000)).await;
+    wait_until("old data to be reported", async || stale_ms().await > Some(20_000)).await;
     kubernetes.delete(&service_export("reviews")).await;
     assert!(answers().await, "the last known services count");
     api.set_busy(false);
-    wait_until(CAUGHT_UP_WITHIN, "the export to be gone", async || !answers().await).await;
+    wait_until("the export to be gone", async || !answers().await).await;
     // The watches recover one by one.
     let is_current = async || stale_ms().await.is_none() && east.status().await["problems"] == problems;
-    wait_until(2 * CAUGHT_UP_WITHIN, "current data, and no further problem", is_current).await;
+    wait_until("current data, and no further problem", is_current).await;
     kubernetes.delete(namespace).await;
 }
 
@@ -89,7 +84,7 @@ async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
     let install = ["install", "--cluster", "us-west", "--join-via", &east.context, "--set", "inject.redirectBy=node"];
     west.isthmus([&install, options].concat()).await;
     let reload_dns = async |cluster: &Kubernetes| {
-        wait_until(SOON, "a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
+        wait_until("a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
         // It would read the change within a minute and a half.
         for action in ["restart", "status"] {
             cluster.kubectl(["-n", "kube-system", "rollout", action, "deployment/coredns"], "").await;
@@ -111,7 +106,7 @@ async fn two_commands_join_two_clusters() {
     let rendered = west.isthmus(["install", "--dry-run"]).await;
     assert!(rendered.contains("--sidecar-redirect-by=node"), "a dry run has the installed settings");
     let named = async || west.kubectl(["get", "clusterproperties", "-o", "jsonpath={.items[*].spec.value}"], "").await;
-    wait_until(SOON, "the cluster's name", async || named().await == format!("us-west {DOMAIN}")).await;
+    wait_until("the cluster's name", async || named().await == format!("us-west {DOMAIN}")).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -139,7 +134,7 @@ async fn both_clusters_hear_of_a_disagreement_and_the_older_export_counts() {
     west.apply(&REVIEWS.replace("shop", "books")).await;
     let conflict = ".status.conditions[?(@.type==\"Conflict\")].status";
     let agrees = async || east.get("books", "serviceexport/reviews", conflict).await != "True";
-    wait_until(SOON, "an end of it", agrees).await;
+    wait_until("an end of it", agrees).await;
 }
 
 /// The paths to the gateways of us-west, and its role.
@@ -199,7 +194,7 @@ async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port(
         .await;
     west.isthmus(["install", "--set", "eastWest.withoutService=null"]).await;
     let is_dialed = async || west_as_seen_by(east).await == (["direct"; 2].into(), "keeper".into());
-    wait_until(SOON, "us-west to be dialed, and to get its role", is_dialed).await;
+    wait_until("us-west to be dialed, and to get its role", is_dialed).await;
     assert_eq!(left, ((*dns).to_owned(), String::new()), "it is as it was");
     let members: Value = serde_json::from_str(&members).expect("JSON");
     assert_eq!(members["clusters"].as_array().map(Vec::len), Some(1), "{members:#}");

@@ -4,7 +4,7 @@ use isthmus_tests::harness::wait_until;
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use super::{Clusters, Kubernetes, SOON};
+use super::{Clusters, Kubernetes};
 
 const OBJECTS: &str = include_str!("listeners.yaml");
 
@@ -55,7 +55,7 @@ impl Outside {
                 return;
             }
             assert!(left > 0, "{curl}\nexpected {expected:?}, and got:\n{said}");
-            tokio::time::sleep(SOON / 180).await;
+            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
         }
     }
 }
@@ -63,7 +63,7 @@ impl Outside {
 async fn address(cluster: &Kubernetes, namespace: &str) -> String {
     let gateway = "gateways.gateway.networking.k8s.io/door";
     let is_programmed = async || cluster.get(namespace, gateway, ".status.conditions[1].status").await == "True";
-    wait_until(SOON, "the Gateway to be programmed", is_programmed).await;
+    wait_until("the Gateway to be programmed", is_programmed).await;
     cluster.get(namespace, gateway, ".status.addresses[*].value").await
 }
 
@@ -121,5 +121,5 @@ async fn two_teams_have_one_host_and_listeners_of_every_kind() {
     outside.expect(east, &shared, "https://other.example.net:9443/", ok).await;
     east.delete(OBJECTS).await;
     let services = async || east.kubectl(["-n", "isthmus-system", "get", "services", "-o", "name"], "").await;
-    wait_until(SOON, "their Services to be deleted", async || !services().await.contains("-door-")).await;
+    wait_until("their Services to be deleted", async || !services().await.contains("-door-")).await;
 }

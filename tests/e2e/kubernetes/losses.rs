@@ -9,7 +9,7 @@ use serde_json::Value;
 use tokio::time::sleep;
 
 use super::joining::join;
-use super::{Kubernetes, SOON, Turn};
+use super::{Kubernetes, Turn};
 use crate::federation::{DOMAIN, binary};
 use crate::workload::service_export;
 
@@ -34,7 +34,7 @@ impl Kubernetes {
             let status: Value = serde_json::from_str(&self.isthmus(["status", "-o", "json"]).await).expect("JSON");
             status["survives"].as_str().is_some_and(|survives| survives.starts_with(line))
         };
-        wait_until(SOON, line, says).await;
+        wait_until(line, says).await;
     }
 
     async fn writes(&self) {
@@ -51,7 +51,7 @@ impl Kubernetes {
 
     /// The command with which `isthmus check` would replace a gateway.
     async fn replacement(&self) -> String {
-        wait_for(SOON, "a command that replaces the gateway", async || {
+        wait_for("a command that replaces the gateway", async || {
             let found = String::from_utf8(self.command(binary(), ["check"]).output().await.ok()?.stdout).ok()?;
             found.lines().find(|line| line.contains("delete pvc/")).map(str::to_owned)
         })
@@ -125,7 +125,7 @@ async fn lose_a_cluster_beside_a_witness(east: &Kubernetes, west: &Kubernetes, t
     switch("on").await;
     // Kubernetes has not noticed, so only the gateways know when they are back.
     let is_down = async || west.isthmus(["problem", "list"]).await.contains("answer");
-    wait_until(SOON, "both gateways to be back", async || !is_down().await).await;
+    wait_until("both gateways to be back", async || !is_down().await).await;
     east.has_all_gateways().await;
     third.isthmus(["uninstall", "--purge"]).await;
     west.survives(TWO_CLUSTERS).await;
@@ -136,7 +136,7 @@ async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
     let first_holds_lease = async || east.get(SYSTEM, "leases", ".items[0].spec.holderIdentity").await == "isthmus-0";
     if !first_holds_lease().await {
         east.kubectl(["-n", SYSTEM, "delete", "pod/isthmus-1"], "").await;
-        wait_until(SOON, "the Lease to move", first_holds_lease).await;
+        wait_until("the Lease to move", first_holds_lease).await;
         east.has_all_gateways().await;
         west.survives(TWO_CLUSTERS).await;
     }
@@ -150,10 +150,8 @@ async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
         let ready = async || {
             east.get(SYSTEM, "endpointslices", ".items[*].endpoints[?(@.conditions.ready==true)].addresses[0]").await
         };
-        wait_until(REMOVED_WITHIN, "the gateway to leave all slices", async || {
-            !ready().await.split(' ').any(|one| one == address)
-        })
-        .await;
+        wait_until("the gateway to leave all slices", async || !ready().await.split(' ').any(|one| one == address))
+            .await;
         println!("out of all slices {:?} after the loss", lost.elapsed());
     };
     let asked = async {
@@ -166,7 +164,7 @@ async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
     assert_eq!(west.failed_calls().await, [""; 0]);
 
     let is_noticed = async || east.get(SYSTEM, &format!("node/{node}"), ".spec.taints").await.contains("unreachable");
-    wait_until(SOON, "Kubernetes to notice", is_noticed).await;
+    wait_until("Kubernetes to notice", is_noticed).await;
     east.shell(&east.replacement().await, &[]).await;
     east.has_all_gateways().await;
     west.survives(TWO_CLUSTERS).await;
@@ -178,8 +176,7 @@ async fn delete_the_first_cluster(east: &Kubernetes, west: &Kubernetes, third: &
     west.start_calls("books", REVIEWS).await;
     let lost = Instant::now();
     east.machines(&["down"]).await;
-    wait_until(SOON, "the advice", async || west.isthmus(["problem", "list"]).await.contains("registry takeover"))
-        .await;
+    wait_until("the advice", async || west.isthmus(["problem", "list"]).await.contains("registry takeover")).await;
     west.isthmus(["registry", "takeover", "--yes"]).await;
     west.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=ratings", "--port=8080"], "").await;
     west.apply(&service_export("ratings").replace("shop", "books")).await;
@@ -188,7 +185,7 @@ async fn delete_the_first_cluster(east: &Kubernetes, west: &Kubernetes, third: &
     third.isthmus(["install", "--cluster", "eu-central", "--join-via", &west.context]).await;
     west.call("books", "http://ratings.books.svc.clusterset.local:8080/").await;
     let is_imported = async || third.isthmus(["service", "list"]).await.contains("books/ratings");
-    wait_until(SOON, "the new cluster to have the new service", is_imported).await;
+    wait_until("the new cluster to have the new service", is_imported).await;
     println!("taken over, exported and admitted {:?} after the loss", lost.elapsed());
     assert!(lost.elapsed() < RECOVERED_WITHIN);
     sleep(CALLS_FOR).await;

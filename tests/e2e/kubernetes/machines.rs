@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::Value;
 
-use super::{Clusters, SOON};
+use super::Clusters;
 use crate::federation::{Cluster, host, port};
 use crate::workload::{HTTP, Mesh, Offer, manifests};
 
@@ -31,7 +31,7 @@ async fn machines_join_clusters_on_kubernetes() {
     let url = format!("http://{}:{HTTP}/", in_books("reviews"));
     let answers =
         async || http::get_via_proxy(machines.at(port::EGRESS), &url).await.is_ok_and(|answer| answer.status == 200);
-    wait_until(SOON, "a service on Kubernetes to answer a machine", answers).await;
+    wait_until("a service on Kubernetes to answer a machine", answers).await;
 
     // A gateway that others reach takes no instances on loopback.
     let (name, listen) = (in_books("details"), format!("{address}:{HTTP}"));
@@ -39,7 +39,7 @@ async fn machines_join_clusters_on_kubernetes() {
     let _details = machines.spawn("details.app", app);
     machines
         .write("details.yaml", &manifests("details", &[address], Mesh::None, Offer::Exported).replace("shop", "books"));
-    let import = wait_for(SOON, "the import on Kubernetes", async || {
+    let import = wait_for("the import on Kubernetes", async || {
         let imports = east.kubectl(["-n", "books", "get", "serviceimports", "-o", "name"], "").await;
         if !imports.contains("details") {
             return None;
@@ -57,5 +57,5 @@ async fn machines_join_clusters_on_kubernetes() {
         let clusters: Value = serde_json::from_str(&east.isthmus(["clusters", "-o", "json"]).await).expect("JSON");
         clusters["clusters"].as_array().expect("a list").iter().all(|cluster| cluster["name"] != "machines")
     };
-    wait_until(SOON, "the cluster to be gone", is_gone).await;
+    wait_until("the cluster to be gone", is_gone).await;
 }

@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::wait_until;
 
-use super::{Clusters, Kubernetes, SOON};
+use super::{Clusters, Kubernetes};
 
 const ROUTE: &str = "
 apiVersion: gateway.networking.k8s.io/v1
@@ -40,7 +40,7 @@ impl Kubernetes {
     /// Waits until a route of the namespace `mesh` is accepted.
     async fn wait_for_route(&self, route: &str) {
         let accepted = ".status.parents[*].conditions[*].status";
-        wait_until(SOON, route, async || self.get("mesh", route, accepted).await == "True True").await;
+        wait_until(route, async || self.get("mesh", route, accepted).await == "True True").await;
     }
 
     /// Applies [`ROUTE`], which adds a field to the answers of `mesh/reviews`.
@@ -55,7 +55,7 @@ impl Kubernetes {
     pub(super) async fn unroute(&self) {
         self.delete(ROUTE).await;
         let is_in_effect = async || !self.call("mesh", "-i http://reviews:9080/").await.contains("x-route");
-        wait_until(SOON, "a change to be in effect", is_in_effect).await;
+        wait_until("a change to be in effect", is_in_effect).await;
     }
 }
 
@@ -86,7 +86,7 @@ async fn unchanged_applications_call_each_other_over_mutual_tls() {
     // A client without a sidecar.
     east.call("books", "http://reviews.mesh:9080/").await;
     let named = "mesh/default was called in plaintext within the last hour, by books/client";
-    wait_until(SOON, "a report of it", async || east.isthmus(["check"]).await.contains(named)).await;
+    wait_until("a report of it", async || east.isthmus(["check"]).await.contains(named)).await;
     east.delete(FURTHER_ROUTES).await;
     east.unroute().await;
 }

@@ -7,7 +7,7 @@ use isthmus_tests::harness::{http, wait_until};
 use isthmus_tests::skip;
 use tokio::process::Command;
 
-use super::{Clusters, SOON};
+use super::Clusters;
 
 /// Clients with and without a sidecar notice neither.
 #[tokio::test(flavor = "multi_thread")]
@@ -58,13 +58,13 @@ async fn calls_go_on_without_the_api_server() {
     east.start_calls("books", &format!("http://{}:9080/", east.imported().await)).await;
     east.exec("mesh", "isthmus-proxy", "(sleep 3; kill 1) > /dev/null 2>&1 &").await;
     switch("stop").await;
-    wait_until(SOON, "the sidecar to end", async || !is_ready().await).await;
-    wait_until(SOON, "the sidecar to serve again", is_ready).await;
+    wait_until("the sidecar to end", async || !is_ready().await).await;
+    wait_until("the sidecar to serve again", is_ready).await;
     switch("start").await;
     let answers = async || {
         east.command("kubectl", ["get", "--raw", "/readyz"]).output().await.is_ok_and(|asked| asked.status.success())
     };
-    wait_until(SOON, "the API server to answer", answers).await;
+    wait_until("the API server to answer", answers).await;
     let [by_sidecar, without] = [east.end_calls("mesh").await, east.end_calls("books").await];
     assert!(without.iter().all(|call| call == "200"), "{without:?}");
     // Well, without the sidecar, and well again.
@@ -80,7 +80,7 @@ async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
     let (name, _) = clusters.with_reviews().await;
     let east = clusters.east;
     let curl = format!("curl -s -m 5 -o /dev/null -w '%{{http_code}}' http://{name}:9080/ || true");
-    wait_until(SOON, "the name to resolve", async || east.exec("mesh", "client", &curl).await == "200").await;
+    wait_until("the name to resolve", async || east.exec("mesh", "client", &curl).await == "200").await;
     // Each replica of CoreDNS has its own cache.
     east.exec("mesh", "client", &format!("for _ in $(seq 30); do {curl}; done")).await;
     let gateways =

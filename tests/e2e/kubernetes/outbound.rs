@@ -3,7 +3,7 @@
 
 use isthmus_tests::harness::wait_until;
 
-use super::{Clusters, SOON};
+use super::Clusters;
 
 const NAME: &str = "api.example.com";
 
@@ -34,6 +34,6 @@ async fn only_listed_hosts_are_reached() {
          resolution: STATIC\n  endpoints: [{{address: {ip}}}]\n  ports: [{{number: {port}, name: tls, protocol: TLS}}]\n"
     );
     cluster.apply(&entry).await;
-    wait_until(SOON, "the host to be reachable", async || status(&named).await != "000").await;
+    wait_until("the host to be reachable", async || status(&named).await != "000").await;
     assert_ne!(status(&unnamed).await, "000", "by its address too");
 }

@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use tokio::sync::Mutex;
 use tokio::time::sleep;
 
-use super::{Clusters, Kubernetes, SOON};
+use super::{Clusters, Kubernetes};
 
 /// When a pod that has left its Service has to be without calls.
 const LEFT_WITHIN: f64 = 3.0;
@@ -95,7 +95,7 @@ impl Clusters {
                 let command = ["-n", namespace, "exec", "client", "-c", "client", "--", "python3", "-c", &script];
                 self.west.command("kubectl", command).output().await.is_ok_and(|output| output.status.success())
             };
-            wait_until(SOON, &format!("{name} to answer a client in {namespace}"), answers).await;
+            wait_until(&format!("{name} to answer a client in {namespace}"), answers).await;
         }
     }
 }
@@ -200,7 +200,7 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
                     let path = ".status.conditions[?(@.type==\"Ready\")].status";
                     clusters.east.get("pods", &format!("pod/{pod}"), path).await == "False"
                 };
-                wait_until(SOON, "the pod to be unready", condition).await;
+                wait_until("the pod to be unready", condition).await;
             } else {
                 clusters.east.kubectl(["-n", "pods", "label", "pod", &pod, "app-"], "").await;
             }
@@ -253,8 +253,7 @@ async fn the_pods_of_a_subset_get_equal_shares() {
     clusters.west.apply_all(&[service("parted"), export("parted")]).await;
     clusters.west.apply(SUBSET).await;
     let is_followed = |calls: &Calls| calls.failed.is_empty() && calls.pods.keys().all(|pod| pod.starts_with("second"));
-    wait_until(SOON, "the route", async || clusters.call("parted", 20, 1, async {}).await.iter().all(is_followed))
-        .await;
+    wait_until("the route", async || clusters.call("parted", 20, 1, async {}).await.iter().all(is_followed)).await;
     for calls in clusters.call("parted", 20, 15, async {}).await {
         assert!(is_followed(&calls), "{calls:?}");
         calls.assert_equal_shares(2);

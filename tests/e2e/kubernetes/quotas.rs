@@ -3,7 +3,7 @@
 use isthmus_tests::harness::wait_until;
 use serde_json::{Value, json};
 
-use super::{Clusters, SOON};
+use super::Clusters;
 
 const NAMESPACE: &str = "
 apiVersion: v1
@@ -50,7 +50,7 @@ async fn sidecars_fit_into_what_a_namespace_admits() {
     let Some(Clusters { east, .. }) = &Clusters::joined().await else { return };
     east.apply(NAMESPACE).await;
     let is_counted = async || !east.get("limited", "resourcequota/all", ".status.hard").await.is_empty();
-    wait_until(SOON, "the quota to be in force", is_counted).await;
+    wait_until("the quota to be in force", is_counted).await;
     east.apply(&pod("quota", &json!({}))).await;
     east.apply(RANGE).await;
     east.apply(&pod("range", &json!({}))).await;

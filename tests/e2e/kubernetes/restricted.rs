@@ -7,7 +7,7 @@ use std::time::Duration;
 use isthmus_tests::harness::wait_until;
 use tokio::time::sleep;
 
-use super::{Kubernetes, SOON, Turn};
+use super::{Kubernetes, Turn};
 use crate::federation::DOMAIN;
 
 const CLIENTS: usize = 50;
@@ -118,7 +118,7 @@ async fn no_container_runs_before_its_pod_is_redirected() {
         let logs = cluster.command("kubectl", logs).output().await.expect("it ran").stdout;
         String::from_utf8_lossy(&logs).matches("waiting until the node's agent").count() >= 10
     };
-    wait_until(SOON, "the sidecars to wait", waiting).await;
+    wait_until("the sidecars to wait", waiting).await;
     assert_eq!(cluster.restricted("logs server -c server").await, "");
     let found = cluster.command(crate::federation::binary(), ["check"]).output().await.expect("it ran").stdout;
     assert!(String::from_utf8_lossy(&found).contains("0 of 0 node agents run"));
@@ -130,7 +130,7 @@ async fn no_container_runs_before_its_pod_is_redirected() {
         sleep(Duration::from_secs(8)).await;
         cluster.agents("delete pods --all --grace-period=1").await;
     }
-    wait_until(2 * SOON, "all clients to call", async || cluster.starts().await == CLIENTS).await;
+    wait_until("all clients to call", async || cluster.starts().await == CLIENTS).await;
 
     // After a reboot, each pod has a new network namespace, and the kubelet starts its containers again.
     let there =
@@ -139,6 +139,6 @@ async fn no_container_runs_before_its_pod_is_redirected() {
     assert!(again >= 10, "{there}");
     cluster.machines(&["off", last]).await;
     cluster.machines(&["on", last]).await;
-    wait_until(2 * SOON, "that node's clients to call again", async || cluster.starts().await >= CLIENTS + again).await;
+    wait_until("that node's clients to call again", async || cluster.starts().await >= CLIENTS + again).await;
     cluster.prepare().await;
 }

@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::{wait_for, wait_until};
 
-use super::{Clusters, Kubernetes, REVIEWS, SOON};
+use super::{Clusters, Kubernetes, REVIEWS};
 use crate::federation::binary;
 use crate::workload::service_export;
 
@@ -52,7 +52,7 @@ impl Kubernetes {
     async fn has_share(&self, namespace: &str, url: &str, percent: usize) {
         let noise = if percent.is_multiple_of(100) { 0 } else { NOISE_PERCENT };
         let curl = format!("curl -s -m 10 -H 'Connection: close' -w '\\n%{{http_code}}\\n' '{url}[1-{CALLS}]' || true");
-        wait_until(SOON, &format!("{percent} % of {url} from {namespace} in {}", self.context), async || {
+        wait_until(&format!("{percent} % of {url} from {namespace} in {}", self.context), async || {
             let statuses = self.exec(namespace, "client", &curl).await;
             let [east, west] = [EAST, WEST].map(|status| statuses.lines().filter(|line| *line == status).count());
             println!("{namespace} in {}: {east} and {west} of {url}", self.context);
@@ -63,7 +63,7 @@ impl Kubernetes {
 
     /// Waits until a command prints these words, whether or not it succeeds.
     async fn says(&self, command: &[&str], words: &str) {
-        wait_until(SOON, words, async || {
+        wait_until(words, async || {
             let output = self.command(binary(), command.iter().copied()).output().await.expect("it ran");
             String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains(words)
         })
@@ -72,8 +72,7 @@ impl Kubernetes {
 
     async fn is_unready_because(&self, export: &str, reason: &str) {
         let path = ".status.conditions[?(@.type==\"Ready\")].reason";
-        wait_until(SOON, reason, async || self.get("books", &format!("serviceexport/{export}"), path).await == reason)
-            .await;
+        wait_until(reason, async || self.get("books", &format!("serviceexport/{export}"), path).await == reason).await;
     }
 }
 
@@ -88,7 +87,7 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
         cluster.kubectl(["label", "namespace", "books", "isthmus.dev/divert=enabled"], "").await;
         cluster.annotate("service/site", &["isthmus.dev/failover=clusterset"]).await;
     }
-    wait_until(SOON, "the label to allow it", async || east.may_divert().await).await;
+    wait_until("the label to allow it", async || east.may_divert().await).await;
     let callers = [(east, "mesh", GLOBAL), (east, "books", PLAIN), (west, "books", GLOBAL)];
     for (cluster, namespace, url) in callers {
         cluster.kubectl(["-n", "books", "rollout", "status", "deployment/site"], "").await;
@@ -128,7 +127,7 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
     west.kubectl(["-n", "books", "delete", "deployment/site", "--cascade=foreground"], "").await;
     let is_refused =
         async || east.exec("books", "client", &format!("curl -s -m 5 {PLAIN} || true")).await.contains("no instance");
-    wait_until(SOON, "a refusal", is_refused).await;
+    wait_until("a refusal", is_refused).await;
     for cluster in [east, west] {
         cluster.kubectl(["delete", "--ignore-not-found", "-f", "-"], &site(EAST)).await;
         cluster.kubectl(["label", "namespace", "books", "isthmus.dev/divert-"], "").await;
@@ -170,9 +169,8 @@ async fn exports_are_made_by_label_and_explained() {
     west.annotate("serviceexport/reviews", &["isthmus.dev/cluster-name=true"]).await;
     let named = "curl -s http://reviews.books.us-west.cluster.clusterset.local:9080/ || true";
     for namespace in ["books", "mesh"] {
-        let caller = wait_for(SOON, named, async || {
-            Some(east.exec(namespace, "client", named).await).filter(|said| !said.is_empty())
-        });
+        let caller =
+            wait_for(named, async || Some(east.exec(namespace, "client", named).await).filter(|said| !said.is_empty()));
         assert!(caller.await.contains("spiffe://us-east"), "only another cluster hears who called");
     }
     west.annotate("serviceexport/reviews", &["isthmus.dev/cluster-name-"]).await;

@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::wait_until;
 
-use super::{Clusters, SOON};
+use super::Clusters;
 
 /// Objects of `outside` that aim at all Gateways, and at the pod at `ADDRESS`, which a Service lists as its own.
 const OBJECTS: &str = "
@@ -43,8 +43,8 @@ async fn objects_of_one_namespace_stop_no_call_in_another() {
     east.apply(&objects).await;
     let said =
         async |name: &str| east.get("outside", &format!("authorizationpolicy/{name}"), ".status.conditions[0]").await;
-    wait_until(SOON, "one policy to be accepted", async || said("pod").await.contains("True")).await;
-    wait_until(SOON, "the other one to be refused", async || said("class").await.contains("trusted_namespaces")).await;
+    wait_until("one policy to be accepted", async || said("pod").await.contains("True")).await;
+    wait_until("the other one to be refused", async || said("class").await.contains("trusted_namespaces")).await;
     for target in ["reviews:9080".to_owned(), format!("{pod}:8080")] {
         let headers = east.exec("mesh", "client", &format!("curl -sS http://{target}/")).await;
         assert!(headers.contains("/ns/mesh/sa/default"), "{target}: {headers}");
@@ -87,7 +87,7 @@ async fn the_settings_of_a_gateway_are_those_that_teams_may_set_and_its_errors_s
         let says = async || {
             east.get("outside", &gateway, ".status.conditions[*]['reason', 'message']").await.contains(expected)
         };
-        wait_until(SOON, &format!("{name} to say {expected}"), says).await;
+        wait_until(&format!("{name} to say {expected}"), says).await;
     }
     let written = east.get("isthmus-system", "services", ".items[*].metadata.annotations").await;
     assert!(written.contains("outside/e.example.org/80/Http") && !written.contains("example.org/public"), "{written}");
@@ -111,7 +111,7 @@ async fn an_edit_of_an_older_gateway_takes_no_host() {
         ("mesh", "young.example.org, free.example.org", "mesh/free.example.org/"),
     ] {
         east.apply(&gateway(namespace, hosts)).await;
-        wait_until(SOON, claim, async || services().await.contains(claim)).await;
+        wait_until(claim, async || services().await.contains(claim)).await;
     }
     let claims = services().await;
     assert!(claims.contains("outside/young.example.org/") && !claims.contains("mesh/young"), "{claims}");

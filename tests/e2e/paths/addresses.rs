@@ -6,7 +6,7 @@ use isthmus_tests::harness::wait_until;
 use isthmus_tests::wan::RoutedWan;
 
 use super::{FROM_ROUTER, found, has_path, has_problem, join, listed, network, reconfigure};
-use crate::federation::{Cluster, SOON, text};
+use crate::federation::{Cluster, text};
 use crate::load::Load;
 use crate::registry::mint;
 use crate::workload::{Client, Workload, answers_from};
@@ -22,7 +22,7 @@ fn forward(wan: &RoutedWan, public: &str, site: u8) {
 /// Waits until the data planes of `cluster` reach the service `press` at exactly these hosts.
 async fn dials(cluster: &Cluster, hosts: &[&str]) {
     let wanted: BTreeSet<String> = hosts.iter().map(|host| format!("{host}:15443")).collect();
-    wait_until(SOON, &format!("{} to dial {hosts:?}", cluster.name), async || {
+    wait_until(&format!("{} to dial {hosts:?}", cluster.name), async || {
         let endpoints = cluster.admin("/v1/endpoints/shop/press?port=9080").await.unwrap_or_default();
         let levels = endpoints["levels"].as_array().into_iter().flatten();
         let all =
@@ -91,7 +91,7 @@ async fn moved(wan: &RoutedWan, advertise: [&str; 2]) -> [Cluster; 2] {
     let mut clusters = [east, west];
     for (site, cluster) in clusters.iter_mut().enumerate().rev() {
         cluster.process().terminate().expect("it ran");
-        cluster.process().wait(SOON).await;
+        cluster.process().wait().await;
         reconfigure(cluster, &format!("address: 10.78.{site}.1"), &format!("address: 10.78.{site}.2"));
     }
     name(2);
@@ -101,7 +101,7 @@ async fn moved(wan: &RoutedWan, advertise: [&str; 2]) -> [Cluster; 2] {
 
 async fn find_each_other([east, west]: &[Cluster; 2]) {
     tokio::join!(has_path(east, "us-west", "direct"), has_path(west, "us-east", "direct"));
-    wait_until(SOON, "the new addresses to be recorded", async || {
+    wait_until("the new addresses to be recorded", async || {
         listed(east, "us-west").await["gateways"][0]["east_west"] == "10.78.1.2:15443"
             && listed(west, "us-east").await["gateways"][0]["east_west"] == "10.78.0.2:15443"
     })

@@ -8,7 +8,7 @@ use tokio::io::AsyncReadExt;
 
 use super::{FROM_ROUTER, found, has_path, join, network};
 use crate::databases::Conversation;
-use crate::federation::{Cluster, SOON, binary, host};
+use crate::federation::{Cluster, binary, host};
 use crate::workload::{Client, Mesh, Offer, TCP, Workload, manifests};
 
 #[tokio::test]
@@ -90,7 +90,7 @@ async fn a_server_sees_its_caller_or_the_gateway_and_never_localhost() {
         String::from_utf8(output.stdout).expect("text")
     };
     let is_seen_at = async |client: &Client, site: u8| {
-        wait_for(SOON, &format!("a caller from site {site}"), async || {
+        wait_for(&format!("a caller from site {site}"), async || {
             let (mut stream, mut seen) = (
                 http::connect_via_proxy(client.outbound(), &format!("{}:{TCP}", host("db"))).await.ok()?,
                 String::new(),

@@ -10,7 +10,7 @@ use isthmus_tests::wan::RoutedWan;
 use tokio::net::TcpStream;
 
 use super::{Site, found, has_path, join, network, reconfigure};
-use crate::federation::{Cluster, SOON};
+use crate::federation::Cluster;
 use crate::interop::installed;
 
 const SQUID: &str = "10.78.2.1:3128";
@@ -37,14 +37,14 @@ async fn behind_squid() -> Option<(RoutedWan, Cluster, Process)> {
     let spawn = Spawn::new("squid", Path::new("ip")).args(["netns", "exec", wan.namespace(2)]).args([squid]);
     let squid = spawn.args(["-N", "-n", &name, "-f", "squid.conf"]).start(east.directory()).expect("it runs");
     let address: SocketAddr = SQUID.parse().expect("valid");
-    wait_until(SOON, "Squid to listen", async || TcpStream::connect(address).await.is_ok()).await;
+    wait_until("Squid to listen", async || TcpStream::connect(address).await.is_ok()).await;
     Some((wan, east, squid))
 }
 
 /// Starts a join that fails, and returns the gateway's last words.
 async fn refused_join(plant: &mut Cluster, token: &str) -> String {
     plant.start(Some(token));
-    assert!(!plant.process().wait(SOON).await.success());
+    assert!(!plant.process().wait().await.success());
     plant.process().stderr()
 }
 

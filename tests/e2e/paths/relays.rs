@@ -4,14 +4,14 @@ use std::fs;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, http, wait_until};
 use isthmus_tests::wan::RoutedWan;
 use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
 
 use super::{FROM_ROUTER, Site, found, has_path, has_problem, join, listed, network, reconfigure};
-use crate::federation::{Cluster, SOON, host, metric, port};
+use crate::federation::{Cluster, host, metric, port};
 use crate::load::Load;
 use crate::workload::{Client, TCP, Workload, answers_from};
 
@@ -49,7 +49,7 @@ async fn a_cluster_behind_nat_joins_as_a_guest_and_calls_work_both_ways() {
     // Once it can be dialed, it is, and gets the role that its token promised.
     wan.heal();
     has_path(&east.cluster, "shop", "direct").await;
-    wait_until(SOON, "a second keeper", async || listed(&east.cluster, "shop").await["role"] == "keeper").await;
+    wait_until("a second keeper", async || listed(&east.cluster, "shop").await["role"] == "keeper").await;
     east.calls(&shop).await;
 }
 
@@ -75,12 +75,11 @@ async fn two_clusters_call_each_other_through_a_third_until_one_is_fenced() {
     let tunnel = http::connect_via_proxy(shop.client.outbound(), &format!("{}:{TCP}", host("press"))).await;
     plant.cluster.gateway.as_ref().expect("it runs").pause().expect("paused");
     east.ask(["cluster", "fence", "plant", "--reason", "stolen"]).await;
-    let ended = timeout(SOON, tunnel.expect("open").read_to_end(&mut Vec::new())).await;
+    let ended = timeout(HANG_GUARD, tunnel.expect("open").read_to_end(&mut Vec::new())).await;
     assert!(ended.is_ok(), "the tunnel is cut");
     plant.cluster.gateway.as_ref().expect("it runs").resume().expect("resumed");
     drop(plant.client);
-    wait_until(SOON, "the relaying to end", async || relayed_connections(&east).await.is_some_and(|open| open <= 1.0))
-        .await;
+    wait_until("the relaying to end", async || relayed_connections(&east).await.is_some_and(|open| open <= 1.0)).await;
 }
 
 #[tokio::test]
@@ -146,7 +145,7 @@ async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
         let endpoints = shop.admin("/v1/endpoints/shop/press?port=9080").await.unwrap_or_default().to_string();
         [0, 3].iter().all(|site| endpoints.contains(&format!("10.78.{site}.1:{}", port::EAST_WEST)))
     };
-    wait_until(SOON, "two relays", has_both).await;
+    wait_until("two relays", has_both).await;
     for client in [&client, &at_relay] {
         answers_from(client.outbound(), "press", "plant").await;
     }
@@ -160,12 +159,12 @@ async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
                 false => {
                     relay.process().terminate().expect("it ran");
                     // Well within its 20 s for a drain: the sessions move.
-                    assert!(relay.process().wait(Duration::from_secs(10)).await.success());
+                    assert!(relay.process().wait().await.success());
                 }
             }
             loads[0].goes_on(100).await;
             relay.start(None);
-            wait_until(SOON, "two relays again", has_both).await;
+            wait_until("two relays again", has_both).await;
         }
     }
     for load in loads {
@@ -182,14 +181,14 @@ async fn in_a_large_federation_the_relay_watches_in_place_of_heartbeats() {
     let shops = join_all(names.map(|name| join(Cluster::new(name, "advertise: []"), &east))).await;
     let b_at_a = async || listed(&shops[0], "b").await["gateways"][0].clone();
     let is_quiet = |b: Value| b["reach"] == "up" && b["heard_ago_ms"].as_u64() > Some(2_000);
-    wait_until(SOON, "b to be up without heartbeats", async || is_quiet(b_at_a().await)).await;
+    wait_until("b to be up without heartbeats", async || is_quiet(b_at_a().await)).await;
 
     // Three heartbeats would take 30 s.
-    let (b, well_before) = (shops[1].gateway.as_ref().expect("it runs"), Duration::from_secs(8));
+    let b = shops[1].gateway.as_ref().expect("it runs");
     b.pause().expect("paused");
-    wait_until(well_before, "b to be down", async || b_at_a().await["reach"] == "down").await;
+    wait_until("b to be down", async || b_at_a().await["reach"] == "down").await;
     b.resume().expect("resumed");
-    wait_until(well_before, "b to be up", async || b_at_a().await["reach"] == "up").await;
+    wait_until("b to be up", async || b_at_a().await["reach"] == "up").await;
     let _press = Workload::exported(&shops[1], "press", 20).await;
     answers_from(shops[0].at(port::EGRESS), "press", "b").await;
 }

@@ -6,7 +6,7 @@ use isthmus_tests::harness::{Spawn, wait_for};
 use isthmus_tests::wan::RoutedWan;
 
 use super::{FROM_ROUTER, found, has_path, join, network, reconfigure};
-use crate::federation::{Cluster, DOMAIN, SOON, port};
+use crate::federation::{Cluster, DOMAIN, port};
 use crate::load::Load;
 use crate::workload::{Client, Workload, call};
 
@@ -16,7 +16,7 @@ async fn leads_to_press(wan: &RoutedWan, site: u8, address: SocketAddr, director
     let args = ["netns", "exec", wan.namespace(site), "openssl", "s_client", "-connect", &address.to_string()];
     let spawn = Spawn::new(&format!("openssl-{site}-{address}"), "ip".as_ref()).args(args).args(["-servername", &name]);
     let mut openssl = spawn.start(directory).expect("it runs");
-    openssl.wait(SOON).await;
+    openssl.wait().await;
     openssl.stdout().contains("BEGIN CERTIFICATE")
 }
 
@@ -34,7 +34,7 @@ async fn confined_sidecars_call(settings: &str) {
         gateway.sees("press", "plant", 1).await;
     }
     has_path(&first, "plant", "direct").await;
-    let story = wait_for(SOON, "an answer", async || call(client.outbound(), "press").await.ok()).await;
+    let story = wait_for("an answer", async || call(client.outbound(), "press").await.ok()).await;
     assert_eq!(story["caller"], format!("spiffe://us-east.{DOMAIN}/ns/shop/sa/client"), "TLS has passed unopened");
 
     // The way out is for the own sidecars, at each gateway of the cluster, and never on the east-west port.
@@ -71,5 +71,5 @@ async fn a_gateway_without_an_address_of_its_own_is_a_way_out_for_other_machines
     let (_press, client) = tokio::join!(Workload::exported(&east, "press", 20), async {
         Client::apart(&pods, &[&shop], "client", FROM_ROUTER).await
     });
-    wait_for(SOON, "an answer", async || call(client.outbound(), "press").await.ok()).await;
+    wait_for("an answer", async || call(client.outbound(), "press").await.ok()).await;
 }

@@ -3,14 +3,13 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::time::Duration;
 
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::timeout;
 
-/// An answer later than this is a failure.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+use super::HANG_GUARD;
+
 /// The longest accepted datagram, in bytes.
 const DATAGRAM_LEN_MAX: usize = 4_096;
 /// Pointers followed within one name (RFC 1035 §4.1.4); a longer chain is a loop.
@@ -98,7 +97,7 @@ pub async fn query(server: SocketAddr, name: &str, kind: RecordType) -> io::Resu
     let id = socket.local_addr()?.port();
     socket.send(&question(id, name, kind)?).await?;
     let mut buffer = vec![0; DATAGRAM_LEN_MAX];
-    let len = timeout(ANSWER_WITHIN, socket.recv(&mut buffer)).await.map_err(|_| io::ErrorKind::TimedOut)??;
+    let len = timeout(HANG_GUARD, socket.recv(&mut buffer)).await.map_err(|_| io::ErrorKind::TimedOut)??;
     parse(&buffer[..len], id).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a malformed DNS answer"))
 }
 
@@ -117,7 +116,7 @@ pub async fn query_tcp(server: SocketAddr, name: &str, kind: RecordType) -> io::
         stream.read_exact(&mut answer).await?;
         parse(&answer, id).ok_or_else(|| io::Error::new(io::ErrorKind::InvalidData, "a malformed DNS answer"))
     };
-    timeout(ANSWER_WITHIN, exchange).await.map_err(|_| io::ErrorKind::TimedOut)?
+    timeout(HANG_GUARD, exchange).await.map_err(|_| io::ErrorKind::TimedOut)?
 }
 
 fn question(id: u16, name: &str, kind: RecordType) -> io::Result<Vec<u8>> {

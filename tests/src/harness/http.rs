@@ -4,14 +4,13 @@
 use std::io;
 use std::net::SocketAddr;
 use std::path::Path;
-use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::net::{TcpStream, UnixStream};
 use tokio::time::timeout;
 
-/// An answer later than this is a failure.
-const ANSWER_WITHIN: Duration = Duration::from_secs(10);
+use super::HANG_GUARD;
+
 /// The longest accepted response, in bytes.
 const ANSWER_LEN_MAX: usize = 16 << 20;
 
@@ -114,7 +113,7 @@ pub async fn connect_via_proxy(proxy: SocketAddr, authority: &str) -> io::Result
 }
 
 async fn in_time<T>(work: impl Future<Output = io::Result<T>>) -> io::Result<T> {
-    timeout(ANSWER_WITHIN, work).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
+    timeout(HANG_GUARD, work).await.map_err(|_| io::Error::from(io::ErrorKind::TimedOut))?
 }
 
 async fn exchange(

@@ -6,12 +6,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
 use std::sync::LazyLock;
-use std::time::Duration;
 
 use rustix::process::{Pid, Signal, kill_process, kill_process_group};
 use tokio::process::{Child, Command};
 
-use super::wait::wait_until;
+use super::wait::{HANG_GUARD, wait_until};
 
 /// Returns the program under test: `built` by Cargo, unless `ISTHMUS_TEST_BINARY` names another, such as a release's.
 #[must_use]
@@ -154,22 +153,22 @@ impl Process {
     /// Waits for the process to end.
     ///
     /// # Panics
-    /// When it does not end within `deadline`. The message includes the process's standard error.
-    pub async fn wait(&mut self, deadline: Duration) -> ExitStatus {
-        let ended = tokio::time::timeout(deadline, self.child.wait()).await;
+    /// When it does not end within [`HANG_GUARD`]. The message includes the process's standard error.
+    pub async fn wait(&mut self) -> ExitStatus {
+        let ended = tokio::time::timeout(HANG_GUARD, self.child.wait()).await;
         match ended {
             Ok(status) => status.expect("a child can be waited for"),
-            Err(_) => self.fail(&format!("did not end within {deadline:?}")),
+            Err(_) => self.fail(&format!("did not end within {HANG_GUARD:?}")),
         }
     }
 
     /// Waits until `text` appears in the process's standard output or standard error.
     ///
     /// # Panics
-    /// When `text` does not appear within `deadline`.
-    pub async fn wait_for_output(&self, deadline: Duration, text: &str) {
+    /// When `text` does not appear within [`HANG_GUARD`].
+    pub async fn wait_for_output(&self, text: &str) {
         let what = format!("{} to write {text:?}", self.name);
-        wait_until(deadline, &what, async || self.stdout().contains(text) || self.stderr().contains(text)).await;
+        wait_until(&what, async || self.stdout().contains(text) || self.stderr().contains(text)).await;
     }
 
     fn signal(&self, signal: Signal) -> io::Result<()> {

@@ -9,8 +9,6 @@ use tokio::net::{TcpListener, UnixListener};
 
 use super::*;
 
-const SOON: Duration = Duration::from_secs(5);
-
 fn shell(script: &str, directory: &Path) -> Process {
     Spawn::new("shell", Path::new("/bin/sh"))
         .args(["-c", script])
@@ -29,7 +27,7 @@ fn state(pid: &str) -> Option<char> {
 async fn output_is_kept_and_the_end_is_seen() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut process = shell("echo $GREETING; echo oops >&2; exit 3", directory.path());
-    assert_eq!(process.wait(SOON).await.code(), Some(3));
+    assert_eq!(process.wait().await.code(), Some(3));
     assert_eq!((process.stdout().as_str(), process.stderr().as_str()), ("hello\n", "oops\n"));
     assert_eq!(process.pid(), None);
     assert!(process.pause().is_err(), "the id may be somebody else's by now");
@@ -39,12 +37,12 @@ async fn output_is_kept_and_the_end_is_seen() {
 async fn processes_pause_resume_and_die_on_signals() {
     let directory = tempfile::tempdir().expect("a directory");
     let mut process = shell("echo up; exec sleep 1000", directory.path());
-    process.wait_for_output(SOON, "up").await;
+    process.wait_for_output("up").await;
     let pid = process.pid().expect("running").to_string();
     process.pause().expect("running");
-    wait_until(SOON, "it to stop", async || state(&pid) == Some('T')).await;
+    wait_until("it to stop", async || state(&pid) == Some('T')).await;
     process.resume().expect("stopped");
-    wait_until(SOON, "it to go on", async || state(&pid) == Some('S')).await;
+    wait_until("it to go on", async || state(&pid) == Some('S')).await;
     assert_eq!(process.kill9().await.expect("running").signal(), Some(9));
 }
 
@@ -52,11 +50,11 @@ async fn processes_pause_resume_and_die_on_signals() {
 async fn dropping_a_process_takes_its_children_along() {
     let directory = tempfile::tempdir().expect("a directory");
     let process = shell("sleep 1000 & echo child $! up; wait", directory.path());
-    process.wait_for_output(SOON, "up").await;
+    process.wait_for_output("up").await;
     let child = process.stdout().split(' ').nth(1).expect("an id").to_owned();
     assert!(state(&child).is_some());
     drop(process);
-    wait_until(SOON, "the child to be gone", async || matches!(state(&child), None | Some('Z'))).await;
+    wait_until("the child to be gone", async || matches!(state(&child), None | Some('Z'))).await;
 }
 
 #[test]
@@ -81,10 +79,28 @@ fn blocks_are_distinct_and_clear_of_the_demo() {
     assert_eq!(blocks[0].address(21, 9080).port(), 9080);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
+#[should_panic(expected = "a denial did not last: 200")]
+async fn a_state_that_does_not_last_is_not_confirmed() {
+    let mut statuses = [200, 403, 403, 403, 200].into_iter();
+    wait_and_confirm("a denial", async || statuses.next().unwrap_or(403), |status| *status == 403).await;
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_paced_clock_ignores_stalls_and_waits_for_sockets() {
+    pace_clock();
+    let (began, (mut near, mut far)) = (tokio::time::Instant::now(), tokio::net::UnixStream::pair().expect("sockets"));
+    let (read, ()) = tokio::join!(tokio::time::timeout(HANG_GUARD, far.read_u8()), async {
+        std::thread::sleep(Duration::from_millis(100));
+        near.write_u8(7).await.expect("written");
+    });
+    assert!(matches!(read, Ok(Ok(7))) && began.elapsed() < Duration::from_millis(10), "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 #[should_panic(expected = "in vain for the impossible")]
 async fn a_timeout_names_the_awaited_condition() {
-    wait_until(Duration::from_millis(30), "the impossible", async || std::future::pending().await).await;
+    wait_until("the impossible", async || std::future::pending().await).await;
 }
 
 /// Answers every request with the bytes of its header.

@@ -1,35 +1,91 @@
-//! Waits for a condition by polling: the only place where tests may sleep.
+//! Waits for a state, however slow the machine is.
 //!
-//! A process can be observed from outside only by polling. Inside one process, wait on the watched state itself
-//! instead.
+//! A process can be observed from outside only by polling. Inside one process, wait on the watched state itself, within
+//! [`HANG_GUARD`].
 
 use std::time::Duration;
 
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, interval, sleep, timeout};
 
-/// The polling interval: short compared to any deadline, long compared to the cost of a poll.
-const INTERVAL: Duration = Duration::from_millis(10);
+/// The time after which a wait counts as hung. It is no deadline: the slowest state, a rollout on a busy Kubernetes node,
+/// takes a fraction of it.
+pub const HANG_GUARD: Duration = Duration::from_secs(300);
+/// The bounds of the pause between polls.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
+/// The pause is this fraction of the time waited so far. Some polls start a program, and must not slow down the change that
+/// they wait for.
+const PAUSE_DIVISOR: u32 = 8;
+/// The number of further checks of a state that has been reached.
+const CONFIRMATIONS: usize = 5;
+/// The resolution of tokio's timers.
+const TICK: Duration = Duration::from_millis(1);
 
 /// Waits until `condition` holds.
 ///
 /// # Panics
-/// When it does not within `deadline`, naming `what` was waited for.
-pub async fn wait_until(deadline: Duration, what: &str, mut condition: impl AsyncFnMut() -> bool) {
-    wait_for(deadline, what, async || condition().await.then_some(())).await;
+/// When it does not within [`HANG_GUARD`], naming `what` was waited for.
+pub async fn wait_until(what: &str, mut condition: impl AsyncFnMut() -> bool) {
+    wait_for(what, async || condition().await.then_some(())).await;
 }
 
-/// Polls `look` until it returns a value. A poll that hangs counts as no value.
+/// Polls `look` until it returns a value.
 ///
 /// # Panics
-/// When there is no value within `deadline`; the message names `what`.
+/// When there is no value within [`HANG_GUARD`]; the message names `what`.
 #[expect(clippy::panic, reason = "a test that waits in vain has failed")]
-pub async fn wait_for<T>(deadline: Duration, what: &str, mut look: impl AsyncFnMut() -> Option<T>) -> T {
-    let end = Instant::now() + deadline;
-    loop {
-        match timeout_at(end, look()).await {
-            Ok(Some(found)) => return found,
-            Ok(None) if Instant::now() < end => sleep(INTERVAL).await,
-            Ok(None) | Err(_) => panic!("waited {deadline:?} in vain for {what}"),
-        }
+pub async fn wait_for<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T {
+    poll(look).await.unwrap_or_else(|| panic!("waited {HANG_GUARD:?} in vain for {what}"))
+}
+
+/// Waits until `ask` returns an expected answer, and asserts that the next answers are expected too. Use it for policies
+/// and routes: one that applies only now and then would satisfy [`wait_until`].
+///
+/// # Panics
+/// When no answer is expected within [`HANG_GUARD`], or a later one is not. The message has the last answer.
+pub async fn wait_and_confirm<T: std::fmt::Debug>(
+    what: &str,
+    mut ask: impl AsyncFnMut() -> T,
+    is_expected: impl Fn(&T) -> bool,
+) {
+    let mut last = None;
+    let reached = poll(async || {
+        let answer = ask().await;
+        is_expected(last.insert(answer)).then_some(())
+    })
+    .await;
+    assert!(reached.is_some(), "waited {HANG_GUARD:?} in vain for {what}; the last answer was {last:?}");
+    for _ in 0..CONFIRMATIONS {
+        let answer = ask().await;
+        assert!(is_expected(&answer), "{what} did not last: {answer:?}");
     }
+}
+
+async fn poll<T>(mut look: impl AsyncFnMut() -> Option<T>) -> Option<T> {
+    let began = Instant::now();
+    let polling = async {
+        loop {
+            match look().await {
+                Some(found) => return found,
+                None => sleep((began.elapsed() / PAUSE_DIVISOR).clamp(PAUSE_MIN, PAUSE_MAX)).await,
+            }
+        }
+    };
+    timeout(HANG_GUARD, polling).await.ok()
+}
+
+/// Lets a test with `start_paused = true` use real sockets.
+///
+/// Whenever all tasks wait, tokio advances a paused clock to the next timer, even if bytes are on their way. After this
+/// call it advances by one millisecond at a time, and no faster than the kernel's timers. Computing and waiting for a
+/// processor take no time on that clock, so a duration is the same on every machine. For the same reason, a loop
+/// that waits for time to pass has to sleep.
+pub fn pace_clock() {
+    tokio::spawn(async {
+        let mut ticks = interval(TICK);
+        loop {
+            ticks.tick().await;
+            std::thread::sleep(TICK);
+        }
+    });
 }

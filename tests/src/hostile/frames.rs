@@ -1,9 +1,9 @@
 //! Raw HTTP/2 frames (RFC 9113 §4.1), for input that no client library would send.
 
-use std::time::Duration;
-
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadHalf, WriteHalf, split};
 use tokio::time::timeout;
+
+use crate::harness::HANG_GUARD;
 
 /// The frame type that carries a stream's body.
 pub const DATA: u8 = 0;
@@ -33,7 +33,6 @@ pub const COMPRESSION_ERROR: u32 = 9;
 pub const ENHANCE_YOUR_CALM: u32 = 11;
 /// The client connection preface.
 pub const PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
-const SOON: Duration = Duration::from_secs(10);
 
 /// A transport for frames.
 pub trait Stream: AsyncRead + AsyncWrite + Unpin + Send {}
@@ -162,12 +161,12 @@ impl Peer {
             self.write.write_all(bytes).await?;
             self.write.flush().await
         };
-        matches!(timeout(SOON, sending).await, Ok(Ok(())))
+        matches!(timeout(HANG_GUARD, sending).await, Ok(Ok(())))
     }
 
     /// Waits for the outcome of `stream`, skipping all other frames.
     pub async fn outcome(&mut self, stream: u32) -> Outcome {
-        timeout(SOON, self.wait(stream)).await.unwrap_or(Outcome::Silence)
+        timeout(HANG_GUARD, self.wait(stream)).await.unwrap_or(Outcome::Silence)
     }
 
     async fn wait(&mut self, stream: u32) -> Outcome {

@@ -3,7 +3,6 @@
 
 use std::net::{Ipv4Addr, SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
 use std::{fs, io};
 
 use tempfile::TempDir;
@@ -20,8 +19,6 @@ const RELAY: u8 = 2;
 const GATEWAY: u8 = 1;
 const MESHED: u8 = 10;
 const PLAIN: u8 = 20;
-/// The time for a join or a certificate.
-const READY_WITHIN: Duration = Duration::from_secs(60);
 
 /// A way from the client to the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -132,7 +129,7 @@ impl Pair {
         }
         self.sidecar(1).await?;
         self.sidecar(0).await?;
-        wait_until(READY_WITHIN, "near to see all instances", async || {
+        wait_until("near to see all instances", async || {
             let listed = http::get_unix(&self.path(0, "data/admin.sock"), "/v1/services").await;
             listed.is_ok_and(|listed| listed.body.matches("\"ready\":1").count() >= 2 * services)
         })
@@ -149,7 +146,7 @@ impl Pair {
             Way::Gateways => {
                 let server = (self.ip(0, GATEWAY), 15_053).into();
                 let found = async || dns::query(server, &name, RecordType::A).await.ok()?.addresses().first().copied();
-                SocketAddr::new(wait_for(READY_WITHIN, &format!("{name} to have an address"), found).await, port)
+                SocketAddr::new(wait_for(&format!("{name} to have an address"), found).await, port)
             }
         };
         Route { address, host: format!("{name}:{port}"), connects: way == Way::Sidecars && port == Self::TCP }
@@ -209,7 +206,7 @@ impl Pair {
         let spawn = Spawn::new(args[0], Path::new("ip")).args(["netns", "exec", self.wan.namespace(site)]);
         self.processes.push(spawn.args([&self.binary]).args(args).start(&self.path(site, ""))?);
         let is_ready = async || http::get(status, "/readyz").await.is_ok_and(|response| response.status == 200);
-        wait_until(READY_WITHIN, &format!("{status} to be ready"), is_ready).await;
+        wait_until(&format!("{status} to be ready"), is_ready).await;
         Ok(())
     }
 }

@@ -13,9 +13,8 @@ use super::lane::Lane;
 use super::pipe::carry;
 use super::timer::Timer;
 use super::*;
-use crate::harness::{Loopback, wait_until};
+use crate::harness::{HANG_GUARD, Loopback, wait_until};
 
-const SOON: Duration = Duration::from_secs(5);
 /// Tokio's timer wakes at the next whole millisecond.
 const TICK: Duration = Duration::from_millis(1);
 const DUPLEX_LEN: usize = 64 * 1024;
@@ -175,7 +174,7 @@ async fn dial(link: &Link) -> io::Result<TcpStream> {
 }
 
 async fn kind_of_end(stream: &mut TcpStream) -> io::ErrorKind {
-    let ended = timeout(SOON, stream.read_u8()).await.expect("the connection ends");
+    let ended = timeout(HANG_GUARD, stream.read_u8()).await.expect("the connection ends");
     ended.expect_err("no byte comes").kind()
 }
 
@@ -187,7 +186,7 @@ async fn a_link_carries_both_ways_counts_and_passes_the_end_on() {
     assert_eq!((link.carried(Direction::Forward), link.carried(Direction::Backward)), (5, 5));
     stream.shutdown().await.expect("open");
     assert_eq!(kind_of_end(&mut stream).await, io::ErrorKind::UnexpectedEof, "an orderly end, no reset");
-    let gone = timeout(SOON, async { link.connections().wait_for(|count| *count == 0).await.is_ok() }).await;
+    let gone = timeout(HANG_GUARD, async { link.connections().wait_for(|count| *count == 0).await.is_ok() }).await;
     assert_eq!(gone, Ok(true));
 }
 
@@ -231,7 +230,7 @@ async fn a_blackhole_accepts_and_is_silent_and_then_resets() {
     old.write_all(b"into the void").await.expect("takes it");
     new.write_all(b"into the void").await.expect("takes it");
     // Wait until the relay has both connections before healing.
-    let both = timeout(SOON, async { link.connections().wait_for(|count| *count == 2).await.is_ok() }).await;
+    let both = timeout(HANG_GUARD, async { link.connections().wait_for(|count| *count == 2).await.is_ok() }).await;
     assert_eq!(both, Ok(true));
     link.heal().await.expect("was not cut");
     for mut stream in [old, new] {
@@ -248,7 +247,7 @@ async fn a_one_way_stall_lets_the_other_way_pass() {
     echo(&mut stream, b"hello").await.expect("passes");
     link.fault(Direction::Backward, Fault::Stall);
     stream.write_all(b"there").await.expect("open");
-    wait_until(SOON, "the request to get there", async || link.carried(Direction::Forward) == 10).await;
+    wait_until("the request to get there", async || link.carried(Direction::Forward) == 10).await;
     assert_eq!(link.carried(Direction::Backward), 5);
     link.heal().await.expect("was not cut");
     let mut back = [0; 5];

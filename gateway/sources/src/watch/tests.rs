@@ -1,13 +1,11 @@
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::time::timeout;
 
 use super::*;
 
-/// A deadline far longer than any expected wait.
-const DEADLINE: Duration = Duration::from_secs(20);
-
 async fn wait_for(source: &Source, what: impl Fn(&SourceState) -> bool) -> Arc<SourceState> {
     let mut state = source.state();
-    let found = timeout(DEADLINE, state.wait_for(|state| what(state))).await;
+    let found = timeout(HANG_GUARD, state.wait_for(|state| what(state))).await;
     found.expect("in time").expect("the source runs").clone()
 }
 
@@ -32,7 +30,7 @@ async fn the_watch_ends_with_the_source() {
     let mut state = source.state();
     state.mark_unchanged();
     drop(source);
-    let ended = timeout(DEADLINE, state.changed()).await.expect("in time");
+    let ended = timeout(HANG_GUARD, state.changed()).await.expect("in time");
     assert!(ended.is_err(), "the channel closes");
 }
 

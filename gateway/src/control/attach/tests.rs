@@ -10,6 +10,7 @@ use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::authorization::{self, AccessRules};
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::service::{self, AppProtocol, ServicePort};
+use isthmus_tests::harness::HANG_GUARD;
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::control::{Roots, Update};
@@ -19,9 +20,6 @@ use tonic::transport::Endpoint;
 
 use super::*;
 use crate::control::bind;
-
-/// The timeout of every step. A test that waits this long has failed.
-const PATIENCE: Duration = Duration::from_secs(20);
 
 /// The workload address that sidecars claim.
 const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
@@ -134,7 +132,7 @@ struct Sidecar {
 
 impl Sidecar {
     async fn next(&mut self) -> ToSidecar {
-        let message = tokio::time::timeout(PATIENCE, self.incoming.message()).await.expect("in time");
+        let message = tokio::time::timeout(HANG_GUARD, self.incoming.message()).await.expect("in time");
         message.expect("served").expect("open").message.expect("something")
     }
 
@@ -157,7 +155,7 @@ async fn trusted(attached: &Attached, root: u8) {
             tokio::task::yield_now().await;
         }
     };
-    tokio::time::timeout(PATIENCE, trusts).await.expect("in time");
+    tokio::time::timeout(HANG_GUARD, trusts).await.expect("in time");
 }
 
 #[tokio::test]

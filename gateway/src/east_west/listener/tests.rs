@@ -6,6 +6,7 @@ use std::net::IpAddr;
 use isthmus_federation::caller;
 use isthmus_proxy::metrics::{DirectionLabels, ReasonLabels};
 use isthmus_proxy::net::accept::raise_file_limit;
+use isthmus_tests::harness::HANG_GUARD;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpSocket;
 use tokio::time::timeout;
@@ -21,8 +22,6 @@ use crate::fixture::gateway_and_client;
 const BALANCER: [u8; 4] = [127, 0, 0, 2];
 /// An address that is not configured as a load balancer.
 const SOMEBODY: [u8; 4] = [127, 0, 0, 3];
-/// The timeout for anything that is expected to happen.
-const SOON: Duration = Duration::from_secs(20);
 /// One more than the limit on pending connections per source.
 const TOO_MANY: usize = 513;
 /// The limit on pending connections of all sources together.
@@ -69,12 +68,12 @@ impl Port {
     async fn handshake(&self, source: [u8; 4], words: &[u8]) -> io::Result<TlsStream<TcpStream>> {
         let name = ServerName::try_from("join.acme.mesh").expect("a name");
         let stream = self.connect(source, words).await;
-        timeout(SOON, self.client.connect(name, stream)).await.expect("it is taken or closed")
+        timeout(HANG_GUARD, self.client.connect(name, stream)).await.expect("it is taken or closed")
     }
 
     /// Returns the client address of the next session, as the join server sees it.
     async fn newcomer(&mut self) -> IpAddr {
-        let stream = timeout(SOON, self.newcomers.recv()).await.expect("in time").expect("handed over");
+        let stream = timeout(HANG_GUARD, self.newcomers.recv()).await.expect("in time").expect("handed over");
         let mut request = tonic::Request::new(());
         request.extensions_mut().insert(stream.connect_info());
         caller::source_address(&request).expect("known")
@@ -94,7 +93,7 @@ impl Port {
                 tokio::time::sleep(Duration::from_millis(5)).await;
             }
         };
-        assert!(timeout(SOON, waiting).await.is_ok(), "{what}");
+        assert!(timeout(HANG_GUARD, waiting).await.is_ok(), "{what}");
     }
 }
 
@@ -105,7 +104,7 @@ impl Drop for Port {
 }
 
 async fn is_closed(mut stream: TcpStream) {
-    let read = timeout(SOON, stream.read(&mut [0; 64])).await.expect("it is closed at once");
+    let read = timeout(HANG_GUARD, stream.read(&mut [0; 64])).await.expect("it is closed at once");
     assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
 }
 
