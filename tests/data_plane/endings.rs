@@ -1,24 +1,27 @@
 //! Failures that neither refuse a connection nor answer with 5xx: instances that hang, and the ways in which gRPC ends.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::join_all;
 use h2::client::SendRequest;
 use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
-use isthmus_model::name::locality::Proximity::OtherRegion;
+use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
+use isthmus_model::rules::http::{Action, Backend, Match, Rule};
 use isthmus_proxy::metrics::ServiceLabels;
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use tokio_util::sync::CancellationToken;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, Outbound, SERVICE, TCP, Workload, app, echo, endpoint, frozen, get,
-    mortal_gateway, read_head, remote, reviews, splicing_gateway,
+    ANY_PORT, Federation, HOST, HTTP, Outbound, SERVICE, TCP, Workload, app, echo, endpoint, frozen, gateway, get,
+    mortal_gateway, read_head, remote, request, reviews, service, splicing_gateway, status,
 };
 
 /// The time after which the callers give up.
@@ -30,7 +33,7 @@ const MESSAGE: Bytes = Bytes::from_static(&[0; 5]);
 struct Sites {
     caller: Outbound,
     _instances: [Workload; 2],
-    _federation: Federation,
+    federation: Federation,
 }
 
 impl Sites {
@@ -40,7 +43,18 @@ impl Sites {
         let far = federation.workload("us-west", far, far).await;
         let offer = remote("us-west", OtherRegion, splicing_gateway(far.address).await);
         let caller = federation.outbound("us-east", reviews(vec![near.endpoint.clone()], vec![offer])).await;
-        Self { caller, _instances: [near, far], _federation: federation }
+        Self { caller, _instances: [near, far], federation }
+    }
+
+    /// Both instances are in other clusters. The switch freezes the gateway of the nearer one.
+    async fn remote(near: SocketAddr, far: SocketAddr) -> (Self, watch::Sender<bool>) {
+        let federation = Federation::found(&["us-east", "us-north", "us-west"]);
+        let near = federation.workload("us-north", near, near).await;
+        let far = federation.workload("us-west", far, far).await;
+        let ((freezing, freeze), steady) = (gateway(near.address).await, splicing_gateway(far.address).await);
+        let offers = vec![remote("us-north", SameRegion, freezing), remote("us-west", OtherRegion, steady)];
+        let caller = federation.outbound("us-east", reviews(vec![], offers)).await;
+        (Self { caller, _instances: [near, far], federation }, freeze)
     }
 
     async fn connect(&self) -> TcpStream {
@@ -71,22 +85,97 @@ async fn assert_moves(call: impl AsyncFn()) {
     assert!(!answered[0] && answered[5..].iter().filter(|is| **is).count() >= 18, "{answered:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn requests_leave_an_instance_that_hangs() {
+    pace_clock();
     let (hanging, _held) = frozen().await;
     let sites = Sites::new(hanging, app("west").await).await;
     assert_moves(async || assert!(get(sites.caller.address, "/").await.contains("west|"))).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn connections_leave_an_instance_that_hangs() {
+    pace_clock();
     let (hanging, _held) = frozen().await;
     let sites = Sites::new(hanging, echo().await).await;
     assert_moves(async || sites.converse().await).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+/// Only some of these calls last long enough for a ping that confirms their delivery.
+#[tokio::test(start_paused = true)]
+async fn impatient_requests_leave_an_instance_that_hangs() {
+    pace_clock();
+    let (hanging, _held) = frozen().await;
+    let (sites, began) = (Sites::new(hanging, app("west").await).await, Instant::now());
+    while timeout(PATIENCE / 15, get(sites.caller.address, "/")).await.is_err() {
+        assert!(began.elapsed() < 5 * PATIENCE);
+    }
+    assert_eq!(sites.ejections(), 1);
+}
+
+/// Longer than the silence after which an instance is suspected.
+const PARTITION: Duration = Duration::from_secs(4);
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_are_lost_on_the_way_cause_no_ejection() {
+    pace_clock();
+    // The client gives up before the session is in doubt, or a hedge wins.
+    for (patience, is_answered) in [(PATIENCE / 5, false), (PATIENCE, true)] {
+        let (sites, freeze) = Sites::remote(app("north").await, app("west").await).await;
+        let call = async || get(sites.caller.address, "/").await;
+        assert!(call().await.contains("north|"));
+        sleep(PATIENCE / 10).await;
+        freeze.send_replace(true);
+        let lost = join_all((0..5).map(|_| timeout(patience, call()))).await;
+        assert!(lost.iter().all(|answer| answer.is_ok() == is_answered), "{lost:?}");
+        sleep(PARTITION).await;
+        freeze.send_replace(false);
+        sleep(PATIENCE).await;
+        assert!(call().await.contains("north|"));
+        assert_eq!(sites.ejections(), 0);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn requests_that_time_out_on_a_silent_session_cause_no_ejection() {
+    pace_clock();
+    let (sites, freeze) = Sites::remote(app("north").await, app("west").await).await;
+    let ingress = sites.federation.ingress(&sites.caller);
+    let rule = Rule::new(vec![Match::default()], Action::Forward(vec![Backend::new(service(), HTTP, 1)]));
+    sites.caller.route_ingress(Rule { timeout: Some(PATIENCE), ..rule });
+    let post = async || request(ingress, "POST", "/", "", "once").await;
+    assert!(post().await.contains("north|"));
+    freeze.send_replace(true);
+    let lost = join_all((0..5).map(|_| post())).await;
+    assert!(lost.iter().all(|answer| status(answer) == "504"), "{lost:?}");
+    assert_eq!(sites.ejections(), 0);
+}
+
+#[tokio::test(start_paused = true)]
+async fn bytes_that_are_lost_on_the_way_cause_no_ejection() {
+    pace_clock();
+    // A late echo would end a suspicion before the test sees it.
+    let (mute, _held) = frozen().await;
+    let (sites, freeze) = Sites::remote(mute, echo().await).await;
+    let open = join_all((0..5).map(|_| sites.connect())).await;
+    freeze.send_replace(true);
+    let give_up = async |mut stream: TcpStream| {
+        stream.write_u8(7).await.expect("sent");
+        timeout(PATIENCE, stream.read_u8()).await.expect_err("no echo");
+    };
+    join_all(open.into_iter().map(give_up)).await;
+    sleep(PARTITION).await;
+    freeze.send_replace(false);
+    sleep(PATIENCE).await;
+    let mut next = sites.connect().await;
+    next.write_u8(7).await.expect("sent");
+    timeout(PATIENCE, next.read_u8()).await.expect_err("it is no probe, which the other instance would echo");
+    assert_eq!(sites.ejections(), 0);
+}
+
+#[tokio::test(start_paused = true)]
 async fn unused_connections_move_nothing() {
+    pace_clock();
     let sites = Sites::new(echo().await, echo().await).await;
     for _ in 0..8 {
         let _unused = sites.connect().await;
@@ -114,8 +203,9 @@ async fn polled(name: &'static str) -> SocketAddr {
     address
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn long_polls_move_nothing() {
+    pace_clock();
     let sites = Sites::new(polled("east").await, polled("west").await).await;
     let began = Instant::now();
     while began.elapsed() < 5 * PATIENCE {

@@ -30,7 +30,7 @@ use isthmus_proxy::net::preface::LoadBalancers;
 use isthmus_proxy::{DataPlane, Demand, Metrics};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
+use tokio::sync::{Mutex, watch};
 use tokio_util::sync::CancellationToken;
 
 pub(crate) const LOOPBACK: IpAddr = IpAddr::V4(Ipv4Addr::LOCALHOST);
@@ -40,6 +40,9 @@ pub(crate) const SERVICE: &str = "shop/reviews";
 pub(crate) const HTTP: u16 = 9080;
 pub(crate) const TCP: u16 = 7000;
 pub(crate) const HOST: &str = "reviews.shop.svc.clusterset.local";
+
+/// Held by each test that opens more than 100 files. All tests share the limit of their process, which may be 1,024.
+pub(crate) static MANY_FILES: Mutex<()> = Mutex::const_new(());
 
 pub(crate) struct Federation {
     pub(crate) domain: FederationDomain,
@@ -163,11 +166,7 @@ impl Federation {
 
     fn edge(&self, outbound: &Outbound, load_balancers: &[IpNet], quiet: Duration) -> SocketAddr {
         let rule = Rule::new(vec![Match::default()], Action::Forward(vec![Backend::new(service(), HTTP, 1)]));
-        let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
-        let route = HttpRoute { parents, rules: Arc::from([rule]), ..HttpRoute::default() };
-        let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-        let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public");
-        outbound.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
+        outbound.route_ingress(rule);
         let load_balancers = Arc::new(LoadBalancers::new(load_balancers, "here"));
         let role = Role::Ingress { security: Security::None, load_balancers, idle_timeout: quiet };
         let listener = BoundListener::bind(ANY_PORT, outbound.plane.clone(), role).expect("bound");
@@ -253,6 +252,17 @@ pub(crate) struct Outbound {
     pub(crate) address: SocketAddr,
     pub(crate) view: watch::Sender<Arc<View>>,
     pub(crate) plane: DataPlane,
+}
+
+impl Outbound {
+    /// Makes `rule` the only one of the ingress.
+    pub(crate) fn route_ingress(&self, rule: Rule) {
+        let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
+        let route = HttpRoute { parents, rules: Arc::from([rule]), ..HttpRoute::default() };
+        let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
+        let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public");
+        self.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
+    }
 }
 
 pub(crate) struct Workload {

@@ -38,6 +38,11 @@ use crate::metrics::Metrics;
 /// of the federation's. At the limit, the state of idle services is dropped.
 pub const SERVICES_MAX: usize = 16_384;
 
+/// The present time for balancing. It is tokio's, as that of sessions is, so that tests can pause both.
+pub(crate) fn now() -> Instant {
+    tokio::time::Instant::now().into_std()
+}
+
 /// Load, failures and retry budgets of every service in use.
 #[derive(Debug)]
 pub struct Balancer {

@@ -22,6 +22,7 @@ use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};
 pub use lease::{Lease, SendError};
 use open::{SESSION_IDLE, Session};
+pub(crate) use pulse::Pulse;
 use slots::{Choice, Slots};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};

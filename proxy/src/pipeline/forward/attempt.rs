@@ -2,7 +2,6 @@
 
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Instant;
 
 use http::{Response, StatusCode, uri};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
@@ -60,38 +59,39 @@ impl Attempt<'_> {
     pub(super) async fn run(self, mut pick: Pick) -> Ended {
         let result = {
             let mut waiting = Waiting::new(&mut pick, self.outgoing, self.destination.port.port);
-            let result = self.send_in_time(waiting.pick()).await;
+            let result = self.send_in_time(&mut waiting).await;
             waiting.end();
             result
         };
         Ended { pick, pair: self.pair.into_inner().unwrap_or_else(PoisonError::into_inner), result }
     }
 
-    async fn send_in_time(&self, pick: &mut Pick) -> Result<Response<Body>, AttemptError> {
+    async fn send_in_time(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
         let Outgoing { deadline, attempt_timeout, is_sent, .. } = self.outgoing;
         is_sent.store(false, Ordering::Relaxed);
         let own = attempt_timeout.map(|timeout| Deadline::now() + timeout);
         let sent = match deadline.iter().chain(&own).min() {
             Some(deadline) => {
-                let sent = Box::pin(timeout_at(*deadline, self.send(pick))).await;
-                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error()))
+                let sent = Box::pin(timeout_at(*deadline, self.send(waiting))).await;
+                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error(waiting.is_session_silent())))
             }
-            None => self.send(pick).await,
+            None => self.send(waiting).await,
         };
         let mut response = sent?;
         if self.outgoing.body.is_upload() {
-            pick.ignore_latency();
+            waiting.pick.ignore_latency();
         }
         if let Some(private) = self.outgoing.private {
-            private.set_destination(pick.key().clone());
+            private.set_destination(waiting.pick.key().clone());
         }
         strip_response(&mut response);
         Ok(response)
     }
 
-    async fn send(&self, pick: &mut Pick) -> Result<Response<Body>, AttemptError> {
+    async fn send(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
         let Outgoing { is_http2, body, .. } = self.outgoing;
-        if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
+        if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) =
+            (&*waiting.pick.destination, waiting.pick.key())
             && endpoint.sidecar_port.is_none()
         {
             let (address, request) = (*address, || self.outgoing.build_request());
@@ -111,7 +111,7 @@ impl Attempt<'_> {
         }
         let mut closed = None;
         for _ in 0..SESSIONS_PER_ATTEMPT {
-            match self.through_session(pick).await {
+            match self.through_session(waiting).await {
                 // A closing session is not the upstream's fault: try the next.
                 Err((error, true)) if body.is_intact() => closed = Some(error),
                 Err((error, _)) => return Err(error),
@@ -136,9 +136,9 @@ impl Attempt<'_> {
     }
 
     /// Sends the request through a session. An error comes with whether to try another session to the same upstream.
-    async fn through_session(&self, pick: &mut Pick) -> Result<Response<Body>, (AttemptError, bool)> {
+    async fn through_session(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, (AttemptError, bool)> {
         let Self { plane, destination, authority, site, outgoing, protocol, pair, suspicion } = self;
-        let body = &outgoing.body;
+        let (body, pick) = (&outgoing.body, &*waiting.pick);
         let (sessions, service) = (plane.sessions(), &destination.service.name);
         let pending = pick.try_acquire(Kind::Pending).map_err(|overflow| (overflow.into(), false))?;
         let callee = Callee { destination: &pick.destination, key: pick.key(), service, site };
@@ -158,12 +158,12 @@ impl Attempt<'_> {
             }
         }
         drop(pending);
-        pick.restart_timer(Instant::now());
+        waiting.record_sent(&lease);
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| (AttemptError::Refused(Error::bad_request(error)), false))?;
         let may_be_repeated = outgoing.is_idempotent() && body.is_intact();
         let sent = lease.send(request, may_be_repeated.then_some(suspicion)).await;
-        let mut response = sent.map_err(|error| failed(error, pick))?;
+        let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
         *pair.lock().unwrap_or_else(PoisonError::into_inner) = counted;

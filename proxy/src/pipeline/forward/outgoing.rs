@@ -199,8 +199,14 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
-    pub(super) fn timeout_error(&self) -> AttemptError {
-        let ending = if self.is_uploading() { Ending::ClientFailed } else { Ending::TimedOut };
+    pub(super) fn timeout_error(&self, is_session_silent: bool) -> AttemptError {
+        let ending = if self.is_uploading() {
+            Ending::ClientFailed
+        } else if is_session_silent {
+            Ending::Unconfirmed
+        } else {
+            Ending::TimedOut
+        };
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Delivered } else { Delivery::NotDelivered };
         let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "it did not answer in time".to_owned());
         AttemptError::Failed { delivery, status, ending, reason, cause: Cause::Connection }

@@ -1,8 +1,8 @@
 //! Tells the balancer about the ends of a request that no attempt returns: the client leaves, or the response fails
 //! after its head.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::Instant;
 
 use http::Response;
 use http_body::Body as _;
@@ -14,25 +14,37 @@ use crate::http::held::{BodyEnd, Held};
 use crate::http::replay::Broke;
 use crate::observe::flow::grpc_status;
 use crate::pipeline::dry_run::is_dry_run;
+use crate::upstream::balance;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::Attempts;
 use crate::upstream::balance::ending::{Ending, Verdict};
 use crate::upstream::balance::silence::CallKind;
+use crate::upstream::session::{Lease, Pulse};
 
-/// An attempt that waits for its response. Dropping it before its [`end`](Self::end) means that the client has left.
+/// An attempt that waits for its response. Dropping it before its [`end`](Self::end) means that the client has left,
+/// or that another attempt has won.
 pub(super) struct Waiting<'a> {
-    pick: &'a mut Pick,
+    pub(super) pick: &'a mut Pick,
     outgoing: Option<&'a Outgoing<'a>>,
     port: u16,
+    /// The session that carries the request, if any does.
+    session: Option<Arc<Pulse>>,
 }
 
 impl<'a> Waiting<'a> {
     pub(super) fn new(pick: &'a mut Pick, outgoing: &'a Outgoing<'a>, port: u16) -> Self {
-        Self { pick, outgoing: Some(outgoing), port }
+        Self { pick, outgoing: Some(outgoing), port, session: None }
     }
 
-    pub(super) fn pick(&mut self) -> &mut Pick {
-        self.pick
+    /// Records that the request is sent through the session of `lease`.
+    pub(super) fn record_sent(&mut self, lease: &Lease) {
+        self.pick.restart_timer(balance::now());
+        self.session = Some(lease.pulse().clone());
+    }
+
+    /// Whether the request's session has stopped answering pings.
+    pub(super) fn is_session_silent(&self) -> bool {
+        self.session.as_deref().is_some_and(Pulse::is_silent)
     }
 
     pub(super) fn end(&mut self) {
@@ -45,7 +57,8 @@ impl Drop for Waiting<'_> {
         let Some(outgoing) = self.outgoing else { return };
         if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
             let kind = CallKind::of(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
-            self.pick.record_ending(Ending::Abandoned(kind), Instant::now());
+            let ending = Ending::of_abandoned(kind, self.pick.asked_at(), self.session.as_deref());
+            self.pick.record_ending(ending, balance::now());
         }
     }
 }
@@ -74,7 +87,7 @@ impl Responding {
         if is_final {
             attempts.record_ending(&pick, ending);
         } else {
-            pick.record_answer(Instant::now());
+            pick.record_answer(balance::now());
         }
         Self { pick, pending: (!is_final).then_some(ending), request_broke: outgoing.body.watch_broke() }
     }
@@ -90,14 +103,14 @@ impl Held for Responding {
             // A stream may pause for as long as it likes.
             BodyEnd::Failed(BodyError::Idle) => by_head,
         };
-        self.pick.record_ending(ending, Instant::now());
+        self.pick.record_ending(ending, balance::now());
     }
 }
 
 impl Drop for Responding {
     fn drop(&mut self) {
         if let Some(by_head) = self.pending {
-            self.pick.record_ending(by_head, Instant::now());
+            self.pick.record_ending(by_head, balance::now());
         }
     }
 }

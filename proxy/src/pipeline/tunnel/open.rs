@@ -4,7 +4,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::{Method, Request, StatusCode, Uri};
@@ -32,6 +32,7 @@ use crate::pipeline::forward::SESSIONS_PER_ATTEMPT;
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::upstream::application::CONNECT_WITHIN;
+use crate::upstream::balance;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{Attempts, Delivery, Leaving};
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
@@ -79,12 +80,13 @@ impl Opened {
         if let Some(port) = self.http_only_port {
             return Err(io::Error::other(unread::only_http(port)));
         }
-        let mut client = WatchedClient::new(client, &self.pick, self.ends.port);
-        let flow = self.ends.begin();
-        let (stream, _lease): (Stream, _) = match self.transport {
+        let (stream, lease): (Stream, _) = match self.transport {
             Transport::Secured(stream, lease) => (stream, lease),
             Transport::Direct(stream) => (Box::new(stream), None),
         };
+        let session = lease.as_ref().map(|lease| &**lease.pulse());
+        let mut client = WatchedClient::new(client, &self.pick, session, self.ends.port);
+        let flow = self.ends.begin();
         copy(&mut client, &mut Prefixed::new(said, stream), self.until, Some(flow.bytes())).await
     }
 
@@ -156,7 +158,7 @@ pub(super) async fn open_with(
         let Ok(opened) = opened else { continue };
         match opened {
             Ok((transport, pair)) => {
-                pick.record_opened(Instant::now());
+                pick.record_opened(balance::now());
                 let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
                 let is_direct = !matches!(transport, Transport::Secured(_, Some(_)));
@@ -222,7 +224,7 @@ async fn open_at(
         let lease = plane.sessions().lease_stream(callee, suspicion).await;
         let lease =
             lease.map_err(|error| NotOpened::Failed(Delivery::from(&error), error.ending(), error.to_string()))?;
-        pick.restart_timer(Instant::now());
+        pick.restart_timer(balance::now());
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = Uri::from(authority.clone());

@@ -9,9 +9,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
 
 use crate::net::socket::ByteStream;
+use crate::upstream::balance;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::ending::Ending;
 use crate::upstream::balance::silence::CallKind;
+use crate::upstream::session::Pulse;
 
 /// A client that closes sooner has not waited for an answer: it checks the port, or only sends.
 const WAITED_MIN: Duration = Duration::from_millis(100);
@@ -21,6 +23,8 @@ pub(super) struct WatchedClient<'a, S> {
     client: S,
     /// The destination, until its first bytes.
     unanswered: Option<&'a Pick>,
+    /// The session that carries the connection, if any does.
+    session: Option<&'a Pulse>,
     kind: CallKind,
     has_sent: bool,
     /// The time from which the client waits for an answer. `None` for an unused connection of a pool.
@@ -28,10 +32,10 @@ pub(super) struct WatchedClient<'a, S> {
 }
 
 impl<'a, S> WatchedClient<'a, S> {
-    pub(super) fn new(client: S, pick: &'a Pick, port: u16) -> Self {
+    pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a Pulse>, port: u16) -> Self {
         let kind = CallKind::of(port, None);
-        let waits_since = pick.expects_greeting(kind).then(Instant::now);
-        Self { client, unanswered: Some(pick), kind, has_sent: false, waits_since }
+        let waits_since = pick.expects_greeting(kind).then(balance::now);
+        Self { client, unanswered: Some(pick), session, kind, has_sent: false, waits_since }
     }
 
     fn record_answer(&mut self) {
@@ -39,7 +43,7 @@ impl<'a, S> WatchedClient<'a, S> {
         if !self.has_sent {
             pick.record_greeting(self.kind);
         }
-        pick.record_success(Instant::now());
+        pick.record_success(balance::now());
     }
 }
 
@@ -58,11 +62,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut self.client).poll_read(cx, buf));
         let Some(pick) = self.unanswered else { return Poll::Ready(read) };
-        let now = Instant::now();
+        let now = balance::now();
         if buf.filled().len() > before {
             (self.has_sent, self.waits_since) = (true, Some(now));
-        } else if self.waits_since.take().is_some_and(|since| now - since >= WAITED_MIN) {
-            pick.record_ending(Ending::Abandoned(self.kind), now);
+        } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= WAITED_MIN) {
+            pick.record_ending(Ending::of_abandoned(self.kind, since, self.session), now);
         }
         Poll::Ready(read)
     }

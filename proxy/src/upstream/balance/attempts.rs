@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::ending::{Ending, Verdict};
-use crate::upstream::balance::{Balancer, Pick, PortBalancer};
+use crate::upstream::balance::{self, Balancer, Pick, PortBalancer};
 use crate::upstream::dial::DialError;
 use crate::upstream::session::{Pool, Readiness};
 
@@ -300,7 +300,7 @@ impl<'a> Attempts<'a> {
     pub(crate) fn record_ending(&self, pick: &Pick, ending: Ending) {
         let is_excused = |failure| !self.counts_failures || (self.revisits > 0 && !pick.is_on_trial(failure));
         if !matches!(ending.verdict(), Verdict::Failed(failure) if is_excused(failure)) {
-            pick.record_ending(ending, Instant::now().into_std());
+            pick.record_ending(ending, balance::now());
         }
     }
 
@@ -349,15 +349,13 @@ impl<'a> Attempts<'a> {
 
     fn withdraw(&self) -> bool {
         let retries = &self.service.traffic_policy(self.port).retries;
-        self.traffic.lock_budget().try_withdraw(retries, Instant::now().into_std())
+        self.traffic.lock_budget().try_withdraw(retries, balance::now())
     }
 
     /// Takes a retry for an undelivered request, if half of the budget then remains for delivered ones.
     fn take_spare_retry(&mut self) -> bool {
         self.take_place() && {
-            self.traffic
-                .lock_budget()
-                .spend_spare(&self.service.traffic_policy(self.port).retries, Instant::now().into_std())
+            self.traffic.lock_budget().spend_spare(&self.service.traffic_policy(self.port).retries, balance::now())
         }
     }
 
@@ -409,8 +407,8 @@ impl<'a> Attempts<'a> {
         if let Some(opening) = opening {
             tokio::spawn(async move {
                 match opening.wait_for_error().await {
-                    None => pick.record_session_opened(Instant::now().into_std()),
-                    Some(error) => pick.record_ending(error.ending(), Instant::now().into_std()),
+                    None => pick.record_session_opened(balance::now()),
+                    Some(error) => pick.record_ending(error.ending(), balance::now()),
                 }
             });
         }

@@ -1,10 +1,13 @@
 //! The ways in which a call can end, and the meaning of each for the health of its destination.
 
+use std::time::Instant;
+
 use http::{Response, StatusCode};
 
 use super::outliers::Failure;
 use super::silence::CallKind;
 use crate::observe::flow::grpc_status;
+use crate::upstream::session::Pulse;
 
 /// The end of one attempt, in any protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -25,6 +28,8 @@ pub(crate) enum Ending {
     TimedOut,
     /// The client gave up before any response.
     Abandoned(CallKind),
+    /// The call was given up or timed out, and it or its response may have been lost on the way.
+    Unconfirmed,
     /// The client's own request broke off, or was still being sent at the timeout.
     ClientFailed,
     /// A limit of a data plane was reached.
@@ -48,6 +53,16 @@ impl Ending {
         grpc.map_or(Self::Status(response.status()), Self::Grpc)
     }
 
+    /// The ending of a call that was given up before any response. If it went through a `session`, it counts against the
+    /// instance only if it arrived. A silent session is judged by its pings ([`suspicion`](crate::upstream::suspicion)).
+    pub(crate) fn of_abandoned(kind: CallKind, sent: Instant, session: Option<&Pulse>) -> Self {
+        if session.is_none_or(|pulse| pulse.confirms_delivery(sent)) {
+            Self::Abandoned(kind)
+        } else {
+            Self::Unconfirmed
+        }
+    }
+
     /// Returns the meaning for the destination's health.
     pub(crate) fn verdict(self) -> Verdict {
         match self {
@@ -65,7 +80,7 @@ impl Ending {
             Self::Unreachable => Verdict::Failed(Failure::Connect),
             Self::BrokeOff | Self::TimedOut => Verdict::Failed(Failure::Reset),
             Self::Abandoned(kind) => Verdict::Unanswered(kind),
-            Self::ClientFailed | Self::NoCapacity => Verdict::Unknown,
+            Self::Unconfirmed | Self::ClientFailed | Self::NoCapacity => Verdict::Unknown,
         }
     }
 }
@@ -93,7 +108,7 @@ mod tests {
             (&[Ending::Unreachable], Failed(Connect)),
             (&[Ending::BrokeOff, Ending::TimedOut], Failed(Reset)),
             (&[Ending::Abandoned(kind)], Unanswered(kind)),
-            (&[Ending::ClientFailed, Ending::NoCapacity], Unknown),
+            (&[Ending::Unconfirmed, Ending::ClientFailed, Ending::NoCapacity], Unknown),
         ] {
             endings.iter().for_each(|ending| assert_eq!(ending.verdict(), verdict, "{ending:?}"));
         }

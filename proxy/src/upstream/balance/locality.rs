@@ -100,7 +100,7 @@ impl PortBalancer {
             latest: Mutex::default(),
             turn: AtomicU64::new(0),
             greeted: AtomicU64::new(0),
-            budget: Mutex::new(RetryTokens::new(&service.traffic_policy(port).retries, Instant::now())),
+            budget: Mutex::new(RetryTokens::new(&service.traffic_policy(port).retries, super::now())),
             authorities: Mutex::default(),
         }
     }

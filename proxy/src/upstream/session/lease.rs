@@ -11,7 +11,7 @@ use tokio::time::Instant;
 use super::super::dial::Word;
 use super::super::streams::Stream;
 use super::super::suspicion::Suspicion;
-use super::Session;
+use super::{Pulse, Session};
 use crate::http::Body;
 use crate::http::h2::client::NoResponse;
 use crate::observe::Observer;
@@ -35,6 +35,11 @@ impl Lease {
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
         self.0.pulse.has_answered_since(since)
+    }
+
+    /// The signs of life of the session's peer.
+    pub(crate) fn pulse(&self) -> &Arc<Pulse> {
+        &self.0.pulse
     }
 
     pub(super) fn is_congested(&self) -> bool {

@@ -24,7 +24,7 @@ const PING_PAUSE: Duration = Duration::from_millis(125);
 const SILENCE_STEP: Duration = Duration::from_millis(50);
 
 /// The signs of life of one session's peer.
-pub(super) struct Pulse {
+pub(crate) struct Pulse {
     /// Whether `state` has a doubt. Every request asks.
     is_silent: AtomicBool,
     state: Mutex<State>,
@@ -67,7 +67,7 @@ impl Pulse {
         self.lock().path = Arc::new(Path::new(true));
     }
 
-    pub(super) fn is_silent(&self) -> bool {
+    pub(crate) fn is_silent(&self) -> bool {
         self.is_silent.load(Ordering::Acquire)
     }
 
@@ -77,6 +77,12 @@ impl Pulse {
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
         self.lock().heard_at >= Some(since)
+    }
+
+    /// Whether the peer has received the bytes that were `sent` at that time, and its answer could come back: it has
+    /// answered since, and is not silent.
+    pub(crate) fn confirms_delivery(&self, sent: std::time::Instant) -> bool {
+        !self.is_silent() && self.has_answered_since(sent.into())
     }
 
     pub(super) fn count_waiting(&self) -> Waiting<'_> {

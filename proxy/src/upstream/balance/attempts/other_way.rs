@@ -17,8 +17,8 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
 use super::{ATTEMPTS_MAX, Attempts, Delivery, TRIES_PER_GATEWAY};
-use crate::upstream::balance::Pick;
 use crate::upstream::balance::ending::Ending;
+use crate::upstream::balance::{self, Pick};
 use crate::upstream::session::{Callee, Pool};
 use crate::upstream::suspicion::{Suspected, Suspicion, Watched};
 
@@ -88,7 +88,7 @@ impl Attempts<'_> {
         if cost() == Leaving::Never {
             return pending().await;
         }
-        let pick_same = || self.traffic.pick_at(self.service, self.port, to, Instant::now().into_std());
+        let pick_same = || self.traffic.pick_at(self.service, self.port, to, balance::now());
         let found = self.find_way(sessions, to, pick_same(), doubt.since, site).await;
         match cost() {
             Leaving::Never => return pending().await,
@@ -165,7 +165,7 @@ impl Attempts<'_> {
         let silent = racing.iter().filter(|(key, _)| !sessions.has_answered_since(key, since));
         elsewhere.silent.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
         [elsewhere, others].iter().find_map(|avoided| {
-            let now = Instant::now().into_std();
+            let now = balance::now();
             let pick = self.traffic.pick(self.service, self.port, avoided, self.balancer.random(), now)?;
             (!avoided.contains(pick.key())).then_some(pick)
         })

@@ -81,6 +81,11 @@ impl Pick {
         self.asked_at = now;
     }
 
+    /// The beginning of the wait for an answer.
+    pub(crate) fn asked_at(&self) -> Instant {
+        self.asked_at
+    }
+
     /// Excludes this attempt from the latency average. The time of an upload depends on its size and its client, and
     /// would keep requests away for seconds.
     pub fn ignore_latency(&mut self) {
