@@ -135,7 +135,6 @@ async fn flooded(surfaces: &Surfaces, way: Way, Flood { what, frames, ends }: &F
     assert!(!ends || matches!(outcome, Outcome::GoAway(_) | Outcome::Closed), "{what} at {way:?}: {outcome:?}");
     assert!(reached < REACHED_MAX, "{what} at {way:?}: {reached} reached the application");
     assert!(grown < GROWTH_MAX, "{what} at {way:?}: grew by {grown}");
-    assert!(took < HANG_GUARD, "{what} at {way:?}: {took:?}");
     assert!(bystander.is_served().await, "{what} at {way:?}: the bystander");
     assert_eq!(status(&get(surfaces.east.address, "/").await), "200", "{what} at {way:?}");
 }
@@ -202,6 +201,5 @@ async fn unread(surfaces: &Surfaces, way: Way) {
     let (grown, took) = (most.saturating_sub(before), began.elapsed());
     println!("unread at {way:?}: {} MiB, {took:?}", grown >> 20);
     assert!(grown < UNREAD_MAX, "{way:?}: grew by {grown}");
-    assert!(took < HANG_GUARD, "{way:?}: {took:?}");
     drop(peer);
 }

@@ -95,6 +95,7 @@ async fn is_given_up(east: &crate::federation::Outbound, address: SocketAddr) {
     let labels = DirectionLabels { direction: Direction::Outbound };
     let open = east.plane.metrics().connections.get_or_create_owned(&labels);
     let stream = TcpStream::connect(address).await.expect("connected");
+    let began = Instant::now();
     // Windows as large as they may be, so that what is answered is written.
     let mut peer = Peer::open_with(stream, &[0, 4, 0x7f, 0xff, 0xff, 0xff]).await;
     peer.send(&frame(WINDOW_UPDATE, 0, 0, &0x7000_0000_u32.to_be_bytes())).await;
@@ -106,7 +107,6 @@ async fn is_given_up(east: &crate::federation::Outbound, address: SocketAddr) {
     // speaks HTTP/2.
     let outcome = peer.outcome(1).await;
     assert!(matches!(outcome, Outcome::Answered(_)), "{outcome:?}");
-    let began = Instant::now();
     wait_until("it to be given up", async || open.get() == 0).await;
     assert!(began.elapsed() > Duration::from_secs(10), "it had time to read");
     drop(peer);

@@ -6,6 +6,7 @@ use std::time::Duration;
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::view::Extent;
 use isthmus_proxy::listeners::Role;
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
@@ -83,8 +84,9 @@ async fn ask(stream: &mut TcpStream, authorization: &str) -> String {
     format!("{head}{}", String::from_utf8_lossy(&body))
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_login_applies_only_to_its_clients_connection() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let (server, mut logged_in) = iis().await;
     let bare = endpoint("shop/legacy", server, echo().await, None);

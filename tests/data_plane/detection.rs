@@ -1,7 +1,7 @@
 //! Ports that declare no protocol: it is detected for each connection.
 
 use std::net::SocketAddr;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use bytes::Bytes;
 use http::Request;
@@ -13,8 +13,10 @@ use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::view::Extent;
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::pipeline::classify::PAUSE_MAX;
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
 
 use crate::federation::{
     ANY_PORT, Federation, HOST, HTTP, TCP, app, echo, endpoint, read_head, remote, reviews, status, unsaid,
@@ -120,8 +122,9 @@ async fn greeter() -> SocketAddr {
     address
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_server_may_speak_first() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, greeter().await).await {
         let begun = Instant::now();
@@ -155,8 +158,9 @@ async fn http2_app() -> SocketAddr {
     address
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_application_gets_the_version_that_its_client_speaks() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, http2_app().await).await {
         // One client speaks at once; for the other, the server has said its settings before. These are kept from it, so that it can only wait.
@@ -246,8 +250,9 @@ async fn handshaker(word: &'static str) -> SocketAddr {
     address
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_handshake_without_a_line_ending_is_forwarded() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for (word, within) in [
         ("JDWP-Handshake", Duration::from_secs(3)),
@@ -271,8 +276,9 @@ async fn a_handshake_without_a_line_ending_is_forwarded() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_comes_haltingly_is_a_request() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, app("app").await).await {
         let head = format!("GET /x HTTP/1.1\r\nHost: a\r\nConnection: close\r\n{FORGED}\r\n");
@@ -308,8 +314,9 @@ async fn one_at_a_time() -> SocketAddr {
 }
 
 /// The connection that waits for a server to speak must not be all that such an application looks at. And HTTP/1.0 needs no host.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_hesitates_does_not_stall_an_application_that_takes_one_at_a_time() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     for way in ways(&federation, one_at_a_time().await).await {
         let mut client = TcpStream::connect(way.address).await.expect("connected");

@@ -4,15 +4,17 @@
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_identity::ClientAuth;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_proxy::http::replay::REPLAYED_MAX;
 use isthmus_tests::harness::http::connect_via_proxy;
+use isthmus_tests::harness::pace_clock;
 use isthmus_tests::wan::Link;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
+use tokio::time::Instant;
 use tokio_rustls::TlsAcceptor;
 
 use crate::federation::{
@@ -22,13 +24,12 @@ use crate::federation::{
 
 /// The preface and settings of a data plane are shorter than this, and with a request they are longer.
 const REQUEST_LEN_MIN: usize = 100;
-/// The fastest round counts: a single stall of the machine cannot add a round trip to both.
-const ROUNDS: usize = 2;
-/// Long against all work, so that round trips can be counted on a busy machine.
+/// Long against the ticks of the paused clock, so that round trips can be counted.
 const ROUND_TRIP: Duration = Duration::from_millis(400);
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_first_call_takes_three_round_trips_and_four_if_its_body_is_not_kept() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let link = Link::start(ANY_PORT, splicing_gateway(west.address).await).await.expect("a free port");
@@ -45,14 +46,8 @@ async fn a_first_call_takes_three_round_trips_and_four_if_its_body_is_not_kept()
         began.elapsed()
     };
     let (get, post) = (Some("GET"), Some("POST"));
-    let mut quickest = [Duration::MAX; 4];
-    for _ in 0..ROUNDS {
-        let took = tokio::join!(first(get, ""), first(None, ""), first(post, "body"), first(post, &long));
-        for (quickest, took) in quickest.iter_mut().zip(<[Duration; 4]>::from(took)) {
-            *quickest = took.min(*quickest);
-        }
-    }
-    let [get, connect, post, upload] = quickest;
+    let (get, connect, post, upload) =
+        tokio::join!(first(get, ""), first(None, ""), first(post, "body"), first(post, &long));
     // TCP, TLS, and the request.
     for took in [get, connect, post] {
         assert!((3 * ROUND_TRIP..4 * ROUND_TRIP).contains(&took), "{took:?}");

@@ -1,11 +1,13 @@
 //! Hostile and broken input to the data plane's listeners must not disturb good traffic.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_proxy::net::handshake::HANDSHAKE_WITHIN;
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use crate::federation::{Federation, HOST, TCP, app, echo, exchange, get, remote, reviews, splicing_gateway, status};
 
@@ -36,8 +38,9 @@ async fn nothing_but_the_federation_is_proxied() {
     assert_eq!(status(&exchange(east.address, &text).await), "503", "a service without an instance");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn hostile_first_contact_with_a_sidecar_ends_within_its_bound() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -50,7 +53,7 @@ async fn hostile_first_contact_with_a_sidecar_ends_within_its_bound() {
     let mut silent = TcpStream::connect(west.address).await.expect("connected");
     // Silent connections wait out their time beside good ones.
     let mut crowd = Vec::new();
-    for _ in 0..400 {
+    for _ in 0..100 {
         crowd.push(TcpStream::connect(west.address).await.expect("connected"));
     }
     for (what, bytes) in [

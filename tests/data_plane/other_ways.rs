@@ -9,7 +9,7 @@ use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::rules::traffic::{RetryBudget, TrafficPolicy};
 use isthmus_model::view::Service;
 use isthmus_proxy::net::handshake::HANDSHAKE_WITHIN;
-use isthmus_tests::harness::HANG_GUARD;
+use isthmus_tests::harness::{HANG_GUARD, pace_clock};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -70,8 +70,9 @@ impl Regions {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
+    pace_clock();
     let mut regions = Regions::with(RetryBudget::default()).await;
     let response = regions.freeze_under("GET").await;
     regions.far_gets_the_request().await;
@@ -81,8 +82,9 @@ async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
     assert_eq!(*regions.near.borrow(), 1);
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn without_a_budget_a_request_is_repeated_only_after_a_long_silence() {
+    pace_clock();
     let none = RetryBudget { saved_max: 0, per_second: 0, per_request_permille: 0, ..RetryBudget::default() };
     let mut regions = Regions::with(none).await;
     let began = Instant::now();
@@ -91,8 +93,9 @@ async fn without_a_budget_a_request_is_repeated_only_after_a_long_silence() {
     assert!(began.elapsed() >= Duration::from_millis(800), "{:?}", began.elapsed());
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_request_that_may_not_be_repeated_waits() {
+    pace_clock();
     let mut regions = Regions::with(RetryBudget::default()).await;
     let response = regions.freeze_under("POST").await;
     sleep(Duration::from_secs(2)).await;
@@ -109,8 +112,9 @@ async fn call_through(gateway: impl AsyncFnOnce(SocketAddr) -> SocketAddr) -> St
     get(federation.outbound("us-east", reviews(vec![], vec![offer])).await.address, "/").await
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_slow_handshake_is_waited_for() {
+    pace_clock();
     let response = call_through(async |workload| distant_gateway(workload, Duration::from_secs(1)).await.0).await;
     assert_eq!(status(&response), "200", "{response}");
 }
@@ -138,8 +142,9 @@ async fn a_request_fails_when_no_way_has_opened_and_its_error_names_the_mtu() {
     assert!(status(&response) == "503" && response.contains("check the MTU"), "{response}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_request_leaves_a_cluster_whose_many_sidecars_are_all_frozen() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -150,8 +155,9 @@ async fn a_request_leaves_a_cluster_whose_many_sidecars_are_all_frozen() {
     assert!(response.contains("\r\n\r\nwest|"), "{response}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_handshake_that_the_server_has_given_up_carries_no_request() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     // It passes each ClientHello on, and holds back the answers.
@@ -166,8 +172,9 @@ async fn a_handshake_that_the_server_has_given_up_carries_no_request() {
     assert_eq!(status(&response), "200", "{response}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_request_follows_a_gateway_to_the_address_that_is_found_meanwhile() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     // A listener whose queue is full drops further connections, as a firewall does.

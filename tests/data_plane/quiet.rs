@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use isthmus_tests::harness::HANG_GUARD;
+use isthmus_tests::harness::{HANG_GUARD, pace_clock};
 use isthmus_tests::hostile::frames::{
     DATA, END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, Stream, WINDOW_UPDATE, field, frame, request,
 };
@@ -98,8 +98,9 @@ impl Edge {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_idle_http2_stream_ends_and_its_connection_stays() {
+    pace_clock();
     let mut edge = edge().await;
     // A small body is buffered before it is sent.
     for (path, length, expected) in [("/", "1000000", 408), ("/", "1000", 408), ("/silent", "", 504)] {
@@ -129,8 +130,9 @@ async fn an_idle_http2_stream_ends_and_its_connection_stays() {
     assert_eq!(peer.outcome(3).await, Outcome::Answered(200));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_idle_http1_request_ends_its_connection() {
+    pace_clock();
     let mut edge = edge().await;
     for (head, sent, expected) in [
         ("POST / HTTP/1.1\r\nContent-Length: 1000000\r\n", "begun", "408"),
@@ -152,8 +154,9 @@ async fn an_idle_http1_request_ends_its_connection() {
     edge.is_left("an answer that is not read").await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn slow_but_active_requests_continue() {
+    pace_clock();
     let edge = edge().await;
     let mut client = edge.connect().await;
     client

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_identity::tls::race::OPEN_WITHIN;
 use isthmus_model::decision::plan::LookupKey;
@@ -12,10 +12,11 @@ use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics;
 use isthmus_proxy::net::accept::raise_file_limit;
 use isthmus_proxy::net::limits::Limits;
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{pace_clock, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
+use tokio::time::Instant;
 
 use crate::federation::{
     ANY_PORT, Federation, HOST, HTTP, TCP, app, counting_app, dead, echo, endpoint, exchange, frozen, gateway, get,
@@ -118,8 +119,9 @@ async fn a_dead_local_application_is_replaced_for_every_method() {
     assert_eq!(&echoed, b"hello");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_dead_sidecar_and_a_frozen_one_are_replaced() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -150,8 +152,9 @@ async fn an_upload_goes_elsewhere_if_the_application_has_stopped() {
     assert!(response.contains("\r\n\r\nnorth|") && response.ends_with(&format!("|{body}")), "{response:.500}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_gateway_that_freezes_under_a_session_is_found_out_by_its_silence() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let north = federation.workload("us-north", app("north").await, echo().await).await;
@@ -195,8 +198,9 @@ async fn behind_one_gateway_another_instance_is_reached() {
     assert!(response.contains("\r\n\r\nwest|"), "{response}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_quiet_session_is_not_taken_for_a_silent_one() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -326,8 +330,9 @@ async fn a_partial_view_is_completed_before_the_request_is_answered() {
     assert!(response.contains("\r\n\r\nlocal|"), "{response}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_killed_region_fails_no_idempotent_request_that_is_under_way() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let (slow, mut begun) = counting_app("west").await;
     let west = federation.workload("us-west", slow, echo().await).await;

@@ -20,7 +20,7 @@ use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::STREAMS_MAX;
-use isthmus_tests::harness::HANG_GUARD;
+use isthmus_tests::harness::{HANG_GUARD, pace_clock};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, Sleep, sleep, timeout};
@@ -250,8 +250,9 @@ async fn a_gateway_that_stands_still_for_a_moment_breaks_no_request() {
 }
 
 /// If there is another region, repeatable requests fail over to it meanwhile.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn requests_leave_a_gateway_that_stands_still() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let north = federation.workload("us-north", app("north").await, echo().await).await;

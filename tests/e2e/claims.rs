@@ -2,8 +2,9 @@
 
 use std::net::Ipv4Addr;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
+use isthmus_tests::harness::wait_until;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::Mutex;
@@ -17,8 +18,6 @@ const CLAIMED: u8 = 20;
 /// The time that the single real instance takes per request. It serves requests one at a time.
 const TAKES: Duration = Duration::from_millis(50);
 const CALLS: usize = 60;
-/// Several times as long as the balancer remembers a slow response.
-const SETTLED_WITHIN: Duration = Duration::from_secs(40);
 
 /// Answers one request at a time, whichever address it came to.
 async fn serve(mut stream: TcpStream, cluster: &'static str, turn: Arc<Mutex<()>>) {
@@ -74,12 +73,8 @@ async fn slow_instances_get_few_calls_however_many_are_claimed() {
     for clients in [4, 16, 64] {
         // By instance count, us-west would get 20 of 21 calls in every round. One round can be spoiled by a stall of
         // the machine, after which us-east counts as slow for some seconds.
-        let (all, began) = (clients * CALLS, Instant::now());
-        while let by_west = by_west(&eu, clients).await
-            && 10 * by_west >= all
-        {
-            assert!(began.elapsed() < SETTLED_WITHIN, "{by_west} of {all} calls of {clients} clients");
-        }
+        let has_few = async || 10 * by_west(&eu, clients).await < clients * CALLS;
+        wait_until(&format!("us-west to get less than a tenth of the calls of {clients} clients"), has_few).await;
     }
 }
 

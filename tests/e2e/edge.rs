@@ -5,7 +5,6 @@ mod over_tls;
 use std::fs;
 use std::net::SocketAddr;
 use std::process::Output;
-use std::time::Duration;
 
 use isthmus_tests::harness::wait_until;
 use isthmus_tests::skip;
@@ -343,5 +342,5 @@ async fn hosts_outside_may_be_called_if_they_are_listed() {
         curl(&["http://api.example.com/"]).await.is_some_and(|answer| answer.contains(" 403"))
     })
     .await;
-    tokio::time::timeout(Duration::from_secs(1), async { east.status().await }).await.expect("the gateway is well");
+    east.ready().await;
 }

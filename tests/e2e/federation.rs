@@ -187,6 +187,12 @@ impl Cluster {
         self.gateway = None;
     }
 
+    /// Waits for the end of a gateway that is stopping, and asserts that it did not use up its time for draining.
+    pub(crate) async fn drained(&mut self) {
+        let (status, log) = (self.process().wait().await, self.process().stderr());
+        assert!(status.success() && !log.contains("requests that are still open are dropped"), "{log}");
+    }
+
     /// Stops the gateway gracefully, and waits until it is ready again.
     pub(crate) async fn restart(&mut self) {
         self.process().terminate().expect("it ran");

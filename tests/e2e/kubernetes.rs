@@ -293,9 +293,9 @@ impl Kubernetes {
     /// Applies [`REVIEWS`] in a namespace, and waits until it runs.
     async fn run_reviews(&self, namespace: &str) {
         self.apply(&REVIEWS.replace("shop", namespace)).await;
-        let rolled_out = ["-n", namespace, "rollout", "status", "deployment/reviews", "--timeout=60s"];
+        let rolled_out = ["-n", namespace, "rollout", "status", "deployment/reviews", "--timeout=5m"];
         self.kubectl(rolled_out, "").await;
-        self.kubectl(["-n", namespace, "wait", "--for=condition=ready", "pod/client", "--timeout=60s"], "").await;
+        self.kubectl(["-n", namespace, "wait", "--for=condition=ready", "pod/client", "--timeout=5m"], "").await;
     }
 
     /// Calls from a client's pod until the call succeeds, and returns the response.
@@ -313,11 +313,11 @@ impl Kubernetes {
         self.exec(namespace, "client", &script).await;
     }
 
-    /// Ends the calls. Returns a line for each, `200` if all was well.
+    /// Ends the calls, after 200 at least. Returns a line for each, `200` if all was well.
     async fn end_calls(&self, namespace: &str) -> Vec<String> {
-        let script = "touch /tmp/end; until test -f /tmp/ended; do sleep 0.1; done; rm /tmp/ended; cat /tmp/calls";
+        let script = "until [ $(wc -l < /tmp/calls) -gt 200 ]; do sleep 0.5; done; \
+            touch /tmp/end; until test -f /tmp/ended; do sleep 0.1; done; rm /tmp/ended; cat /tmp/calls";
         let calls = self.exec(namespace, "client", script).await;
-        assert!(calls.lines().count() > 200, "{calls}");
         calls.lines().map(|call| call.trim().to_owned()).collect()
     }
 

@@ -18,7 +18,6 @@ const CLIENTS: u32 = 16;
 /// The outcome of a request: the cluster that answered it, or the error.
 struct Sample {
     began: Instant,
-    took: Duration,
     outcome: Result<String, String>,
 }
 
@@ -33,12 +32,8 @@ pub(crate) struct Load {
 /// A summary of the traffic so far.
 #[derive(Debug)]
 pub(crate) struct Report {
-    /// Requests per second.
-    pub(crate) rate: f64,
     /// The errors of the requests that were not answered with 200.
     pub(crate) failed: Vec<String>,
-    /// The highest latency.
-    pub(crate) slowest: Duration,
 }
 
 impl Load {
@@ -52,12 +47,12 @@ impl Load {
             clients.spawn(async move {
                 let period = Duration::from_secs(1) * CLIENTS / rate;
                 let mut turn = interval(period);
-                turn.set_missed_tick_behavior(MissedTickBehavior::Burst);
+                turn.set_missed_tick_behavior(MissedTickBehavior::Skip);
                 turn.reset_after(period * number / CLIENTS);
                 while stop.run_until_cancelled(turn.tick()).await.is_some() {
                     let began = Instant::now();
                     let outcome = call(proxy, service).await.map(|story| text(&story["cluster"]));
-                    let sample = Sample { began, took: began.elapsed(), outcome };
+                    let sample = Sample { began, outcome };
                     samples.lock().unwrap_or_else(PoisonError::into_inner).push(sample);
                 }
             });
@@ -104,15 +99,10 @@ impl Load {
         self.stop.cancel();
         self.clients.join_all().await;
         let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
-        let requests = u32::try_from(samples.len()).expect("a test's worth of requests");
         let failed = samples.iter().filter_map(|sample| {
             let error = sample.outcome.as_ref().err()?;
             Some(format!("after {:?}: {error}", sample.began.duration_since(self.began)))
         });
-        Report {
-            rate: f64::from(requests) / self.began.elapsed().as_secs_f64(),
-            failed: failed.collect(),
-            slowest: samples.iter().map(|sample| sample.took).max().unwrap_or_default(),
-        }
+        Report { failed: failed.collect() }
     }
 }

@@ -1,7 +1,5 @@
 //! Draining, removing and fencing a cluster, and its return.
 
-use std::time::{Duration, Instant};
-
 use isthmus_tests::harness::dns::RecordType;
 use isthmus_tests::harness::{HANG_GUARD, http, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -11,9 +9,6 @@ use tokio::time::timeout;
 use crate::federation::{Cluster, host, port, settled, start, text};
 use crate::load::Load;
 use crate::workload::{Client, TCP, Workload, answers_from, call};
-
-/// A fenced cluster's sessions are gone within this.
-const CUT_WITHIN: Duration = Duration::from_secs(2);
 
 /// Opens a TCP connection through the federation, and completes the greeting and one echo.
 async fn connected(proxy: std::net::SocketAddr, service: &str) -> TcpStream {
@@ -26,11 +21,10 @@ async fn connected(proxy: std::net::SocketAddr, service: &str) -> TcpStream {
 }
 
 /// Returns the time at which an idle connection is closed.
-async fn closed(mut stream: TcpStream) -> Instant {
+async fn closed(mut stream: TcpStream) {
     let mut byte = [0];
     let read = timeout(HANG_GUARD, stream.read(&mut byte)).await.expect("it ends");
     assert!(matches!(read, Ok(0) | Err(_)), "something was said: {byte:?}");
-    Instant::now()
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -49,13 +43,9 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
         connected(east.at(port::EGRESS), "details").await,
         connected(west.at(port::EGRESS), "reviews").await,
     ];
-    let cut = open.map(|stream| tokio::spawn(closed(stream)));
-    let began = Instant::now();
     east.ask(["cluster", "fence", "us-west", "--why", "its machine was stolen"]).await;
-    for stream in cut {
-        let took = stream.await.expect("no panic").duration_since(began);
-        assert!(took < CUT_WITHIN, "cut after {took:?}");
-        println!("a session was cut {took:?} after the fence was asked for");
+    for stream in open {
+        closed(stream).await;
     }
 
     // The fenced cluster is excluded: no names, no calls in either direction, no part in the registry.

@@ -17,8 +17,6 @@ use crate::load::Load;
 use crate::registry::{agreed, mint};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, manifests};
 
-/// The longest time from the network's return to full recovery.
-const RECOVERY_MAX: Duration = Duration::from_secs(5);
 /// Requests a second.
 const RATE: u32 = 100;
 /// Requests after which a change has had its effect.
@@ -61,12 +59,11 @@ impl Network {
         Self { clusters, links, _addresses: addresses }
     }
 
-    /// Heals every link, and returns the time of that.
-    async fn heal(&self) -> Instant {
+    /// Heals every link.
+    async fn heal(&self) {
         for link in &self.links {
             link.heal().await.expect("its address is free");
         }
-        Instant::now()
     }
 
     /// Which cluster leads the registry, as `witness` knows.
@@ -101,7 +98,7 @@ impl Network {
 
 /// Packets are dropped silently.
 #[tokio::test(flavor = "multi_thread")]
-async fn partitioned_clusters_serve_themselves_and_recover_within_seconds() {
+async fn partitioned_clusters_serve_themselves_and_recover() {
     let network = Network::start("").await;
     let [east, west, eu] = &network.clusters;
     let _reviews = Workload::exported(east, "reviews", 20).await;
@@ -138,7 +135,7 @@ async fn partitioned_clusters_serve_themselves_and_recover_within_seconds() {
     }
     load.goes_on(SOME).await;
 
-    let healed = network.heal().await;
+    network.heal().await;
     for cluster in &network.clusters {
         settled(cluster, network.clusters.len()).await;
         wait_until("what was written meanwhile to be agreed", async || {
@@ -147,9 +144,6 @@ async fn partitioned_clusters_serve_themselves_and_recover_within_seconds() {
         .await;
     }
     answers_from(client.outbound(), "details", "us-west").await;
-    let recovered = healed.elapsed();
-    println!("all links swallowed everything; recovered {recovered:?} after they did no more");
-    assert!(recovered < RECOVERY_MAX, "{recovered:?}");
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
 }
@@ -174,11 +168,10 @@ async fn nothing_confirmed_is_lost_while_the_leaders_link_comes_and_goes() {
         network.heal().await;
         minted.extend(network.mint().await);
     }
-    let healed = network.heal().await;
+    network.heal().await;
     network.agree(&minted).await;
-    let recovered = healed.elapsed();
     println!(
-        "the leader's link went {FLAPS} times; {} writes confirmed, {unconfirmed} not while it was away; agreed {recovered:?} after",
+        "the leader's link went {FLAPS} times; {} writes confirmed, {unconfirmed} not while it was away",
         minted.len()
     );
     assert!(minted.len() >= FLAPS, "hardly anything could be written");

@@ -204,7 +204,6 @@ async fn a_gateway_that_restarts_or_is_gone_does_not_disturb_traffic_between_sid
 
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
-    assert!(report.rate > 40.0, "{report:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]

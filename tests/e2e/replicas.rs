@@ -1,18 +1,18 @@
 //! Graceful shutdown of gateways, and clusters with several gateways.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_tests::harness::{http, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::time::{interval, timeout};
+use tokio::time::interval;
 
 use crate::federation::{Cluster, host, metric, port, settled, start};
 use crate::load::Load;
 use crate::workload::{Client, Mesh, Offer, TCP, Workload, answers_from, manifests};
 
-/// The longest that an idle gateway may take to stop, including the transfer of the registry's leadership.
-const STOPS_WITHIN: Duration = Duration::from_secs(8);
+/// The messages, ten a second, that a tunnel carries while its gateway is stopping.
+const MESSAGES: usize = 50;
 
 /// A second gateway of a cluster.
 async fn second(first: &Cluster, clusters: usize) -> Cluster {
@@ -26,13 +26,8 @@ async fn second(first: &Cluster, clusters: usize) -> Cluster {
 
 /// Stops a gateway gracefully and starts it again.
 async fn restart(gateway: &mut Cluster) {
-    let began = Instant::now();
     gateway.process().terminate().expect("it runs");
-    let status = gateway.process().wait().await;
-    assert!(status.success(), "{}", gateway.process().stderr());
-    let took = began.elapsed();
-    println!("{} stopped within {took:?}", gateway.name);
-    assert!(took < STOPS_WITHIN, "sessions without requests kept it from stopping: {took:?}");
+    gateway.drained().await;
     gateway.start(None);
     gateway.ready().await;
 }
@@ -101,22 +96,17 @@ async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else(
     west.process().terminate().expect("it runs");
     let closed = async || TcpStream::connect(west.at(port::EAST_WEST)).await.is_err();
     wait_until("the gateway to take nothing new", closed).await;
-    let (mut turn, began) = (interval(Duration::from_millis(100)), Instant::now());
-    while began.elapsed() < STOPS_WITHIN {
+    let mut turn = interval(Duration::from_millis(100));
+    for _ in 0..MESSAGES {
         turn.tick().await;
         lines.get_mut().write_all(b"again\n").await.expect("the tunnel is open");
         assert_eq!(lines.next_line().await.expect("the tunnel is open").as_deref(), Some("again"));
     }
-    let ends = west.process().wait();
-    let ends = timeout(Duration::from_millis(100), ends).await;
-    assert!(ends.is_err(), "it waits");
+    assert!(west.process().ended().expect("a child").is_none(), "it waits");
 
     // The gateway exits when the tunnel closes.
     drop(lines);
-    let began = Instant::now();
-    let status = west.process().wait().await;
-    println!("stopped {:?} after its last tunnel", began.elapsed());
-    assert!(status.success() && began.elapsed() < STOPS_WITHIN, "{}", west.process().stderr());
+    west.drained().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

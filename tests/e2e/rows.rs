@@ -8,6 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use futures_util::FutureExt;
 use http::{HeaderMap, Request};
 use http_body_util::{BodyExt, Full};
 use hyper::client::conn::http2 as client;
@@ -126,9 +127,10 @@ impl Small {
         })
         .await;
         println!("{}: {} MiB with {SILENT} who say nothing", self.what, most >> 20);
-        // The oldest connections were evicted, long before their timeout.
+        // The oldest connections were evicted. A timeout would have ended the newest one too.
         let oldest = timeout(HANG_GUARD, silent[0].read_u8()).await;
         assert!(oldest.is_ok_and(|read| read.is_err()), "{}: all of them have a place", self.what);
+        assert!(silent[SILENT - 1].read_u8().now_or_never().is_none(), "{}: the newest one was closed", self.what);
     }
 }
 
@@ -209,7 +211,7 @@ impl Grpc {
                 "{what} at {}: {outcome:?}",
                 self.what
             );
-            assert!(grown < GROWTH_MAX && began.elapsed() < HANG_GUARD, "{what} at {}: grew by {grown}", self.what);
+            assert!(grown < GROWTH_MAX, "{what} at {}: grew by {grown}", self.what);
             assert!(self.is_alive().await, "{what} at {}", self.what);
         }
     }

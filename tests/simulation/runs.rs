@@ -14,8 +14,9 @@ use crate::ordeal::Trial;
 use crate::seeds;
 use crate::world::{World, simulate};
 
-/// The deadline for every gateway to write again after a fault ends.
-const RECOVERY_MAX: Duration = Duration::from_secs(5);
+/// The deadline for every gateway to write again after a fault ends, in virtual time. It allows for one election that fails
+/// (tests/README.md).
+const RECOVERY_MAX: Duration = Duration::from_secs(6);
 /// Seeds within which a known bug has to be found.
 const SEEDS_FOR_A_BUG: u64 = 4;
 

@@ -10,7 +10,7 @@ use hickory_proto::rr::rdata::{A, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use isthmus_dns::metrics::Outcome;
 use isthmus_dns::{DnsConfig, Limits};
-use isthmus_tests::harness::HANG_GUARD;
+use isthmus_tests::harness::{HANG_GUARD, pace_clock};
 use tokio::net::UdpSocket;
 
 use crate::harness::{REVIEWS, Server, Upstream, Via, query};
@@ -53,8 +53,9 @@ fn assert_true(response: &Message) {
     assert_eq!(data, [&RData::A(A([192, 0, 2, 1].into()))]);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn other_names_are_forwarded_and_ours_never_leave() {
+    pace_clock();
     let upstream = Upstream::start(|_, _, question| vec![bytes(&truth(&question))]).await;
     let server = Server::start(forwarding([upstream.address])).await;
     let response = server.ask("WWW.example.com.", RecordType::A).await;
@@ -69,8 +70,9 @@ async fn other_names_are_forwarded_and_ours_never_leave() {
     assert_eq!(upstream.asked(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn nothing_is_forwarded_that_should_not_be() {
+    pace_clock();
     let upstream = Upstream::start(|_, _, question| vec![bytes(&truth(&question))]).await;
     let server = Server::start(forwarding([upstream.address])).await;
     let mut iterative = query("example.com.", RecordType::A);
@@ -92,8 +94,9 @@ async fn nothing_is_forwarded_that_should_not_be() {
     assert_eq!(response.metadata.response_code, ResponseCode::Refused);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn response_codes_are_kept() {
+    pace_clock();
     for code in [ResponseCode::NXDomain, ResponseCode::ServFail, ResponseCode::Refused, ResponseCode::NotImp] {
         let upstream = Upstream::start(move |_, _, question| vec![bytes(&failure(&question, code))]).await;
         let server = Server::start(forwarding([upstream.address])).await;
@@ -102,8 +105,9 @@ async fn response_codes_are_kept() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn false_answers_are_ignored_and_the_true_one_is_taken() {
+    pace_clock();
     let upstream = Upstream::start(|_, _, question| {
         let mut lie = truth(&question);
         lie.answers[0].data = RData::A(A([203, 0, 113, 66].into()));
@@ -135,8 +139,9 @@ async fn false_answers_are_ignored_and_the_true_one_is_taken() {
     assert_eq!(upstream.asked(), 1);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_upstream_has_no_say_in_our_zone() {
+    pace_clock();
     let upstream = Upstream::start(|_, _, question| {
         let mut response = truth(&question);
         let ours = Record::from_rdata(
@@ -157,8 +162,9 @@ async fn an_upstream_has_no_say_in_our_zone() {
     assert!(!response.metadata.authoritative && !response.metadata.authentic_data);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_late_answer_costs_one_retry() {
+    pace_clock();
     let upstream = Upstream::start(|number, _, question| match number {
         0 => vec![],
         _ => vec![bytes(&truth(&question))],
@@ -169,8 +175,9 @@ async fn a_late_answer_costs_one_retry() {
     assert_eq!(upstream.asked(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn silence_ends_in_a_failure_after_a_bounded_number_of_tries() {
+    pace_clock();
     let upstream = Upstream::start(|_, _, _| vec![]).await;
     let server = Server::start(forwarding([upstream.address])).await;
     let response = server.ask("example.com.", RecordType::A).await;
@@ -178,8 +185,9 @@ async fn silence_ends_in_a_failure_after_a_bounded_number_of_tries() {
     assert_eq!((upstream.asked(), server.metrics.count(Outcome::Failed)), (2, 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn the_next_upstream_is_asked_when_one_fails() {
+    pace_clock();
     let broken = Upstream::start(|_, _, question| vec![bytes(&failure(&question, ResponseCode::ServFail))]).await;
     let silent = Upstream::start(|_, _, _| vec![]).await;
     let sound = Upstream::start(|_, _, question| vec![bytes(&truth(&question))]).await;
@@ -189,8 +197,9 @@ async fn the_next_upstream_is_asked_when_one_fails() {
     assert_eq!((broken.asked(), silent.asked(), sound.asked()), (1, 1, 1));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_silent_upstream_is_asked_last_until_it_answers_again() {
+    pace_clock();
     let is_back = Arc::new(AtomicBool::new(false));
     let answers = is_back.clone();
     let first = Upstream::start(move |_, _, question| {
@@ -208,6 +217,7 @@ async fn a_silent_upstream_is_asked_last_until_it_answers_again() {
     let returned = async {
         let mut asked = 0;
         while asked != second.asked() {
+            tokio::time::sleep(TRY).await;
             asked = second.asked();
             assert_true(&server.ask("example.com.", RecordType::A).await);
         }
@@ -215,8 +225,9 @@ async fn a_silent_upstream_is_asked_last_until_it_answers_again() {
     tokio::time::timeout(HANG_GUARD, returned).await.expect("the recovered upstream is asked first");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn an_alias_of_a_global_name_resolves() {
+    pace_clock();
     for (target, code, addresses) in [
         (REVIEWS, ResponseCode::NoError, &["10.96.0.1"][..]),
         ("gone.shop.svc.clusterset.local.", ResponseCode::NXDomain, &[]),
@@ -236,8 +247,9 @@ async fn an_alias_of_a_global_name_resolves() {
     }
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_truncated_answer_is_fetched_over_tcp() {
+    pace_clock();
     let upstream = Upstream::start(|_, via, question| match via {
         Via::Udp => vec![bytes(&truncated(&question))],
         Via::Tcp => vec![bytes(&truth(&question))],
@@ -248,8 +260,9 @@ async fn a_truncated_answer_is_fetched_over_tcp() {
     assert_eq!(upstream.asked(), 2);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn truncated_on_every_transport_is_a_failure_in_the_end() {
+    pace_clock();
     let upstream = Upstream::start(|_, _, question| vec![bytes(&truncated(&question))]).await;
     let server = Server::start(forwarding([upstream.address])).await;
     let response = server.ask("example.com.", RecordType::A).await;
@@ -257,8 +270,9 @@ async fn truncated_on_every_transport_is_a_failure_in_the_end() {
     assert_eq!(upstream.asked(), 4, "one retry, each over UDP and TCP");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_crowd_shares_one_exchange() {
+    pace_clock();
     const CROWD: u64 = 20;
     // The first question is left without an answer, so that the crowd gathers before the second.
     let upstream = Upstream::start(|number, _, question| match number {
@@ -280,8 +294,9 @@ async fn a_crowd_shares_one_exchange() {
     assert_eq!((upstream.asked(), server.metrics.count(Outcome::Forwarded)), (2, CROWD));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_question_that_comes_back_is_not_sent_again() {
+    pace_clock();
     // Two servers that name each other as upstream. The second only reflects the question here.
     let mirror = UdpSocket::bind("127.0.0.1:0").await.expect("a free port");
     let server = Server::start(forwarding([mirror.local_addr().expect("bound")])).await;
@@ -309,8 +324,9 @@ async fn a_question_that_comes_back_is_not_sent_again() {
     assert_eq!(heard, 2, "the question and its one retry, and none of those that came back");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn too_many_waiting_queries_fail_at_once() {
+    pace_clock();
     let upstream = Upstream::start(|_, _, _| vec![]).await;
     let hour = Duration::from_secs(3_600);
     let limits = Limits { forwards: 1, try_timeout: hour, forward_timeout: hour, ..Limits::default() };

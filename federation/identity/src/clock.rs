@@ -48,3 +48,15 @@ pub async fn set_back_before(date: SystemTime) {
         STEPPED.notified().await;
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_step_of_the_clock_ends_a_pause_at_once() {
+        let began = tokio::time::Instant::now();
+        tokio::join!(pause(Duration::from_secs(60)), async { STEPPED.notify_waiters() });
+        assert_eq!(began.elapsed(), Duration::ZERO);
+    }
+}

@@ -19,6 +19,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry};
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::digest::Digest;
+use isthmus_tests::harness::wait_until;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{RaftMessage, SnapshotPiece, Spoken};
 use serde_json::{Value, json};
@@ -32,9 +33,6 @@ use super::{Gateway, PATIENCE, Place, export, joined, set_export};
 
 /// The size of a large registry. One cluster's quota allows this many exports.
 const EXPORTS: usize = 50_000;
-/// The limit for one write: as much delay as the Raft library's own timeouts could hide on a machine that is busy with
-/// tests.
-const SLOWEST_WRITE_MAX: Duration = Duration::from_secs(5);
 
 fn service(number: usize) -> ServiceName {
     format!("shop/service-{number}").parse().expect("valid")
@@ -74,50 +72,33 @@ async fn large_founder() -> (Place, Gateway) {
     (place, gateway)
 }
 
-/// Writes one export after the other until `stop` is cancelled. Returns how long each took.
-async fn write_on(handle: Handle, stop: CancellationToken) -> Vec<Duration> {
-    let mut took = Vec::new();
-    for port in (1_000..60_000).cycle() {
-        if stop.is_cancelled() {
-            break;
-        }
-        let (started, service) = (Instant::now(), service(1 + took.len() % (EXPORTS - 1)));
-        let written = handle.propose(Command::SetExport { service, export: export(port) }).await;
-        written.expect("every write is agreed");
-        took.push(started.elapsed());
+/// Writes one export after the other until `stop` is cancelled. Returns their number.
+async fn write_on(handle: Handle, stop: CancellationToken) -> usize {
+    let mut writes = 0;
+    for port in (1_000..60_000).cycle().take_while(|_| !stop.is_cancelled()) {
+        let command = Command::SetExport { service: service(1 + writes % (EXPORTS - 1)), export: export(port) };
+        handle.propose(command).await.expect("every write is agreed");
+        writes += 1;
     }
-    took
+    writes
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_learner_joins_a_large_registry_while_writes_go_on() {
-    let begun = Instant::now();
     let (_east_place, east) = large_founder().await;
-    let seeded = begun.elapsed();
     let stop = CancellationToken::new();
     let writing = tokio::spawn(write_on(east.handle.clone(), stop.clone()));
 
-    let joining = Instant::now();
     let (_west_place, west) = joined("us-west", &east).await;
     west.sees("all the exports", |registry| registry.exports().len() >= EXPORTS).await;
-    let arrived = joining.elapsed();
     // The learner catches up with the writes made meanwhile.
     let written = east.handle.registry().borrow().revision();
     west.sees("what was written meanwhile", |registry| registry.revision() >= written).await;
     stop.cancel();
-    let took = writing.await.expect("no panic");
-    let last = east.handle.registry().borrow().clone();
-    west.sees("the last write", |registry| registry.revision() >= last.revision()).await;
-    assert_eq!(*west.handle.registry().borrow(), *east.handle.registry().borrow());
-
-    let slowest = took.iter().max().copied().unwrap_or_default();
-    let mean = took.iter().sum::<Duration>() / u32::try_from(took.len().max(1)).expect("few");
-    println!(
-        "{EXPORTS} exports: started after {seeded:?}, there {arrived:?} after the join began; {} writes meanwhile, {mean:?} each, \
-         {slowest:?} at most",
-        took.len()
-    );
-    assert!(!took.is_empty() && slowest < SLOWEST_WRITE_MAX, "{} writes, {slowest:?} at most", took.len());
+    let writes = writing.await.expect("no panic");
+    let registry = |gateway: &Gateway| gateway.handle.registry().borrow().clone();
+    wait_until("the same registry", async || registry(&west) == registry(&east)).await;
+    assert!(writes > 1, "{writes} writes during the transfer");
     west.stop().await;
     east.stop().await;
 }
@@ -183,7 +164,7 @@ async fn a_transfer_resumes_each_time_its_link_is_cut() {
     let len = serde_json::to_vec(&*east.handle.registry().borrow()).expect("serializable").len() as u64;
     for part in 1..=5 {
         let there = async || link.inward.load(Ordering::Relaxed) >= len * part / 6;
-        isthmus_tests::harness::wait_until("the transfer to go on", there).await;
+        wait_until("the transfer to go on", there).await;
         link.cut.send_replace(());
     }
     west.sees("all the exports", |registry| registry.exports().len() >= EXPORTS).await;

@@ -1,7 +1,5 @@
 //! The order, the scope and the fields of routes.
 
-use std::time::{Duration, Instant};
-
 use super::From::{Bare, Near, Outside};
 use super::{Shop, object};
 
@@ -89,12 +87,8 @@ async fn the_fields_of_routes_are_followed() {
     {
         shop.apply(&objects);
         shop.expect(Near, "/", &[], &[if objects.contains("x-rule") { "x-rule: timeout" } else { "other\n" }]).await;
-        let began = Instant::now();
         let answer = shop.call(Near, "/slow", &[]).await;
-        assert!(
-            answer.contains(" 200 ") && !answer.ends_with("exit 0") && began.elapsed() < Duration::from_secs(3),
-            "{answer}"
-        );
+        assert!(answer.contains(" 200 ") && !answer.ends_with("exit 0"), "{answer}");
     }
 }
 

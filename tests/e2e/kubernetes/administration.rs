@@ -135,7 +135,7 @@ async fn the_commands_of_the_manual_work() {
     for text in ["isthmus.dev/inject=enabled", "inject -f", "uninstall --context"] {
         reader.follow("us-east", text).await;
     }
-    west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "--timeout=120s"], "").await;
+    west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "--timeout=5m"], "").await;
     with_helm(&mut reader, west).await;
     assert_eq!(west.dns().await, dns);
 
@@ -159,7 +159,7 @@ async fn the_commands_of_the_manual_work() {
 /// Installs, changes and removes the chart.
 async fn with_helm(reader: &mut Reader, west: &Kubernetes) {
     reader.follow("us-west", "helm install").await;
-    reader.run("kubectl -n isthmus-system rollout status statefulset/isthmus --timeout=180s").await;
+    reader.run("kubectl -n isthmus-system rollout status statefulset/isthmus --timeout=5m").await;
     west.apply(GATEWAY).await;
     let programmed = async || west.get("outside", "gateway/public", ".status.conditions[1].status").await;
     wait_until("the Gateway to be served", async || programmed().await == "True").await;

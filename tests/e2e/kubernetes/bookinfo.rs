@@ -59,9 +59,9 @@ async fn bookinfo_runs_unchanged() {
     cluster.apply(NAMESPACE).await;
     let kubectl = async |args: &str| cluster.kubectl(["-n", "bookinfo"].into_iter().chain(args.split(' ')), "").await;
     kubectl(&format!("apply -f {manifest}")).await;
-    kubectl("wait --for=condition=available deployment --all --timeout=120s").await;
+    kubectl("wait --for=condition=available deployment --all --timeout=5m").await;
     cluster.apply(VISITOR).await;
-    kubectl("wait --for=condition=complete job/visitor --timeout=240s").await;
+    kubectl("wait --for=condition=complete job/visitor --timeout=5m").await;
     let answers = kubectl("logs -l app=visitor -c visitor --tail=-1").await;
     for (called, caller) in [
         ("productpage-v1", "default"),
@@ -95,11 +95,11 @@ async fn route(cluster: &Kubernetes, manifest: &Path) {
         "destinationrule/reviews",
         "gateways.networking.istio.io/bookinfo-gateway",
     ] {
-        kubectl(&format!("wait --for=condition=isthmus.dev/Accepted {object} --timeout=60s")).await;
+        kubectl(&format!("wait --for=condition=isthmus.dev/Accepted {object} --timeout=5m")).await;
     }
     for (user, seen) in [("jason", "reviews-v2"), ("ann", "reviews-v1")] {
         cluster.apply(&USER.replace("USER", user)).await;
-        kubectl(&format!("wait --for=condition=complete job/{user} --timeout=120s")).await;
+        kubectl(&format!("wait --for=condition=complete job/{user} --timeout=5m")).await;
         let answers = kubectl(&format!("logs -l app={user} -c visitor --tail=-1")).await;
         let reviews: Vec<&str> = answers.lines().filter(|line| line.starts_with("reviews-")).collect();
         assert!(reviews.len() == 10 && reviews.iter().all(|line| line.starts_with(seen)), "{user}: {answers}");

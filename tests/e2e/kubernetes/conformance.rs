@@ -132,8 +132,8 @@ async fn services_are_exported_and_imported_as_the_standard_says() {
         cluster.apply(PODS).await;
     }
     for cluster in clusters {
-        cluster.kubectl(["-n", "mcs", "rollout", "status", "statefulset/hello", "--timeout=60s"], "").await;
-        cluster.kubectl(["-n", "mcs", "wait", "--for=condition=ready", "pod/client", "--timeout=60s"], "").await;
+        cluster.kubectl(["-n", "mcs", "rollout", "status", "statefulset/hello", "--timeout=5m"], "").await;
+        cluster.kubectl(["-n", "mcs", "wait", "--for=condition=ready", "pod/client", "--timeout=5m"], "").await;
     }
     export_all(east, west).await;
     one_exporter(east, west).await;

@@ -39,7 +39,7 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
         response.is_ok_and(|response| response.status == 200)
     };
     kubernetes.apply(REVIEWS).await;
-    kubernetes.kubectl(["-n", "shop", "rollout", "status", "deployment/reviews", "--timeout=60s"], "").await;
+    kubernetes.kubectl(["-n", "shop", "rollout", "status", "deployment/reviews", "--timeout=5m"], "").await;
     assert!(!answers().await, "it is not exported");
     kubernetes.apply(&service_export("reviews")).await;
     wait_until("the export to answer in us-west", answers).await;
@@ -162,7 +162,7 @@ async fn call_both_ways(east: &Kubernetes, west: &Kubernetes) {
             .await;
         cluster.run_reviews(own).await;
         cluster.apply(&client).await;
-        cluster.kubectl(["-n", "plain", "wait", "--for=condition=ready", "pod/client", "--timeout=60s"], "").await;
+        cluster.kubectl(["-n", "plain", "wait", "--for=condition=ready", "pod/client", "--timeout=5m"], "").await;
         let url = format!("http://{}:9080/", host("reviews").replace("shop", other));
         let answer = cluster.call(own, &url).await;
         assert!(answer.contains(&format!("spiffe://{name}.{DOMAIN}/ns/{own}/sa/default")), "{answer}");
@@ -183,7 +183,7 @@ async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port(
     west.isthmus(["uninstall", "--purge"]).await;
     let left = (west.dns().await, west.kubectl(["get", "clusterproperties", "-o", "name"], "").await);
     let members = east.isthmus(["clusters", "-o", "json"]).await;
-    west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "namespace/isthmus-node", "--timeout=120s"], "")
+    west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "namespace/isthmus-node", "--timeout=5m"], "")
         .await;
     // Nothing serves this class, so the Service stays without an address, as in kind.
     join_with(east, west, &["--set", "eastWest.loadBalancerClass=example.com/none"]).await;

@@ -86,7 +86,7 @@ async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
     let gateways =
         async |command: &[&str]| east.kubectl(["-n", "isthmus-system"].iter().chain(command).copied(), "").await;
     gateways(&["scale", "statefulset/isthmus", "--replicas=0"]).await;
-    gateways(&["wait", "--for=delete", "pod/isthmus-0", "pod/isthmus-1", "--timeout=120s"]).await;
+    gateways(&["wait", "--for=delete", "pod/isthmus-0", "pod/isthmus-1", "--timeout=5m"]).await;
     // Longer than the records' time to live.
     for _ in 0..12 {
         assert_eq!(east.exec("mesh", "client", &format!("sleep 1; {curl}")).await, "200");

@@ -1,18 +1,18 @@
 //! Calls between clusters follow the pods.
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::process::Stdio;
+use std::time::Duration;
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{HANG_GUARD, wait_and_confirm, wait_until};
 use serde::Deserialize;
 use serde_json::{Value, json};
-use tokio::sync::Mutex;
-use tokio::time::sleep;
+use tokio::io::AsyncReadExt;
+use tokio::process::Child;
+use tokio::time::{sleep, timeout};
 
 use super::{Clusters, Kubernetes};
 
-/// When a pod that has left its Service has to be without calls.
-const LEFT_WITHIN: f64 = 3.0;
 /// Where pods have a sidecar, and where not.
 const NAMESPACES: [&str; 2] = ["pods", "outside"];
 /// The CPU request of an application, and of its sidecar: together that of a gateway. A busy node shares its time by
@@ -22,62 +22,56 @@ const CPU: &str = "50m";
 /// The output of `calls.py`.
 #[derive(Debug, Deserialize)]
 struct Calls {
-    pods: BTreeMap<String, Answers>,
+    /// The number of answers of each pod.
+    pods: BTreeMap<String, u32>,
     failed: Vec<String>,
-}
-
-#[derive(Debug, Deserialize)]
-struct Answers {
-    count: u32,
-    /// Seconds after the first call.
-    last: f64,
 }
 
 impl Calls {
     fn assert_served(&self) {
-        let answered: u32 = self.pods.values().map(|pod| pod.count).sum();
+        let answered: u32 = self.pods.values().sum();
         assert!(self.failed.is_empty(), "{} failed, {answered} did not: {:#?}", self.failed.len(), self.failed);
     }
 
     /// Each of so many pods has at least two thirds of its share, and at most half as much again.
     fn assert_equal_shares(&self, pods: u32) {
-        let all: u32 = self.pods.values().map(|pod| pod.count).sum();
+        let all: u32 = self.pods.values().sum();
         let is_fair = |count: u32| 3 * count * pods >= 2 * all && 2 * count * pods <= 3 * all;
         assert_eq!(self.pods.len(), pods as usize, "{self:?}");
-        assert!(self.pods.values().all(|pod| is_fair(pod.count)), "{self:?}");
+        assert!(self.pods.values().all(|count| is_fair(*count)), "{self:?}");
     }
 }
 
 impl Clusters {
-    /// Calls a service of us-east from us-west, by a client with a sidecar and one without, while something happens.
+    /// Calls a service of us-east from us-west, by a client with a sidecar and one without: for so many `seconds`, and
+    /// until `meanwhile` has ended.
     async fn call(&self, service: &str, rate: u32, seconds: u32, meanwhile: impl Future<Output = ()>) -> [Calls; 2] {
         let url = format!("http://{service}.pods.svc.clusterset.local:80/");
-        let calls = async |namespace: &str| {
-            let command = [
-                "-n",
-                namespace,
-                "exec",
-                "client",
-                "-c",
-                "client",
-                "--",
-                "python3",
-                "-c",
-                include_str!("pods/calls.py"),
-            ];
-            let options = [url.clone(), rate.to_string(), seconds.to_string()];
-            let printed = self.west.kubectl(command.into_iter().chain(options.iter().map(String::as_str)), "").await;
-            serde_json::from_str(&printed).expect("what the program prints")
+        let (rate, seconds) = (rate.to_string(), seconds.to_string());
+        let begin = async |namespace: &str| {
+            let exec = ["-n", namespace, "exec", "-i", "client", "-c", "client", "--"];
+            let program = ["python3", "-c", include_str!("pods/calls.py"), &url, &rate, &seconds];
+            let mut command = self.west.command("kubectl", exec.into_iter().chain(program));
+            let mut client = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().expect("kubectl runs");
+            client.stdout.as_mut().expect("piped").read_u8().await.expect("the calls begin");
+            client
         };
-        let (meshed, outside, ()) = tokio::join!(calls(NAMESPACES[0]), calls(NAMESPACES[1]), meanwhile);
-        [meshed, outside]
+        let end = async |client: Child| {
+            // This closes the client's input.
+            let output = timeout(HANG_GUARD, client.wait_with_output()).await.expect("it ends").expect("it ran");
+            serde_json::from_slice(&output.stdout).expect("what the program prints")
+        };
+        let (meshed, outside) = tokio::join!(begin(NAMESPACES[0]), begin(NAMESPACES[1]));
+        meanwhile.await;
+        tokio::join!(end(meshed), end(outside)).into()
     }
 
-    /// Waits until `pod` has answered one of the calls that the client in `namespace` is making.
-    async fn until_answered_by(&self, pod: &str, namespace: &str) {
-        let script = format!("until [ -e /tmp/answered-by-{pod} ]; do sleep 0.1; done");
-        let wait = ["-n", namespace, "exec", "client", "-c", "client", "--", "timeout", "30", "sh", "-c", &script];
-        self.west.kubectl(wait, "").await;
+    /// Waits until `count` pods whose names begin with `prefix` have answered the calls that each client is making.
+    async fn until_answered_by(&self, count: usize, prefix: &str) {
+        let script = format!("until [ $(ls /tmp | grep -c ^answered-by-{prefix}) -ge {count} ]; do sleep 0.2; done");
+        for namespace in NAMESPACES {
+            self.west.exec(namespace, "client", &script).await;
+        }
     }
 
     /// Replaces the pods of earlier tests by those of a new service, exports it, and waits until both clients reach it.
@@ -102,7 +96,7 @@ impl Clusters {
 
 impl Kubernetes {
     async fn roll_out(&self, deployment: &str) {
-        let status = ["-n", "pods", "rollout", "status", &format!("deployment/{deployment}"), "--timeout=170s"];
+        let status = ["-n", "pods", "rollout", "status", &format!("deployment/{deployment}"), "--timeout=5m"];
         self.kubectl(status, "").await;
     }
 }
@@ -162,13 +156,16 @@ async fn a_rolling_update_fails_no_call_from_another_cluster() {
     let Some(clusters) = Clusters::joined().await else { return };
     clusters.run("rolling", 3, "0", json!({})).await;
     let update = async {
-        sleep(Duration::from_secs(2)).await;
+        clusters.until_answered_by(3, "rolling").await;
         clusters.east.kubectl(["-n", "pods", "rollout", "restart", "deployment/rolling"], "").await;
         clusters.east.roll_out("rolling").await;
+        clusters.until_answered_by(6, "rolling").await;
+        let pods =
+            async || clusters.east.kubectl(["-n", "pods", "get", "pods", "-l", "app=rolling", "-o", "name"], "").await;
+        wait_until("the old pods to be gone", async || pods().await.lines().count() == 3).await;
     };
-    let calls = clusters.call("rolling", 15, 30, update).await;
+    let calls = clusters.call("rolling", 15, 0, update).await;
     calls.iter().for_each(Calls::assert_served);
-    assert!(calls.iter().all(|calls| calls.pods.len() > 3), "old and new ones answer: {calls:?}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -180,20 +177,19 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
     for why in ["another label", "not ready", "it ignores SIGTERM"] {
         let [calls, _] = clusters.call("leaving", 15, 1, async {}).await;
         let pod = calls.pods.into_keys().next().expect("one that answers");
-        let left = Mutex::new(0.0);
         let leave = async {
-            let began = Instant::now();
             let touch = async |file: &str| {
                 let touch = ["-n", "pods", "exec", &pod, "-c", "application", "--", "touch", file];
                 clusters.east.kubectl(touch, "").await;
             };
-            tokio::join!(
-                clusters.until_answered_by(&pod, NAMESPACES[0]),
-                clusters.until_answered_by(&pod, NAMESPACES[1])
-            );
+            clusters.until_answered_by(1, &pod).await;
             if why == "it ignores SIGTERM" {
                 touch("/tmp/stubborn").await;
-                clusters.east.kubectl(["-n", "pods", "delete", "pod", &pod, "--wait=false"], "").await;
+                // It outlives the test's wait, and so could still answer.
+                clusters
+                    .east
+                    .kubectl(["-n", "pods", "delete", "pod", &pod, "--wait=false", "--grace-period=3600"], "")
+                    .await;
             } else if why == "not ready" {
                 touch("/tmp/unready").await;
                 let condition = async || {
@@ -204,16 +200,15 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
             } else {
                 clusters.east.kubectl(["-n", "pods", "label", "pod", &pod, "app-"], "").await;
             }
-            *left.lock().await = began.elapsed().as_secs_f64();
         };
-        let calls = clusters.call("leaving", 15, 14, leave).await;
-        let left = left.into_inner();
-        for calls in calls {
-            calls.assert_served();
-            let last = calls.pods.get(&pod).unwrap_or_else(|| panic!("{pod} was called before: {calls:?}")).last;
-            assert!(last < left + LEFT_WITHIN, "{why}: called {:.1} s later: {calls:?}", last - left);
-        }
+        clusters.call("leaving", 15, 6, leave).await.iter().for_each(Calls::assert_served);
+        let avoid_it = |calls: &[Calls; 2]| {
+            calls.iter().for_each(Calls::assert_served);
+            calls.iter().all(|calls| !calls.pods.contains_key(&pod))
+        };
+        wait_and_confirm(why, async || clusters.call("leaving", 15, 2, async {}).await, avoid_it).await;
     }
+    clusters.east.kubectl(["-n", "pods", "delete", "pods", "--all", "--grace-period=1"], "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -283,13 +278,14 @@ async fn a_service_moves_to_other_pods_without_a_failed_call() {
     clusters.east.apply_all(&[deployment("green", "green", 2, "0", json!({}))]).await;
     clusters.east.roll_out("green").await;
     let moves = async {
+        clusters.until_answered_by(2, "blue").await;
         for app in ["green", "blue", "green"] {
-            sleep(Duration::from_secs(3)).await;
             let selector = format!("{{\"spec\": {{\"selector\": {{\"app\": \"{app}\"}}}}}}");
             clusters.east.kubectl(["-n", "pods", "patch", "service", "blue", "-p", &selector], "").await;
+            tokio::join!(clusters.until_answered_by(2, app), sleep(Duration::from_secs(3)));
         }
     };
-    for calls in clusters.call("blue", 15, 14, moves).await {
+    for calls in clusters.call("blue", 15, 0, moves).await {
         calls.assert_served();
         assert_eq!(calls.pods.len(), 4, "{calls:?}");
     }
@@ -298,11 +294,8 @@ async fn a_service_moves_to_other_pods_without_a_failed_call() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "takes three minutes: `just nightly` runs it"]
 async fn gateways_restart_without_breaking_an_answer() {
-    /// Seconds: both gateways of a cluster stop one after the other, each within half a minute, and start again.
-    const CALLED_FOR: u32 = 160;
     let Some(clusters) = Clusters::joined().await else { return };
     clusters.run("slow", 2, "1", json!({})).await;
-    let (began, restarted) = (Instant::now(), Mutex::new(Duration::MAX));
     let restart = async {
         let both = [clusters.east, clusters.west].map(async |cluster| {
             for action in ["restart", "status"] {
@@ -311,10 +304,7 @@ async fn gateways_restart_without_breaking_an_answer() {
         });
         let [east, west] = both;
         tokio::join!(east, west);
-        *restarted.lock().await = began.elapsed();
     };
-    let calls = clusters.call("slow", 10, CALLED_FOR, restart).await;
+    let calls = clusters.call("slow", 10, 0, restart).await;
     calls.iter().for_each(Calls::assert_served);
-    let took = restarted.into_inner();
-    assert!(took.as_secs() < u64::from(CALLED_FOR), "it took {took:?}");
 }

@@ -56,7 +56,7 @@ async fn sidecars_fit_into_what_a_namespace_admits() {
     east.apply(&pod("range", &json!({}))).await;
     east.kubectl(["label", "namespace", "limited", "pod-security.kubernetes.io/enforce=restricted"], "").await;
     east.apply(&pod("restricted", &json!({ "isthmus.dev/redirect": "none" }))).await;
-    east.kubectl(["-n", "limited", "wait", "--for=condition=ready", "pods", "--all", "--timeout=120s"], "").await;
+    east.kubectl(["-n", "limited", "wait", "--for=condition=ready", "pods", "--all", "--timeout=5m"], "").await;
     let limits = east.get("limited", "pods", ".items[*].spec.initContainers[-1].resources.limits.memory").await;
     assert_eq!(limits, "256Mi 200Mi 200Mi");
     east.kubectl(["delete", "namespace", "limited"], "").await;

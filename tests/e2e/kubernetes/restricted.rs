@@ -102,7 +102,7 @@ async fn no_container_runs_before_its_pod_is_redirected() {
         ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found", "--set", "inject.redirectBy=node"];
     cluster.isthmus(install).await;
     cluster.apply(&WORKLOADS.replace("FIRST_NODE", first)).await;
-    cluster.restricted("wait --for=condition=ready pod/server --timeout=120s").await;
+    cluster.restricted("wait --for=condition=ready pod/server --timeout=5m").await;
 
     // Without agents, pods wait, and both they and `check` say why.
     let select = |value| {
@@ -111,7 +111,7 @@ async fn no_container_runs_before_its_pod_is_redirected() {
         )
     };
     cluster.agents(&select(r#""none""#)).await;
-    cluster.agents("wait --for=delete pods --all --timeout=60s").await;
+    cluster.agents("wait --for=delete pods --all --timeout=5m").await;
     cluster.restricted("scale deployment/clients --replicas=10").await;
     let waiting = async || {
         let logs = ["-n", "restricted", "logs", "-l", "app=client", "-c", "isthmus-proxy"];

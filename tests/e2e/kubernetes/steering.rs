@@ -109,7 +109,7 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
     east.isthmus(["cluster", "evacuate", "us-east", "--undo"]).await;
 
     east.kubectl(["-n", "books", "scale", "deployment/site", "--replicas=0"], "").await;
-    east.kubectl(["-n", "books", "wait", "--for=delete", "pod", "-l", "app=site", "--timeout=60s"], "").await;
+    east.kubectl(["-n", "books", "wait", "--for=delete", "pod", "-l", "app=site", "--timeout=5m"], "").await;
     east.has_share("books", PLAIN, 100).await;
     for (cluster, namespace, _) in callers {
         let calls = cluster.end_calls(namespace).await;

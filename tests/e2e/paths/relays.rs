@@ -158,8 +158,8 @@ async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
                 true => relay.crash().await,
                 false => {
                     relay.process().terminate().expect("it ran");
-                    // Well within its 20 s for a drain: the sessions move.
-                    assert!(relay.process().wait().await.success());
+                    // The sessions move.
+                    relay.drained().await;
                 }
             }
             loads[0].goes_on(100).await;
@@ -183,10 +183,10 @@ async fn in_a_large_federation_the_relay_watches_in_place_of_heartbeats() {
     let is_quiet = |b: Value| b["reach"] == "up" && b["heard_ago_ms"].as_u64() > Some(2_000);
     wait_until("b to be up without heartbeats", async || is_quiet(b_at_a().await)).await;
 
-    // Three heartbeats would take 30 s.
     let b = shops[1].gateway.as_ref().expect("it runs");
     b.pause().expect("paused");
     wait_until("b to be down", async || b_at_a().await["reach"] == "down").await;
+    shops[0].gateway.as_ref().expect("it runs").wait_for_output("its relays do not hear it").await;
     b.resume().expect("resumed");
     wait_until("b to be up", async || b_at_a().await["reach"] == "up").await;
     let _press = Workload::exported(&shops[1], "press", 20).await;

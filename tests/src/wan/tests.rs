@@ -13,7 +13,7 @@ use super::lane::Lane;
 use super::pipe::carry;
 use super::timer::Timer;
 use super::*;
-use crate::harness::{HANG_GUARD, Loopback, wait_until};
+use crate::harness::{HANG_GUARD, Loopback, pace_clock, wait_until};
 
 /// Tokio's timer wakes at the next whole millisecond.
 const TICK: Duration = Duration::from_millis(1);
@@ -190,22 +190,19 @@ async fn a_link_carries_both_ways_counts_and_passes_the_end_on() {
     assert_eq!(gone, Ok(true));
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_real_round_trip_takes_twice_the_delay() {
+    pace_clock();
     let (link, _block) = link().await;
     let one_way = Duration::from_millis(20);
     link.delay(one_way);
     let mut stream = dial(&link).await.expect("listening");
     let start = Instant::now();
     echo(&mut stream, b"hello").await.expect("passes");
-    assert!(start.elapsed() >= 4 * one_way, "the handshake's round trip comes first: {:?}", start.elapsed());
-    let mut quickest = Duration::MAX;
-    for _ in 0..5 {
-        let start = Instant::now();
-        echo(&mut stream, b"again").await.expect("passes");
-        quickest = quickest.min(start.elapsed());
-    }
-    assert!((2 * one_way..4 * one_way).contains(&quickest), "{quickest:?}");
+    assert!(start.elapsed() >= 4 * (one_way - TICK), "the handshake's round trip comes first: {:?}", start.elapsed());
+    let start = Instant::now();
+    echo(&mut stream, b"again").await.expect("passes");
+    assert!((2 * (one_way - TICK)..3 * one_way).contains(&start.elapsed()), "{:?}", start.elapsed());
 }
 
 #[tokio::test]

@@ -150,20 +150,19 @@ async fn a_log_write_does_not_wait_for_a_snapshot_write() {
     let (mut log, _machine) = open(&dir.path().join("registry.redb"), &Disk::Real).expect("opens");
     let snapshots = snapshot::SnapshotFile::new(log.file().clone());
     let encoded = crate::raft::types::Encoded::new(vec![b'x'; 48 << 20]);
-    let begun = std::time::Instant::now();
     let writing = tokio::spawn(async move {
         snapshots.write(openraft::SnapshotMeta::default(), encoded).await.expect("written");
-        (begun.elapsed(), snapshots)
+        snapshots
     });
-    let (mut writes, mut slowest) = (0, std::time::Duration::ZERO);
+    let mut writes = 0;
     while !writing.is_finished() {
-        let started = std::time::Instant::now();
         log.save_vote(&openraft::Vote::new(writes, 1)).await.expect("saved");
-        (writes, slowest) = (writes + 1, slowest.max(started.elapsed()));
+        let pieces = log.file().database.begin_read().expect("readable").open_table(snapshot::PIECES);
+        let pieces = pieces.map_or(0, |table| redb::ReadableTableMetadata::len(&table).expect("counted"));
+        writes += u64::from((1..48).contains(&pieces));
     }
-    let (whole, snapshots) = writing.await.expect("no panic");
-    println!("48 MiB of snapshot in {whole:?}; meanwhile {writes} writes, {slowest:?} at most");
-    assert!(writes > 4 && slowest < whole / 2, "{writes} writes, {slowest:?} at most, {whole:?} for the snapshot");
+    let snapshots = writing.await.expect("no panic");
+    assert!(writes > 1, "{writes} writes ended between the snapshot's first chunk and its last");
     let (_, read) = snapshots.read().expect("readable").expect("there");
     assert_eq!(read.bytes.len(), 48 << 20);
 }

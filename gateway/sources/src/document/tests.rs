@@ -220,10 +220,9 @@ fn alias_bombs_are_cut_short() {
         let aliases = vec![format!("*a{}", level - 1); 10].join(", ");
         text.push_str(&format!("a{level}: &a{level} [{aliases}]\n"));
     }
-    let started = std::time::Instant::now();
     let reading = read_text(&text);
     assert!(reading.unreadable);
-    assert!(started.elapsed() < std::time::Duration::from_secs(2));
+    assert!(format!("{:?}", reading.problems).contains("replayed_events"), "{:?}", reading.problems);
 }
 
 #[test]

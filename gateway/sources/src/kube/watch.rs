@@ -439,3 +439,13 @@ fn read_pod(pod: &WatchedPod, options: &ReadOptions) -> Option<Pod> {
     let istio = IstioSidecar::of(&labels, pod.annotations(), options);
     Some(Pod { service_account, sidecar_port, istio, labels, addresses: addresses.collect() })
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_watch_is_retried_within_a_second_however_long_the_outage() {
+        assert!(Pauses::default().take(100).all(|pause| pause < Duration::from_secs(1)));
+    }
+}

@@ -1,3 +1,4 @@
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, DuplexStream, Join, ReadBuf, duplex, join, sink};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinHandle;
@@ -114,8 +115,9 @@ async fn a_local_abort_and_an_endless_sender_without_a_reader_end_at_once() {
     assert_eq!(begun.elapsed(), Duration::ZERO);
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_disconnected_client_costs_only_the_bytes_in_flight() {
+    pace_clock();
     let ((client, left), (right, mut server)) = (pair().await, pair().await);
     let copying = start(left, right, None);
     let flooding = tokio::spawn(async move {

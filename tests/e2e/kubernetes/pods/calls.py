@@ -1,12 +1,13 @@
-"""calls.py URL RATE SECONDS: calls so often a second on average, and so long, and prints as JSON which pods answered, how often and when last, and what failed.
+"""calls.py URL RATE SECONDS: calls so often a second on average, for so long and until its input ends, and prints as JSON which pods answered how often, and what failed.
 
 Most calls are GETs. Some are POSTs, some gRPC streams on one channel to the next port, and a few are uploads of 20 MB.
-While it runs, there is a file /tmp/answered-by-POD for each pod that has answered.
+It prints an empty line when it begins. While it runs, there is a file /tmp/answered-by-POD for each pod that has answered.
 """
 
 import http.client
 import json
 import random
+import select
 import sys
 import threading
 import time
@@ -53,15 +54,15 @@ def call(number):
         if failure:
             failed.append(f"after {at:.1f} s, {kind.__name__}({size}): {failure}")
         else:
-            pod = pods.setdefault(answer.strip(), {"count": 0, "last": 0})
-            pod.update(count=pod["count"] + 1, last=max(pod["last"], at))
+            pods[answer.strip()] = pods.get(answer.strip(), 0) + 1
             Path(f"/tmp/answered-by-{answer.strip()}").touch()
 
 
 KINDS = [(request, 0)] * 3 + [(request, 1_000)] + [(request, 0)] * 3 + [(request, 1_000), (request, 0), (stream, 5)]
 channel = grpc.insecure_channel(f"{URL.hostname}:{URL.port + 1}")
 threads, due = [], began
-while due - began < SECONDS:
+print(flush=True)
+while due - began < SECONDS or not select.select([sys.stdin], [], [], 0)[0]:
     time.sleep(max(0, due - time.time()))
     due += random.expovariate(RATE)
     threads.append(threading.Thread(target=call, args=[len(threads)]))
