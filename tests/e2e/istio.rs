@@ -10,9 +10,8 @@ use std::ffi::OsString;
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
-use std::time::{Duration, Instant};
 
-use isthmus_tests::harness::{HANG_GUARD, Process, Spawn};
+use isthmus_tests::harness::{Process, Spawn, wait_and_confirm};
 
 use crate::edge::{certify, certify_in, run};
 use crate::federation::{Cluster, federate, host};
@@ -64,17 +63,10 @@ pub(crate) async fn curl(args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Waits until `ask` returns a text with all of `expected`.
+/// Waits until `ask` returns a text with all of `expected`, and asserts that its next texts have them too.
 pub(crate) async fn until(what: &str, expected: &[&str], ask: impl AsyncFn() -> String) {
-    let began = Instant::now();
-    loop {
-        let answer = ask().await;
-        if expected.iter().all(|part| answer.contains(part)) {
-            return;
-        }
-        assert!(began.elapsed() < HANG_GUARD, "{what}\nexpected {expected:?}, and got:\n{answer}");
-        tokio::time::sleep(Duration::from_millis(100)).await;
-    }
+    let has_all = |answer: &String| expected.iter().all(|part| answer.contains(part));
+    wait_and_confirm(&format!("{expected:?} of {what}"), ask, has_all).await;
 }
 
 /// The origin of a call.

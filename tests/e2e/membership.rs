@@ -1,7 +1,7 @@
 //! Draining, removing and fencing a cluster, and its return.
 
 use isthmus_tests::harness::dns::RecordType;
-use isthmus_tests::harness::{HANG_GUARD, http, wait_until};
+use isthmus_tests::harness::{HANG_GUARD, http, wait_and_confirm, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
@@ -75,7 +75,8 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
     west.crash().await;
     let token = east.join_token("us-west").await;
     west.start(None);
-    wait_until("the old data to be refused", async || call(of_west.outbound(), "reviews").await.is_err()).await;
+    wait_and_confirm("the old data to be refused", async || call(of_west.outbound(), "reviews").await, Result::is_err)
+        .await;
     west.crash().await;
     std::fs::remove_dir_all(west.path("data")).expect("emptied");
     west.start(Some(&token));

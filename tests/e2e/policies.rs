@@ -1,6 +1,6 @@
 //! Access policies, from a manifest to the calls that they deny.
 
-use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::harness::{http, wait_and_confirm};
 
 use crate::federation::{host, port, start};
 use crate::workload::{Client, HTTP, Workload, answers_from};
@@ -27,6 +27,7 @@ async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
         let url = format!("http://{}:{HTTP}{path}", host("reviews"));
         http::get_via_proxy(ways[way], &url).await.expect("an answer").status
     };
+    let allow_all = policy("ALLOW", "{}");
     for (policy, path, expected) in [
         (policy("DENY", "{to: [{operation: {paths: [/admin/*]}}]}"), "/admin/x", [403, 403, 403]),
         // Near and far productpage; the gateway has no namespace.
@@ -52,11 +53,12 @@ async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
         (policy("ALLOW", "{when: [{key: experimental.x, values: [a]}]}"), "/", [403, 403, 403]),
         (policy("DENY", "{when: [{key: experimental.x, values: [a]}]}"), "/", [403, 403, 403]),
     ] {
-        east.write("policy.yaml", &policy);
-        wait_until(&format!("{expected:?} with {policy}"), async || {
-            [status(0, path).await, status(1, path).await, status(2, path).await] == expected
-        })
-        .await;
+        let statuses = async || [status(0, path).await, status(1, path).await, status(2, path).await];
+        // Otherwise the statuses of the last policy could pass for those of this one.
+        for (policy, expected) in [(&allow_all, [200; 3]), (&policy, expected)] {
+            east.write("policy.yaml", policy);
+            wait_and_confirm(&format!("{expected:?} with {policy}"), &statuses, |seen| *seen == expected).await;
+        }
     }
     assert_eq!(east.status().await["problems"], 1, "the condition is reported");
     east.remove("policy.yaml");

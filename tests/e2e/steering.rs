@@ -4,7 +4,7 @@ use std::fs;
 use std::net::SocketAddr;
 
 use isthmus_tests::harness::dns::RecordType;
-use isthmus_tests::harness::{http, wait_for, wait_until};
+use isthmus_tests::harness::{http, wait_and_confirm, wait_for, wait_until};
 use isthmus_tests::skip;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
@@ -151,7 +151,7 @@ async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
     // A drain withdraws the exports, and keeps their names for the cluster's own callers.
     let address = west.vip("db").await;
     west.ask(["cluster", "drain", "us-west"]).await;
-    wait_until("the withdrawal", async || call(east.at(port::EGRESS), "db").await.is_err()).await;
+    wait_and_confirm("the withdrawal", async || call(east.at(port::EGRESS), "db").await, Result::is_err).await;
     loads[1].goes_on(40).await;
     assert_eq!(west.vip("db").await, address);
     call_vip(address, "db").await.expect("the address works");

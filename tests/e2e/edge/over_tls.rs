@@ -5,7 +5,7 @@ use std::path::Path;
 
 use data_encoding::BASE64_MIME;
 use isthmus_tests::harness::http::get_via_proxy;
-use isthmus_tests::harness::{Process, Spawn, wait_until};
+use isthmus_tests::harness::{Process, Spawn, wait_and_confirm, wait_until};
 
 use crate::federation::{Cluster, host, port, settled};
 use crate::workload::{Client, HTTP, Mesh, Offer, manifests};
@@ -81,8 +81,8 @@ async fn an_application_may_speak_tls_itself() {
         .await;
     }
     west.remove("ca.yaml");
-    let refused = async || get_via_proxy(client.outbound(), &url).await.is_ok_and(|answer| answer.status == 502);
-    wait_until("nobody to be trusted", refused).await;
+    let status = async || get_via_proxy(client.outbound(), &url).await.expect("an answer").status;
+    wait_and_confirm("nobody to be trusted", status, |status| *status == 502).await;
 
     let entry = format!(
         "apiVersion: networking.istio.io/v1\nkind: ServiceEntry\nmetadata: {{name: app, namespace: shop}}\nspec:\n  \

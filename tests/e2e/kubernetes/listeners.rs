@@ -1,6 +1,6 @@
 //! Every Gateway has its own address and ports, with listeners of every kind. With curl and openssl.
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{wait_and_confirm, wait_until};
 use tempfile::TempDir;
 use tokio::process::Command;
 
@@ -46,17 +46,11 @@ impl Outside {
     /// Calls `address` until the response has every text of `expected`. A text after `!` must be absent.
     async fn expect(&self, cluster: &Kubernetes, address: &str, request: &str, expected: &[&str]) {
         let curl = format!("curl -sSi -m 5 --http1.1 --cacert root.crt --connect-to ::{address}: {request}");
-        for left in (0..60).rev() {
-            let (_, said) = self.run(cluster, &curl).await;
-            if expected
-                .iter()
-                .all(|text| text.strip_prefix('!').map_or(said.contains(text), |text| !said.contains(text)))
-            {
-                return;
-            }
-            assert!(left > 0, "{curl}\nexpected {expected:?}, and got:\n{said}");
-            tokio::time::sleep(std::time::Duration::from_secs(1)).await;
-        }
+        let fits =
+            |said: &str, text: &str| text.strip_prefix('!').map_or(said.contains(text), |text| !said.contains(text));
+        let call = async || self.run(cluster, &curl).await.1;
+        wait_and_confirm(&format!("{expected:?} of {curl}"), call, |said| expected.iter().all(|text| fits(said, text)))
+            .await;
     }
 }
 
