@@ -16,9 +16,8 @@ async fn nothing_but_the_federation_is_proxied() {
     let federation = Federation::found(&["us-east"]);
     let east = federation.outbound("us-east", reviews(vec![], vec![])).await;
     let secret = app("secret").await;
-    for host in
-        [secret.to_string(), "169.254.169.254:80".to_owned(), "example.com:80".to_owned(), "[::1]:80".to_owned()]
-    {
+    // Only names of the test's own listener, because a broken guard would connect.
+    for host in ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]"].map(|host| format!("{host}:{}", secret.port())) {
         for text in [
             format!("CONNECT {host} HTTP/1.1\r\nHost: {host}\r\n\r\n"),
             format!("GET http://{host}/ HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n"),

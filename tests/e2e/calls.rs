@@ -108,11 +108,12 @@ async fn private_services_stay_private(east: &Cluster, west: &Cluster, client: &
 
 /// Neither listener is an open proxy, least of all to the machine itself.
 async fn only_the_federation_is_proxied(east: &Cluster, client: &Client) {
-    let admin = east.at(port::ADMIN).to_string();
+    // Only the test's own listeners, because a broken guard would connect.
+    let local = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
+    let local = local.local_addr().expect("bound");
+    let targets = [east.at(port::ADMIN).to_string(), local.to_string(), format!("localhost:{}", local.port())];
     for proxy in [client.outbound(), east.at(port::EGRESS)] {
-        for target in
-            [admin.as_str(), "127.0.0.1:22", "[::1]:22", "169.254.169.254:80", "localhost:80", "example.com:443"]
-        {
+        for target in &targets {
             let error = http::connect_via_proxy(proxy, target).await.expect_err("refused");
             assert!(error.to_string().starts_with("HTTP/1.1 403"), "{target}: {error}");
             let answer = http::get_via_proxy(proxy, &format!("http://{target}/")).await.expect("an answer");

@@ -6,7 +6,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Output;
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{Netns, wait_until};
 use isthmus_tests::skip;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket};
@@ -290,8 +290,11 @@ async fn behind_a_load_balancer_the_proxy_header_names_the_client() {
     assert!(wordless.starts_with("curl: ("), "what comes from there without a header is closed: {wordless}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test]
 async fn hosts_outside_may_be_called_if_they_are_listed() {
+    // Nothing leaves this namespace: neither a query for these names, nor a connection past a broken guard.
+    let netns = Netns::new("outside").expect("a network namespace");
+    netns.enter().expect("entered");
     let mut east = Cluster::new("us-east", "found: true");
     east.start(None);
     east.ready().await;

@@ -7,7 +7,6 @@ use tempfile::TempDir;
 use tokio::process::Command;
 
 use crate::federation::binary;
-use crate::interop::installed;
 
 /// A shell in an empty directory, with `isthmus` on its path and a kubeconfig of its own.
 pub(crate) struct Reader {
@@ -35,11 +34,12 @@ impl Reader {
 
     /// Runs a script, which has to succeed, and returns all that it prints. Its background jobs end with it.
     pub(crate) async fn run(&self, script: &str) -> String {
-        // In a file, so that `pkill -f` does not find its own pattern.
-        let file = self.directory.path().join("script");
-        std::fs::write(&file, format!("trap 'jobs -p | xargs -r kill || true; wait' EXIT\n{script}")).expect("written");
+        let script = format!("trap 'jobs -p | xargs -r kill || true; wait' EXIT\n{script}");
         let mut shell = Command::new("timeout");
-        shell.args(["600", "bash", "-e", "-o", "pipefail"]).arg(file).current_dir(&self.directory).stdin(Stdio::null());
+        shell
+            .args(["600", "bash", "-e", "-o", "pipefail", "-c", &script])
+            .current_dir(&self.directory)
+            .stdin(Stdio::null());
         let output = shell.env("PATH", &self.path).env("KUBECONFIG", self.directory.path().join("kubeconfig")).output();
         let output = output.await.expect("bash runs");
         let said = format!("{}{}", String::from_utf8_lossy(&output.stderr), String::from_utf8_lossy(&output.stdout));
@@ -55,7 +55,6 @@ impl Reader {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_guide_to_the_demo_ends_with_a_call_that_fails_over() {
-    let Some(_) = installed(["curl", "dig", "pkill"], "apt-get install curl dnsutils procps") else { return };
     let mut reader = Reader::new(&[include_str!("../../docs/start/demo.md")], &[]);
     // The reader has a second terminal, and waits until the first one says that the demo is ready.
     // Other addresses leave a developer's own demo alone.

@@ -86,17 +86,14 @@ pub const PATHS: [(&[u8], &[u8]); 22] = [
     (b"/a\xff\xfe", b"/a\xff\xfe"),
 ];
 
-/// Destinations that no listener may reach: loopback in its various forms, link-local, metadata and unspecified
-/// addresses, and names unknown to the federation.
-pub const STRANGER_HOSTS: [&str; 10] = [
+/// Destinations that no listener may reach: loopback in its various forms, and a name unknown to the federation.
+/// None is another machine, because a broken guard would connect.
+pub const STRANGER_HOSTS: [&str; 7] = [
     "127.0.0.1:15000",
     "localhost:15000",
     "[::1]:15000",
     "[::ffff:127.0.0.1]:15000",
     "0.0.0.0:15000",
     "2130706433:15000",
-    "169.254.169.254:80",
-    "[fe80::1]:80",
-    "metadata.google.internal:80",
     "nobody.shop.svc.clusterset.local:9080",
 ];

@@ -192,3 +192,17 @@ fn service_name(host: &str, port: u16) -> ServiceName {
     let readable: String = host.trim_start_matches("*.").replace('.', "-").chars().take(50).collect();
     format!("isthmus-external/{readable}-{:08x}", hasher.finish() >> 32).parse().expect("a host consists of labels")
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn metadata_services_and_public_names_are_refused_unless_they_are_listed() {
+        for host in ["169.254.169.254", "[fd00:ec2::254]", "[fe80::1]", "metadata.google.internal", "example.com"] {
+            let call =
+                ExternalCall::by_authority(&ExternalHosts::default(), Authority { host: host.to_owned(), port: 80 });
+            assert!(call.is_err_and(|error| error.status == StatusCode::FORBIDDEN), "{host}");
+        }
+    }
+}

@@ -127,7 +127,7 @@ async fn the_dashboard_shows_failures_at_once() {
     let calling = async {
         loop {
             let _ = http::get_via_proxy(client.outbound(), &url).await;
-            let _ = http::get_via_proxy(client.outbound(), "http://unlisted.example/").await;
+            let _ = http::get_via_proxy(client.outbound(), "http://unlisted.localhost/").await;
             tokio::time::sleep(Duration::from_millis(50)).await;
         }
     };

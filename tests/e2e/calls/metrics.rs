@@ -69,7 +69,7 @@ async fn both_ends_report_a_call_with_the_same_labels() {
     let more = resident(client.pid()).saturating_sub(before);
     assert!(more < 2 << 20, "{more} bytes for 10,000 requests");
     for number in 0..200 {
-        let odd = format!("odd-{number}.example");
+        let odd = format!("odd-{number}.localhost");
         http::request(client.outbound(), "GET", "/", &odd, "").await.expect("answered");
     }
     let stream = http::connect_via_proxy(client.outbound(), &format!("{}:{TCP}", host("reviews"))).await;

@@ -41,7 +41,7 @@ fn application(cluster: &Cluster, number: u8) -> Process {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_may_speak_tls_itself() {
-    let certified = rcgen::generate_simple_self_signed(["app.example.com".to_owned()]).expect("a certificate");
+    let certified = rcgen::generate_simple_self_signed(["app.shop.localhost".to_owned()]).expect("a certificate");
     let authority = pem("CERTIFICATE", certified.cert.der());
     let (mut east, mut west) = (Cluster::new("us-east", "found: true"), Cluster::new("us-west", ""));
     for cluster in [&east, &west] {
@@ -63,7 +63,7 @@ async fn an_application_may_speak_tls_itself() {
         "policy.yaml",
         "apiVersion: gateway.networking.k8s.io/v1\nkind: BackendTLSPolicy\nmetadata: {name: app, namespace: shop}\nspec:\n  \
          targetRefs: [{group: '', kind: Service, name: app, sectionName: https}]\n  \
-         validation: {hostname: app.example.com, caCertificateRefs: [{group: '', kind: ConfigMap, name: ca}]}\n",
+         validation: {hostname: app.shop.localhost, caCertificateRefs: [{group: '', kind: ConfigMap, name: ca}]}\n",
     );
     let indented = authority.replace('\n', "\n    ");
     let map = format!(
@@ -86,16 +86,16 @@ async fn an_application_may_speak_tls_itself() {
 
     let entry = format!(
         "apiVersion: networking.istio.io/v1\nkind: ServiceEntry\nmetadata: {{name: app, namespace: shop}}\nspec:\n  \
-         hosts: [app.example.com]\n  resolution: STATIC\n  endpoints: [{{address: {}}}]\n  \
+         hosts: [app.shop.localhost]\n  resolution: STATIC\n  endpoints: [{{address: {}}}]\n  \
          ports: [{{number: 80, protocol: HTTP, targetPort: {HTTP}}}]\n---\n\
          apiVersion: networking.istio.io/v1\nkind: DestinationRule\nmetadata: {{name: app, namespace: shop}}\nspec:\n  \
-         host: app.example.com\n  trafficPolicy: {{tls: {{mode: SIMPLE}}}}\n",
+         host: app.shop.localhost\n  trafficPolicy: {{tls: {{mode: SIMPLE}}}}\n",
         east.host(20)
     );
     east.write("outside.yaml", &entry);
     wait_until("the host outside", async || {
-        let answer = get_via_proxy(east.at(port::EGRESS), "http://app.example.com/").await;
-        answer.is_ok_and(|answer| answer.body == "app.example.com over TLSv1.3")
+        let answer = get_via_proxy(east.at(port::EGRESS), "http://app.shop.localhost/").await;
+        answer.is_ok_and(|answer| answer.body == "app.shop.localhost over TLSv1.3")
     })
     .await;
 }
