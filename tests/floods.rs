@@ -48,7 +48,9 @@ const UPLOADS_MAX: u64 = 256 << 20;
 const MEANWHILE: usize = 10;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs 12000 open files"]
 async fn floods_cost_little_and_disturb_nobody() {
+    isthmus_proxy::net::accept::raise_file_limit();
     let surfaces = Surfaces::start().await;
     let floods = http2::floods("/", &authority());
     // Listeners that detect the protocol serve it like their counterparts, except for HTTP/2 within HTTP/2.

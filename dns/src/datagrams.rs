@@ -135,36 +135,44 @@ impl Outgoing {
 mod tests {
     use super::*;
 
-    #[tokio::test]
-    async fn every_datagram_is_received_once_and_answered() {
-        for local in ["127.0.0.1:0", "[::1]:0"] {
-            let (server, client) =
-                (UdpSocket::bind(local).await.expect("a port"), UdpSocket::bind(local).await.expect("a port"));
-            client.connect(server.local_addr().expect("bound")).await.expect("an address");
-            let (mut incoming, mut outgoing) = (Incoming::of(&server), Outgoing::default());
-            // Batches that are partial, exactly full and overfull. Each starts with an empty datagram.
-            for count in [1, AT_ONCE_MAX, AT_ONCE_MAX + 1, 3] {
-                for number in 0..count {
-                    client.send(&vec![7; number]).await.expect("sent");
+    async fn receive_and_answer(local: &str) {
+        let (server, client) =
+            (UdpSocket::bind(local).await.expect("a port"), UdpSocket::bind(local).await.expect("a port"));
+        client.connect(server.local_addr().expect("bound")).await.expect("an address");
+        let (mut incoming, mut outgoing) = (Incoming::of(&server), Outgoing::default());
+        // Batches that are partial, exactly full and overfull. Each starts with an empty datagram.
+        for count in [1, AT_ONCE_MAX, AT_ONCE_MAX + 1, 3] {
+            for number in 0..count {
+                client.send(&vec![7; number]).await.expect("sent");
+            }
+            let mut lengths = Vec::new();
+            while lengths.len() < count {
+                incoming.receive(&server).await.expect("received");
+                for (message, sender) in incoming.iter() {
+                    assert_eq!(sender, client.local_addr().expect("bound"));
+                    assert!(message.iter().all(|byte| *byte == 7));
+                    lengths.push(message.len());
+                    outgoing.add(message.to_vec(), sender);
                 }
-                let mut lengths = Vec::new();
-                while lengths.len() < count {
-                    incoming.receive(&server).await.expect("received");
-                    for (message, sender) in incoming.iter() {
-                        assert_eq!(sender, client.local_addr().expect("bound"));
-                        assert!(message.iter().all(|byte| *byte == 7));
-                        lengths.push(message.len());
-                        outgoing.add(message.to_vec(), sender);
-                    }
-                    outgoing.send(&server).await;
-                }
-                assert!(lengths.iter().copied().eq(0..count), "{lengths:?}");
-                let mut buffer = [0; REQUEST_LEN_MAX];
-                for number in 0..count {
-                    assert_eq!(client.recv(&mut buffer).await.expect("a reply"), number);
-                }
+                outgoing.send(&server).await;
+            }
+            assert!(lengths.iter().copied().eq(0..count), "{lengths:?}");
+            let mut buffer = [0; REQUEST_LEN_MAX];
+            for number in 0..count {
+                assert_eq!(client.recv(&mut buffer).await.expect("a reply"), number);
             }
         }
+    }
+
+    #[tokio::test]
+    async fn every_datagram_is_received_once_and_answered() {
+        receive_and_answer("127.0.0.1:0").await;
+    }
+
+    #[tokio::test]
+    #[ignore = "needs IPv6"]
+    async fn every_datagram_is_received_once_and_answered_over_ipv6() {
+        receive_and_answer("[::1]:0").await;
     }
 
     #[tokio::test]

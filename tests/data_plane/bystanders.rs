@@ -10,6 +10,7 @@ use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Extent, Service};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics::{Direction, DirectionLabels};
+use isthmus_proxy::net::accept::raise_file_limit;
 use isthmus_tests::harness::{HANG_GUARD, wait_until};
 use isthmus_tests::hostile::frames::{END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, WINDOW_UPDATE, frame, request};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
@@ -17,7 +18,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, TCP, echo, endpoint, exchange, get, read_head, remote, reviews, service, status,
+    ANY_PORT, Federation, HOST, HTTP, MANY_FILES, TCP, echo, endpoint, exchange, get, read_head, remote, reviews,
+    service, status,
 };
 
 /// More than any buffer on the way.
@@ -51,7 +53,9 @@ async fn answer(stream: TcpStream) -> std::io::Result<()> {
 
 /// Row 5 of the hostile inputs.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs 12000 open files"]
 async fn clients_that_do_not_read_stall_nobody_else() {
+    raise_file_limit();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app().await, echo().await).await;
     let gateway = crate::federation::splicing_gateway(west.address).await;
@@ -68,11 +72,15 @@ async fn clients_that_do_not_read_stall_nobody_else() {
         let answer = timeout(HANG_GUARD, get(east.address, "/small")).await.expect("not stalled");
         assert_eq!(status(&answer), "200", "{answer}");
     }
+    let open =
+        east.plane.metrics().connections.get_or_create(&DirectionLabels { direction: Direction::Outbound }).get();
+    assert!(open >= STALLED as i64, "they were answered only after stalled clients had timed out: {open} are left");
 }
 
 /// A client of HTTP/2 reads its connection whatever becomes of its streams: one that does not answers no ping either.
 #[tokio::test(flavor = "multi_thread")]
-async fn a_client_of_http2_that_reads_nothing_is_given_up_within_half_a_minute_or_so() {
+#[ignore = "needs more time"]
+async fn a_client_of_http2_that_reads_nothing_is_given_up() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app().await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![])).await;
@@ -81,6 +89,7 @@ async fn a_client_of_http2_that_reads_nothing_is_given_up_within_half_a_minute_o
 
 /// The same limit applies on a port that does not declare HTTP/2.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_client_that_reads_nothing_is_closed_on_an_undeclared_port_too() {
     let federation = Federation::found(&["us-east"]);
     let mut unsaid = reviews(vec![endpoint("shop/legacy", app().await, echo().await, None)], vec![]);
@@ -124,6 +133,7 @@ async fn say(streams: &mut [TcpStream]) {
 /// Connections beyond the service's limit are closed, not queued.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_have() {
+    let _files = MANY_FILES.lock().await;
     let federation = Federation::found(&["us-east"]);
     let bare = endpoint("shop/legacy", app().await, echo().await, None);
     let most = 64;

@@ -11,10 +11,11 @@ use isthmus_model::rules::traffic::{Affinity, TrafficPolicy};
 use isthmus_model::service::Capacity;
 use isthmus_model::service::selection::{SidecarGroup, SidecarId};
 use isthmus_model::view::{RemoteBackend, Service, View};
+use isthmus_proxy::net::accept::raise_file_limit;
 use isthmus_proxy::net::preface::Preface;
 use isthmus_proxy::net::splice::relay;
-use isthmus_tests::harness::HANG_GUARD;
 use isthmus_tests::harness::http::connect_via_proxy;
+use isthmus_tests::harness::{HANG_GUARD, pace_clock};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 use tokio::time::timeout;
@@ -100,8 +101,9 @@ fn assert_equal(shares: &BTreeMap<String, usize>, names: &[&str]) {
     assert!(shares.values().all(|share| (part * 2 / 3..part * 3 / 2).contains(share)), "{shares:?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn instances_get_equal_shares_while_they_come_and_go() {
+    pace_clock();
     let clusters = Clusters::with(TrafficPolicy::default()).await;
     clusters.shares(REQUESTS).await;
     let before = clusters.sessions();
@@ -124,8 +126,11 @@ async fn instances_get_equal_shares_while_they_come_and_go() {
 }
 
 /// Each caller has sessions of its own, and calls only a few times.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
+#[ignore = "needs 12000 open files"]
 async fn many_callers_give_them_equal_shares() {
+    pace_clock();
+    raise_file_limit();
     let mut clusters = Clusters::with(TrafficPolicy::default()).await;
     let mut all = BTreeMap::new();
     for _ in 0..100 {
@@ -186,8 +191,9 @@ async fn sidecars_that_refuse_the_names_of_instances_are_reached() {
     connect_via_proxy(east.address, &format!("{HOST}:{TCP}")).await.expect("a tunnel");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_caller_with_one_session_leaves_a_sidecar_that_stands_still() {
+    pace_clock();
     let Clusters { west, federation, .. } = Clusters::with(TrafficPolicy::default()).await;
     for is_tunnel in [false, true] {
         // The first session leads to an instance that can be frozen, whichever it names.
@@ -203,6 +209,9 @@ async fn a_caller_with_one_session_leaves_a_sidecar_that_stands_still() {
                 false => drop(instance(&request(east.address, "GET", "/", "", "").await)),
             }
         };
-        timeout(HANG_GUARD, call).await.unwrap_or_else(|_| panic!("it waits for the frozen one; tunnel: {is_tunnel}"));
+        // Far below the silence that ends a session.
+        timeout(Duration::from_secs(5), call)
+            .await
+            .unwrap_or_else(|_| panic!("it waits for the frozen one; tunnel: {is_tunnel}"));
     }
 }

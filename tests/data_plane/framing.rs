@@ -96,7 +96,7 @@ async fn a_connect_that_is_refused_ends_the_connection() {
     let smuggled = format!("GET / HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\nConnection: close\r\n\r\n");
     for (target, fields, expected) in [
         ("nobody.shop.svc.clusterset.local:9080", "", "404"),
-        ("example.org:443", "", "403"),
+        (&app.to_string(), "", "403"),
         (&format!("{HOST}:{HTTP}"), "Content-Length: 5\r\n", "400"),
         (&format!("{HOST}:{HTTP}"), "Transfer-Encoding: chunked\r\n", "400"),
     ] {

@@ -3,13 +3,14 @@
 //! served.
 
 use std::sync::Arc;
+use std::time::Duration;
 
 use isthmus_identity::LiveIdentity;
 use isthmus_model::rules::path::canonical;
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::Protocol;
 use isthmus_proxy::pipeline::classify::detect_protocol;
-use isthmus_tests::harness::HANG_GUARD;
+use isthmus_tests::harness::pace_clock;
 use isthmus_tests::hostile::frames::{
     COMPRESSION_ERROR, END_HEADERS, END_STREAM, ENHANCE_YOUR_CALM, HEADERS, Outcome, PROTOCOL_ERROR, Stream, field,
     frame, request, split_last,
@@ -21,6 +22,9 @@ use tokio::time::timeout;
 
 use crate::federation::{Federation, HOST, HTTP, TCP, service, status};
 use crate::surfaces::{BALANCERS_HEADER, BYSTANDER, Bystander, CLIENTS, SESSIONS, SNI, Surfaces, Way, authority};
+
+/// The time on the paused clock within which bad input is refused. Later, a timeout could pass for the refusal.
+const REFUSED_WITHIN: Duration = Duration::from_secs(10);
 
 /// More than a server accepts as a head: it closes with data unread, so its response may be lost.
 const TOO_LARGE: usize = 64 * 1024;
@@ -38,7 +42,7 @@ async fn say_all(stream: impl Stream, bytes: &[u8], what: &str) -> String {
         let _ = write.write_all(bytes).await;
         let _ = write.flush().await;
     };
-    let reading = timeout(HANG_GUARD, read.read_to_end(&mut answer));
+    let reading = timeout(REFUSED_WITHIN, read.read_to_end(&mut answer));
     let (closed, ()) = tokio::join!(reading, writing);
     assert!(closed.is_ok(), "{what}: still open after {}", String::from_utf8_lossy(&answer));
     String::from_utf8_lossy(&answer).into_owned()
@@ -126,8 +130,9 @@ async fn replay_http1(surfaces: &Surfaces, way: Way, cases: &[http1::Case]) {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn malformed_http1_messages() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     let cases = http1::messages(&authority(), "/");
     for way in CLIENTS {
@@ -144,8 +149,9 @@ async fn malformed_http1_messages() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn misdirected_http1_requests() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     for way in CLIENTS {
         replay_http1(&surfaces, way, &http1::targets(&authority())).await;
@@ -153,8 +159,9 @@ async fn misdirected_http1_requests() {
 }
 
 /// A load balancer's PROXY header must come first, whole and once; other senders are not trusted with one.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn only_load_balancers_may_and_must_send_a_proxy_header() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     let mut bystanders = [surfaces.bystander(Way::Balanced).await, surfaces.bystander(Way::Ingress).await];
     let get =
@@ -225,7 +232,7 @@ async fn send_case(surfaces: &Surfaces, way: Way, frames: &[u8], sent: Sent, bys
         Sent::AtOnce => peer.send(frames).await,
         Sent::LastLater => peer.send(first).await && bystander.is_served().await && peer.send(last).await,
     };
-    let outcome = peer.outcome(1).await;
+    let outcome = timeout(REFUSED_WITHIN, peer.outcome(1)).await.unwrap_or(Outcome::Silence);
     let is_served = bystander.is_served().await;
     Seen { outcome, heard: heard(surfaces), is_served }
 }
@@ -266,8 +273,9 @@ async fn replay_http2(surfaces: &Surfaces, way: Way, cases: &[http2::Case], sent
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn malformed_or_misdirected_http2_messages() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     let cases = [http2::messages("GET", "/", &authority()), http2::targets(&authority())].concat();
     for way in Way::all() {
@@ -275,8 +283,9 @@ async fn malformed_or_misdirected_http2_messages() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn http2_bodies_that_differ_from_their_announcement() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     for way in Way::all() {
         for sent in [Sent::AtOnce, Sent::LastLater] {
@@ -295,8 +304,9 @@ async fn http2_bodies_that_differ_from_their_announcement() {
 }
 
 /// Row 2: data sent before a tunnel opens is held, then forwarded if it opens and discarded if it does not.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn data_sent_before_a_tunnel_opens_is_held() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     let get = format!("GET / HTTP/1.1\r\nHost: {}\r\nConnection: close\r\n\r\n", authority());
     for way in [Way::Outbound, Way::Egress] {
@@ -308,7 +318,7 @@ async fn data_sent_before_a_tunnel_opens_is_held() {
                 stream.shutdown().await.expect("half closed");
             }
             let mut answer = Vec::new();
-            timeout(HANG_GUARD, stream.read_to_end(&mut answer)).await.expect("in time").expect("an end");
+            timeout(REFUSED_WITHIN, stream.read_to_end(&mut answer)).await.expect("in time").expect("an end");
             let answer = String::from_utf8_lossy(&answer);
             let (head, rest) = answer.split_once("\r\n\r\n").expect("an answer");
             let note = format!("port {port} at {way:?}: {answer}");
@@ -324,8 +334,9 @@ async fn data_sent_before_a_tunnel_opens_is_held() {
 }
 
 /// Row 12: a session is only for the service in its server name, and for clients with a certificate of the federation.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn strangers_and_the_misdirected_get_no_session() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     let stranger = Federation::found(&["us-east"]).identity("us-east", "shop/productpage");
     let nobody = LiveIdentity::new();
@@ -350,8 +361,9 @@ async fn strangers_and_the_misdirected_get_no_session() {
 }
 
 /// Row 14: the authorization that opened a session counts only while it remains valid.
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn every_request_of_a_session_is_authorized_again() {
+    pace_clock();
     let surfaces = Surfaces::start().await;
     let strangers = Federation::found(&["us-east"]);
     for way in SESSIONS {

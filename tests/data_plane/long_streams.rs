@@ -12,8 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, Outbound, TCP, Workload, app, echo, get, read_head, remote, request, reviews,
-    splicing_gateway, status,
+    ANY_PORT, Federation, HOST, HTTP, MANY_FILES, Outbound, TCP, Workload, app, echo, get, read_head, remote, request,
+    reviews, splicing_gateway, status,
 };
 
 const MIB: usize = 1 << 20;
@@ -74,6 +74,7 @@ impl Call {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn downloads_get_a_session_each_up_to_the_limit_and_small_requests_another() {
+    let _files = MANY_FILES.lock().await;
     let call = Call::to(downloads().await).await;
     let mut streams = vec![call.open("GET /long").await];
     for _ in 1..8 {
@@ -111,6 +112,7 @@ async fn uploads_and_tunnels_are_long_streams_too() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn small_requests_share_one_session_however_many_bytes_they_are() {
+    let _files = MANY_FILES.lock().await;
     let (call, body) = (Call::to(app("west").await).await, "x".repeat(16 << 10));
     for _ in 0..5 {
         let responses = join_all((0..32).map(|_| request(call.east.address, "POST", "/", "", &body))).await;

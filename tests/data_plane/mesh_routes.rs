@@ -25,6 +25,7 @@ use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, Extent, Service, View};
 use isthmus_proxy::listeners::Role;
 use isthmus_proxy::metrics::{CalledService, Direction, KnownCluster, RequestLabels, ServiceLabels};
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
@@ -288,8 +289,9 @@ async fn a_redirect_defaults_to_the_called_host() {
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn mistakes_of_a_route_are_told_apart_from_a_service_that_is_down() {
+    pace_clock();
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let empty = Service { name: name("shop/empty"), ..reviews(vec![], vec![]) };
@@ -533,8 +535,9 @@ async fn server_wide_requests_follow_the_catch_all_rules() {
     assert!(response.to_ascii_lowercase().contains("location: http://a.example/\r\n"), "{response}");
 }
 
-#[tokio::test]
+#[tokio::test(start_paused = true)]
 async fn a_client_that_is_slow_is_held_against_no_instance() {
+    pace_clock();
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let hasty = Rule { timeout: Some(Duration::from_millis(200)), ..rule(below("/"), to(&[(SERVICE, 1)])) };

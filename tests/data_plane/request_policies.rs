@@ -32,6 +32,7 @@ use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Service, View};
 use isthmus_tests::harness::http::connect_via_proxy;
+use isthmus_tests::harness::pace_clock;
 use isthmus_wire::ext_authz::{
     CheckRequest, CheckResponse, DeniedHttpResponse, HeaderValue as Value, HeaderValueOption, HttpStatus,
     OkHttpResponse, Status,
@@ -266,8 +267,9 @@ async fn http_checker() -> SocketAddr {
     address
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_service_decides_by_http() {
+    pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
     let header = |name: &str| vec![Pattern::of_texts(name).expect("valid")];

@@ -40,7 +40,9 @@ async fn a_request_reaches_another_cluster_with_both_ends_proven() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs 12000 open files"]
 async fn concurrent_requests_share_sessions() {
+    raise_file_limit();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -58,6 +60,7 @@ async fn concurrent_requests_share_sessions() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs 12000 open files"]
 async fn a_workload_may_open_many_connections_before_it_sends() {
     raise_file_limit();
     let (federation, app) = (Federation::found(&["us-east"]), app("east").await);
@@ -331,7 +334,9 @@ async fn a_partial_view_is_completed_before_the_request_is_answered() {
 }
 
 #[tokio::test(start_paused = true)]
+#[ignore = "needs 12000 open files"]
 async fn a_killed_region_fails_no_idempotent_request_that_is_under_way() {
+    raise_file_limit();
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
     let (slow, mut begun) = counting_app("west").await;

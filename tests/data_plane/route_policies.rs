@@ -10,6 +10,7 @@ use isthmus_model::rules::http::{
 };
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::view::{Service, View};
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
@@ -78,8 +79,9 @@ async fn an_attempt_on_a_connection_that_was_kept_counts_too() {
     assert_eq!((status(&response), count.load(Ordering::Relaxed)), ("503", 4));
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn an_attempt_that_takes_too_long_is_504() {
+    pace_clock();
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
     let hasty = rule(below("/"), to(&[(SILENT, 1)]));

@@ -6,7 +6,6 @@ use std::sync::Arc;
 
 use isthmus_proxy::listeners::{BoundListener, ClientSources, OutboundPolicy, Role};
 use isthmus_tests::harness::Netns;
-use isthmus_tests::skip;
 
 use crate::federation::{Federation, reviews};
 
@@ -17,7 +16,6 @@ const OWN_TOO: &str = "198.18.1.1";
 
 fn machines() -> Result<(Netns, Netns), String> {
     let (own, neighbour) = (Netns::new("own")?, Netns::new("near")?);
-    own.run("curl", &["--version"])?;
     own.run("ip", &["link", "add", "eth0", "type", "veth", "peer", "name", "eth0", "netns", neighbour.name()])?;
     for (machine, address) in [(&own, OWN), (&neighbour, NEIGHBOUR)] {
         machine.run("ip", &["address", "add", &format!("{address}/24"), "dev", "eth0"])?;
@@ -28,11 +26,9 @@ fn machines() -> Result<(Netns, Netns), String> {
 }
 
 #[test]
+#[ignore = "needs root, ip, curl"]
 fn clients_on_other_machines_are_served_only_if_they_are_listed() {
-    let (own, neighbour) = match machines() {
-        Ok(machines) => machines,
-        Err(reason) => return skip(format!("needs root, ip and curl: {reason}")),
-    };
+    let (own, neighbour) = machines().expect("network namespaces");
     // This thread's runtime listens in the first namespace.
     own.enter().expect("a namespace");
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().expect("a runtime");

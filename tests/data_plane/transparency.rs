@@ -11,16 +11,18 @@ use isthmus_model::rules::traffic::{Keepalive, TcpSettings, TrafficPolicy};
 use isthmus_model::service::{Endpoint, TunnelRules};
 use isthmus_model::view::{Extent, Service, View};
 use isthmus_proxy::listeners::Role;
-use isthmus_tests::harness::HANG_GUARD;
+use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::federation::{
-    ANY_PORT, Federation, Outbound, SERVICE, TCP, Workload, endpoint, remote, reviews, service, splicing_gateway,
-    unsaid,
+    ANY_PORT, Federation, MANY_FILES, Outbound, SERVICE, TCP, Workload, endpoint, remote, reviews, service,
+    splicing_gateway, unsaid,
 };
 
+/// The time on the paused clock within which an end sees what the other has done. After 10 s, a timeout would end it too.
+const SEEN_WITHIN: Duration = Duration::from_secs(8);
 /// More bytes than all buffers on the way hold.
 const LONG: usize = 48 << 20;
 
@@ -93,7 +95,7 @@ impl Line {
 async fn reads(end: &mut TcpStream) -> String {
     let (mut count, mut space) = (0, vec![0; 1 << 16]);
     loop {
-        match timeout(HANG_GUARD, end.read(&mut space)).await {
+        match timeout(SEEN_WITHIN, end.read(&mut space)).await {
             Ok(Ok(0)) => return format!("{count}, end"),
             Ok(Ok(more)) => count += more,
             Ok(Err(error)) => return format!("{count}, {:?}", error.kind()),
@@ -109,7 +111,7 @@ async fn writes(end: &mut TcpStream) -> &'static str {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    if timeout(HANG_GUARD, writing).await.is_ok() { "writes fail" } else { "writes go on" }
+    if timeout(SEEN_WITHIN, writing).await.is_ok() { "writes fail" } else { "writes go on" }
 }
 
 /// The things that one end does.
@@ -177,8 +179,10 @@ async fn observe(act: Act, mut actor: TcpStream, mut other: TcpStream) -> io::Re
     })
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn each_end_sees_what_it_would_see_without_the_mesh() {
+    pace_clock();
+    let _files = MANY_FILES.lock().await;
     let stalled = format!("writes wait; {LONG}, end");
     let table = [
         (Act::Close, "9, end; writes fail"),
@@ -206,12 +210,13 @@ async fn each_end_sees_what_it_would_see_without_the_mesh() {
     assert!(wrong.is_empty(), "{wrong:#?}");
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_connection_without_a_word_arrives_and_a_refused_one_is_reset() {
+    pace_clock();
     for way in MESH {
         let mut line = Line::new(way, |service| service).await;
         drop(TcpStream::connect(line.entry).await.expect("connected"));
-        let accepted = timeout(HANG_GUARD, line.server.take().expect("it listens").accept()).await;
+        let accepted = timeout(SEEN_WITHIN, line.server.take().expect("it listens").accept()).await;
         assert_eq!(reads(&mut accepted.expect("in time").expect("accepted").0).await, "0, end", "{way:?}");
         let refused = match TcpStream::connect(line.entry).await {
             Ok(mut client) => reads(&mut client).await,
@@ -252,8 +257,9 @@ async fn both_connections_have_keepalive_and_a_rule_changes_that_to_the_instance
     }
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn a_rule_ends_idle_connections() {
+    pace_clock();
     let rule = TcpSettings { idle_timeout: Some(Duration::from_secs(2)), ..TcpSettings::default() };
     let tried = MESH.map(async |way| {
         let line = Line::new(way, with_tcp(rule)).await;
@@ -264,8 +270,9 @@ async fn a_rule_ends_idle_connections() {
     join_all(tried).await;
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn connections_to_an_instance_that_has_left_end_only_if_the_service_says_so() {
+    pace_clock();
     let ways = [Way::ToPlainInstance, Way::ToSidecar, Way::ToOtherGateway];
     let tried = ways.into_iter().flat_map(|way| [(way, true), (way, false)]).map(async |(way, closes_connections)| {
         let tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));

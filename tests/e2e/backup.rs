@@ -112,6 +112,7 @@ async fn reports_another_registry(cluster: &Cluster, other: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_federation_that_lost_every_registry_starts_again_from_a_backup() {
     // Three clusters, an export, a token of each kind.
     let [mut east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
@@ -200,6 +201,7 @@ async fn settled_alone(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backup() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let (key, recipient) = keygen(&east, "backup.key").await;

@@ -64,6 +64,7 @@ async fn by_west(caller: &Cluster, clients: usize) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an idle machine"]
 async fn slow_instances_get_few_calls_however_many_are_claimed() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let _details = Workload::exported(&east, "details", 20).await;
@@ -79,6 +80,7 @@ async fn slow_instances_get_few_calls_however_many_are_claimed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an idle machine"]
 async fn one_instance_gets_calls_by_its_capacity_however_many_are_claimed() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     offer(&east, 1).await;

@@ -6,19 +6,15 @@ use std::path::Path;
 use std::time::Duration;
 
 use isthmus_tests::harness::wait_until;
-use isthmus_tests::skip;
 
 use crate::federation::{Cluster, federate, port, text};
 use crate::workload::{Client, Workload, answers_from, call};
 
-/// The path of libfaketime. `None`, out loud, if it is not installed.
-pub(crate) fn library() -> Option<String> {
+/// The path of libfaketime.
+pub(crate) fn library() -> String {
     let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
-    if !Path::new(&library).exists() {
-        skip("libfaketime is not installed: apt-get install faketime");
-        return None;
-    }
-    Some(library)
+    assert!(Path::new(&library).exists(), "{library} is missing: apt-get install faketime");
+    library
 }
 
 /// The variables of a process whose clock differs from the real one by the offset in `file`.
@@ -38,9 +34,8 @@ struct Federation {
 }
 
 impl Federation {
-    /// `None`, out loud, without the library.
-    async fn start() -> Option<Self> {
-        let library = library()?;
+    async fn start() -> Self {
+        let library = library();
         let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
         let file = clusters[0].path("offset");
         fs::write(&file, "+0").expect("written");
@@ -49,7 +44,7 @@ impl Federation {
         }
         federate(&mut clusters).await;
         let [east, west] = clusters;
-        Some(Self { east, west })
+        Self { east, west }
     }
 
     /// Sets the clock to this distance from the real one, such as `+30h`. Returns when every process can have read it.
@@ -72,8 +67,9 @@ async fn recovers(client: &Client, cluster: &Cluster, what: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
 async fn the_certificates_of_workloads_follow_the_clock_both_ways() {
-    let Some(federation) = Federation::start().await else { return };
+    let federation = Federation::start().await;
     let _reviews = Workload::exported(&federation.west, "reviews", 10).await;
     let client = Client::run(&federation.east, "client", 11).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
@@ -86,8 +82,9 @@ async fn the_certificates_of_workloads_follow_the_clock_both_ways() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
 async fn gateways_renew_their_certificates_when_the_clock_says_so() {
-    let Some(mut federation) = Federation::start().await else { return };
+    let mut federation = Federation::start().await;
     let _reviews = Workload::exported(&federation.west, "reviews", 10).await;
     let client = Client::run(&federation.east, "client", 11).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
@@ -101,8 +98,9 @@ async fn gateways_renew_their_certificates_when_the_clock_says_so() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
 async fn tokens_expire_and_revocations_outlast_a_sleep() {
-    let Some(federation) = Federation::start().await else { return };
+    let federation = Federation::start().await;
     let east = &federation.east;
     let token = async |name: &str, ttl| east.token("--workload", &format!("shop/{name}"), ttl).await;
     let (short, long, revoked) =

@@ -35,7 +35,7 @@ use tonic::Code;
 use tonic::transport::Channel;
 
 use crate::backup::{backup, keygen};
-use crate::federation::{Cluster, DOMAIN, port, start};
+use crate::federation::{Cluster, DOMAIN, port, settled_revision, start};
 use crate::hostile::takes_session;
 use crate::workload::{Client, INBOUND, Workload, answers_from};
 
@@ -216,7 +216,8 @@ async fn a_stolen_cluster_key_impersonates_only_that_clusters_workloads() {
     let thief = Thief::steal(&west);
     let details = (east_details.at(INBOUND), "details.shop.svc.us-east.acme.mesh");
     let reviews = (west_reviews.at(INBOUND), "reviews.shop.svc.us-west.acme.mesh");
-    let before = (east.revision().await, west.revision().await);
+    east.sees("reviews", "us-west", 1).await;
+    let before = settled_revision(&[&east, &west]).await;
 
     // The key can impersonate workloads of us-west. This also shows that the refusals below are not caused by the
     // setup.
@@ -259,7 +260,7 @@ async fn a_stolen_cluster_key_impersonates_only_that_clusters_workloads() {
     }
     // Nor does it open the sealed root key, which needs a key of another type.
     assert!(OpeningKey::load(&west.path("data/identity/cluster.key")).is_err());
-    assert_eq!((east.revision().await, west.revision().await), before, "nothing was written");
+    assert_eq!((east.revision().await, west.revision().await), (before, before), "nothing was written");
     answers_from(client.outbound(), "details", "us-east").await;
 }
 

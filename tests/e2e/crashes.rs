@@ -2,22 +2,14 @@
 
 use std::fs;
 use std::os::unix::process::ExitStatusExt as _;
-use std::process::{Command, Stdio};
 
 use isthmus_tests::harness::wait_until;
-use isthmus_tests::skip;
 
 use crate::federation::{Cluster, copy, is_ok, port, settled};
 
 const SIGKILL: i32 = 9;
 /// More syncs than any operation needs.
 const SYNCS_MAX: usize = 60;
-
-/// Whether strace works here.
-fn can_trace() -> bool {
-    let traced = Command::new("strace").args(["-o", "/dev/null", "true"]).stderr(Stdio::null()).status();
-    traced.is_ok_and(|status| status.success())
-}
 
 /// Runs `isthmus` until one of its threads reaches its `syncs`-th sync, or until it exits or is ready. Returns whether
 /// it was killed.
@@ -53,10 +45,8 @@ async fn at_every_sync(what: &str, mut operation: impl AsyncFnMut(usize) -> bool
 const GATEWAY: [&str; 3] = ["gateway", "--config", "gateway.yaml"];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs strace"]
 async fn a_gateway_that_is_killed_while_it_founds_or_joins_resumes() {
-    if !can_trace() {
-        return skip("killing a process at its syncs needs strace");
-    }
     at_every_sync("founding", async |syncs| {
         let mut cluster = Cluster::new("us-east", "found: true");
         let killed = dies_at(&cluster, syncs, &GATEWAY).await;
@@ -81,10 +71,8 @@ async fn a_gateway_that_is_killed_while_it_founds_or_joins_resumes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs strace"]
 async fn a_command_that_is_killed_while_it_changes_a_data_directory_can_be_repeated() {
-    if !can_trace() {
-        return skip("killing a process at its syncs needs strace");
-    }
     let mut cluster = Cluster::new("us-east", "found: true");
     cluster.start(None);
     cluster.ready().await;

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use isthmus_tests::harness::wait_for;
-use isthmus_tests::skip;
 use isthmus_tests::wan::{Conditions, Pair, Route, RoutedWan, Transfer, Way};
 
 use crate::federation::{Cluster, binary, federate, metric};
@@ -17,15 +16,11 @@ const WAYS: [Way; 2] = [Way::Sidecars, Way::Gateways];
 const NEAR: Conditions = Conditions::millis(2);
 const INTERVAL: Duration = Duration::from_millis(100);
 
-fn network<T>(entered: Result<T, String>) -> Option<T> {
-    entered.map_err(|why| skip(format!("a network of namespaces needs root, ip, iptables and TUN: {why}"))).ok()
-}
-
 /// Two clusters that have joined over a fast line, with so many services for each way.
-async fn pair(services: usize) -> Option<Pair> {
-    let mut pair = network(Pair::enter(Path::new(binary())))?;
+async fn pair(services: usize) -> Pair {
+    let mut pair = Pair::enter(Path::new(binary())).expect("network namespaces");
     pair.start(NEAR, services).await.expect("started");
-    Some(pair)
+    pair
 }
 
 /// The routes of both ways to the services with these numbers.
@@ -54,8 +49,9 @@ fn none_fails(routes: &[Route], count: u32) {
 
 /// Each time on sessions from before, and on new ones.
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, TUN"]
 async fn no_request_fails_behind_a_full_queue_or_at_a_round_trip_of_800_ms() {
-    let Some(pair) = pair(3).await else { return };
+    let pair = pair(3).await;
     none_fails(&routes(&pair, 0..1).await, 1);
 
     pair.line().set(Conditions::millis(800));
@@ -69,8 +65,9 @@ async fn no_request_fails_behind_a_full_queue_or_at_a_round_trip_of_800_ms() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, TUN"]
 async fn no_first_call_fails_at_five_percent_loss() {
-    let Some(pair) = pair(30).await else { return };
+    let pair = pair(30).await;
     let routes = routes(&pair, 0..30).await;
     pair.line().set(Conditions { loss: 0.05, ..Conditions::millis(80) });
     for some in routes.chunks(20) {
@@ -80,8 +77,9 @@ async fn no_first_call_fails_at_five_percent_loss() {
 
 /// For longer than a peer within a cluster may take nothing.
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, TUN"]
 async fn downloads_that_share_a_narrow_line_are_not_cut() {
-    let Some(pair) = pair(1).await else { return };
+    let pair = pair(1).await;
     pair.line().set(Conditions::millis(80).mbit(2));
     let routes = routes(&pair, 0..1).await;
     let download = |route: &Route| {
@@ -97,9 +95,10 @@ async fn downloads_that_share_a_narrow_line_are_not_cut() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, TUN"]
 async fn clusters_join_and_call_although_large_packets_vanish() {
     for probing in [1, 0] {
-        let Some(mut pair) = network(Pair::enter(Path::new(binary()))) else { return };
+        let mut pair = Pair::enter(Path::new(binary())).expect("network namespaces");
         pair.wan.sysctl(&format!("net.ipv4.tcp_mtu_probing={probing}")).expect("set");
         pair.start(Conditions { mtu: 1_380, ..Conditions::millis(20) }, 1).await.expect("joined");
         for route in routes(&pair, 0..1).await {
@@ -112,8 +111,9 @@ async fn clusters_join_and_call_although_large_packets_vanish() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, TUN"]
 async fn voters_that_are_600_ms_apart_commit_and_elect_with_default_settings() {
-    let Some(wan) = network(RoutedWan::enter_with_lines(3, &[0, 1, 2])) else { return };
+    let wan = RoutedWan::enter_with_lines(3, &[0, 1, 2]).expect("network namespaces");
     let config = |site| if site == 0 { "raft: {}\nfound: true" } else { "raft: {}" };
     let mut clusters: Vec<Cluster> = (0..)
         .zip(["us-east", "eu-central", "ap-south"])
@@ -134,8 +134,9 @@ async fn voters_that_are_600_ms_apart_commit_and_elect_with_default_settings() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, TUN, an idle machine"]
 async fn operators_see_the_round_trip_and_measure_the_link() {
-    let Some(pair) = pair(1).await else { return };
+    let pair = pair(1).await;
     pair.line().set(Conditions::millis(120).mbit(10));
     let measured =
         async || metric(pair.metrics(), "isthmus_cluster_round_trip_seconds", "far").await.filter(|it| *it >= 0.12);

@@ -6,8 +6,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::process::Output;
 
-use isthmus_tests::harness::{Netns, wait_until};
-use isthmus_tests::skip;
+use isthmus_tests::harness::{Netns, direct_command, wait_and_confirm, wait_until};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, copy_bidirectional};
 use tokio::net::{TcpListener, TcpSocket};
 
@@ -22,23 +21,22 @@ const BALANCER: u8 = 60;
 
 /// Runs an external tool; `None` if it is not installed.
 pub(crate) async fn run(program: &str, args: &[&str]) -> Option<Output> {
-    tokio::process::Command::new(program).args(args).kill_on_drop(true).output().await.ok()
+    direct_command(program).args(args).kill_on_drop(true).output().await.ok()
 }
 
 /// Writes `tls/NAME.key` and `tls/NAME.crt` in a cluster's directory.
-pub(crate) async fn certify_in(cluster: &Cluster, name: &str, hosts: &str) -> Option<()> {
+pub(crate) async fn certify_in(cluster: &Cluster, name: &str, hosts: &str) {
     let file = |ending: &str| cluster.path(&format!("tls/{name}.{ending}")).display().to_string();
     certify(&file("key"), &file("crt"), hosts).await
 }
 
-/// Writes a key and a self-signed certificate for `hosts`. `None` without openssl.
-pub(crate) async fn certify(key: &str, certificate: &str, hosts: &str) -> Option<()> {
+/// Writes a key and a self-signed certificate for `hosts`.
+pub(crate) async fn certify(key: &str, certificate: &str, hosts: &str) {
     let names = format!("subjectAltName={hosts}");
     let args = ["req", "-x509", "-newkey", "ec", "-pkeyopt", "ec_paramgen_curve:P-256", "-nodes", "-days", "2"];
     let own = ["-subj", "/CN=test", "-addext", &names, "-keyout", key, "-out", certificate];
-    let output = run("openssl", &[&args[..], &own].concat()).await?;
+    let output = run("openssl", &[&args[..], &own].concat()).await.expect("it is installed");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
-    Some(())
 }
 
 /// An application that answers with the head of the request.
@@ -119,13 +117,13 @@ struct Edge {
     _details: Workload,
 }
 
-/// Starts two clusters; the first accepts external requests. `None` if a tool is missing.
-async fn edge() -> Option<Edge> {
+/// Starts two clusters; the first accepts external requests.
+async fn edge() -> Edge {
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     let east = &clusters[0];
     fs::create_dir(east.path("tls")).expect("a directory");
-    certify_in(east, "a", "DNS:www.example.com,DNS:example.com").await?;
-    certify_in(east, "b", "DNS:*.example.org").await?;
+    certify_in(east, "a", "DNS:www.example.com,DNS:example.com").await;
+    certify_in(east, "b", "DNS:*.example.org").await;
     let mut config = fs::read_to_string(east.path("gateway.yaml")).expect("written");
     let (https, http) = (east.at(HTTPS), east.at(CLEAR));
     config += &format!("ingress: {{gateway: public, https: \"{https}\", http: \"{http}\", certificates: tls}}\n");
@@ -143,7 +141,7 @@ async fn edge() -> Option<Edge> {
     east.write("routes.yaml", ROUTES);
     east.sees("mirror", "us-east", 1).await;
     east.sees("details", "us-west", 1).await;
-    Some(Edge { east, _west: west, _details: details })
+    Edge { east, _west: west, _details: details }
 }
 
 /// Returns curl's output: the head and body, or its error message.
@@ -156,10 +154,9 @@ async fn curl(cluster: &Cluster, host: &str, path: &str, more: &[&str]) -> Strin
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl"]
 async fn odd_server_names_are_shown_no_certificate_or_that_of_one_right_name() {
-    let Some(edge) = edge().await else {
-        return skip("certificates for clients from outside need openssl");
-    };
+    let edge = edge().await;
     // An IP address is not a server name, and a client without SNI gets no certificate. A name with a trailing dot, or
     // with more after that dot, gets the certificate for the name; each request's host is then checked against it.
     odd_names("edge", edge.east.at(HTTPS), "www.example.com", false).await;
@@ -168,10 +165,9 @@ async fn odd_server_names_are_shown_no_certificate_or_that_of_one_right_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl"]
 async fn clients_from_outside_reach_services_by_routes() {
-    let Some(edge) = edge().await else {
-        return skip("clients from outside need openssl and curl");
-    };
+    let edge = edge().await;
     let east = &edge.east;
     let forged = ["-H", "X-Forwarded-For: 1.2.3.4", "-H", "X-Forwarded-Client-Cert: URI=spiffe://forged"];
     wait_until("a route", async || curl(east, "www.example.com", "/app/", &[]).await.contains(" 200")).await;
@@ -240,10 +236,9 @@ async fn clients_from_outside_reach_services_by_routes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl"]
 async fn a_route_passes_tls_through() {
-    let Some(edge) = edge().await else {
-        return skip("clients from outside need openssl and curl");
-    };
+    let edge = edge().await;
     let (east, host) = (&edge.east, "vault.example.net");
     fs::create_dir(east.path("vault")).expect("a directory");
     let [key, certificate] = ["key", "crt"].map(|ending| east.path(&format!("vault/tls.{ending}")));
@@ -268,10 +263,9 @@ async fn a_route_passes_tls_through() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl"]
 async fn behind_a_load_balancer_the_proxy_header_names_the_client() {
-    let Some(edge) = edge().await else {
-        return skip("clients from outside need openssl and curl");
-    };
+    let edge = edge().await;
     let east = &edge.east;
     balancer(east).await;
     let its_address = east.host(BALANCER).to_string();
@@ -291,6 +285,7 @@ async fn behind_a_load_balancer_the_proxy_header_names_the_client() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, curl"]
 async fn hosts_outside_may_be_called_if_they_are_listed() {
     // Nothing leaves this namespace: neither a query for these names, nor a connection past a broken guard.
     let netns = Netns::new("outside").expect("a network namespace");
@@ -317,9 +312,6 @@ async fn hosts_outside_may_be_called_if_they_are_listed() {
         let output = run("curl", &[&base[..], args].concat()).await?;
         Some(String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned())
     };
-    if curl(&["http://api.example.com/"]).await.is_none() {
-        return skip("hosts outside need curl");
-    }
     wait_until("the entry", async || curl(&["http://api.example.com/"]).await.is_some_and(|a| a.contains(" 200")))
         .await;
     let secret = "X-Forwarded-Client-Cert: URI=spiffe://us-east.acme.mesh/ns/shop/sa/x";
@@ -341,9 +333,7 @@ async fn hosts_outside_may_be_called_if_they_are_listed() {
         assert!(answer.contains(expected), "{args:?}: {answer}");
     }
     east.remove("outside.yaml");
-    wait_until("the entry to be gone", async || {
-        curl(&["http://api.example.com/"]).await.is_some_and(|answer| answer.contains(" 403"))
-    })
-    .await;
+    let call = async || curl(&["http://api.example.com/"]).await.expect("curl runs");
+    wait_and_confirm("the entry to be gone", call, |answer| answer.contains(" 403")).await;
     east.ready().await;
 }

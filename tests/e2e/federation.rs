@@ -5,6 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::process::{Output, Stdio};
 
+use futures_util::future::join_all;
 use isthmus_tests::harness::dns::{self, Answer, RecordType};
 pub(crate) use isthmus_tests::harness::resident;
 use isthmus_tests::harness::{Loopback, Process, Spawn, http, wait_for, wait_until};
@@ -365,6 +366,24 @@ pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
             && status["registry"]["stale_since"].is_null()
     })
     .await;
+}
+
+/// Waits until these gateways, one of each cluster, have made the writes that follow a join: their addresses, their roles, and
+/// the root's key for each keeper. Returns the revision that all of them then have.
+pub(crate) async fn settled_revision(clusters: &[&Cluster]) -> u64 {
+    for cluster in clusters {
+        cluster.gateway.as_ref().expect("it runs").wait_for_output("told the federation this gateway's address").await;
+    }
+    wait_for("the writes that follow a join", async || {
+        let listed = clusters[0].admin("/v1/clusters").await?;
+        let listed = listed["clusters"].as_array()?;
+        let with_role = |role| listed.iter().filter(|cluster| cluster["role"] == role).count();
+        let sealed_to = clusters[0].ask(["ca", "status"]).await["roots"][0]["keepers"].as_array()?.len();
+        let revisions = join_all(clusters.iter().map(|cluster| cluster.revision())).await;
+        let is_agreed = revisions.iter().all(|revision| *revision == revisions[0]);
+        (with_role("guest") == 0 && with_role("keeper") == sealed_to && is_agreed).then_some(revisions[0])
+    })
+    .await
 }
 
 /// Whether a status port says that its process is ready.

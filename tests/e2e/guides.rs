@@ -3,8 +3,8 @@
 use std::path::Path;
 use std::process::Stdio;
 
+use isthmus_tests::harness::direct_command;
 use tempfile::TempDir;
-use tokio::process::Command;
 
 use crate::federation::binary;
 
@@ -35,7 +35,7 @@ impl Reader {
     /// Runs a script, which has to succeed, and returns all that it prints. Its background jobs end with it.
     pub(crate) async fn run(&self, script: &str) -> String {
         let script = format!("trap 'jobs -p | xargs -r kill || true; wait' EXIT\n{script}");
-        let mut shell = Command::new("timeout");
+        let mut shell = direct_command("timeout");
         shell
             .args(["600", "bash", "-e", "-o", "pipefail", "-c", &script])
             .current_dir(&self.directory)
@@ -54,6 +54,7 @@ impl Reader {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, dig"]
 async fn the_guide_to_the_demo_ends_with_a_call_that_fails_over() {
     let mut reader = Reader::new(&[include_str!("../../docs/start/demo.md")], &[]);
     // The reader has a second terminal, and waits until the first one says that the demo is ready.

@@ -8,7 +8,6 @@ use std::time::Instant;
 use futures_util::future::select_all;
 use isthmus_tests::harness::dns::RecordType;
 use isthmus_tests::harness::wait_until;
-use isthmus_tests::skip;
 use isthmus_tests::wan::RoutedWan;
 use tokio::runtime::Builder;
 
@@ -27,11 +26,9 @@ const AT_ONCE: usize = 32;
 const HALVES: [[u8; 2]; 2] = [[0, 1], [2, 3]];
 
 #[test]
+#[ignore = "needs root, ip, iptables"]
 fn both_halves_serve_the_majority_commits_and_they_converge_after_the_partition() {
-    let wan = match RoutedWan::enter(4) {
-        Ok(wan) => wan,
-        Err(reason) => return skip(format!("a network of namespaces needs root, ip and iptables: {reason}")),
-    };
+    let wan = RoutedWan::enter(4).expect("network namespaces");
     // Run on this thread, which is in the router's namespace.
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
     runtime.block_on(halves(&wan));

@@ -8,9 +8,9 @@ use std::time::{Duration, Instant, SystemTime};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_identity::{LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_proxy::net::accept::raise_file_limit;
 use isthmus_tests::harness::{HANG_GUARD, Loopback};
 use isthmus_tests::hostile::client_hello::{self, Interpretation};
-use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::{interval, timeout};
@@ -50,6 +50,7 @@ struct Surface {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs 12000 open files"]
 async fn hostile_first_contact_is_refused_and_good_traffic_goes_on() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let details = Workload::exported(&west, "details", 20).await;
@@ -337,12 +338,6 @@ impl Crowd {
         }
         grown_little(surface, self.before);
     }
-}
-
-fn raise_file_limit() {
-    let Rlimit { maximum, .. } = getrlimit(Resource::Nofile);
-    assert!(maximum.is_none_or(|most| most > 12_000), "the hard limit of open files is too low for this test");
-    setrlimit(Resource::Nofile, Rlimit { current: maximum, maximum }).expect("up to the hard limit");
 }
 
 fn grown_little(surface: &Surface, before: u64) {

@@ -1,7 +1,6 @@
 //! The data plane between unmodified third-party clients and servers in different clusters.
 //!
-//! Each test needs external programs (`.ci/run` installs them), and skips itself with a message without them. A server
-//! is behind a sidecar of `us-west`; clients in `us-east` reach it through every entry point.
+//! A server is behind a sidecar of `us-west`; clients in `us-east` reach it through every entry point.
 
 mod grpc;
 mod http;
@@ -17,10 +16,8 @@ use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::LazyLock;
 
-use isthmus_tests::harness::{HANG_GUARD, Process, wait_until};
-use isthmus_tests::skip;
+use isthmus_tests::harness::{HANG_GUARD, Process, direct_command, wait_until};
 use tokio::net::TcpStream;
-use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::federation::{Cluster, host, port, start};
@@ -36,15 +33,9 @@ pub(crate) static FROM_PYPI: LazyLock<PathBuf> = LazyLock::new(|| {
     target.join("interop/bin")
 });
 
-/// Returns the programs' paths. If one is missing, prints a skip message with the install hint `how` and returns
-/// `None`.
-pub(crate) fn installed<const N: usize>(names: [&str; N], how: &str) -> Option<[PathBuf; N]> {
-    let missing: Vec<&str> = names.into_iter().filter(|name| on_path(name).is_none()).collect();
-    if !missing.is_empty() {
-        skip(format!("{} not there: {how}", missing.join(", ")));
-        return None;
-    }
-    Some(names.map(|name| on_path(name).expect("it was there just now")))
+/// Returns the programs' paths.
+pub(crate) fn installed<const N: usize>(names: [&str; N]) -> [PathBuf; N] {
+    names.map(|name| on_path(name).ok_or(name).expect("`just verify` has installed the program"))
 }
 
 /// Finds a program on `PATH`, in an administrator's directories, or among those from PyPI.
@@ -152,7 +143,7 @@ impl Ended {
 
 /// Runs a client to its end, in an environment that names no proxy but those in `env`.
 async fn run<T: AsRef<OsStr>>(program: &Path, args: impl IntoIterator<Item = T>, env: &[(&str, OsString)]) -> Ended {
-    let mut command = Command::new(program);
+    let mut command = direct_command(program);
     command.args(args).stdin(Stdio::null()).kill_on_drop(true);
     for name in ["http_proxy", "https_proxy", "grpc_proxy", "all_proxy", "no_proxy"] {
         command.env_remove(name).env_remove(name.to_uppercase());

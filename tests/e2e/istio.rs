@@ -34,7 +34,7 @@ pub(crate) fn app(directory: &Path, name: &str, address: SocketAddr, more: &[&st
 /// Writes `app.key` and `app.crt`, which is its own authority and may serve.
 pub(crate) async fn certify_app(directory: &Path, hosts: &str) {
     let [key, certificate] = ["app.key", "app.crt"].map(|name| directory.join(name).display().to_string());
-    certify(&key, &certificate, hosts).await.expect("openssl is installed");
+    certify(&key, &certificate, hosts).await;
     let extensions = directory.join("app.ext");
     fs::write(&extensions, format!("subjectAltName={hosts}")).expect("written");
     let args = ["x509", "-clrext", "-in", &certificate, "-key", &key, "-out", &certificate, "-extfile"];
@@ -145,7 +145,7 @@ fn configure(cluster: &Cluster, settings: &str) {
 async fn add_ingress(cluster: &Cluster) {
     let [http, https] = [INGRESS, 8443].map(|port| cluster.at(port));
     fs::create_dir(cluster.path("tls")).expect("a directory");
-    certify_in(cluster, "a", "DNS:www.example.com").await.expect("openssl is installed");
+    certify_in(cluster, "a", "DNS:www.example.com").await;
     let ingress = format!("ingress: {{gateway: public, http: \"{http}\", https: \"{https}\", certificates: tls}}\n");
     configure(cluster, &ingress);
 }

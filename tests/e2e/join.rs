@@ -8,7 +8,7 @@ use isthmus_tests::harness::{Loopback, Process, wait_until};
 use isthmus_tests::wan::{Direction, Link, Shape};
 use serde_json::Value;
 
-use crate::federation::{Cluster, DOMAIN, port, settled, start, text};
+use crate::federation::{Cluster, DOMAIN, port, settled, settled_revision, start, text};
 
 /// The delay of a join's response, so that a test can crash the joiner before it arrives.
 const ANSWER_DELAY: Duration = Duration::from_millis(700);
@@ -60,7 +60,7 @@ async fn three_clusters_join_and_every_bad_token_is_refused_with_its_reason() {
         state_of(&east, &text(&expired["id"])).await.as_deref() == Some("expired")
     })
     .await;
-    let before = east.revision().await;
+    let before = settled_revision(&[&east, &west, &eu, &north]).await;
 
     // A gateway with a new data directory presents each of them.
     let south = Cluster::new("ap-south", "");
@@ -150,7 +150,7 @@ fn flip_last(token: &str) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_starts_again_whatever_token_it_is_given() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
-    let before = east.revision().await;
+    let before = settled_revision(&[&east, &west]).await;
     let node = west.status().await["registry"]["node"].clone();
 
     // An orchestrator repeats the command line: with a used token, or with another cluster's.
@@ -254,7 +254,7 @@ async fn a_workload_token_admits_no_gateway() {
     east.ready().await;
     let token: Value = east.token("--workload", "shop/reviews", "10m").await;
     let token = parse(&text(&token["token"]));
-    let before = east.revision().await;
+    let before = settled_revision(&[&east]).await;
     let other = Cluster::new("us-east", "");
     let config = other.config(DOMAIN, "us-east", "gateway: gw-2");
     // Unaltered, the token points to the sidecars' control port; altering its contact does not help.

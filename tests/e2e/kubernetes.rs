@@ -1,8 +1,8 @@
-//! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of one or more pairs, whose pods can be reached from here, and in which
+//! Kubernetes clusters. `ISTHMUS_TEST_KUBECONFIG` names the kubeconfig of two clusters, whose pods can be reached from here, and in which
 //! the image of the chart runs the binary of this build. Their namespaces `shop`, `books`, `mcs`, `mesh`, `bookinfo`, `pods`, `outside`, `hub`,
 //! `laptop`, `plain`, `labeled`, `mixed`, `restricted`, `isthmus-system` and `isthmus-node` are made and deleted.
 //!
-//! The clusters of a pair are joined once. Each test then takes whichever pair is free, in any order.
+//! The clusters are joined once. Tests that stay in different namespaces run at the same time, and the others alone.
 
 mod administration;
 mod bookinfo;
@@ -29,9 +29,7 @@ mod tenancy;
 
 use std::process::Stdio;
 
-use futures_util::future::select_all;
 use isthmus_tests::harness::{HANG_GUARD, wait_for, wait_until};
-use isthmus_tests::skip;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
@@ -131,7 +129,7 @@ kind: Namespace
 metadata: {name: outside}
 ";
 
-/// Two clusters that are joined, for one test at a time.
+/// Two clusters that are joined.
 struct Clusters {
     east: &'static Kubernetes,
     west: &'static Kubernetes,
@@ -142,65 +140,67 @@ struct Clusters {
     _turn: Turn,
 }
 
-/// The state of a pair while its clusters are joined.
+/// The state of the clusters while they are joined.
 struct Joined {
     dns: String,
     has_reviews: OnceCell<()>,
 }
 
-/// Two clusters, and the right to use them.
-struct Pair {
-    clusters: [Kubernetes; 2],
-    joined: Mutex<Option<&'static Joined>>,
+static JOINED: Mutex<Option<&'static Joined>> = Mutex::const_new(None);
+
+/// The part of the clusters that a test needs for itself.
+#[derive(Clone, Copy)]
+enum Scope {
+    /// Namespaces that no other test uses.
+    OwnNamespaces,
+    /// The namespaces `books`, `mesh` and `outside`, and the ingress and the list of problems of us-east.
+    CommonNamespaces,
+    /// Everything: the test changes gateways or members, or needs an idle machine.
+    Exclusive,
 }
 
-/// A pair that no other test uses while this value lives.
+/// The right to use a [`Scope`] of the clusters, while this value lives.
 struct Turn {
     clusters: &'static [Kubernetes; 2],
-    joined: MutexGuard<'static, Option<&'static Joined>>,
+    _locks: Vec<MutexGuard<'static, ()>>,
 }
 
 impl Turn {
-    /// Waits for the first pair that is free. `None`, out loud, if there are no clusters.
-    async fn take() -> Option<Self> {
-        static PAIRS: OnceCell<Vec<Pair>> = OnceCell::const_new();
-        let Ok(config) = std::env::var("ISTHMUS_TEST_KUBECONFIG") else {
-            skip("ISTHMUS_TEST_KUBECONFIG does not name Kubernetes clusters");
-            return None;
+    /// One test of each shared scope runs at a time. Two control planes leave no room for more on two cores.
+    async fn take(scope: Scope) -> Self {
+        static CLUSTERS: OnceCell<[Kubernetes; 2]> = OnceCell::const_new();
+        static LOCKS: [Mutex<()>; 3] = [const { Mutex::const_new(()) }; 3];
+        let [exclusive, common, own] = &LOCKS;
+        let locks = match scope {
+            Scope::OwnNamespaces => vec![own.lock().await],
+            Scope::CommonNamespaces => vec![common.lock().await],
+            // Exclusive tests queue among themselves first, so that they do not keep the others from overlapping.
+            Scope::Exclusive => vec![exclusive.lock().await, common.lock().await, own.lock().await],
         };
-        let turn = async |pair: &'static Pair| Self { clusters: &pair.clusters, joined: pair.joined.lock().await };
-        let pairs = PAIRS.get_or_init(|| Pair::all_in(&config)).await;
-        Some(select_all(pairs.iter().map(|pair| Box::pin(turn(pair)))).await.0)
+        Self { clusters: CLUSTERS.get_or_init(Kubernetes::first_two).await, _locks: locks }
     }
-}
 
-impl Pair {
-    /// Pairs the contexts of a kubeconfig, in the order of their names.
-    async fn all_in(config: &str) -> Vec<Self> {
-        let mut contexts = Command::new("kubectl");
-        let contexts = contexts.env("KUBECONFIG", config).args(["config", "get-contexts", "-o", "name"]).output().await;
-        let contexts = String::from_utf8(contexts.expect("kubectl is installed").stdout).expect("text");
-        let contexts: Vec<&str> = contexts.lines().collect();
-        assert!(contexts.len() >= 2, "{config} has fewer than two contexts");
-        let cluster = |context: &str| Kubernetes { config: config.to_owned(), context: context.to_owned() };
-        let pair = |contexts: &[&str; 2]| Self { clusters: contexts.map(cluster), joined: Mutex::default() };
-        contexts.as_chunks().0.iter().map(pair).collect()
+    /// Takes both clusters for a test that installs Isthmus itself.
+    async fn unjoined() -> Self {
+        let turn = Self::take(Scope::Exclusive).await;
+        *JOINED.lock().await = None;
+        turn
     }
 }
 
 impl Clusters {
-    /// `None`, out loud, if there are none.
-    async fn joined() -> Option<Self> {
-        let mut turn = Turn::take().await?;
+    async fn joined(scope: Scope) -> Self {
+        let turn = Turn::take(scope).await;
         let clusters @ [east, west] = turn.clusters;
-        if turn.joined.is_none() {
+        let mut joined = JOINED.lock().await;
+        if joined.is_none() {
             tokio::join!(east.prepare(), west.prepare());
             let dns = west.dns().await;
             joining::install(clusters).await;
-            *turn.joined = Some(Box::leak(Box::new(Joined { dns, has_reviews: OnceCell::new() })));
+            *joined = Some(Box::leak(Box::new(Joined { dns, has_reviews: OnceCell::new() })));
         }
-        let Joined { dns, has_reviews } = (*turn.joined)?;
-        Some(Self { east, west, dns, has_reviews, _turn: turn })
+        let Joined { dns, has_reviews } = joined.expect("they have joined");
+        Self { east, west, dns, has_reviews, _turn: turn }
     }
 
     /// Runs [`REVIEWS`] in both clusters, also with sidecars in us-east, and exports it from both, first from us-east. Returns its name, and its
@@ -227,6 +227,17 @@ struct Kubernetes {
 }
 
 impl Kubernetes {
+    /// The first two contexts of the kubeconfig, in the order of their names.
+    async fn first_two() -> [Self; 2] {
+        let config = std::env::var("ISTHMUS_TEST_KUBECONFIG").expect("ISTHMUS_TEST_KUBECONFIG is set");
+        let mut contexts = Command::new("kubectl");
+        let contexts =
+            contexts.env("KUBECONFIG", &config).args(["config", "get-contexts", "-o", "name"]).output().await;
+        let contexts = String::from_utf8(contexts.expect("kubectl is installed").stdout).expect("text");
+        let mut contexts = contexts.lines().map(str::to_owned);
+        [(); 2].map(|()| Self { config: config.clone(), context: contexts.next().expect("two contexts") })
+    }
+
     fn command<'a>(&self, program: &str, args: impl IntoIterator<Item = &'a str>) -> Command {
         let mut command = Command::new(program);
         command.env("KUBECONFIG", &self.config).args(["--context", &self.context]).args(args).kill_on_drop(true);

@@ -5,7 +5,6 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use isthmus_tests::harness::{HANG_GUARD, Process, Spawn, wait_for, wait_until};
-use isthmus_tests::skip;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
@@ -18,8 +17,8 @@ const BALANCER_HOST: u8 = 9;
 /// The reason that failed handshakes are counted under.
 const NO_HEADER: &str = "reason=\"proxy_header\"";
 
-/// Starts HAProxy in front of the east-west port of `cluster`. `None` if it is not installed.
-async fn balance(cluster: &Cluster, option: &str) -> Option<Process> {
+/// Starts HAProxy in front of the east-west port of `cluster`.
+async fn balance(cluster: &Cluster, option: &str) -> Process {
     let (host, to) = (cluster.host(BALANCER_HOST), cluster.at(port::EAST_WEST));
     let at = SocketAddr::from((host, port::EAST_WEST));
     let config = format!(
@@ -28,9 +27,10 @@ async fn balance(cluster: &Cluster, option: &str) -> Option<Process> {
     );
     fs::write(cluster.path("haproxy.cfg"), config).expect("written");
     let args = ["-db", "-f", "haproxy.cfg"];
-    let process = Spawn::new("haproxy", Path::new("haproxy")).args(args).start(cluster.directory()).ok()?;
+    let process =
+        Spawn::new("haproxy", Path::new("haproxy")).args(args).start(cluster.directory()).expect("it is installed");
     wait_until("HAProxy to listen", async || TcpStream::connect(at).await.is_ok()).await;
-    Some(process)
+    process
 }
 
 /// A cluster whose gateway is reached through its load balancer.
@@ -55,9 +55,7 @@ async fn is_turned_away(source: Ipv4Addr, to: SocketAddr, words: &[u8]) {
 /// A federation whose founder is reached through HAProxy.
 async fn through_haproxy(option: &str) {
     let east = behind("us-east");
-    let Some(_balancer) = balance(&east, option).await else {
-        return skip("there is no haproxy to stand before a gateway");
-    };
+    let _balancer = balance(&east, option).await;
     let mut clusters = [east, Cluster::new("us-west", "")];
     // The new cluster joins, replicates the registry, and calls through the load balancer: it knows no other address.
     federate(&mut clusters).await;
@@ -80,21 +78,22 @@ async fn through_haproxy(option: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs haproxy"]
 async fn a_gateway_is_joined_and_called_through_haproxy_with_version_1() {
     through_haproxy("send-proxy").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs haproxy"]
 async fn a_gateway_is_joined_and_called_through_haproxy_with_version_2() {
     through_haproxy("send-proxy-v2 proxy-v2-options crc32c,unique-id").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs haproxy"]
 async fn the_log_names_the_client_and_not_the_load_balancer() {
     let mut east = behind("us-east");
-    let Some(_balancer) = balance(&east, "send-proxy-v2").await else {
-        return skip("there is no haproxy to stand before a gateway");
-    };
+    let _balancer = balance(&east, "send-proxy-v2").await;
     let args = ["gateway", "--config", "gateway.yaml", "--log", "isthmus=debug"];
     east.gateway = Some(east.spawn("gateway", args));
     east.ready().await;

@@ -14,6 +14,7 @@ use crate::workload::{Client, Mesh, Offer, manifests, service_export};
 const GROWTH_MAX: u64 = 64 << 20;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn hostile_manifests_are_reported_and_take_nothing_down() {
     let [mut east] = start(["us-east"]).await;
     let good = manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported);

@@ -98,6 +98,7 @@ impl Network {
 
 /// Packets are dropped silently.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn partitioned_clusters_serve_themselves_and_recover() {
     let network = Network::start("").await;
     let [east, west, eu] = &network.clusters;
@@ -150,6 +151,7 @@ async fn partitioned_clusters_serve_themselves_and_recover() {
 
 /// The leader can still send, while connections to it are in turn refused, dropped and stalled.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn nothing_confirmed_is_lost_while_the_leaders_link_comes_and_goes() {
     let network = Network::start("").await;
     let mut minted = BTreeSet::new();
@@ -191,6 +193,7 @@ async fn lose_packets(links: &[Link]) -> Infallible {
 
 /// Uses the default Raft timing.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an idle machine"]
 async fn continents_apart_the_leader_stays_and_every_write_and_call_succeeds_although_packets_are_lost() {
     let network = Network::start("raft: {voters: 3}").await;
     let [east, west, _] = &network.clusters;

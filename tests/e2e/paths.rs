@@ -11,7 +11,6 @@ mod way_out;
 use std::fs;
 
 use isthmus_tests::harness::{wait_for, wait_until};
-use isthmus_tests::skip;
 use isthmus_tests::wan::RoutedWan;
 use serde_json::Value;
 
@@ -21,10 +20,8 @@ use crate::workload::{Client, Mesh, Offer, Workload, call};
 /// Lets the test call a sidecar from the router.
 const FROM_ROUTER: &str = "outbound_sources: [10.79.0.0/16]\n";
 
-fn network(sites: u8) -> Option<RoutedWan> {
-    RoutedWan::enter(sites)
-        .map_err(|why| skip(format!("a network of namespaces needs root, ip and iptables: {why}")))
-        .ok()
+fn network(sites: u8) -> RoutedWan {
+    RoutedWan::enter(sites).expect("network namespaces")
 }
 
 /// Starts the founder, `us-east`, at site 0.

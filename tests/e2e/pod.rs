@@ -4,12 +4,11 @@ use std::fs;
 use std::net::SocketAddr;
 
 use isthmus_tests::harness::{Netns, Process, http, wait_for, wait_until};
-use isthmus_tests::skip;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::federation::{Cluster, binary, host, port, start, text};
-use crate::redirect::{application, namespace};
+use crate::redirect::application;
 use crate::workload::{Client, HTTP, Mesh, Offer, manifests};
 
 /// The addresses of the pod and of its node, in both families.
@@ -25,9 +24,9 @@ struct Pod {
 }
 
 impl Pod {
-    async fn new() -> Option<Self> {
-        let made = namespace("pod").and_then(|own| Ok((own, Netns::new("node")?)));
-        let (own, node) = made.map_err(|reason| skip(format!("a pod needs root, ip and nft: {reason}"))).ok()?;
+    async fn new() -> Self {
+        let (own, node) =
+            (Netns::new("pod").expect("a network namespace"), Netns::new("node").expect("a network namespace"));
         let run = |netns: &Netns, script: String| netns.run("sh", &["-ec", &script]).expect("a network");
         let link = |[v4, v6]: [&str; 2]| {
             format!("ip addr add {v4}/24 dev eth0; ip addr add {v6}/64 dev eth0 nodad; ip link set eth0 up")
@@ -38,7 +37,7 @@ impl Pod {
         let mut cluster = Cluster::new("us-east", "found: true").within(own.name());
         cluster.start(None);
         cluster.process().wait_for_output("founded the federation").await;
-        Some(Self { cluster, own, node })
+        Self { cluster, own, node }
     }
 
     /// Starts a sidecar that waits for its node's agent.
@@ -75,8 +74,9 @@ fn get(address: &str, port: u16, target: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, iptables, nft, curl, IPv6"]
 async fn a_sidecar_starts_only_after_the_rules_and_notices_translated_addresses() {
-    let Some(pod) = Pod::new().await else { return };
+    let pod = Pod::new().await;
     let mut sidecar = pod.sidecar().await;
     sidecar.wait_for_output("waiting until the node's agent").await;
     assert!(!pod.is_ready());
@@ -97,8 +97,9 @@ async fn a_sidecar_starts_only_after_the_rules_and_notices_translated_addresses(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, iptables, nft, curl, IPv6"]
 async fn both_address_families_pass_the_sidecar() {
-    let Some(pod @ Pod { cluster, own, node }) = &Pod::new().await else { return };
+    let pod @ Pod { cluster, own, node } = &Pod::new().await;
     // The Service lists only the pod's second address.
     let service = manifests("reviews", &[POD[0].parse().expect("valid")], Mesh::Sidecar, Offer::Exported);
     cluster.write("reviews.yaml", &service.replace("IPv4", "IPv6").replace(POD[0], POD[1]));

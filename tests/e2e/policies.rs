@@ -27,7 +27,7 @@ async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
         let url = format!("http://{}:{HTTP}{path}", host("reviews"));
         http::get_via_proxy(ways[way], &url).await.expect("an answer").status
     };
-    let allow_all = policy("ALLOW", "{}");
+    // Each row expects other statuses than the one before, so that they show its own policy.
     for (policy, path, expected) in [
         (policy("DENY", "{to: [{operation: {paths: [/admin/*]}}]}"), "/admin/x", [403, 403, 403]),
         // Near and far productpage; the gateway has no namespace.
@@ -51,14 +51,12 @@ async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
         ),
         // An unsupported condition matches no caller in ALLOW, and every caller in DENY.
         (policy("ALLOW", "{when: [{key: experimental.x, values: [a]}]}"), "/", [403, 403, 403]),
+        (policy("ALLOW", "{}"), "/", [200, 200, 200]),
         (policy("DENY", "{when: [{key: experimental.x, values: [a]}]}"), "/", [403, 403, 403]),
     ] {
         let statuses = async || [status(0, path).await, status(1, path).await, status(2, path).await];
-        // Otherwise the statuses of the last policy could pass for those of this one.
-        for (policy, expected) in [(&allow_all, [200; 3]), (&policy, expected)] {
-            east.write("policy.yaml", policy);
-            wait_and_confirm(&format!("{expected:?} with {policy}"), &statuses, |seen| *seen == expected).await;
-        }
+        east.write("policy.yaml", &policy);
+        wait_and_confirm(&format!("{expected:?} with {policy}"), statuses, |seen| *seen == expected).await;
     }
     assert_eq!(east.status().await["problems"], 1, "the condition is reported");
     east.remove("policy.yaml");

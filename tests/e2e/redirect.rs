@@ -4,8 +4,7 @@
 
 use std::path::Path;
 
-use isthmus_tests::harness::{Netns, Spawn, wait_for};
-use isthmus_tests::skip;
+use isthmus_tests::harness::{Netns, Spawn, wait_and_confirm, wait_for};
 
 use crate::federation::{Cluster, host};
 use crate::workload::{HTTP, INBOUND, Mesh, OUTBOUND, Offer, TCP, manifests, sidecar};
@@ -14,15 +13,6 @@ use crate::workload::{HTTP, INBOUND, Mesh, OUTBOUND, Offer, TCP, manifests, side
 /// would loop.
 const APPLICATION: &str = "65534";
 const SIDECAR: &str = "0";
-
-/// Creates a namespace that supports packet filter rules and a separate application user, or returns why it cannot.
-pub(crate) fn namespace(name: &str) -> Result<Netns, String> {
-    let netns = Netns::new(name)?;
-    netns.run("iptables", &["-t", "nat", "-L", "-n"])?;
-    netns.run("nft", &["list", "ruleset"])?;
-    application(&netns, "true")?;
-    Ok(netns)
-}
 
 /// Redirects connections to `destinations`, except those of the user `sidecar`, to the sidecar.
 pub(crate) fn redirect(netns: &Netns, destinations: &str, sidecar: &str) {
@@ -37,11 +27,9 @@ pub(crate) fn application(netns: &Netns, script: &str) -> Result<String, String>
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, iptables, nft, curl"]
 async fn a_redirected_connection_reaches_the_service_of_its_original_destination() {
-    let netns = match namespace("redirect") {
-        Ok(netns) => netns,
-        Err(reason) => return skip(format!("transparent redirection needs root, ip, iptables and nft: {reason}")),
-    };
+    let netns = Netns::new("redirect").expect("a network namespace");
     // Everything is inside: gateway, sidecars, application.
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     east.start(None);
@@ -102,11 +90,9 @@ async fn a_redirected_connection_reaches_the_service_of_its_original_destination
 
 /// A client without a sidecar sends plaintext to the application's port.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, iptables, nft, curl"]
 async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
-    let netns = match namespace("clear") {
-        Ok(netns) => netns,
-        Err(reason) => return skip(format!("transparent redirection needs root, ip and iptables: {reason}")),
-    };
+    let netns = Netns::new("clear").expect("a network namespace");
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     east.start(None);
     east.process().wait_for_output("founded the federation").await;
@@ -152,11 +138,9 @@ async fn plaintext_is_accepted_only_if_the_workload_permits_it() {
         let strict = "apiVersion: security.istio.io/v1\nkind: PeerAuthentication\n\
                       metadata: {name: default, namespace: shop}\nspec: {mtls: {mode: STRICT}}\n";
         east.write("strict.yaml", strict);
-        wait_for("clients without an identity to be refused", async || {
-            let refused = application(&netns, &requests).is_ok_and(|answer| answer.starts_with("HTTP/1.1 403"));
-            (refused && application(&netns, &greeting).unwrap_or_default().trim().is_empty()).then_some(())
-        })
-        .await;
+        let answers = async || [&requests, &greeting].map(|script| application(&netns, script).unwrap_or_default());
+        let are_refusals = |[http, tcp]: &[String; 2]| http.starts_with("HTTP/1.1 403") && tcp.trim().is_empty();
+        wait_and_confirm("clients without an identity to be refused", answers, are_refusals).await;
         east.remove("strict.yaml");
     }
 }

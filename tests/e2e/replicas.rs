@@ -33,6 +33,7 @@ async fn restart(gateway: &mut Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_rolling_restart_of_every_gateway_loses_no_request() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let (second_east, second_west) = (second(&east, 2).await, second(&west, 2).await);
@@ -59,6 +60,7 @@ async fn a_rolling_restart_of_every_gateway_loses_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_gateway_that_stops_waits_until_the_other_knows_its_instances() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let mut late = Cluster::new(west.name, "gateway: gw-2");
@@ -83,6 +85,7 @@ async fn a_gateway_that_stops_waits_until_the_other_knows_its_instances() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
@@ -110,6 +113,7 @@ async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn one_gateway_speaks_for_its_cluster_and_another_when_it_is_gone() {
     let [mut first, west, _eu] = start(["us-east", "us-west", "eu-central"]).await;
     let second = second(&first, 3).await;

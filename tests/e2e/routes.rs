@@ -118,6 +118,7 @@ async fn rate(proxy: SocketAddr, unit: &str) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs an idle machine"]
 async fn a_global_limit_counts_the_calls_of_all_clusters() {
     let [mut east, west] = start(["us-east", "us-west"]).await;
     let _instances = [Workload::exported(&east, "reviews", 20).await, Workload::exported(&west, "reviews", 20).await];

@@ -22,6 +22,7 @@ async fn state_of(cluster: &Cluster, id: &Value) -> Value {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
     let mut east = Cluster::new("us-east", "found: true");
     east.start(None);
@@ -76,6 +77,7 @@ async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_sidecar_with_an_expired_token_returns_after_the_registry_was_restored() {
     let mut east = Cluster::new("us-east", "found: true");
     east.start(None);

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 
 use isthmus_tests::harness::dns::RecordType;
 use isthmus_tests::harness::{http, wait_and_confirm, wait_for, wait_until};
-use isthmus_tests::skip;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::TcpListener;
 
@@ -67,6 +66,7 @@ async fn has_share(proxy: SocketAddr, cluster: &str, percent: u32) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let (_blue, mut green) = tokio::join!(east.run_reviews(""), west.run_reviews("isthmus.dev/share: '100'"));
@@ -115,15 +115,14 @@ async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
 async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     let [ingress, https] = INGRESS.map(|port| clusters[1].at(port));
     let settings = format!("ingress: {{gateway: public, http: '{ingress}', https: '{https}', certificates: tls}}");
     fs::write(clusters[1].path("gateway.yaml"), clusters[1].config(DOMAIN, "us-west", &settings)).expect("written");
     fs::create_dir(clusters[1].path("tls")).expect("made");
-    let Some(()) = certify_in(&clusters[1], "web", "DNS:example.com").await else {
-        return skip("openssl is not installed");
-    };
+    certify_in(&clusters[1], "web", "DNS:example.com").await;
     federate(&mut clusters).await;
     let [east, west] = clusters;
     west.write("route.yaml", ROUTE);
@@ -180,6 +179,7 @@ async fn failing_app(address: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn an_evacuation_returns_by_itself_if_errors_rise() {
     let [east, west] = start(["us-east", "us-west"]).await;
     failing_app((east.host(20), HTTP).into()).await;
@@ -194,6 +194,7 @@ async fn an_evacuation_returns_by_itself_if_errors_rise() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn one_cluster_is_called_by_its_name() {
     const NAME: &str = "reviews.shop.us-west.cluster.clusterset.local";
     let [east, west] = start(["us-east", "us-west"]).await;

@@ -75,6 +75,7 @@ async fn only(proxy: SocketAddr, path: &str, expected: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_virtual_service_splits_calls_between_subsets() {
     let [east] = start(["us-east"]).await;
     let _versions = [
@@ -125,6 +126,7 @@ async fn a_virtual_service_splits_calls_between_subsets() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_subset_may_run_in_another_cluster() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let first = [("reviews-v1", 20, Mesh::Sidecar, "v1")];

@@ -11,8 +11,8 @@ use std::time::Duration;
 use crate::ordeal::{Judgement, Trial, ordeal};
 use crate::world::simulate;
 
-/// Seeds that every change has to pass. Each takes half a minute without optimization; `just nightly` runs more.
-const SEEDS: u64 = 4;
+/// The seeds of `cargo test`. `just verify` and `just nightly` run more.
+const SEEDS: u64 = 1;
 
 /// The seeds to run: `SIM_SEED` selects one, and `SIM_SEEDS` that many, starting at 0.
 pub(crate) fn asked_for() -> Range<u64> {

@@ -25,7 +25,7 @@ mod wait;
 pub use loopback::Loopback;
 pub use memory::{anonymous, peak, resident};
 pub use netns::Netns;
-pub use process::{Process, Spawn, isthmus};
+pub use process::{Process, Spawn, direct_command, isthmus};
 pub use wait::{HANG_GUARD, pace_clock, wait_and_confirm, wait_for, wait_until};
 
 #[cfg(test)]

@@ -2,7 +2,7 @@
 //!
 //! [`wan`] adds latency and faults between clusters, [`harness`] runs the real binaries on addresses of their own,
 //! [`bench`] measures them, and [`hostile`] has the input that they must withstand. Only networks of namespaces need
-//! privileges, so that the whole suite runs wherever the code builds (on Linux: the harness relies on the whole of
+//! privileges. The rest runs wherever the code builds (on Linux: the harness relies on the whole of
 //! 127.0.0.0/8 being local). The kit deliberately depends on no crate under test, so that a client here cannot share a
 //! bug with the server there.
 
@@ -11,7 +11,4 @@ pub mod harness;
 pub mod history;
 pub mod hostile;
 pub mod plugins;
-mod skip;
 pub mod wan;
-
-pub use skip::skip;

@@ -1,36 +1,29 @@
 //! Compiles the plug-ins of `tests/plugins`, which run in WebAssembly.
 
-use std::env;
 use std::path::{Path, PathBuf};
 use std::process::Command;
-use std::sync::OnceLock;
-
-use crate::skip;
+use std::sync::LazyLock;
+use std::{env, io};
 
 const TARGET: &str = "wasm32-unknown-unknown";
 /// The variable that names a `cargo` that can compile to WebAssembly, if the one that runs the tests cannot.
 const CARGO: &str = "ISTHMUS_TEST_WASM_CARGO";
 
-/// Returns the directory with the compiled plug-ins. Prints a skip message and returns `None` if no WebAssembly
-/// compiler is installed.
+/// Returns the directory with the compiled plug-ins.
 ///
 /// # Panics
 /// When a plug-in does not compile.
-pub fn compiled() -> Option<&'static Path> {
-    static COMPILED: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let compiled = COMPILED.get_or_init(compile).as_deref();
-    if compiled.is_none() {
-        skip(format!("no compiler for WebAssembly: `rustup target add {TARGET}`, or name a cargo in {CARGO}"));
-    }
-    compiled
+pub fn compiled() -> &'static Path {
+    static COMPILED: LazyLock<PathBuf> = LazyLock::new(|| compile().expect("plug-ins"));
+    &COMPILED
 }
 
-fn compile() -> Option<PathBuf> {
-    let cargo = match env::var_os(CARGO) {
-        Some(cargo) => PathBuf::from(cargo),
-        None if has_target() => env::var_os("CARGO").unwrap_or_else(|| "cargo".into()).into(),
-        None => return None,
-    };
+/// Compiles the plug-ins, and returns their directory.
+///
+/// # Errors
+/// When they do not compile, as without a compiler for WebAssembly.
+pub fn compile() -> io::Result<PathBuf> {
+    let cargo = PathBuf::from(env::var_os(CARGO).or_else(|| env::var_os("CARGO")).unwrap_or_else(|| "cargo".into()));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("plugins");
     let target = Path::new(env!("CARGO_MANIFEST_DIR")).join("../target/plugins");
     let target = env::var_os("CARGO_TARGET_DIR").map_or(target, |target| PathBuf::from(target).join("plugins"));
@@ -47,13 +40,10 @@ fn compile() -> Option<PathBuf> {
         .args(["build", "--release", "--locked", "--examples", "--target", TARGET, "--target-dir"])
         .arg(&target)
         .current_dir(source)
-        .status()
-        .expect("cargo runs");
-    assert!(built.success(), "the plug-ins do not compile");
-    Some(target.join(TARGET).join("release/examples"))
-}
-
-fn has_target() -> bool {
-    let libdir = Command::new("rustc").args(["--print", "target-libdir", "--target", TARGET]).output();
-    libdir.is_ok_and(|libdir| Path::new(String::from_utf8_lossy(&libdir.stdout).trim()).exists())
+        .status()?;
+    if !built.success() {
+        let remedy = format!("the plug-ins do not compile: `rustup target add {TARGET}`, or name a cargo in {CARGO}");
+        return Err(io::Error::other(remedy));
+    }
+    Ok(target.join(TARGET).join("release/examples"))
 }

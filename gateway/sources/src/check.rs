@@ -183,10 +183,9 @@ mod tests {
     /// Checks the manual's claims about the examples that Istio, the Gateway API and the MCS API publish. The examples
     /// are not part of this repository.
     #[test]
+    #[ignore = "needs sample manifests"]
     fn examples_of_other_projects_are_followed_as_documented() {
-        let Some(bookinfo) = std::env::var_os("ISTHMUS_TEST_BOOKINFO") else {
-            return isthmus_tests::skip("ISTHMUS_TEST_BOOKINFO does not name a manifest");
-        };
+        let bookinfo = std::env::var_os("ISTHMUS_TEST_BOOKINFO").expect("ISTHMUS_TEST_BOOKINFO is set");
         let examples = Path::new(&bookinfo).ancestors().nth(4).expect("a directory of examples");
         let manual = include_str!("../../../docs/reference/istio.md");
         let (_, table) = manual.split_once("## Examples of other projects").expect("a section");

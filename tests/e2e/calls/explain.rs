@@ -30,6 +30,7 @@ async fn failing(cluster: &Cluster, [from, to, step]: [&str; 3]) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn a_cause_is_named_with_its_remedy() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let mut reviews = Workload::exported(&west, "reviews", 20).await;

@@ -5,7 +5,6 @@ use std::net::SocketAddr;
 use std::process::Stdio;
 
 use isthmus_tests::harness::{http, wait_until};
-use isthmus_tests::skip;
 use tokio::io::AsyncWriteExt;
 use tokio::process::Command;
 
@@ -55,6 +54,7 @@ async fn kialis(address: SocketAddr, reporter: &str, name: &str) -> BTreeSet<(Ve
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, promtool"]
 async fn both_ends_report_a_call_with_the_same_labels() {
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     federate(&mut clusters).await;
@@ -132,14 +132,10 @@ async fn assert_documented(address: SocketAddr) {
 
 /// Lints the metrics with promtool, which wants seconds where Istio has milliseconds.
 async fn lint(address: SocketAddr) {
-    let Some(scraped) = run("curl", &["-s", &format!("http://{address}/metrics")]).await else {
-        return skip("curl is not installed");
-    };
+    let scraped = run("curl", &["-s", &format!("http://{address}/metrics")]).await.expect("curl is installed");
     let mut promtool = Command::new("promtool");
     promtool.args(["check", "metrics"]).stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
-    let Ok(mut running) = promtool.spawn() else {
-        return skip("promtool is not installed");
-    };
+    let mut running = promtool.spawn().expect("promtool is installed");
     let mut stdin = running.stdin.take().expect("piped");
     stdin.write_all(&scraped.stdout).await.expect("written");
     drop(stdin);

@@ -17,8 +17,9 @@ const QUERIES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/queries"
 const PORT: u16 = 9090;
 
 #[test]
+#[ignore = "needs promtool"]
 fn every_alert_fires_when_it_should() {
-    let Some([promtool]) = installed(["promtool"], "apt-get install prometheus") else { return };
+    let [promtool] = installed(["promtool"]);
     let tests = Path::new(FILES).join("prometheus/tests.yaml");
     let output = Command::new(promtool).args(["test", "rules"]).arg(&tests).output().expect("it runs");
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
@@ -73,8 +74,9 @@ async fn found(prometheus: SocketAddr, query: &str) -> Vec<Value> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs prometheus"]
 async fn dashboards_and_other_tools_find_data() {
-    let Some([prometheus]) = installed(["prometheus"], "apt-get install prometheus") else { return };
+    let [prometheus] = installed(["prometheus"]);
     let mut clusters = [Cluster::new("us-east", ""), Cluster::new("us-west", "")];
     let founder = &clusters[0];
     let extra = format!("found: true\nprometheus: {{url: \"http://{}:{PORT}\"}}", founder.host(9));

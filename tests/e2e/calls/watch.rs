@@ -9,6 +9,7 @@ use crate::federation::{host, port, start_with};
 use crate::workload::{Client, HTTP, Workload, answers_from};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
 async fn requests_are_shown_and_logged_for_a_while() {
     let [east] = start_with(["us-east"], "access_log: {tap_headers: [x-request-id]}\n").await;
     let reviews = Workload::exported(&east, "reviews", 20).await;

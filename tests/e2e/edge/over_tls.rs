@@ -40,6 +40,7 @@ fn application(cluster: &Cluster, number: u8) -> Process {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl, python3"]
 async fn an_application_may_speak_tls_itself() {
     let certified = rcgen::generate_simple_self_signed(["app.shop.localhost".to_owned()]).expect("a certificate");
     let authority = pem("CERTIFICATE", certified.cert.der());

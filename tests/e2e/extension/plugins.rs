@@ -68,8 +68,9 @@ fn judge() -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Rust for WebAssembly, envoy"]
 async fn a_plugin_behaves_as_in_envoy() {
-    let Some(plugins) = compiled() else { return };
+    let plugins = compiled();
     let shop = open(plugins).await;
     let judge = format!(r#"{{"upstream":"{}","host":"{}"}}"#, judge(), host("judge"));
     let long = "a long body ".repeat(20_000);
@@ -84,14 +85,12 @@ async fn a_plugin_behaves_as_in_envoy() {
         let directory = tempfile::tempdir().expect("a directory");
         let file = plugins.join(format!("{program}.wasm"));
         let service = upstream(&self::judge(), shop.east.host(JUDGE), "");
-        let envoy = envoy(directory.path(), &shop.east, &filter(&file, configuration), &service).await;
+        let (_envoy, to_envoy) = envoy(directory.path(), &shop.east, &filter(&file, configuration), &service).await;
         shop.plug("tested", program, &format!("  pluginConfig: {configuration}\n")).await;
         for (target, header, body) in requests {
             let ours = ask(shop.client.outbound(), target.0.clone(), target.1, header, body).await;
-            if let Some((_, address)) = &envoy {
-                let theirs = ask(*address, target.0.clone(), target.1, header, body).await;
-                assert_eq!(ours, theirs, "{program}: {target:?} {header:?}");
-            }
+            let theirs = ask(to_envoy, target.0.clone(), target.1, header, body).await;
+            assert_eq!(ours, theirs, "{program}: {target:?} {header:?}");
             let marks = ["x-judge", "GET /A", "POST /B"];
             let is_changed = !ours.headers.is_empty() || marks.iter().any(|mark| ours.body.contains(mark));
             assert!(is_changed, "{program} has an effect: {ours:?}");
@@ -100,8 +99,9 @@ async fn a_plugin_behaves_as_in_envoy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Rust for WebAssembly"]
 async fn a_plugin_that_fails_harms_no_other_request() {
-    let Some(plugins) = compiled() else { return };
+    let plugins = compiled();
     let shop = open(plugins).await;
     let to = shop.client.outbound();
     shop.plug("other", "headers", "").await;
@@ -165,8 +165,9 @@ fn kill_plugins(sidecar: &Process) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Rust for WebAssembly"]
 async fn a_new_version_takes_over_without_a_lost_request() {
-    let Some(plugins) = compiled() else { return };
+    let plugins = compiled();
     let shop = open(plugins).await;
     let to = shop.client.outbound();
     shop.plug("tested", "headers", "").await;

@@ -118,6 +118,7 @@ fn filter(fail_open: bool) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs envoy"]
 async fn a_processor_behaves_as_in_envoy() {
     const HTTP2: &str = ", typed_extension_protocol_options: {envoy.extensions.upstreams.http.v3.HttpProtocolOptions: \
                          {\"@type\": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions, \
@@ -131,7 +132,7 @@ async fn a_processor_behaves_as_in_envoy() {
     let to = shop.client.outbound();
     for fail_open in [false, true] {
         let directory = tempfile::tempdir().expect("a directory");
-        let envoy =
+        let (_envoy, to_envoy) =
             envoy(directory.path(), &shop.east, &filter(fail_open), &upstream("labels", processor, HTTP2)).await;
         shop.east.write("policy.yaml", &policy(fail_open));
         let failed = if fail_open { 200 } else { 500 };
@@ -159,10 +160,8 @@ async fn a_processor_behaves_as_in_envoy() {
                 ours.body.clear();
             }
             assert_eq!(ours, expected, "{target:?}, failOpen {fail_open}");
-            if let Some((_, address)) = &envoy {
-                let theirs = ask(*address, target.0.clone(), target.1, ("x-a", "b"), body).await;
-                assert_eq!(theirs, expected, "{target:?}, failOpen {fail_open}, in Envoy");
-            }
+            let theirs = ask(to_envoy, target.0.clone(), target.1, ("x-a", "b"), body).await;
+            assert_eq!(theirs, expected, "{target:?}, failOpen {fail_open}, in Envoy");
         }
     }
 }

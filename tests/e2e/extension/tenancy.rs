@@ -52,8 +52,9 @@ async fn mirror(address: SocketAddr) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Rust for WebAssembly"]
 async fn no_request_passes_a_plugin_as_bytes() {
-    let Some(plugins) = compiled() else { return };
+    let plugins = compiled();
     let shop = open(plugins).await;
     mirror((shop.east.host(ECHO), TCP).into()).await;
     let declared = manifests("echo", &[shop.east.host(ECHO)], Mesh::Sidecar, Offer::Exported);
@@ -87,8 +88,9 @@ async fn no_request_passes_a_plugin_as_bytes() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Rust for WebAssembly"]
 async fn a_plugin_forges_neither_a_length_nor_a_line_of_the_log() {
-    let Some(plugins) = compiled() else { return };
+    let plugins = compiled();
     let shop = open(plugins).await;
     shop.plug("tested", "hostile", "").await;
     let (authority, body) = (format!("{}:{HTTP}", host("echo")), "x".repeat(500_000));
@@ -105,8 +107,9 @@ async fn a_plugin_forges_neither_a_length_nor_a_line_of_the_log() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Rust for WebAssembly, openssl"]
 async fn a_plugin_of_a_gateway_sees_no_call_from_another_cluster() {
-    let Some(plugins) = compiled() else { return };
+    let plugins = compiled();
     let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
     let (east, ingress) = (&clusters[0], clusters[0].at(8080));
     let config = fs::read_to_string(east.path("gateway.yaml")).expect("written");
@@ -115,9 +118,7 @@ async fn a_plugin_of_a_gateway_sees_no_call_from_another_cluster() {
         "{config}ingress: {{gateway: public, http: '{ingress}', https: '{https}', certificates: tls}}\nplugins: {plugins}\n"
     );
     fs::create_dir(east.path("tls")).expect("a directory");
-    let Some(()) = certify_in(east, "a", "DNS:shop.example.com").await else {
-        return isthmus_tests::skip("certificates need openssl");
-    };
+    certify_in(east, "a", "DNS:shop.example.com").await;
     fs::write(east.path("gateway.yaml"), config).expect("written");
     federate(&mut clusters).await;
     let [east, west] = &clusters;

@@ -3,10 +3,9 @@
 
 use std::ffi::OsString;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::{Path, PathBuf};
+use std::path::Path;
 
 use isthmus_tests::harness::{Process, Spawn, wait_until};
-use isthmus_tests::skip;
 
 use super::{Pair, Port, beside, installed, run};
 use crate::federation::host;
@@ -60,16 +59,6 @@ pub(super) async fn failing(
     (failing, printed)
 }
 
-/// Returns the path of Ruby, if it has gRPC's library.
-pub(super) async fn ruby_with_grpc() -> Option<PathBuf> {
-    let [ruby] = installed(["ruby"], "apt-get install ruby-grpc")?;
-    if !run(&ruby, ["-e", "require 'grpc'"], &[]).await.success {
-        skip("gRPC's library for Ruby is not there: apt-get install ruby-grpc");
-        return None;
-    }
-    Some(ruby)
-}
-
 pub(super) fn start_server(ruby: &Path, directory: &Path, address: Ipv4Addr) -> Process {
     let server = [beside("grpc_server.rb").into_os_string(), "--port".into(), PORT.to_string().into()];
     let server = Spawn::new("grpc-server", ruby).args(server).env("ADDRESS", address.to_string());
@@ -77,8 +66,9 @@ pub(super) fn start_server(ruby: &Path, directory: &Path, address: Ipv4Addr) -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs gRPC for Ruby"]
 async fn grpc_passes_its_own_interoperability_tests() {
-    let Some(ruby) = ruby_with_grpc().await else { return };
+    let [ruby] = installed(["ruby"]);
     let pair =
         Pair::run("interop", &[Port::new("grpc", PORT)], |directory, address| start_server(&ruby, directory, address))
             .await;

@@ -98,8 +98,9 @@ impl Way {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, nginx"]
 async fn the_mesh_is_transparent_to_curl_and_nginx() {
-    let Some([curl, nginx]) = installed(["curl", "nginx"], "apt-get install curl nginx-light") else { return };
+    let [curl, nginx] = installed(["curl", "nginx"]);
     let pair = Pair::run(WEB, &PORTS, |directory, address| nginx::start(&nginx, directory, address, "")).await;
     for way in ways(&curl, &pair) {
         reads(&way).await;

@@ -21,9 +21,9 @@ const PAGE: &str = "page";
 const BIG: &str = "big";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs nghttp, h2load, nghttpd"]
 async fn nghttp2_completes_every_stream() {
-    let how = "apt-get install nghttp2-client nghttp2-server";
-    let Some([nghttp, h2load, nghttpd]) = installed(["nghttp", "h2load", "nghttpd"], how) else { return };
+    let [nghttp, h2load, nghttpd] = installed(["nghttp", "h2load", "nghttpd"]);
     let pair = Pair::run(SERVICE, &[Port::new("http2-files", PORT)], |directory, address| {
         let files = directory.join("files");
         fs::create_dir(&files).expect("a directory");
@@ -77,10 +77,9 @@ async fn all_succeed(h2load: &Path, at: SocketAddr, requests: u32, args: &[&str]
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs h2load, nginx"]
 async fn no_request_fails_when_the_server_ends_its_connections_after_every_few() {
-    let Some([h2load, nginx]) = installed(["h2load", "nginx"], "apt-get install nghttp2-client nginx-light") else {
-        return;
-    };
+    let [h2load, nginx] = installed(["h2load", "nginx"]);
     let few = "keepalive_requests 20;";
     let start = |directory: &Path, address| nginx::start(&nginx, directory, address, few);
     let pair = Pair::run(nginx::WEB, &nginx::PORTS, start).await;

@@ -7,16 +7,15 @@ use isthmus_tests::harness::Spawn;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::TcpStream;
 
-use super::grpc::{PORT, failing, ruby_with_grpc, start_server};
+use super::grpc::{PORT, failing, start_server};
 use super::{Pair, Port, installed, run, url};
 use crate::federation::host;
 use crate::istio::{app, certify_app, curl, until};
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs gRPC for Ruby, curl"]
 async fn a_grpc_server_may_be_behind_ports_named_http_and_grpc_web() {
-    let Some((ruby, [curl_program])) = ruby_with_grpc().await.zip(installed(["curl"], "apt-get install curl")) else {
-        return;
-    };
+    let [ruby, curl_program] = installed(["ruby", "curl"]);
     let ports = [Port::new("http", PORT), Port { name: "grpc-web", number: 80, at: PORT }];
     let pair = Pair::run("interop", &ports, |directory, address| start_server(&ruby, directory, address)).await;
     let cases = ["empty_unary", "large_unary", "ping_pong", "status_code_and_message", "custom_metadata"];
@@ -46,6 +45,7 @@ async fn a_grpc_server_may_be_behind_ports_named_http_and_grpc_web() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, python3"]
 async fn names_keep_their_spelling_and_an_http1_server_may_be_behind_any_name() {
     let ports = [Port::new("http", 9080), Port { name: "http2", number: 80, at: 9080 }];
     let pair =
@@ -62,6 +62,7 @@ async fn names_keep_their_spelling_and_an_http1_server_may_be_behind_any_name() 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn tls_passes_a_port_named_http_and_hides_no_request() {
     let keys = tempfile::tempdir().expect("a directory");
     certify_app(keys.path(), &format!("DNS:{}", host("secure"))).await;
@@ -89,8 +90,9 @@ async fn tls_passes_a_port_named_http_and_hides_no_request() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3, squid"]
 async fn a_forward_proxy_gets_what_clients_send_for_others() {
-    let Some([squid]) = installed(["squid"], "apt-get install squid") else { return };
+    let [squid] = installed(["squid"]);
     let pair = Pair::run("squid", &[Port::new("http", 8080)], |directory, address| {
         let config = format!(
             "http_port {address}:8080\nacl login req_header Proxy-Authorization YW5uOnNlY3JldA\nacl near dst 127.0.0.0/8\n\

@@ -3,7 +3,6 @@
 use std::ffi::OsString;
 
 use isthmus_tests::harness::{Spawn, wait_until};
-use isthmus_tests::skip;
 
 use super::{FROM_PYPI, Pair, Port, beside, run, url};
 use crate::federation::host;
@@ -14,12 +13,9 @@ const PORT: u16 = 9080;
 const THROUGH: &str = "all as it should be";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Python packages"]
 async fn the_mesh_is_transparent_to_websockets() {
     let python = FROM_PYPI.join("python");
-    if !python.is_file() {
-        let (at, install) = (python.display(), "python3 -m venv target/interop, then its pip install websockets");
-        return skip(format!("{at} is not there: {install}"));
-    }
     let pair = Pair::run(SERVICE, &[Port::new("http", PORT)], |directory, address| {
         let args =
             [beside("websocket_server.py").into_os_string(), address.to_string().into(), PORT.to_string().into()];

@@ -3,12 +3,10 @@
 use std::path::Path;
 
 use isthmus_tests::harness::{Netns, Process, Spawn};
-use isthmus_tests::skip;
 
 use super::{app_arguments, certify_app, object, until};
 use crate::federation::{Cluster, host};
-use crate::interop::installed;
-use crate::redirect::{application, namespace, redirect};
+use crate::redirect::{application, redirect};
 use crate::workload::{HTTP, INBOUND, Mesh, OUTBOUND, Offer, SIDECAR_STATUS, manifests, sidecar};
 
 /// The address that DNS would give for the host. It serves plaintext on port 80, HTTP/2 on 82, and TLS on 443.
@@ -87,12 +85,9 @@ fn cases() -> Vec<(String, String, &'static str)> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root, ip, iptables, nft, curl, openssl, python3, nghttpd"]
 async fn rules_for_external_hosts_apply_whatever_the_outbound_policy() {
-    let netns = match namespace("external") {
-        Ok(netns) => netns,
-        Err(reason) => return skip(format!("transparent redirection needs root, ip, iptables and nft: {reason}")),
-    };
-    let Some(_) = installed(["nghttpd"], "apt-get install nghttp2-server") else { return };
+    let netns = Netns::new("external").expect("a network namespace");
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     certify_app(east.directory(), "DNS:api.example.com").await;
     east.start(None);

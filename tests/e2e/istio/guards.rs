@@ -35,6 +35,7 @@ impl Shop {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn another_clusters_gateway_is_believed_only_if_it_is_listed() {
     for (settings, [allowed, not_denied]) in [("", [" 403 "; 2]), ("trusted_clusters: [us-west]", [" 200 "; 2])] {
         let shop = Shop::open(settings).await;
@@ -53,6 +54,7 @@ async fn another_clusters_gateway_is_believed_only_if_it_is_listed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn a_virtual_service_publishes_another_namespaces_service_only_with_a_grant() {
     let shop = Shop::open("trusted_namespaces: [platform]").await;
     let route = |namespace: &str| {
@@ -76,6 +78,7 @@ async fn a_virtual_service_publishes_another_namespaces_service_only_with_a_gran
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn policies_of_a_service_hold_at_its_ports_and_those_of_a_waypoint_are_a_layer() {
     let shop = Shop::open("").await;
     let _admin = app(shop.east.directory(), "admin", (shop.echo, 9081).into(), &[]);
@@ -115,7 +118,7 @@ async fn connect_and_get(proxy: SocketAddr) -> String {
     let Ok(mut stream) = http::connect_via_proxy(proxy, &format!("{}:{HTTP}", host("echo"))).await else {
         return String::new();
     };
-    stream.write_all(b"CONNECT example.com:80 HTTP/1.1\r\nHost: example.com:80\r\n\r\n").await.expect("written");
+    stream.write_all(b"CONNECT other.localhost:9 HTTP/1.1\r\nHost: other.localhost:9\r\n\r\n").await.expect("written");
     let mut answers = vec![0; "HTTP/1.1 200".len()];
     stream.read_exact(&mut answers).await.expect("an answer");
     // After a refusal, the connection may be closed already.
@@ -125,6 +128,7 @@ async fn connect_and_get(proxy: SocketAddr) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn connect_passes_only_to_forward_proxies_or_where_no_request_is_checked() {
     let shop = Shop::open("").await;
     let plain = manifests("echo", &[shop.echo], Mesh::Sidecar, Offer::Exported);
@@ -159,6 +163,7 @@ async fn connect_passes_only_to_forward_proxies_or_where_no_request_is_checked()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn no_tls_reaches_a_port_whose_app_protocol_is_http_by_any_service() {
     let shop = Shop::open("").await;
     certify_app(shop.east.directory(), "DNS:localhost").await;
@@ -176,6 +181,7 @@ async fn no_tls_reaches_a_port_whose_app_protocol_is_http_by_any_service() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn a_gateway_passes_no_tls_to_an_instance_without_a_sidecar_whose_app_protocol_is_http() {
     let shop = Shop::open("").await;
     certify_app(shop.east.directory(), "DNS:localhost").await;
@@ -194,6 +200,7 @@ async fn a_gateway_passes_no_tls_to_an_instance_without_a_sidecar_whose_app_prot
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn a_gateway_applies_the_token_rules_of_the_called_port_only() {
     let shop = Shop::open("").await;
     let _admin = app(shop.east.directory(), "admin", (shop.east.host(21), 9081).into(), &[]);

@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{wait_and_confirm, wait_until};
 use isthmus_tests::plugins::compiled;
 
 use super::From::{Bare, Far, Near, Outside};
@@ -41,6 +41,7 @@ async fn admits(shop: &Shop, objects: &str, statuses: [u16; 4]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn policies_apply_to_whom_they_name() {
     let shop =
         Shop::open("trustDomainAliases: [corp.example.com]\ningress_labels: [role=edge]\ningress_namespaces: [edge]")
@@ -91,6 +92,7 @@ async fn policies_apply_to_whom_they_name() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn a_policy_that_cannot_be_read_closes_what_it_selects() {
     let shop = Shop::open("").await;
     shop.east.write("front.yaml", &front_door());
@@ -119,12 +121,13 @@ async fn a_policy_that_cannot_be_read_closes_what_it_selects() {
         shop.apply("");
         shop.expect(Near, "/", &[], &[" 200 "]).await;
         shop.apply(&object(kind, "shop/a", &format!("{ECHO}, unknown: 1")));
-        wait_until(kind, async || !shop.call(Near, "/", &["-H", "Authorization: Bearer a"]).await.contains(" 200 "))
-            .await;
+        let call = async || shop.call(Near, "/", &["-H", "Authorization: Bearer a"]).await;
+        wait_and_confirm(kind, call, |answer| answer.starts_with("HTTP/1.1 ") && !answer.contains(" 200 ")).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn keys_come_from_a_service_and_claims_choose_the_route() {
     let shop = Shop::open("").await;
     run("openssl", &["genrsa", "-out", &shop.east.path("issuer.key").display().to_string()]).await.expect("installed");
@@ -154,8 +157,9 @@ async fn keys_come_from_a_service_and_claims_choose_the_route() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Rust for WebAssembly, openssl, python3"]
 async fn a_program_is_pulled_with_the_login_of_a_secret() {
-    let Some(programs) = compiled() else { return };
+    let programs = compiled();
     let mut east = Cluster::new("us-east", "found: true");
     let (registry, echo) = (east.host(40), east.host(20));
     certify_app(east.directory(), &format!("IP:{registry}")).await;

@@ -24,6 +24,7 @@ fn route(parent: &str, rule: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn the_fields_of_routes_are_followed() {
     let shop = Shop::open("").await;
     let to_other = |condition: &str| rules("shop", &format!("match: [{{{condition}}}], {OTHER}"));
@@ -93,6 +94,7 @@ async fn the_fields_of_routes_are_followed() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs curl, openssl, python3"]
 async fn at_a_gateway_catch_alls_go_last_and_private_rules_count() {
     let shop = Shop::open("").await;
     let entering = |name: &str, rule: &str| {

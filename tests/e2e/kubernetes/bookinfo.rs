@@ -2,9 +2,7 @@
 
 use std::path::Path;
 
-use isthmus_tests::skip;
-
-use super::{Clusters, Kubernetes};
+use super::{Clusters, Kubernetes, Scope};
 
 /// As the first page of Istio's documentation labels it, and without privileged pods.
 const NAMESPACE: &str = "
@@ -51,11 +49,10 @@ spec:
 
 /// Every call is made over mutual TLS, with the identity of the calling service's account.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, sample manifests"]
 async fn bookinfo_runs_unchanged() {
-    let Some(Clusters { west: cluster, .. }) = Clusters::joined().await else { return };
-    let Ok(manifest) = std::env::var("ISTHMUS_TEST_BOOKINFO") else {
-        return skip("ISTHMUS_TEST_BOOKINFO does not name a manifest");
-    };
+    let Clusters { west: cluster, .. } = &Clusters::joined(Scope::OwnNamespaces).await;
+    let manifest = std::env::var("ISTHMUS_TEST_BOOKINFO").expect("ISTHMUS_TEST_BOOKINFO is set");
     cluster.apply(NAMESPACE).await;
     let kubectl = async |args: &str| cluster.kubectl(["-n", "bookinfo"].into_iter().chain(args.split(' ')), "").await;
     kubectl(&format!("apply -f {manifest}")).await;

@@ -8,7 +8,7 @@ use isthmus_identity::SelfSigned;
 use isthmus_tests::harness::wait_until;
 use serde_json::json;
 
-use super::{Clusters, Kubernetes};
+use super::{Clusters, Kubernetes, Scope};
 use crate::clock::{environment, library};
 
 const SYSTEM: &str = "isthmus-system";
@@ -72,9 +72,10 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, faketime"]
 async fn the_lease_stays_and_the_webhook_gets_a_certificate_when_clocks_jump() {
-    let Some(Clusters { west, .. }) = &Clusters::joined().await else { return };
-    let Some(library) = library() else { return };
+    let Clusters { west, .. } = &Clusters::joined(Scope::Exclusive).await;
+    let library = library();
     let old = west.age_certificate().await;
     west.preload(&library).await;
     wait_until("the old certificate to serve", async || west.adds_sidecars().await).await;

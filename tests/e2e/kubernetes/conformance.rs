@@ -3,7 +3,7 @@
 use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::{Value, json};
 
-use super::{Clusters, Kubernetes};
+use super::{Clusters, Kubernetes, Scope};
 
 /// Servers that say their address before their clients say anything, and a client.
 const PODS: &str = r#"
@@ -125,8 +125,9 @@ fn host(service: &str) -> String {
 const SHARED: [&str; 5] = ["labels", "union", "numbers", "names", "types"];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn services_are_exported_and_imported_as_the_standard_says() {
-    let Some(Clusters { east, west, .. }) = Clusters::joined().await else { return };
+    let Clusters { east, west, .. } = &Clusters::joined(Scope::OwnNamespaces).await;
     let clusters = [east, west];
     for cluster in clusters {
         cluster.apply(PODS).await;

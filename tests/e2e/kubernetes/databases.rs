@@ -6,7 +6,7 @@ use std::time::Duration;
 use isthmus_tests::harness::{wait_for, wait_until};
 use tokio::time::sleep;
 
-use super::{Clusters, Kubernetes};
+use super::{Clusters, Kubernetes, Scope};
 
 /// The manifests with their namespaces. In `mixed`, only the pods of us-east have sidecars.
 const RECIPES: [(&str, &str); 3] = [
@@ -109,9 +109,9 @@ async fn postgres_moves([primary, standby]: [Pod<'_>; 2], client: Pod<'_>) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes eight minutes: `just nightly` runs it"]
+#[ignore = "needs Kubernetes, eight minutes: `just nightly` runs it"]
 async fn databases_span_two_clusters_and_outlive_pods_and_gateways() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     let Clusters { east, west, .. } = clusters;
     let sites = [(east, "us-east", "2", "primary", "enabled"), (west, "us-west", "1", "standby", "disabled")];
     for (cluster, name, replicas, role, inject) in sites {

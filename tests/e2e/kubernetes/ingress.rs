@@ -4,7 +4,7 @@ use std::net::SocketAddr;
 
 use isthmus_tests::harness::{http, wait_until};
 
-use super::Clusters;
+use super::{Clusters, Scope};
 use crate::edge::{certify, run};
 
 const INGRESS: &str = "
@@ -45,14 +45,15 @@ spec:
 ";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, curl, openssl"]
 async fn a_gateway_has_an_address_where_requests_come_in() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let cluster = clusters.east;
     let directory = tempfile::tempdir().expect("created");
     let file = |name: &str| directory.path().join(name).display().to_string();
     let (key, certificate) = (file("tls.key"), file("tls.crt"));
-    certify(&key, &certificate, "DNS:*.example.com").await.expect("openssl, which other tests need too");
+    certify(&key, &certificate, "DNS:*.example.com").await;
     let secret = ["-n", "books", "create", "secret", "tls", "wildcard", "--key", &key, "--cert", &certificate];
     cluster.kubectl(secret, "").await;
     cluster.apply(INGRESS).await;

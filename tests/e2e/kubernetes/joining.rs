@@ -4,13 +4,14 @@ use isthmus_tests::harness::{http, wait_until};
 use serde_json::Value;
 
 use super::door::Door;
-use super::{Clusters, Kubernetes, REVIEWS, Turn};
+use super::{Clusters, Kubernetes, REVIEWS, Scope, Turn};
 use crate::federation::{Cluster, DOMAIN, host, port};
 use crate::workload::service_export;
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn what_kubectl_exports_answers_in_another_cluster() {
-    let Some(turn) = Turn::take().await else { return };
+    let turn = Turn::take(Scope::Exclusive).await;
     let [kubernetes, _] = turn.clusters;
     kubernetes.apply(include_str!("../../../deploy/chart/crds/serviceexports.yaml")).await;
     let (definition, established) =
@@ -44,7 +45,7 @@ async fn what_kubectl_exports_answers_in_another_cluster() {
     kubernetes.apply(&service_export("reviews")).await;
     wait_until("the export to answer in us-west", answers).await;
 
-    // An overloaded API server: the gateway says how old its data is, and catches up at once.
+    // An overloaded API server: the gateway says how old its data is, and catches up afterwards.
     api.set_busy(true);
     let stale_ms = async || east.status().await["services_stale_for_ms"].as_u64();
     wait_until("old data to be reported", async || stale_ms().await > Some(20_000)).await;
@@ -94,8 +95,9 @@ async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn two_commands_join_two_clusters() {
-    let Some(Clusters { west, .. }) = &Clusters::joined().await else { return };
+    let Clusters { west, .. } = &Clusters::joined(Scope::CommonNamespaces).await;
     let clusters = west.isthmus(["clusters", "-o", "json"]).await;
     let clusters: Value = serde_json::from_str(&clusters).expect("JSON");
     let gateways = clusters["clusters"].as_array().expect("a list").iter();
@@ -110,8 +112,9 @@ async fn two_commands_join_two_clusters() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn an_import_has_an_address_for_pods_without_a_sidecar() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     let (name, address) = clusters.with_reviews().await;
     let answer = clusters.west.call("books", &format!("--resolve {name}:9080:{address} http://{name}:9080/")).await;
     assert!(answer.contains(&name), "the application gets the name that was called: {answer}");
@@ -120,8 +123,9 @@ async fn an_import_has_an_address_for_pods_without_a_sidecar() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn both_clusters_hear_of_a_disagreement_and_the_older_export_counts() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
     west.apply(&REVIEWS.replace("shop", "books").replace("port: 9080", "port: 9081")).await;
@@ -176,8 +180,9 @@ async fn call_both_ways(east: &Kubernetes, west: &Kubernetes) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port() {
-    let Some(Clusters { east, west, dns, .. }) = &Clusters::joined().await else { return };
+    let Clusters { east, west, dns, .. } = &Clusters::joined(Scope::Exclusive).await;
     // Sidecars need their gateways.
     west.kubectl(["-n", "pods", "delete", "pods", "--all"], "").await;
     west.isthmus(["uninstall", "--purge"]).await;

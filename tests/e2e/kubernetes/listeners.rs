@@ -4,7 +4,7 @@ use isthmus_tests::harness::{wait_and_confirm, wait_until};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use super::{Clusters, Kubernetes};
+use super::{Clusters, Kubernetes, Scope};
 
 const OBJECTS: &str = include_str!("listeners.yaml");
 
@@ -62,8 +62,9 @@ async fn address(cluster: &Kubernetes, namespace: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, curl, openssl"]
 async fn two_teams_have_one_host_and_listeners_of_every_kind() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let (east, outside) = (clusters.east, Outside(tempfile::tempdir().expect("created")));
     let (is_made, said) = outside.run(east, &CERTIFICATES.replace("CONTEXT", &east.context)).await;

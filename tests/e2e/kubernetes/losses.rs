@@ -58,9 +58,9 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes five minutes and destroys a cluster: `just nightly` runs it"]
+#[ignore = "needs Kubernetes to destroy, five minutes: `just nightly` runs it"]
 async fn a_node_and_then_the_first_cluster_are_lost() {
-    let Some(Turn { clusters: [east, west], .. }) = Turn::take().await else { return };
+    let Turn { clusters: [east, west], .. } = &Turn::unjoined().await;
     let contexts = east.kubectl(["config", "get-contexts", "-o", "name"], "").await;
     let third = Kubernetes {
         config: east.config.clone(),

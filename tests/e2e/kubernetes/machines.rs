@@ -5,14 +5,15 @@ use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::Value;
 
-use super::Clusters;
+use super::{Clusters, Scope};
 use crate::federation::{Cluster, host, port};
 use crate::workload::{HTTP, Mesh, Offer, manifests};
 
 /// It joins by a token from Kubernetes, calls what is there, is called from there, and leaves.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn machines_join_clusters_on_kubernetes() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.with_reviews().await;
     let east = clusters.east;
     // Pods reach this machine at the address from which it reaches them.

@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::wait_until;
 
-use super::{Clusters, Kubernetes};
+use super::{Clusters, Kubernetes, Scope};
 
 const ROUTE: &str = "
 apiVersion: gateway.networking.k8s.io/v1
@@ -60,8 +60,9 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn unchanged_applications_call_each_other_over_mutual_tls() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let east = clusters.east;
     let headers = east.call("mesh", "http://reviews:9080/").await;

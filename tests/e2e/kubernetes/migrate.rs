@@ -2,7 +2,7 @@
 
 use serde_json::{Value, json};
 
-use super::Clusters;
+use super::{Clusters, Scope};
 
 /// The pod stands for one of Istio's. It is never scheduled, which the plan does not need.
 const LEGACY: &str = "
@@ -46,8 +46,9 @@ spec:
 ";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn the_plan_sorts_objects_as_the_gateways_judge_them() {
-    let Some(Clusters { east, .. }) = &Clusters::joined().await else { return };
+    let Clusters { east, .. } = &Clusters::joined(Scope::CommonNamespaces).await;
     east.apply(LEGACY).await;
     let plan = east.isthmus(["migrate", "plan", "-n", "legacy", "-o", "json"]).await;
     east.kubectl(["delete", "namespace", "legacy"], "").await;
@@ -80,8 +81,9 @@ spec: {ports: [{port: 7001}]}
 ";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn the_plan_names_only_those_opaque_ports_of_linkerd_that_would_be_inspected() {
-    let Some(Clusters { east, .. }) = &Clusters::joined().await else { return };
+    let Clusters { east, .. } = &Clusters::joined(Scope::CommonNamespaces).await;
     east.apply(OPAQUE).await;
     let plan = east.isthmus(["migrate", "plan", "-n", "opaque", "-o", "json"]).await;
     east.kubectl(["delete", "namespace", "opaque"], "").await;

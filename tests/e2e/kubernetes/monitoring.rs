@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use isthmus_tests::harness::http;
 use serde_json::Value;
 
-use super::Clusters;
+use super::{Clusters, Scope};
 
 const RULES: &str = include_str!("../../../deploy/chart/files/prometheus/rules.yaml");
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn annotated_gateways_have_the_metrics_of_all_alerts() {
-    let Some(Clusters { east, west, .. }) = &Clusters::joined().await else { return };
+    let Clusters { east, west, .. } = &Clusters::joined(Scope::CommonNamespaces).await;
     // Both, because only the registry's leader has some of the metrics, and it may be in either.
     let (mut pods, mut scraped) = (Vec::new(), String::new());
     for cluster in [east, west] {

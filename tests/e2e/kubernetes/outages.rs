@@ -4,15 +4,15 @@ use std::net::SocketAddr;
 
 use isthmus_proxy::config::METRICS_PORT;
 use isthmus_tests::harness::{http, wait_until};
-use isthmus_tests::skip;
 use tokio::process::Command;
 
-use super::Clusters;
+use super::{Clusters, Scope};
 
 /// Clients with and without a sidecar notice neither.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn calls_go_on_without_a_region_and_while_gateways_restart() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     let (name, address) = clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
     let call = &format!("--resolve {name}:9080:{address} http://{name}:9080/");
@@ -39,13 +39,12 @@ async fn calls_go_on_without_a_region_and_while_gateways_restart() {
 /// Calls go on without the API server, and a sidecar that restarts meanwhile serves again. `ISTHMUS_TEST_API_SERVER` has a script that stops or
 /// starts a cluster's: its arguments are `stop` or `start`, and the context.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, control of the API server"]
 async fn calls_go_on_without_the_api_server() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.with_reviews().await;
     let east = clusters.east;
-    let Ok(script) = std::env::var("ISTHMUS_TEST_API_SERVER") else {
-        return skip("ISTHMUS_TEST_API_SERVER does not say how to stop an API server");
-    };
+    let script = std::env::var("ISTHMUS_TEST_API_SERVER").expect("ISTHMUS_TEST_API_SERVER is set");
     let switch = async |to: &str| {
         let ended = Command::new("sh").args(["-c", &script, "sh", to, &east.context]).status().await;
         assert!(ended.is_ok_and(|status| status.success()), "{to}");
@@ -74,9 +73,9 @@ async fn calls_go_on_without_the_api_server() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes two minutes: `just nightly` runs it"]
+#[ignore = "needs Kubernetes, two minutes: `just nightly` runs it"]
 async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     let (name, _) = clusters.with_reviews().await;
     let east = clusters.east;
     let curl = format!("curl -s -m 5 -o /dev/null -w '%{{http_code}}' http://{name}:9080/ || true");

@@ -3,13 +3,14 @@
 
 use isthmus_tests::harness::wait_until;
 
-use super::Clusters;
+use super::{Clusters, Scope};
 
 const NAME: &str = "api.example.com";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn only_listed_hosts_are_reached() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let (cluster, other) = (clusters.east, clusters.west);
     let server = ["config", "view", "--minify", "-o", "jsonpath={.clusters[0].cluster.server}"];

@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::process::Stdio;
 use std::time::Duration;
 
+use futures_util::future::join_all;
 use isthmus_tests::harness::{HANG_GUARD, wait_and_confirm, wait_until};
 use serde::Deserialize;
 use serde_json::{Value, json};
@@ -11,7 +12,7 @@ use tokio::io::AsyncReadExt;
 use tokio::process::Child;
 use tokio::time::{sleep, timeout};
 
-use super::{Clusters, Kubernetes};
+use super::{Clusters, Kubernetes, Scope};
 
 /// Where pods have a sidecar, and where not.
 const NAMESPACES: [&str; 2] = ["pods", "outside"];
@@ -152,8 +153,9 @@ fn deployment(name: &str, app: &str, replicas: u32, delay: &str, labels: Value) 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn a_rolling_update_fails_no_call_from_another_cluster() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("rolling", 3, "0", json!({})).await;
     let update = async {
         clusters.until_answered_by(3, "rolling").await;
@@ -169,9 +171,9 @@ async fn a_rolling_update_fails_no_call_from_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes two minutes: `just nightly` runs it"]
+#[ignore = "needs Kubernetes, two minutes: `just nightly` runs it"]
 async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     // One more than leave: without any other, those that end are called as long as they serve.
     clusters.run("leaving", 4, "0", json!({})).await;
     for why in ["another label", "not ready", "it ignores SIGTERM"] {
@@ -200,20 +202,21 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
             } else {
                 clusters.east.kubectl(["-n", "pods", "label", "pod", &pod, "app-"], "").await;
             }
+            // The clients that are calling have open channels to it.
+            let script = format!("rm -f /tmp/answered-by-{pod}; sleep 3; ls /tmp");
+            let answered =
+                async || join_all(NAMESPACES.map(|namespace| clusters.west.exec(namespace, "client", &script))).await;
+            wait_and_confirm(why, answered, |pods| !pods.concat().contains(&pod)).await;
         };
-        clusters.call("leaving", 15, 6, leave).await.iter().for_each(Calls::assert_served);
-        let avoid_it = |calls: &[Calls; 2]| {
-            calls.iter().for_each(Calls::assert_served);
-            calls.iter().all(|calls| !calls.pods.contains_key(&pod))
-        };
-        wait_and_confirm(why, async || clusters.call("leaving", 15, 2, async {}).await, avoid_it).await;
+        clusters.call("leaving", 15, 0, leave).await.iter().for_each(Calls::assert_served);
     }
     clusters.east.kubectl(["-n", "pods", "delete", "pods", "--all", "--grace-period=1"], "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, an idle machine"]
 async fn replicas_get_equal_shares_of_calls_from_another_cluster() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("equal", 3, "0.1", json!({})).await;
     for calls in clusters.call("equal", 20, 30, async {}).await {
         calls.assert_served();
@@ -240,8 +243,9 @@ spec:
 ";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, an idle machine"]
 async fn the_pods_of_a_subset_get_equal_shares() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("parted", 1, "0.1", json!({ "version": "v1" })).await;
     clusters.east.apply_all(&[deployment("second", "parted", 2, "0.1", json!({ "version": "v2" }))]).await;
     clusters.east.roll_out("second").await;
@@ -256,8 +260,9 @@ async fn the_pods_of_a_subset_get_equal_shares() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, an idle machine"]
 async fn pods_with_and_without_a_sidecar_get_equal_shares() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("mixed", 1, "0.1", json!({})).await;
     let without = deployment("plain", "mixed", 3, "0.1", json!({ "isthmus.dev/inject": "disabled" }));
     clusters.east.apply_all(&[without]).await;
@@ -272,8 +277,9 @@ async fn pods_with_and_without_a_sidecar_get_equal_shares() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn a_service_moves_to_other_pods_without_a_failed_call() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("blue", 2, "0", json!({})).await;
     clusters.east.apply_all(&[deployment("green", "green", 2, "0", json!({}))]).await;
     clusters.east.roll_out("green").await;
@@ -292,9 +298,9 @@ async fn a_service_moves_to_other_pods_without_a_failed_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes three minutes: `just nightly` runs it"]
+#[ignore = "needs Kubernetes, three minutes: `just nightly` runs it"]
 async fn gateways_restart_without_breaking_an_answer() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("slow", 2, "1", json!({})).await;
     let restart = async {
         let both = [clusters.east, clusters.west].map(async |cluster| {

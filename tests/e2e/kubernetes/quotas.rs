@@ -3,7 +3,7 @@
 use isthmus_tests::harness::wait_until;
 use serde_json::{Value, json};
 
-use super::Clusters;
+use super::{Clusters, Scope};
 
 const NAMESPACE: &str = "
 apiVersion: v1
@@ -46,8 +46,9 @@ fn pod(name: &str, annotations: &Value) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn sidecars_fit_into_what_a_namespace_admits() {
-    let Some(Clusters { east, .. }) = &Clusters::joined().await else { return };
+    let Clusters { east, .. } = &Clusters::joined(Scope::OwnNamespaces).await;
     east.apply(NAMESPACE).await;
     let is_counted = async || !east.get("limited", "resourcequota/all", ".status.hard").await.is_empty();
     wait_until("the quota to be in force", is_counted).await;

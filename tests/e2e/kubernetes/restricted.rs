@@ -92,9 +92,9 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "takes four minutes, and needs several nodes: `just nightly` runs it"]
+#[ignore = "needs Kubernetes with several nodes, four minutes: `just nightly` runs it"]
 async fn no_container_runs_before_its_pod_is_redirected() {
-    let Some(Turn { clusters: [cluster, _], .. }) = Turn::take().await else { return };
+    let Turn { clusters: [cluster, _], .. } = &Turn::unjoined().await;
     cluster.prepare().await;
     let nodes = cluster.kubectl(["get", "nodes", "-o", "jsonpath={.items[*].metadata.name}"], "").await;
     let (first, last) = (nodes.split(' ').next().expect("a node"), nodes.rsplit(' ').next().expect("a node"));

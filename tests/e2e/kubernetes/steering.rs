@@ -1,8 +1,8 @@
 //! Shares, evacuations and plain names that fail over, under load; exports by label, and the status of exports.
 
-use isthmus_tests::harness::{wait_for, wait_until};
+use isthmus_tests::harness::{wait_and_confirm, wait_for, wait_until};
 
-use super::{Clusters, Kubernetes, REVIEWS};
+use super::{Clusters, Kubernetes, REVIEWS, Scope};
 use crate::federation::binary;
 use crate::workload::service_export;
 
@@ -77,8 +77,9 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn shares_evacuations_and_plain_names_fail_no_call() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
     assert!(!east.may_divert().await, "the operator has not allowed it");
@@ -127,7 +128,7 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
     west.kubectl(["-n", "books", "delete", "deployment/site", "--cascade=foreground"], "").await;
     let is_refused =
         async || east.exec("books", "client", &format!("curl -s -m 5 {PLAIN} || true")).await.contains("no instance");
-    wait_until("a refusal", is_refused).await;
+    wait_and_confirm("a refusal", is_refused, |is_refused| *is_refused).await;
     for cluster in [east, west] {
         cluster.kubectl(["delete", "--ignore-not-found", "-f", "-"], &site(EAST)).await;
         cluster.kubectl(["label", "namespace", "books", "isthmus.dev/divert-"], "").await;
@@ -135,8 +136,9 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn exports_are_made_by_label_and_explained() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
     let service = |namespace: &str, name: &str, port: &str| {

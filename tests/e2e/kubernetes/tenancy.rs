@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::wait_until;
 
-use super::Clusters;
+use super::{Clusters, Scope};
 
 /// Objects of `outside` that aim at all Gateways, and at the pod at `ADDRESS`, which a Service lists as its own.
 const OBJECTS: &str = "
@@ -34,8 +34,9 @@ spec: {action: DENY, rules: [{}], targetRefs: [{group: gateway.networking.k8s.io
 ";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn objects_of_one_namespace_stop_no_call_in_another() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let east = clusters.east;
     let pod = east.get("mesh", "endpointslices", ".items[0].endpoints[0].addresses[0]").await;
@@ -70,8 +71,9 @@ spec:
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn the_settings_of_a_gateway_are_those_that_teams_may_set_and_its_errors_stay_with_it() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     let east = clusters.east;
     let cases = [
         ("a", "metadata: {annotations: {example.com/public: true}}", "in quotes"),
@@ -95,8 +97,9 @@ async fn the_settings_of_a_gateway_are_those_that_teams_may_set_and_its_errors_s
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes"]
 async fn an_edit_of_an_older_gateway_takes_no_host() {
-    let Some(clusters) = Clusters::joined().await else { return };
+    let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     let east = clusters.east;
     let gateway = |namespace: &str, hosts: &str| {
         format!(

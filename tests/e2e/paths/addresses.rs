@@ -33,8 +33,9 @@ async fn dials(cluster: &Cluster, hosts: &[&str]) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn all_addresses_of_a_name_are_used_and_the_loss_of_a_zone_fails_no_request() {
-    let Some(wan) = network(2) else { return };
+    let wan = network(2);
     let zones = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
     zones.iter().for_each(|zone| forward(&wan, zone, 1));
     // No gateway may have the last two addresses.
@@ -59,8 +60,9 @@ async fn all_addresses_of_a_name_are_used_and_the_loss_of_a_zone_fails_no_reques
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, IPv6"]
 async fn each_caller_uses_the_first_advertised_address_that_works() {
-    let Some(wan) = network(3) else { return };
+    let wan = network(3);
     let [_, six] = [0, 1].map(|site| wan.add_ipv6(site));
     forward(&wan, "192.0.2.1", 1);
     let private = "-A FORWARD -m conntrack --ctorigdst 10.78.1.1 -j DROP -i";
@@ -110,14 +112,16 @@ async fn find_each_other([east, west]: &[Cluster; 2]) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn clusters_with_names_find_each_other_after_both_have_moved() {
-    let Some(wan) = network(2) else { return };
+    let wan = network(2);
     find_each_other(&moved(&wan, ["advertise: east.test", "advertise: west.test"]).await).await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn clusters_with_addresses_find_each_other_by_the_command_that_their_problem_names() {
-    let Some(wan) = network(2) else { return };
+    let wan = network(2);
     let clusters = moved(&wan, ["", ""]).await;
     let west = &clusters[1];
     has_problem(west, &["Tried: 10.78.0.1:15443 (Connection refused", "isthmus cluster set-address us-east ADDRESS"])

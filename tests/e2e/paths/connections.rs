@@ -12,8 +12,9 @@ use crate::federation::{Cluster, binary, host};
 use crate::workload::{Client, Mesh, Offer, TCP, Workload, manifests};
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn a_connection_outlives_its_relays() {
-    let Some(wan) = network(4) else { return };
+    let wan = network(4);
     let east = found(&wan, "").await;
     let west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
     [1, 2].into_iter().for_each(|site| wan.hide(site));
@@ -30,8 +31,9 @@ async fn a_connection_outlives_its_relays() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn a_connection_outlives_the_gateways_of_its_own_cluster() {
-    let Some(wan) = network(4) else { return };
+    let wan = network(4);
     let settings = "east_west: {sidecars: gateway}";
     let first = found(&wan, settings).await;
     let second = Cluster::at_site("us-east", &wan, 3, &format!("gateway: gw-2\n{settings}"));
@@ -69,8 +71,9 @@ for first in 10, 100, 172, 192:
     print(other.recvfrom(1)[1][0])";
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, python3"]
 async fn a_server_sees_its_caller_or_the_gateway_and_never_localhost() {
-    let Some(wan) = network(4) else { return };
+    let wan = network(4);
     let east = found(&wan, "").await;
     let west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
     let [servers, clients] = [1, 2].map(|site| Cluster::at_site("us-east", &wan, site, ""));

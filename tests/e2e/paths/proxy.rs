@@ -16,8 +16,8 @@ use crate::interop::installed;
 const SQUID: &str = "10.78.2.1:3128";
 
 /// The founder, which has the name `hub.test` only for the proxy. Site 1 reaches only the proxy, at site 2.
-async fn behind_squid() -> Option<(RoutedWan, Cluster, Process)> {
-    let ([squid], wan) = (installed(["squid"], "apt-get install squid")?, network(3)?);
+async fn behind_squid() -> (RoutedWan, Cluster, Process) {
+    let ([squid], wan) = (installed(["squid"]), network(3));
     wan.part(&[0], &[1]);
     wan.set_hosts(2, "10.78.0.1 hub.test\n");
     wan.firewall("-t nat -A PREROUTING -d 10.78.0.1 -p tcp --dport 443 -j DNAT --to-destination :15443");
@@ -38,7 +38,7 @@ async fn behind_squid() -> Option<(RoutedWan, Cluster, Process)> {
     let squid = spawn.args(["-N", "-n", &name, "-f", "squid.conf"]).start(east.directory()).expect("it runs");
     let address: SocketAddr = SQUID.parse().expect("valid");
     wait_until("Squid to listen", async || TcpStream::connect(address).await.is_ok()).await;
-    Some((wan, east, squid))
+    (wan, east, squid)
 }
 
 /// Starts a join that fails, and returns the gateway's last words.
@@ -49,8 +49,9 @@ async fn refused_join(plant: &mut Cluster, token: &str) -> String {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, squid"]
 async fn a_cluster_joins_and_calls_through_the_proxy_of_its_configuration() {
-    let Some((wan, east, _squid)) = behind_squid().await else { return };
+    let (wan, east, _squid) = behind_squid().await;
     let settings = format!(
         "east_west: {{proxy: \"http://{SQUID}\", proxy_credentials: login}}\njoin: {{attempt: 1s, deadline: 1s}}"
     );
@@ -69,8 +70,9 @@ async fn a_cluster_joins_and_calls_through_the_proxy_of_its_configuration() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, squid"]
 async fn the_proxy_of_the_environment_is_used_only_while_a_direct_connection_fails() {
-    let Some((wan, east, _squid)) = behind_squid().await else { return };
+    let (wan, east, _squid) = behind_squid().await;
     wan.set_hosts(1, "10.78.0.1 hub.test\n");
     wan.firewall("-I FORWARD -i site1 -o site0 -j REJECT");
     let mut plant = Cluster::at_site("plant", &wan, 1, "join: {attempt: 1s, deadline: 1s}");

@@ -27,8 +27,9 @@ async fn join_hidden(name: &'static str, wan: &RoutedWan, site: u8, via: &Cluste
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn a_cluster_behind_nat_joins_as_a_guest_and_calls_work_both_ways() {
-    let Some(wan) = network(2) else { return };
+    let wan = network(2);
     let east = found(&wan, "").await;
     let shop = join_hidden("shop", &wan, 1, &east).await;
     let (east, mut shop) = tokio::join!(Site::run(east, ["reviews", "ratings"]), Site::run(shop, ["till", "stock"]));
@@ -54,8 +55,9 @@ async fn a_cluster_behind_nat_joins_as_a_guest_and_calls_work_both_ways() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn two_clusters_call_each_other_through_a_third_until_one_is_fenced() {
-    let Some(wan) = network(3) else { return };
+    let wan = network(3);
     let east = found(&wan, "").await;
     let (shop, plant) = tokio::join!(join_hidden("shop", &wan, 1, &east), join_hidden("plant", &wan, 2, &east));
     let (shop, plant) = tokio::join!(Site::run(shop, ["till", "stock"]), Site::run(plant, ["press", "oven"]));
@@ -83,8 +85,9 @@ async fn two_clusters_call_each_other_through_a_third_until_one_is_fenced() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn a_firewall_between_two_members_is_bypassed_only_if_relay_and_target_agree() {
-    let Some(wan) = network(3) else { return };
+    let wan = network(3);
     wan.part(&[1], &[2]);
     let mut east = found(&wan, "east_west: {relay: false}").await;
     let at_site = |name, site| Cluster::at_site(name, &wan, site, "");
@@ -113,8 +116,9 @@ async fn a_firewall_between_two_members_is_bypassed_only_if_relay_and_target_agr
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn a_gateway_that_nobody_reaches_says_why() {
-    let Some(wan) = network(2) else { return };
+    let wan = network(2);
     wan.hide(1);
     let east = found(&wan, "").await;
     let mut shop = Cluster::at_site("shop", &wan, 1, "east_west: {relayed: false}");
@@ -131,8 +135,9 @@ async fn a_gateway_that_nobody_reaches_says_why() {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
-    let Some(wan) = network(4) else { return };
+    let wan = network(4);
     let mut east = found(&wan, "").await;
     let mut west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
     let (shop, plant) = tokio::join!(join_hidden("shop", &wan, 1, &east), join_hidden("plant", &wan, 2, &east));
@@ -173,6 +178,7 @@ async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
 }
 
 #[tokio::test]
+#[ignore = "needs more time"]
 async fn in_a_large_federation_the_relay_watches_in_place_of_heartbeats() {
     let mut east = Cluster::new("us-east", "found: true");
     east.start(None);

@@ -21,7 +21,7 @@ async fn leads_to_press(wan: &RoutedWan, site: u8, address: SocketAddr, director
 }
 
 async fn confined_sidecars_call(settings: &str) {
-    let Some(wan) = network(5) else { return };
+    let wan = network(5);
     wan.part(&[2], &[1]);
     let mut first = found(&wan, settings).await;
     let second = Cluster::at_site("us-east", &wan, 3, &format!("gateway: gw-2\n{settings}"));
@@ -52,18 +52,21 @@ async fn confined_sidecars_call(settings: &str) {
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, openssl"]
 async fn sidecars_find_the_way_through_their_gateways_by_themselves() {
     confined_sidecars_call("").await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, openssl"]
 async fn sidecars_are_given_only_their_gateways_if_a_setting_says_so() {
     confined_sidecars_call("east_west: {sidecars: gateway}").await;
 }
 
 #[tokio::test]
+#[ignore = "needs root, ip, iptables, openssl"]
 async fn a_gateway_without_an_address_of_its_own_is_a_way_out_for_other_machines() {
-    let Some(wan) = network(3) else { return };
+    let wan = network(3);
     let east = found(&wan, "").await;
     let shop = Cluster::at_site("shop", &wan, 1, "advertise: []\neast_west: {sidecars: gateway}");
     reconfigure(&shop, "listen: {", "listen: {east_west: 0.0.0.0, control: 0.0.0.0, ");

@@ -19,6 +19,15 @@ pub fn isthmus(built: &'static str) -> &'static str {
     OTHER.as_deref().unwrap_or(built)
 }
 
+/// A command that does not inherit the user's proxy, through which a test's connections would leave the machine.
+pub fn direct_command(program: impl AsRef<OsStr>) -> Command {
+    let mut command = Command::new(program);
+    for name in ["all_proxy", "http_proxy", "https_proxy", "no_proxy"] {
+        command.env_remove(name).env_remove(name.to_uppercase());
+    }
+    command
+}
+
 /// A builder for a process.
 #[derive(Debug)]
 pub struct Spawn {
@@ -58,7 +67,7 @@ impl Spawn {
         let path = |kind| directory.join(format!("{}.{kind}", self.name));
         let append = |path: &Path| File::options().create(true).append(true).open(path);
         let (stdout, stderr) = (path("stdout"), path("stderr"));
-        let child = Command::new(&self.binary)
+        let child = direct_command(&self.binary)
             .args(&self.args)
             .envs(self.env)
             .current_dir(directory)

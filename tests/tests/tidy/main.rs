@@ -242,12 +242,25 @@ fn nothing_is_left_for_later() {
     assert_none(&unfinished.collect::<Vec<_>>(), "finish it, or leave it out");
 }
 
+/// `.ci/run` selects ignored tests by their needs.
+#[test]
+fn ignored_tests_say_what_they_need() {
+    let says_nothing = |line: &str| line.starts_with("#[ignore") && !line.starts_with("#[ignore = \"needs ");
+    let offenders = sources().filter(|path| read(path).lines().map(str::trim).any(says_nothing));
+    assert_none(&offenders.map(|path| short(&path)).collect::<Vec<_>>(), "give the reason as `needs A, B` (.ci/needs)");
+}
+
 #[test]
 fn no_path_of_a_build_machine_is_left() {
-    let mut paths: BTreeSet<String> = BTreeSet::from([format!("{}/", root().display())]);
-    paths.extend(std::env::var("HOME").ok().filter(|home| home.len() > 1).map(|home| format!("{home}/")));
-    paths.extend(["/home", "/Users"].map(|homes| format!("{homes}/")));
-    let offenders = files().into_iter().filter_map(|path| {
+    let mut paths: BTreeSet<String> = ["/home", "/Users", "/root"].map(|homes| format!("{homes}/")).into();
+    // A checkout at a path such as `/src` would be found in any text about sources.
+    paths.extend((root().components().count() > 2).then(|| format!("{}/", root().display())));
+    // Editors and git keep local paths in hidden files.
+    let is_ours = |path: &PathBuf| {
+        !short(path).starts_with('.')
+            || [".cargo/", ".ci/", ".github/"].iter().any(|ours| short(path).starts_with(ours))
+    };
+    let offenders = files().into_iter().filter(is_ours).filter_map(|path| {
         let text = read(&path);
         let found = paths.iter().find(|machine| text.contains(machine.as_str()))?;
         Some(format!("{}: {found}", short(&path)))
@@ -458,10 +471,13 @@ fn features_for_tests_reach_no_installed_program() {
 
 #[test]
 fn the_tests_reuse_the_libraries_of_the_demo() {
+    // Build scripts and macros have libraries of their own.
+    let (in_demo, in_tests) =
+        (["--edges", "normal,no-proc-macro"], ["--edges", "normal,dev,no-proc-macro", "--workspace"]);
     let name = |line: &String| line.split(' ').take(2).collect::<String>();
-    let in_demo: BTreeSet<String> = libraries(&["--edges", "no-dev", "-p", "isthmus"]).iter().map(name).collect();
-    let changed = &libraries(&["--edges", "no-dev"]) - &libraries(&["--workspace"]);
-    let again = changed.into_iter().filter(|line| in_demo.contains(&name(line)) && !line.starts_with("isthmus"));
+    let used: BTreeSet<String> = libraries(&[&in_demo[..], &["-p", "isthmus"]].concat()).iter().map(name).collect();
+    let changed = &libraries(&in_demo) - &libraries(&in_tests);
+    let again = changed.into_iter().filter(|line| used.contains(&name(line)) && !line.starts_with("isthmus"));
     assert_none(&again.collect::<Vec<_>>(), "the tests add features to these: enable them in tests/features");
 }
 

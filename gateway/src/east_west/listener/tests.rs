@@ -156,6 +156,7 @@ async fn load_balancers_must_send_a_proxy_header_and_others_must_not() {
 }
 
 #[tokio::test]
+#[ignore = "needs 12000 open files"]
 async fn a_silent_client_behind_a_load_balancer_displaces_only_its_own_connections() {
     raise_file_limit();
     let mut port = Port::serve();
@@ -176,6 +177,7 @@ async fn a_silent_client_behind_a_load_balancer_displaces_only_its_own_connectio
 }
 
 #[tokio::test]
+#[ignore = "needs 12000 open files"]
 async fn a_load_balancer_that_is_silent_itself_makes_room_first() {
     raise_file_limit();
     let mut port = Port::serve();

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use isthmus_tests::bench::{Quantity, Report};
 use isthmus_tests::harness::http;
-use isthmus_tests::plugins::compiled;
+use isthmus_tests::plugins::compile;
 
 use crate::backends;
 use crate::installed::Programs;
@@ -30,7 +30,7 @@ const OBJECT: &str = "apiVersion: extensions.istio.io/v1alpha1\nkind: WasmPlugin
                       spec: {url: \"file://headers.wasm\"}\n";
 
 pub(crate) async fn measure(programs: &Programs, tables: &mut Tables, report: &mut Report) -> io::Result<()> {
-    let Some(plugins) = compiled() else { return Ok(()) };
+    let Ok(plugins) = compile().inspect_err(|error| println!("  left out: {error}")) else { return Ok(()) };
     let plugin = plugins.join("headers.wasm");
     let wrk = programs.wrk.needed()?;
     let stage = Stage::new()?;

@@ -70,5 +70,5 @@ while due - began < SECONDS or not select.select([sys.stdin], [], [], 0)[0]:
 for thread in threads:
     thread.join()
 for name in pods:
-    Path(f"/tmp/answered-by-{name}").unlink()
+    Path(f"/tmp/answered-by-{name}").unlink(missing_ok=True)
 print(json.dumps({"pods": pods, "failed": failed}))
