@@ -4,15 +4,15 @@ _default:
     @just --list --unsorted
 
 # The daily loop compiles only the functions that changed. Its first run compiles this workspace's crates again for that.
-loop := "CARGO_INCREMENTAL=1 RUST_TEST_THREADS=4 cargo test --workspace"
+loop := "CARGO_INCREMENTAL=1 cargo test --workspace"
 
 # The quick loop: unit tests and those within one process; `just test dns` runs the ones with this word in their name
 test FILTER="":
     {{loop}} --lib --test cli --test data_plane --test federation --test live --test tidy --test wire -- {{FILTER}}
 
-# Tests with real processes, and those of the program that runs plug-ins; `just e2e failover` runs some
-e2e FILTER="":
-    {{loop}} --test e2e --bins --test program -- {{FILTER}}
+# Tests with real processes, and those of the program that runs plug-ins; `just e2e failover` runs some, `just e2e paths --ignored` some with needs
+e2e *ARGS:
+    {{loop}} --test e2e --bins --test program -- {{ARGS}}
 
 # Write the generated pages of docs/reference again, after a change to the command line or to an example of the configuration
 reference:
@@ -24,7 +24,7 @@ verify:
 
 # The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests on Kubernetes
 nightly: (sim-nightly "100")
-    cargo build --locked --release
+    cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
     .ci/losses
 
