@@ -9,6 +9,9 @@ permissions:
   contents: read
 
 jobs:
+  test:
+    uses: ./.github/workflows/test.yml
+
   build:
     runs-on: ubuntu-24.04
     # Debian 12, so that the programs run with glibc 2.34.
@@ -39,7 +42,7 @@ jobs:
 
   # A job of its own, so that no build script of a dependency runs beside the right to publish.
   publish:
-    needs: build
+    needs: [test, build]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
