@@ -1,6 +1,6 @@
 //! Sidecars on machines without Kubernetes: the token is needed once, then the stored identity is enough.
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{wait_for, wait_until};
 use serde_json::{Value, json};
 
 use crate::backup::{backup, keygen, lose_registry, restore};
@@ -21,14 +21,30 @@ async fn state_of(cluster: &Cluster, id: &Value) -> Value {
     tokens["tokens"].as_array().expect("a list").iter().find(|token| token["id"] == *id).cloned().expect("on record")
 }
 
+/// Starts the sidecar of `reviews` with a token that expires soon after. If it expires first, another one is tried.
+async fn with_short_token(cluster: &Cluster) -> (Value, Client) {
+    wait_for("a sidecar to use its token in time", async || {
+        let token = cluster.token("--workload", "shop/reviews", "5s").await;
+        let mut sidecar = Client::by_token(cluster, &text(&token["token"]), "reviews", 9);
+        let is_decided =
+            async || sidecar.is_ready().await || state_of(cluster, &token["id"]).await["state"] == "expired";
+        wait_until("the token to be used or to expire", is_decided).await;
+        if sidecar.is_ready().await {
+            return Some((token, sidecar));
+        }
+        sidecar.stop().await;
+        None
+    })
+    .await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
     let mut east = Cluster::new("us-east", "found: true");
     east.start(None);
     east.ready().await;
-    let token = east.token("--workload", "shop/reviews", "5s").await;
-    let mut reviews = Client::by_token(&east, &text(&token["token"]), "reviews", 9);
+    let (token, mut reviews) = with_short_token(&east).await;
     let _app = instance(&east, &reviews, 9).await;
     let client = Client::run(&east, "client", 10).await;
     call(client.outbound(), "reviews").await.expect("answered");
@@ -85,8 +101,7 @@ async fn a_sidecar_with_an_expired_token_returns_after_the_registry_was_restored
     let (key, recipient) = keygen(&east, "backup.key").await;
     let file = backup(&east, &recipient).await;
     // Created after the backup, so that the restored registry does not know it.
-    let token = east.token("--workload", "shop/reviews", "5s").await;
-    let mut reviews = Client::by_token(&east, &text(&token["token"]), "reviews", 9);
+    let (token, mut reviews) = with_short_token(&east).await;
     let _app = instance(&east, &reviews, 9).await;
     wait_until("the token to expire", async || state_of(&east, &token["id"]).await["state"] == "expired").await;
 
