@@ -55,7 +55,7 @@ inputs := "CARGO_PROFILE_DEV_OPT_LEVEL=s BOLERO_RANDOM_ITERATIONS=1000000000000"
 
 # Fuzz targets, so many seconds for each test of them: all, or one (tests/README.md)
 fuzz TARGET="" SECONDS="60":
-    {{inputs}} BOLERO_RANDOM_TEST_TIME_MS={{SECONDS}}000 cargo test -p isthmus --test fuzz -- {{TARGET}} --nocapture
+    {{inputs}} BOLERO_RANDOM_TEST_TIME_MS={{SECONDS}}000 cargo test -p isthmus-tests --test fuzz -- {{TARGET}} --nocapture
     {{inputs}} BOLERO_RANDOM_TEST_TIME_MS={{SECONDS}}000 cargo test -p isthmus-sources --lib -- document::{{TARGET}} --nocapture
 
 # Record the profile with which the sidecar of packages, images and benchmarks is optimized (CONTRIBUTING.md)
@@ -83,7 +83,7 @@ try-install:
 # Figures: how soon it is ready, how fast changes travel, what a lost region costs, what distance costs, how full it keeps a long link, what it weighs, what trust costs; `just bench ready` runs one
 bench *NAMES:
     deploy/packages/sidecar
-    cargo bench --profile dist -p isthmus -p isthmus-identity {{prepend('--bench ', NAMES)}}
+    cargo bench --profile dist -p isthmus {{prepend('--bench ', NAMES)}}
 
 # Mixed load for so many minutes while something always comes or goes: what grows, and what fails that should not (docs/explanation/benchmarks.md)
 soak MINUTES="10":
