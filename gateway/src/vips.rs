@@ -520,7 +520,7 @@ mod tests {
         let plane = DataPlane::new(view, None, LiveIdentity::new(), metrics);
         let mut vips = Vips::with_limits(plane, Limits { total: 2, per_source: 2, pending: 2, pending_per_source: 2 });
         let block = Loopback::block();
-        let addresses = [1, 2, 3].map(|host| block.address(host, 80));
+        let addresses = [1, 2, 3].map(|host| block.address(host, 18_080));
         let wanted =
             addresses.map(|address| (address, ("shop/reviews".parse().expect("valid"), 80, Extent::Clusterset)));
         vips.apply(Change { withdrawn: Vec::new(), added: wanted.into() }, &CancellationToken::new());

@@ -174,7 +174,7 @@ async fn observe(act: Act, mut actor: TcpStream, mut other: TcpStream) -> io::Re
                 sleep(Duration::from_secs(1)).await;
                 (Instant::now(), reads(&mut actor).await)
             });
-            format!("{}; {seen}", if sent? > resumed { "writes wait" } else { "writes end" })
+            format!("{}; {seen}", if sent? >= resumed { "writes wait" } else { "writes end" })
         }
     })
 }

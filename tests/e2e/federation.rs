@@ -10,6 +10,7 @@ use isthmus_tests::harness::dns::{self, Answer, RecordType};
 pub(crate) use isthmus_tests::harness::resident;
 use isthmus_tests::harness::{Loopback, Process, Spawn, http, wait_for, wait_until};
 use isthmus_tests::wan::RoutedWan;
+use rustix::process::{Pid, WaitId, WaitIdOptions, waitid};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -212,7 +213,18 @@ impl Cluster {
     /// Waits until the gateway is ready.
     pub(crate) async fn ready(&self) {
         let what = format!("the gateway of {} to be ready", self.name);
-        wait_until(&what, async || is_ok(self.at(port::READINESS)).await).await;
+        wait_until(&what, async || {
+            assert!(!self.has_exited(), "the gateway of {} has exited", self.name);
+            is_ok(self.at(port::READINESS)).await
+        })
+        .await;
+    }
+
+    /// Whether the gateway has exited by itself. Its status stays to be collected.
+    fn has_exited(&self) -> bool {
+        let pid = self.gateway.as_ref().and_then(|gateway| Pid::from_raw(gateway.pid()?.cast_signed()));
+        let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
+        pid.is_some_and(|pid| matches!(waitid(WaitId::Pid(pid), options), Ok(Some(_))))
     }
 
     /// Runs `isthmus` against the gateway's admin socket.

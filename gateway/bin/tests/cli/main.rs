@@ -5,6 +5,7 @@ mod reference;
 
 use std::path::Path;
 use std::process::{Command, Output};
+use std::sync::LazyLock;
 
 fn isthmus(arguments: &str) -> Output {
     let mut command = Command::new(env!("CARGO_BIN_EXE_isthmus"));
@@ -31,7 +32,8 @@ fn subcommands(of: &str) -> Vec<String> {
 
 /// Every command, by its words.
 fn commands() -> Vec<String> {
-    let commands = subcommands("");
+    static COMMANDS: LazyLock<Vec<String>> = LazyLock::new(|| subcommands(""));
+    let commands = COMMANDS.clone();
     assert!(commands.iter().any(|command| command == "service list"), "{commands:?}");
     commands
 }
