@@ -18,11 +18,11 @@ e2e *ARGS:
 reference:
     ISTHMUS_TEST_WRITE_REFERENCE=1 {{loop}} --test cli reference
 
-# Everything that CI runs: format, all tests, linters, packages, demo
+# Everything that CI runs, and the tests that are too long for it: format, tests, linters, packages, demo
 verify:
-    .ci/run
+    .ci/run --full
 
-# The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests on Kubernetes
+# The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests
 nightly: (sim-nightly "100")
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check

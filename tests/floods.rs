@@ -48,7 +48,7 @@ const UPLOADS_MAX: u64 = 256 << 20;
 const MEANWHILE: usize = 10;
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs 12000 open files"]
+#[ignore = "needs 12000 open files, a full run"]
 async fn floods_cost_little_and_disturb_nobody() {
     isthmus_proxy::net::accept::raise_file_limit();
     let surfaces = Surfaces::start().await;

@@ -34,7 +34,7 @@ jobs:
           rustup component add clippy rustfmt
           rustup target add wasm32-unknown-unknown
           git clone --depth 1 https://github.com/RustSec/advisory-db "$ADVISORY_DB"
-      - run: .ci/run
+      - run: .ci/run --full
 
   kind:
     # Its glibc is older than that of the image, so that programs from here run there. It has Docker, kind and kubectl.

@@ -34,7 +34,7 @@ fn in_order(events: &str) -> Vec<&str> {
 }
 
 #[test]
-#[ignore = "needs more time"]
+#[ignore = "needs a full run"]
 fn a_seed_tells_the_same_story_twice() {
     let (first, second) = (seeds::run(7, Trial::Right).1, seeds::run(7, Trial::Right).1);
     let (first, second) = (in_order(&first), in_order(&second));
@@ -198,7 +198,7 @@ fn finding(seed: u64, trial: Trial) -> Option<String> {
 }
 
 #[test]
-#[ignore = "needs more time"]
+#[ignore = "needs a full run"]
 fn writes_acknowledged_before_they_are_synced_are_found() {
     let found = (0..SEEDS_FOR_A_BUG).find_map(|seed| finding(seed, Trial::LyingDisks));
     let found = found.expect("a seed finds it");
@@ -207,7 +207,7 @@ fn writes_acknowledged_before_they_are_synced_are_found() {
 }
 
 #[test]
-#[ignore = "needs more time"]
+#[ignore = "needs a full run"]
 fn a_token_that_admits_two_is_found() {
     let found = (0..SEEDS_FOR_A_BUG).find_map(|seed| finding(seed, Trial::ReusableTokens));
     let found = found.expect("a seed finds it");
@@ -216,7 +216,7 @@ fn a_token_that_admits_two_is_found() {
 }
 
 #[test]
-#[ignore = "needs more time"]
+#[ignore = "needs a full run"]
 fn twenty_clusters_keep_their_catalogs_agreed() {
     let federation = Federation { clusters: 20, exports: 10, lasts: Duration::from_secs(120) };
     println!("{}", simulate(1, async |world| hour(world, federation).await));

@@ -46,7 +46,7 @@ async fn commands_work(cluster: &Cluster) {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs chromedriver, Python packages"]
+#[ignore = "needs chromedriver, Python packages, a full run"]
 async fn few_and_a_thousand_services_stay_readable() {
     let [east] = start(["us-east"]).await;
     // One application serves them all.

@@ -21,7 +21,7 @@ const PAGE: &str = "page";
 const BIG: &str = "big";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs nghttp, h2load, nghttpd"]
+#[ignore = "needs nghttp, h2load, nghttpd, a full run"]
 async fn nghttp2_completes_every_stream() {
     let [nghttp, h2load, nghttpd] = installed(["nghttp", "h2load", "nghttpd"]);
     let pair = Pair::run(SERVICE, &[Port::new("http2-files", PORT)], |directory, address| {

@@ -72,7 +72,7 @@ impl Kubernetes {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes, faketime"]
+#[ignore = "needs Kubernetes, faketime, a full run"]
 async fn the_lease_stays_and_the_webhook_gets_a_certificate_when_clocks_jump() {
     let Clusters { west, .. } = &Clusters::joined(Scope::Exclusive).await;
     let library = library();

@@ -214,7 +214,7 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes, an idle machine"]
+#[ignore = "needs Kubernetes, an idle machine, a full run"]
 async fn replicas_get_equal_shares_of_calls_from_another_cluster() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("equal", 3, "0.1", json!({})).await;
@@ -243,7 +243,7 @@ spec:
 ";
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes, an idle machine"]
+#[ignore = "needs Kubernetes, an idle machine, a full run"]
 async fn the_pods_of_a_subset_get_equal_shares() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("parted", 1, "0.1", json!({ "version": "v1" })).await;
@@ -260,7 +260,7 @@ async fn the_pods_of_a_subset_get_equal_shares() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-#[ignore = "needs Kubernetes, an idle machine"]
+#[ignore = "needs Kubernetes, an idle machine, a full run"]
 async fn pods_with_and_without_a_sidecar_get_equal_shares() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("mixed", 1, "0.1", json!({})).await;
