@@ -454,7 +454,9 @@ fn the_sidecar_stays_small() {
 /// The libraries of the selected packages, each in a line with its features. Cargo gives a library every feature that one
 /// of these packages asks for.
 fn libraries(selection: &[&str]) -> BTreeSet<String> {
-    let tree = cargo(&[&["tree", "--offline", "--prefix", "none", "--format", "{p} {f}"], selection].concat());
+    let tree = cargo(
+        &[&["tree", "--offline", "--color", "never", "--prefix", "none", "--format", "{p} {f}"], selection].concat(),
+    );
     tree.lines().map(|line| line.trim_end_matches(" (*)").to_owned()).collect()
 }
 
