@@ -81,6 +81,10 @@ spec:
   containers: [{name: client, image: curlimages/curl, command: [sleep, infinity]}]
 "#;
 
+/// The number of calls in a row after which both gateways of a cluster have answered. Their Service chooses one at random,
+/// and each learns of a change by itself.
+const CALLS_TO_REACH_BOTH_GATEWAYS: usize = 20;
+
 const GATEWAY_API: &str = "gateway.networking.k8s.io";
 const ISTIO: &str = "networking.istio.io";
 

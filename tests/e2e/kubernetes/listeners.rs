@@ -1,10 +1,11 @@
 //! Every Gateway has its own address and ports, with listeners of every kind. With curl and openssl.
 
+use futures_util::{StreamExt, stream};
 use isthmus_tests::harness::{wait_and_confirm, wait_until};
 use tempfile::TempDir;
 use tokio::process::Command;
 
-use super::{Clusters, Kubernetes, Scope};
+use super::{CALLS_TO_REACH_BOTH_GATEWAYS, Clusters, Kubernetes, Scope};
 
 const OBJECTS: &str = include_str!("listeners.yaml");
 
@@ -27,6 +28,7 @@ kubectl --context CONTEXT -n mesh create configmap clients --from-file=ca.crt=ro
 
 const CLIENT: &str = "--cert client.crt --key client.key";
 const STRANGER: &str = "--cert stranger.crt --key stranger.key";
+const REFUSED: &[&str] = &["curl: (", "!HTTP/"];
 
 /// A client outside the cluster, in the directory with the certificates.
 struct Outside(TempDir);
@@ -49,8 +51,14 @@ impl Outside {
         let fits =
             |said: &str, text: &str| text.strip_prefix('!').map_or(said.contains(text), |text| !said.contains(text));
         let call = async || self.run(cluster, &curl).await.1;
-        wait_and_confirm(&format!("{expected:?} of {curl}"), call, |said| expected.iter().all(|text| fits(said, text)))
-            .await;
+        let is_expected = |said: &String| expected.iter().all(|text| fits(said, text));
+        let what = format!("{expected:?} of {curl}");
+        // A gateway that lacks the listener or its certificate refuses too.
+        if expected != REFUSED {
+            let calls = || stream::iter(0..CALLS_TO_REACH_BOTH_GATEWAYS);
+            wait_until(&what, async || calls().all(async |_| is_expected(&call().await)).await).await;
+        }
+        wait_and_confirm(&what, call, is_expected).await;
     }
 }
 
@@ -71,7 +79,7 @@ async fn two_teams_have_one_host_and_listeners_of_every_kind() {
     assert!(is_made, "{said}");
     east.apply(OBJECTS).await;
     let (mesh, books) = (address(east, "mesh").await, address(east, "books").await);
-    let (ok, refused) = (&[" 200 "][..], &["curl: (", "!HTTP/"][..]);
+    let ok = &[" 200 "][..];
     let verified = &[
         " 200 ",
         "Subject=\"CN=client,O=Acme%2CCN%3Dadmin\";DNS=*.example.com;DNS=*.example.net,By=spiffe://",
@@ -86,33 +94,33 @@ async fn two_teams_have_one_host_and_listeners_of_every_kind() {
         ("https://empty.example.com/".to_owned(), &[" 404 "]),
         ("https://a.example.com/ -H Host:empty.example.com".to_owned(), &[" 421 "]),
         (format!("{CLIENT} https://a.example.com:7443/ -H X-Forwarded-Client-Cert:forged"), verified),
-        ("https://a.example.com:7443/".to_owned(), refused),
-        (format!("{STRANGER} https://a.example.com:7443/"), refused),
-        (format!("{CLIENT} --tls-max 1.2 https://a.example.com:7443/"), refused),
+        ("https://a.example.com:7443/".to_owned(), REFUSED),
+        (format!("{STRANGER} https://a.example.com:7443/"), REFUSED),
+        (format!("{CLIENT} --tls-max 1.2 https://a.example.com:7443/"), REFUSED),
         (format!("{CLIENT} https://a.example.com:7444/"), verified),
         (format!("{STRANGER} https://a.example.com:7444/"), &[" 200 ", "!Subject"]),
-        (format!("{CLIENT} https://a.example.com:7445/"), refused),
+        (format!("{CLIENT} https://a.example.com:7445/"), REFUSED),
         ("http://a.example.com:81/".to_owned(), ok),
         ("http://a.example.com:81/ --http1.0 -H Host:".to_owned(), ok),
         ("http://www.example.com/".to_owned(), &[" 301 ", "https://www.example.com/"]),
         ("http://www.example.com/.well-known/acme-challenge/a".to_owned(), ok),
         ("http://a.example.com:5432/".to_owned(), &[" 200 ", "!orwarded"]),
         ("https://www.example.com:6443/".to_owned(), &[" 200 ", "!orwarded"]),
-        ("https://other.example.com:6443/".to_owned(), refused),
+        ("https://other.example.com:6443/".to_owned(), REFUSED),
     ] {
         outside.expect(east, &mesh, &request, expected).await;
     }
     outside.expect(east, &books, "--cacert books.crt https://a.example.com/", &[" 200 ", "!/ns/mesh/"]).await;
-    outside.expect(east, &books, "http://a.example.com:81/", refused).await;
+    outside.expect(east, &books, "http://a.example.com:81/", REFUSED).await;
     let annotations = east.get("isthmus-system", "services", ".items[*].metadata.annotations").await;
     assert!(annotations.contains("example.com/owner") && annotations.contains("example.com/scheme"), "{annotations}");
 
     let shared = east.get("isthmus-system", "service/isthmus-ingress", ".status.loadBalancer.ingress[0].ip").await;
     outside.expect(east, &shared, "http://tcp.example.net:31400/", &[" 200 ", "!orwarded"]).await;
     outside.expect(east, &shared, &format!("{CLIENT} https://mutual.example.net:9443/"), verified).await;
-    outside.expect(east, &shared, "https://mutual.example.net:9443/", refused).await;
+    outside.expect(east, &shared, "https://mutual.example.net:9443/", REFUSED).await;
     // Conditions that cannot be checked keep everybody out.
-    outside.expect(east, &shared, &format!("{CLIENT} https://named.example.net:9443/"), refused).await;
+    outside.expect(east, &shared, &format!("{CLIENT} https://named.example.net:9443/"), REFUSED).await;
     outside.expect(east, &shared, "https://other.example.net:9443/", ok).await;
     east.delete(OBJECTS).await;
     let services = async || east.kubectl(["-n", "isthmus-system", "get", "services", "-o", "name"], "").await;

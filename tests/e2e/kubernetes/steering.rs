@@ -2,7 +2,7 @@
 
 use isthmus_tests::harness::{wait_and_confirm, wait_for, wait_until};
 
-use super::{Clusters, Kubernetes, REVIEWS, Scope};
+use super::{CALLS_TO_REACH_BOTH_GATEWAYS, Clusters, Kubernetes, REVIEWS, Scope};
 use crate::federation::binary;
 use crate::workload::service_export;
 
@@ -126,9 +126,9 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
 
     // Without any instance, the gateways do not pass a call back and forth.
     west.kubectl(["-n", "books", "delete", "deployment/site", "--cascade=foreground"], "").await;
-    let is_refused =
-        async || east.exec("books", "client", &format!("curl -s -m 5 {PLAIN} || true")).await.contains("no instance");
-    wait_and_confirm("a refusal", is_refused, |is_refused| *is_refused).await;
+    let calls = format!("for call in $(seq {CALLS_TO_REACH_BOTH_GATEWAYS}); do curl -s -m 5 {PLAIN} || break; done");
+    let are_refusals = |answers: &String| answers.matches("no instance").count() == CALLS_TO_REACH_BOTH_GATEWAYS;
+    wait_and_confirm("refusals", async || east.exec("books", "client", &calls).await, are_refusals).await;
     for cluster in [east, west] {
         cluster.kubectl(["delete", "--ignore-not-found", "-f", "-"], &site(EAST)).await;
         cluster.kubectl(["label", "namespace", "books", "isthmus.dev/divert-"], "").await;

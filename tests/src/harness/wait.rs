@@ -39,7 +39,8 @@ pub async fn wait_for<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T 
 }
 
 /// Waits until `ask` returns an expected answer, and asserts that the next answers are expected too. Use it for policies
-/// and routes: one that applies only now and then would satisfy [`wait_until`].
+/// and routes: one that applies only now and then would satisfy [`wait_until`]. If several processes take turns at
+/// answering, all of them must have the change when the first answer is expected.
 ///
 /// # Panics
 /// When no answer is expected within [`HANG_GUARD`], or a later one is not. The message has the last answer.
