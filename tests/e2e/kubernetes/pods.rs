@@ -210,7 +210,8 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
         };
         clusters.call("leaving", 15, 0, leave).await.iter().for_each(Calls::assert_served);
     }
-    clusters.east.kubectl(["-n", "pods", "delete", "pods", "--all", "--grace-period=1"], "").await;
+    // The kubelet does not shorten a grace period that has begun.
+    clusters.east.kubectl(["-n", "pods", "delete", "pods", "--all", "--force"], "").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
