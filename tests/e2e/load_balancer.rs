@@ -2,7 +2,6 @@
 
 use std::fs;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::path::Path;
 
 use isthmus_tests::harness::{HANG_GUARD, Process, Spawn, wait_for, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -10,6 +9,7 @@ use tokio::net::{TcpSocket, TcpStream};
 use tokio::time::timeout;
 
 use crate::federation::{Cluster, federate, metric, port};
+use crate::interop::installed;
 use crate::workload::{Client, Workload, answers_from};
 
 /// The load balancer's host number in its cluster's block.
@@ -26,9 +26,9 @@ async fn balance(cluster: &Cluster, option: &str) -> Process {
          listen east_west\n  bind {at}\n  source {host}\n  server gateway {to} {option}\n"
     );
     fs::write(cluster.path("haproxy.cfg"), config).expect("written");
+    let [haproxy] = installed(["haproxy"]);
     let args = ["-db", "-f", "haproxy.cfg"];
-    let process =
-        Spawn::new("haproxy", Path::new("haproxy")).args(args).start(cluster.directory()).expect("it is installed");
+    let process = Spawn::new("haproxy", &haproxy).args(args).start(cluster.directory()).expect("it runs");
     wait_until("HAProxy to listen", async || TcpStream::connect(at).await.is_ok()).await;
     process
 }

@@ -16,7 +16,7 @@ use crate::istio::{app, certify_app, curl, until};
 #[ignore = "needs gRPC for Ruby, curl"]
 async fn a_grpc_server_may_be_behind_ports_named_http_and_grpc_web() {
     let [ruby, curl_program] = installed(["ruby", "curl"]);
-    let ports = [Port::new("http", PORT), Port { name: "grpc-web", number: 80, at: PORT }];
+    let ports = [Port::new("http", PORT), Port { name: "grpc-web", number: 8080, at: PORT }];
     let pair = Pair::run("interop", &ports, |directory, address| start_server(&ruby, directory, address)).await;
     let cases = ["empty_unary", "large_unary", "ping_pong", "status_code_and_message", "custom_metadata"];
     for (server, proxy) in [(host("interop"), Some(pair.sidecar())), (pair.vip.to_string(), None)] {
@@ -32,7 +32,7 @@ async fn a_grpc_server_may_be_behind_ports_named_http_and_grpc_web() {
         fs::write(&file, if is_text { BASE64.encode(request).into_bytes() } else { request.to_vec() })
             .expect("written");
         let (kind, data) = (format!("Content-Type: {kind}"), format!("@{}", file.display()));
-        let url = url("interop", 80, "/grpc.testing.TestService/UnaryCall");
+        let url = url("interop", 8080, "/grpc.testing.TestService/UnaryCall");
         let ended = run(&curl_program, ["-sS", "-x", &proxy, "-H", &kind, "--data-binary", &data, &url], &[]).await;
         let body = if is_text { BASE64.decode(&ended.stdout).unwrap_or_default() } else { ended.stdout.clone() };
         let trailers = body.strip_prefix(response).unwrap_or_default();
@@ -47,12 +47,12 @@ async fn a_grpc_server_may_be_behind_ports_named_http_and_grpc_web() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, python3"]
 async fn names_keep_their_spelling_and_an_http1_server_may_be_behind_any_name() {
-    let ports = [Port::new("http", 9080), Port { name: "http2", number: 80, at: 9080 }];
+    let ports = [Port::new("http", 9080), Port { name: "http2", number: 8080, at: 9080 }];
     let pair =
         Pair::run("soap", &ports, |directory, address| app(directory, "soap", (address, 9080).into(), &[])).await;
     let fields: Vec<String> = (0..80).map(|number| format!("-HX-Field-{number}: a")).collect();
     let fields: Vec<&str> = fields.iter().map(String::as_str).collect();
-    for (proxy, port) in [(pair.sidecar(), 9080), (pair.egress(), 9080), (pair.sidecar(), 80)] {
+    for (proxy, port) in [(pair.sidecar(), 9080), (pair.egress(), 9080), (pair.sidecar(), 8080)] {
         let (proxy, url) = (proxy.to_string(), url("soap", port, "/"));
         let args =
             [&["-x", &proxy, "-H", "SOAPAction: add", "-H", "x-lower: a", "-d", "a", &url], &fields[..]].concat();
