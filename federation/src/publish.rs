@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::{DialTargets, FailedEndpoints, PeerTable};
+use isthmus_model::health::{DialTargets, LocalHealth, PeerTable};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::rules::tenancy::TrustedForwarders;
@@ -38,8 +38,8 @@ pub struct Inputs {
     pub peers: watch::Receiver<Arc<PeerTable>>,
     /// The addresses that lead to them.
     pub targets: watch::Receiver<Arc<BTreeMap<NodeId, DialTargets>>>,
-    /// Local endpoints that do not answer.
-    pub failed: watch::Receiver<Arc<FailedEndpoints>>,
+    /// The results of probes and health checks.
+    pub health: watch::Receiver<Arc<LocalHealth>>,
     /// The registry's status.
     pub status: watch::Receiver<RegistryStatus>,
 }
@@ -55,7 +55,7 @@ impl Inputs {
             catalog: self.catalog.borrow_and_update().clone(),
             peers: self.peers.borrow_and_update().clone(),
             targets: self.targets.borrow_and_update().clone(),
-            failed: self.failed.borrow_and_update().clone(),
+            health: self.health.borrow_and_update().clone(),
             vip_range: self.vip_range,
             ingress: self.ingress.clone(),
             pod_networks: self.pod_networks.clone(),
@@ -72,7 +72,7 @@ impl Inputs {
             changed = self.catalog.changed() => changed,
             changed = self.peers.changed() => changed,
             changed = self.targets.changed() => changed,
-            changed = self.failed.changed() => changed,
+            changed = self.health.changed() => changed,
             changed = self.status.changed() => changed,
         };
         changed.is_ok()

@@ -168,9 +168,9 @@ impl Gateway {
         tasks.spawn(own_identity.run(handle.clone(), shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
-        let (source, catalog, failed, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
+        let (source, catalog, health, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
         let (quotas, peers) = take_part(&handle, member.node, (&config, &catalog), &tasks, &shutdown);
-        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, failed)?;
+        let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health)?;
         let view = publish::start(inputs, shutdown.clone());
 
         let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);

@@ -14,10 +14,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
+pub(crate) use health::unchecked_instances;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::FailedEndpoints;
+use isthmus_model::health::LocalHealth;
+use isthmus_model::value::map::OrdMap;
 use tokio::net::TcpStream;
-use tokio::sync::watch;
+use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
 /// The pause between rounds of probes.
@@ -31,6 +33,8 @@ const SILENT_MAX: u32 = 4;
 const AT_ONCE: usize = 64;
 /// The most addresses probed per round. The rest rely on request failures and the source's readiness.
 const ADDRESSES_MAX: usize = 4_096;
+/// The longest wait of a starting gateway for health checks: enough for a thousand instances that do not answer.
+const FIRST_CHECKS_WITHIN: Duration = Duration::from_secs(10);
 /// The most addresses that a log line gives as examples of a change.
 const LOGGED_MAX: usize = 3;
 
@@ -83,7 +87,7 @@ impl Misses {
         &mut self,
         addresses: &BTreeMap<SocketAddr, bool>,
         answers: impl IntoIterator<Item = (SocketAddr, Answer)>,
-    ) -> FailedEndpoints {
+    ) -> BTreeSet<SocketAddr> {
         self.accepted.retain(|address| addresses.contains_key(address));
         let mut missed = BTreeMap::new();
         for (address, answer) in answers {
@@ -102,8 +106,8 @@ impl Misses {
 }
 
 /// Logs the change with a few examples, because a lost node may have had thousands of endpoints.
-fn log_changes(known: &FailedEndpoints, found: &FailedEndpoints) {
-    let examples = |of: &FailedEndpoints, without: &FailedEndpoints| {
+fn log_changes(known: &BTreeSet<SocketAddr>, found: &BTreeSet<SocketAddr>) {
+    let examples = |of: &BTreeSet<SocketAddr>, without: &BTreeSet<SocketAddr>| {
         of.difference(without).take(LOGGED_MAX).map(SocketAddr::to_string).collect::<Vec<_>>().join(", ")
     };
     let (silent, back) = (examples(found, known), examples(known, found));
@@ -112,7 +116,7 @@ fn log_changes(known: &FailedEndpoints, found: &FailedEndpoints) {
 
 /// Probes nothing, for a source that reports readiness itself, as Kubernetes does.
 #[must_use]
-pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<FailedEndpoints>> {
+pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<LocalHealth>> {
     let (publish, watch) = watch::channel(Arc::default());
     tokio::spawn(async move {
         shutdown.cancelled().await;
@@ -121,37 +125,42 @@ pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<Failed
     watch
 }
 
-/// Probes until `shutdown`, and publishes the addresses that do not answer.
-#[must_use]
-pub fn start(
+/// Runs probes and health checks until `shutdown`. Returns when each check has its first result: a gateway that served
+/// earlier would tell its sidecars and peers that no instance is healthy.
+pub async fn start(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     shutdown: CancellationToken,
-) -> watch::Receiver<Arc<FailedEndpoints>> {
-    let (publish, watch) = watch::channel(Arc::default());
-    tokio::spawn(async move {
-        let (mut misses, checked) = (Misses::default(), health::start(catalog.clone(), shutdown.clone()));
-        loop {
-            let current = catalog.borrow().clone();
-            let addresses = probe_targets(&current);
-            let probes = futures_util::stream::iter(addresses.keys().copied()).map(probe).buffer_unordered(AT_ONCE);
-            let answers: Vec<_> = probes.collect().await;
-            let mut found = misses.record_round(&addresses, answers);
-            found.extend(checked.borrow().iter().copied());
-            publish.send_if_modified(|known: &mut Arc<FailedEndpoints>| {
-                let news = **known != found;
-                if news {
-                    log_changes(known, &found);
-                    *known = Arc::new(found);
-                }
-                news
-            });
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = tokio::time::sleep(INTERVAL) => {}
-            }
-        }
-    });
+) -> watch::Receiver<Arc<LocalHealth>> {
+    let (publish, watch) =
+        watch::channel(Arc::new(LocalHealth { passed: Some(OrdMap::new()), ..LocalHealth::default() }));
+    let (first_round, mut ended) = mpsc::channel(1);
+    let checking = health::run_checks(catalog.clone(), publish.clone(), first_round);
+    tokio::spawn(shutdown.clone().run_until_cancelled_owned(checking));
+    tokio::spawn(shutdown.run_until_cancelled_owned(run_probes(catalog, publish)));
+    if tokio::time::timeout(FIRST_CHECKS_WITHIN, ended.recv()).await.is_err() {
+        tracing::warn!("many health checks time out; instances count as unhealthy until their first check has run");
+    }
     watch
+}
+
+async fn run_probes(catalog: watch::Receiver<Arc<LocalCatalog>>, publish: watch::Sender<Arc<LocalHealth>>) {
+    let mut misses = Misses::default();
+    loop {
+        let current = catalog.borrow().clone();
+        let addresses = probe_targets(&current);
+        let probes = futures_util::stream::iter(addresses.keys().copied()).map(probe).buffer_unordered(AT_ONCE);
+        let answers: Vec<_> = probes.collect().await;
+        let found = misses.record_round(&addresses, answers);
+        publish.send_if_modified(|known| {
+            let is_news = known.silent != found;
+            if is_news {
+                log_changes(&known.silent, &found);
+                Arc::make_mut(known).silent = found;
+            }
+            is_news
+        });
+        tokio::time::sleep(INTERVAL).await;
+    }
 }
 
 #[cfg(test)]

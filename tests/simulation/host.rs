@@ -18,7 +18,7 @@ use isthmus_federation::{Handle, Options, RegistryStatus, Replica, Timing, Votin
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
-use isthmus_model::health::{DialTargets, FailedEndpoints, PeerTable};
+use isthmus_model::health::{DialTargets, LocalHealth, PeerTable};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
@@ -63,7 +63,7 @@ pub(crate) struct Host {
     pub(crate) catalog: Option<watch::Sender<Arc<LocalCatalog>>>,
     /// Peer health, which is exchanged without a quorum. It stays empty, because these runs do not test it.
     peers: watch::Sender<Arc<PeerTable>>,
-    failed: watch::Sender<Arc<FailedEndpoints>>,
+    health: watch::Sender<Arc<LocalHealth>>,
     targets: watch::Sender<Arc<BTreeMap<NodeId, DialTargets>>>,
     life: Option<Life>,
 }
@@ -130,7 +130,7 @@ impl Host {
             door: GatedListener::default(),
             catalog: None,
             peers: watch::Sender::default(),
-            failed: watch::Sender::default(),
+            health: watch::Sender::default(),
             targets: watch::Sender::default(),
             seen: Arc::default(),
             life: None,
@@ -230,7 +230,7 @@ impl Host {
         tasks: &TaskTracker,
         stop: &CancellationToken,
     ) -> watch::Receiver<Arc<View>> {
-        let (peers, failed) = (self.peers.subscribe(), self.failed.subscribe());
+        let (peers, health) = (self.peers.subscribe(), self.health.subscribe());
         tasks.spawn(exports::sync(handle.clone(), node, catalog.clone(), peers.clone(), stop.clone()));
         let site =
             Site { federation: federation(), cluster: self.name.cluster.clone(), locality: self.name.locality.clone() };
@@ -246,7 +246,7 @@ impl Host {
                 registry,
                 catalog,
                 peers,
-                failed,
+                health,
                 status,
                 targets: self.targets.subscribe(),
             },

@@ -10,9 +10,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::node::NodeId;
-use crate::service::Capacity;
 use crate::service::headless::Instances;
 use crate::service::selection::{Sidecars, Variants};
+use crate::service::{Capacity, CheckKey};
 use crate::value::time::UnixMillis;
 
 /// Whether a remote gateway answers.
@@ -100,8 +100,15 @@ pub struct DialTargets {
 /// The last known state of every remote gateway. Cheap to clone.
 pub type PeerTable = OrdMap<NodeId, PeerHealth>;
 
-/// The local cluster's endpoints that failed active health checks, by probed address.
-pub type FailedEndpoints = BTreeSet<SocketAddr>;
+/// A gateway's findings about the instances of its own cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct LocalHealth {
+    /// The addresses that fail their probes.
+    pub silent: BTreeSet<SocketAddr>,
+    /// The health checks that pass. A check that has not run is not among them. `None` if the gateway runs no checks,
+    /// because its source reports readiness.
+    pub passed: Option<OrdMap<CheckKey, ()>>,
+}
 
 /// The freshness of this gateway's replica of the registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,7 +5,7 @@ pub mod selection;
 mod settings;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -203,7 +203,29 @@ pub struct HealthCheck {
     pub unhealthy: u32,
 }
 
+/// Identifies the health check of one instance within one service. A result holds only for this key.
+#[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct CheckKey {
+    /// The service.
+    pub service: ServiceName,
+    /// The address that is asked.
+    pub address: SocketAddr,
+    /// See [`HealthCheck::path`].
+    pub path: Option<String>,
+}
+
 impl LocalService {
+    /// Returns the health check of `endpoint` in this `service`. `None` if the service has no check, or the endpoint
+    /// lacks its port.
+    #[must_use]
+    pub fn check_of(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<CheckKey> {
+        let HealthCheck { path, port, .. } = self.health.as_deref()?;
+        let is_fit = |port: &&ServicePort| path.is_none() || port.protocol != AppProtocol::Tcp;
+        let first = || self.ports.iter().find(is_fit).or(self.ports.first()).map(|first| first.port);
+        let address = SocketAddr::new(endpoint.address, *endpoint.ports.get(&port.or_else(first)?)?);
+        Some(CheckKey { service: service.clone(), address, path: path.clone() })
+    }
+
     /// The ready endpoints.
     pub fn ready(&self) -> impl Iterator<Item = &Endpoint> {
         self.endpoints.iter().filter(|endpoint| endpoint.ready)

@@ -10,7 +10,7 @@ use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
 use isthmus_identity::{BearerToken, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::{FailedEndpoints, PeerTable};
+use isthmus_model::health::{LocalHealth, PeerTable};
 use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::net::accept::BindError;
@@ -131,7 +131,7 @@ pub(super) fn view_inputs(
     catalog: &Watched<LocalCatalog>,
     peers: &Watched<PeerTable>,
     paths: &PathState,
-    failed: Watched<FailedEndpoints>,
+    health: Watched<LocalHealth>,
 ) -> Result<publish::Inputs, DataDirError> {
     Ok(publish::Inputs {
         site: Arc::new(config.site()),
@@ -144,7 +144,7 @@ pub(super) fn view_inputs(
         catalog: catalog.clone(),
         peers: peers.clone(),
         targets: paths.targets(),
-        failed,
+        health,
         status: handle.status(),
     })
 }
@@ -157,14 +157,14 @@ pub(super) fn places(config: &GatewayConfig, catalog: &watch::Receiver<Arc<Local
     }
 }
 
-/// Starts the source of the cluster's services. Also returns their catalog, the endpoints that fail probes, and the
+/// Starts the source of the cluster's services. Also returns their catalog, the health of their instances, and the
 /// fetched resources.
 pub(super) async fn services(
     config: &GatewayConfig,
     is_in_pod: bool,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
-) -> anyhow::Result<(Source, Watched<LocalCatalog>, Watched<FailedEndpoints>, Fetched)> {
+) -> anyhow::Result<(Source, Watched<LocalCatalog>, Watched<LocalHealth>, Fetched)> {
     let options = ReadOptions { has_gateways: is_in_pod && config.ingress.is_none(), ..config.manifest_rules() };
     let source = match &config.source {
         CatalogSource::Manifests(directory) => Source::directory(directory, options).await?,
@@ -179,11 +179,11 @@ pub(super) async fn services(
     let catalog = token_keys::resolved(catalog, servers.clone(), problems.clone(), tasks, shutdown);
     let places = plugins::Places { directory: config.objects.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
-    let failed = match &config.source {
-        CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()),
+    let health = match &config.source {
+        CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()).await,
         CatalogSource::Api(_) => probe::without_probes(shutdown.clone()),
     };
-    Ok((source, catalog, failed, Fetched { programs, problems }))
+    Ok((source, catalog, health, Fetched { programs, problems }))
 }
 
 /// Returns a channel with only the catalog of the source's state.

@@ -1,144 +1,208 @@
-//! Active health checks that services configure. An instance that fails them counts as failed on all its ports.
+//! Runs the health checks that services configure. Each instance of each service has a check of its own, and a slow one
+//! delays no other.
 
 use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures_util::StreamExt;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::health::FailedEndpoints;
-use isthmus_model::service::{AppProtocol, HealthCheck, ServicePort};
+use isthmus_model::health::LocalHealth;
+use isthmus_model::name::ServiceName;
+use isthmus_model::service::{CheckKey, HealthCheck};
 use isthmus_proxy::app_health::AppHealthCheck;
-use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
-use tokio_util::sync::CancellationToken;
+use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::time::{Instant, sleep_until, timeout};
 
-/// The interval of polling for due checks.
-const LOOK_EVERY: Duration = Duration::from_millis(250);
 /// The timeout of a check.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The most concurrent checks.
-const AT_ONCE: usize = 64;
-/// The most instances that are checked.
-const INSTANCES_MAX: usize = 4_096;
+const AT_ONCE: usize = 256;
+/// The most checks, counted by instance and service.
+const CHECKS_MAX: usize = 4_096;
 
-/// An instance that is checked.
-struct Target {
-    check: Arc<HealthCheck>,
-    /// All ports of the instance, which fail together.
-    ports: Vec<SocketAddr>,
-}
-
-/// Returns the instances to check, by the address of the check.
-fn check_targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, Target> {
-    let targets = catalog.services.values().flat_map(|service| {
-        let asked = service.health.as_ref().and_then(|check| {
-            let speaks_http = |port: &&ServicePort| check.path.is_none() || port.protocol != AppProtocol::Tcp;
-            let first = service.ports.iter().find(speaks_http).or(service.ports.first());
-            Some((check, check.port.or(first.map(|port| port.port))?))
-        });
-        asked.into_iter().flat_map(move |(check, port)| {
-            service.ready().filter_map(move |endpoint| {
-                let at = |port: &u16| SocketAddr::new(endpoint.address, *port);
-                let ports = endpoint.ports.values().chain(&endpoint.sidecar_port).map(at).collect();
-                Some((at(endpoint.ports.get(&port)?), Target { check: check.clone(), ports }))
-            })
-        })
+/// Returns the checks that run, with their settings.
+fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, &Arc<HealthCheck>> {
+    let checked = catalog.services.iter().filter_map(|(name, service)| Some((name, service, service.health.as_ref()?)));
+    let checks = checked.flat_map(|(name, service, settings)| {
+        service.ready().filter_map(move |endpoint| Some((service.check_of(name, endpoint)?, settings)))
     });
-    targets.take(INSTANCES_MAX).collect()
+    checks.take(CHECKS_MAX).collect()
 }
 
-/// The health state of an instance.
+/// Returns the services with instances whose check never runs, each with the reason and the remedy.
+pub(crate) fn unchecked_instances(catalog: &LocalCatalog) -> impl Iterator<Item = (&ServiceName, String)> {
+    let running = wanted_checks(catalog);
+    catalog.services.iter().filter(|(_, service)| service.health.is_some()).filter_map(move |(name, service)| {
+        let checks = service.ready().map(|endpoint| (endpoint.address, service.check_of(name, endpoint)));
+        let mut unchecked =
+            checks.filter(|(_, check)| !check.as_ref().is_some_and(|check| running.contains_key(check)));
+        let (address, check) = unchecked.next()?;
+        let why = match check {
+            Some(_) => format!("a gateway runs {CHECKS_MAX} checks at most; remove `health` from some services"),
+            None => "it lacks the port of the check; add that port, or check another".to_owned(),
+        };
+        let count = unchecked.count() + 1;
+        Some((
+            name,
+            format!("{count} of its instances get no health check and count as unhealthy, such as {address}: {why}"),
+        ))
+    })
+}
+
+/// The state of one check.
+#[derive(Clone, Copy)]
 struct Health {
-    due: Instant,
-    has_failed: bool,
-    /// Consecutive results that contradict `has_failed`.
+    is_healthy: bool,
+    /// Consecutive results that contradict `is_healthy`.
     against: u32,
+    /// The time of the last result.
+    at: Instant,
 }
 
 impl Health {
-    /// Records a result. The first one decides at once, so that a starting application gets no requests.
-    fn record_result(known: Option<Self>, check: &HealthCheck, is_good: bool, now: Instant) -> Self {
-        let due = now + check.every;
-        let Some(Self { has_failed, against, .. }) = known else {
-            return Self { due, has_failed: !is_good, against: 0 };
-        };
-        if is_good != has_failed {
-            return Self { due, has_failed, against: 0 };
-        }
-        let needed = if has_failed { check.healthy } else { check.unhealthy };
-        if against + 1 >= needed {
-            Self { due, has_failed: !has_failed, against: 0 }
-        } else {
-            Self { due, has_failed, against: against + 1 }
+    /// Records a result. The first one decides at once, and so does one after a pause of this process, during which the
+    /// instance may have changed its role.
+    fn record_result(known: Option<Self>, check: &HealthCheck, is_good: bool, at: Instant) -> Self {
+        let valid_for = (check.every + ANSWER_WITHIN).saturating_mul(check.unhealthy);
+        let needed = if is_good { check.healthy } else { check.unhealthy };
+        match known.filter(|known| at - known.at <= valid_for) {
+            Some(known) if known.is_healthy != is_good && known.against + 1 < needed => {
+                Self { against: known.against + 1, at, ..known }
+            }
+            _ => Self { is_healthy: is_good, against: 0, at },
         }
     }
 }
 
-async fn run_check(address: SocketAddr, check: Arc<HealthCheck>) -> (SocketAddr, bool) {
-    let probe = AppHealthCheck { port: address.port(), path: check.path.clone(), grpc: None, headers: Vec::new() };
-    let answer = timeout(ANSWER_WITHIN, probe.run(address)).await;
-    // 2xx and 3xx pass, as with the kubelet.
-    (address, matches!(answer, Ok(Ok(status)) if status.is_success() || status.is_redirection()))
+/// The task of one check.
+struct Check {
+    key: CheckKey,
+    /// Closed when the check is removed.
+    settings: watch::Receiver<Arc<HealthCheck>>,
+    turns: Arc<Semaphore>,
+    publish: watch::Sender<Arc<LocalHealth>>,
 }
 
-/// Checks until `shutdown`, and publishes the addresses of failed instances.
-pub(super) fn start(
-    catalog: watch::Receiver<Arc<LocalCatalog>>,
-    shutdown: CancellationToken,
-) -> watch::Receiver<FailedEndpoints> {
-    let (publish, watch) = watch::channel(FailedEndpoints::default());
-    let checking = async move {
-        let mut known: BTreeMap<SocketAddr, Health> = BTreeMap::new();
+impl Check {
+    /// Repeats the check until it is removed. Drops `first_round` after the first result.
+    async fn run(mut self, mut first_round: Option<mpsc::Sender<Infallible>>) {
+        let mut known: Option<Health> = None;
         loop {
-            let current = catalog.borrow().clone();
-            let targets = check_targets(&current);
-            known.retain(|address, _| targets.contains_key(address));
-            let now = Instant::now();
-            let is_due = |address: &SocketAddr| known.get(address).is_none_or(|health| health.due <= now);
-            let due = targets.iter().filter(|(address, _)| is_due(address));
-            let due: Vec<_> = due.map(|(address, target)| (*address, target.check.clone())).collect();
-            let answers: Vec<_> = futures_util::stream::iter(due)
-                .map(|(address, check)| run_check(address, check))
-                .buffer_unordered(AT_ONCE)
-                .collect()
-                .await;
-            for (address, is_good) in answers {
-                if let Some(target) = targets.get(&address) {
-                    let health = Health::record_result(known.remove(&address), &target.check, is_good, now);
-                    known.insert(address, health);
+            let (settings, began) = (self.settings.borrow_and_update().clone(), Instant::now());
+            let health = Health::record_result(known, &settings, self.passes().await, Instant::now());
+            if known.replace(health).map(|before| before.is_healthy) != Some(health.is_healthy) {
+                let CheckKey { service, address, .. } = &self.key;
+                if first_round.is_none() || !health.is_healthy {
+                    tracing::info!(%service, %address, passes = health.is_healthy, "a health check has a new result");
                 }
+                // Tested under the lock, so that the result of a removed check cannot follow its removal.
+                self.publish.send_if_modified(|all| {
+                    self.settings.has_changed().is_ok() && set_passed(all, &self.key, health.is_healthy)
+                });
             }
-            let failed = known.iter().filter(|(_, health)| health.has_failed).filter_map(|(at, _)| targets.get(at));
-            let failed: FailedEndpoints = failed.flat_map(|target| target.ports.iter().copied()).collect();
-            publish.send_if_modified(|known| {
-                let news = *known != failed;
-                *known = failed;
-                news
-            });
-            sleep(LOOK_EVERY).await;
+            first_round = None;
+            tokio::select! {
+                biased;
+                changed = self.settings.changed() => if changed.is_err() { return },
+                () = sleep_until(began + settings.every) => {}
+            }
         }
-    };
-    tokio::spawn(shutdown.run_until_cancelled_owned(checking));
-    watch
+    }
+
+    async fn passes(&self) -> bool {
+        let (_turn, CheckKey { address, path, .. }) = (self.turns.acquire().await, &self.key);
+        let probe = AppHealthCheck { port: address.port(), path: path.clone(), grpc: None, headers: Vec::new() };
+        let answer = Box::pin(timeout(ANSWER_WITHIN, probe.run(*address))).await;
+        // 2xx and 3xx pass, as with the kubelet.
+        matches!(answer, Ok(Ok(status)) if status.is_success() || status.is_redirection())
+    }
+}
+
+/// Returns whether that is a change.
+fn set_passed(health: &mut Arc<LocalHealth>, key: &CheckKey, has_passed: bool) -> bool {
+    let passed = Arc::make_mut(health).passed.get_or_insert_default();
+    if has_passed { passed.insert(key.clone(), ()).is_none() } else { passed.remove(key).is_some() }
+}
+
+/// Runs the checks of `catalog`, and publishes those that pass. `first_round` closes when all checks of the first catalog
+/// have a result.
+pub(super) async fn run_checks(
+    mut catalog: watch::Receiver<Arc<LocalCatalog>>,
+    publish: watch::Sender<Arc<LocalHealth>>,
+    first_round: mpsc::Sender<Infallible>,
+) {
+    let (turns, mut first_round) = (Arc::new(Semaphore::new(AT_ONCE)), Some(first_round));
+    let mut running: BTreeMap<CheckKey, watch::Sender<Arc<HealthCheck>>> = BTreeMap::new();
+    loop {
+        let (current, mut removed) = (catalog.borrow_and_update().clone(), std::mem::take(&mut running));
+        for (key, wanted) in wanted_checks(&current) {
+            let task = removed.remove(&key).unwrap_or_else(|| {
+                let (task, settings) = watch::channel(wanted.clone());
+                let check = Check { key: key.clone(), settings, turns: turns.clone(), publish: publish.clone() };
+                tokio::spawn(check.run(first_round.clone()));
+                task
+            });
+            task.send_if_modified(|settings| std::mem::replace(settings, wanted.clone()) != *wanted);
+            running.insert(key, task);
+        }
+        for key in removed.into_keys() {
+            publish.send_if_modified(|all| set_passed(all, &key, false));
+        }
+        first_round = None;
+        if catalog.changed().await.is_err() {
+            return;
+        }
+    }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv4Addr;
+
+    use isthmus_model::service::{Endpoint, LocalService};
+
     use super::*;
+
+    const CHECK: HealthCheck =
+        HealthCheck { path: None, port: Some(80), every: Duration::from_secs(1), healthy: 2, unhealthy: 3 };
 
     #[test]
     fn thresholds_count_answers_in_a_row() {
-        let check = HealthCheck { path: None, port: None, every: LOOK_EVERY, healthy: 2, unhealthy: 3 };
         let now = Instant::now();
         let after = |answers: &[bool]| {
-            let hear = |known, is_good: &bool| Some(Health::record_result(known, &check, *is_good, now));
-            answers.iter().fold(None, hear).is_some_and(|health| health.has_failed)
+            let hear = |known, is_good: &bool| Some(Health::record_result(known, &CHECK, *is_good, now));
+            answers.iter().fold(None, hear).is_some_and(|health| !health.is_healthy)
         };
         assert!(after(&[false]) && !after(&[true]), "the first answer decides");
         assert!(!after(&[true, false, false]) && after(&[true, false, false, false]));
         assert!(!after(&[true, false, false, true, false, false]), "in a row");
         assert!(after(&[false, true]) && !after(&[false, true, true]));
+    }
+
+    #[test]
+    fn a_result_from_before_a_long_pause_does_not_count() {
+        let before = Health::record_result(None, &CHECK, true, Instant::now());
+        assert!(!Health::record_result(Some(before), &CHECK, false, before.at + 60 * CHECK.every).is_healthy);
+    }
+
+    #[test]
+    fn instances_beyond_the_limit_or_without_the_port_are_reported() {
+        let mut catalog = LocalCatalog::default();
+        for (name, count, port) in [("shop/a", 4_090, 80), ("shop/b", 10, 80), ("shop/c", 1, 81)] {
+            let endpoint = |number: u32| -> Endpoint {
+                let (address, ports) = (Ipv4Addr::from(0x0A00_0000 + number), BTreeMap::from([(port, port)]));
+                let fields = serde_json::json!({"address": address, "ports": ports, "workload": name, "ready": true});
+                serde_json::from_value(fields).expect("an endpoint")
+            };
+            let (endpoints, health) = ((0..count).map(endpoint).collect(), Some(Arc::new(CHECK)));
+            catalog
+                .services
+                .insert(name.parse().expect("valid"), LocalService { endpoints, health, ..LocalService::default() });
+        }
+        let found: Vec<String> = unchecked_instances(&catalog).map(|(name, why)| format!("{name}: {why}")).collect();
+        let [beyond, lacking] = &found[..] else { panic!("{found:?}") };
+        assert!(beyond.starts_with("shop/b: 4 of") && beyond.contains("10.0.0.6: a gateway runs 4096"), "{beyond}");
+        assert!(lacking.starts_with("shop/c: 1 of") && lacking.contains("lacks the port"), "{lacking}");
     }
 }

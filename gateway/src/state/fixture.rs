@@ -12,7 +12,7 @@ use isthmus_federation::{ProposeError, RegistryStatus};
 use isthmus_identity::{BearerToken, OpeningKey};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
-use isthmus_model::health::{Agreement, FailedEndpoints, PeerHealth, PeerTable, Reach};
+use isthmus_model::health::{Agreement, LocalHealth, PeerHealth, PeerTable, Reach};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry};
 use isthmus_model::registry::node::Introduction;
@@ -198,7 +198,7 @@ impl World {
             catalog: Arc::new(catalog()),
             peers: Arc::new(peers()),
             targets: Arc::default(),
-            failed: Arc::new(FailedEndpoints::new()),
+            health: Arc::new(LocalHealth::default()),
             vip_range: config.vip_range,
             ingress: None,
             pod_networks: Arc::default(),

@@ -37,6 +37,7 @@ use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
 use super::{AdminState, ReplicasReader};
 use crate::fetch::problems::Problem;
 use crate::paths::Report;
+use crate::probe::unchecked_instances;
 use crate::vips::BoundListeners;
 
 /// The problem text for a service that was called and has no instance.
@@ -216,6 +217,8 @@ impl GatewaySnapshot {
         let others = others.chain(self.forbidden_exports()).chain(self.steering_problems()).chain(istiod);
         let others = others.chain(self.instance_problems()).chain(self.declaration_problems());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
+        let unchecked = (!is_api).then(|| unchecked_instances(&self.source.catalog)).into_iter().flatten();
+        let others = others.chain(unchecked.map(|(name, why)| problem(format!("service {name}"), "error", &why)));
         let manifests = self.source.problems.iter().map(|problem| api::Problem {
             about: is_api.then(|| "kubernetes".to_owned()),
             file: problem.file.clone(),

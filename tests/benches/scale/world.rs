@@ -116,7 +116,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
         registry: Arc::new(registry),
         catalog: Arc::new(catalog),
         peers: Arc::new(peers.into_iter().collect::<PeerTable>()),
-        failed: Arc::default(),
+        health: Arc::default(),
         vip_range: Some("10.0.0.0/15".parse().expect("valid")),
         ingress: None,
         pod_networks: Arc::default(),

@@ -12,7 +12,7 @@ use super::{
     Site, Steering, View,
 };
 use crate::catalog::{Imports, LocalCatalog};
-use crate::health::{Agreement, DialTargets, FailedEndpoints, PeerHealth, PeerTable, Reach};
+use crate::health::{Agreement, DialTargets, LocalHealth, PeerHealth, PeerTable, Reach};
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
 use crate::registry::exports::{Exported, Offers};
@@ -42,8 +42,8 @@ pub struct Sources {
     pub peers: Arc<PeerTable>,
     /// The addresses that lead to the peers. One without an entry is dialed at its address in the registry.
     pub targets: Arc<BTreeMap<NodeId, DialTargets>>,
-    /// The local endpoints that fail their probes.
-    pub failed: Arc<FailedEndpoints>,
+    /// The results of probes and health checks.
+    pub health: Arc<LocalHealth>,
     /// The local cluster's range of virtual addresses.
     pub vip_range: Option<IpNet>,
     /// The name by which routes refer to the gateways' ingress, if they accept requests from outside.
@@ -154,7 +154,7 @@ impl Sources {
         if local.is_none() && (offers.is_none() || self.is_unimported(name)) {
             return None;
         }
-        let endpoints = local.map_or_else(|| Arc::from([]), |local| self.probed_endpoints(local));
+        let endpoints = local.map_or_else(|| Arc::from([]), |local| self.probed_endpoints(name, local));
         let (headless, aliased) = self.headless_instances(name, offers, clusters, local, &endpoints).unzip();
         let address = |name: &ServiceName| match &self.catalog.imports {
             Some(_) if headless.is_some() => None,
@@ -307,14 +307,18 @@ impl Sources {
         }
     }
 
-    /// The endpoints, with the ports that fail probes marked. Only one address of a dual-stack pod gets traffic, if
-    /// possible one that passes its probes.
-    fn probed_endpoints(&self, local: &LocalService) -> Arc<[Endpoint]> {
-        let has_failed = |endpoint: &Endpoint, port: &u16| {
-            !self.failed.is_empty() && self.failed.contains(&SocketAddr::new(endpoint.address, *port))
+    /// The endpoints, with the ports that fail probes marked, and all ports of those that have not passed the service's
+    /// health check. Only one address of a dual-stack pod gets traffic, if possible one that passes its probes.
+    fn probed_endpoints(&self, name: &ServiceName, local: &LocalService) -> Arc<[Endpoint]> {
+        let has_failed =
+            |endpoint: &Endpoint, port: &u16| self.health.silent.contains(&SocketAddr::new(endpoint.address, *port));
+        let passed = self.health.passed.as_ref().filter(|_| local.health.is_some());
+        let is_healthy = |endpoint: &Endpoint| {
+            passed.is_none_or(|passed| local.check_of(name, endpoint).is_some_and(|check| passed.contains_key(&check)))
         };
         let silent = |endpoint: &Endpoint| -> BTreeSet<u16> {
-            let is_gone = endpoint.sidecar_port.is_some_and(|port| has_failed(endpoint, &port));
+            let is_gone =
+                !is_healthy(endpoint) || endpoint.sidecar_port.is_some_and(|port| has_failed(endpoint, &port));
             let ports = endpoint.ports.iter().filter(|(_, port)| is_gone || has_failed(endpoint, port));
             ports.map(|(service, _)| *service).collect()
         };
@@ -322,7 +326,13 @@ impl Sources {
         if local.dual_stack.is_empty() && endpoints.iter().all(|endpoint| silent(endpoint).is_empty()) {
             return endpoints.clone();
         }
-        let probed = endpoints.iter().map(|endpoint| Endpoint { silent: silent(endpoint), ..endpoint.clone() });
+        // The check of such a service asks for a role. A standby is no last resort for the primary's connections.
+        let is_strict = local.tunnels.as_ref().is_some_and(|tunnels| tunnels.closes_connections);
+        let probed = endpoints.iter().map(|endpoint| Endpoint {
+            ready: endpoint.ready && (!is_strict || is_healthy(endpoint)),
+            silent: silent(endpoint),
+            ..endpoint.clone()
+        });
         let mut probed: Vec<Endpoint> = probed.collect();
         let pod = |address: IpAddr| local.dual_stack.get(&address).copied().unwrap_or(address);
         let mut used: BTreeMap<IpAddr, (usize, IpAddr)> = BTreeMap::new();

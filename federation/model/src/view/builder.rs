@@ -191,8 +191,13 @@ impl<'a> Change<'a> {
             touched
                 .extend(routes.flat_map(|(_, was, is)| was.into_iter().chain(is)).flat_map(HttpRoute::parent_services));
         }
-        if !Arc::ptr_eq(&before.failed, &now.failed) {
-            let addresses = before.failed.symmetric_difference(&now.failed).map(std::net::SocketAddr::ip);
+        if !Arc::ptr_eq(&before.health, &now.health) {
+            match (&before.health.passed, &now.health.passed) {
+                (Some(before), Some(now)) => touched.extend(before.diff(now).map(|item| &key(item).service)),
+                (None, None) => {}
+                _ => touched.extend(now.catalog.services.keys()),
+            }
+            let addresses = before.health.silent.symmetric_difference(&now.health.silent).map(std::net::SocketAddr::ip);
             let addresses: BTreeSet<IpAddr> = addresses.collect();
             touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.local_instances, address)));
         }

@@ -12,7 +12,7 @@ use crate::catalog::LocalCatalog;
 use crate::decision::plan::{Lookup, UpstreamKey, plan};
 use crate::fixture::{self, ROOT, introduction};
 use crate::health::Reach;
-use crate::health::{FailedEndpoints, PeerHealth, PeerTable};
+use crate::health::{LocalHealth, PeerHealth, PeerTable};
 use crate::name::locality::Proximity;
 use crate::registry::Registry;
 use crate::registry::command::{Command, Entry};
@@ -21,7 +21,9 @@ use crate::registry::node::NodeId;
 use crate::registry::outcome::Outcome;
 use crate::registry::token::TokenId;
 use crate::service::selection::Selection;
-use crate::service::{AppProtocol, Endpoint, Export, LocalService, PORTS_PER_SERVICE_MAX, ServiceSettings};
+use crate::service::{
+    AppProtocol, Endpoint, Export, HealthCheck, LocalService, PORTS_PER_SERVICE_MAX, ServiceSettings, TunnelRules,
+};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
@@ -33,7 +35,7 @@ struct World {
     registry: Registry,
     catalog: LocalCatalog,
     peers: PeerTable,
-    failed: FailedEndpoints,
+    health: LocalHealth,
     vip_range: Option<IpNet>,
     agreement: Agreement,
     clock: u64,
@@ -92,7 +94,7 @@ impl World {
             registry: Registry::default(),
             catalog: LocalCatalog::default(),
             peers: PeerTable::new(),
-            failed: FailedEndpoints::new(),
+            health: LocalHealth::default(),
             vip_range: Some("127.11.0.0/16".parse().expect("a range")),
             agreement: Agreement::default(),
             clock: 0,
@@ -155,7 +157,7 @@ impl World {
             registry: Arc::new(self.registry.clone()),
             catalog: Arc::new(self.catalog.clone()),
             peers: Arc::new(self.peers.clone()),
-            failed: Arc::new(self.failed.clone()),
+            health: Arc::new(self.health.clone()),
             vip_range: self.vip_range,
             ingress: Some("public".into()),
             pod_networks: Arc::new([("127.0.11.0/24".parse().expect("a network"), cluster("us-west"))]),
@@ -379,13 +381,50 @@ fn probes_say_which_ports_of_an_endpoint_answer() {
     let unchanged = service_of(&world.build(), "shop/reviews");
     assert!(Arc::ptr_eq(&unchanged.endpoints, &world.catalog.services[&service("shop/reviews")].endpoints));
 
-    world.failed.insert(([127, 0, 11, 21], 15006).into());
-    world.failed.insert(([127, 0, 11, 22], 8080).into());
-    world.failed.insert(([127, 0, 11, 23], 9080).into());
+    world.health.silent.insert(([127, 0, 11, 21], 15006).into());
+    world.health.silent.insert(([127, 0, 11, 22], 8080).into());
+    world.health.silent.insert(([127, 0, 11, 23], 9080).into());
     let reviews = service_of(&world.build(), "shop/reviews");
     let answers: Vec<bool> = reviews.endpoints.iter().map(|endpoint| endpoint.answers(9080)).collect();
     assert_eq!(answers, [false, false, true], "9080 is the service's port, nobody listens there");
     assert!(reviews.endpoints.iter().all(|endpoint| endpoint.ready), "a probe is a hint");
+}
+
+#[test]
+fn an_instance_is_healthy_only_in_the_services_whose_check_it_has_passed() {
+    let mut world = World::new();
+    let check = |world: &mut World, name: &str, path: &str, closes_connections| {
+        world.runs(name, true, &[endpoint(21), endpoint(22)]);
+        let local = &mut world.catalog.services[&service(name)];
+        let every = std::time::Duration::from_secs(1);
+        local.health =
+            Some(Arc::new(HealthCheck { path: Some(path.to_owned()), port: None, every, healthy: 2, unhealthy: 3 }));
+        local.tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
+        [21, 22].map(|host| (local.check_of(&service(name), &endpoint(host)).expect("a check"), ()))
+    };
+    let [primary, _] = check(&mut world, "shop/db", "/primary", true);
+    let [_, replica] = check(&mut world, "shop/db-read", "/replica", false);
+    let mut builder = Builder::new(world.sources());
+    let mut states = |world: &World| {
+        builder.next(world.sources());
+        let state = |one: &Endpoint| {
+            if one.answers(9080) {
+                "healthy"
+            } else if one.ready {
+                "last resort"
+            } else {
+                "out"
+            }
+        };
+        ["shop/db", "shop/db-read"].map(|name| [0, 1].map(|at| state(&service_of(builder.view(), name).endpoints[at])))
+    };
+    assert_eq!(states(&world), [["healthy"; 2]; 2], "on Kubernetes, readiness decides");
+    world.health.passed = Some(OrdMap::new());
+    assert_eq!(states(&world), [["out"; 2], ["last resort"; 2]], "no check has run");
+    world.health.passed = Some([primary, replica].into_iter().collect());
+    assert_eq!(states(&world), [["healthy", "out"], ["last resort", "healthy"]]);
+    check(&mut world, "shop/db", "/leader", true);
+    assert_eq!(states(&world)[0], ["out"; 2], "the result was for another path");
 }
 
 #[test]
@@ -401,7 +440,7 @@ fn a_dual_stack_pod_is_one_instance_at_the_address_that_answers() {
         endpoints.iter().filter(|endpoint| !endpoint.secondary).map(|endpoint| endpoint.address).collect()
     };
     assert_eq!(addresses(&world), [address(21), address(23)]);
-    world.failed.insert((address(21), 8080).into());
+    world.health.silent.insert((address(21), 8080).into());
     assert_eq!(addresses(&world), [address(22), address(23)]);
 }
 

@@ -233,10 +233,10 @@ impl World {
             Step::Hears(node, health) => drop(self.peers.insert(node, health)),
             Step::Forgets(node) => drop(self.peers.remove(&node)),
             Step::Fails(host) => {
-                self.failed.insert(([127, 0, 11, host], 8080).into());
+                self.health.silent.insert(([127, 0, 11, host], 8080).into());
             }
             Step::Answers(host) => {
-                self.failed.remove(&([127, 0, 11, host], 8080).into());
+                self.health.silent.remove(&([127, 0, 11, host], 8080).into());
             }
             Step::Leads(leader) => self.agreement.leader = leader.map(cluster),
             Step::Installed => {
@@ -380,7 +380,7 @@ fn offered_capacity_follows_exports_and_probes() {
     let mut world = World::new();
     world.runs("shop/reviews", true, &[endpoint(21), endpoint(22)]);
     world.runs("shop/internal", false, &[endpoint(21)]);
-    world.failed.insert(([127, 0, 11, 21], 8080).into());
+    world.health.silent.insert(([127, 0, 11, 21], 8080).into());
     let mut builder = Builder::new(world.sources());
     let view = builder.view().clone();
     let offered: Vec<_> = view.offered.iter().map(|(name, capacity)| (name.to_string(), *capacity)).collect();

@@ -35,7 +35,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         registry: Arc::new(Registry::default()),
         catalog: catalog.clone(),
         peers: Arc::default(),
-        failed: Arc::default(),
+        health: Arc::default(),
         vip_range: None,
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
