@@ -231,9 +231,8 @@ impl Facts<'_> {
         let remotes = || self.backend().into_iter().flat_map(|service| &service.remotes);
         let is_down =
             |remote: &RemoteBackend| remote.cluster.gateways.values().all(|gateway| gateway.reach == Reach::Down);
-        let has_instance = self
-            .backend()
-            .is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.answers_any(&service.ports)));
+        let has_instance =
+            self.backend().is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.answers_any()));
         // While the remote gateways are down, a dry run finds no instance.
         let fails = self
             .dry_run_result
@@ -340,7 +339,7 @@ impl Facts<'_> {
         let ready = || {
             let own = self.own_cluster();
             let here = self.backend().filter(|service| !service.endpoints.is_empty()).map(|service| {
-                let ready = service.endpoints.iter().filter(|endpoint| endpoint.answers_any(&service.ports)).count();
+                let ready = service.endpoints.iter().filter(|endpoint| endpoint.answers_any()).count();
                 format!("{own} {ready} of {}", service.endpoints.len())
             });
             let there = self.backend().into_iter().flat_map(|service| &service.remotes).map(|remote| {

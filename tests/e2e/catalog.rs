@@ -83,7 +83,7 @@ async fn an_export_reaches_every_cluster_and_goes_when_its_file_does() {
     // Two clusters offer it, one withdraws: the name and its address stay until the last has gone.
     let address = east.vip("reviews").await;
     eu.write("reviews.yaml", &manifests("reviews", &[eu.host(20)], Mesh::None, Offer::Exported));
-    east.sees("reviews", "eu-central", 0).await;
+    east.sees("reviews", "eu-central", 1).await;
     west.remove("export.yaml");
     let withdrawn = async || {
         let backends = east.ask(["services"]).await["services"][0]["backends"].clone();

@@ -139,6 +139,19 @@ async fn pooled_connections_follow_the_primary() {
     }
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_database_is_reached_while_its_exporter_is_dead() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let _db = Workload::run(&west, "app", 20, Mesh::None, Offer::Private).await;
+    let service = |name, ports| format!("service: shop/{name}\nports: {{{ports}}}\ninstances: [{}]\n", west.host(20));
+    let db = service("db", format!("postgresql: {TCP}, http-metrics: 9187"));
+    // The second service shows when the probe has failed.
+    west.write("db.yaml", &format!("{db}---\n{}", service("exporter", "http: 9187".to_owned())));
+    west.sees("exporter", "us-west", 0).await;
+    east.sees("exporter", "us-west", 0).await;
+    assert!(Conversation::begin(east.at(port::EGRESS), "db").await.goes_on().await);
+}
+
 /// Runs `streams.py`, with these arguments.
 fn streams(directory: &Path, args: &[&str]) -> Process {
     let script = concat!(env!("CARGO_MANIFEST_DIR"), "/../../tests/e2e/databases/streams.py");

@@ -116,7 +116,7 @@ async fn halves(wan: &RoutedWan) {
     let [_, minority] = &mut halves;
 
     // Health updates of exported services need no quorum; changes to exports wait for one.
-    minority.ratings.app.kill9().await.expect("it ran");
+    minority.ratings.crash_sidecar().await;
     minority.caller.sees("ratings", minority.callee.name, 0).await;
     let ledger = manifests("ledger", &[minority.callee.host(26)], Mesh::None, Offer::Exported);
     minority.callee.write("ledger.yaml", &ledger);

@@ -21,7 +21,7 @@ async fn recover(cluster: &Cluster, name: &str, flags: &[&str]) -> (Option<i32>,
 async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() {
     let [mut east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     west.write("reviews.yaml", &manifests("reviews", &[west.host(20)], Mesh::None, Offer::Exported));
-    eu.sees("reviews", "us-west", 0).await;
+    eu.sees("reviews", "us-west", 1).await;
     let known = west.revision().await;
 
     // us-east loses its disk and eu-central its registry. us-west is the only voter left.
@@ -109,7 +109,7 @@ async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
     eu.start(None);
     settled(&eu, 3).await;
     east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported));
-    eu.sees("reviews", "us-east", 0).await;
+    eu.sees("reviews", "us-east", 1).await;
 
     roll_back(&mut eu).await;
     // A membership change makes the leader reconnect to all replicas.
@@ -133,7 +133,7 @@ async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
     for cluster in [&east, &west, &eu, &south] {
         settled(cluster, 4).await;
     }
-    eu.sees("reviews", "us-east", 0).await;
+    eu.sees("reviews", "us-east", 1).await;
 }
 
 /// Kills the gateway and replaces its data directory with the copy in `earlier`.
@@ -162,7 +162,7 @@ async fn an_only_voter_that_was_rolled_back_stops_writing() {
     east.start(None);
     settled(&east, 2).await;
     east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported));
-    west.sees("reviews", "us-east", 0).await;
+    west.sees("reviews", "us-east", 1).await;
     // More entries than it can write again before the other gateway notices.
     for _ in 0..100 {
         east.join_token("ap-south").await;

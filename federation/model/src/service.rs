@@ -121,16 +121,11 @@ impl Endpoint {
         self.accepts_traffic() && self.ports.contains_key(&port) && !self.silent.contains(&port)
     }
 
-    /// Whether the endpoint accepts new traffic on any of `ports`, according to probes. Only HTTP ports are probed, so
-    /// other ports do not count if all probed ones fail.
+    /// Whether the endpoint accepts new traffic on any port. A failed probe concerns only its own port: a database serves
+    /// although its exporter has died.
     #[must_use]
-    pub fn answers_any(&self, ports: &[ServicePort]) -> bool {
-        let is_probed = |port: &&ServicePort| port.protocol.is_http() && self.ports.contains_key(&port.port);
-        let mut probed = ports.iter().filter(is_probed).peekable();
-        match probed.peek() {
-            Some(_) => probed.any(|port| self.answers(port.port)),
-            None => self.accepts_traffic() && !self.is_silent(),
-        }
+    pub fn answers_any(&self) -> bool {
+        self.accepts_traffic() && !self.is_silent()
     }
 
     /// Whether all of its ports fail their probes.

@@ -196,7 +196,7 @@ fn moved(now: &GatewaySnapshot, cluster: &ClusterName) -> String {
         service.remotes.iter().any(|remote| remote.cluster.name == *cluster && remote.capacity.ready > 0)
     });
     let serves = |service: &isthmus_model::view::Service| {
-        let is_near = service.endpoints.iter().any(|endpoint| endpoint.answers_any(&service.ports));
+        let is_near = service.endpoints.iter().any(|endpoint| endpoint.answers_any());
         let others = service.remotes.iter().filter(|remote| remote.cluster.name != *cluster);
         is_near || others.into_iter().any(|remote| remote.capacity.ready > 0)
     };

@@ -44,7 +44,7 @@ impl Load {
     /// Returns the instances among `endpoints` that accept sessions, the least loaded first.
     pub(super) fn least_loaded_first(&self, endpoints: &[Endpoint]) -> Vec<Landing> {
         // A failed probe is only a hint: if every instance fails its probes, all are tried.
-        let some_answer = endpoints.iter().any(|one| one.accepts_traffic() && !one.is_silent());
+        let some_answer = endpoints.iter().any(Endpoint::answers_any);
         let ready =
             endpoints.iter().filter(|endpoint| endpoint.accepts_traffic() && !(some_answer && endpoint.is_silent()));
         let mut landings: Vec<Landing> = ready.map(Landing::from_endpoint).collect();

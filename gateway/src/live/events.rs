@@ -175,7 +175,7 @@ fn service_changes(
 
 /// Returns the clusters that have a ready instance, whether or not their gateways are reachable.
 fn ready_in<'a>(service: &'a Service, own: &'a ClusterName) -> Vec<&'a ClusterName> {
-    let is_ready = service.endpoints.iter().any(|endpoint| endpoint.answers_any(&service.ports));
+    let is_ready = service.endpoints.iter().any(|endpoint| endpoint.answers_any());
     let remotes = service.remotes.iter().filter(|remote| remote.capacity.ready > 0).map(|remote| &remote.cluster.name);
     is_ready.then_some(own).into_iter().chain(remotes).collect()
 }

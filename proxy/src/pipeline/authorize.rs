@@ -316,11 +316,8 @@ impl Call<'_> {
         // Widened, because the gateway may have terminated the session when its selected sidecar was not ready.
         let selected = self.selection.map(|selection| found.for_selection(&view.site.cluster, &selection.widened()));
         let endpoints = selected.as_ref().map_or(&found.endpoints, |selected| &selected.endpoints);
-        let is_bare = |endpoint: &Endpoint| endpoint.accepts_traffic() && endpoint.sidecar_port.is_none();
-        let bare = || endpoints.iter().filter(|endpoint| is_bare(endpoint));
-        // A failed probe is only a hint: if it failed for all instances, all are tried.
-        let some_answer = bare().any(|endpoint| endpoint.answers(port));
-        let bare = bare().filter(|endpoint| !some_answer || endpoint.answers(port));
+        // The caller knows no ports' health. A quick refusal lets it try another cluster.
+        let bare = endpoints.iter().filter(|endpoint| endpoint.sidecar_port.is_none() && endpoint.answers(port));
         let (mut addresses, mut permitted, mut denied) = (Vec::new(), None::<Permitted>, None);
         for endpoint in bare {
             let Some(app_port) = endpoint.ports.get(&port) else { continue };

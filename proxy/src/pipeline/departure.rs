@@ -36,5 +36,5 @@ impl DataPlane {
 /// Whether the instance serves. `None` while a sidecar's view lacks the service, or that has dropped the option.
 fn serves(view: &View, service: &ServiceName, address: IpAddr) -> Option<bool> {
     let service = view.services.get(service).filter(|service| service.closes_connections())?;
-    Some(service.endpoints_at(address).iter().any(|endpoint| endpoint.answers_any(&service.ports)))
+    Some(service.endpoints_at(address).iter().any(|endpoint| endpoint.answers_any()))
 }

@@ -78,7 +78,7 @@ impl DataPlane {
         let known = |service: &Arc<Service>| {
             let near = service.endpoints.iter().map(|endpoint| KnownDestination {
                 name: endpoint.address.to_string(),
-                ready: endpoint.answers_any(&service.ports).into(),
+                ready: endpoint.answers_any().into(),
                 total: 1,
                 ejected_for: ejected_for(
                     service,

@@ -232,7 +232,7 @@ impl Service {
             let endpoints = self.endpoints.iter().filter(|endpoint| is_selected(endpoint) && fits(endpoint));
             u32::try_from(endpoints.count()).unwrap_or(u32::MAX)
         };
-        Capacity { ready: count(&|one| one.answers_any(&self.ports)), total: count(&|one| !one.secondary) }
+        Capacity { ready: count(&|one| one.answers_any()), total: count(&|one| !one.secondary) }
     }
 
     /// The variants of the local instances.
@@ -254,7 +254,7 @@ impl Service {
             known.iter().any(|variant| variant.labels == *labels).then(|| VariantId::of(labels))
         };
         let mut groups: BTreeMap<Option<VariantId>, BTreeSet<SidecarId>> = BTreeMap::new();
-        for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.answers_any(&self.ports)) {
+        for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.answers_any()) {
             let Some(port) = endpoint.sidecar_port else { continue };
             let id = SidecarId::of(SocketAddr::new(endpoint.address, port));
             groups.entry(variant_of(endpoint)).or_default().insert(id);

@@ -48,7 +48,7 @@ impl GatewaySnapshot {
             proximity: Proximity::SameCluster,
             exported: service.exported_here,
             reach: Reach::Up,
-            ready: count(service.endpoints.iter().filter(|endpoint| endpoint.answers_any(&service.ports))),
+            ready: count(service.endpoints.iter().filter(|endpoint| endpoint.answers_any())),
             total: count(service.endpoints.iter().filter(|endpoint| !endpoint.secondary)),
         });
         let remotes = service.remotes.iter().map(|remote| api::Backend {
