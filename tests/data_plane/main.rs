@@ -28,6 +28,7 @@ mod other_ways;
 mod quiet;
 mod request_policies;
 mod requests;
+mod right_instance;
 mod route_policies;
 mod routes;
 mod shared_sessions;

@@ -24,7 +24,7 @@ use tokio::time::{Instant, timeout};
 use super::authorize::LocalEndpoints;
 use super::forward::OwnRequest;
 use super::observe::OtherEnd;
-use super::resolve::{Destination, ServiceDestination, destination_from_lookup};
+use super::resolve::{Destination, ServiceDestination, destination_from_lookup, destination_of_host};
 use super::respond::{DENIED, Error};
 use super::route::{self, CalledPort, MatchedHead, RouteMatch};
 use super::{Scope, filter};
@@ -138,7 +138,7 @@ impl DataPlane {
         let mut head = build_request(&name, port, dry_run)?;
         let found = match dry_run.host.as_str() {
             "" => destination_from_lookup(self, self.find_service(&name, port).await, &|| name.host(), port)?,
-            host => destination_from_lookup(self, self.find_host(host, port).await, &|| host.to_owned(), port)?,
+            host => destination_of_host(self, self.find_host(host, port).await, host, port)?,
         };
         // A cluster-local name reaches only local instances.
         let is_local = dry_run.is_local || (dry_run.host.is_empty() && !found.service.federated);

@@ -129,7 +129,7 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
         return resolve_external(connection, authority, exchange.is_connect)
             .map(|call| Destination::External(Box::new(call)));
     }
-    let found = destination_from_lookup(plane, found, &|| authority.host.clone(), authority.port)?;
+    let found = destination_of_host(plane, found, &authority.host, authority.port)?;
     connection.listener.check_service(plane, &found.service.name, found.port.port)?;
     // The result is cached only if the view has not changed meanwhile.
     if let Some(host) = host.filter(|_| Arc::ptr_eq(&view, &plane.view())) {
@@ -188,6 +188,19 @@ fn check_connect(name: &ServiceName, port: u16, exchange: &Exchange) -> Result<(
         return Err(Error::new(StatusCode::MISDIRECTED_REQUEST, reason));
     }
     Ok(())
+}
+
+/// Converts the result of a lookup of `host`. The local name of a private service stays in the cluster.
+pub(crate) fn destination_of_host(
+    plane: &DataPlane,
+    found: Lookup,
+    host: &str,
+    port: u16,
+) -> Result<ServiceDestination, Error> {
+    let found = destination_from_lookup(plane, found, &|| host.to_owned(), port)?;
+    let stays =
+        found.service.is_private && found.extent == Extent::Clusterset && ServiceName::from_host(host).is_none();
+    Ok(if stays { found.for_extent(Extent::Cluster) } else { found })
 }
 
 /// Converts the result of a lookup to a destination or an error. `host` is called only for error messages.

@@ -190,6 +190,7 @@ impl Sources {
             cluster_ips: local.map(|local| local.cluster_ips.clone()).unwrap_or_default().into(),
             federated: offers.is_some(),
             exported_here: local.is_some_and(|local| local.exported),
+            is_private: local.is_some_and(|local| !local.exported),
             endpoints,
             remotes,
             traffic: self.catalog.traffic.get(name).cloned().unwrap_or_else(TrafficPolicy::shared_default),

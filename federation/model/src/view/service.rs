@@ -81,6 +81,9 @@ pub struct Service {
     pub federated: bool,
     /// Whether the local cluster exports it, so that other clusters may call it here.
     pub exported_here: bool,
+    /// Whether the local cluster has it and does not export it. Its local names and routes' backends then mean only the
+    /// local instances, even while there are none, whatever others export under its name.
+    pub is_private: bool,
     /// Instances in the local cluster, ready or not, sorted by address.
     pub endpoints: Arc<[Endpoint]>,
     /// Other clusters' exports, nearest first.
@@ -132,6 +135,7 @@ impl Service {
             contested_ports: Vec::new(),
             federated: false,
             exported_here: false,
+            is_private: false,
             endpoints: Arc::from([]),
             remotes: Vec::new(),
             traffic: TrafficPolicy::shared_default(),
@@ -212,12 +216,12 @@ impl Service {
         self.subsets.iter().map(|(name, subset)| (name.clone(), known(subset))).collect()
     }
 
-    /// Whether a route's backend that names this service means only its local instances. That is so if it has a
-    /// ClusterIP, and either the call was for local instances or the cluster does not export it, whatever others export
-    /// under its name.
+    /// Whether a route's backend that names this service means only its local instances: the cluster does not export it,
+    /// or the call was for a ClusterIP. Gateways before version 0.4.0 do not tell their sidecars `is_private`.
     #[must_use]
     pub fn is_local_backend(&self, called: Extent) -> bool {
-        !self.cluster_ips.addresses.is_empty() && (called == Extent::Cluster || !self.exported_here)
+        self.is_private
+            || (!self.cluster_ips.addresses.is_empty() && (called == Extent::Cluster || !self.exported_here))
     }
 
     /// Whether calls to it may go to other clusters.

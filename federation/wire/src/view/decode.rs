@@ -157,6 +157,7 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
         },
         fails_over: record.fails_over,
         is_terminating: record.is_terminating,
+        is_private: record.is_private,
         contested_ports: contested.collect::<Result<_, _>>()?,
         steering: record.steering.as_ref().map(steering::decode).transpose()?,
         named_clusters: steering::decode_named(&name, &record.named_clusters)?,

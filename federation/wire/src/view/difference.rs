@@ -247,7 +247,7 @@ fn same(a: &Service, b: &Service) -> bool {
             && a.identities == b.identities
             && a.sidecars == b.sidecars
     };
-    (a.vip, a.federated, a.exported_here) == (b.vip, b.federated, b.exported_here)
+    (a.vip, a.federated, a.exported_here, a.is_private) == (b.vip, b.federated, b.exported_here, b.is_private)
         && (a.keeps_clients, a.preference, a.fails_over) == (b.keeps_clients, b.preference, b.fails_over)
         && (&a.ports, &a.contested_ports) == (&b.ports, &b.contested_ports)
         && (&a.steering, &a.named_clusters, a.is_terminating) == (&b.steering, &b.named_clusters, b.is_terminating)

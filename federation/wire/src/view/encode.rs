@@ -92,6 +92,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         named_clusters: service.named_clusters.iter().map(steering::encode_named).collect(),
         http_only: service.tunnels.iter().flat_map(|tunnels| &tunnels.http_only).copied().map(u32::from).collect(),
         is_forward_proxy: service.is_forward_proxy(),
+        is_private: service.is_private,
         closes_connections: service.closes_connections(),
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
     }

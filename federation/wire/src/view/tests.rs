@@ -214,6 +214,7 @@ fn steer(service: &mut Service, shift: u8) {
     let steering = Steering { own, others, keeps_own: service.keeps_clients, ..Steering::default() };
     service.named_clusters =
         steered().map(|remote| NamedCluster::new(&service.name, remote.cluster.name.clone(), false, None)).collect();
+    service.is_private = !service.exported_here && !service.endpoints.is_empty();
     service.contested_ports = steered().take(1).map(|_| 80).collect();
     service.steering = (!steering.others.is_empty()).then(|| Arc::new(steering));
 }

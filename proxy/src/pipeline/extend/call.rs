@@ -23,7 +23,7 @@ use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Received, grpc};
 use crate::pipeline::forward::OwnRequest;
-use crate::pipeline::resolve::destination_from_lookup;
+use crate::pipeline::resolve::destination_of_host;
 use crate::pipeline::route::CalledPort;
 use crate::plugins::link::Link;
 use crate::plugins::{Launcher, Modules};
@@ -79,8 +79,7 @@ fn parse_upstream(upstream: &str) -> Option<(&str, u16)> {
 async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer, BoxError> {
     let (host, port) = parse_upstream(&call.upstream)
         .ok_or("its upstream is neither host:port nor a cluster as Istio names it, without a subset")?;
-    let found = destination_from_lookup(plane, plane.find_host(host, port).await, &|| host.to_owned(), port);
-    let found = found?;
+    let found = destination_of_host(plane, plane.find_host(host, port).await, host, port)?;
     let mut request = Request::new(Received::ended());
     request.headers_mut().insert(HOST, HeaderValue::from_str(host)?);
     for (name, value) in head::read(&call.headers) {
