@@ -14,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::mpsc;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, Outbound, echo, endpoint, exchange, get, remote, reviews, status,
+    ANY_PORT, Federation, HOST, HTTP, Outbound, echo, endpoint, exchange, get, read_head, remote, reviews, status,
 };
 
 /// An application that reports each whole request and answers it with `answer`.
@@ -178,5 +178,22 @@ async fn an_application_gets_the_host_as_written_and_one_cookie_field() {
         assert_eq!(send.send_request(request).await.expect("an answer").status(), 200);
         let heard = requests.recv().await.expect("a request");
         assert!(heard.contains("cookie: a=1; b=2\r\n") && heard.matches("cookie").count() == 1, "{heard}");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_response_without_framing_that_breaks_off_ends_with_a_reset() {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+    for east in ways(&federation, listener.local_addr().expect("bound")).await {
+        let mut client = TcpStream::connect(east.address).await.expect("connected");
+        client.write_all(format!("GET / HTTP/1.0\r\nHost: {HOST}:{HTTP}\r\n\r\n").as_bytes()).await.expect("written");
+        let (mut server, _) = listener.accept().await.expect("accepted");
+        read_head(&mut server).await;
+        server.write_all(b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n4\r\nhalf\r\n").await.expect("written");
+        read_head(&mut client).await;
+        drop(server);
+        let end = client.read_to_end(&mut Vec::new()).await;
+        assert_eq!(end.map_err(|error| error.kind()), Err(std::io::ErrorKind::ConnectionReset));
     }
 }

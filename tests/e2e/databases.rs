@@ -1,13 +1,14 @@
 //! The needs of stretched databases: every instance by its name, and connections that outlive a gateway and end with their instance.
 
 use std::fs;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::Path;
 
 use isthmus_tests::harness::dns::{Data, RecordType};
 use isthmus_tests::harness::{HANG_GUARD, Process, Spawn, http, wait_for, wait_until};
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::net::TcpStream;
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, Lines};
+use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::federation::{Cluster, host, metric, port, start};
@@ -150,6 +151,23 @@ async fn a_database_is_reached_while_its_exporter_is_dead() {
     west.sees("exporter", "us-west", 0).await;
     east.sees("exporter", "us-west", 0).await;
     assert!(Conversation::begin(east.at(port::EGRESS), "db").await.goes_on().await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn both_applications_get_a_reset_when_their_proxy_is_killed() {
+    let [mut east] = start(["us-east"]).await;
+    let listener = TcpListener::bind((east.host(20), TCP)).await.expect("bound");
+    east.write("db.yaml", &format!("service: shop/db\nports: {{tcp: {TCP}}}\ninstances: [{}]\n", east.host(20)));
+    let accepting = async {
+        let (mut server, _) = listener.accept().await.expect("accepted");
+        server.write_all(b"the first half\n").await.expect("written");
+        server
+    };
+    let (Conversation(mut client), mut server) =
+        tokio::join!(Conversation::begin(east.at(port::EGRESS), "db"), accepting);
+    east.crash().await;
+    let ends = [client.next_line().await.map(drop), server.read_u8().await.map(drop)];
+    assert_eq!(ends.map(|end| end.map_err(|error| error.kind())), [Err(ErrorKind::ConnectionReset); 2]);
 }
 
 /// Runs `streams.py`, with these arguments.

@@ -12,9 +12,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use lane::Lane;
+use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
-use super::socket::{ByteStream, reset_on_close, set_user_timeout};
+use super::socket::{ByteStream, deliver_on_close, reset_on_close, set_user_timeout};
 
 /// The idle timeout where a peer is not trusted to leave: Envoy's and ztunnel's default for TCP.
 pub const IDLE_MAX: Duration = Duration::from_secs(3600);
@@ -53,7 +54,8 @@ pub(crate) struct Until {
 type Counters<'a> = [&'a [AtomicU64; 2]; 2];
 
 /// Copies both ways until both directions have ended. If one side is reset or refuses writes, the other gets the rest of its
-/// data, and then a reset. So it does, without the rest, if this future is dropped.
+/// data, and then a reset. So it does, without the rest, if this future is dropped or the process is killed: a side that
+/// saw a regular end would take a part of the data for all of it.
 ///
 /// # Errors
 /// An I/O error, preferably of a source, or the condition of `until` that was met.
@@ -69,7 +71,8 @@ pub(crate) async fn copy(
     let (moved, broken, is_probe_due) = (Progress::default(), Notify::new(), AtomicBool::new(false));
     let lane =
         |direction: usize| Lane::new(moved.clone(), counters.map(|counters| counters.map(|both| &both[direction])));
-    let mut both = Both { client, server, there: lane(0), back: lane(1), resets_on_drop: true };
+    let mut both = Both { client, server, there: lane(0), back: lane(1) };
+    both.sockets().into_iter().for_each(reset_on_close);
     let copying = poll_fn(|cx| {
         if is_probe_due.swap(false, Ordering::Relaxed) {
             both.probe(cx)?;
@@ -102,7 +105,7 @@ pub(crate) async fn copy(
         () = cut => return Err(io::Error::other("the instance has left its service")),
     };
     if is_idle {
-        both.resets_on_drop = false;
+        both.sockets().into_iter().for_each(deliver_on_close);
         return Err(io::ErrorKind::TimedOut.into());
     }
     let Both { there, back, .. } = &mut both;
@@ -119,14 +122,24 @@ struct Both<'a, 'b> {
     /// From the client to the server.
     there: Lane<'b>,
     back: Lane<'b>,
-    resets_on_drop: bool,
 }
 
 impl Both<'_, '_> {
+    fn sockets(&self) -> [Option<&TcpStream>; 2] {
+        [self.client.socket(), self.server.socket()]
+    }
+
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { client, server, there, back, .. } = self;
+        let Self { client, server, there, back } = self;
+        let had_ended = [there.has_ended(), back.has_ended()];
         there.advance(cx, pinned(*client), pinned(*server), back.saw_reset())?;
+        if there.has_ended() && !had_ended[0] {
+            deliver_on_close(server.socket());
+        }
         back.advance(cx, pinned(*server), pinned(*client), there.saw_reset())?;
+        if back.has_ended() && !had_ended[1] {
+            deliver_on_close(client.socket());
+        }
         let is_over = (there.has_ended() && back.has_ended())
             || pass_reset(cx, *server, there, back).is_ready()
             || pass_reset(cx, *client, back, there).is_ready();
@@ -134,7 +147,7 @@ impl Both<'_, '_> {
     }
 
     fn probe(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        for socket in [self.client.socket(), self.server.socket()].into_iter().flatten() {
+        for socket in self.sockets().into_iter().flatten() {
             socket.take_error()?.map_or(Ok(()), Err)?;
         }
         // A stream of a session has no socket.
@@ -158,15 +171,6 @@ fn pass_reset(cx: &mut Context<'_>, side: &mut dyn ByteStream, incoming: &Lane<'
         return Poll::Pending;
     }
     if outgoing.discarded > DISCARDED_MAX { Poll::Ready(()) } else { side.poll_reset(cx) }
-}
-
-impl Drop for Both<'_, '_> {
-    /// A side that saw a regular end would take a part of the data for all of it.
-    fn drop(&mut self) {
-        for (side, incoming) in [(&*self.server, &self.there), (&*self.client, &self.back)] {
-            reset_on_close(side.socket().filter(|_| self.resets_on_drop && !incoming.has_ended()));
-        }
-    }
 }
 
 /// Counts progress, which saves a timer per read.

@@ -132,9 +132,19 @@ pub fn keep_alive(socket: &impl AsFd, Keepalive { time_secs, interval_secs, prob
     }
 }
 
-/// Makes the peer read a reset instead of the stream's end, when `socket` is closed. Unsent data is lost.
+/// Makes the peer read a reset instead of the stream's end when `socket` is closed, also by the death of this process.
+/// Unsent data is lost.
 pub(crate) fn reset_on_close(socket: Option<&TcpStream>) {
-    if let Some(Err(error)) = socket.map(|socket| SockRef::from(socket).set_linger(Some(Duration::ZERO))) {
+    set_linger(socket, Some(Duration::ZERO));
+}
+
+/// Undoes [`reset_on_close`].
+pub(crate) fn deliver_on_close(socket: Option<&TcpStream>) {
+    set_linger(socket, None);
+}
+
+fn set_linger(socket: Option<&TcpStream>, linger: Option<Duration>) {
+    if let Some(Err(error)) = socket.map(|socket| SockRef::from(socket).set_linger(linger)) {
         tracing::debug!(%error, "cannot set SO_LINGER");
     }
 }

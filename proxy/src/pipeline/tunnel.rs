@@ -60,14 +60,14 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
         AppProtocol::Http | AppProtocol::Http2 => Box::pin(serve_declared(connection, destination, stream)),
         AppProtocol::Detect => detect_and_serve(connection, destination, None, stream),
         AppProtocol::Tcp => Box::pin(async move {
+            // The client's connect has succeeded, so a reset is the nearest thing to a refusal.
+            reset_on_close(stream.socket());
             let copied = match open(&connection, &destination).await {
                 Ok(opened) => opened.copy(Bytes::new(), stream).await.map_err(io::Error::other),
                 Err(error) => {
                     let called = Called::Service(destination.service.name.clone());
                     let pair = connection.plane.observer().outgoing(CallProtocol::Tcp, called, End::default());
                     connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
-                    // The client's connect has succeeded, so a reset is the nearest thing to a refusal.
-                    reset_on_close(stream.socket());
                     Err(io::Error::other(error))
                 }
             };

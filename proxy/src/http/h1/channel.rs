@@ -10,6 +10,7 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
 use super::framing::{Decoder, Framing, FramingError, Part};
@@ -273,6 +274,10 @@ impl Channel {
 
     pub(super) fn set_sending(&mut self, is_sending: bool) {
         self.is_sending = is_sending;
+    }
+
+    pub(super) fn socket(&self) -> Option<&TcpStream> {
+        self.io.as_ref()?.socket()
     }
 
     /// Closes the connection and wakes all tasks that wait on it.

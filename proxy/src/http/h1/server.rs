@@ -19,8 +19,8 @@ use super::write::{write_fields, write_status};
 use crate::http::body::Incoming;
 use crate::http::server::{Answering, Waiting};
 use crate::http::upgrade::Switch;
-use crate::http::{Interims, Received, date, reply};
-use crate::net::socket::{Prefixed, Stream};
+use crate::http::{Body, Interims, Received, date, reply};
+use crate::net::socket::{Prefixed, Stream, deliver_on_close, reset_on_close};
 use crate::on_wake::OnWake;
 
 /// How long a client may keep sending an unwanted body before its connection is closed: nginx's `lingering_time`.
@@ -189,7 +189,7 @@ async fn answer(
         parts.headers.insert(CONNECTION, KEEP_ALIVE);
     }
     write_head(channel, parts);
-    if let Err(error) = send(channel, Sending::new(body, coding)).await {
+    if let Err(error) = send(channel, body, coding).await {
         tracing::debug!(%error, "a response was not sent whole");
         return false;
     }
@@ -220,7 +220,13 @@ fn write_head(channel: &SharedChannel, mut parts: http::response::Parts) {
 
 /// Sends a response's body, unless the client disconnects. Meanwhile discards an abandoned request body, because a
 /// client may read only after it has sent everything.
-async fn send(channel: &SharedChannel, mut sending: Sending) -> Result<(), SendError> {
+async fn send(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(), SendError> {
+    // Only a reset tells the client that such a body is incomplete.
+    let is_unframed = coding == Coding::UntilClose;
+    if is_unframed {
+        reset_on_close(channel.lock().socket());
+    }
+    let mut sending = Sending::new(body, coding);
     poll_fn(|cx| {
         let sent = sending.poll(cx, channel);
         if sent.is_pending() {
@@ -239,7 +245,11 @@ async fn send(channel: &SharedChannel, mut sending: Sending) -> Result<(), SendE
         }
         sent
     })
-    .await
+    .await?;
+    if is_unframed {
+        deliver_on_close(channel.lock().socket());
+    }
+    Ok(())
 }
 
 /// Discards the rest of a request: unread bytes would turn the close into a reset, and the client would lose the response. Returns whether it has
