@@ -177,7 +177,12 @@ impl Detector {
         self.read_client(client, DETECT_WITHIN).await
     }
 
-    async fn read_client<C: AsyncRead + Unpin>(&mut self, client: &mut C, within: Duration) -> io::Result<()> {
+    /// Reads from the client alone, until its protocol is known or `within` has passed.
+    pub(crate) async fn read_client<C: AsyncRead + Unpin>(
+        &mut self,
+        client: &mut C,
+        within: Duration,
+    ) -> io::Result<()> {
         let until = Instant::now() + within;
         while self.protocol.is_none() {
             self.read.reserve(READ_BYTES);

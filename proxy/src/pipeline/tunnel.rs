@@ -179,13 +179,7 @@ fn detect_and_serve(
         let detecting = async {
             let opened = match opened {
                 Some(opened) => Some(opened),
-                None => {
-                    detector.client_first(&mut stream).await?;
-                    let is_http = detector.is_http();
-                    if is_http { None } else { Some(open(&connection, &destination).await) }
-                        .transpose()
-                        .map_err(io::Error::other)?
-                }
+                None => open_unless_http(&connection, &destination, &mut detector, &mut stream).await?,
             };
             let Some(mut opened) = opened else { return Ok(None) };
             opened.detect_protocol(&mut detector, &mut stream).await?;
@@ -215,6 +209,25 @@ fn detect_and_serve(
             }
         }
     })
+}
+
+/// Opens the stream to an instance, unless `client` sends a request first.
+async fn open_unless_http(
+    connection: &Connection,
+    destination: &ServiceDestination,
+    detector: &mut Detector,
+    client: &mut Stream,
+) -> io::Result<Option<Opened>> {
+    detector.client_first(client).await?;
+    if detector.is_http() {
+        return Ok(None);
+    }
+    let opened = open(connection, destination).await;
+    // A cluster that calls the port HTTP refuses bytes, and a client may connect long before its first request.
+    if opened.is_err() && destination.service.is_contested(destination.port.port) {
+        detector.read_client(client, HEAD_WITHIN).await?;
+    }
+    if detector.is_http() { Ok(None) } else { opened.map(Some).map_err(io::Error::other) }
 }
 
 /// Counts a tunnel as a connection of its own, unless it takes over the connection that it came on. An HTTP/2
@@ -251,7 +264,7 @@ pub(super) async fn connect_to_service(
             let backend = route::of_connection(plane, &destination, None).await?;
             Some(open(connection, &backend).await?)
         }
-        None if protocol.is_http() => None,
+        None if protocol.is_http() || destination.service.is_contested(destination.port.port) => None,
         None => Some(open(connection, &destination).await?),
     };
     let client = Switched::of(exchange.request.extensions_mut());

@@ -24,7 +24,7 @@ use crate::rules::tenancy::TrustedForwarders;
 use crate::rules::traffic::TrafficPolicy;
 use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
-use crate::service::{AppProtocol, Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
+use crate::service::{Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
 
 /// The distance between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. No node id is as large.
 const ADDRESS_STRIDE: NodeId = 1 << 48;
@@ -370,9 +370,9 @@ fn merge_ports(offers: &Offers, own: &[ServicePort]) -> Vec<ServicePort> {
     ports.into_values().map(|port| ServicePort { protocol: protocol(port), ..port.clone() }).collect()
 }
 
-/// Returns the merged `ports` for TCP that any cluster exports for HTTP.
+/// Returns the merged `ports`, for TCP or undeclared, that any cluster exports for HTTP.
 fn contested_ports(offers: &Offers, ports: &[ServicePort]) -> Vec<u16> {
     let exported = || offers.values().flat_map(|offer| &offer.export.ports);
-    let opaque = ports.iter().filter(|port| port.protocol == AppProtocol::Tcp).map(|port| port.port);
+    let opaque = ports.iter().filter(|port| !port.protocol.is_http()).map(|port| port.port);
     opaque.filter(|port| exported().any(|other| other.port == *port && other.protocol.is_http())).collect()
 }

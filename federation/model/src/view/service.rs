@@ -75,7 +75,7 @@ pub struct Service {
     /// Its ports, merged over all exports and the local cluster. Where two clusters disagree on a port, the older
     /// export wins, except that a local port keeps its own protocol.
     pub ports: Vec<ServicePort>,
-    /// Its ports for TCP that another cluster exports for HTTP, where they take only requests.
+    /// Its ports, for TCP or undeclared, that another cluster exports for HTTP, where they take only requests.
     pub contested_ports: Vec<u16>,
     /// Whether any cluster exports it, so that its global name exists.
     pub federated: bool,
@@ -397,8 +397,14 @@ impl Service {
     #[must_use]
     pub fn called_port(&self, number: u16) -> Option<ServicePort> {
         let port = self.port(number)?;
-        let is_contested = self.contested_ports.contains(&number) && !self.remotes.is_empty();
-        Some(ServicePort { protocol: if is_contested { AppProtocol::Detect } else { port.protocol }, ..port.clone() })
+        let protocol = if self.is_contested(number) { AppProtocol::Detect } else { port.protocol };
+        Some(ServicePort { protocol, ..port.clone() })
+    }
+
+    /// Whether a call to `port` may reach a cluster that takes only requests there, although this one does not say so.
+    #[must_use]
+    pub fn is_contested(&self, port: u16) -> bool {
+        self.contested_ports.contains(&port) && !self.remotes.is_empty()
     }
 
     /// The port that callers use under `number`.
