@@ -99,3 +99,13 @@ async fn an_upload_is_sent_when_the_application_wants_it() {
         wait_until("the body", async || *came.borrow() == number * LENGTH).await;
     }
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn every_sign_of_life_of_a_slow_call_arrives() {
+    let federation = Federation::found(&["us-east", "us-west"]);
+    let (app, _requests) = scripted(("HTTP/1.1 102 Processing\r\n\r\n".repeat(30) + FINE).leak()).await;
+    for east in ways(&federation, app).await {
+        let heard = ask(&east, "GET /", "Connection: close\r\n\r\n").await;
+        assert!(heard.matches("HTTP/1.1 102").count() == 30 && heard.ends_with("fine"), "{heard}");
+    }
+}

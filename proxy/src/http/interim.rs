@@ -3,19 +3,21 @@
 use std::future::Future;
 use std::mem::take;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::task::Context;
 use std::time::Duration;
 
 use http::header::EXPECT;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
-use tokio::time::{Sleep, sleep};
+use tokio::time::{Instant, Sleep, sleep};
 
 use super::fields::strip;
 
-/// The most that are forwarded for one request. Clients do not rely on them, and they must not pile up for a client
-/// that does not read. Go's HTTP client takes 5.
-const PASSED_MAX: usize = 16;
+/// The time that each KiB of an interim response takes from its request's allowance. They have no flow control, and
+/// would pile up for a client that reads slowly.
+const COST_PER_KIB: Duration = Duration::from_millis(20);
+/// The allowance that a request may use ahead of time: 100 small responses.
+const BURST: Duration = Duration::from_secs(2);
 /// How long a request's body is held back. Some servers never send `100 Continue`; curl waits as long.
 const INVITED_WITHIN: Duration = Duration::from_secs(1);
 
@@ -26,16 +28,23 @@ pub(crate) struct Interims(Arc<Mutex<Passing>>);
 #[derive(Default)]
 struct Passing {
     waiting: Vec<Response<()>>,
-    /// The number queued so far, including those taken.
-    count: usize,
+    /// The time until which the allowance is used up.
+    used_until: Option<Instant>,
 }
 
 impl Interims {
-    pub(super) fn add(&self, mut response: Response<()>) {
+    fn lock(&self) -> MutexGuard<'_, Passing> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Queues a server's response, unless they come too fast.
+    fn add(&self, mut response: Response<()>) {
         strip(response.headers_mut());
-        let mut passing = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if passing.count < PASSED_MAX {
-            passing.count += 1;
+        let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
+        let (mut passing, now) = (self.lock(), Instant::now());
+        let used_until = passing.used_until.map_or(now, |until| until.max(now));
+        if used_until < now + BURST {
+            passing.used_until = Some(used_until + COST_PER_KIB * u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX));
             passing.waiting.push(response);
         }
     }
@@ -44,12 +53,12 @@ impl Interims {
     pub(super) fn invite(&self) {
         let mut response = Response::new(());
         *response.status_mut() = StatusCode::CONTINUE;
-        self.add(response);
+        self.lock().waiting.push(response);
     }
 
     /// Takes the queued responses.
     pub(super) fn take(&self) -> Vec<Response<()>> {
-        take(&mut self.0.lock().unwrap_or_else(PoisonError::into_inner).waiting)
+        take(&mut self.lock().waiting)
     }
 }
 
@@ -92,6 +101,21 @@ impl Hold {
                     interims.add(response);
                 }
             }
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_rate_is_limited_and_the_number_is_not() {
+        let interims = Interims::default();
+        for expected in [100, 50, 50, 50] {
+            (0..1_000).for_each(|_| interims.add(Response::new(())));
+            assert_eq!(interims.take().len(), expected);
+            sleep(Duration::from_secs(1)).await;
         }
     }
 }

@@ -155,7 +155,10 @@ async fn answer(
     let answered = poll_fn(|cx| {
         let answer = answering.as_mut().poll(cx);
         let mut channel = channel.lock();
-        for interim in interims.take().into_iter().filter(|_| version == Version::HTTP_11) {
+        // A client that does not read needs no sign of life.
+        let is_stalled = channel.has_output();
+        let is_passed = |status| version == Version::HTTP_11 && (!is_stalled || status == StatusCode::CONTINUE);
+        for interim in interims.take().into_iter().filter(|interim| is_passed(interim.status())) {
             is_uninvited &= interim.status() != StatusCode::CONTINUE;
             write_status(interim.status(), interim.extensions(), channel.output());
             write_fields(interim.headers(), interim.extensions(), channel.output());
