@@ -51,6 +51,8 @@ outbound_sources: [172.17.0.0/16]
 outbound_policy: allow_any
 # The addresses of services. Redirected connections to them are refused, and not sent in plaintext, while no gateway answers. Default: none.
 service_cidrs: [10.11.0.0/16]
+# The addresses of workloads that may have a sidecar. While no gateway answers, they get plaintext only if they refuse port 15006. Default: none.
+pod_cidrs: [10.0.7.0/24]
 # The workload's zone, for Services that prefer near instances.
 zone: us-east-1a
 # The workload's node, for the same.

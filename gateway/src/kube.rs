@@ -14,6 +14,7 @@ mod invite;
 mod leader;
 mod lease;
 mod mcs;
+mod networks;
 pub mod node_agent;
 mod outside;
 mod policies;
@@ -67,8 +68,7 @@ pub struct InPod {
     pub siblings: Siblings,
     /// The siblings that accept new connections.
     pub ready_siblings: watch::Receiver<Arc<BTreeSet<SocketAddr>>>,
-    /// The networks of the cluster's Services.
-    service_cidrs: watch::Receiver<Vec<String>>,
+    networks: watch::Receiver<networks::Networks>,
 }
 
 /// The last failure's reason, so that each is logged once.
@@ -102,7 +102,7 @@ impl InPod {
         Reviewer::new(self.client.clone(), domain)
     }
 
-    /// Starts to watch the external address, the other gateways and the Service CIDRs, until `shutdown`.
+    /// Starts to watch the external address, the other gateways and the address ranges, until `shutdown`.
     ///
     /// # Errors
     /// When the pod has no service account.
@@ -118,8 +118,8 @@ impl InPod {
         let port = config.listen.east_west.port();
         let following = siblings::follow(client.clone(), pod.name.clone(), port, addresses, ready);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
-        let (cidrs, service_cidrs) = watch::channel(Vec::new());
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(webhook::follow_service_cidrs(client.clone(), cidrs)));
-        Ok(Self { pod, client, outside, siblings, ready_siblings, service_cidrs })
+        let (cidrs, networks) = watch::channel(networks::Networks::default());
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(networks::follow(client.clone(), cidrs)));
+        Ok(Self { pod, client, outside, siblings, ready_siblings, networks })
     }
 }

@@ -225,7 +225,14 @@ impl Sidecar {
         // The agent has not run yet. This guard stops it if an address cannot be bound.
         let undo = agent_shutdown.clone().drop_guard();
         let istiod = config.istio.map(|istio| Istiod::start(istio, &mut registry, &agent_shutdown));
-        let plane = DataPlane::of_sidecar(&agent, metrics.clone(), config.place, config.about, istiod.clone());
+        let plane = DataPlane::of_sidecar(
+            &agent,
+            metrics.clone(),
+            config.place,
+            config.pod_cidrs,
+            config.about,
+            istiod.clone(),
+        );
         let sources = Arc::new(ClientSources::new(config.outbound_sources));
         let is_redirected = !config.service_cidrs.is_empty();
         let role =
@@ -383,6 +390,7 @@ mod tests {
             outbound: any,
             outbound_sources: Vec::new(),
             service_cidrs: Vec::new(),
+            pod_cidrs: Vec::new(),
             outbound_policy: OutboundPolicy::AllowAny,
             place: Place::default(),
             about: None,

@@ -85,6 +85,8 @@ pub struct SidecarConfig {
     /// The address ranges of services. If no gateway answers, connections to these ranges are closed, and connections
     /// to other addresses pass through in plaintext.
     pub service_cidrs: Vec<IpNet>,
+    /// The address ranges of pods. If no gateway answers, a pod gets plaintext only if it refuses a sidecar's port.
+    pub pod_cidrs: Vec<IpNet>,
     /// Which external hosts the workload may call.
     pub outbound_policy: OutboundPolicy,
     /// The workload's zone and node, for services that prefer near instances.
@@ -170,7 +172,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
         listed.into_iter().map(|network| network.value).collect()
     };
     let outbound_sources = networks(SOURCES, OUTBOUND_SOURCES_MAX);
-    let service_cidrs = networks("service_cidrs", usize::MAX);
+    let [service_cidrs, pod_cidrs] = ["service_cidrs", "pod_cidrs"].map(|key| networks(key, usize::MAX));
     let outbound_policy = top.value("outbound_policy", outbound_policy);
     let outbound_policy = outbound_policy.unwrap_or(OutboundPolicy::AllowAny);
     // The kubelet writes an empty string for an unknown value.
@@ -204,6 +206,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
         outbound: outbound?,
         outbound_sources,
         service_cidrs,
+        pod_cidrs,
         outbound_policy,
         place,
         about,

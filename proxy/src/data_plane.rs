@@ -7,6 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::{Duration, Instant, SystemTime};
 
 use http::HeaderValue;
+use ipnet::IpNet;
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::decision::plan::{Lookup, LookupKey, why_no_instance};
 use isthmus_model::name::ServiceName;
@@ -30,6 +31,7 @@ use crate::upstream::balance::Balancer;
 use crate::upstream::external::ExternalServices;
 use crate::upstream::istio::{IstioPools, IstioServer};
 use crate::upstream::names::Names;
+use crate::upstream::neighbours::Neighbours;
 use crate::upstream::over_tls::TlsApplications;
 use crate::upstream::{application, session};
 
@@ -88,6 +90,7 @@ struct DataPlaneState {
     tls_applications: TlsApplications,
     istio: Option<IstioPools>,
     names: Names,
+    neighbours: Neighbours,
     external_services: ExternalServices,
     /// Permits for mirrored requests.
     copies: Arc<Semaphore>,
@@ -102,6 +105,7 @@ struct Options {
     agent: Option<AgentHandle>,
     names: Option<WorkloadNames>,
     place: Place,
+    pod_cidrs: Vec<IpNet>,
     clients: Option<ClientLimits>,
     istiod: Option<Istiod>,
 }
@@ -136,11 +140,20 @@ impl DataPlane {
         agent: &AgentHandle,
         metrics: Arc<Metrics>,
         place: Place,
+        pod_cidrs: Vec<IpNet>,
         names: Option<WorkloadNames>,
         istiod: Option<Istiod>,
     ) -> Self {
         let AgentHandle { view, demand, identity, .. } = agent.clone();
-        let options = Options { demand: Some(demand), agent: Some(agent.clone()), names, place, clients: None, istiod };
+        let options = Options {
+            demand: Some(demand),
+            agent: Some(agent.clone()),
+            names,
+            place,
+            pod_cidrs,
+            clients: None,
+            istiod,
+        };
         Self::with_options(view, identity, metrics, options)
     }
 
@@ -150,7 +163,7 @@ impl DataPlane {
         metrics: Arc<Metrics>,
         options: Options,
     ) -> Self {
-        let Options { demand, agent, names, place, clients, istiod } = options;
+        let Options { demand, agent, names, place, pod_cidrs, clients, istiod } = options;
         let sessions = session::Pool::new(view.clone(), identity.clone(), metrics.clone());
         let balancer = Balancer::new(metrics.clone(), place);
         let applications = application::Pool::default();
@@ -173,13 +186,14 @@ impl DataPlane {
             tls_applications: TlsApplications::default(),
             istio: istiod.map(IstioPools::new),
             names: Names::default(),
+            neighbours: Neighbours::new(pod_cidrs),
             external_services: ExternalServices::default(),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
             limiter: RateLimiter::default(),
             federated_limits,
         };
         let shared = Arc::new(shared);
-        tokio::spawn(time_changes(shared.view.clone(), Arc::downgrade(&shared)));
+        tokio::spawn(follow_changes(shared.view.clone(), Arc::downgrade(&shared)));
         Self(shared)
     }
 
@@ -314,6 +328,10 @@ impl DataPlane {
         &self.0.names
     }
 
+    pub(crate) fn neighbours(&self) -> &Neighbours {
+        &self.0.neighbours
+    }
+
     pub(crate) fn external_services(&self) -> &ExternalServices {
         &self.0.external_services
     }
@@ -385,13 +403,17 @@ impl DataPlane {
     }
 }
 
-/// Tells the balancer when services change, so that a failback follows the clock also while nobody calls.
-async fn time_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
+/// Tells the balancer when services change, so that a failback follows the clock also while nobody calls. A sidecar
+/// also remembers its neighbours.
+async fn follow_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
     let mut before = view.borrow_and_update().clone();
     while view.changed().await.is_ok() {
         let Some(plane) = plane.upgrade() else { return };
         let after = view.borrow_and_update().clone();
         plane.balancer.note_changes(&before, &after, Instant::now());
+        if plane.agent.is_some() {
+            plane.neighbours.note_changes(&before, &after);
+        }
         before = after;
     }
 }

@@ -6,6 +6,7 @@ pub mod dial;
 pub(crate) mod external;
 pub(crate) mod istio;
 pub(crate) mod names;
+pub(crate) mod neighbours;
 pub(crate) mod over_tls;
 pub mod pool;
 pub(crate) mod private;

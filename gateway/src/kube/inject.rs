@@ -74,8 +74,7 @@ pub(super) struct Sidecars {
     pub(super) root: Digest,
     /// Whether the pods' primary address is IPv6.
     pub(super) ipv6: bool,
-    /// The networks of the cluster's Services.
-    pub(super) service_cidrs: Vec<String>,
+    pub(super) networks: super::networks::Networks,
     /// Whether pods are marked for Kiali.
     pub(super) kiali_mark: bool,
     /// The installer of the redirection rules.
@@ -218,7 +217,8 @@ impl Sidecars {
             "workload_addresses": "$(POD_IPS)",
             "state_dir": STATE_DIRECTORY,
             "outbound": SocketAddr::new(loopback(self.ipv6), OUTBOUND_PORT),
-            "service_cidrs": self.service_cidrs,
+            "service_cidrs": self.networks.services,
+            "pod_cidrs": self.networks.pods,
             "outbound_policy": match self.outbound_policy {
                 OutboundPolicy::AllowAny => ALLOW_ANY,
                 OutboundPolicy::RegistryOnly => REGISTRY_ONLY,

@@ -27,7 +27,6 @@ use json_patch::Patch;
 use k8s_openapi::ByteString;
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::core::v1::{LimitRange, Namespace, ResourceQuota, Secret};
-use k8s_openapi::api::networking::v1::ServiceCIDR;
 use kube::api::{ListParams, ObjectMeta, PostParams};
 use kube::{Api, Client};
 use prometheus_client::metrics::gauge::Gauge;
@@ -60,8 +59,6 @@ const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const NEXT_INTERVAL: Duration = Duration::from_secs(60);
 /// The most concurrent connections. Above that, the client with the most loses one: only the API server should connect.
 const CONNECTIONS_MAX: usize = 64;
-/// The interval for polling the ServiceCIDRs, which administrators seldom add.
-const SERVICE_CIDRS_INTERVAL: Duration = Duration::from_secs(600);
 const HANDSHAKE_WITHIN: Duration = Duration::from_secs(5);
 /// The largest object that the API server accepts.
 pub const POD_BYTES_MAX: usize = 3 << 20;
@@ -151,7 +148,7 @@ impl Injector {
 
     /// Returns the settings for the sidecars of new pods. `None` before the gateway has joined its federation.
     fn sidecars(&self) -> Option<Sidecars> {
-        let InPod { pod, service_cidrs, .. } = &self.pod;
+        let InPod { pod, networks, .. } = &self.pod;
         let node = self.registry.borrow().nodes().get(&self.status.borrow().node).cloned()?;
         Some(Sidecars {
             image: pod.sidecar_image.clone()?,
@@ -160,7 +157,7 @@ impl Injector {
             domain: self.domain.clone(),
             root: node.latest()?.certificates.root,
             ipv6: pod.ip.is_ipv6(),
-            service_cidrs: service_cidrs.borrow().clone(),
+            networks: networks.borrow().clone(),
             kiali_mark: pod.sidecar_kiali_mark,
             redirect_by: pod.sidecar_redirect_by,
             merges_metrics: pod.sidecar_merges_metrics,
@@ -249,24 +246,6 @@ async fn follow_certificate(client: Client, publish: watch::Sender<Option<TlsAcc
             known = shown.certificate;
         }
         clock::pause(if is_due(&known, SystemTime::now()) { FIRST_INTERVAL } else { NEXT_INTERVAL }).await;
-    }
-}
-
-/// Publishes the networks of the cluster's Services.
-pub(super) async fn follow_service_cidrs(client: Client, publish: watch::Sender<Vec<String>>) {
-    let cidrs: Api<ServiceCIDR> = Api::all(client);
-    loop {
-        match cidrs.list(&ListParams::default()).await {
-            Ok(list) => {
-                let networks = list.items.into_iter().filter_map(|cidr| cidr.spec?.cidrs).flatten();
-                publish.send_replace(networks.collect());
-                sleep(SERVICE_CIDRS_INTERVAL).await;
-            }
-            Err(error) => {
-                tracing::debug!(%error, "the networks of Services are not known");
-                sleep(FIRST_INTERVAL).await;
-            }
-        }
     }
 }
 

@@ -1,11 +1,10 @@
 //! Connection handling for each kind of listener, until requests enter the pipeline.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use http::{Request, StatusCode};
-use ipnet::IpNet;
 use isthmus_model::decision::membership::services_at;
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::service::AppProtocol;
@@ -27,7 +26,7 @@ use crate::net::handshake;
 use crate::net::limits::ConnectionPermit;
 use crate::net::movable::Movable;
 use crate::net::send_queue;
-use crate::net::socket::{Stream, connect, cut_when_revoked, original_destination, set_user_timeout};
+use crate::net::socket::{Stream, cut_when_revoked, original_destination, set_user_timeout};
 use crate::observe::pairs::LastPair;
 use crate::on_wake::OnWake;
 use crate::pipeline::authorize::{ApplicationPort, Inbound, LandingSite, Workload};
@@ -43,8 +42,6 @@ use crate::upstream::private::PrivateUpstream;
 /// The timeout of a handshake once the listener drains. The client may have sent requests already. A completed
 /// handshake allows a graceful close, which shows the client that none of them was read.
 const LAST_HANDSHAKE_WITHIN: Duration = Duration::from_secs(1);
-/// The time in which the kernel of a pod in the same cluster accepts a connection.
-const NEIGHBOUR_WITHIN: Duration = Duration::from_millis(250);
 
 impl Listener {
     pub(super) fn new_connection(
@@ -141,7 +138,8 @@ impl Listener {
         let mut is_in_mesh = self.role.has_services_at(original.ip());
         if matches!(found, Lookup::NotRequested(_))
             && !is_in_mesh
-            && Box::pin(has_sidecar(original.ip(), accepted.peer.ip())).await
+            && Box::pin(plane.neighbours().may_have_sidecar((original.ip(), INBOUND_PORT).into(), accepted.peer.ip()))
+                .await
         {
             (found, is_in_mesh) = (plane.find_address(original, ANSWER_WITHIN).await, true);
         }
@@ -299,21 +297,6 @@ impl Listener {
         let carries = if is_elsewhere { PeerKind::Distant } else { PeerKind::Near };
         h2::server::serve(stream, carries, ends, Arc::new(handle)).await;
     }
-}
-
-/// Whether a neighbour of the workload at `own` accepts connections at a sidecar's port. While no gateway answers, this is
-/// the only way to tell a pod that expects mutual TLS from a database. Public hosts outside the own /8 or /32 are not asked.
-async fn has_sidecar(address: IpAddr, own: IpAddr) -> bool {
-    let own = own.to_canonical();
-    let is_near = IpNet::new(own, if own.is_ipv4() { 8 } else { 32 }).is_ok_and(|near| near.contains(&address));
-    let is_private = match address {
-        // Also the shared addresses of RFC 6598, which clouds use for pods.
-        IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..128, ..]),
-        IpAddr::V6(address) => address.is_unique_local(),
-    };
-    (is_near || is_private)
-        && address != own
-        && connect(SocketAddr::new(address, INBOUND_PORT), NEIGHBOUR_WITHIN).await.is_ok()
 }
 
 /// Checks the peer and the server name of a session, and closes it if they are refused.

@@ -11,7 +11,7 @@ fn sidecars() -> Sidecars {
         domain,
         root: Digest([7; 32]),
         ipv6: false,
-        service_cidrs: Vec::new(),
+        networks: Default::default(),
         kiali_mark: false,
         redirect_by: RedirectBy::InitContainer,
         merges_metrics: true,

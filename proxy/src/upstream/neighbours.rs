@@ -1,0 +1,105 @@
+//! Tells a pod that expects mutual TLS from a database while no gateway answers, by connecting to a sidecar's port.
+
+use std::collections::HashSet;
+use std::io::ErrorKind;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use isthmus_model::value::map::DiffItem;
+use isthmus_model::view::View;
+
+use super::application::CONNECT_WITHIN;
+use crate::net::socket::connect;
+
+/// The wait for an address that is not known as a pod's. Firewalls of databases drop the connection without an answer.
+const OTHERS_WITHIN: Duration = Duration::from_millis(250);
+/// The addresses in one generation of [`Neighbours::sidecars`].
+const GENERATION_MAX: usize = 4_096;
+
+/// The addresses at which a sidecar is to be expected.
+#[derive(Default)]
+pub(crate) struct Neighbours {
+    pod_cidrs: Vec<IpNet>,
+    /// The addresses that had a sidecar: the present generation, and the one before.
+    sidecars: Mutex<[HashSet<IpAddr>; 2]>,
+}
+
+impl Neighbours {
+    pub(crate) fn new(pod_cidrs: Vec<IpNet>) -> Self {
+        Self { pod_cidrs, sidecars: Mutex::default() }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, [HashSet<IpAddr>; 2]> {
+        self.sidecars.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn remember(&self, address: IpAddr) {
+        let [present, before] = &mut *self.lock();
+        if present.insert(address) && present.len() == GENERATION_MAX {
+            *before = std::mem::take(present);
+        }
+    }
+
+    /// Remembers the sidecars of the services that changed between two views.
+    pub(crate) fn note_changes(&self, before: &View, after: &View) {
+        for change in before.services.diff(&after.services) {
+            let (DiffItem::Add(_, service) | DiffItem::Update { new: (_, service), .. }) = change else { continue };
+            service
+                .endpoints
+                .iter()
+                .filter(|one| one.sidecar_port.is_some())
+                .for_each(|one| self.remember(one.address));
+        }
+    }
+
+    /// Whether a sidecar may listen at `inbound`. Where one is to be expected, only a refusal says no: a lost packet must
+    /// not lead to plaintext. Public hosts outside the /8 or /32 of the workload's `own` address are not asked.
+    pub(crate) async fn may_have_sidecar(&self, inbound: SocketAddr, own: IpAddr) -> bool {
+        let (address, own) = (inbound.ip(), own.to_canonical());
+        let is_expected = self.pod_cidrs.iter().any(|network| network.contains(&address))
+            || self.lock().iter().any(|known| known.contains(&address));
+        let is_near = IpNet::new(own, if own.is_ipv4() { 8 } else { 32 }).is_ok_and(|near| near.contains(&address));
+        let is_private = match address {
+            // Also the shared addresses of RFC 6598, which clouds use for pods.
+            IpAddr::V4(address) => address.is_private() || matches!(address.octets(), [100, 64..128, ..]),
+            IpAddr::V6(address) => address.is_unique_local(),
+        };
+        if address == own || !(is_expected || is_near || is_private) {
+            return false;
+        }
+        match connect(inbound, if is_expected { CONNECT_WITHIN } else { OTHERS_WITHIN }).await {
+            Ok(_) => {
+                self.remember(address);
+                true
+            }
+            Err(error) => is_expected && error.kind() != ErrorKind::ConnectionRefused,
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_tests::harness::pace_clock;
+    use tokio::net::TcpSocket;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_permits_plaintext_only_where_no_sidecar_is_expected() {
+        pace_clock();
+        let socket = TcpSocket::new_v4().expect("a socket");
+        socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
+        // After one connection its queue is full, and it drops further ones.
+        let listener = socket.listen(0).expect("listening");
+        let (inbound, own) = (listener.local_addr().expect("bound"), [127, 0, 0, 2].into());
+        let (has_met_it, stranger) = (Neighbours::default(), Neighbours::default());
+        let in_range = Neighbours::new(vec!["127.0.0.0/24".parse().expect("valid")]);
+        assert!(has_met_it.may_have_sidecar(inbound, own).await);
+        for (neighbours, expected) in [(&has_met_it, true), (&in_range, true), (&stranger, false)] {
+            assert_eq!(neighbours.may_have_sidecar(inbound, own).await, expected);
+        }
+        assert!(!in_range.may_have_sidecar((inbound.ip(), 1).into(), own).await, "a refusal");
+    }
+}
