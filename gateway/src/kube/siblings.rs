@@ -1,20 +1,29 @@
-//! Watches the pods of the cluster's other gateways.
+//! Watches the pods of the cluster's other gateways, and answers their [roll call](super::unreachable).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
 use isthmus_model::name::Label;
 use isthmus_sources::Pauses;
 use k8s_openapi::api::core::v1::Pod;
+use kube::api::{Patch, PatchParams};
 use kube::runtime::watcher::{self, Event};
 use kube::runtime::{WatchStreamExt, watcher as watch_pods};
-use kube::{Api, Client};
+use kube::{Api, Client, Error};
+use serde_json::json;
 use tokio::sync::watch;
+use tokio::time::timeout;
+
+/// The condition of a gateway's pod that a sibling clears, and the gateway sets again.
+const PRESENT: &str = "isthmus.dev/Present";
+/// The timeout of an answer, which holds up the watch. A later one would not count.
+const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// A gateway's address and whether it takes new connections.
 type Sibling = (SocketAddr, bool);
@@ -29,9 +38,20 @@ pub(super) async fn follow(
     ready: watch::Sender<Arc<BTreeSet<SocketAddr>>>,
 ) {
     let config = watcher::Config::default().labels(GATEWAY_PODS);
-    let mut events = pin!(watch_pods(Api::<Pod>::namespaced(client, NAMESPACE), config).backoff(Pauses::default()));
+    let pods = Api::<Pod>::namespaced(client, NAMESPACE);
+    let mut events = pin!(watch_pods(pods.clone(), config).backoff(Pauses::default()));
     let (mut known, mut listed) = (BTreeMap::new(), BTreeMap::new());
     while let Some(event) = events.next().await {
+        if let Ok(Event::InitApply(pod) | Event::Apply(pod)) = &event
+            && name(pod).as_ref() == Some(&own)
+            && is_called(pod)
+            && let Err(error) = timeout(ANSWER_WITHIN, set_present(&pods, own.as_str(), true))
+                .await
+                .map_err(anyhow::Error::from)
+                .and_then(|set| Ok(set?))
+        {
+            tracing::warn!(%error, "cannot tell the other gateways that this one is alive");
+        }
         match event {
             Ok(Event::Init) => listed.clear(),
             Ok(Event::InitApply(pod)) => set(&mut listed, &pod, port),
@@ -72,9 +92,24 @@ fn set(pods: &mut BTreeMap<Label, Sibling>, pod: &Pod, port: u16) {
     }
 }
 
+fn has_condition(pod: &Pod, name: &str, status: &str) -> bool {
+    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
+    conditions.iter().any(|condition| condition.type_ == name && condition.status == status)
+}
+
 /// Whether Services send new connections to a pod.
 pub(super) fn is_ready(pod: &Pod) -> bool {
-    let conditions = pod.status.as_ref().and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-    pod.metadata.deletion_timestamp.is_none()
-        && conditions.iter().any(|condition| condition.type_ == "Ready" && condition.status == "True")
+    pod.metadata.deletion_timestamp.is_none() && has_condition(pod, "Ready", "True")
+}
+
+/// Whether the pod's gateway has a roll call to answer.
+pub(super) fn is_called(pod: &Pod) -> bool {
+    has_condition(pod, PRESENT, "Unknown")
+}
+
+/// Calls the gateway in the pod `name`, or answers for it.
+pub(super) async fn set_present(pods: &Api<Pod>, name: &str, is_present: bool) -> Result<(), Error> {
+    let condition = json!({ "type": PRESENT, "status": if is_present { "True" } else { "Unknown" } });
+    let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
+    pods.patch_status(name, &PatchParams::default(), &patch).await.map(drop)
 }

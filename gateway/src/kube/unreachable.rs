@@ -3,6 +3,9 @@
 //! The holder of the Lease marks the pod as not ready, as the node controller does later. That reaches every Service that
 //! selects gateways, including the webhook and those of Gateways, and a kubelet that is alive undoes it. Slices of our own
 //! would need Services without selectors, which have no endpoints while an earlier version is upgraded or restored.
+//!
+//! A gateway that hears no sibling may be cut off itself. It therefore calls the roll through the Kubernetes API: it
+//! clears a condition of the sibling's pod, which a gateway that is alive sets again.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -23,15 +26,17 @@ use kube::api::{ListParams, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};
 use serde_json::json;
 use tokio::sync::watch;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use super::InPod;
-use super::siblings::{is_ready, publish};
+use super::siblings::{is_called, is_ready, publish, set_present};
 
 /// The pause between two looks at the siblings' health.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of a probe, in which Linux repeats a lost SYN once.
 const PROBE_WITHIN: Duration = Duration::from_millis(1_200);
+/// The timeout of a roll call, with its two requests to the API server.
+const ROLL_CALL_WITHIN: Duration = Duration::from_secs(5);
 /// The pause between two probes of a sibling that stays down.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 
@@ -47,21 +52,18 @@ impl InPod {
         registry: watch::Receiver<Arc<Registry>>,
         peers: watch::Receiver<Arc<PeerTable>>,
     ) -> Unreachable {
-        let (siblings, (sender, unreachable)) = (self.siblings.clone(), watch::channel(Arc::default()));
+        let (own, (sender, unreachable)) = (self.clone(), watch::channel(Arc::default()));
         tokio::spawn(async move {
             while !sender.is_closed() {
                 let (siblings, registry, peers) =
-                    (siblings.borrow().clone(), registry.borrow().clone(), peers.borrow().clone());
+                    (own.siblings.borrow().clone(), registry.borrow().clone(), peers.borrow().clone());
+                let reach = |name: &Label| Some(peers.get(&registry.member(&cluster, name)?.0)?.reach);
+                let has_witness = siblings.keys().any(|name| reach(name) == Some(Reach::Up));
                 let mut down = BTreeMap::clone(&siblings);
-                down.retain(|name, _| {
-                    registry
-                        .member(&cluster, name)
-                        .and_then(|(id, _)| peers.get(&id))
-                        .is_some_and(|peer| peer.reach == Reach::Down)
-                });
+                down.retain(|name, _| reach(name) == Some(Reach::Down));
                 let pause = if down.is_empty() { LOOK_INTERVAL } else { PROBE_PAUSE };
-                let mut silent: BTreeMap<_, _> =
-                    join_all(down.into_iter().map(if_silent)).await.into_iter().flatten().collect();
+                let probes = down.into_iter().map(|sibling| own.if_lost(sibling, has_witness));
+                let mut silent: BTreeMap<_, _> = join_all(probes).await.into_iter().flatten().collect();
                 // A gateway is more likely cut off itself if it misses most of its cluster, or every other gateway of several.
                 let is_alone = peers.len() > 1 && peers.values().all(|peer| peer.reach == Reach::Down);
                 if is_alone || 2 * silent.len() > siblings.len() + 1 {
@@ -72,6 +74,24 @@ impl InPod {
             }
         });
         unreachable
+    }
+
+    /// Returns `sibling` if its node does not answer. Without a witness, it also has to miss the roll call.
+    async fn if_lost(&self, sibling: (Label, SocketAddr), has_witness: bool) -> Option<(Label, SocketAddr)> {
+        let (pods, name) = (self.pods(), sibling.0.as_str());
+        let roll_call = async {
+            set_present(&pods, name, false).await?;
+            sleep(PROBE_WITHIN).await;
+            let found = pods.list(&ListParams::default().fields(&format!("metadata.name={name}"))).await;
+            found.map(|found| found.iter().any(is_called))
+        };
+        let is_absent = async { has_witness || matches!(timeout(ROLL_CALL_WITHIN, roll_call).await, Ok(Ok(true))) };
+        let (connected, is_absent) = tokio::join!(connect(sibling.1, PROBE_WITHIN), is_absent);
+        let is_silent = matches!(
+            connected.err()?.kind(),
+            ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable
+        );
+        (is_silent && is_absent).then_some(sibling)
     }
 
     /// The pods of `unreachable` that still count as ready. None if this gateway's own is not: one has to stay.
@@ -106,10 +126,4 @@ impl InPod {
     fn pods(&self) -> Api<Pod> {
         Api::namespaced(self.client.clone(), NAMESPACE)
     }
-}
-
-async fn if_silent(sibling: (Label, SocketAddr)) -> Option<(Label, SocketAddr)> {
-    let error = connect(sibling.1, PROBE_WITHIN).await.err()?;
-    matches!(error.kind(), ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable)
-        .then_some(sibling)
 }

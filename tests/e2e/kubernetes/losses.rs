@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use futures_util::future::join_all;
 use isthmus_tests::harness::{wait_for, wait_until};
-use serde_json::Value;
+use serde_json::{Value, json};
 use tokio::time::sleep;
 
 use super::joining::join;
@@ -67,6 +67,7 @@ async fn a_node_and_then_the_first_cluster_are_lost() {
         context: contexts.lines().nth(2).expect("a third cluster").to_owned(),
     };
     install(east, west).await;
+    separate_the_gateways(east, west).await;
     drain_a_voters_node(east, west).await;
     lose_a_cluster_beside_a_witness(east, west, &third).await;
     lose_a_node(east, west).await;
@@ -93,6 +94,47 @@ async fn install(east: &Kubernetes, west: &Kubernetes) {
     west.survives(TWO_CLUSTERS).await;
     let status = east.kubectl(["-n", SYSTEM, "exec", "isthmus-0", "--", "isthmus", "status"], "").await;
     assert!(status.contains(TWO_CLUSTERS), "{status}");
+}
+
+/// Of two gateways that do not reach each other, neither can tell which one is cut off.
+async fn separate_the_gateways(east: &Kubernetes, west: &Kubernetes) {
+    let image = format!("--image={}", east.get(SYSTEM, "pod/isthmus-0", ".spec.containers[0].image").await);
+    let node = east.node_of("isthmus-0").await;
+    let nft = async |name: &str, rules: &str| {
+        let root = json!({"name": name, "securityContext": {"runAsUser": 0, "privileged": true}});
+        let spec =
+            format!("--overrides={}", json!({"spec": {"nodeName": node, "hostNetwork": true, "containers": [root]}}));
+        let run = [
+            "run",
+            name,
+            &image,
+            &spec,
+            "--override-type=strategic",
+            "--restart=Never",
+            "--command",
+            "--",
+            "/usr/sbin/nft",
+            rules,
+        ];
+        east.kubectl(run, "").await;
+        wait_until(name, async || east.get("default", &format!("pod/{name}"), ".status.phase").await == "Succeeded")
+            .await;
+        east.kubectl(["delete", "pod", name], "").await;
+    };
+    let of_both =
+        async |path: &str| join_all(["pod/isthmus-0", "pod/isthmus-1"].map(|pod| east.get(SYSTEM, pod, path))).await;
+    let ready_since = async || of_both(r#".status.conditions[?(@.type=="Ready")].lastTransitionTime"#).await;
+    let (both, before) = (of_both(".status.podIP").await.join(", "), ready_since().await);
+    let rule = format!("type filter hook prerouting priority -300; ip saddr {{ {both} }} ip daddr {{ {both} }} drop;");
+    nft("cut", &format!("table ip cut {{ chain between {{ {rule} }}; }}")).await;
+    sleep(CALLS_FOR / 2).await;
+    let have_answered =
+        async || of_both(r#".status.conditions[?(@.type=="isthmus.dev/Present")].status"#).await == ["True"; 2];
+    wait_until("both gateways to answer a roll call", have_answered).await;
+    assert_eq!(ready_since().await, before);
+    nft("heal", "delete table ip cut").await;
+    west.survives(TWO_CLUSTERS).await;
+    west.writes().await;
 }
 
 async fn drain_a_voters_node(east: &Kubernetes, west: &Kubernetes) {
