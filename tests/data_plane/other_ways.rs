@@ -6,18 +6,20 @@ use std::time::Duration;
 
 use futures_util::future::join_all;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
-use isthmus_model::rules::traffic::{RetryBudget, TrafficPolicy};
+use isthmus_model::rules::traffic::{CircuitBreaker, RetryBudget, TrafficPolicy};
 use isthmus_model::view::Service;
 use isthmus_proxy::net::handshake::HANDSHAKE_WITHIN;
 use isthmus_tests::harness::{HANG_GUARD, pace_clock};
+use tokio::io::AsyncWriteExt;
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{sleep, timeout};
 
 use crate::federation::{
     ANY_PORT, Federation, Outbound, SERVICE, Workload, app, counting_app, distant_gateway, echo, endpoint, frozen,
     gateway, get, read_head, remote, request, reviews, splicing_gateway, status,
 };
+use crate::framing::{FINE, ways};
 
 /// A near region behind a gateway that can freeze, and a far one whose application reads requests and never answers.
 struct Regions {
@@ -31,7 +33,7 @@ struct Regions {
 }
 
 impl Regions {
-    async fn with(retries: RetryBudget) -> Self {
+    async fn with(traffic: TrafficPolicy) -> Self {
         let federation = Federation::found(&["us-east", "us-west", "us-north"]);
         let (listener, (got, far)) = (TcpListener::bind(ANY_PORT).await.expect("bound"), watch::channel(0));
         let (answering, near) = counting_app("west").await;
@@ -51,7 +53,7 @@ impl Regions {
             remote("us-north", OtherRegion, splicing_gateway(north.address).await),
         ];
         let service = reviews(vec![], offers);
-        let traffic = Arc::new(TrafficPolicy { retries, ..TrafficPolicy::clone(&service.traffic) });
+        let traffic = Arc::new(traffic);
         let east = federation.outbound("us-east", Service { traffic, ..service }).await;
         Self { east, freeze, near, far, _workloads: [west, north], _federation: federation }
     }
@@ -73,7 +75,7 @@ impl Regions {
 #[tokio::test(start_paused = true)]
 async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
     pace_clock();
-    let mut regions = Regions::with(RetryBudget::default()).await;
+    let mut regions = Regions::with(TrafficPolicy::default()).await;
     let response = regions.freeze_under("GET").await;
     regions.far_gets_the_request().await;
     regions.freeze.send_replace(false);
@@ -83,25 +85,46 @@ async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn without_a_budget_a_request_is_repeated_only_after_a_long_silence() {
+async fn a_write_is_not_hedged_and_a_read_only_within_its_limits() {
     pace_clock();
-    let none = RetryBudget { saved_max: 0, per_second: 0, per_request_permille: 0, ..RetryBudget::default() };
-    let mut regions = Regions::with(none).await;
-    let began = Instant::now();
-    let _response = regions.freeze_under("GET").await;
-    regions.far_gets_the_request().await;
-    assert!(began.elapsed() >= Duration::from_millis(800), "{:?}", began.elapsed());
+    let usual = TrafficPolicy::default;
+    let retries = RetryBudget { saved_max: 0, per_second: 0, per_request_permille: 0, ..RetryBudget::default() };
+    let limits = CircuitBreaker { retries: 0, ..CircuitBreaker::default() };
+    let reads =
+        [TrafficPolicy { retries, ..usual() }, TrafficPolicy { limits, ..usual() }].map(|policy| ("GET", policy));
+    for (method, policy) in ["POST", "PUT", "DELETE"].map(|method| (method, usual())).into_iter().chain(reads) {
+        let mut regions = Regions::with(policy).await;
+        let response = regions.freeze_under(method).await;
+        sleep(Duration::from_secs(2)).await;
+        regions.freeze.send_replace(false);
+        assert_eq!(status(&timeout(HANG_GUARD, response).await.expect("in time").expect("joined")), "200");
+        assert_eq!((*regions.near.borrow(), *regions.far.borrow()), (1, 0), "{method}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_that_may_not_be_repeated_waits() {
+async fn a_put_is_repeated_only_if_the_application_itself_has_closed_the_connection() {
     pace_clock();
-    let mut regions = Regions::with(RetryBudget::default()).await;
-    let response = regions.freeze_under("POST").await;
-    sleep(Duration::from_secs(2)).await;
-    regions.freeze.send_replace(false);
-    assert_eq!(status(&timeout(HANG_GUARD, response).await.expect("in time").expect("joined")), "200");
-    assert_eq!((*regions.near.borrow(), *regions.far.borrow()), (1, 0));
+    let federation = Federation::found(&["us-east", "us-west"]);
+    // Beside a sidecar, only the application can reset a connection.
+    for (is_reset, expected) in [(false, ["200", "200"]), (true, ["200", "502"])] {
+        let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
+        let ways = ways(&federation, listener.local_addr().expect("bound")).await;
+        tokio::spawn(async move {
+            for answers in [false, true, false, true] {
+                let (mut stream, _) = listener.accept().await.expect("accepted");
+                read_head(&mut stream).await;
+                if answers {
+                    stream.write_all(FINE.as_bytes()).await.expect("written");
+                } else if is_reset {
+                    stream.set_zero_linger().expect("set");
+                }
+            }
+        });
+        for (east, expected) in ways.iter().zip(expected) {
+            assert_eq!(status(&request(east.address, "PUT", "/", "", "").await), expected, "reset: {is_reset}");
+        }
+    }
 }
 
 /// Calls through the gateway that `gateway` starts for a workload.

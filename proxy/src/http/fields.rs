@@ -56,6 +56,8 @@ pub enum DeliveryStatus {
     Busy,
     /// The application may have seen the request, and no answer came.
     Broken,
+    /// As `Broken`, and the application itself has closed the connection.
+    Closed,
     /// The session is not trusted any more. The application has not seen the request, and another session to the same
     /// destination may work.
     SessionOver,
@@ -72,7 +74,7 @@ impl DeliveryStatus {
         match self {
             Self::NotSent => "not-sent",
             Self::Busy => "busy",
-            Self::Broken => "broken",
+            Self::Broken | Self::Closed => "broken",
             Self::SessionOver => "session-over",
             Self::Denied => "denied",
             Self::InPlace => "in-place",
@@ -80,9 +82,15 @@ impl DeliveryStatus {
     }
 }
 
+/// The second value of [`DeliveryStatus::Closed`]. Data planes before version 0.4.0 read only the first.
+const CLOSED: HeaderValue = HeaderValue::from_static("closed");
+
 /// Writes the outcome and its reason.
 pub fn set_delivery_status(headers: &mut HeaderMap, outcome: DeliveryStatus, reason: &str) {
     headers.insert(OUTCOME, HeaderValue::from_static(outcome.text()));
+    if outcome == DeliveryStatus::Closed {
+        headers.append(OUTCOME, CLOSED);
+    }
     if let Ok(reason) = HeaderValue::from_str(reason) {
         headers.insert(REASON, reason);
     }
@@ -90,8 +98,10 @@ pub fn set_delivery_status(headers: &mut HeaderMap, outcome: DeliveryStatus, rea
 
 /// Removes and returns the outcome and its reason.
 pub fn take_delivery_status(headers: &mut HeaderMap) -> Option<(DeliveryStatus, String)> {
+    let is_closed = headers.get_all(OUTCOME).iter().next_back()? == CLOSED;
     let value = headers.remove(OUTCOME)?;
     let outcome = DeliveryStatus::ALL.into_iter().find(|outcome| value == outcome.text())?;
+    let outcome = if is_closed { DeliveryStatus::Closed } else { outcome };
     let reason = headers.remove(REASON).and_then(|reason| reason.to_str().ok().map(str::to_owned));
     Some((outcome, reason.unwrap_or_else(|| "no reason given".to_owned())))
 }

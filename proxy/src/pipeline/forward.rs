@@ -1,16 +1,7 @@
 //! Sends a request: at the caller's side to an upstream of the service, at the landing side to the application.
-//!
-//! | outcome of an attempt | another attempt ([`Attempts`] says where) |
-//! | --- | --- |
-//! | not delivered (no connection, refused stream, the landing side says so) | always, if the body is still whole |
-//! | delivered, and no response came (reset) | once, and only for idempotent methods |
-//! | delivered, and the peer is unresponsive | for idempotent methods, once another way is open; the first attempt goes on, and the first response counts |
-//! | a response came | if the route's `retry` lists its status |
-//!
-//! A `retry` that lists 502 or 504 also repeats requests of other methods that got no response, or took too long.
+//! [`Attempts`] decides whether another attempt follows.
 
 mod attempt;
-mod hedge;
 mod mirror;
 mod outgoing;
 mod own_request;
@@ -20,8 +11,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
-use attempt::{Attempt, AttemptError, Ended};
-use hedge::Hedge;
+use attempt::Attempt;
+pub(super) use attempt::AttemptError;
 use http::{Response, StatusCode, uri};
 use http_body::Body as _;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
@@ -35,13 +26,13 @@ use outgoing::{Outgoing, speaks_http2};
 pub(super) use own_request::OwnRequest;
 use watch::Responding;
 
-use super::authorize::{client_of, unread};
+use super::authorize::{LandingSite, client_of, unread};
 use super::observe::{OtherEnd, Record};
 use super::read::Exchange;
 use super::resolve::ServiceDestination;
 use super::respond::{Error, NO_CAPACITY};
 use super::route::CalledPort;
-use super::{Connection, affinity, dry_run};
+use super::{Connection, Scope, affinity};
 use crate::data_plane::DataPlane;
 use crate::http::Body;
 use crate::http::deadline::BodyDeadline;
@@ -52,19 +43,16 @@ use crate::http::replay::Replay;
 use crate::observe::pairs::Protocol as CallProtocol;
 use crate::upstream::application::Pooling;
 use crate::upstream::application::{AppError, Pool};
-use crate::upstream::balance::attempts::{Attempts, Delivery};
+use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Delivery, Destinations, Hedged, Rules};
 use crate::upstream::balance::circuit_breaker::Kind;
 use crate::upstream::balance::ending::Ending;
 use crate::upstream::balance::{Pick, PortBalancer};
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
-use crate::upstream::suspicion::Suspicion;
 
 /// How many sessions one attempt tries, since all of the usual ones may be closing: those, and a new one.
 pub(super) const SESSIONS_PER_ATTEMPT: usize = SESSIONS_USUAL + 1;
-/// The reason for an attempt that another one overtook.
-const OVERDUE: &str = "the peer stopped responding";
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
 pub(super) async fn to_service(
@@ -138,118 +126,80 @@ async fn send_with_retries(
     let (service, port) = (&destination.service, destination.port.port);
     let permit = traffic.permits().try_acquire(Kind::Requests, &service.traffic_policy(port).limits);
     let permit = permit.map_err(|overflow| Error::busy(format!("{}: {overflow}", service.name)))?;
-    let mut attempts = Attempts::new(plane.balancer(), traffic, service, port, client, outgoing.deadline);
-    attempts.prefer(outgoing.private.and_then(PrivateUpstream::destination));
-    attempts.apply_retry_policy(outgoing.retry);
-    attempts.set_affinity(outgoing.client);
-    attempts.set_request(outgoing.head);
-    attempts.use_open(plane.sessions());
-    if dry_run::is_dry_run(outgoing.head) {
-        attempts.ignore_failures();
-    }
-    let mut last: Option<Failed> = None;
-    // A retriable response, which is returned if no further attempt begins.
-    let mut answered = None;
-    let suspicions: [Suspicion; 2] = Default::default();
-    let mut hedge = Hedge::new(&suspicions, outgoing, &site);
+    let refresh = &|| Some(destination.refreshed(&plane.view())?.service);
+    let mut attempts = {
+        let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
+        let destinations = Destinations { balancer, traffic, sessions, site: &site, service, refresh, port };
+        let rules = Rules {
+            safety: outgoing.safety(),
+            retry: outgoing.retry,
+            budget,
+            deadline: outgoing.deadline.map(Into::into),
+        };
+        Attempts::new(destinations, outgoing.call(client), Some(&outgoing.body), rules)
+    };
+    // A response that the route lists, which is returned if no further attempt begins.
+    let (mut rejection, mut is_first) = (None, true);
+    let suspicions = Default::default();
+    let mut hedged = Hedged::new(&suspicions);
     loop {
         let start = |pick: Pick, suspicion| {
-            if last.is_some() || answered.take().is_some() {
+            if !std::mem::take(&mut is_first) {
+                rejection = None;
                 outgoing.begin_next(plane, destination, other);
             }
             other.record_attempt(cluster_of(&pick.destination, &site), pick.key());
             let pair = Mutex::default();
             Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, suspicion }.run(pick)
         };
-        let Some(ended) = hedge.next(&mut attempts, start).await else { break };
-        let Ended { pick, pair, result } = match ended {
-            Ok(ended) => ended,
-            Err(delivery) => {
-                outgoing.note_failure(0, OVERDUE);
-                last = worse(last, (delivery, StatusCode::BAD_GATEWAY, OVERDUE.to_owned()));
-                continue;
-            }
-        };
+        let Some(((pick, pair), result)) = attempts.next(&mut hedged, start).await else { break };
         other.record_end(cluster_of(&pick.destination, &site), pick.key(), pair);
         match result {
             Ok(response) => {
                 let responding = Responding::new(pick, &response, outgoing, &attempts);
-                if !outgoing.is_retried(&response) || !outgoing.body.is_intact() || !attempts.take_retry() {
+                if !outgoing.is_retried(&response) || !attempts.record_rejection(&responding.pick) {
                     return Ok(response.map(|body| outgoing.body.keep(body, responding, permit)));
                 }
-                attempts.record_tried(&responding.pick, Delivery::Delivered);
                 outgoing.note_failure(response.status().as_u16(), "");
-                (last, answered) = (None, Some(Box::new((response, responding))));
+                (rejection, hedged) = (Some(Box::new((response, responding))), Hedged::new(&suspicions));
             }
-            Err(error) => last = worse(last, record_error(error, &pick, &mut attempts, outgoing, service, other)?),
+            Err(AttemptError::Refused(error)) => {
+                attempts.record_ending(&pick, Ending::Refused);
+                return Err(error);
+            }
+            Err(AttemptError::Failed(failure)) => {
+                other.failed_at = failure.cause;
+                outgoing.note_failure(0, &failure.reason);
+                if outgoing.body.broke() {
+                    return Err(Error::bad_request(format!("the request broke off: {}", failure.reason)));
+                }
+                attempts.record_failure(&pick, failure);
+                if outgoing.is_overdue() {
+                    return Err(timeout_error(service));
+                }
+            }
         }
     }
-    let Some(answered) = answered else { return Err(no_response_error(plane, service, last)) };
-    let (response, responding) = *answered;
+    let (response, responding) = *rejection.ok_or_else(|| no_response_error(plane, service, attempts.failure()))?;
     Ok(response.map(|body| outgoing.body.keep(body, responding, permit)))
 }
 
-/// Records an attempt that got no response, and ends the attempts if the request may not be repeated.
-///
-/// # Errors
-/// The response for the client, if no other attempt could change it.
-fn record_error(
-    error: AttemptError,
-    pick: &Pick,
-    attempts: &mut Attempts<'_>,
-    outgoing: &Outgoing<'_>,
-    service: &Service,
-    other: &mut OtherEnd,
-) -> Result<Failed, Error> {
-    let (delivery, status, ending, reason) = match error {
-        AttemptError::Refused(error) => {
-            attempts.record_ending(pick, Ending::Refused);
-            return Err(error);
-        }
-        AttemptError::Failed { delivery, status, ending, reason, cause } => {
-            other.failed_at = cause;
-            (delivery, status, ending, reason)
-        }
-    };
-    let is_clients_fault = outgoing.body.broke();
-    attempts.record_failure(pick, delivery, if is_clients_fault { Ending::ClientFailed } else { ending });
-    tracing::debug!(service = %service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
-    outgoing.note_failure(0, &reason);
-    if is_clients_fault {
-        return Err(Error::bad_request(format!("the request broke off: {reason}")));
-    }
-    if outgoing.is_overdue() {
-        return Err(Error::new(StatusCode::GATEWAY_TIMEOUT, format!("{} did not answer in time", service.name)));
-    }
-    let may_repeat = outgoing.body.is_intact()
-        && (delivery != Delivery::Delivered
-            || ((outgoing.is_idempotent() || outgoing.is_retried_after(status)) && attempts.take_retry()));
-    if !may_repeat {
-        attempts.end();
-    }
-    Ok((delivery, status, reason))
+fn timeout_error(service: &Service) -> Error {
+    Error::new(StatusCode::GATEWAY_TIMEOUT, format!("{} did not answer in time", service.name))
 }
 
-/// An attempt's failure, as the client learns of it.
-type Failed = (Delivery, StatusCode, String);
-
-/// Returns the failure to report. The client must learn that an upstream saw the request.
-fn worse(before: Option<Failed>, latest: Failed) -> Option<Failed> {
-    before.filter(|(delivery, ..)| *delivery == Delivery::Delivered).or(Some(latest))
-}
-
-/// The error response when no attempt got a response.
-fn no_response_error(plane: &DataPlane, service: &Service, last: Option<Failed>) -> Error {
+/// The error for the client when no attempt got a response.
+pub(super) fn no_response_error(plane: &DataPlane, service: &Service, failure: Option<&AttemptFailure>) -> Error {
     let name = &service.name;
-    match last {
+    match failure {
         None => Error::no_instance(plane.no_instance(service)),
-        Some((_, StatusCode::GATEWAY_TIMEOUT, _)) => {
-            Error::new(StatusCode::GATEWAY_TIMEOUT, format!("{name} did not answer in time"))
+        Some(AttemptFailure { status: StatusCode::GATEWAY_TIMEOUT, .. }) => timeout_error(service),
+        Some(AttemptFailure { delivery, reason, .. }) if delivery.may_be_seen() => {
+            Error::no_response(format!("{name} did not answer: {reason}"))
         }
-        Some((Delivery::Delivered, _, reason)) => Error::no_response(format!("{name} did not answer: {reason}")),
-        Some((delivery, _, reason)) => {
+        Some(AttemptFailure { delivery, reason, .. }) => {
             let error = Error::unavailable(format!("{name} cannot be reached: {}", plane.failure_reason(reason)));
-            if delivery == Delivery::NoCapacity { Error { flag: NO_CAPACITY, ..error } } else { error }
+            if *delivery == Delivery::NoCapacity { Error { flag: NO_CAPACITY, ..error } } else { error }
         }
     }
 }
@@ -305,12 +255,15 @@ pub(super) async fn to_application(
     let last_used = private.and_then(PrivateUpstream::destination);
     let is_last_used = |address: &&SocketAddr| last_used == Some(UpstreamKey::Local(**address));
     let first = addresses.iter().find(is_last_used);
+    let is_beside = matches!(connection.scope, Scope::Session(_, LandingSite::Workload(_)) | Scope::Application(_));
     let mut last = Error::unavailable("no instance");
     for address in first.into_iter().chain(addresses.iter().filter(|address| !is_last_used(address))) {
         let istio = servers.istio_pool(&connection.plane, *address);
         let applications = istio.as_ref().unwrap_or(applications);
         match applications
-            .send(*address, *is_http2, outgoing.reuse_conditions(pooling), body, &|| outgoing.build_request())
+            .send(*address, *is_http2, outgoing.reuse_conditions(pooling, is_beside), body, &|| {
+                outgoing.build_request()
+            })
             .await
         {
             Ok(mut response) => {
@@ -324,15 +277,20 @@ pub(super) async fn to_application(
             Err(error @ AppError::Response(_, status, _)) => {
                 return Err(Error { delivery: DeliveryStatus::InPlace, ..Error::new(status, error.to_string()) });
             }
-            Err(error) if error.never_sent() => {
+            Err(error) => {
                 let reason = error.to_string();
-                let is_busy = matches!(error, AppError::TooManyConnections(_));
-                last = if is_busy { Error::busy(reason) } else { Error::unavailable(reason) };
+                last = match error.delivery(is_beside) {
+                    Delivery::Ended => {
+                        return Err(Error { delivery: DeliveryStatus::Closed, ..Error::no_response(reason) });
+                    }
+                    Delivery::Unknown => return Err(Error::no_response(reason)),
+                    Delivery::NoCapacity => Error::busy(reason),
+                    Delivery::NotDelivered | Delivery::TimedOut => Error::unavailable(reason),
+                };
                 if !body.is_intact() {
                     break;
                 }
             }
-            Err(error) => return Err(Error::no_response(error.to_string())),
         }
     }
     Err(last)

@@ -19,6 +19,7 @@ use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use isthmus_model::rules::traffic::{Keepalive, TrafficPolicy};
 use tokio::net::TcpStream;
 
+use super::balance::attempts::{Delivery, Safety};
 use super::istio::IstioClient;
 use super::over_tls::TlsClient;
 use super::pool::{CONNECTIONS_PER_ADDRESS, ConnectionPool, FRESH_MAX, Http1, IDLE_MAX, Next, Returning};
@@ -65,10 +66,27 @@ pub enum AppError {
 }
 
 impl AppError {
-    /// Whether the application cannot have seen the request.
-    #[must_use]
-    pub fn never_sent(&self) -> bool {
-        !matches!(self, Self::Exchange(_, SendError::Broken(_)) | Self::Response(..))
+    /// How far the request has got. Only an orderly end is the application's own for certain. A reset may be a firewall's,
+    /// unless the application `is_beside` this sidecar.
+    pub(crate) fn delivery(&self, is_beside: bool) -> Delivery {
+        let cause = match self {
+            Self::Exchange(_, SendError::Broken(cause)) => cause,
+            Self::Response(..) => return Delivery::Ended,
+            Self::TooManyConnections(_) => return Delivery::NoCapacity,
+            Self::Connect(..) | Self::Http1Only(_) | Self::Exchange(..) => return Delivery::NotDelivered,
+        };
+        let is_end = |error: &io::Error| match error.kind() {
+            // Many servers close their connection without ending its TLS.
+            io::ErrorKind::UnexpectedEof => true,
+            // `h2` reports both an orderly end and a failed write as a broken pipe.
+            kind => is_beside && matches!(kind, io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe),
+        };
+        let has_ended = match (cause.downcast_ref(), cause.downcast_ref::<h2::Error>()) {
+            (Some(NoResponse::Closed), _) => true,
+            (Some(NoResponse::Io(error)), _) => is_end(error),
+            (_, error) => error.is_some_and(|error| error.is_remote() || error.get_io().is_some_and(is_end)),
+        };
+        if has_ended { Delivery::Ended } else { Delivery::Unknown }
     }
 }
 
@@ -104,6 +122,8 @@ pub(crate) struct Reuse<'a> {
     pub(crate) is_repeatable: bool,
     /// Whether a route counts the attempts, and decides about the next one itself.
     pub(crate) is_counted: bool,
+    /// Whether the application is this sidecar's own.
+    pub(crate) is_beside: bool,
 }
 
 /// A pool of connections to applications: the process's plaintext ones, or those with one TLS configuration and server
@@ -186,7 +206,13 @@ impl Pool {
                 Ok(response)
             }
             Http1Outcome::Refused(response) => {
-                Ok(Box::pin(self.send_translated(address, keepalive, body, attempt)).await.unwrap_or(response))
+                if !body.is_intact() {
+                    return Ok(response);
+                }
+                // A server without HTTP/2 may just close the connection. Its first answer stands then.
+                let translated = Box::pin(self.send_translated(address, keepalive, body, attempt)).await;
+                translated
+                    .or_else(|error| if error.delivery(true) == Delivery::Unknown { Err(error) } else { Ok(response) })
             }
             Http1Outcome::Http2Only => Box::pin(self.send_translated(address, keepalive, body, attempt))
                 .await
@@ -254,26 +280,27 @@ impl Pool {
                 None if self.0.speaks_only(address, Version::HTTP_2) => return Ok(Http1Outcome::Http2Only),
                 None => Box::pin(self.open_http1(address, reuse.pooling.keepalive)).await?,
             };
-            let (protocol, logs_in, may_resend, sending) = {
+            let (protocol, logs_in, safety, sending) = {
                 let request = attempt();
                 let protocol =
                     request.extensions().get::<Protocol>().cloned().map(|protocol| (protocol, is_tunnel(&request)));
                 let logs_in = logs_connection_in(request.headers(), AUTHORIZATION);
                 is_web = grpc_web::is_grpc_web(request.headers());
                 let request = http1_form(request);
-                (
-                    protocol,
-                    logs_in,
-                    request.method().is_idempotent() && !reuse.is_counted,
-                    used.connection.send(request),
-                )
+                (protocol, logs_in, Safety::of(request.method()), used.connection.send(request))
             };
             match sending.await {
                 Ok(response) => break (used, protocol, logs_in, response),
                 Err(NoResponse::Http2) if !is_kept => return Ok(Http1Outcome::Http2Only),
-                // The application may have closed the connection while the request was in flight.
-                Err(NoResponse::Closed | NoResponse::Io(_)) if is_kept && may_resend && body.is_intact() => {}
-                Err(error) => return Err(AppError::Exchange(address, SendError::Broken(error.into()))),
+                Err(error) => {
+                    // The application may have closed the connection while the request was in flight.
+                    let was_stale = is_kept && matches!(error, NoResponse::Closed | NoResponse::Io(_));
+                    let error = AppError::Exchange(address, SendError::Broken(error.into()));
+                    let may_resend = safety.may_repeat(error.delivery(reuse.is_beside)) && !reuse.is_counted;
+                    if !(was_stale && may_resend && body.is_intact()) {
+                        return Err(error);
+                    }
+                }
             }
         };
         // Close the connection after an invalid response: the application may still be reading the request.

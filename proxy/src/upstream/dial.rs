@@ -39,7 +39,6 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::balance::ending::Ending;
 use super::suspicion::{Doubt, Path};
 use crate::http::h2::client::{Connection, Sender, Server};
 use crate::http::h2::flow::{Flow, LastLong};
@@ -89,15 +88,6 @@ impl DialError {
     #[must_use]
     pub fn is_timeout(&self) -> bool {
         matches!(self, Self::Silent(..) | Self::SilentInstance(_))
-    }
-
-    /// The ending of an attempt that fails with this error.
-    pub(crate) fn ending(&self) -> Ending {
-        match self {
-            Self::Connect(..) | Self::Silent(..) => Ending::AddressSilent,
-            Self::Tls(..) | Self::Identity(_) | Self::SilentInstance(_) => Ending::Unreachable,
-            Self::PoolFull | Self::Abandoned => Ending::NoCapacity,
-        }
     }
 
     fn reason(&self) -> Reason {
@@ -308,7 +298,9 @@ impl Dial {
                 true => connect_balanced(address, segments).await,
                 false => connect_with(address, segments).await,
             };
-            connected.map_err(|error| DialError::Connect(address, Arc::new(error)))
+            connected
+                .inspect(|_| self.path.record_accepted())
+                .map_err(|error| DialError::Connect(address, Arc::new(error)))
         };
         let handshake = |tcp| async move {
             let began = Instant::now();

@@ -263,6 +263,13 @@ impl Pool {
         self.0.lock_slots().known_path(destination).is_some_and(|path| path.has_answered_since(since))
     }
 
+    /// Waits until the address of `destination` has answered or accepted a connection after `since`.
+    pub(crate) async fn wait_for_path(&self, destination: &UpstreamKey, since: Instant) {
+        while self.0.lock_slots().known_path(destination).is_some_and(|path| !path.has_accepted_since(since)) {
+            sleep(ANSWERED_EVERY).await;
+        }
+    }
+
     /// The usual round trip to `destination`, while there are sessions on its path.
     pub(crate) fn round_trip(&self, destination: &UpstreamKey) -> Option<Duration> {
         self.0.lock_slots().known_path(destination)?.round_trip().usual()

@@ -2,8 +2,8 @@
 //!
 //! | state | since | effect |
 //! | --- | --- | --- |
-//! | doubt | a ping or a dial is unanswered for the path's patience | Unsent requests take the first way that opens. Repeatable ones are also sent there, within the retry budget. |
-//! | grave doubt | three times as long | The destination is ejected once another way is open, and repeating costs no budget. |
+//! | doubt | a ping or a dial is unanswered for the path's patience | Unsent requests take the first way that opens. Safe ones are also sent there, within the retry budget. |
+//! | grave doubt | three times as long | The destination is ejected once another way is open. |
 //! | failure | 8 s for a dial, 60 s for a session | Requests that have found no other way fail. |
 
 use std::future::poll_fn;
@@ -51,6 +51,8 @@ struct PathState {
     heard_at: Option<Instant>,
     /// The beginning of a silence that nothing has ended.
     silent_since: Option<Instant>,
+    /// The time of the last TCP connect.
+    connected_at: Option<Instant>,
     /// Of TCP connects. Pings may wait behind a session's own data.
     round_trip: RoundTrip,
 }
@@ -75,6 +77,15 @@ impl Path {
 
     pub(super) fn record_connect(&self, took: Duration) {
         self.lock().round_trip.record(took);
+    }
+
+    pub(super) fn record_accepted(&self) {
+        self.lock().connected_at = Some(Instant::now());
+    }
+
+    pub(super) fn has_accepted_since(&self, since: Instant) -> bool {
+        let state = self.lock();
+        state.heard_at.max(state.connected_at) >= Some(since)
     }
 
     /// Records that the address has answered at `at` or later.

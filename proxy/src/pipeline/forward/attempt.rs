@@ -26,9 +26,8 @@ use crate::pipeline::respond::Error;
 use crate::upstream::application::Pooling;
 use crate::upstream::application::{AppError, Pool};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::Delivery;
-use crate::upstream::balance::circuit_breaker::{Kind, Overflow};
-use crate::upstream::balance::ending::Ending;
+use crate::upstream::balance::attempts::{AttemptFailure, Delivery};
+use crate::upstream::balance::circuit_breaker::Kind;
 use crate::upstream::dial::DialError;
 use crate::upstream::session::{Callee, SendError};
 use crate::upstream::suspicion::Suspicion;
@@ -44,26 +43,22 @@ pub(super) struct Attempt<'a> {
     pub(super) protocol: Option<Protocol>,
     /// The workload pair that the attempt is counted in, once another data plane has responded.
     pub(super) pair: Mutex<Option<Arc<Pair>>>,
-    /// Gets the doubt while the attempt waits for a session, or for the response to a request that may be repeated.
+    /// Learns when the wait for a session is overdue, or that for the response to a safe request.
     pub(super) suspicion: &'a Suspicion,
 }
 
-/// An attempt that has ended.
-pub(super) struct Ended {
-    pub(super) pick: Pick,
-    pub(super) pair: Option<Arc<Pair>>,
-    pub(super) result: Result<Response<Body>, AttemptError>,
-}
+/// The destination of an attempt that has ended, and the workload pair that it is counted in.
+type Ended = (Pick, Option<Arc<Pair>>);
 
 impl Attempt<'_> {
-    pub(super) async fn run(self, mut pick: Pick) -> Ended {
+    pub(super) async fn run(self, mut pick: Pick) -> (Ended, Result<Response<Body>, AttemptError>) {
         let result = {
             let mut waiting = Waiting::new(&mut pick, self.outgoing, self.destination.port.port);
             let result = self.send_in_time(&mut waiting).await;
             waiting.end();
             result
         };
-        Ended { pick, pair: self.pair.into_inner().unwrap_or_else(PoisonError::into_inner), result }
+        ((pick, self.pair.into_inner().unwrap_or_else(PoisonError::into_inner)), result)
     }
 
     async fn send_in_time(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
@@ -73,7 +68,7 @@ impl Attempt<'_> {
         let sent = match deadline.iter().chain(&own).min() {
             Some(deadline) => {
                 let sent = Box::pin(timeout_at(*deadline, self.send(waiting))).await;
-                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error(waiting.is_session_silent())))
+                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error(waiting.is_session_silent()).into()))
             }
             None => self.send(waiting).await,
         };
@@ -105,7 +100,7 @@ impl Attempt<'_> {
             let over_tls = outgoing.over_tls(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.applications());
             let sent = applications
-                .send(address, *is_http2, outgoing.reuse_conditions(Pooling::of(policy)), body, &request)
+                .send(address, *is_http2, outgoing.reuse_conditions(Pooling::of(policy), false), body, &request)
                 .await;
             return sent.map_err(|error| error.into_attempt(*is_http2));
         }
@@ -140,7 +135,9 @@ impl Attempt<'_> {
         let Self { plane, destination, authority, site, outgoing, protocol, pair, suspicion } = self;
         let (body, pick) = (&outgoing.body, &*waiting.pick);
         let (sessions, service) = (plane.sessions(), &destination.service.name);
-        let pending = pick.try_acquire(Kind::Pending).map_err(|overflow| (overflow.into(), false))?;
+        let pending = pick
+            .try_acquire(Kind::Pending)
+            .map_err(|overflow| (AttemptFailure::no_capacity(overflow).into(), false))?;
         let callee = Callee { destination: &pick.destination, key: pick.key(), service, site };
         let lease = match outgoing.private {
             Some(private) => Box::pin(sessions.lease_private(private, callee, suspicion)).await,
@@ -161,7 +158,7 @@ impl Attempt<'_> {
         waiting.record_sent(&lease);
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
         let request = request.map_err(|error| (AttemptError::Refused(Error::bad_request(error)), false))?;
-        let may_be_repeated = outgoing.is_idempotent() && body.is_intact();
+        let may_be_repeated = outgoing.safety().may_repeat(Delivery::Unknown);
         let sent = lease.send(request, may_be_repeated.then_some(suspicion)).await;
         let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
         let description = take_peer(response.headers_mut());
@@ -182,95 +179,49 @@ impl Attempt<'_> {
     }
 }
 
-/// The failure of an attempt that got no response.
-pub(super) enum AttemptError {
-    /// The attempt failed, and another may succeed.
-    Failed {
-        delivery: Delivery,
-        /// The client's status if this is the last attempt.
-        status: StatusCode,
-        ending: Ending,
-        reason: String,
-        /// The step that failed.
-        cause: Cause,
-    },
+/// The reason why an attempt got no response.
+pub(in crate::pipeline) enum AttemptError {
+    Failed(AttemptFailure),
     /// The upstream refuses the request, and so would the others.
     Refused(Error),
 }
 
+impl<T: Into<AttemptFailure>> From<T> for AttemptError {
+    fn from(failure: T) -> Self {
+        Self::Failed(failure.into())
+    }
+}
+
 impl AttemptError {
-    fn not_delivered(cause: Cause, reason: String) -> Self {
-        let (delivery, status) = (Delivery::NotDelivered, StatusCode::SERVICE_UNAVAILABLE);
-        Self::Failed { delivery, status, ending: Ending::Unreachable, reason, cause }
-    }
-
-    fn no_capacity(reason: String) -> Self {
-        let (delivery, status) = (Delivery::NoCapacity, StatusCode::SERVICE_UNAVAILABLE);
-        Self::Failed { delivery, status, ending: Ending::NoCapacity, reason, cause: Cause::Connection }
-    }
-
-    fn no_response(reason: String) -> Self {
-        let (delivery, status) = (Delivery::Delivered, StatusCode::BAD_GATEWAY);
-        Self::Failed { delivery, status, ending: Ending::BrokeOff, reason, cause: Cause::Instance }
-    }
-
     /// Converts the delivery status that the landing side reports with its own response.
-    pub(super) fn from_delivery_status(status: StatusCode, delivery: DeliveryStatus, reason: String) -> Self {
-        match delivery {
-            DeliveryStatus::Denied | DeliveryStatus::InPlace => Self::Refused(Error::new(status, reason)),
-            DeliveryStatus::SessionOver => Self::not_delivered(Cause::Identity, reason),
-            DeliveryStatus::NotSent => Self::not_delivered(Cause::Instance, reason),
-            DeliveryStatus::Busy => Self::no_capacity(reason),
-            DeliveryStatus::Broken => Self::no_response(reason),
-        }
-    }
-}
-
-impl From<Overflow> for AttemptError {
-    fn from(overflow: Overflow) -> Self {
-        Self::no_capacity(overflow.to_string())
-    }
-}
-
-impl From<DialError> for AttemptError {
-    fn from(error: DialError) -> Self {
-        match error {
-            DialError::PoolFull | DialError::Abandoned => Self::no_capacity(error.to_string()),
-            DialError::Tls(..) | DialError::Identity(_) => Self::not_delivered(Cause::Identity, error.to_string()),
-            DialError::Connect(..) | DialError::Silent(..) | DialError::SilentInstance(_) => {
-                let (delivery, status) = (Delivery::from(&error), StatusCode::SERVICE_UNAVAILABLE);
-                let (ending, reason) = (error.ending(), error.to_string());
-                Self::Failed { delivery, status, ending, reason, cause: Cause::Connection }
-            }
-        }
-    }
-}
-
-impl From<SendError> for AttemptError {
-    fn from(error: SendError) -> Self {
-        match error {
-            SendError::Broken(_) => Self::no_response(error.to_string()),
-            SendError::NotSent(_) => Self::not_delivered(Cause::Connection, error.to_string()),
-            SendError::Refused => Self::not_delivered(Cause::Identity, error.to_string()),
-        }
+    pub(in crate::pipeline) fn from_delivery_status(
+        status: StatusCode,
+        delivery: DeliveryStatus,
+        reason: String,
+    ) -> Self {
+        Self::Failed(match delivery {
+            DeliveryStatus::Denied | DeliveryStatus::InPlace => return Self::Refused(Error::new(status, reason)),
+            DeliveryStatus::SessionOver => AttemptFailure::not_delivered(Cause::Identity, reason),
+            DeliveryStatus::NotSent => AttemptFailure::not_delivered(Cause::Instance, reason),
+            DeliveryStatus::Busy => AttemptFailure::no_capacity(reason),
+            DeliveryStatus::Broken => AttemptFailure::no_response(Delivery::Unknown, reason),
+            DeliveryStatus::Closed => AttemptFailure::no_response(Delivery::Ended, reason),
+        })
     }
 }
 
 impl AppError {
-    pub(super) fn into_attempt(self, is_http2: bool) -> AttemptError {
-        let reason = self.to_string();
-        match self {
-            Self::Connect(..) | Self::Http1Only(_) => AttemptError::not_delivered(Cause::Instance, reason),
-            Self::TooManyConnections(_) => AttemptError::no_capacity(reason),
-            Self::Exchange(_, SendError::Broken(_)) => AttemptError::no_response(reason),
+    fn into_attempt(self, is_http2: bool) -> AttemptError {
+        AttemptError::Failed(match (&self, self.delivery(false)) {
+            (Self::Response(_, status, _), _) => return AttemptError::Refused(Error::new(*status, self.to_string())),
+            (_, delivery) if delivery.may_be_seen() => AttemptFailure::no_response(delivery, self),
+            (_, Delivery::NoCapacity) => AttemptFailure::no_capacity(self),
             // With HTTP/2, the request was already retried a few times.
-            Self::Exchange(..) => {
-                let delivery = if is_http2 { Delivery::NoCapacity } else { Delivery::NotDelivered };
-                let status = StatusCode::SERVICE_UNAVAILABLE;
-                let (ending, cause) = (Ending::Unreachable, Cause::Instance);
-                AttemptError::Failed { delivery, status, ending, reason, cause }
-            }
-            Self::Response(_, status, _) => AttemptError::Refused(Error::new(status, reason)),
-        }
+            (Self::Exchange(..), _) if is_http2 => AttemptFailure {
+                delivery: Delivery::NoCapacity,
+                ..AttemptFailure::not_delivered(Cause::Instance, self)
+            },
+            _ => AttemptFailure::not_delivered(Cause::Instance, self),
+        })
     }
 }

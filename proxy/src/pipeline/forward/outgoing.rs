@@ -15,7 +15,6 @@ use isthmus_model::service::AppProtocol;
 use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};
 
-use super::attempt::AttemptError;
 use crate::data_plane::DataPlane;
 use crate::http::body::BodyError;
 use crate::http::fields::PeerFields;
@@ -35,7 +34,7 @@ use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::pipeline::{Connection, dry_run};
 use crate::upstream::application::{Pool, Pooling, Reuse};
-use crate::upstream::balance::attempts::Delivery;
+use crate::upstream::balance::attempts::{AttemptFailure, Call, Delivery, Safety};
 use crate::upstream::balance::ending::Ending;
 use crate::upstream::private::PrivateUpstream;
 
@@ -130,11 +129,6 @@ impl<'a> Outgoing<'a> {
         self.is_counted |= self.retry.is_some();
     }
 
-    /// Whether the route's retry policy lists `status`. Such a retry applies to every method.
-    pub(super) fn is_retried_after(&self, status: StatusCode) -> bool {
-        self.retry.is_some_and(|retry| retry.codes.contains(&status.as_u16()))
-    }
-
     /// Whether the route's retry policy lists the status of `response`, or the gRPC status in its headers. A status in
     /// trailers comes too late: the client has a part of the response by then.
     pub(super) fn is_retried(&self, response: &Response<Body>) -> bool {
@@ -142,7 +136,7 @@ impl<'a> Outgoing<'a> {
             let code = response.headers().get("grpc-status").and_then(|code| code.to_str().ok()?.parse().ok());
             code.is_some_and(|code| retry.grpc_codes.contains(&code))
         };
-        self.is_retried_after(response.status()) || self.retry.is_some_and(has_grpc_code)
+        self.retry.is_some_and(|retry| retry.codes.contains(&response.status().as_u16()) || has_grpc_code(retry))
     }
 
     /// Buffers the body, up to the limit for retries.
@@ -157,17 +151,27 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the conditions for using a connection to an application again.
-    pub(super) fn reuse_conditions(&self, pooling: Pooling) -> Reuse<'_> {
-        let is_repeatable = self.is_idempotent() && matches!(self.body, Replay::Whole(..)) && !self.is_counted;
-        Reuse { private: self.private, pooling, is_repeatable, is_counted: self.is_counted }
+    pub(super) fn reuse_conditions(&self, pooling: Pooling, is_beside: bool) -> Reuse<'_> {
+        // A connection that has been idle for long may end with a reset.
+        let survives_reset = self.safety().may_repeat(if is_beside { Delivery::Ended } else { Delivery::Unknown });
+        let is_repeatable = survives_reset && matches!(self.body, Replay::Whole(..)) && !self.is_counted;
+        Reuse { private: self.private, pooling, is_repeatable, is_counted: self.is_counted, is_beside }
     }
 
-    /// Whether the request may be delivered twice. An upgrade uses a safe method, whatever form it has here.
-    pub(super) fn is_idempotent(&self) -> bool {
+    /// The harm in sending the request twice. An upgrade is a GET unless it names its method, whatever form it has here.
+    pub(super) fn safety(&self) -> Safety {
         match self.head.extensions().get::<OriginalMethod>() {
-            Some(OriginalMethod(method)) => method.is_idempotent(),
-            None => self.head.method().is_idempotent() || self.asks_for_protocol(),
+            Some(OriginalMethod(method)) => Safety::of(method),
+            None if self.asks_for_protocol() => Safety::Safe,
+            None => Safety::of(self.head.method()),
         }
+    }
+
+    /// The properties that choose its first destination. `client` is the address of its connection.
+    pub(super) fn call(&self, client: Option<IpAddr>) -> Call<'_> {
+        let (request, preferred) =
+            (Some((self.head.method(), self.head.uri())), self.private.and_then(PrivateUpstream::destination));
+        Call { client, request, affinity: self.client, preferred, is_dry_run: dry_run::is_dry_run(self.head) }
     }
 
     /// Returns the TLS connection pool for the request, if the application speaks TLS.
@@ -199,7 +203,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
-    pub(super) fn timeout_error(&self, is_session_silent: bool) -> AttemptError {
+    pub(super) fn timeout_error(&self, is_session_silent: bool) -> AttemptFailure {
         let ending = if self.is_uploading() {
             Ending::ClientFailed
         } else if is_session_silent {
@@ -207,9 +211,9 @@ impl<'a> Outgoing<'a> {
         } else {
             Ending::TimedOut
         };
-        let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Delivered } else { Delivery::NotDelivered };
+        let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Unknown } else { Delivery::NotDelivered };
         let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "it did not answer in time".to_owned());
-        AttemptError::Failed { delivery, status, ending, reason, cause: Cause::Connection }
+        AttemptFailure { delivery, status, ending, reason, cause: Cause::Connection }
     }
 
     /// Builds the request for an application, and marks it as sent.
@@ -245,7 +249,10 @@ impl<'a> Outgoing<'a> {
     /// Ends the span of the attempt that failed, and begins that of the next one.
     fn trace_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut OtherEnd) {
         let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner).take();
-        let (Some(trace), Some((ended, code, reason))) = (self.trace, failure) else { return };
+        let Some(trace) = self.trace else { return };
+        // An attempt that is only overdue has not failed.
+        let (ended, code, reason) =
+            failure.unwrap_or_else(|| (SystemTime::now(), 0, "the peer stopped responding".to_owned()));
         let (span, began) = other.span.unwrap_or((trace.span, trace.began));
         plane.telemetry().add_span(&Finished {
             trace,

@@ -2,7 +2,6 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -10,6 +9,7 @@ use bytes::Bytes;
 use http::{Method, Request, StatusCode, Uri};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Extent, Site};
+use isthmus_wire::observe::Cause;
 use tokio::io::AsyncRead;
 use tokio::net::TcpStream;
 
@@ -28,13 +28,13 @@ use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::pipeline::Connection;
 use crate::pipeline::authorize::{DirectCall, unread};
 use crate::pipeline::classify::Detector;
-use crate::pipeline::forward::SESSIONS_PER_ATTEMPT;
+use crate::pipeline::forward::{AttemptError, SESSIONS_PER_ATTEMPT, no_response_error};
 use crate::pipeline::resolve::ServiceDestination;
 use crate::pipeline::respond::Error;
 use crate::upstream::application::CONNECT_WITHIN;
 use crate::upstream::balance;
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{Attempts, Delivery, Leaving};
+use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Call, Destinations, Hedged, Rules, Safety};
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::ending::Ending;
 use crate::upstream::session::{Callee, Lease};
@@ -97,16 +97,9 @@ impl Opened {
     }
 }
 
-/// An upstream's failure to open the stream. None of the client's bytes was sent, so a retry is always safe.
-enum NotOpened {
-    Failed(Delivery, Ending, String),
-    Denied(String),
-}
-
-impl NotOpened {
-    fn not_reached(error: &dyn std::fmt::Display) -> Self {
-        Self::Failed(Delivery::NotDelivered, Ending::Unreachable, error.to_string())
-    }
+/// None of the client's bytes was sent, so a retry is safe after any failure.
+fn not_reached(error: impl ToString) -> AttemptError {
+    AttemptFailure::not_delivered(Cause::Connection, error).into()
 }
 
 /// Opens a byte stream to `destination`, for the client of `connection`.
@@ -121,7 +114,9 @@ pub(super) async fn open_with(
     destination: &ServiceDestination,
     fields: &PeerFields,
 ) -> Result<Opened, Error> {
-    let source = fields.client;
+    // The client may have been silent for long.
+    let (source, refreshed) = (fields.client, destination.refreshed(&plane.view()));
+    let destination = refreshed.as_ref().unwrap_or(destination);
     let (service, port) = (&destination.service, destination.port.port);
     if service.is_http_only(port) {
         plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
@@ -142,20 +137,19 @@ pub(super) async fn open_with(
     let take = |kind| {
         traffic.permits().try_acquire(kind, limits).map_err(|overflow| Error::busy(format!("{name}: {overflow}")))
     };
-    let permit = take(Kind::Connections)?;
-    let site = plane.view().site.clone();
-    let mut attempts = Attempts::new(plane.balancer(), &traffic, service, port, source, None);
-    attempts.use_open(plane.sessions());
-    let mut last = None;
-    while let Some(mut pick) = attempts.next().await {
-        let pending = take(Kind::Pending)?;
-        let (to, suspicion) = (pick.key().clone(), Suspicion::default());
-        let opened = {
-            let opening = pin!(open_at(plane, destination, fields, &site, &mut pick, &suspicion));
-            attempts.run_or_leave(opening, &suspicion, &to, &site, || Leaving::Free).await
-        };
-        drop(pending);
-        let Ok(opened) = opened else { continue };
+    let (permit, _pending) = (take(Kind::Connections)?, take(Kind::Pending)?);
+    let (site, refresh) = (&plane.view().site.clone(), &|| Some(destination.refreshed(&plane.view())?.service));
+    let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
+    let destinations = Destinations { balancer, traffic: &traffic, sessions, site, service, refresh, port };
+    let rules = Rules { safety: Safety::Connection, retry: None, budget, deadline: None };
+    let mut attempts = Attempts::new(destinations, Call { client: source, ..Call::default() }, None, rules);
+    let suspicions = Default::default();
+    let mut hedged = Hedged::new(&suspicions);
+    let start = |mut pick, suspicion| async move {
+        let opened = open_at(plane, destination, fields, site, &mut pick, suspicion).await;
+        (pick, opened)
+    };
+    while let Some((mut pick, opened)) = attempts.next(&mut hedged, start).await {
         match opened {
             Ok((transport, pair)) => {
                 pick.record_opened(balance::now());
@@ -167,21 +161,14 @@ pub(super) async fn open_with(
                 let until = until(plane, destination, &pick);
                 return Ok(Opened { transport, ends, http_only_port, until, pick, _permit: permit, _place: place });
             }
-            Err(NotOpened::Denied(reason)) => {
+            Err(AttemptError::Refused(reason)) => {
                 attempts.record_ending(&pick, Ending::Refused);
                 return Err(Error::unavailable(format!("{name} refuses this caller: {reason}")));
             }
-            Err(NotOpened::Failed(delivery, ending, reason)) => {
-                tracing::debug!(service = %name, upstream = ?pick.key(), reason, "not reached");
-                attempts.record_failure(&pick, delivery, ending);
-                last = Some(reason);
-            }
+            Err(AttemptError::Failed(failure)) => attempts.record_failure(&pick, failure),
         }
     }
-    Err(Error::unavailable(match last {
-        Some(reason) => format!("{name} cannot be reached: {}", plane.failure_reason(reason)),
-        None => return Err(Error::no_instance(plane.no_instance(service))),
-    }))
+    Err(no_response_error(plane, service, attempts.failure()))
 }
 
 /// The conditions that end a connection to the instance of `pick`. Other clusters watch their own instances.
@@ -207,7 +194,7 @@ async fn open_at(
     site: &Arc<Site>,
     pick: &mut Pick,
     suspicion: &Suspicion,
-) -> Result<(Transport, Arc<Pair>), NotOpened> {
+) -> Result<(Transport, Arc<Pair>), AttemptError> {
     let (observer, name) = (plane.observer(), &destination.service.name);
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
         && endpoint.sidecar_port.is_none()
@@ -221,9 +208,7 @@ async fn open_at(
     let mut last_error = String::new();
     for _ in 0..SESSIONS_PER_ATTEMPT {
         let callee = Callee { destination: &pick.destination, key: pick.key(), service: name, site };
-        let lease = plane.sessions().lease_stream(callee, suspicion).await;
-        let lease =
-            lease.map_err(|error| NotOpened::Failed(Delivery::from(&error), error.ending(), error.to_string()))?;
+        let lease = plane.sessions().lease_stream(callee, suspicion).await?;
         pick.restart_timer(balance::now());
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::CONNECT;
@@ -237,28 +222,26 @@ async fn open_at(
                 last_error = error.to_string();
                 continue;
             }
-            Err(error) => return Err(NotOpened::not_reached(&error)),
+            Err(error) => return Err(not_reached(error)),
         };
         match (response.status(), take_delivery_status(response.headers_mut())) {
             (StatusCode::OK, _) => {
                 let pair = lease.workload_pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
                 let stream = Switched::of(response.extensions_mut()).stream().await;
-                let stream = stream.map_err(|error| NotOpened::not_reached(&error))?;
+                let stream = stream.map_err(not_reached)?;
                 return Ok((Transport::Secured(stream, Some(lease)), pair));
             }
             (_, Some((DeliveryStatus::SessionOver, reason))) => {
                 lease.retire();
                 last_error = reason;
             }
-            (_, Some((DeliveryStatus::Denied, reason))) => return Err(NotOpened::Denied(reason)),
-            (_, Some((DeliveryStatus::Busy, reason))) => {
-                return Err(NotOpened::Failed(Delivery::NoCapacity, Ending::NoCapacity, reason));
+            (status, Some((delivery, reason))) => {
+                return Err(AttemptError::from_delivery_status(status, delivery, reason));
             }
-            (_, Some((_, reason))) => return Err(NotOpened::not_reached(&reason)),
-            (status, None) => return Err(NotOpened::not_reached(&format!("CONNECT was answered with {status}"))),
+            (status, None) => return Err(not_reached(format!("CONNECT was answered with {status}"))),
         }
     }
-    Err(NotOpened::not_reached(&last_error))
+    Err(not_reached(last_error))
 }
 
 /// Opens the stream at an instance without our sidecar.
@@ -266,10 +249,9 @@ async fn open_direct(
     plane: &DataPlane,
     call: DirectCall<'_>,
     address: SocketAddr,
-) -> Result<(Transport, Arc<Pair>), NotOpened> {
+) -> Result<(Transport, Arc<Pair>), AttemptError> {
     let (observer, DirectCall { destination, endpoint, .. }) = (plane.observer(), &call);
-    let istio = call.istio_pool(plane).map_err(|error| NotOpened::Denied(error.reason.into_owned()))?;
-    let not_reached = |error| NotOpened::not_reached(&error);
+    let istio = call.istio_pool(plane).map_err(AttemptError::Refused)?;
     let keepalive = destination.service.traffic_policy(destination.port.port).tcp.keepalive;
     let stream = connect_probed(address, keepalive, CONNECT_WITHIN).await.map_err(not_reached)?;
     let (transport, instance) = match istio {

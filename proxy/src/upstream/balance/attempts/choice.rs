@@ -1,0 +1,224 @@
+//! Chooses the destination of each attempt, and finds another way while one is overdue.
+//!
+//! Sessions race, and requests do not: a request moves only to a destination whose session is open. A dial that it leaves
+//! goes on in the pool.
+
+use std::future::pending;
+use std::net::IpAddr;
+use std::pin::pin;
+use std::sync::Arc;
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use http::{Method, Uri};
+use isthmus_model::decision::plan::{PathKey, Upstream, UpstreamKey};
+use isthmus_model::name::locality::Proximity;
+use isthmus_model::view::{Service, Site};
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+use super::{ATTEMPTS_MAX, AttemptFailure};
+use crate::upstream::balance::{self, Balancer, Pick, PortBalancer};
+use crate::upstream::session::{Callee, Pool, Readiness};
+use crate::upstream::suspicion::{Suspicion, Watched};
+
+/// The number of failures within one priority level after which a request prefers the next level: upstreams that fail
+/// together are usually close together, and a request has few attempts.
+pub const TRIES_PER_LEVEL: usize = 2;
+
+/// How often one request may try the same remote gateway when no other upstream is left: each session through it
+/// may reach another instance.
+pub const TRIES_PER_GATEWAY: usize = 3;
+
+/// Destinations that failed one request.
+#[derive(Clone, Debug, Default)]
+pub struct Tried {
+    destinations: Vec<Destination>,
+    /// The addresses that did not respond, with one entry per failed attempt.
+    pub(super) silent: Vec<PathKey>,
+    /// Destinations that have not failed, but are being tried already.
+    racing: Vec<(UpstreamKey, Proximity)>,
+}
+
+#[derive(Clone, Debug)]
+struct Destination {
+    key: UpstreamKey,
+    proximity: Proximity,
+    /// Whether it failed promptly, and so may be retried.
+    promptly: bool,
+}
+
+impl Tried {
+    /// Records a failed destination. One that failed `promptly` may be retried.
+    pub fn record_failed(&mut self, pick: &Pick, promptly: bool) {
+        self.destinations.push(Destination { key: pick.key().clone(), proximity: pick.proximity, promptly });
+    }
+
+    /// Returns these failures without those of the destinations that are next for another attempt: all their failures were
+    /// prompt, and they have had the fewest. `None` if there is no such destination.
+    pub(super) fn for_revisit(&self) -> Option<Self> {
+        let prompt_failures = |of: &Destination| {
+            let mut same = self.destinations.iter().filter(|tried| tried.key == of.key);
+            same.try_fold(0, |count, tried| tried.promptly.then_some(count + 1))
+        };
+        let fewest: usize = self.destinations.iter().filter_map(prompt_failures).min()?;
+        let others = self.destinations.iter().filter(|tried| prompt_failures(tried) != Some(fewest));
+        Some(Self { destinations: others.cloned().collect(), ..Self::default() })
+    }
+
+    /// Whether a destination has failed this request. After [`TRIES_PER_GATEWAY`] attempts at an unresponsive gateway,
+    /// all sidecars behind it count as failed.
+    #[must_use]
+    pub fn contains(&self, key: &UpstreamKey) -> bool {
+        self.destinations.iter().any(|tried| tried.key == *key)
+            || self.racing.iter().any(|(racing, _)| racing == key)
+            || self.silent.iter().filter(|path| **path == key.path()).count() >= TRIES_PER_GATEWAY
+    }
+
+    /// Whether `key` may be tried again because it is a remote gateway that could choose another instance.
+    pub(crate) fn may_repeat(&self, key: &UpstreamKey) -> bool {
+        let tries = self.destinations.iter().filter(|tried| tried.key == *key).count();
+        matches!(key, UpstreamKey::Remote(..)) && !key.is_remote_sidecar() && tries < TRIES_PER_GATEWAY
+    }
+
+    /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are overdue at this level.
+    pub(crate) fn has_enough_of(&self, level: Proximity) -> bool {
+        let failed = self.destinations.iter().map(|tried| tried.proximity);
+        let all = failed.chain(self.racing.iter().map(|(_, proximity)| *proximity));
+        all.filter(|proximity| *proximity == level).count() >= TRIES_PER_LEVEL
+    }
+}
+
+/// The destinations of one port of a service.
+pub(crate) struct Destinations<'a> {
+    pub(crate) balancer: &'a Balancer,
+    pub(crate) traffic: &'a Arc<PortBalancer>,
+    pub(crate) sessions: &'a Pool,
+    pub(crate) site: &'a Arc<Site>,
+    pub(crate) service: &'a Arc<Service>,
+    /// Returns the service if it has changed. During an attempt, an instance may lose its role or its address.
+    pub(crate) refresh: &'a (dyn Fn() -> Option<Arc<Service>> + Sync),
+    pub(crate) port: u16,
+}
+
+/// The properties of a call that choose its first destination.
+#[derive(Default)]
+pub(crate) struct Call<'a> {
+    /// The client's address; `None` for this sidecar's own workload.
+    pub(crate) client: Option<IpAddr>,
+    /// The method and target, by which a request is compared with abandoned ones; `None` for a connection.
+    pub(crate) request: Option<(&'a Method, &'a Uri)>,
+    /// The key by which requests keep to one destination.
+    pub(crate) affinity: Option<u64>,
+    /// The destination at which the client is logged in.
+    pub(crate) preferred: Option<UpstreamKey>,
+    /// Whether its failures are kept from outlier detection.
+    pub(crate) is_dry_run: bool,
+}
+
+impl Destinations<'_> {
+    pub(super) fn pick_first(&self, call: &Call<'_>, now: std::time::Instant) -> Option<Pick> {
+        let Self { balancer, traffic, service, port, .. } = *self;
+        if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_at(service, port, key, now)) {
+            return Some(preferred);
+        }
+        let kept = match call.affinity {
+            Some(key) => traffic.pick_for(service, port, key, now),
+            None if service.keeps_clients => {
+                traffic.pick_for(service, port, call.client.ok_or(balancer.own_client), now)
+            }
+            None => None,
+        };
+        let pick = kept.or_else(|| self.pick_from(service, &Tried::default(), now))?;
+        let probe = || traffic.pick_probe(service, (port, call.request), &pick, || balancer.random(), now);
+        Some((!call.is_dry_run).then(probe).flatten().unwrap_or(pick))
+    }
+
+    fn current(&self) -> Arc<Service> {
+        (self.refresh)().unwrap_or_else(|| self.service.clone())
+    }
+
+    pub(super) fn pick_untried(&self, tried: &Tried) -> Option<Pick> {
+        self.pick_from(&self.current(), tried, balance::now())
+    }
+
+    pub(super) fn pick_at(&self, key: &UpstreamKey) -> Option<Pick> {
+        self.traffic.pick_at(&self.current(), self.port, key, balance::now())
+    }
+
+    /// Prefers remote sidecars that have an open session, so that no request waits for an additional handshake.
+    fn pick_from(&self, service: &Arc<Service>, tried: &Tried, now: std::time::Instant) -> Option<Pick> {
+        let Self { balancer, traffic, sessions, port, .. } = *self;
+        let pick = traffic.pick(service, port, tried, balancer.random(), now)?;
+        let readiness =
+            pick.key().is_remote_sidecar().then(|| sessions.readiness(&pick.destination, pick.key(), &service.name));
+        let Some(Readiness::Others(mut open, opening)) = readiness else { return Some(pick) };
+        open.retain(|other| !tried.contains(other));
+        let Some(instead) = traffic.pick_open(service, port, &pick, &open, balancer.random(), now) else {
+            return Some(pick);
+        };
+        if let Some(opening) = opening {
+            tokio::spawn(async move {
+                match opening.wait_for_error().await {
+                    None => pick.record_session_opened(balance::now()),
+                    Some(error) => pick.record_ending(AttemptFailure::from(error).ending, balance::now()),
+                }
+            });
+        }
+        Some(instead)
+    }
+
+    /// Returns the first destination with a session that answers: `suspect`, which has been silent `since`, or another. A
+    /// further one is tried whenever one fails or is overdue too. If none answers, this never resolves.
+    pub(super) async fn find_way(&self, tried: &Tried, suspect: &UpstreamKey, since: Instant) -> Pick {
+        let (wants_next, Self { sessions, site, service, .. }) = (&Notify::new(), self);
+        let probe = |pick: Pick, shares_path: bool| async move {
+            if matches!(&*pick.destination, Upstream::Local(endpoint) if endpoint.sidecar_port.is_none()) {
+                return Some(pick);
+            }
+            // One dial is enough for an address that accepts no connection.
+            if shares_path {
+                sessions.wait_for_path(pick.key(), since).await;
+            }
+            let is_alive = {
+                let callee = Callee { destination: &pick.destination, key: pick.key(), service: &service.name, site };
+                // Other sessions through a frozen gateway may not have noticed it yet.
+                let (since, suspicion) =
+                    ((callee.key.address() == suspect.address()).then_some(since), Suspicion::default());
+                let mut alive = pin!(sessions.is_alive(callee, since, &suspicion));
+                let first = suspicion.watch(alive.as_mut(), None).await;
+                if !matches!(first, Watched::Ended(true)) && callee.key != suspect {
+                    wants_next.notify_one();
+                }
+                if let Watched::Ended(is_alive) = first { is_alive } else { alive.await }
+            };
+            is_alive.then_some(pick)
+        };
+        let (mut avoided, mut probes, mut next) = (tried.clone(), FuturesUnordered::new(), self.pick_at(suspect));
+        wants_next.notify_one();
+        loop {
+            if let Some(pick) = next.take() {
+                let shares_path = avoided.racing.iter().any(|(key, _)| key.path() == pick.key().path());
+                avoided.racing.push((pick.key().clone(), pick.proximity));
+                probes.push(probe(pick, shares_path));
+            }
+            tokio::select! {
+                biased;
+                Some(probed) = probes.next() => if let Some(pick) = probed { return pick },
+                () = wants_next.notified(), if avoided.racing.len() < ATTEMPTS_MAX as usize => next = self.pick_other(&avoided, since),
+                else => return pending().await,
+            }
+        }
+    }
+
+    /// Picks a destination that is not `avoided`, at first none at an address that has been silent `since`.
+    fn pick_other(&self, avoided: &Tried, since: Instant) -> Option<Pick> {
+        let (service, mut elsewhere) = (self.current(), avoided.clone());
+        let silent = avoided.racing.iter().filter(|(key, _)| !self.sessions.has_answered_since(key, since));
+        elsewhere.silent.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
+        [&elsewhere, avoided].into_iter().find_map(|avoided| {
+            let pick = self.traffic.pick(&service, self.port, avoided, self.balancer.random(), balance::now())?;
+            (!avoided.contains(pick.key())).then_some(pick)
+        })
+    }
+}

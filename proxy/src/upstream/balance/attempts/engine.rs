@@ -1,0 +1,337 @@
+//! Decides the attempts of one request or connection. Pure: events and the time go in, and commands come out. The test
+//! at the end is its table.
+//!
+//! A write is never on two ways at once. Idempotence does not make that safe: a first copy that arrives late overwrites
+//! the client's later writes.
+
+use std::time::{Duration, Instant};
+
+use http::Method;
+use isthmus_model::rules::http::Retry;
+use isthmus_model::rules::traffic::RetryBudget;
+
+use super::{AttemptFailure, Delivery};
+
+/// The maximum number of attempts: two in the local cluster, then two at each further level. If the local cluster and
+/// two others fail at once, the next is still reached. Istio makes 3 attempts by default, and gRPC 5 at most.
+pub const ATTEMPTS_MAX: u32 = 6;
+/// How many of the attempts may go to destinations that have already failed: as many as Istio's default retries. That
+/// bridges a restart of a few tens of milliseconds, and reports a longer outage quickly.
+const REVISITS_MAX: u32 = 2;
+/// The time that a byte may take, at 1 Mbit/s. The peer is silent while a ping waits behind an upload.
+const BYTE_WITHIN: Duration = Duration::from_micros(8);
+/// The pause after which a hedge asks again for a retry that the budget or the circuit breaker has refused.
+const BUDGET_PAUSE: Duration = Duration::from_millis(500);
+
+/// The harm in sending a call twice (RFC 9110 §9.2).
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Safety {
+    /// None, and no load: a connection's bytes are sent only once it is open.
+    Connection,
+    Safe,
+    Idempotent,
+    Unsafe,
+}
+
+impl Safety {
+    pub(crate) fn of(method: &Method) -> Self {
+        match method {
+            _ if method.is_safe() => Self::Safe,
+            _ if method.is_idempotent() => Self::Idempotent,
+            _ => Self::Unsafe,
+        }
+    }
+
+    /// Whether a request may be sent again, without a route's `retry`, after its first copy has got so far.
+    pub(crate) fn may_repeat(self, delivery: Delivery) -> bool {
+        self == Self::Safe || (self == Self::Idempotent && delivery == Delivery::Ended)
+    }
+}
+
+/// The rules of one call.
+#[derive(Clone, Copy)]
+pub(crate) struct Rules<'a> {
+    pub(crate) safety: Safety,
+    pub(crate) retry: Option<&'a Retry>,
+    pub(crate) budget: &'a RetryBudget,
+    /// No backoff may end after this.
+    pub(crate) deadline: Option<Instant>,
+}
+
+/// The state of a request's body.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Payload {
+    Whole,
+    /// One attempt at a time can read it. So many bytes were sent, and are still buffered.
+    Streamed(usize),
+    /// It cannot be sent again.
+    Lost,
+}
+
+#[derive(Clone, Debug)]
+pub(super) enum Event {
+    /// The attempt got no response.
+    Failed(Box<AttemptFailure>),
+    /// The attempt got a response that the route's `retry` lists.
+    Rejected,
+    /// No destination is untried. `has_prompt`: one has failed so soon that it is worth another attempt.
+    NoneUntried { has_prompt: bool },
+    /// The attempt's peer is [silent](crate::upstream::suspicion). `has_way`: another session has answered.
+    Overdue { grave_at: Instant, is_sent: bool, has_way: bool },
+}
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Command {
+    /// Send to an untried destination, after a backoff until this time.
+    Send(Option<Instant>),
+    /// The same for a destination that has failed promptly.
+    Revisit(Option<Instant>),
+    /// Open other sessions, and report `Overdue` again when one answers.
+    FindWay,
+    /// Cancel the attempt, and send on the way that was found.
+    Switch,
+    /// Also send on the way that was found. The first response counts.
+    Hedge,
+    /// Let the attempt go on, and report `Overdue` again at this time.
+    Wait(Option<Instant>),
+    /// Begin no further attempt, and fail with [`Engine::failure`].
+    Fail,
+}
+
+/// The cost of an attempt: a place of the circuit breaker, and one retry of the budget.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Cost {
+    Retry,
+    /// Only if half of the budget then remains for requests that were delivered.
+    SpareRetry,
+}
+
+/// The circumstances of an event.
+pub(super) struct Inputs<'a> {
+    pub(super) now: Instant,
+    pub(super) random: u64,
+    pub(super) payload: Payload,
+    /// Pays the cost if it can.
+    pub(super) pay: &'a mut dyn FnMut(Cost) -> bool,
+}
+
+/// The state of a call whose first attempt has begun.
+pub(super) struct Engine<'a> {
+    pub(super) rules: Rules<'a>,
+    /// The failure that the client learns of: the first that an application may have seen, or else the last.
+    pub(super) failure: Option<Box<AttemptFailure>>,
+    attempts: u32,
+    pub(super) revisits: u32,
+    /// The attempts that followed a delivery.
+    repeats: u32,
+    /// Whether the next attempt has had its backoff, and is paid for.
+    is_paid: bool,
+}
+
+impl<'a> Engine<'a> {
+    pub(super) fn new(rules: Rules<'a>) -> Self {
+        Self { rules, failure: None, attempts: 1, revisits: 0, repeats: 0, is_paid: false }
+    }
+
+    pub(super) fn step(&mut self, event: Event, mut inputs: Inputs<'_>) -> Command {
+        let command = match event {
+            Event::Failed(failure) => {
+                let command = self.after_failure(&failure, &mut inputs);
+                self.failure = self.failure.take().filter(|first| first.delivery.may_be_seen()).or(Some(failure));
+                command
+            }
+            Event::Rejected => {
+                self.failure = None;
+                self.repeat(&mut inputs)
+            }
+            Event::NoneUntried { has_prompt: false } => Command::Fail,
+            Event::NoneUntried { .. } if self.is_paid => Command::Revisit(None),
+            Event::NoneUntried { .. } => self
+                .backoff(self.attempts - 1, Cost::SpareRetry, &mut inputs)
+                .map_or(Command::Fail, |at| Command::Revisit(Some(at))),
+            Event::Overdue { grave_at, is_sent, has_way } => {
+                self.while_overdue(grave_at, is_sent, has_way, &mut inputs)
+            }
+        };
+        match command {
+            Command::Send(backoff) => (self.attempts, self.is_paid) = (self.attempts + 1, backoff.is_some()),
+            Command::Switch | Command::Hedge => self.attempts += 1,
+            Command::Revisit(_) => self.revisits += 1,
+            Command::Fail => self.attempts = ATTEMPTS_MAX,
+            Command::FindWay | Command::Wait(_) => {}
+        }
+        command
+    }
+
+    /// One, unless the route says otherwise: a request that crashes its application must not take down all instances.
+    fn repeats_max(&self) -> u32 {
+        self.rules.retry.map_or(1, |retry| retry.attempts)
+    }
+
+    fn may_go_on(&self, inputs: &Inputs<'_>) -> bool {
+        self.attempts < ATTEMPTS_MAX
+            && self.revisits < self.repeats_max().max(REVISITS_MAX)
+            && inputs.payload != Payload::Lost
+    }
+
+    fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut Inputs<'_>) -> Command {
+        let Rules { safety, retry, .. } = self.rules;
+        // The author of a `retry` accepts that the first copy may still arrive.
+        let is_wanted = |retry: &Retry| safety == Safety::Idempotent || retry.codes.contains(&failure.status.as_u16());
+        match failure.delivery {
+            Delivery::NotDelivered | Delivery::NoCapacity if self.may_go_on(inputs) => Command::Send(None),
+            seen @ (Delivery::Ended | Delivery::Unknown) if safety.may_repeat(seen) || retry.is_some_and(is_wanted) => {
+                self.repeat(inputs)
+            }
+            _ => Command::Fail,
+        }
+    }
+
+    fn repeat(&mut self, inputs: &mut Inputs<'_>) -> Command {
+        self.repeats += 1;
+        if !self.may_go_on(inputs) || self.repeats > self.repeats_max() {
+            return Command::Fail;
+        }
+        self.backoff(self.attempts, Cost::Retry, inputs).map_or(Command::Fail, |at| Command::Send(Some(at)))
+    }
+
+    fn while_overdue(&mut self, grave_at: Instant, is_sent: bool, has_way: bool, inputs: &mut Inputs<'_>) -> Command {
+        let is_free = !is_sent || self.rules.safety == Safety::Connection;
+        let may_hedge = self.rules.safety.may_repeat(Delivery::Unknown) && self.repeats == 0 && self.repeats_max() > 0;
+        // An attempt loses a streamed body to the next. Only a grave doubt justifies that.
+        let not_before = match inputs.payload {
+            Payload::Streamed(sent) if !is_free => grave_at + BYTE_WITHIN * u32::try_from(sent).unwrap_or(u32::MAX),
+            _ => inputs.now,
+        };
+        match () {
+            () if !self.may_go_on(inputs) || !(is_free || may_hedge) => Command::Wait(None),
+            () if inputs.now < not_before => Command::Wait(Some(not_before)),
+            () if !has_way => Command::FindWay,
+            () if is_free => Command::Switch,
+            () if !(inputs.pay)(Cost::Retry) => Command::Wait(Some(inputs.now + BUDGET_PAUSE)),
+            () => {
+                self.repeats += 1;
+                if inputs.payload == Payload::Whole { Command::Hedge } else { Command::Switch }
+            }
+        }
+    }
+
+    /// Pays for an attempt after so many `failed` ones, and returns the end of its backoff. That is exponential with full
+    /// jitter, so that requests that failed together do not return together.
+    fn backoff(&self, failed: u32, cost: Cost, inputs: &mut Inputs<'_>) -> Option<Instant> {
+        let Rules { retry, budget, deadline, .. } = self.rules;
+        let longest = budget.pause.saturating_mul(1 << failed.saturating_sub(1)).min(budget.pause_max);
+        let pause = longest.mul_f64((inputs.random & 0xFFFF) as f64 / 65_536.0);
+        let until = inputs.now + pause.max(retry.map_or(Duration::ZERO, |retry| retry.pause));
+        (deadline.is_none_or(|deadline| until < deadline) && (inputs.pay)(cost)).then_some(until)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::StatusCode;
+
+    use super::*;
+
+    /// A call, its events, and the command after each: with its time in milliseconds, and `$` or `¢` if it has paid for a
+    /// retry or a spare one. `silent` is an overdue attempt that was sent, `waiting` one that was not, and `+way` says
+    /// that another session has answered.
+    const TABLE: &str = "
+        POST                 | refused busy refused refused refused refused | send send send send send fail
+        POST                 | refused prompt refused prompt refused        | send revisit@24¢ send revisit@49¢ fail
+        POST                 | refused slow                                 | send fail
+        POST no-budget       | refused prompt                               | send fail
+        POST deadline        | refused prompt                               | send fail
+        POST lost            | refused                                      | fail
+        POST                 | no-session                                   | fail
+        POST                 | closed refused                               | fail fail
+        POST                 | reset                                        | fail
+        POST                 | waiting waiting+way silent+way               | find switch wait
+        PUT                  | closed closed                                | send@24$ fail
+        PUT                  | reset                                        | fail
+        PUT                  | timeout                                      | fail
+        PUT                  | silent silent+way                            | wait wait
+        DELETE               | silent+way reset                             | wait fail
+        PUT streamed grave   | silent+way                                   | wait
+        GET                  | reset prompt refused timeout                 | send@24$ revisit send fail
+        GET no-budget        | reset                                        | fail
+        GET                  | silent silent+way silent+way reset           | find hedge$ wait fail
+        GET no-budget grave  | silent+way waiting+way                       | wait@500 switch
+        GET streamed         | silent+way                                   | wait@608
+        GET streamed grave   | silent+way                                   | switch$
+        GET lost             | silent+way                                   | wait
+        GET retry=0          | silent+way reset                             | wait fail
+        PUT retry=2          | silent+way reset timeout reset               | wait send@24$ send@49$ fail
+        POST retry=2         | timeout reset                                | send@24$ fail
+        POST retry=5         | listed listed listed listed listed listed    | send@24$ send@49$ send@99$ send@199$ send@249$ fail
+        connection no-budget | silent silent+way silent+way refused         | find switch switch send";
+
+    fn event(name: &str, grave_at: Instant) -> Event {
+        let failed = |delivery, status| {
+            let status = StatusCode::from_u16(status).expect("a status");
+            Event::Failed(Box::new(AttemptFailure { delivery, status, ..AttemptFailure::no_capacity(name) }))
+        };
+        match name {
+            "refused" => failed(Delivery::NotDelivered, 503),
+            "busy" => failed(Delivery::NoCapacity, 503),
+            "no-session" => failed(Delivery::TimedOut, 503),
+            "closed" => failed(Delivery::Ended, 502),
+            "reset" => failed(Delivery::Unknown, 502),
+            "timeout" => failed(Delivery::Unknown, 504),
+            "listed" => Event::Rejected,
+            "prompt" | "slow" => Event::NoneUntried { has_prompt: name == "prompt" },
+            _ => Event::Overdue { grave_at, is_sent: name.starts_with("silent"), has_way: name.ends_with("+way") },
+        }
+    }
+
+    /// Returns the commands, and the reason that the client gets.
+    fn run(call: &str, events: &str) -> (String, Option<String>) {
+        let (start, has, budget) = (Instant::now(), |word| call.contains(word), RetryBudget::default());
+        let (grave_at, now) = (start + Duration::from_millis(600), start + Duration::from_secs(has("grave").into()));
+        let method = call.split(' ').next().and_then(|method| method.parse().ok()).expect("a method");
+        let safety = if has("connection") { Safety::Connection } else { Safety::of(&method) };
+        let attempts = call.split_once('=').map(|(_, attempts)| attempts.parse().expect("a number"));
+        let retry = attempts.map(|attempts| Retry {
+            attempts,
+            codes: vec![504],
+            grpc_codes: Vec::new(),
+            pause: Duration::ZERO,
+        });
+        let deadline = has("deadline").then(|| now + Duration::from_millis(20));
+        let payloads = [("streamed", Payload::Streamed(1_000)), ("lost", Payload::Lost)];
+        let payload = payloads.into_iter().find(|(word, _)| has(word)).map_or(Payload::Whole, |(_, payload)| payload);
+        let mut engine = Engine::new(Rules { safety, retry: retry.as_ref(), budget: &budget, deadline });
+        let commands = events.split(' ').map(|name| {
+            let mut paid = "";
+            let pay =
+                &mut |cost| (!has("no-budget")).then(|| paid = if cost == Cost::Retry { "$" } else { "¢" }).is_some();
+            let (word, at) = match engine.step(event(name, grave_at), Inputs { now, random: 0xFFFF, payload, pay }) {
+                Command::Send(at) => ("send", at),
+                Command::Revisit(at) => ("revisit", at),
+                Command::Wait(at) => ("wait", at),
+                Command::FindWay => ("find", None),
+                Command::Switch => ("switch", None),
+                Command::Hedge => ("hedge", None),
+                Command::Fail => ("fail", None),
+            };
+            format!("{word}{}{paid}", at.map(|at| format!("@{}", (at - now).as_millis())).unwrap_or_default())
+        });
+        (commands.collect::<Vec<_>>().join(" "), engine.failure.map(|failure| failure.reason))
+    }
+
+    #[test]
+    fn each_event_has_its_command() {
+        for row in TABLE.trim().lines() {
+            let [call, events, commands] = row.split('|').map(str::trim).collect::<Vec<_>>()[..] else {
+                panic!("{row}")
+            };
+            assert_eq!(run(call, events).0, commands, "{call}: {events}");
+        }
+    }
+
+    #[test]
+    fn the_client_learns_that_an_application_may_have_seen_its_request() {
+        assert_eq!(run("PUT", "refused closed busy").1.as_deref(), Some("closed"));
+        assert_eq!(run("PUT", "refused busy").1.as_deref(), Some("busy"));
+    }
+}

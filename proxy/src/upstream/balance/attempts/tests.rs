@@ -1,0 +1,137 @@
+use std::cell::Cell;
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use isthmus_identity::LiveIdentity;
+use isthmus_model::rules::traffic::{RetryBudget, TrafficPolicy};
+use isthmus_model::view::{Coverage, Service, Site, View};
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+use super::*;
+use crate::upstream::balance::Balancer;
+use crate::upstream::balance::tests::{PORT, balancer, service};
+use crate::upstream::session::Pool;
+
+const REFUSED: (Delivery, Duration) = (Delivery::NotDelivered, Duration::ZERO);
+
+/// Runs a GET whose attempts fail as `fails` says, while the service becomes `later`. Returns the last octet of each
+/// address tried, and the time taken.
+async fn tried(
+    service: &Arc<Service>,
+    balancer: &Balancer,
+    later: Option<Arc<Service>>,
+    fails: impl Fn(u8) -> (Delivery, Duration),
+) -> (Vec<u8>, Duration) {
+    let site = Site {
+        federation: "acme.mesh".parse().expect("valid"),
+        cluster: "us-east".parse().expect("valid"),
+        locality: "r1".parse().expect("valid"),
+    };
+    let view = Arc::new(View::empty(site, Coverage::Complete));
+    let sessions = &Pool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
+    let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| later.clone());
+    let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
+    let rules = Rules { safety: Safety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
+    let (mut attempts, suspicions) = (Attempts::new(destinations, Call::default(), None, rules), Default::default());
+    let (began, mut tried, mut hedged) = (balance::now(), Vec::new(), Hedged::new(&suspicions));
+    let start = |pick, _| std::future::ready((pick, Err::<(), ()>(())));
+    while let Some((pick, _)) = attempts.next(&mut hedged, start).await {
+        let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
+        let (delivery, after) = fails(ip.octets()[3]);
+        sleep(after).await;
+        tried.push(ip.octets()[3]);
+        attempts.record_failure(&pick, AttemptFailure { delivery, ..AttemptFailure::no_capacity("") });
+    }
+    (tried, balance::now() - began)
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_client_comes_to_the_same_instance_if_the_service_keeps_it() {
+    let (service, balancer) = (Arc::new(Service { keeps_clients: true, ..Service::clone(&service(5)) }), balancer());
+    let first = async || tried(&service, &balancer, None, |_| REFUSED).await.0[0];
+    for _ in 0..20 {
+        assert_eq!(first().await, first().await);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retry_goes_to_the_instances_that_the_service_has_by_then() {
+    let moved = Service { endpoints: service(2).endpoints[1..].into(), ..Service::clone(&service(2)) };
+    let (who, _) = tried(&service(1), &balancer(), Some(Arc::new(moved)), |_| REFUSED).await;
+    assert_eq!(who, [1, 2, 2]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_refusing_destination_is_retried_when_no_other_is_left() {
+    let (only, both, many) = (service(1), service(2), service(9));
+    let mut pauses = Vec::new();
+    for _ in 0..50 {
+        let (who, took) = tried(&only, &balancer(), None, |_| REFUSED).await;
+        assert_eq!(who, [1, 1, 1]);
+        pauses.push(took);
+    }
+    let longest = pauses.iter().max().expect("some");
+    assert!((Duration::from_millis(30)..Duration::from_millis(78)).contains(longest), "{pauses:?}");
+    let (who, _) = tried(&both, &balancer(), None, |_| REFUSED).await;
+    for round in who.chunks(2) {
+        assert!(round == [1, 2] || round == [2, 1], "{who:?}");
+    }
+    assert_eq!(who.len(), 4);
+    let (mut who, took) = tried(&many, &balancer(), None, |_| REFUSED).await;
+    who.sort_unstable();
+    who.dedup();
+    assert_eq!((who.len(), took), (ATTEMPTS_MAX as usize, Duration::ZERO), "others are tried at once");
+}
+
+#[tokio::test(start_paused = true)]
+async fn busy_or_slowly_failing_destinations_are_not_retried() {
+    let late = PROMPT + Duration::from_millis(1);
+    for fails in [(Delivery::NoCapacity, Duration::ZERO), (Delivery::Unknown, late), (Delivery::NotDelivered, late)] {
+        let (who, _) = tried(&service(1), &balancer(), None, |_| fails).await;
+        assert_eq!(who, [1], "{fails:?}");
+        let mixed = |last| if last == 1 { fails } else { REFUSED };
+        for _ in 0..20 {
+            let (who, took) = tried(&service(2), &balancer(), None, mixed).await;
+            assert_eq!(who.iter().filter(|last| **last == 1).count(), 1, "{fails:?}: {who:?}");
+            assert_eq!(who.len(), 4, "the other one is: {fails:?}: {who:?}");
+            assert!(took < fails.1 + Duration::from_millis(500), "{took:?}");
+        }
+    }
+    for (delivery, attempts) in [(Delivery::Unknown, 2), (Delivery::NotDelivered, 3)] {
+        let (who, _) = tried(&service(1), &balancer(), None, |_| (delivery, PROMPT)).await;
+        assert_eq!(who, vec![1; attempts]);
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_prompt_failure_is_retried_even_if_another_destination_is_slow() {
+    let late = (Delivery::NotDelivered, PROMPT + Duration::from_millis(1));
+    for again in [late, (Delivery::NoCapacity, Duration::ZERO)] {
+        let asked = Cell::new(0);
+        let fails = |_| {
+            asked.set(asked.get() + 1);
+            if asked.get() == 3 { again } else { REFUSED }
+        };
+        let (who, _) = tried(&service(2), &balancer(), None, fails).await;
+        let [_, _, first_over, second_over] = who[..] else { panic!("{who:?}") };
+        assert_ne!(first_over, second_over, "{again:?}");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
+    let mut both = Service::clone(&service(2));
+    // The budget does not refill over time.
+    let retries = RetryBudget { per_second: 0, ..both.traffic.retries.clone() };
+    both.traffic = Arc::new(TrafficPolicy { retries: retries.clone(), ..TrafficPolicy::clone(&both.traffic) });
+    let (both, balancer) = (Arc::new(both), balancer());
+    let mut revisits = 0;
+    for _ in 0..retries.saved_max {
+        revisits += tried(&both, &balancer, None, |_| REFUSED).await.0.len() as u64 - 2;
+    }
+    let (spare, earned) = (retries.saved_max / 2, retries.saved_max * retries.per_request_permille / 1_000);
+    assert!((spare..=spare + earned).contains(&revisits), "{revisits} of {spare} and {earned} earned");
+    let (who, _) = tried(&both, &balancer, None, |_| (Delivery::Unknown, Duration::ZERO)).await;
+    assert_eq!(who.len(), 2, "a request that was sent is still repeated");
+}
