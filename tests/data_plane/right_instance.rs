@@ -1,18 +1,23 @@
 //! A call reaches an instance that its name means at that moment.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use futures_util::future::{join_all, select_all};
 use isthmus_model::name::locality::Proximity::OtherRegion;
-use isthmus_model::service::AppProtocol;
+use isthmus_model::service::headless::NamedInstance;
+use isthmus_model::service::selection::{Labels, Selection, SidecarId, VariantId};
+use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::Service;
 use isthmus_tests::harness::http::connect_via_proxy;
 use isthmus_tests::harness::pace_clock;
 use tokio::io::AsyncWriteExt;
+use tokio::net::TcpListener;
 use tokio::time::sleep;
 
 use crate::federation::{
-    Federation, HOST, HTTP, SERVICE, app, echo, endpoint, exchange, read_head, remote, reviews, splicing_gateway,
-    status,
+    Federation, HOST, HTTP, LOOPBACK, SERVICE, app, echo, endpoint, exchange, read_head, remote, reviews,
+    splicing_gateway, status,
 };
 
 fn post(host: &str) -> String {
@@ -54,4 +59,36 @@ async fn a_tunnel_fails_over_to_a_cluster_that_calls_its_port_http() {
         tunnel.write_all(post(HOST).as_bytes()).await.expect("written");
         assert_eq!(status(&read_head(&mut tunnel).await), "200", "after {pause:?}");
     }
+}
+
+#[test]
+fn a_session_for_a_subset_does_not_fit_an_instance_whose_label_has_changed() {
+    let labels = |version: &str| Labels::from([("version".to_owned(), version.to_owned())]);
+    let (cluster, sidecar) = ("us-east".parse().expect("valid"), (LOOPBACK, 15_006).into());
+    let selection = Selection::Sidecar { id: SidecarId::of(sidecar), variant: Some(VariantId::of(&labels("v1"))) };
+    for (version, fits) in [("v1", true), ("v2", false)] {
+        let labels = Some(Arc::new(labels(version)));
+        let service = reviews(vec![Endpoint { labels, ..endpoint(SERVICE, sidecar, sidecar, Some(15_006)) }], vec![]);
+        assert_eq!(service.selected_or_fallback(&cluster, &selection).endpoints.len(), usize::from(fits), "a new one");
+        assert_eq!(service.contradicts(&cluster, &selection, LOOPBACK), !fits, "an open one");
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_tunnel_to_an_instance_follows_its_name() {
+    let federation = Federation::found(&["us-east"]);
+    let servers = join_all(["127.0.0.1:0", "127.0.0.2:0"].map(TcpListener::bind)).await;
+    let servers: Vec<_> = servers.into_iter().map(|bound| bound.expect("bound")).collect();
+    let addresses: Vec<_> = servers.iter().map(|server| server.local_addr().expect("bound")).collect();
+    let named = |number: usize| {
+        let (hostname, ports) = ("db-0".parse().expect("valid"), [(HTTP, HTTP)].into());
+        let instance = NamedInstance { hostname, address: addresses[number].ip(), ports, addressable: false };
+        let headless = Some([("us-east".parse().expect("valid"), [instance].into())].into());
+        Service { headless, ..reviews(addresses.iter().map(|at| endpoint(SERVICE, *at, *at, None)).collect(), vec![]) }
+    };
+    let east = federation.outbound("us-east", named(0)).await;
+    let mut tunnel = connect_via_proxy(east.address, &format!("db-0.us-east.{HOST}:{HTTP}")).await.expect("a tunnel");
+    east.view.send_replace(Arc::new(federation.view("us-east", named(1))));
+    tunnel.write_all(post(HOST).as_bytes()).await.expect("written");
+    assert_eq!(select_all(servers.iter().map(|server| Box::pin(server.accept()))).await.1, 1);
 }

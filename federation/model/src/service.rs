@@ -15,7 +15,7 @@ use crate::name::spiffe::WorkloadName;
 use crate::name::{ClusterName, Label, ServiceName};
 
 use headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
-use selection::Labels;
+use selection::{Labels, VariantId};
 pub use settings::{
     Claim, EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Place, Preference, ServiceSettings, Transport,
 };
@@ -107,6 +107,12 @@ impl Endpoint {
     #[must_use]
     pub fn accepts_traffic(&self) -> bool {
         self.ready && !self.secondary
+    }
+
+    /// Whether it has the labels of `variant`. `None` stands for all instances.
+    #[must_use]
+    pub fn is_of(&self, variant: Option<VariantId>) -> bool {
+        variant.is_none() || self.labels.as_deref().map(VariantId::of) == variant
     }
 
     /// Whether it expects mutual TLS: it has a sidecar, ours or Istio's.

@@ -1,20 +1,22 @@
 //! The east-west listener.
 
 use std::cmp::Reverse;
+use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures_util::StreamExt;
+use futures_util::{FutureExt, StreamExt};
 use ipnet::IpNet;
 use isthmus_federation::dial::Siblings;
 use isthmus_federation::serve::{PeerStream, UNREAD_MAX};
 use isthmus_identity::{ClientAuth, Peer};
 use isthmus_model::decision::affinity::score;
-use isthmus_model::name::{ClusterName, Label};
-use isthmus_model::view::Service;
+use isthmus_model::name::{ClusterName, Label, ServiceName};
+use isthmus_model::service::selection::Selection;
+use isthmus_model::view::{Service, View};
 use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
 use isthmus_proxy::listeners::serve_terminated;
 use isthmus_proxy::metrics::{Direction, Reason};
@@ -193,8 +195,8 @@ impl ListenerState {
         let target = SniTarget::from_server_name(&sni, &self.plane.view());
         // The futures are boxed, so that a connection that has sent nothing yet costs only its ClientHello buffer.
         match target {
-            SniTarget::Service { service, clients } => {
-                Box::pin(self.route_session(&service, clients, admitted, bytes, pending)).await;
+            SniTarget::Service { service, selection } => {
+                Box::pin(self.route_session(&service, &selection, admitted, bytes, pending)).await;
             }
             SniTarget::GatewayNamed(gateway) if gateway == *own => {
                 Box::pin(self.hand_over(admitted, bytes, &self.known, gateway_server, pending)).await;
@@ -266,7 +268,7 @@ impl ListenerState {
     /// that this gateway stops if another gateway shares its address.
     async fn retire_sessions(&self) {
         let sidecars = self.load.addresses().into_iter().filter(|address| address.port() != 0);
-        let retire = |sidecar| self.plane.retire_sessions(sidecar);
+        let retire = |sidecar| self.plane.retire_sessions(sidecar).map(drop);
         futures_util::stream::iter(sidecars).for_each_concurrent(RETIRED_AT_ONCE, retire).await;
     }
 
@@ -289,11 +291,11 @@ impl ListenerState {
     }
 
     /// Passes a session for a service through to a sidecar, or terminates it for instances without one. Sessions of one
-    /// group of `clients` always go to the same instance.
+    /// group of clients always go to the same instance.
     async fn route_session(
         &self,
         service: &Service,
-        clients: Option<u8>,
+        selection: &Selection,
         admitted: Admitted,
         read: Bytes,
         pending: PendingConnection,
@@ -302,7 +304,7 @@ impl ListenerState {
         // Only this end sees the link: the sidecar cannot tell a dead caller from a slow one.
         set_user_timeout(&client, SESSION_SILENCE_MAX);
         let mut landings = self.load.least_loaded_first(&service.endpoints);
-        if let Some(clients) = clients {
+        if let Some(clients) = selection.clients() {
             landings.sort_by_cached_key(|landing| Reverse(score(clients, landing.address)));
         } else if service.keeps_clients {
             landings.sort_by_cached_key(|landing| Reverse(score(peer.ip(), landing.address)));
@@ -317,7 +319,7 @@ impl ListenerState {
             let Some(upstream) = connect(address).await else { continue };
             // From here on, the sidecar's handshake limits apply.
             drop(pending);
-            let departure = self.plane.departure(&service.name, address.ip());
+            let departure = self.plane.departure(&service.name, address.ip(), service.instance.is_none());
             let departed = async {
                 let Some(departure) = departure else { return std::future::pending().await };
                 departure.await;
@@ -326,6 +328,7 @@ impl ListenerState {
             let ended = tokio::select! {
                 relayed = relay(client, read, upstream, self.metrics()) => relayed.map(drop),
                 () = departed => Err(io::Error::other("the instance has left its service")),
+                never = self.retire_when_outdated(&service.name, selection, address) => match never {},
             };
             if let Err(error) = ended {
                 tracing::debug!(service = %service.name, %peer, %address, %error, "a session ended");
@@ -338,6 +341,26 @@ impl ListenerState {
             return Box::pin(self.serve_terminated(client, read, peer, relayed, pending)).await;
         }
         self.metrics().handshake_failed(Reason::Connect);
+    }
+
+    /// Has `sidecar` end its sessions when it loses the host name or the labels for which one was passed to it. The caller
+    /// would go on using that session, and sidecars do not know their labels.
+    async fn retire_when_outdated(
+        &self,
+        service: &ServiceName,
+        selection: &Selection,
+        sidecar: SocketAddr,
+    ) -> Infallible {
+        let is_outdated = |view: &Arc<View>| {
+            view.services.get(service).is_some_and(|now| now.contradicts(&view.site.cluster, selection, sidecar.ip()))
+        };
+        let may_change = !matches!(selection.widened(), Selection::Any { variant: None, .. } | Selection::Exactly(_));
+        if may_change && self.plane.watch_view().wait_for(is_outdated).await.is_ok() {
+            while !Box::pin(self.plane.retire_sessions(sidecar)).await {
+                sleep(RETIRE_EVERY).await;
+            }
+        }
+        std::future::pending().await
     }
 
     /// Forwards a connection that the load balancer gave to this gateway instead of `gateway`.

@@ -19,8 +19,7 @@ pub(super) enum SniTarget {
     Service {
         /// The service, with only the selected instances.
         service: Arc<Service>,
-        /// The group of clients that has affinity to one instance.
-        clients: Option<u8>,
+        selection: Selection,
     },
     /// A member cluster that may be attached to this gateway, and the one gateway of it that is meant.
     Elsewhere(ClusterName, Option<Label>),
@@ -62,22 +61,22 @@ impl SniTarget {
 
     fn for_selection(service: &Arc<Service>, label: Option<Label>, cluster: &ClusterName) -> Self {
         let Some(selection) = label.map(Selection::from) else {
-            return Self::Service { service: service.clone(), clients: None };
+            return Self::Service { service: service.clone(), selection: Selection::ALL };
         };
-        let (selected, clients) = match &selection {
+        let selected = match &selection {
             // An instance that is addressed by name gets the session even if it is not ready.
             Selection::Instance(hostname) => match service.instance_named(cluster, hostname) {
-                Some(instance) => (service.for_extent(Extent::Instance(instance.address)), None),
+                Some(instance) => service.for_extent(Extent::Instance(instance.address)),
                 None => return Self::Unknown,
             },
             Selection::Exactly(_) => {
                 let selected = Arc::new(service.for_selection(cluster, &selection));
                 let Some(endpoint) = selected.endpoints.first() else { return Self::Unknown };
-                (selected.for_extent(Extent::Instance(endpoint.address)), None)
+                selected.for_extent(Extent::Instance(endpoint.address))
             }
-            _ => (Arc::new(service.selected_or_fallback(cluster, &selection)), selection.clients()),
+            _ => Arc::new(service.selected_or_fallback(cluster, &selection)),
         };
-        if selected.endpoints.is_empty() { Self::Unknown } else { Self::Service { service: selected, clients } }
+        if selected.endpoints.is_empty() { Self::Unknown } else { Self::Service { service: selected, selection } }
     }
 }
 

@@ -61,6 +61,7 @@ impl Listener {
             counted: LastCount::default(),
             paired: LastPair::default(),
             is_within_connect: false,
+            named_instance: None,
             private: PrivateUpstream::default(),
             life,
             permit: permit.into(),

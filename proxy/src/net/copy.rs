@@ -99,10 +99,11 @@ pub(crate) async fn copy(
     };
     let cut = async { if let Some(cut) = cut { cut.await } else { pending().await } };
     let is_idle = tokio::select! {
+        biased;
+        () = cut => return Err(io::Error::other("the instance has left its service")),
         copied = copying => copied.map(|()| false)?,
         () = stuck => false,
         () = silent => true,
-        () = cut => return Err(io::Error::other("the instance has left its service")),
     };
     if is_idle {
         both.sockets().into_iter().for_each(deliver_on_close);

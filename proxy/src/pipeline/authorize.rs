@@ -211,6 +211,9 @@ pub(super) fn of_session(
         }
         (authorized, _) => authorized?,
     };
+    if matches!(site, LandingSite::Workload(workload) if has_lost_role(&view, session, workload)) {
+        return Err(Error::unavailable(format!("this instance of {service} is not ready")));
+    }
     if peer.is_gateway() && !plane.vouches_to_istio(exchange.ingress.as_ref()) {
         endpoints.istio.clear();
     }
@@ -221,6 +224,17 @@ pub(super) fn of_session(
         plane.metrics().count_dry_run(&endpoints.permitted);
     }
     Ok(endpoints)
+}
+
+/// Whether another cluster calls an instance that is not ready, in a service that closes its connections then. That
+/// caller's view may be old. A caller of the own cluster may mean the instance by its address.
+fn has_lost_role(view: &View, session: &PeerSession, workload: Workload) -> bool {
+    let is_out = |service: &Arc<Service>| {
+        service.closes_connections() && !service.endpoints_at(workload.address).iter().any(|own| own.ready)
+    };
+    session.peer.id().trust_domain.cluster != view.site.cluster
+        && !matches!(session.selection, Some(Selection::Instance(_)))
+        && view.services.get(&session.service).is_some_and(is_out)
 }
 
 fn is_at(view: &View, service: &ServiceName, address: IpAddr) -> bool {

@@ -23,6 +23,7 @@ use super::resolve::LastDestination;
 use super::tunnel::Serving;
 use super::{extend, run};
 use crate::data_plane::DataPlane;
+use crate::http::head::Authority;
 use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, Protocol, serve_client};
 use crate::metrics::LastCount;
 use crate::net::accept::Lifetime;
@@ -63,6 +64,8 @@ pub(crate) struct Connection {
     pub(crate) paired: LastPair,
     /// Whether a CONNECT opened it. Such a connection takes no further CONNECT.
     pub(crate) is_within_connect: bool,
+    /// The instance that this CONNECT has named. Each request looks it up, because a name may move to another address.
+    pub(crate) named_instance: Option<Box<Authority>>,
     pub(crate) private: PrivateUpstream,
     pub(crate) life: Lifetime,
     /// Its permit from the listener's connection limit; also held by tunnels that outlive it. `None` if it is counted
@@ -82,6 +85,7 @@ impl Connection {
             counted: LastCount::default(),
             paired: LastPair::default(),
             is_within_connect: true,
+            named_instance: None,
             private: PrivateUpstream::default(),
             life: self.life.clone(),
             permit,

@@ -1,6 +1,6 @@
 //! Tells when an instance has left a service that closes its connections then, as HAProxy's `shutdown-sessions` does.
 
-use std::future::pending;
+use std::future::{pending, ready};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -12,12 +12,21 @@ use crate::data_plane::DataPlane;
 
 impl DataPlane {
     /// Returns a future that completes when the local instance at `address` is no longer ready and healthy in `service`.
-    /// `None` if the service keeps its connections.
+    /// `None` if the service keeps its connections. A connection that `is_balanced` was meant for a ready instance, which
+    /// may have left while it was opened. Others name an instance, and end only when that has served and then stops.
     #[must_use]
-    pub fn departure(&self, service: &ServiceName, address: IpAddr) -> Option<BoxFuture<'static, ()>> {
+    pub fn departure(
+        &self,
+        service: &ServiceName,
+        address: IpAddr,
+        is_balanced: bool,
+    ) -> Option<BoxFuture<'static, ()>> {
         let view = self.view();
-        view.services.get(service).filter(|service| service.closes_connections())?;
-        // An instance gets connections while it is unhealthy, too, if all are.
+        let there = view.services.get(service).filter(|service| service.closes_connections())?.endpoints_at(address);
+        if is_balanced && !there.iter().any(|endpoint| endpoint.ready) {
+            return Some(Box::pin(ready(())));
+        }
+        // A ready instance gets connections while it fails its probes, too, if all do.
         let mut has_served = serves(&view, service, address) == Some(true);
         let (mut views, service) = (self.watch_view(), service.clone());
         Some(Box::pin(async move {

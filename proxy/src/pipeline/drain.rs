@@ -199,7 +199,7 @@ pub(crate) async fn belongs_elsewhere(
     selection: Option<&Selection>,
     address: IpAddr,
 ) {
-    let Some(selection @ Selection::Sidecar { .. }) = selection else { return std::future::pending().await };
+    let Some(Selection::Sidecar { id, .. }) = selection else { return std::future::pending().await };
     sleep(READY_WITHIN).await;
     let is_elsewhere = {
         let view = plane.view();
@@ -207,7 +207,7 @@ pub(crate) async fn belongs_elsewhere(
         // The selection may name another address of this same instance.
         let is_own = |endpoint: &Endpoint| endpoint.address == address && !endpoint.secondary;
         service.is_some_and(|service| {
-            let meant = service.for_selection(&view.site.cluster, selection);
+            let meant = service.for_selection(&view.site.cluster, &Selection::Exactly(*id));
             service.endpoints.iter().any(is_own)
                 && meant.endpoints.iter().any(|endpoint| endpoint.address != address && endpoint.accepts_traffic())
         })
@@ -219,15 +219,15 @@ pub(crate) async fn belongs_elsewhere(
 
 impl DataPlane {
     /// Sends a shutdown notice to a sidecar of the own cluster, which then ends the sessions that pass through this
-    /// gateway. Sidecars of earlier versions refuse the notice.
-    pub async fn retire_sessions(&self, sidecar: std::net::SocketAddr) {
+    /// gateway. Sidecars of earlier versions refuse the notice. Returns false if the sidecar does not answer.
+    pub async fn retire_sessions(&self, sidecar: std::net::SocketAddr) -> bool {
         let view = self.view();
         let endpoint = view.services_at(sidecar.ip()).find_map(|service| {
             let mut there = service.endpoints.iter().filter(|endpoint| endpoint.address == sidecar.ip());
             Some((there.find(|endpoint| endpoint.sidecar_port == Some(sidecar.port()))?.clone(), service.name.clone()))
         });
         // A sidecar whose workload has left all services has already ended its sessions.
-        let Some((endpoint, service)) = endpoint else { return };
+        let Some((endpoint, service)) = endpoint else { return true };
         let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
         let notifying = async {
             let callee = Callee { destination: &destination, key: &key, service: &service, site: &view.site };
@@ -241,9 +241,7 @@ impl DataPlane {
         let notified = timeout(ANSWER_WITHIN, notifying)
             .await
             .unwrap_or_else(|_| Err("the sidecar does not answer the shutdown notice".to_owned()));
-        if let Err(error) = notified {
-            tracing::debug!(%sidecar, error, "a sidecar does not know that this gateway stops");
-        }
+        notified.inspect_err(|error| tracing::debug!(%sidecar, error, "a sidecar keeps its sessions")).is_ok()
     }
 }
 

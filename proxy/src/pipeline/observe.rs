@@ -11,6 +11,7 @@ use http::{Method, Request, Response, Version};
 use http_body::Body as _;
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::view::Extent;
 use isthmus_wire::observe::Cause;
 
 use super::authorize::LandingSite;
@@ -178,7 +179,11 @@ impl Record {
         let (Called::Service(service), plane) = (&self.service, &self.connection.plane) else { return None };
         let is_landing = matches!(self.connection.scope, Scope::Session(..) | Scope::Application(_));
         let is_local = is_landing || self.other.cluster.as_ref() == Some(&plane.view().site.cluster);
-        plane.departure(service, self.other.upstream.filter(|_| is_local)?.ip())
+        let is_balanced = matches!(
+            self.connection.scope,
+            Scope::Authority | Scope::Routes(_) | Scope::Port(.., Extent::Cluster | Extent::Clusterset)
+        );
+        plane.departure(service, self.other.upstream.filter(|_| is_local)?.ip(), is_balanced)
     }
 
     /// Records the called external host, by its name in the ServiceEntry if it has one.

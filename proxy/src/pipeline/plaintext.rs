@@ -59,7 +59,8 @@ async fn copy_bytes(
     let called = target.services.first().cloned().map_or(Called::Unknown, Called::Service);
     let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, connection.calling_end(), false);
     let flow = connection.connection_ends(pair, Some(target.application), port).begin();
-    let departures = target.services.iter().filter_map(|service| connection.plane.departure(service, target.address));
+    let departures =
+        target.services.iter().filter_map(|service| connection.plane.departure(service, target.address, false));
     let cut = departures.reduce(|one, other| select(one, other).map(drop).boxed());
     copy(&mut client, &mut Prefixed::new(said, application), Until { idle: None, cut }, Some(flow.bytes())).await
 }

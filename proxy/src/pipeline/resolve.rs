@@ -62,10 +62,10 @@ impl ServiceDestination {
         if self.service.is_local_backend(called) { self.for_extent(Extent::Cluster) } else { self }
     }
 
-    /// Returns the destination from the current view if it has changed, since reading a request may take a while. A
-    /// destination that is gone stays as it was.
+    /// Returns the destination from the current view if it has changed, since reading a request or an attempt may take a
+    /// while. A destination that is gone stays as it was.
     pub(super) fn refreshed(&self, view: &View) -> Option<Self> {
-        let present = view.services.get(&self.service.name)?;
+        let present = view.services.get(&self.service.name).filter(|_| self.external.is_none())?;
         let present = match &self.service.subset {
             Some(subset) => present.subsets.get(subset)?,
             None => present,
@@ -107,6 +107,10 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
             check_connect(name, *port, exchange)?;
         }
         connection.listener.check_service(plane, name, *port)?;
+        if let Some(Authority { host, port }) = connection.named_instance.as_deref() {
+            return destination_of_host(plane, plane.find_host(host, *port).await, host, *port)
+                .map(Destination::Service);
+        }
         let found = destination_from_lookup(plane, plane.find_service(name, *port).await, &|| name.host(), *port)?;
         return Ok(Destination::Service(found.for_extent(*extent)));
     }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Response, StatusCode, Version};
-use isthmus_model::rules::http::{Backend, Routes};
+use isthmus_model::rules::http::{Backend, Routes, Scheme};
 use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
@@ -254,7 +254,10 @@ pub(super) async fn connect_to_service(
     exchange: &mut Exchange,
 ) -> Result<Response<Body>, Error> {
     let scope = Scope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
-    let within = connection.inner_connection(scope, own_permit(connection, exchange)?);
+    let mut within = connection.inner_connection(scope, own_permit(connection, exchange)?);
+    if matches!((&connection.scope, destination.extent), (Scope::Authority, Extent::Instance(_))) {
+        within.named_instance = Some(Box::new(exchange.authority(Scheme::Http)?));
+    }
     let protocol = destination.port.protocol;
     let (plane, routed) = (&connection.plane, follows_routes(&destination));
     let opened = match routed {
@@ -322,7 +325,7 @@ pub(super) async fn connect_to_address(
         };
         let (address, client) = (*address, Switched::of(exchange.request.extensions_mut()));
         let ends = connection.connection_ends(pair, Some(address), address.port());
-        let cut = watched.and_then(|service| connection.plane.departure(service, address.ip()));
+        let cut = watched.and_then(|service| connection.plane.departure(service, address.ip(), true));
         let (tls, until) = (tls(address), Until { idle: tcp.idle_timeout, cut });
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {

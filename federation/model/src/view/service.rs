@@ -276,18 +276,37 @@ impl Service {
             Selection::Instance(hostname) => self.instance_named(cluster, hostname).map(|instance| instance.address),
             _ => None,
         };
-        let is_of = |endpoint: &Endpoint, variant: &Option<VariantId>| {
-            variant.is_none() || endpoint.labels.as_deref().map(VariantId::of) == *variant
+        let has_id = |endpoint: &Endpoint, id: &SidecarId| {
+            endpoint.sidecar_port.is_some_and(|port| SidecarId::of(SocketAddr::new(endpoint.address, port)) == *id)
         };
         let is_meant = |endpoint: &&Endpoint| match selection {
             Selection::Instance(_) => Some(endpoint.address) == named,
-            Selection::Any { variant, .. } => is_of(endpoint, variant),
-            Selection::Plain { variant, .. } => endpoint.sidecar_port.is_none() && is_of(endpoint, variant),
-            Selection::Sidecar { id, .. } | Selection::Exactly(id) => {
-                endpoint.sidecar_port.is_some_and(|port| SidecarId::of(SocketAddr::new(endpoint.address, port)) == *id)
-            }
+            Selection::Any { variant, .. } => endpoint.is_of(*variant),
+            Selection::Plain { variant, .. } => endpoint.sidecar_port.is_none() && endpoint.is_of(*variant),
+            Selection::Sidecar { id, variant } => has_id(endpoint, id) && endpoint.is_of(*variant),
+            Selection::Exactly(id) => has_id(endpoint, id),
         };
         Self { endpoints: self.endpoints.iter().filter(is_meant).cloned().collect(), ..self.clone() }
+    }
+
+    /// Whether the instance at `address` of the local `cluster` has other labels than `selection` asks for, or that host
+    /// name has moved. An instance that is only not ready has not changed.
+    #[must_use]
+    pub fn contradicts(&self, cluster: &ClusterName, selection: &Selection, address: IpAddr) -> bool {
+        match selection {
+            Selection::Instance(hostname) => {
+                let own = || {
+                    self.instances()
+                        .filter(|(of, _)| *of == cluster)
+                        .map(|(_, one)| (one.hostname == *hostname, one.address == address))
+                };
+                own().any(|(has_name, is_there)| has_name != is_there) && !own().any(|both| both == (true, true))
+            }
+            Selection::Any { variant, .. } | Selection::Plain { variant, .. } | Selection::Sidecar { variant, .. } => {
+                self.endpoints_at(address).first().is_some_and(|endpoint| !endpoint.is_of(*variant))
+            }
+            Selection::Exactly(_) => false,
+        }
     }
 
     /// Like [`for_selection`](Self::for_selection), but falls back to the whole variant if the selected instances accept no

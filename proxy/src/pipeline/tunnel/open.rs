@@ -178,9 +178,10 @@ fn until(
     pick: &Pick,
 ) -> Until {
     // A call to a pod's address is attributed to any of its services.
-    let is_meant = service.headless.is_some() || !matches!(extent, Extent::Instance(_));
+    let is_balanced = !matches!(extent, Extent::Instance(_));
+    let is_meant = is_balanced || service.headless.is_some();
     let cut = match pick.key() {
-        UpstreamKey::Local(address) if is_meant => plane.departure(&service.name, address.ip()),
+        UpstreamKey::Local(address) if is_meant => plane.departure(&service.name, address.ip(), is_balanced),
         _ => None,
     };
     Until { idle: service.traffic_policy(port.port).tcp.idle_timeout, cut }
