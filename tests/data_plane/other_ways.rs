@@ -216,3 +216,17 @@ async fn a_request_follows_a_gateway_to_the_address_that_is_found_meanwhile() {
     let (response, ()) = tokio::join!(request(east.address, "POST", "/", "", "once"), announce);
     assert_eq!(status(&response), "200", "{response}");
 }
+
+#[tokio::test(start_paused = true)]
+async fn a_write_that_was_given_up_on_its_way_does_not_begin_later() {
+    pace_clock();
+    let regions = Regions::with(TrafficPolicy::default()).await;
+    let post = || request(regions.east.address, "POST", "/", "", "");
+    assert_eq!(status(&post().await), "200");
+    regions.freeze.send_replace(true);
+    timeout(Duration::from_millis(100), post()).await.expect_err("it is held back");
+    sleep(Duration::from_millis(50)).await;
+    regions.freeze.send_replace(false);
+    sleep(Duration::from_secs(1)).await;
+    assert_eq!((*regions.near.borrow(), *regions.far.borrow()), (1, 0));
+}

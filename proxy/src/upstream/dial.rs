@@ -43,12 +43,12 @@ use super::suspicion::{Doubt, Path};
 use crate::http::h2::client::{Connection, Sender, Server};
 use crate::http::h2::flow::{Flow, LastLong};
 use crate::http::h2::signals::Signals;
-use crate::http::server::{SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
+use crate::http::server::{SESSION_SILENCE_MAX, SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
 use crate::metrics::{Metrics, Reason};
 use crate::net::handshake::HANDSHAKE_WITHIN;
 use crate::net::movable::Movable;
 use crate::net::send_queue::Refilled;
-use crate::net::socket::{Stream, connect_balanced, connect_with, cut_when_revoked};
+use crate::net::socket::{Stream, connect_balanced, connect_with, cut_when_revoked, set_user_timeout};
 use crate::upstream::session::DESTINATIONS_MAX;
 
 /// The longest server name (RFC 1035 §2.3.4).
@@ -385,6 +385,8 @@ type Tls = TlsStream<Movable<Refilled>>;
 
 /// Completes a handshake in which the peer takes one of the protocols of `config`.
 async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::Result<Tls> {
+    // The kernel must not deliver requests after their session has failed.
+    set_user_timeout(&tcp, SESSION_SILENCE_MAX);
     let name = ServerName::try_from(sni.to_owned()).map_err(io::Error::other)?;
     let mut tls = TlsConnector::from(config).connect(name, Movable::new(Refilled::new(tcp))).await?;
     tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));

@@ -18,7 +18,7 @@ use crate::http::interim::Hold;
 use crate::http::unsent::{Progress, Rest, send_on};
 use crate::http::upgrade::Switch;
 use crate::http::{Body, Interims};
-use crate::net::socket::Stream;
+use crate::net::socket::{Stream, reset_on_close};
 
 /// Why no response came. The application may have seen the request.
 #[derive(Debug, thiserror::Error)]
@@ -45,13 +45,24 @@ pub struct Connection {
     channel: SharedChannel,
     /// Whether another request may follow, once the present exchange is over.
     persists: bool,
+    /// Whether a request with an unsafe method waits for its response.
+    has_open_write: bool,
+}
+
+impl Drop for Connection {
+    /// After an orderly close, the kernel would go on sending a write whose client was told that it has failed.
+    fn drop(&mut self) {
+        if self.has_open_write {
+            reset_on_close(self.channel.lock().socket());
+        }
+    }
 }
 
 impl Connection {
     /// Creates a connection on a stream that carries nothing else.
     #[must_use]
     pub fn new(stream: Stream) -> Self {
-        Self { channel: SharedChannel::new(stream, b""), persists: true }
+        Self { channel: SharedChannel::new(stream, b""), persists: true, has_open_write: false }
     }
 
     /// Whether the last exchange is over and another may follow.
@@ -92,8 +103,10 @@ impl Connection {
             write_fields(&parts.headers, &parts.extensions, channel.output());
         }
         let mut sending = Some(Sending::new(body, coding));
+        self.has_open_write = !method.is_safe();
         let ResponseHead { response, mut framing, persists } =
             self.response(&method, &mut sending, &mut hold, interims).await?;
+        self.has_open_write = false;
         // A body that is still held back is never sent, and the application would mistake the next request for it.
         self.persists &= persists && !hold.is_on();
         let answering = sending.filter(|_| !hold.is_on()).map(|sending| {

@@ -195,16 +195,17 @@ impl Exchange {
     /// Sends the response when it is ready, unless the client resets the stream.
     async fn answer(mut self, mut answering: Answering, open: Open) {
         let answered = poll_fn(|cx| {
+            // A request that was held up may arrive together with its reset. Its client was told that it has failed.
+            if self.respond.poll_reset(cx).is_ready() {
+                return Poll::Ready(None);
+            }
             let answer = answering.as_mut().poll(cx);
             for interim in self.interims.take() {
                 if let Err(error) = self.respond.send_informational(interim) {
                     tracing::debug!(%error, "an interim response was not sent");
                 }
             }
-            match answer {
-                Poll::Ready(response) => Poll::Ready(Some(response)),
-                Poll::Pending => self.respond.poll_reset(cx).map(|_| None),
-            }
+            answer.map(Some)
         });
         let Some(response) = answered.await else { return };
         drop(answering);
