@@ -4,7 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::view::{Coverage, Extent, Service};

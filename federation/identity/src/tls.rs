@@ -11,6 +11,7 @@
 //! pooled and long-lived, so little is lost.
 
 mod credentials;
+pub mod dial;
 mod export;
 mod former;
 mod guarded;
@@ -19,7 +20,6 @@ mod istio;
 mod peer;
 mod pinned;
 mod public;
-pub mod race;
 mod self_signed;
 #[cfg(test)]
 mod tests;

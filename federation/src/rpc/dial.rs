@@ -19,14 +19,14 @@ use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
 use isthmus_identity::tls::Guarded;
-use isthmus_identity::tls::race::{OPEN_WITHIN, Progress, RELAYED_PATIENCE_MIN, race};
+use isthmus_identity::tls::dial::{Progress, dial};
 use isthmus_identity::{Expected, LiveIdentity, VerifyError};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::value::round_trip::RoundTrip;
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout};
+use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -334,20 +334,23 @@ impl Opener {
     }
 
     async fn open_by(&self, route: Option<&Route>, server: &ServerName<'static>) -> io::Result<impl Wire + use<>> {
-        let route = || route.cloned().unwrap_or_else(|| (self.usual)());
-        let connect = |segments| async move {
-            let (route, began) = (route(), Instant::now());
-            let wire = route.open(segments).await?;
+        let present = || route.cloned().unwrap_or_else(|| (self.usual)());
+        let route = &present();
+        let resolved = route.resolve().await?;
+        let ways = || match &resolved {
+            Some(addresses) => addresses.iter().map(|address| route.way((*address).into())).collect(),
+            None => vec![route.way(present().host)],
+        };
+        let connect = |host, segments| async move {
+            let began = Instant::now();
+            let wire = route.open(host, segments).await?;
             if !route.is_relayed {
                 self.path.record(began.elapsed());
             }
             Ok(wire)
         };
         let handshake = |wire| TlsConnector::from(self.tls.clone()).connect(server.clone(), wire);
-        let (first, progress) = (route(), Progress::default());
-        let patience_min = if first.is_relayed { RELAYED_PATIENCE_MIN } else { Duration::ZERO };
-        let opened = timeout(OPEN_WITHIN, race(&first.host, connect, handshake, patience_min, &progress)).await;
-        opened.map_err(|_| io::Error::new(io::ErrorKind::TimedOut, progress.describe_timeout()))?
+        Ok(dial(ways, connect, handshake, &Progress::new()).await?.0)
     }
 }
 

@@ -1,26 +1,34 @@
 //! The byte streams below the channels between gateways, and the ways to open them.
 
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
+use std::time::Duration;
 
-pub use isthmus_identity::tls::race::Segments;
+pub use isthmus_identity::tls::dial::Segments;
+use isthmus_identity::tls::dial::{OPEN_WITHIN, RELAYED_PATIENCE_MIN, Way};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::NO_ADDRESS;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 /// The byte stream below TLS.
 pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
-/// A connection that is being opened.
-type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Wire>>> + Send>>;
+type Pending<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
+type Open = dyn Fn(HostPort, Segments) -> Pending<Box<dyn Wire>> + Send + Sync;
+type Resolve = dyn Fn(HostPort) -> Pending<Vec<SocketAddr>> + Send + Sync;
 
-/// A connector: TCP, a tunnel, or a simulation's replacement for them. Cheap to clone.
+/// A connector: TCP, a tunnel, or a simulation's replacement for them. Each call opens one socket. Cheap to clone.
 #[derive(Clone)]
-pub struct Connect(Arc<dyn Fn(HostPort, Segments) -> Connecting + Send + Sync>);
+pub struct Connect {
+    open: Arc<Open>,
+    resolve: Option<Arc<Resolve>>,
+}
 
 impl Connect {
     /// Connects by one plain TCP connection, with `TCP_NODELAY` and full segments.
@@ -39,10 +47,20 @@ impl Connect {
         W: Wire + 'static,
         F: Future<Output = io::Result<W>> + Send + 'static,
     {
-        Self(Arc::new(move |host, segments| {
+        let open: Arc<Open> = Arc::new(move |host, segments| {
             let opening = open(host, segments);
             Box::pin(async move { Ok(Box::new(opening.await?) as Box<dyn Wire>) })
-        }))
+        });
+        Self { open, resolve: None }
+    }
+
+    /// Has the dialer try all addresses that `resolve` returns for a name, and take each for a load balancer's.
+    #[must_use]
+    pub fn resolving<F>(self, resolve: impl Fn(HostPort) -> F + Send + Sync + 'static) -> Self
+    where
+        F: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
+    {
+        Self { resolve: Some(Arc::new(move |host| Box::pin(resolve(host)))), ..self }
     }
 }
 
@@ -75,10 +93,21 @@ impl Route {
         Self { is_quiet, ..self }
     }
 
-    pub(super) async fn open(&self, segments: Segments) -> io::Result<Box<dyn Wire>> {
-        if self.host.address() == Some(NO_ADDRESS) {
-            return Err(io::Error::new(io::ErrorKind::HostUnreachable, "it advertises no address"));
+    /// Returns the addresses of the route's name. `None` if it has an address, or its connector takes names.
+    pub(super) async fn resolve(&self) -> io::Result<Option<Vec<SocketAddr>>> {
+        match (self.host.address(), &self.connect.resolve) {
+            (Some(NO_ADDRESS), _) => Err(io::Error::new(io::ErrorKind::HostUnreachable, "it advertises no address")),
+            (None, Some(resolve)) => timeout(OPEN_WITHIN, resolve(self.host.clone())).await?.map(Some),
+            _ => Ok(None),
         }
-        (self.connect.0)(self.host.clone(), segments).await
+    }
+
+    pub(super) fn way(&self, host: HostPort) -> Way<HostPort> {
+        let patience_min = if self.is_relayed { RELAYED_PATIENCE_MIN } else { Duration::ZERO };
+        Way { patience_min, ..Way::new(host, self.connect.resolve.is_some()) }
+    }
+
+    pub(super) fn open(&self, host: HostPort, segments: Segments) -> Pending<Box<dyn Wire>> {
+        (self.connect.open)(host, segments)
     }
 }

@@ -10,7 +10,7 @@ use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::route::Segments;
 use isthmus_identity::LiveIdentity;
-use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::decision::paths::Hop;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::traffic::Keepalive;

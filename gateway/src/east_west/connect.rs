@@ -4,14 +4,14 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use futures_util::future::select_ok;
 use isthmus_config::{GatewayConfig, is_loopback};
 use isthmus_federation::route::{Connect, Route, Segments};
+use isthmus_identity::tls::dial::{Way, dial_tcp};
 use isthmus_model::decision::paths::Hop;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::admission::is_dialable;
 use isthmus_model::rules::external::is_metadata_service;
-use isthmus_proxy::net::socket::{connect_balanced, connect_with};
+use isthmus_proxy::net::socket::connect_with;
 use tokio::net::{TcpStream, lookup_host};
 use tokio::sync::Semaphore;
 
@@ -54,7 +54,9 @@ impl Connector {
     /// Connects as data planes do: any gateway's address may be a load balancer's.
     pub(crate) async fn open(&self, hop: &Hop, segments: Segments) -> io::Result<TcpStream> {
         match (hop, &self.proxy) {
-            (Hop::Direct(address), _) => connect_balanced(*address, segments).await,
+            (Hop::Direct(address), _) => {
+                dial_tcp(vec![Way::new(*address, true)], |to| connect_with(to, segments)).await
+            }
             (Hop::Proxy(host), Some(proxy)) => proxy.tunnel(host, segments).await,
             (Hop::Proxy(_), None) => Err(io::Error::other("there is no proxy")),
         }
@@ -63,10 +65,7 @@ impl Connector {
     /// Connects without a proxy, to the first address of a name that accepts.
     pub(crate) fn direct(&self) -> Connect {
         let allows_loopback = self.allows_loopback;
-        Connect::from_fn(move |host, segments| async move {
-            let addresses = resolve(&host, allows_loopback).await?;
-            Ok(select_ok(addresses.into_iter().map(|address| Box::pin(connect_balanced(address, segments)))).await?.0)
-        })
+        by_address().resolving(move |host| async move { resolve(&host, allows_loopback).await })
     }
 
     fn by_proxy(&self) -> Connect {
@@ -97,12 +96,16 @@ impl Connector {
     /// The route of a probe. It opens one connection at a time, because most probes go to addresses that never answer.
     pub(crate) fn for_probe(&self, hop: &Hop) -> Route {
         match *hop {
-            Hop::Direct(address) => {
-                Route::new(Connect::from_fn(move |_, segments| connect_with(address, segments)), address)
-            }
+            Hop::Direct(address) => Route::new(by_address(), address),
             Hop::Proxy(ref host) => Route::new(self.by_proxy(), host.clone()),
         }
     }
+}
+
+fn by_address() -> Connect {
+    Connect::from_fn(|host, segments| async move {
+        connect_with(host.address().ok_or(io::ErrorKind::AddrNotAvailable)?, segments).await
+    })
 }
 
 /// Returns the addresses of a host, at least one. Those of a name are checked as the registry checks addresses, because its

@@ -4,11 +4,11 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use data_encoding::BASE64;
-use futures_util::future::select_ok;
 use http::uri::Scheme;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
 use isthmus_config::EastWest;
 use isthmus_federation::route::Segments;
+use isthmus_identity::tls::dial::{Way, dial_tcp};
 use isthmus_model::name::host::HostPort;
 use isthmus_proxy::net::socket::connect_with;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -104,11 +104,8 @@ async fn connect(proxy: &Intercept, segments: Segments) -> io::Result<TcpStream>
         return Err(io::Error::other("only a proxy with http:// works"));
     }
     let address = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
-    let attempts: Vec<_> = lookup_host(address).await?.map(|one| Box::pin(connect_with(one, segments))).collect();
-    if attempts.is_empty() {
-        return Err(io::Error::other("its name has no address"));
-    }
-    Ok(select_ok(attempts).await?.0)
+    let ways = lookup_host(address).await?.map(|one| Way::new(one, false)).collect();
+    dial_tcp(ways, |one| connect_with(one, segments)).await
 }
 
 /// Returns the value of `Proxy-Authorization`. The file is read for each tunnel, so that it can change.

@@ -11,7 +11,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isthmus_federation::route::Segments;
-use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::decision::paths::{Path, SidecarPath};
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::ClusterName;

@@ -9,7 +9,7 @@ use isthmus_api::LinkTest;
 use isthmus_federation::caller;
 use isthmus_federation::dial::Dialer;
 use isthmus_federation::raft::types::PeerAddress;
-use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_wire::peer::link_client::LinkClient;
 use isthmus_wire::peer::{Filler, Throughput, link_server};

@@ -10,16 +10,15 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use futures_util::future::select_all;
 use isthmus_identity::Peer;
 use isthmus_identity::tls::Guarded;
-use isthmus_identity::tls::race::{SMALL_SEGMENT, Segments};
+use isthmus_identity::tls::dial::{SMALL_SEGMENT, Segments};
 use isthmus_model::rules::traffic::Keepalive;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::{TcpSocket, TcpStream};
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
 
 /// Connects within `within`, without Nagle's delay.
@@ -57,43 +56,6 @@ pub async fn connect_with(address: SocketAddr, segments: Segments) -> io::Result
         SockRef::from(&socket).set_tcp_mss(SMALL_SEGMENT)?;
     }
     socket.connect(address).await
-}
-
-/// The time after which [`connect_balanced`] tries further connections, as in RFC 8305 §5.
-const FURTHER_AFTER: Duration = Duration::from_millis(250);
-/// The connections that it begins in each round. If one of two machines is dead, all ten fail once in a thousand times.
-const ROUNDS: [usize; 3] = [1, 3, 6];
-
-/// Connects to an address that may be a load balancer's, without a timeout and without Nagle's delay. Until its health
-/// checks notice, a load balancer sends connections to a machine without power too, and repeated SYNs go the same way.
-///
-/// # Errors
-/// The system's error.
-pub async fn connect_balanced(address: SocketAddr, segments: Segments) -> io::Result<TcpStream> {
-    race(|| connect_with(address, segments)).await
-}
-
-async fn race<T, F: Future<Output = io::Result<T>>>(attempt: impl Fn() -> F) -> io::Result<T> {
-    let delays = (0..).zip(ROUNDS).flat_map(|(round, count)| std::iter::repeat_n(FURTHER_AFTER * round, count));
-    let delayed = |delay: Duration| {
-        let attempt = attempt();
-        Box::pin(async move {
-            if !delay.is_zero() {
-                sleep(delay).await;
-            }
-            attempt.await
-        })
-    };
-    let mut attempts: Vec<_> = delays.map(delayed).collect();
-    loop {
-        match select_all(attempts).await {
-            // A router reports the dead machine. Another attempt may reach one that lives.
-            (Err(error), _, others) if error.kind() == io::ErrorKind::HostUnreachable && !others.is_empty() => {
-                attempts = others
-            }
-            (result, ..) => return result,
-        }
-    }
 }
 
 /// The loopback address of a family.
@@ -338,16 +300,5 @@ mod tests {
         let stream: Stream =
             Box::new(TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected"));
         assert!(stream.is_write_vectored());
-    }
-
-    #[tokio::test(start_paused = true)]
-    async fn further_connections_get_past_a_machine_without_power() {
-        for (lost, rounds) in [(0, 0), (3, 1), (9, 2)] {
-            let (begun, start) = (std::cell::Cell::new(0), tokio::time::Instant::now());
-            let attempt =
-                || async { if begun.replace(begun.get() + 1) < lost { std::future::pending().await } else { Ok(()) } };
-            race(attempt).await.expect("connected");
-            assert_eq!((begun.get(), start.elapsed()), (lost + 1, FURTHER_AFTER * rounds));
-        }
     }
 }

@@ -4,7 +4,6 @@
 //! used from then on, a round trip before the server's SETTINGS. Requests whose body could not be resent after a
 //! refusal wait for the SETTINGS, see [`Lease::wait_for_settings`](super::session::Lease::wait_for_settings).
 
-mod fallback;
 mod first_word;
 mod moves;
 
@@ -14,13 +13,13 @@ use std::io;
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-pub(super) use fallback::Fallbacks;
 use first_word::FirstWord;
 pub(super) use first_word::Word;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::race::{OPEN_WITHIN, Progress, RELAYED_PATIENCE_MIN, race};
+use isthmus_identity::tls::dial::{NotOpened, OPEN_WITHIN, Progress, RELAYED_PATIENCE_MIN, Way, dial};
 use isthmus_identity::{Peer, VerifyError};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::health::Reach;
@@ -48,7 +47,7 @@ use crate::metrics::{Metrics, Reason};
 use crate::net::handshake::HANDSHAKE_WITHIN;
 use crate::net::movable::Movable;
 use crate::net::send_queue::Refilled;
-use crate::net::socket::{Stream, connect_balanced, connect_with, cut_when_revoked, set_user_timeout};
+use crate::net::socket::{Stream, connect_with, cut_when_revoked, set_user_timeout};
 use crate::upstream::session::DESTINATIONS_MAX;
 
 /// The longest server name (RFC 1035 §2.3.4).
@@ -56,6 +55,9 @@ const SERVER_NAME_LEN_MAX: usize = 253;
 /// How long to wait for the view to authorize a new instance of another cluster, and the round trips that are added.
 /// That takes a write to the registry.
 const NEWS_WITHIN: (Duration, u32) = (Duration::from_millis(500), 4);
+
+/// The time for a connect before the fallbacks begin: longer than nearly every round trip.
+const FALLBACK_AFTER: Duration = Duration::from_millis(500);
 
 /// Why a session could not be opened.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -124,7 +126,8 @@ pub(super) struct Dial {
     site: Arc<Site>,
     path: Arc<Path>,
     last_long: Arc<LastLong>,
-    fallbacks: Arc<Fallbacks>,
+    /// Whether the last session needed a fallback. The next one then tries them at once.
+    needs_fallback: Arc<AtomicBool>,
     progress: Progress,
 }
 
@@ -155,7 +158,7 @@ impl Dial {
         site: Arc<Site>,
         path: Arc<Path>,
         last_long: Arc<LastLong>,
-        fallbacks: Arc<Fallbacks>,
+        needs_fallback: Arc<AtomicBool>,
     ) -> Self {
         let (cluster, address, selection) = match key {
             UpstreamKey::Local(address) => (&site.cluster, *address, None),
@@ -176,7 +179,7 @@ impl Dial {
             site,
             path,
             last_long,
-            fallbacks,
+            needs_fallback,
             progress: Progress::default(),
         }
     }
@@ -189,12 +192,12 @@ impl Dial {
         metrics: &Metrics,
         mut on_doubt: impl FnMut(Option<Doubt>),
     ) -> Result<Opened, DialError> {
-        let mut opened = self.open_in_time(identity, &view, &mut on_doubt).await;
+        let mut opened = self.open_watched(identity, &view, &mut on_doubt).await;
         if let Err(DialError::Tls(_, error)) = &opened
             && let Some(VerifyError::Unexpected(stranger)) = VerifyError::find_in(error.as_ref())
             && self.is_introduced(stranger, view.clone()).await
         {
-            opened = self.open_in_time(identity, &view, &mut on_doubt).await;
+            opened = self.open_watched(identity, &view, &mut on_doubt).await;
         }
         if let Err(error) = &opened {
             metrics.handshake_failed(error.reason());
@@ -221,7 +224,7 @@ impl Dial {
                 }
             }
         };
-        let within = NEWS_WITHIN.0 + self.progress.connected_in().unwrap_or_default() * NEWS_WITHIN.1;
+        let within = NEWS_WITHIN.0 + self.progress.get().copied().unwrap_or_default() * NEWS_WITHIN.1;
         match timeout(within, introduced).await {
             Ok(Some(known)) => {
                 *backend = Arc::new(known);
@@ -231,22 +234,18 @@ impl Dial {
         }
     }
 
-    async fn open_in_time(
+    async fn open_watched(
         &self,
         identity: &LiveIdentity,
         view: &watch::Receiver<Arc<View>>,
         on_doubt: &mut impl FnMut(Option<Doubt>),
     ) -> Result<Opened, DialError> {
         let began = Instant::now();
-        let opened = tokio::select! {
+        tokio::select! {
             biased;
-            opened = timeout(OPEN_WITHIN, Box::pin(self.open(identity, view))) => opened,
+            opened = Box::pin(self.open(identity, view)) => opened,
             never = self.report_doubt(began, on_doubt) => match never {},
-        };
-        opened.unwrap_or_else(|_| match self.path.has_answered_since(began) && self.progress.connected_in().is_some() {
-            true => Err(DialError::SilentInstance(self.address)),
-            false => Err(DialError::Silent(self.address, self.progress.describe_timeout())),
-        })
+        }
     }
 
     /// Reports when the connect or the handshake is overdue, or at once if the address is silent already.
@@ -259,7 +258,7 @@ impl Dial {
             on_doubt(inherited);
             return pending().await;
         }
-        let mut connected = pin!(self.progress.wait_for_connect());
+        let mut connected = pin!(async { *self.progress.wait().await });
         let took = tokio::select! {
             biased;
             took = &mut connected => took,
@@ -274,67 +273,79 @@ impl Dial {
                 took
             }
         };
-        patience = took + RoundTrip::of(took).patience().max(self.handshake_patience_min(None));
+        patience = took + RoundTrip::of(took).patience().max(self.handshake_patience_min());
         sleep_until(began + patience).await;
         self.path.record_silence(began);
         on_doubt(Some(Doubt::new(began, patience)));
         pending().await
     }
 
-    fn handshake_patience_min(&self, fallback: Option<SocketAddr>) -> Duration {
-        let is_relayed = fallback.is_some() || self.destination.gateway().is_some_and(|gateway| gateway.is_indirect);
-        if is_relayed { RELAYED_PATIENCE_MIN } else { self.path.patience_min }
+    fn is_indirect(&self) -> bool {
+        self.destination.gateway().is_some_and(|gateway| gateway.is_indirect)
     }
 
-    /// Opens TLS at the destination's address, or at a `fallback`. Also returns the duration of the handshake.
+    fn handshake_patience_min(&self) -> Duration {
+        if self.is_indirect() { RELAYED_PATIENCE_MIN } else { self.path.patience_min }
+    }
+
+    /// Returns the destination's address and, until that accepts a connection, the gateways that would pass the session on. A
+    /// firewall may let only gateways out of the cluster, which no gateway can observe, and a relay may be gone before the
+    /// view says so. The session keeps its destination, so balancing sees no difference.
+    fn ways(&self, view: &View) -> Vec<Way<SocketAddr>> {
+        let way = |address| Way::new(address, self.destination.is_behind_load_balancer());
+        let mut ways = vec![Way { patience_min: self.handshake_patience_min(), ..way(self.address) }];
+        // A relay accepts the connection before it knows whether it can pass it on.
+        if let (Upstream::Remote { backend, .. }, Some(gateway)) = (&self.destination, self.destination.gateway())
+            && (self.is_indirect() || !self.progress.initialized())
+        {
+            // A gateway that has just started finds its paths only after its sidecars have attached.
+            let is_new =
+                |address: &&SocketAddr| backend.cluster.up_at(**address).all(|known| known.name != gateway.name);
+            let present = view.clusters.get(&backend.cluster.name).into_iter().flat_map(|now| now.gateways.values());
+            // A gateway that the own one does not hear would not answer there either.
+            let up = present.filter(|now| now.name == gateway.name && now.reach == Reach::Up);
+            let others = up.flat_map(|now| Some(&now.east_west).filter(is_new).into_iter().chain(&now.fallbacks));
+            let detour_after = Some(match self.progress.get() {
+                Some(took) => *took + RoundTrip::of(*took).patience().max(RELAYED_PATIENCE_MIN),
+                None if self.needs_fallback.load(Ordering::Relaxed) => Duration::ZERO,
+                None => FALLBACK_AFTER,
+            });
+            let detour =
+                |address: &SocketAddr| Way { patience_min: RELAYED_PATIENCE_MIN, detour_after, ..way(*address) };
+            ways.extend(others.filter(|other| **other != self.address).map(detour));
+        }
+        ways
+    }
+
+    /// Returns TLS with the duration of its handshake, and the fallback that it passes.
     async fn open_tls(
         &self,
         identity: &LiveIdentity,
-        fallback: Option<SocketAddr>,
-    ) -> Result<(Tls, RoundTrip), DialError> {
-        let (address, unwatched) = (fallback.unwrap_or(self.address), Progress::default());
-        let connect = |segments| async move {
-            let connected = match self.destination.is_behind_load_balancer() {
-                true => connect_balanced(address, segments).await,
-                false => connect_with(address, segments).await,
-            };
-            connected
-                .inspect(|_| self.path.record_accepted())
-                .map_err(|error| DialError::Connect(address, Arc::new(error)))
-        };
-        let handshake = |tcp| async move {
-            let began = Instant::now();
-            let failed = |error| DialError::Tls(address, Arc::new(error));
-            let mut tls = self.handshake(identity, tcp).await.map_err(failed)?;
-            let took = began.elapsed();
-            // In TLS 1.3 the client finishes first. The server may have given up, and requests would count as delivered.
-            if took > HANDSHAKE_WITHIN / 2 && tls.fill_buf().await.map_err(failed)?.is_empty() {
-                return Err(failed(io::ErrorKind::UnexpectedEof.into()));
+        view: &watch::Receiver<Arc<View>>,
+    ) -> Result<((Tls, RoundTrip), Option<SocketAddr>), DialError> {
+        let (began, address) = (Instant::now(), self.address);
+        let ways = || self.ways(&view.borrow().clone());
+        let connect =
+            |to, segments| async move { connect_with(to, segments).await.inspect(|_| self.path.record_accepted()) };
+        let opened = dial(ways, connect, |tcp| self.handshake(identity, tcp), &self.progress).await;
+        let (opened, used) = opened.map_err(|error| match error {
+            NotOpened::Connect(error) => DialError::Connect(address, Arc::new(error)),
+            NotOpened::Handshake(error) => DialError::Tls(address, Arc::new(error)),
+            NotOpened::TimedOut(_) if self.path.has_answered_since(began) && self.progress.initialized() => {
+                DialError::SilentInstance(address)
             }
-            Ok((tls, RoundTrip::of(took)))
-        };
-        let progress = if fallback.is_some() { &unwatched } else { &self.progress };
-        race(&address, connect, handshake, self.handshake_patience_min(fallback), progress).await
+            NotOpened::TimedOut(text) => DialError::Silent(address, text),
+        })?;
+        if self.destination.gateway().is_some_and(|gateway| !gateway.fallbacks.is_empty()) {
+            self.needs_fallback.store(used != address, Ordering::Relaxed);
+        }
+        Ok((opened, (used != address).then_some(used)))
     }
 
     async fn open(&self, identity: &LiveIdentity, view: &watch::Receiver<Arc<View>>) -> Result<Opened, DialError> {
         let (renewals, address) = (identity.renewals(), self.address);
-        // A gateway that the own one does not hear would not answer there either.
-        let gateway = self.destination.gateway().filter(|gateway| gateway.reach == Reach::Up);
-        let open_at = |fallback| Box::pin(self.open_tls(identity, fallback));
-        let moved = async {
-            let (Upstream::Remote { backend, .. }, Some(gateway)) = (&self.destination, self.destination.gateway())
-            else {
-                return pending().await;
-            };
-            fallback::follow((&backend.cluster, gateway), view.clone(), &self.progress, &open_at).await
-        };
-        let ((mut tls, round_trip), fallback) = tokio::select! {
-            biased;
-            opened = self.fallbacks.open(gateway, &self.progress, &open_at) => opened?,
-            opened = moved => opened,
-        };
-        self.progress.connected_in().into_iter().for_each(|took| self.path.record_connect(took));
+        let ((mut tls, round_trip), fallback) = self.open_tls(identity, view).await?;
+        self.progress.get().copied().into_iter().for_each(|took| self.path.record_connect(took));
         let peer = identity.peer(tls.get_ref().1).map(Arc::new);
         let peer = peer.filter(|peer| may_answer(&self.destination, &self.site, peer.id()));
         let peer = peer.ok_or(DialError::Identity(address))?;
@@ -373,10 +384,16 @@ impl Dial {
         })
     }
 
-    async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<Tls> {
-        let (destination, site) = (self.destination.clone(), self.site.clone());
+    async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<(Tls, RoundTrip)> {
+        let (destination, site, began) = (self.destination.clone(), self.site.clone(), Instant::now());
         let expected = Arc::new(move |id: &SpiffeId| may_answer(&destination, &site, id));
-        handshake(identity.client_config(expected, &[b"h2"]), &self.sni, tcp).await
+        let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni, tcp).await?;
+        let took = began.elapsed();
+        // In TLS 1.3 the client finishes first. The server may have given up, and requests would count as delivered.
+        if took > HANDSHAKE_WITHIN / 2 && tls.fill_buf().await?.is_empty() {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+        Ok((tls, RoundTrip::of(took)))
     }
 }
 

@@ -10,12 +10,13 @@ mod slots;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::selection::Selection;
@@ -27,7 +28,7 @@ use slots::{Choice, Slots};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::dial::{self, Dial, DialError, Fallbacks};
+use super::dial::{self, Dial, DialError};
 use super::suspicion::{Doubt, Suspicion};
 use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
@@ -89,7 +90,7 @@ struct PoolState {
     slots: Mutex<Slots>,
     /// Sidecars of other clusters that have refused a session.
     refusals: Mutex<VecDeque<Key>>,
-    fallbacks: Arc<Fallbacks>,
+    needs_fallback: Arc<AtomicBool>,
 }
 
 /// A session that is in no pool, because it carries the requests of one client's connection only.
@@ -122,8 +123,8 @@ impl Pool {
     /// An empty pool for the destinations in `view`.
     #[must_use]
     pub fn new(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>) -> Self {
-        let (slots, refusals, fallbacks) = Default::default();
-        Self(Arc::new(PoolState { view, identity, metrics, slots, refusals, fallbacks }))
+        let (slots, refusals, needs_fallback) = Default::default();
+        Self(Arc::new(PoolState { view, identity, metrics, slots, refusals, needs_fallback }))
     }
 
     /// Reserves a stream on a session to `callee`, which has a sidecar or is remote. Dials if necessary, and reports to
@@ -394,7 +395,7 @@ impl PoolState {
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let (path, last_long) = (slots.path(key), slots.last_long(service));
         let key = unnamed.as_ref().unwrap_or(key);
-        Dial::new(destination.clone(), key, service, site.clone(), path, last_long, self.fallbacks.clone())
+        Dial::new(destination.clone(), key, service, site.clone(), path, last_long, self.needs_fallback.clone())
     }
 
     /// Whether requests should avoid a session: its gateway, the `fallback` that it passes, or the sidecar is gone.

@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use isthmus_identity::random_digest;
-use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::node::NodeId;
 use isthmus_proxy::http::server::SESSION_SILENCE_MAX;

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::race::{Progress, RELAYED_PATIENCE_MIN, race};
+use isthmus_identity::tls::dial::{Progress, RELAYED_PATIENCE_MIN, Way, dial};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
@@ -17,12 +17,11 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::fallback::first_success;
 use super::handshake;
 use crate::http::h2::signals::{MOVE_ALPN, OFFER_LASTS, Offer, Signal, Signals};
 use crate::net::movable::Switch;
 use crate::net::send_queue::Refilled;
-use crate::net::socket::connect_balanced;
+use crate::net::socket::connect_with;
 
 /// How often a session looks whether its way is still in the view. Only the view tells of a gateway of the own cluster that stops.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
@@ -110,16 +109,10 @@ impl Moves {
         let label = Selection::Exactly(sidecar).label().ok_or(io::ErrorKind::InvalidData)?;
         let (sni, peer) = (self.peer.trust_domain.instance_sni(&label, &self.service), self.peer.clone());
         let config = self.identity.client_config(Arc::new(move |id: &SpiffeId| *id == peer), &[MOVE_ALPN]);
-        let open_at = async |way: Option<SocketAddr>| {
-            let way = way.ok_or(io::ErrorKind::AddrNotAvailable)?;
-            let (connect, handshake) =
-                (|segments| connect_balanced(way, segments), |tcp| handshake(config.clone(), &sni, tcp));
-            race(&way, connect, handshake, RELAYED_PATIENCE_MIN, &Progress::default()).await
-        };
-        let opened = first_success(Duration::ZERO, &self.ways(secret[0].into()), &open_at).await;
-        let Some((mut tls, Some(way))) = opened else {
-            return Err(io::Error::other("no other gateway leads to the sidecar"));
-        };
+        let way = |address| Way { patience_min: RELAYED_PATIENCE_MIN, ..Way::new(address, true) };
+        let ways = || self.ways(secret[0].into()).into_iter().map(way).collect();
+        let (mut tls, way) =
+            dial(ways, connect_with, |tcp| handshake(config.clone(), &sni, tcp), &Progress::new()).await?;
         tls.write_all(&secret).await?;
         tls.flush().await?;
         tls.read_u8().await?;

@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use isthmus_identity::tls::race::OPEN_WITHIN;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::value::round_trip::RoundTrip;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};

@@ -1,0 +1,373 @@
+//! The one dialer of sessions, gateways' channels and joins. It staggers attempts over all ways to a peer, as RFC 8305
+//! does: an attempt that is overdue goes on, and another begins beside it.
+//!
+//! | state of a way | its next attempt begins |
+//! | --- | --- |
+//! | untried | 250 ms after the way before it, or when that has failed |
+//! | no connection | after 2 s; at a load balancer after 250 ms, and then every 100 ms |
+//! | connected, no handshake | when the handshake is overdue, with small segments |
+//! | failed | never |
+//!
+//! Until its health checks notice, a load balancer sends connections to a machine without power too, and repeated SYNs go
+//! the same way. A handshake has a connection's first full-size packets, and some tunnels drop those without telling the
+//! sender (RFC 2923 §2.1).
+
+use std::fmt::Display;
+use std::future::poll_fn;
+use std::io;
+use std::pin::Pin;
+use std::sync::{Mutex, PoisonError};
+use std::task::{Context, Poll};
+use std::time::Duration;
+
+use isthmus_model::value::round_trip::RoundTrip;
+use tokio::sync::SetOnce;
+use tokio::time::{Instant, timeout_at};
+
+/// The most sockets that one dial opens. The last is kept for a way that becomes known late.
+pub const SOCKETS_MAX: usize = 10;
+/// How many of them may follow each other quickly at a load balancer. If one of two machines is dead, all of these fail
+/// once in 128 times.
+const QUICK_SOCKETS_MAX: usize = 7;
+/// The quick attempts of a way, also if other ways have used those up.
+const QUICK_PER_WAY_MIN: usize = 3;
+/// The usual and the least time between two attempts (RFC 8305 §5).
+const NEXT_AFTER: Duration = Duration::from_millis(250);
+const NEXT_AFTER_MIN: Duration = Duration::from_millis(100);
+/// The time after which opening a connection has failed: enough for three lost SYNs, and less than the 10 s after which
+/// many clients give up without learning why.
+pub const OPEN_WITHIN: Duration = Duration::from_secs(8);
+/// The least patience for a handshake that a gateway passes on. The connect to that gateway does not measure the path.
+pub const RELAYED_PATIENCE_MIN: Duration = Duration::from_secs(1);
+/// The payload of a small segment, in bytes. With all headers it fits the least MTU of IPv6, 1,280 (RFC 8200 §5).
+pub const SMALL_SEGMENT: u32 = 1_200;
+/// The time after which a TCP connect is overdue: its SYN has been repeated once (RFC 6298 §2.1). Further attempts begin
+/// at this interval, unless the path is slower.
+const CONNECT_OVERDUE: Duration = Duration::from_secs(2);
+/// The least interval between two warnings about small segments.
+const REPORT_EVERY: Duration = Duration::from_secs(600);
+
+/// The size of a connection's TCP segments, in both directions.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Segments {
+    /// As large as the interface allows.
+    Full,
+    /// At most [`SMALL_SEGMENT`].
+    Small,
+}
+
+/// One way to a peer.
+#[derive(Clone, Debug)]
+pub struct Way<A> {
+    /// The address, which also identifies the way.
+    pub address: A,
+    /// Whether a further connection may reach another machine.
+    pub is_balanced: bool,
+    /// The least time after which a handshake is overdue.
+    pub patience_min: Duration,
+    /// For a detour, the time for which it waits while a direct way is being tried.
+    pub detour_after: Option<Duration>,
+}
+
+impl<A> Way<A> {
+    /// A direct way.
+    pub fn new(address: A, is_balanced: bool) -> Self {
+        Self { address, is_balanced, patience_min: Duration::ZERO, detour_after: None }
+    }
+}
+
+/// The duration of the first TCP connect on a direct way, which is a round trip. The caller of a dial can watch it.
+pub type Progress = SetOnce<Duration>;
+
+/// The reason why a dial has failed.
+#[derive(Debug)]
+pub enum NotOpened {
+    /// No connection was accepted.
+    Connect(io::Error),
+    /// The handshake failed.
+    Handshake(io::Error),
+    /// [`OPEN_WITHIN`] has passed. The text says how far the dial got, and what to check.
+    TimedOut(&'static str),
+}
+
+impl From<NotOpened> for io::Error {
+    fn from(error: NotOpened) -> Self {
+        match error {
+            NotOpened::Connect(error) | NotOpened::Handshake(error) => error,
+            NotOpened::TimedOut(text) => Self::new(io::ErrorKind::TimedOut, text),
+        }
+    }
+}
+
+enum Stage<C, H> {
+    Connecting(Pin<Box<C>>),
+    Handshake(Pin<Box<H>>),
+    /// Failed, or closed because another attempt has shown what the way does.
+    Ended(Option<NotOpened>),
+}
+
+struct Attempt<A, C, H> {
+    way: Way<A>,
+    segments: Segments,
+    began: Instant,
+    connected_in: Option<Duration>,
+    stage: Stage<C, H>,
+}
+
+impl<A, C, H> Attempt<A, C, H> {
+    fn is_running(&self) -> bool {
+        !matches!(self.stage, Stage::Ended(_))
+    }
+
+    /// Whether a router has reported a dead machine behind a load balancer. Another attempt may reach one that lives.
+    fn has_missed(&self) -> bool {
+        let Stage::Ended(Some(NotOpened::Connect(error))) = &self.stage else { return false };
+        self.way.is_balanced && error.kind() == io::ErrorKind::HostUnreachable
+    }
+}
+
+/// Returns the time and the segments of the next attempt on `way`, in a dial that `began` then.
+fn schedule<A: PartialEq, C, H>(way: &Way<A>, all: &[Attempt<A, C, H>], began: Instant) -> Option<(Instant, Segments)> {
+    let own = || all.iter().filter(|attempt| attempt.way.address == way.address);
+    let Some(last) = own().next_back() else {
+        let wait_for = |other: &Attempt<A, C, H>| match (way.detour_after, other.way.detour_after) {
+            (Some(delay), None) => Some(began + delay),
+            _ => all.iter().find(|first| first.way.address == other.way.address).map(|first| first.began + NEXT_AFTER),
+        };
+        let at = all.iter().filter(|other| other.is_running()).filter_map(wait_for).max();
+        return (all.len() < SOCKETS_MAX).then_some((at.unwrap_or(began), Segments::Full));
+    };
+    let is_quick = way.is_balanced && (all.len() < QUICK_SOCKETS_MAX || own().count() < QUICK_PER_WAY_MIN);
+    let pause = match own().count() {
+        _ if !is_quick => CONNECT_OVERDUE,
+        1 => NEXT_AFTER,
+        _ => NEXT_AFTER_MIN,
+    };
+    let connect_overdue =
+        (matches!(last.stage, Stage::Connecting(_)) || (is_quick && last.has_missed())).then(|| last.began + pause);
+    let handshakes = own().filter_map(|attempt| Some((attempt.began, attempt.connected_in?)));
+    let handshake_overdue = handshakes.zip(0..).last().map(|((began, took), before)| {
+        let patience = RoundTrip::of(took).patience().max(way.patience_min);
+        began + took + patience.saturating_mul(1 << before).min(CONNECT_OVERDUE.max(patience))
+    });
+    let is_open = connect_overdue.is_some() || own().any(Attempt::is_running);
+    let at =
+        connect_overdue.max(handshake_overdue).filter(|at| *at > last.began).unwrap_or(last.began + CONNECT_OVERDUE);
+    is_open.then_some((at, if handshake_overdue.is_some() { Segments::Small } else { Segments::Full }))
+}
+
+/// Returns the attempt that is due first. Repeats leave a socket for each untried way.
+fn next_attempt<A: PartialEq, C, H>(
+    mut ways: Vec<Way<A>>,
+    all: &[Attempt<A, C, H>],
+    began: Instant,
+) -> Option<((Instant, Segments), Way<A>)> {
+    let is_untried = |way: &Way<A>| all.iter().all(|attempt| attempt.way.address != way.address);
+    if all.len() + ways.iter().filter(|way| is_untried(way)).count().max(1) >= SOCKETS_MAX {
+        ways.retain(is_untried);
+    }
+    ways.into_iter().filter_map(|way| Some((schedule(&way, all, began)?, way))).min_by_key(|((at, _), _)| *at)
+}
+
+/// Returns the first connection whose handshake succeeds, with its address. `ways` returns the ways, best first. It is
+/// asked again and again, because they may change during the dial.
+///
+/// # Errors
+/// When all ways have failed, the error of the direct attempt that got furthest and began last: a server ends handshakes
+/// that take long.
+pub async fn dial<A, S, T, C, H>(
+    ways: impl Fn() -> Vec<Way<A>>,
+    connect: impl Fn(A, Segments) -> C,
+    handshake: impl Fn(S) -> H,
+    progress: &Progress,
+) -> Result<(T, A), NotOpened>
+where
+    A: Clone + Display + PartialEq,
+    C: Future<Output = io::Result<S>>,
+    H: Future<Output = io::Result<T>>,
+{
+    let (began, mut attempts) = (Instant::now(), Vec::<Attempt<A, C, H>>::new());
+    while began.elapsed() < OPEN_WITHIN {
+        let now = Instant::now();
+        let look_at = match next_attempt(ways(), &attempts, began) {
+            Some(((at, segments), way)) if at <= now => {
+                let stage = Stage::Connecting(Box::pin(connect(way.address.clone(), segments)));
+                attempts.push(Attempt { way, segments, began: now, connected_in: None, stage });
+                continue;
+            }
+            Some(((at, _), _)) => at.min(now + NEXT_AFTER),
+            None if attempts.iter().any(Attempt::is_running) => now + NEXT_AFTER,
+            None => return Err(best_error(attempts)),
+        };
+        let advancing = poll_fn(|cx| advance(&mut attempts, cx, &handshake, progress));
+        if let Ok(Some(opened)) = timeout_at(look_at.min(began + OPEN_WITHIN), advancing).await {
+            return Ok(opened);
+        }
+    }
+    Err(NotOpened::TimedOut(match progress.get() {
+        None => "it accepts no connection; check its address, routes and firewalls",
+        Some(_) => {
+            "it accepts connections, but does not answer the handshake; its process is frozen, or the path drops large \
+             packets (check the MTU)"
+        }
+    }))
+}
+
+/// Ready when an attempt has reached its next stage, with the connection if that is open.
+fn advance<
+    A: Clone + Display + PartialEq,
+    S,
+    T,
+    C: Future<Output = io::Result<S>>,
+    H: Future<Output = io::Result<T>>,
+>(
+    attempts: &mut [Attempt<A, C, H>],
+    cx: &mut Context<'_>,
+    handshake: impl Fn(S) -> H,
+    progress: &Progress,
+) -> Poll<Option<(T, A)>> {
+    for attempt in &mut *attempts {
+        let address = attempt.way.address.clone();
+        attempt.stage = match &mut attempt.stage {
+            Stage::Connecting(connecting) => match connecting.as_mut().poll(cx) {
+                Poll::Ready(Ok(socket)) => {
+                    let took = *attempt.connected_in.insert(attempt.began.elapsed());
+                    // Fails for all but the first.
+                    let _ = attempt.way.detour_after.is_none().then(|| progress.set(took));
+                    Stage::Handshake(Box::pin(handshake(socket)))
+                }
+                Poll::Ready(Err(error)) => Stage::Ended(Some(NotOpened::Connect(error))),
+                Poll::Pending => continue,
+            },
+            Stage::Handshake(running) => match running.as_mut().poll(cx) {
+                Poll::Ready(Ok(opened)) => {
+                    if attempt.segments == Segments::Small {
+                        report_small_segments(&address);
+                    }
+                    return Poll::Ready(Some((opened, address)));
+                }
+                Poll::Ready(Err(error)) => {
+                    attempt.stage = Stage::Ended(Some(NotOpened::Handshake(error)));
+                    return Poll::Ready(None);
+                }
+                Poll::Pending => continue,
+            },
+            Stage::Ended(_) => continue,
+        };
+        if !attempt.has_missed() {
+            let needless = attempts
+                .iter_mut()
+                .filter(|other| other.way.address == address && matches!(other.stage, Stage::Connecting(_)));
+            needless.for_each(|other| other.stage = Stage::Ended(None));
+        }
+        return Poll::Ready(None);
+    }
+    Poll::Pending
+}
+
+fn best_error<A, C, H>(mut attempts: Vec<Attempt<A, C, H>>) -> NotOpened {
+    attempts.sort_by_key(|attempt| (attempt.way.detour_after.is_none(), attempt.connected_in.is_some()));
+    let last = attempts
+        .into_iter()
+        .rev()
+        .find_map(|attempt| if let Stage::Ended(error) = attempt.stage { error } else { None });
+    last.unwrap_or_else(|| NotOpened::Connect(io::Error::other("it has no address")))
+}
+
+/// Like [`dial`], for a connection whose handshake others make.
+///
+/// # Errors
+/// As there.
+pub async fn dial_tcp<A: Clone + Display + PartialEq, S, C: Future<Output = io::Result<S>>>(
+    ways: Vec<Way<A>>,
+    connect: impl Fn(A) -> C,
+) -> io::Result<S> {
+    let (connect, handshake) = (|address, _| connect(address), |socket| std::future::ready(Ok(socket)));
+    Ok(dial(|| ways.clone(), connect, handshake, &Progress::new()).await?.0)
+}
+
+fn report_small_segments(address: &dyn Display) {
+    static REPORTED: Mutex<Option<Instant>> = Mutex::new(None);
+    let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
+    if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+        *reported = Some(Instant::now());
+        tracing::warn!(
+            %address,
+            "a handshake was stuck, and succeeded with small packets: if this recurs, check the MTU of the path"
+        );
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::cell::RefCell;
+
+    use tokio::time::sleep;
+
+    use super::*;
+
+    /// The ways, the fate of each attempt in turn, the attempts with their times, and the result.
+    ///
+    /// A capital letter is a load balancer, and `x` and `y` are detours; `z` becomes known after 6 s. A fate is the
+    /// milliseconds of the connect and of the handshake, where `-` never ends, `!` fails, and `?` is an unreachable host. The
+    /// last fate repeats. `s` marks small segments.
+    const TABLE: &str = "
+        a   | 800/800         | a0                                            | a
+        a   | 1080/80         | a0                                            | a
+        a   | -               | a0 a2000 a4000 a6000                          | timeout
+        a   | 10/- 10/10      | a0 a310s                                      | a
+        a   | 0/-             | a0 a300s a900s a2100s a4100s a6100s           | timeout
+        a   | 0/500 0/10!     | a0 a300s                                      | a
+        a   | 0/500! 0/10!    | a0 a300s                                      | handshake 1
+        a   | 0/3000 1!       | a0 a300s a2300s                               | a
+        A   | -               | A0 A250 A350 A450 A550 A650 A750 A2750 A4750  | timeout
+        A   | - 1? 10/10      | A0 A250 A350                                  | A
+        A   | 400/400         | A0 A250 A350                                  | A
+        A   | - 1!            | A0 A250                                       | connect 1
+        abc | - 10! 10/10     | a0 b250 c260                                  | c
+        ab  | 1/1! 1!         | a0 b2                                         | handshake 0
+        axy | 200/200         | a0                                            | a
+        axy | - - 10/10       | a0 x500 y750                                  | y
+        axy | 1!              | a0 x1 y2                                      | connect 0
+        AX  | -               | A0 A250 A350 A450 X500 A550 A650 X750 X850    | timeout
+        Axz | -               | A0 A250 A350 A450 x500 A550 A650 x2500 A2650 z6150 | timeout";
+
+    async fn meet(fate: &str, number: usize) -> io::Result<usize> {
+        sleep(Duration::from_millis(fate.trim_end_matches(['!', '?']).parse().unwrap_or(1_000_000))).await;
+        match fate.chars().last() {
+            Some('!') => Err(io::Error::other(number.to_string())),
+            Some('?') => Err(io::ErrorKind::HostUnreachable.into()),
+            _ => Ok(number),
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn attempts_follow_the_table() {
+        for row in TABLE.trim().lines() {
+            let [ways, fates, attempts, result] = row.split('|').map(str::trim).collect::<Vec<_>>()[..] else {
+                panic!("{row}")
+            };
+            let (start, begun) = (Instant::now(), RefCell::new(Vec::new()));
+            let fate = |number: usize, step| {
+                fates.split(' ').take(number + 1).last().and_then(|fate| fate.split('/').nth(step)).expect("a fate")
+            };
+            let way = |name: char| Way {
+                detour_after: (name.to_ascii_lowercase() >= 'x').then_some(2 * NEXT_AFTER),
+                ..Way::new(name, name.is_uppercase())
+            };
+            let ways = || ways.chars().filter(|name| *name != 'z' || start.elapsed().as_secs() >= 6).map(way).collect();
+            let connect = |name, segments| {
+                let (number, mark) = (begun.borrow().len(), if segments == Segments::Small { "s" } else { "" });
+                begun.borrow_mut().push(format!("{name}{}{mark}", start.elapsed().as_millis()));
+                meet(fate(number, 0), number)
+            };
+            let ended = match dial(ways, connect, |number| meet(fate(number, 1), number), &Progress::new()).await {
+                Ok((_, name)) => name.to_string(),
+                Err(NotOpened::Connect(error)) => format!("connect {error}"),
+                Err(NotOpened::Handshake(error)) => format!("handshake {error}"),
+                Err(NotOpened::TimedOut(_)) => "timeout".to_owned(),
+            };
+            assert_eq!([begun.into_inner().join(" "), ended], [attempts, result], "{row}");
+        }
+    }
+}
