@@ -371,7 +371,7 @@ mod tests {
     use crate::config::{TokenSource, WorkloadApiConfig};
     use crate::listeners::OutboundPolicy;
     use crate::net::unix::Callers;
-    use crate::pipeline::authorize::Inbound;
+    use crate::pipeline::context::Inbound;
 
     /// Returns a configuration with ephemeral ports on one loopback address.
     fn config(federation: &Federation, gateway: SocketAddr) -> SidecarConfig {

@@ -55,8 +55,7 @@ use crate::listeners::OutboundPolicy;
 use crate::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
 use crate::net::redirect_test::RedirectTest;
 use crate::observe::peer::WorkloadNames;
-use crate::pipeline::authorize::{Inbound, Workload};
-use crate::pipeline::identify::SETTING as SOURCES;
+use crate::pipeline::context::{Inbound, SETTING as SOURCES, Workload};
 use crate::status::ApplicationMetrics;
 
 /// Default port for applications' connections.

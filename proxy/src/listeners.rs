@@ -29,11 +29,10 @@ use tokio_util::sync::CancellationToken;
 use crate::data_plane::DataPlane;
 use crate::net::accept::{Accepting, BindError, Owner};
 use crate::net::limits::{ConnectionLimit, Limits};
-pub use crate::pipeline::authorize::{Inbound, LandingSite, Workload};
-pub use crate::pipeline::identify::ClientSources;
-pub use crate::pipeline::ingress_port::{ChainCertificates, GatewayPorts, Security};
-use crate::pipeline::listener::Listener;
-pub use crate::pipeline::listener::{OutboundPolicy, Role};
+use crate::pipeline::context::Listener;
+pub use crate::pipeline::context::{
+    ChainCertificates, ClientSources, GatewayPorts, Inbound, LandingSite, OutboundPolicy, Role, Security, Workload,
+};
 
 /// The default port on which a sidecar accepts sessions.
 pub const INBOUND_PORT: u16 = 15_006;

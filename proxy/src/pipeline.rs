@@ -9,60 +9,51 @@
 //!
 //! The caller's side (outbound) resolves a service, follows its routes and forwards to an upstream. The landing side
 //! (inbound) authorizes the caller and forwards to the application. [`listeners`](crate::listeners) accept the
-//! connections.
+//! connections. The stages share the types of `context`, and stand on the floors that ARCHITECTURE.md shows.
 
 mod affinity;
 mod authenticate;
-pub(crate) mod authorize;
+mod authorize;
 mod changes;
 pub mod classify;
-mod connection;
+pub(crate) mod context;
 mod cors;
-mod departure;
-pub(crate) mod drain;
 pub mod dry_run;
 mod egress;
-mod export;
+mod ext_authz;
 mod ext_proc;
 mod extend;
 pub(crate) mod external;
 mod filter;
-mod forward;
-pub(crate) mod identify;
+pub(crate) mod forward;
 mod ingress;
-pub(crate) mod ingress_port;
 mod limit;
-pub(crate) mod listener;
-pub(crate) mod moves;
 mod observe;
-pub(crate) mod passthrough;
 pub(crate) mod plaintext;
 mod read;
 pub(crate) mod resolve;
-pub(crate) mod respond;
+mod respond;
 pub(crate) mod route;
+mod rule;
+pub(crate) mod serve;
 pub(crate) mod tunnel;
 
 use std::sync::Arc;
 
 use authorize::LocalEndpoints;
-use authorize::ext_authz::{self, Verdict};
-pub(crate) use connection::{Connection, Scope};
-use filter::{Called, Variables};
+use context::{Connection, Error, Exchange, Record, Scope, is_grpc};
+use ext_authz::{Verdict, finish_authorization};
+use filter::Called;
 use forward::Servers;
-use http::header::ORIGIN;
-use http::uri::PathAndQuery;
-use http::{HeaderMap, Request, Response, Uri};
-use isthmus_model::rules::authorization::Permitted;
-use isthmus_model::rules::http::{self as rules, Rule, Scheme};
+use http::{Request, Response};
+use isthmus_model::rules::http::Scheme;
 use isthmus_model::rules::plugin::Phase;
 use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::AppProtocol;
-use observe::{Record, Underway};
-use read::{Exchange, is_grpc};
+use observe::Underway;
 use resolve::Destination;
-use respond::Error;
-use route::{CalledPort, MatchedHead, RouteMatch};
+use route::{CalledPort, MatchedHead};
+use rule::{apply, apply_rule};
 
 use crate::http::idle::IdleTimer;
 use crate::http::server::Answering;
@@ -174,115 +165,6 @@ async fn serve_outbound(
     apply_rule(connection, matched, port, Some(&destination), exchange, record).await
 }
 
-/// Sets the path to the form that was authorized, and runs the external authorization checks.
-async fn finish_authorization(
-    connection: &Connection,
-    permitted: Permitted,
-    exchange: &mut Exchange,
-) -> Result<Verdict, Error> {
-    let checks = permitted.checks().to_vec();
-    connection.plane.metrics().count_dry_run(&permitted);
-    exchange.audited = permitted.audited().cloned();
-    if let Some(path) = permitted.into_path() {
-        *exchange.request.uri_mut() = with_path(&path, exchange.request.uri())?;
-    }
-    match checks.as_slice() {
-        [] => Ok(Verdict::Admitted(HeaderMap::new())),
-        checks => Box::pin(ext_authz::call_authorizers(connection, checks, exchange)).await,
-    }
-}
-
-/// The action of a matched rule.
-enum Matched<'a> {
-    Answer(Box<Response<Body>>),
-    /// Forwards the request, with a new target if the rule rewrites it.
-    Forward(&'a Rule, Option<Box<Uri>>),
-}
-
-fn apply<'a, 'h>(
-    connection: &Connection,
-    found: Option<rules::Matched<'a>>,
-    request: &Request<Received>,
-    head: &'h MatchedHead<'h>,
-    called: &Called<'_>,
-) -> Result<Matched<'a>, Error> {
-    let rules::Matched { rule, path: matched } = found.ok_or_else(route::no_match)?;
-    if let Some(answer) = rule.cors.as_ref().and_then(|cors| cors::preflight_response(cors, request)) {
-        return Ok(Matched::Answer(Box::new(answer)));
-    }
-    if !rule.limits.is_empty() {
-        limit::check_rate_limits(connection, &rule.limits, request, head)?;
-    }
-    let route = RouteMatch { rule, matched, head };
-    match filter::direct_response(connection, &route, called) {
-        Some(responded) => responded.map(|mut response| {
-            cors::write_cors_headers(rule.cors.as_deref(), request.headers().get(ORIGIN), response.headers_mut());
-            Matched::Answer(Box::new(response))
-        }),
-        None => Ok(Matched::Forward(rule, filter::rewritten_target(&route)?.map(Box::new))),
-    }
-}
-
-async fn apply_rule(
-    connection: &Connection,
-    matched: Matched<'_>,
-    called: CalledPort,
-    origin: Option<&Destination>,
-    exchange: &mut Exchange,
-    record: &mut Record,
-) -> Result<Response<Body>, Error> {
-    let (rule, target) = match matched {
-        Matched::Answer(response) => return Ok(*response),
-        Matched::Forward(rule, target) => (rule, target),
-    };
-    let mut added = None;
-    if let Some(authorizer) = &rule.authorizer {
-        match Box::pin(ext_authz::call_authorizers(connection, std::slice::from_ref(authorizer), exchange)).await? {
-            Verdict::Admitted(headers) => added = Some(Box::new(headers)),
-            Verdict::Refused(response) => return Ok(record.record_denial(*response)),
-        }
-    }
-    let mut processing = None;
-    if !rule.processors.is_empty() {
-        let (begun, reply) = Box::pin(ext_proc::process_request(connection, &rule.processors, exchange)).await?;
-        if let Some(reply) = reply {
-            return Box::pin(begun.process_response(reply)).await;
-        }
-        processing = Some(begun);
-    }
-    if let Some(fault) = &rule.fault {
-        Box::pin(filter::inject_fault(fault, connection.plane.balancer())).await?;
-    }
-    let (destination, backend) = route::resolve_rule(&connection.plane, rule, called, origin).await?;
-    if matches!(origin, Some(Destination::External(_))) && destination.external.is_none() {
-        exchange.write_caller_headers(connection);
-    }
-    match &destination.external {
-        Some(host) => record.set_external(Some(host.clone()), destination.port.port),
-        None => record.set_service(&destination.service.name, destination.port.port),
-    }
-    let origin = rule.cors.as_ref().and_then(|_| exchange.request.headers().get(ORIGIN).cloned());
-    exchange.headers_of_copies = filter::modify_request(Some(connection), rule, backend, &mut exchange.request);
-    if let Some(target) = target {
-        exchange.original_target = Some(Box::new(std::mem::replace(exchange.request.uri_mut(), *target)));
-    }
-    // A rule's timeout replaces the idle timeout until the response begins.
-    let paused = rule.timeout.and_then(|_| IdleTimer::current()).map(|idle| idle.pause());
-    let mut response = Box::pin(forward::to_service(connection, &destination, exchange, Some(rule), record)).await?;
-    drop(paused);
-    let variables =
-        Variables { connection: Some(connection), request: &exchange.request, upstream: record.other.upstream };
-    filter::modify_response(rule, backend, variables, &mut response);
-    cors::write_cors_headers(rule.cors.as_deref(), origin.as_ref(), response.headers_mut());
-    if let Some(processing) = processing {
-        response = Box::pin(processing.process_response(response)).await?;
-    }
-    if let Some(added) = added {
-        ext_authz::append_headers(response.headers_mut(), &added);
-    }
-    Ok(response)
-}
-
 /// The landing side (inbound): authorizes a request and forwards it to the local application.
 async fn serve_inbound(
     connection: &Arc<Connection>,
@@ -322,7 +204,7 @@ async fn serve_inbound(
     if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Last).await? {
         return Ok(reply);
     }
-    if exchange.extensions.as_mut().is_some_and(|extensions| extensions.has_other_target()) {
+    if exchange.extensions.as_mut().is_some_and(|extensions| extensions.has_other_target) {
         // The application must get the request as it was authorized.
         let permitted = authorize_landing(connection, exchange, record)?.permitted;
         match finish_authorization(connection, permitted, exchange).await? {
@@ -361,21 +243,4 @@ fn authorize_landing(
             Err(Error::unavailable("no application"))
         }
     }
-}
-
-/// Replaces the path of `target`, and keeps its query.
-fn with_path(path: &str, target: &Uri) -> Result<Uri, Error> {
-    let path = match target.query() {
-        Some(query) => PathAndQuery::try_from(format!("{path}?{query}")),
-        None => PathAndQuery::try_from(path),
-    };
-    let path = path.map_err(Error::bad_request)?;
-    with_path_and_query(path, target.clone()).map_err(Error::bad_request)
-}
-
-/// Replaces the path and query of `target`, and keeps its authority.
-fn with_path_and_query(path: PathAndQuery, target: Uri) -> Result<Uri, http::uri::InvalidUriParts> {
-    let mut parts = target.into_parts();
-    parts.path_and_query = Some(path);
-    Uri::from_parts(parts)
 }

@@ -8,6 +8,7 @@ pub(crate) mod istio;
 pub(crate) mod names;
 pub(crate) mod neighbours;
 pub(crate) mod over_tls;
+pub(crate) mod passthrough;
 pub mod pool;
 pub(crate) mod private;
 pub mod session;

@@ -28,13 +28,11 @@ use crate::net::preface::Preface;
 use crate::net::socket::{Prefixed, Stream};
 use crate::observe::pairs::Called;
 use crate::pipeline::classify::{Detected, Detector, is_tls};
+use crate::pipeline::context::{Connection, Error, Listener, Peer, Scope};
 use crate::pipeline::external::ExternalCall;
-use crate::pipeline::identify::Peer;
-use crate::pipeline::listener::Listener;
-use crate::pipeline::passthrough::{Flow, Server};
-use crate::pipeline::respond::Error;
-use crate::pipeline::{Connection, Scope, resolve, route, tunnel};
+use crate::pipeline::{resolve, route, tunnel};
 use crate::upstream::names::RESOLVING_MAX;
+use crate::upstream::passthrough::{Flow, Server};
 
 /// The timeout for the rest of a ClientHello. It also delays other clients whose first bytes look like one.
 const HELLO_WITHIN: Duration = Duration::from_secs(5);

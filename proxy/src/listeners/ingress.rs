@@ -18,10 +18,8 @@ use crate::net::accept::Accepted;
 use crate::net::handshake::{EXTERNAL_HANDSHAKE_WITHIN, accept_new};
 use crate::net::preface::{OpeningError, Preface, usable};
 use crate::net::socket::Prefixed;
-use crate::pipeline::identify::Peer;
-use crate::pipeline::ingress_port::{IngressHandshake, Security};
-use crate::pipeline::listener::{Listener, Role};
-use crate::pipeline::{Scope, tunnel};
+use crate::pipeline::context::{IngressHandshake, Listener, Peer, Role, Scope, Security};
+use crate::pipeline::tunnel;
 
 /// The timeout for a load balancer's PROXY header, or a ClientHello. nginx waits as long
 /// (`proxy_protocol_timeout`).

@@ -13,13 +13,13 @@ use tokio_rustls::rustls::server::Acceptor;
 
 use crate::istiod::Istiod;
 use crate::metrics::Reason;
-use crate::net::handshake::{self, HANDSHAKE_WITHIN, Unread};
+use crate::net::handshake;
+use crate::net::handshake::HANDSHAKE_WITHIN;
 use crate::net::preface::Preface;
 use crate::net::socket::{Prefixed, Stream};
-use crate::pipeline::authorize::ApplicationPort;
 use crate::pipeline::classify::{DETECT_WITHIN, PAUSE_MAX};
-use crate::pipeline::identify::Peer;
-use crate::pipeline::{Connection, plaintext};
+use crate::pipeline::context::{ApplicationPort, Connection, Peer};
+use crate::pipeline::plaintext;
 
 /// Serves a connection for `target`: after Istio's handshake, if it begins with one.
 pub(super) async fn serve(

@@ -20,23 +20,23 @@ use crate::data_plane::DataPlane;
 use crate::http::h2::signals::{MOVE_ALPN, Signals};
 use crate::http::server::{Answering, DISTANT_SILENCE_MAX, PeerKind, SHARED_RECORDS_MAX};
 use crate::http::{Received, h2, reply};
+use crate::lifecycle::drain::belongs_elsewhere;
+use crate::lifecycle::moves::Moves;
 use crate::metrics::{LastCount, Reason, ReasonLabels};
 use crate::net::accept::{Accepted, Lifetime, Tasks};
-use crate::net::handshake;
 use crate::net::limits::ConnectionPermit;
 use crate::net::movable::Movable;
-use crate::net::send_queue;
 use crate::net::socket::{Stream, cut_when_revoked, original_destination, set_user_timeout};
+use crate::net::{handshake, send_queue};
 use crate::observe::pairs::LastPair;
 use crate::on_wake::OnWake;
-use crate::pipeline::authorize::{ApplicationPort, Inbound, LandingSite, Workload};
-use crate::pipeline::drain::belongs_elsewhere;
-use crate::pipeline::identify::{Peer, PeerSession};
-use crate::pipeline::listener::{Listener, Role, UNREAD_PEER_MAX};
-use crate::pipeline::moves::Moves;
-use crate::pipeline::resolve::{LastDestination, ServiceDestination, destination_from_lookup};
-use crate::pipeline::tunnel::{self, Serving};
-use crate::pipeline::{Connection, Scope, plaintext, run};
+use crate::pipeline::context::{
+    ApplicationPort, Connection, Inbound, LandingSite, LastDestination, Listener, Peer, PeerSession, Role, Scope,
+    ServiceDestination, UNREAD_PEER_MAX, Workload,
+};
+use crate::pipeline::resolve::destination_from_lookup;
+use crate::pipeline::serve::Serving;
+use crate::pipeline::{plaintext, run, tunnel};
 use crate::upstream::private::PrivateUpstream;
 
 /// The timeout of a handshake once the listener drains. The client may have sent requests already. A completed
@@ -242,8 +242,16 @@ impl Listener {
             tune(&tls);
             let switch = tls.get_mut().0.switch();
             let (stream, signals) = Signals::on(guarded(tls, &session), true);
-            let moves =
-                Moves { listener: &self, plane: &plane, session: &session, own: workload.address, signals, switch };
+            let moves = Moves {
+                drain: &self.drain,
+                offers: &self.offers,
+                plane: &plane,
+                caller: session.peer.id(),
+                service: &session.service,
+                own: SocketAddr::new(workload.address, self.port()),
+                signals,
+                switch,
+            };
             tokio::select! {
                 biased;
                 () = self.clone().serve_session((stream, session.clone()), plane.clone(), site, life, permit, peer) => {}

@@ -10,7 +10,7 @@ use isthmus_model::rules::authentication::{Claim, ClaimHeader, Jwk, JwtRule, Key
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 
-use super::respond::Error;
+use super::context::Error;
 use crate::http::fields::reads_alike;
 
 /// The maximum number of tokens in one request. Each takes up to a millisecond to verify.

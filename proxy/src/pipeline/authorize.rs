@@ -3,7 +3,6 @@
 //! destination workload. At the [`ingress`], the policies of the Gateways apply.
 
 mod application_port;
-pub(super) mod ext_authz;
 pub(super) mod ingress;
 mod istio;
 mod judged_request;
@@ -15,13 +14,14 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-pub(crate) use application_port::ApplicationPort;
-use http::{HeaderMap, Request, StatusCode};
+use http::{Request, StatusCode};
 use isthmus_model::decision::affinity::score;
-use isthmus_model::decision::membership::{self, may_call, may_call_at};
+use isthmus_model::decision::membership;
+use isthmus_model::decision::membership::{may_call, may_call_at};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
-use isthmus_model::rules::authorization::{self, AccessRequest, Caller, HttpRequest, Permitted, evaluate_policies};
+use isthmus_model::rules::authorization;
+use isthmus_model::rules::authorization::{AccessRequest, Caller, HttpRequest, Permitted, evaluate_policies};
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::selection::Selection;
@@ -29,79 +29,14 @@ use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::{PolicyTarget, Service, View};
 pub(super) use istio::DirectCall;
 use judged_request::JudgedRequest;
-pub(super) use tokens::{check_tokens, checks_tokens};
+pub(super) use tokens::check_tokens;
 
-use super::identify::PeerSession;
-use super::read::Exchange;
-use super::respond::Error;
-use super::{Connection, Scope};
+use super::context::{Connection, Error, Exchange, LandingSite, PeerSession, Scope, Workload};
 use crate::http::Received;
-use crate::http::fields::{DeliveryStatus, client_address};
+use crate::http::fields::DeliveryStatus;
 use crate::http::head::{Authority, HTTP_PORT};
 use crate::upstream::application::Pooling;
 use crate::upstream::istio::IstioServer;
-
-/// Which callers a sidecar admits.
-#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Inbound {
-    /// Peers of the federation, over mutual TLS.
-    #[default]
-    Strict,
-    /// Also plaintext connections to the application's ports, while clients migrate into the mesh. They are redirected
-    /// here; the original destination gives their port, and distinguishes them from peers.
-    Permissive,
-}
-
-/// The workload of a sidecar.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Workload {
-    /// The workload's address in the cluster's endpoints.
-    pub address: IpAddr,
-    /// Its address of the other family, if it has both.
-    pub other_address: Option<IpAddr>,
-    /// The address to connect to the application at: `address`, or a loopback address if it listens only there. It then
-    /// sees its callers as loopback too.
-    pub application: IpAddr,
-    /// Which callers it admits.
-    pub inbound: Inbound,
-    /// The sidecar's own ports, which cannot be reached through the sidecar.
-    pub own_ports: [u16; 3],
-}
-
-impl Workload {
-    /// A workload that is known by `address`, listens there, and admits only peers of the federation.
-    #[must_use]
-    pub fn at_address(address: IpAddr) -> Self {
-        Self { address, other_address: None, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
-    }
-
-    /// Returns this workload with its two addresses swapped, for the listener of the other family.
-    pub(crate) fn in_other_family(self) -> Option<Self> {
-        let address = self.other_address?;
-        let application = if self.application == self.address { address } else { self.application };
-        Some(Self { address, other_address: Some(self.address), application, ..self })
-    }
-
-    /// Its addresses, the called one first. A Service may list only one of them, and a pod answers at both.
-    pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
-        [self.address].into_iter().chain(self.other_address)
-    }
-
-    /// Whether plaintext clients may reach `port`. If the application listens on loopback only, the port must be a
-    /// service's (`is_known`); otherwise the sidecar would expose private ports to the network.
-    pub(crate) fn takes_plaintext(&self, port: u16, is_known: bool) -> bool {
-        !self.own_ports.contains(&port) && (is_known || self.application == self.address)
-    }
-}
-
-/// The destination of a session's requests.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LandingSite {
-    /// The sidecar's workload.
-    Workload(Workload),
-    /// Any ready instance of the own cluster that has no sidecar.
-    Gateway,
-}
 
 /// The endpoints for an authorized call.
 #[derive(Debug, PartialEq, Eq)]
@@ -162,12 +97,6 @@ fn application_port_in(view: &View, connection: &Connection, called: u16) -> u16
         Scope::Application(target) => target.application.port(),
         _ => called,
     }
-}
-
-/// The address of an unauthenticated client, also behind trusted proxies.
-pub(super) fn client_of(connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
-    let trusts = |proxy| connection.listener.trusts_proxy(proxy);
-    connection.peer.address().map(|peer| client_address(headers, peer, trusts))
 }
 
 /// Authorizes a request of a session. It has to be for the service that the session was opened for.

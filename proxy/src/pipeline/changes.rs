@@ -1,6 +1,7 @@
 //! Header changes requested by an external service (`HeaderValueOption` in Envoy).
 
-use http::{HeaderMap, HeaderName, HeaderValue};
+use http::uri::PathAndQuery;
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, Uri};
 use isthmus_model::rules::http::valid;
 use isthmus_wire::ext_authz::{AppendAction, HeaderValueOption};
 
@@ -81,6 +82,18 @@ impl Changes {
 /// Parses a header name, if external services may write that header.
 pub(super) fn writable_name(name: &str) -> Option<HeaderName> {
     valid::writable(name).ok()?.parse().ok()
+}
+
+/// Replaces the path and query of `target`, and keeps its authority.
+pub(super) fn with_path_and_query(path: PathAndQuery, target: Uri) -> Result<Uri, http::uri::InvalidUriParts> {
+    let mut parts = target.into_parts();
+    parts.path_and_query = Some(path);
+    Uri::from_parts(parts)
+}
+
+/// Parses a final status, from 200 to 599.
+pub(super) fn final_status(code: u16) -> Option<StatusCode> {
+    StatusCode::from_u16(code).ok().filter(|status| (200..600).contains(&status.as_u16()))
 }
 
 #[cfg(test)]

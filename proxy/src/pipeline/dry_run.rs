@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http::header::HOST;
-use http::uri::{self, PathAndQuery, Uri};
+use http::uri::{PathAndQuery, Uri};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::ServiceName;
@@ -22,12 +22,11 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::authorize::LocalEndpoints;
+use super::context::{DENIED, DRY_RUN_HOST, Error, IsDryRun, OtherEnd, Scope, ServiceDestination};
 use super::forward::OwnRequest;
-use super::observe::OtherEnd;
-use super::resolve::{Destination, ServiceDestination, destination_from_lookup, destination_of_host};
-use super::respond::{DENIED, Error};
-use super::route::{self, CalledPort, MatchedHead, RouteMatch};
-use super::{Scope, filter};
+use super::resolve::{Destination, destination_from_lookup, destination_of_host};
+use super::route::{CalledPort, MatchedHead, RouteMatch};
+use super::{filter, route};
 use crate::agent::DryRunRequest;
 use crate::data_plane::DataPlane;
 use crate::http::head::absolute;
@@ -38,18 +37,12 @@ use crate::upstream::balance;
 
 /// The maximum number of services listed in a result.
 const KNOWN_MAX: usize = 1_000;
-/// The host of a dry run between data planes.
-const DRY_RUN_HOST: &str = "probe.isthmus";
 /// The timeout of a dry run.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
 /// The timeout of a DNS lookup. Some resolvers retry an unresponsive server for longer than a diagnosis may take.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
 /// The status for a call that depends on external authorization. A dry run does not ask that service.
 const DEPENDS: StatusCode = StatusCode::ACCEPTED;
-
-/// The extension that marks a request as a dry run.
-#[derive(Clone, Copy)]
-struct IsDryRun;
 
 impl DataPlane {
     /// Performs the requested dry runs in sequence, until the sender of requests is dropped. `needs_names`: whether the
@@ -208,16 +201,6 @@ fn build_request(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<R
         head.extensions_mut().insert(IsDryRun);
     }
     Ok(head)
-}
-
-/// Whether an outgoing request is a dry run.
-pub(super) fn is_dry_run<B>(request: &Request<B>) -> bool {
-    request.extensions().get::<IsDryRun>().is_some()
-}
-
-/// The authority of a dry run between data planes, in place of the service's.
-pub(super) fn dry_run_authority(service: &uri::Authority) -> Result<uri::Authority, http::uri::InvalidUri> {
-    format!("{DRY_RUN_HOST}:{}", service.port_u16().unwrap_or_default()).parse()
 }
 
 /// Whether an incoming request is a dry run. If so, restores the service's authority.

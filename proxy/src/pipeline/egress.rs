@@ -7,15 +7,14 @@ use isthmus_model::rules::http::Scheme;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
 
+use super::context::{Connection, Error, Exchange, Record};
 use super::external::ExternalCall;
 use super::filter::Called;
 use super::forward::Servers;
-use super::observe::Record;
-use super::read::Exchange;
 use super::resolve::Destination;
-use super::respond::Error;
 use super::route::{CalledPort, MatchedHead};
-use super::{Connection, apply, apply_rule, forward, route, tunnel};
+use super::rule::{apply, apply_rule};
+use super::{forward, route, tunnel};
 use crate::http::Body;
 
 pub(super) async fn serve_egress(

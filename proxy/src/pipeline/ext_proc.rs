@@ -27,12 +27,10 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::Connection;
-use super::changes::Changes;
-use super::extend::final_status;
+use super::changes::{Changes, final_status};
+use super::context::{Connection, Error, Exchange};
 use super::forward::OwnRequest;
-use super::read::Exchange;
-use super::respond::{Error, by_grpc};
+use super::respond::by_grpc;
 use super::route::CalledPort;
 use crate::http::body::Made;
 use crate::http::replay::Replay;

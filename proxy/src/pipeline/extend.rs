@@ -9,65 +9,21 @@ mod call;
 mod head;
 
 use std::collections::VecDeque;
-use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, PoisonError};
 
 use body::{Changed, Fault};
-use bytes::Bytes;
 use head::Changes;
-pub(super) use head::final_status;
 use http::{Response, StatusCode};
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::plugin::Phase;
 use isthmus_model::view::PolicyTarget;
 use isthmus_wire::plugin::Reply;
 
-use super::authorize::LandingSite;
-use super::identify::Peer;
-use super::read::{Exchange, is_grpc};
-use super::respond::{Error, by_grpc, grpc_code};
-use super::{Connection, Scope};
+use super::changes::final_status;
+use super::context::{Connection, Error, Exchange, Extensions, PluginStream, Visit, is_grpc, is_sent};
+use super::respond::{by_grpc, grpc_code};
 use crate::http::{Body, Received};
-use crate::metrics::Direction;
 use crate::plugins::Running;
-use crate::plugins::link::{Link, Properties};
-
-/// The plug-ins that a request has passed, and those still ahead of it.
-pub(super) struct Extensions {
-    passed: Vec<Session>,
-    ahead: VecDeque<Arc<Running>>,
-    /// Whether a plug-in of the last pass changed the target, method or host.
-    has_other_target: bool,
-}
-
-/// A request's stream at one plug-in. The stream ends when this and both bodies are dropped.
-struct Session {
-    visit: Arc<Visit>,
-    response: crate::plugins::link::Inbox,
-}
-
-/// The state shared by a request and its response.
-struct Visit {
-    link: Arc<Link>,
-    number: u32,
-    running: Arc<Running>,
-    /// Whether the plug-in has seen the end of the response.
-    is_over: AtomicBool,
-    /// A response or error that the plug-in produced after the request was forwarded.
-    outcome: Mutex<Option<Result<Reply, Error>>>,
-}
-
-impl Visit {
-    fn settle(&self, outcome: Result<Reply, Error>) {
-        *self.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
-    }
-}
-
-impl Drop for Visit {
-    fn drop(&mut self) {
-        self.link.end(self.number, self.is_over.load(Ordering::Relaxed));
-    }
-}
 
 /// Selects the running plug-ins that match `is_meant` for a request. CONNECT requests get none.
 fn select_plugins(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&Running) -> bool) {
@@ -78,27 +34,11 @@ fn select_plugins(connection: &Connection, exchange: &mut Exchange, is_meant: im
     }
 }
 
-/// Whether the connection's requests are sent by the workload beside this sidecar, or received by it. `None` at a gateway, whose plug-ins are
-/// for the routes of its Gateways, and must not see the calls that it forwards for other namespaces.
-fn is_sent(connection: &Connection) -> Option<bool> {
-    match (&connection.peer, &connection.scope) {
-        (Peer::OwnWorkload, _) => Some(true),
-        (_, Scope::Session(_, LandingSite::Workload(_)) | Scope::Application(_)) => Some(false),
-        _ => None,
-    }
-}
-
 /// Selects the plug-ins at a sidecar, where all are for its workload. `port` returns the called port.
 pub(super) fn begin_for_workload(connection: &Connection, exchange: &mut Exchange, port: impl Fn() -> u16) {
     if let Some(is_sent) = is_sent(connection) {
         select_plugins(connection, exchange, |running| running.plugin.sees(is_sent, port()));
     }
-}
-
-/// Whether a plug-in of the workload would see the connection's requests for `port`.
-pub(super) fn has_plugins_for(connection: &Connection, port: u16) -> bool {
-    let running = is_sent(connection).zip(connection.plane.plugins().current());
-    running.is_some_and(|(is_sent, running)| running.iter().any(|running| running.plugin.sees(is_sent, port)))
 }
 
 /// Selects the plug-ins at the ingress, for the Gateways that the request's route is attached to.
@@ -144,7 +84,7 @@ async fn run_phase(
         let (number, [of_request, of_response]) = link.begin(connection.clone());
         let (is_over, outcome) = Default::default();
         let visit = Arc::new(Visit { link, number, running, is_over, outcome });
-        let session = Session { visit: visit.clone(), response: of_response };
+        let session = PluginStream { visit: visit.clone(), response: of_response };
         // The bytes after an upgrade request are not a body.
         let is_bare = exchange.upgrade.is_some();
         let body = if is_bare { Received::ended() } else { take_body(exchange) };
@@ -182,24 +122,20 @@ fn take_body(exchange: &mut Exchange) -> Received {
 }
 
 impl Extensions {
-    /// Whether the last pass of plug-ins changed the request's destination, so that it must be authorized again.
-    pub(super) fn has_other_target(&self) -> bool {
-        self.has_other_target
-    }
-
     /// Runs the response through the plug-ins that saw the request, in reverse order.
     pub(super) async fn process_response(
         mut self,
         exchange: &Exchange,
         served: Result<Response<Body>, Error>,
     ) -> Result<Response<Body>, Error> {
-        let outcome = |session: &Session| session.visit.outcome.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let outcome =
+            |session: &PluginStream| session.visit.outcome.lock().unwrap_or_else(PoisonError::into_inner).take();
         let mut response = match self.passed.iter().rev().find_map(outcome) {
             Some(settled) => response_of(exchange, settled?)?,
             None => served?,
         };
         let is_bare = exchange.upgrade.is_some();
-        while let Some(Session { visit, response: inbox }) = self.passed.pop() {
+        while let Some(PluginStream { visit, response: inbox }) = self.passed.pop() {
             let (mut parts, mut body) = response.into_parts();
             let kept = is_bare.then(|| std::mem::replace(&mut body, Body::empty()));
             let mut changed = Changed::new(visit, inbox, true, body);
@@ -233,7 +169,7 @@ fn response_of(exchange: &Exchange, reply: Reply) -> Result<Response<Body>, Erro
     if status == 0 {
         return Err(Error::no_response("a plug-in broke the request off"));
     }
-    let status = u16::try_from(status).ok().and_then(head::final_status);
+    let status = u16::try_from(status).ok().and_then(final_status);
     let status = status.unwrap_or(StatusCode::INTERNAL_SERVER_ERROR);
     let mut response = if grpc_status >= 0 || is_grpc(exchange.request.headers()) {
         let code = u8::try_from(grpc_status).unwrap_or_else(|_| grpc_code(status));
@@ -245,24 +181,4 @@ fn response_of(exchange: &Exchange, reply: Reply) -> Result<Response<Body>, Erro
     };
     head::add_headers(response.headers_mut(), &headers);
     Ok(response)
-}
-
-impl Properties for Connection {
-    /// Returns a property for a plug-in. Zero bytes separate the segments of `path`. Integers and booleans are encoded
-    /// as in Envoy.
-    fn property(&self, path: &[u8]) -> Option<Bytes> {
-        let number = |number: i64| Some(Bytes::copy_from_slice(&number.to_le_bytes()));
-        let text = |text: String| Some(Bytes::from(text));
-        let own = || self.plane.identity().id().map(|id| id.to_string());
-        let peer = || self.caller().map(ToString::to_string);
-        match path {
-            b"source\0address" => text(format!("{}:0", self.peer.other_end()?)),
-            b"destination\0port" => number(self.listener.port().into()),
-            b"connection\0mtls" => Some(Bytes::copy_from_slice(&[u8::from(peer().is_some())])),
-            b"connection\0uri_san_peer_certificate" => text(peer()?),
-            b"connection\0uri_san_local_certificate" => text(own()?),
-            b"listener_direction" => number(if self.listener.direction() == Direction::Inbound { 1 } else { 2 }),
-            _ => None,
-        }
-    }
 }

@@ -20,8 +20,7 @@ use isthmus_model::rules::traffic::{TcpSettings, TrafficPolicy};
 use isthmus_model::service::{AppProtocol, Endpoint, ServicePort};
 use isthmus_model::view::{Extent, Service};
 
-use super::resolve::{ServiceDestination, not_ours};
-use super::respond::Error;
+use super::context::{Error, ServiceDestination};
 use crate::data_plane::DataPlane;
 use crate::http::head::Authority;
 use crate::upstream::application::Pool;
@@ -191,6 +190,12 @@ fn service_name(host: &str, port: u16) -> ServiceName {
     (host, port).hash(&mut hasher);
     let readable: String = host.trim_start_matches("*.").replace('.', "-").chars().take(50).collect();
     format!("isthmus-external/{readable}-{:08x}", hasher.finish() >> 32).parse().expect("a host consists of labels")
+}
+
+pub(super) fn not_ours(host: &str) -> Error {
+    Error::denied(format!(
+        "{host:?} is neither a federation service, whose names end in .svc.clusterset.local, nor a host that may be called from here"
+    ))
 }
 
 #[cfg(test)]

@@ -10,8 +10,7 @@ use isthmus_model::rules::http::{
 };
 pub(super) use variables::Variables;
 
-use super::Connection;
-use super::respond::{Error, FAULT_INJECTED};
+use super::context::{Connection, Error, FAULT_INJECTED};
 use super::route::RouteMatch;
 use crate::http::head::Authority;
 use crate::http::{Body, Received, reply};

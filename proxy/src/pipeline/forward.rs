@@ -22,17 +22,16 @@ use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, Site};
 use mirror::Origin;
-use outgoing::{Outgoing, speaks_http2};
-pub(super) use own_request::OwnRequest;
+use outgoing::Outgoing;
+pub(crate) use own_request::OwnRequest;
 use watch::Responding;
 
-use super::authorize::{LandingSite, client_of, unread};
-use super::observe::{OtherEnd, Record};
-use super::read::Exchange;
-use super::resolve::ServiceDestination;
-use super::respond::{Error, NO_CAPACITY};
+use super::affinity;
+use super::authorize::unread;
+use super::context::{
+    Connection, Error, Exchange, LandingSite, NO_CAPACITY, OtherEnd, Record, Scope, ServiceDestination, client_of,
+};
 use super::route::CalledPort;
-use super::{Connection, Scope, affinity};
 use crate::data_plane::DataPlane;
 use crate::http::Body;
 use crate::http::deadline::BodyDeadline;
@@ -41,8 +40,7 @@ use crate::http::for_others::strip_response;
 use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
 use crate::observe::pairs::Protocol as CallProtocol;
-use crate::upstream::application::Pooling;
-use crate::upstream::application::{AppError, Pool};
+use crate::upstream::application::{AppError, Pool, Pooling};
 use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Delivery, Destinations, Hedged, Rules};
 use crate::upstream::balance::circuit_breaker::Kind;
 use crate::upstream::balance::ending::Ending;

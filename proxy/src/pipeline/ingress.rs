@@ -5,19 +5,17 @@ use std::sync::Arc;
 use http::header::{Entry, HOST};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::http::{self as rules, Routes};
+use isthmus_model::rules::http as rules;
+use isthmus_model::rules::http::Routes;
 use isthmus_model::rules::plugin::Phase;
 use isthmus_model::view::{Extent, ISTIO_PORT_OFFSET, View};
 
-use super::authorize::ext_authz::{self, Verdict};
+use super::context::{Connection, Error, Exchange, IngressHandshake, Listener, Record, Security, is_grpc};
+use super::ext_authz::{Verdict, finish_authorization};
 use super::filter::Called;
-use super::ingress_port::{IngressHandshake, Security};
-use super::listener::Listener;
-use super::observe::Record;
-use super::read::{Exchange, is_grpc};
-use super::respond::Error;
-use super::route::{self, CalledPort, Claims, MatchedHead};
-use super::{Connection, apply, apply_rule, authorize, cors, extend, finish_authorization};
+use super::route::{CalledPort, Claims, MatchedHead};
+use super::rule::{apply, apply_rule};
+use super::{authorize, cors, ext_authz, extend, route};
 use crate::http::Body;
 use crate::http::fields::set_called;
 
@@ -60,7 +58,7 @@ pub(super) async fn serve_ingress(
         }
         let is_first = phase == Phase::Authorization;
         // The application must get the request as it was authorized.
-        let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.has_other_target());
+        let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.has_other_target);
         if (is_first || is_other) && has_policies(&connection.plane.view()) {
             let (verdict, gateways) =
                 Box::pin(authorize_route(connection, server_name, &called.host, &routes, exchange, is_first)).await?;

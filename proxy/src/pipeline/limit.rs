@@ -5,9 +5,7 @@ use std::time::{Instant, SystemTime};
 use http::Request;
 use isthmus_model::rules::http::RateLimit;
 
-use super::Connection;
-use super::authorize::client_of;
-use super::respond::Error;
+use super::context::{Connection, Error, client_of};
 use super::route::MatchedHead;
 use crate::http::Received;
 

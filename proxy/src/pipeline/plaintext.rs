@@ -10,9 +10,9 @@ use isthmus_model::rules::traffic::Keepalive;
 use isthmus_model::service::AppProtocol;
 use tokio::net::TcpStream;
 
-use super::Connection;
-use super::authorize::{ApplicationPort, LocalEndpoints};
+use super::authorize::LocalEndpoints;
 use super::classify::{Detected, Detector, guard_stream, only_tls};
+use super::context::{ApplicationPort, Connection};
 use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::copy::{Until, copy};

@@ -1,21 +1,17 @@
 //! Resolves a request's authority, or its connection's address, to a service's port or an external host.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::Arc;
 
+use http::StatusCode;
 use http::header::HOST;
-use http::{HeaderValue, StatusCode};
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::service::ServicePort;
-use isthmus_model::view::{Extent, Service, View};
+use isthmus_model::view::{Extent, View};
 
-use super::external::ExternalCall;
-use super::listener::Role;
-use super::read::Exchange;
-use super::respond::Error;
-use super::{Connection, Scope};
+use super::context::{Connection, Error, Exchange, Role, Scope, ServiceDestination};
+use super::external::{ExternalCall, not_ours};
 use crate::data_plane::DataPlane;
 use crate::http::head::Authority;
 
@@ -35,66 +31,6 @@ impl Destination {
             Self::External(external) => external.port.number,
             Self::Original(address, _) => address.port(),
         }
-    }
-}
-
-/// A service and one of its ports.
-#[derive(Clone, Debug)]
-pub(crate) struct ServiceDestination {
-    /// The service, restricted to the call's extent.
-    pub(crate) service: Arc<Service>,
-    pub(crate) port: ServicePort,
-    pub(crate) extent: Extent,
-    /// The external host that the service stands for, as its ServiceEntry names it.
-    pub(crate) external: Option<Arc<str>>,
-}
-
-impl ServiceDestination {
-    /// Restricts the destination to `extent`.
-    pub(crate) fn for_extent(self, extent: Extent) -> Self {
-        let service = self.service.for_extent(extent);
-        let port = if service.contested_ports.is_empty() { None } else { service.called_port(self.port.port) };
-        Self { port: port.unwrap_or(self.port), service, extent, ..self }
-    }
-
-    /// Restricts a rule's backend to the own cluster, if it means only local instances for a call of extent `called`.
-    pub(super) fn kept_within(self, called: Extent) -> Self {
-        if self.service.is_local_backend(called) { self.for_extent(Extent::Cluster) } else { self }
-    }
-
-    /// Returns the destination from the current view if it has changed, since reading a request or an attempt may take a
-    /// while. A destination that is gone stays as it was.
-    pub(super) fn refreshed(&self, view: &View) -> Option<Self> {
-        let present = view.services.get(&self.service.name).filter(|_| self.external.is_none())?;
-        let present = match &self.service.subset {
-            Some(subset) => present.subsets.get(subset)?,
-            None => present,
-        };
-        let present = present.for_extent(self.extent);
-        if Arc::ptr_eq(&present, &self.service) {
-            return None;
-        }
-        Some(Self { port: present.called_port(self.port.port)?, service: present, ..self.clone() })
-    }
-}
-
-/// A cache of the service that a connection called last. Most connections call only one, so its name is parsed and
-/// looked up once per view.
-#[derive(Default)]
-pub(crate) struct LastDestination(Mutex<Option<(Weak<View>, HeaderValue, ServiceDestination)>>);
-
-impl LastDestination {
-    fn get(&self, view: &Arc<View>, host: &HeaderValue) -> Option<ServiceDestination> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = last.as_ref().filter(|(of, named, _)| Weak::as_ptr(of) == Arc::as_ptr(view) && named == host);
-        known.map(|(.., destination)| destination.clone())
-    }
-
-    fn set(&self, view: &Arc<View>, host: &HeaderValue, destination: &ServiceDestination) {
-        // Copied, because the value is a slice of the connection's buffer and would keep all of it alive.
-        let Ok(host) = HeaderValue::from_bytes(host.as_bytes()) else { return };
-        let last = Some((Arc::downgrade(view), host, destination.clone()));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
     }
 }
 
@@ -254,10 +190,4 @@ fn unknown_host(view: &View, host: &str) -> String {
         }
         _ => format!("no cluster exports {host:?}; check `isthmus service list`"),
     }
-}
-
-pub(super) fn not_ours(host: &str) -> Error {
-    Error::denied(format!(
-        "{host:?} is neither a federation service, whose names end in .svc.clusterset.local, nor a host that may be called from here"
-    ))
 }

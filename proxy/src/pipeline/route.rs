@@ -16,9 +16,9 @@ use isthmus_model::rules::text::TextMatch;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
 
+use super::context::{Error, ServiceDestination};
 use super::external::ExternalCall;
-use super::resolve::{Destination, ServiceDestination, destination_from_lookup};
-use super::respond::Error;
+use super::resolve::{Destination, destination_from_lookup};
 use crate::data_plane::DataPlane;
 use crate::http::Received;
 use crate::http::head::Authority;
@@ -170,9 +170,9 @@ fn leads_astray(backend: &Backend, why: &str) -> Error {
 
 /// The called port and extent, which backends may refer to.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct CalledPort {
-    pub(super) extent: Extent,
-    pub(super) port: u16,
+pub(crate) struct CalledPort {
+    pub(crate) extent: Extent,
+    pub(crate) port: u16,
 }
 
 /// Chooses a rule's backend for a request, with its header changes. `origin` is the destination that was called, if any.

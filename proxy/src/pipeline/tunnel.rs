@@ -7,7 +7,6 @@ mod watch;
 
 use std::io;
 use std::net::SocketAddr;
-use std::pin::Pin;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -19,13 +18,11 @@ use isthmus_model::view::Extent;
 use open::{Opened, open, open_with};
 use tokio::net::TcpStream;
 
-use super::authorize::LandingSite;
 use super::classify::{Detected, Detector, guard_stream, is_tls, no_bytes, only_tls};
-use super::read::Exchange;
-use super::resolve::ServiceDestination;
-use super::respond::Error;
+use super::context::{Connection, Error, Exchange, LandingSite, Scope, ServiceDestination};
 use super::route::CalledPort;
-use super::{Connection, Scope, authorize, route};
+use super::serve::Serving;
+use super::{authorize, route};
 use crate::http::fields::PeerFields;
 use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::http::upgrade::Switched;
@@ -37,9 +34,6 @@ use crate::net::preface::Preface;
 use crate::net::socket::{Prefixed, Stream, reset_on_close};
 use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::upstream::application::{CONNECT_WITHIN, Pool};
-
-/// A boxed future, because the stages serve a tunnel's content recursively.
-pub(crate) type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Serves a client's connection for a service's port, by the protocol that the port declares.
 pub(crate) fn serve(connection: Connection, destination: ServiceDestination, stream: Stream) -> Serving {

@@ -82,9 +82,9 @@ const ALLOWED: [(&str, &[&str]); 16] = [
     ("isthmus-tests", &[]),
     ("isthmus-test-features", &["isthmus-model"]),
 ];
-/// The floors of the large crates and of the model's rules, by directory, from the bottom up. A module uses only modules of
+/// The floors of the large crates, the model's rules and the pipeline, by directory, from the bottom up. A module uses only modules of
 /// lower floors. ARCHITECTURE.md shows the same rows.
-const FLOORS: [(&str, &[&str]); 5] = [
+const FLOORS: [(&str, &[&str]); 6] = [
     ("federation/model/src", &["value", "name", "service", "registry rules", "catalog health", "view", "decision"]),
     (
         "federation/model/src/rules",
@@ -107,11 +107,25 @@ const FLOORS: [(&str, &[&str]); 5] = [
             "agent http istiod",
             "upstream",
             "app_health data_plane",
+            "lifecycle",
             "pipeline",
-            "listeners status",
+            "listeners span_export status",
             "config",
             "redirect workload_api",
             "app",
+        ],
+    ),
+    (
+        "proxy/src/pipeline",
+        &[
+            "context",
+            "authenticate changes cors external read respond",
+            "affinity authorize observe resolve",
+            "classify route",
+            "filter forward limit serve",
+            "dry_run ext_authz ext_proc extend plaintext tunnel",
+            "rule",
+            "egress ingress",
         ],
     ),
     (

@@ -1,35 +1,17 @@
 //! Authorizes the clients that call an application's own port: in plaintext, or through a sidecar of Istio.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, SocketAddr};
 
-use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authorization::{AccessRequest, HttpRequest, evaluate_policies};
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::service::AppProtocol;
 use isthmus_model::view::PolicyTarget;
 
 use super::judged_request::JudgedRequest;
 use super::{LocalEndpoints, only_requests, unread};
 use crate::http::head::BadRequest;
-use crate::pipeline::Connection;
-use crate::pipeline::read::Exchange;
-use crate::pipeline::respond::Error;
+use crate::pipeline::context::{ApplicationPort, Connection, Error, Exchange};
 use crate::upstream::application::Pooling;
-
-/// The port of the application beside this sidecar, from which a connection was redirected.
-pub(crate) struct ApplicationPort {
-    /// The services that are known to be on the port.
-    pub(crate) services: Vec<ServiceName>,
-    /// The address by which the cluster knows the workload.
-    pub(crate) address: IpAddr,
-    /// Its address of the other family, if it has both.
-    pub(crate) other_address: Option<IpAddr>,
-    /// The application's listening address.
-    pub(crate) application: SocketAddr,
-    pub(crate) protocol: AppProtocol,
-}
 
 impl ApplicationPort {
     /// Whether the client of `connection` may send opaque bytes.

@@ -7,10 +7,8 @@ use isthmus_model::view::{PolicyTarget, View};
 
 use super::judged_request::JudgedRequest;
 use super::only_requests;
-use crate::pipeline::Connection;
 use crate::pipeline::authenticate::authenticate;
-use crate::pipeline::read::Exchange;
-use crate::pipeline::respond::Error;
+use crate::pipeline::context::{Connection, Error, Exchange};
 
 /// Validates the JWTs of an external request, by the rules for the `gateways` that its route is attached to.
 pub(in crate::pipeline) fn check_token(

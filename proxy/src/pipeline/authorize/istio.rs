@@ -18,9 +18,7 @@ use crate::data_plane::DataPlane;
 use crate::http::Received;
 use crate::http::head::with_body;
 use crate::pipeline::authenticate::authenticate;
-use crate::pipeline::read::Exchange;
-use crate::pipeline::resolve::ServiceDestination;
-use crate::pipeline::respond::Error;
+use crate::pipeline::context::{Error, Exchange, ServiceDestination};
 use crate::upstream::application::Pool;
 use crate::upstream::istio::IstioServer;
 

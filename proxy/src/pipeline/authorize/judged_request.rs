@@ -8,7 +8,7 @@ use isthmus_model::rules::http::Scheme;
 
 use crate::http::head::Authority;
 use crate::http::upgrade::original_method;
-use crate::pipeline::read::Exchange;
+use crate::pipeline::context::Exchange;
 
 /// A request under evaluation by access policies.
 pub(super) struct JudgedRequest<'a> {

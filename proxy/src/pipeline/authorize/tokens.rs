@@ -6,12 +6,10 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authentication::JwtRule;
 use isthmus_model::view::{PolicyTarget, View};
 
-use super::{LandingSite, application_port_in};
+use super::application_port_in;
 use crate::http::head::HTTP_PORT;
 use crate::pipeline::authenticate::authenticate;
-use crate::pipeline::read::Exchange;
-use crate::pipeline::respond::Error;
-use crate::pipeline::{Connection, Scope};
+use crate::pipeline::context::{Connection, Error, Exchange, LandingSite, Scope};
 
 /// Validates the JWTs of an inbound request, before access policies evaluate their claims.
 pub(in crate::pipeline) fn check_tokens(connection: &Connection, exchange: &mut Exchange) -> Result<(), Error> {

@@ -11,15 +11,26 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::View;
 
-use super::{LandingSite, LocalEndpoints};
+use super::LocalEndpoints;
+use super::tokens::checks_tokens;
 use crate::http::for_others::{Inspected, is_tunnel};
 use crate::metrics::{Reason, ReasonLabels};
-use crate::pipeline::read::Exchange;
-use crate::pipeline::resolve::ServiceDestination;
-use crate::pipeline::respond::Error;
-use crate::pipeline::{Connection, Scope};
+use crate::pipeline::context::{Connection, Error, Exchange, LandingSite, Scope, ServiceDestination, has_plugins_for};
 
 impl Connection {
+    /// Whether plug-ins, JWT rules or routes apply to this connection's requests for `port`. That is the service's port
+    /// on the caller's side, and the application's on the landing side. Access policies are left out, because they also
+    /// apply to opaque bytes.
+    pub(in crate::pipeline) fn inspects_requests(&self, port: u16) -> bool {
+        let has_rules = match &self.scope {
+            Scope::Port(name, ..) => {
+                self.plane.view().services.get(name).is_some_and(|service| service.routes.for_port(port).is_some())
+            }
+            _ => checks_tokens(self, port),
+        };
+        has_rules || has_plugins_for(self, port)
+    }
+
     /// Whether an `appProtocol` promises the `application` on the landing side that it gets only requests.
     pub(in crate::pipeline) fn is_http_only(&self, application: SocketAddr) -> bool {
         let (view, own) = (self.plane.view(), self.plane.identity().id());

@@ -16,8 +16,8 @@ use tokio::net::TcpStream;
 use super::{is_tls, is_token};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::socket::{ByteStream, Stream};
-use crate::pipeline::Connection;
 use crate::pipeline::authorize::unread::only_http;
+use crate::pipeline::context::Connection;
 
 /// Methods that some servers accept without a version (HTTP/0.9). Cache commands such as Redis's `GET` do not match:
 /// they have other names, are in lower case, or have no path.

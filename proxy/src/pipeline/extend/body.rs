@@ -13,11 +13,11 @@ use isthmus_wire::plugin::from_plugin::Message;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
 use isthmus_wire::plugin::{Change, Part, Passed, Reply};
 
-use super::head::{self, Changes};
-use super::{Visit, plugin_error};
+use super::head::Changes;
+use super::{head, plugin_error};
 use crate::http::body::{BodyError, Incoming, Made};
 use crate::http::{Body, Interims, Received};
-use crate::pipeline::respond::Error;
+use crate::pipeline::context::{Error, Visit};
 use crate::plugins::link::Inbox;
 
 /// The maximum number of body bytes that a plug-in may hold back.

@@ -9,7 +9,7 @@ use isthmus_wire::plugin::{Change, Kind};
 
 use crate::http::Received;
 use crate::http::upgrade::original_method;
-use crate::pipeline::with_path_and_query;
+use crate::pipeline::changes::{final_status, with_path_and_query};
 
 type Pair<'a> = (&'a [u8], &'a [u8]);
 
@@ -92,11 +92,6 @@ pub(super) fn add_headers(headers: &mut HeaderMap, written: &[u8]) {
 /// Appends a header, unless the map is full.
 fn append_header(headers: &mut HeaderMap, name: HeaderName, value: HeaderValue) {
     let _ = headers.try_append(name, value);
-}
-
-/// Parses a final status, from 200 to 599.
-pub(in super::super) fn final_status(code: u16) -> Option<StatusCode> {
-    StatusCode::from_u16(code).ok().filter(|status| (200..600).contains(&status.as_u16()))
 }
 
 /// A plug-in's header changes. The headers that data planes vouch for cannot be changed.

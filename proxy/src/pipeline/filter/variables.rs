@@ -12,8 +12,7 @@ use time::OffsetDateTime;
 use crate::http::upgrade::original_method;
 use crate::http::{Body, Received};
 use crate::observe::HOSTNAME;
-use crate::pipeline::authorize::client_of;
-use crate::pipeline::{Connection, Scope};
+use crate::pipeline::context::{Connection, Scope, client_of};
 
 /// The longest value with its variables replaced: as long as the head that it could repeat.
 const VALUE_BYTES_MAX: usize = 64 * 1024;

@@ -20,11 +20,8 @@ use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
 use crate::observe::pairs::{Called, Pair, Protocol};
 use crate::pipeline::authorize::DirectCall;
-use crate::pipeline::dry_run;
-use crate::pipeline::resolve::ServiceDestination;
-use crate::pipeline::respond::Error;
-use crate::upstream::application::Pooling;
-use crate::upstream::application::{AppError, Pool};
+use crate::pipeline::context::{Error, ServiceDestination, is_dry_run};
+use crate::upstream::application::{AppError, Pool, Pooling};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptFailure, Delivery};
 use crate::upstream::balance::circuit_breaker::Kind;
@@ -92,7 +89,7 @@ impl Attempt<'_> {
             let (address, request) = (*address, || self.outgoing.build_request());
             let Self { plane, destination, outgoing, .. } = self;
             let istio = self.istio_pool(endpoint).map_err(AttemptError::Refused)?;
-            if dry_run::is_dry_run(outgoing.head) {
+            if is_dry_run(outgoing.head) {
                 let connected = istio.as_ref().unwrap_or_else(|| plane.applications()).try_connect(address).await;
                 return connected.map(|()| reply::empty(StatusCode::OK)).map_err(|error| error.into_attempt(false));
             }

@@ -28,11 +28,9 @@ use crate::metrics::ServiceLabels;
 use crate::observe::flow::{BROKEN, NONE};
 use crate::observe::pairs::Called;
 use crate::observe::trace::{Finished, Trace};
-use crate::pipeline::observe::OtherEnd;
-use crate::pipeline::read::{Exchange, is_grpc};
-use crate::pipeline::resolve::ServiceDestination;
-use crate::pipeline::respond::Error;
-use crate::pipeline::{Connection, dry_run};
+use crate::pipeline::context::{
+    Connection, Error, Exchange, OtherEnd, ServiceDestination, dry_run_authority, is_dry_run, is_grpc,
+};
 use crate::upstream::application::{Pool, Pooling, Reuse};
 use crate::upstream::balance::attempts::{AttemptFailure, Call, Delivery, Safety};
 use crate::upstream::balance::ending::Ending;
@@ -171,7 +169,7 @@ impl<'a> Outgoing<'a> {
     pub(super) fn call(&self, client: Option<IpAddr>) -> Call<'_> {
         let (request, preferred) =
             (Some((self.head.method(), self.head.uri())), self.private.and_then(PrivateUpstream::destination));
-        Call { client, request, affinity: self.client, preferred, is_dry_run: dry_run::is_dry_run(self.head) }
+        Call { client, request, affinity: self.client, preferred, is_dry_run: is_dry_run(self.head) }
     }
 
     /// Returns the TLS connection pool for the request, if the application speaks TLS.
@@ -237,7 +235,7 @@ impl<'a> Outgoing<'a> {
     /// Records a retry in the trace and the metrics.
     pub(super) fn begin_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut OtherEnd) {
         self.trace_next(plane, destination, other);
-        if !dry_run::is_dry_run(self.head) {
+        if !is_dry_run(self.head) {
             plane
                 .metrics()
                 .retries
@@ -291,7 +289,7 @@ impl<'a> Outgoing<'a> {
         peer: Option<HeaderValue>,
     ) -> Result<Request<Body>, http::Error> {
         let mut request = self.build_request();
-        let is_dry_run = dry_run::is_dry_run(self.head);
+        let is_dry_run = is_dry_run(self.head);
         let host = request.headers_mut().remove(HOST).filter(|host| is_dry_run || host != authority.as_str());
         let method = request.extensions_mut().remove::<OriginalMethod>().map(|OriginalMethod(method)| method);
         let scheme = request.extensions_mut().remove().map(|AbsoluteForm(scheme)| scheme);
@@ -314,7 +312,7 @@ impl<'a> Outgoing<'a> {
             peer,
         };
         peer_fields.write(request.headers_mut());
-        let authority = if is_dry_run { dry_run::dry_run_authority(authority)? } else { authority.clone() };
+        let authority = if is_dry_run { dry_run_authority(authority)? } else { authority.clone() };
         *request.uri_mut() = absolute(authority, std::mem::take(request.uri_mut()))?;
         Ok(request)
     }

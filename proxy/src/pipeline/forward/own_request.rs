@@ -9,35 +9,35 @@ use http::{HeaderValue, Request, Response};
 use isthmus_model::rules::http::{Backend, Retry};
 use tokio::time::Instant as Deadline;
 
-use super::{Outgoing, ServiceTarget, send_with_retries, speaks_http2};
+use super::outgoing::speaks_http2;
+use super::{Outgoing, ServiceTarget, send_with_retries};
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Body, Received};
-use crate::pipeline::observe::OtherEnd;
-use crate::pipeline::resolve::ServiceDestination;
-use crate::pipeline::respond::Error;
-use crate::pipeline::route::{self, CalledPort};
+use crate::pipeline::context::{Error, OtherEnd, ServiceDestination};
+use crate::pipeline::route;
+use crate::pipeline::route::CalledPort;
 
 /// The retry policy of these requests: one that was delivered is not retried.
 const ONCE: Retry = Retry { attempts: 0, codes: Vec::new(), grpc_codes: Vec::new(), pause: Duration::ZERO };
 
 /// A request that this data plane originates. Its head must have `Host`.
-pub(in super::super) struct OwnRequest {
-    pub(in super::super) head: Request<Received>,
-    pub(in super::super) body: Replay,
+pub(crate) struct OwnRequest {
+    pub(crate) head: Request<Received>,
+    pub(crate) body: Replay,
     /// Whether the application gets HTTP/2 if its port declares no protocol.
-    pub(in super::super) is_http2: bool,
+    pub(crate) is_http2: bool,
     /// The client on whose behalf the request is sent; `None` for the sidecar's own workload.
-    pub(in super::super) client: Option<IpAddr>,
+    pub(crate) client: Option<IpAddr>,
     /// Set for the copy of a request that came through the ingress.
-    pub(in super::super) ingress: Option<HeaderValue>,
+    pub(crate) ingress: Option<HeaderValue>,
     /// The deadline for the response to begin.
-    pub(in super::super) deadline: Deadline,
+    pub(crate) deadline: Deadline,
 }
 
 impl OwnRequest {
     /// Resolves `backend`, and sends the request there.
-    pub(in super::super) async fn send(
+    pub(crate) async fn send(
         self,
         plane: &DataPlane,
         backend: &Backend,
@@ -48,7 +48,7 @@ impl OwnRequest {
     }
 
     /// Sends the request to a resolved destination, and records the responder in `other`.
-    pub(in super::super) async fn send_to(
+    pub(crate) async fn send_to(
         self,
         plane: &DataPlane,
         destination: &ServiceDestination,

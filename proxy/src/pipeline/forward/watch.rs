@@ -13,7 +13,7 @@ use crate::http::body::BodyError;
 use crate::http::held::{BodyEnd, Held};
 use crate::http::replay::Broke;
 use crate::observe::flow::grpc_status;
-use crate::pipeline::dry_run::is_dry_run;
+use crate::pipeline::context::is_dry_run;
 use crate::upstream::balance;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::Attempts;

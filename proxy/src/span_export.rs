@@ -15,14 +15,14 @@ use isthmus_wire::otlp::{ExportTraceServiceRequest, InstrumentationScope, Resour
 use prost::Message;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 
-use super::forward::OwnRequest;
-use super::route::CalledPort;
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Received, grpc};
 use crate::observe::HOSTNAME;
 use crate::observe::flow::grpc_status;
 use crate::observe::trace::text_of;
+use crate::pipeline::forward::OwnRequest;
+use crate::pipeline::route::CalledPort;
 use crate::upstream::application::Reuse;
 
 const B3: HeaderName = HeaderName::from_static("b3");

@@ -9,7 +9,7 @@ use isthmus_model::rules::http::{Routes, Scheme};
 use isthmus_model::view::{ChainTls, FilterChain, IngressPortName, View};
 use prometheus_client::metrics::gauge::Gauge;
 
-use super::respond::Error;
+use super::Error;
 use crate::data_plane::DataPlane;
 use crate::metrics::Direction;
 use crate::net::limits::{ConnectionLimit, Limits};
@@ -102,7 +102,7 @@ impl Security {
     ///
     /// # Errors
     /// 421 if the host needs another handshake: it has another certificate or listener, or the check of clients changed.
-    pub(super) fn routes_for_host(&self, view: &View, ingress: &IngressHandshake, host: &str) -> Result<Routes, Error> {
+    pub(crate) fn routes_for_host(&self, view: &View, ingress: &IngressHandshake, host: &str) -> Result<Routes, Error> {
         let (is_covered, routes) = match self {
             Self::None => (true, view.routes.clone()),
             Self::Tls { tls, .. } => {

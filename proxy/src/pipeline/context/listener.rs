@@ -15,21 +15,18 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio_rustls::TlsAcceptor;
 
-use super::authorize::Workload;
-use super::drain::SessionDrain;
-use super::identify::{ClientSources, Peer};
-use super::ingress_port::Security;
-use super::moves::Offers;
-use super::passthrough::Passthrough;
-use super::respond::Error;
+use super::{ClientSources, Error, Peer, Security, Workload};
 use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
 use crate::http::h2::signals::MOVE_ALPN;
+use crate::lifecycle::drain::SessionDrain;
+use crate::lifecycle::moves::Offers;
 use crate::metrics::{Direction, DirectionLabels};
 use crate::net::copy::IDLE_MAX;
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
 use crate::net::preface::LoadBalancers;
 use crate::net::source::CallerAddresses;
+use crate::upstream::passthrough::Passthrough;
 
 /// How long a workload or a client without a sidecar may leave its response unread: Envoy's stream idle timeout.
 const UNREAD_MAX: Duration = Duration::from_secs(300);

@@ -14,13 +14,13 @@ use std::time::Duration;
 
 use isthmus_model::rules::traffic::TcpSettings;
 
+use super::application::{CONNECT_WITHIN, Pool};
 use crate::http::server::Protocol as Content;
 use crate::net::copy::{Until, copy};
 use crate::net::socket::{ByteStream, connect_probed, reset_on_close};
 use crate::observe::Observer;
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{Called, End, Protocol};
-use crate::upstream::application::{CONNECT_WITHIN, Pool};
 
 /// The connect timeout for the original destination. The client has its own timeout; this only keeps abandoned
 /// connections from piling up. Istio waits 10 s (`connectTimeout`).

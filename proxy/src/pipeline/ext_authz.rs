@@ -11,6 +11,7 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, CONTENT_TYPE, COOKIE, HOST, TE
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{BodyExt, Limited};
+use isthmus_model::rules::authorization::Permitted;
 use isthmus_model::rules::http::Backend;
 use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
 use isthmus_model::rules::pattern::Pattern;
@@ -23,13 +24,10 @@ use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tower::BoxError;
 
-use super::super::Connection;
-use super::super::changes::{Change, Changes, writable_name};
-use super::super::forward::OwnRequest;
-use super::super::identify::Peer as PeerKind;
-use super::super::read::Exchange;
-use super::super::respond::{DENIED, Error};
-use super::super::route::CalledPort;
+use super::changes::{Change, Changes, with_path_and_query, writable_name};
+use super::context::{Connection, DENIED, Error, Exchange, Peer as PeerKind};
+use super::forward::OwnRequest;
+use super::route::CalledPort;
 use crate::http::replay::Replay;
 use crate::http::upgrade::original_method;
 use crate::http::{Body, Received, grpc};
@@ -40,7 +38,7 @@ const ANSWER_LEN_MAX: usize = 64 * 1024;
 const PARTIAL_BODY: HeaderName = HeaderName::from_static("x-envoy-auth-partial-body");
 
 /// The combined result of a request's checks.
-pub(in super::super) enum Verdict {
+pub(super) enum Verdict {
     /// The request may pass. Its response gets these headers.
     Admitted(HeaderMap),
     /// The request is refused with this response.
@@ -48,7 +46,7 @@ pub(in super::super) enum Verdict {
 }
 
 /// Calls the authorizers in order, until one refuses the request. Applies their header changes to the request.
-pub(in super::super) async fn call_authorizers(
+pub(super) async fn call_authorizers(
     connection: &Connection,
     authorizers: &[Arc<ExternalAuthorizer>],
     exchange: &mut Exchange,
@@ -115,7 +113,7 @@ async fn read_checked_body(check: &BodyCheck, body: &mut Received) -> Result<Che
 }
 
 /// Appends `added` to a response's headers.
-pub(in super::super) fn append_headers(headers: &mut HeaderMap, added: &HeaderMap) {
+pub(super) fn append_headers(headers: &mut HeaderMap, added: &HeaderMap) {
     for (name, value) in added {
         headers.append(name, value.clone());
     }
@@ -316,6 +314,34 @@ fn denial_response(status: StatusCode, headers: Vec<(HeaderName, HeaderValue)>, 
         response.headers_mut().append(name, value);
     }
     response
+}
+
+/// Sets the path to the form that was authorized, and runs the external authorization checks.
+pub(super) async fn finish_authorization(
+    connection: &Connection,
+    permitted: Permitted,
+    exchange: &mut Exchange,
+) -> Result<Verdict, Error> {
+    let checks = permitted.checks().to_vec();
+    connection.plane.metrics().count_dry_run(&permitted);
+    exchange.audited = permitted.audited().cloned();
+    if let Some(path) = permitted.into_path() {
+        *exchange.request.uri_mut() = with_path(&path, exchange.request.uri())?;
+    }
+    match checks.as_slice() {
+        [] => Ok(Verdict::Admitted(HeaderMap::new())),
+        checks => Box::pin(call_authorizers(connection, checks, exchange)).await,
+    }
+}
+
+/// Replaces the path of `target`, and keeps its query.
+fn with_path(path: &str, target: &Uri) -> Result<Uri, Error> {
+    let path = match target.query() {
+        Some(query) => PathAndQuery::try_from(format!("{path}?{query}")),
+        None => PathAndQuery::try_from(path),
+    };
+    let path = path.map_err(Error::bad_request)?;
+    with_path_and_query(path, target.clone()).map_err(Error::bad_request)
 }
 
 #[cfg(test)]

@@ -8,6 +8,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use isthmus_identity::{random_digest, sha256};
+use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::selection::SidecarId;
 use isthmus_model::value::digest::Digest;
@@ -17,8 +18,7 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
 
-use super::identify::PeerSession;
-use super::listener::Listener;
+use super::drain::SessionDrain;
 use crate::data_plane::DataPlane;
 use crate::http::h2::signals::{OFFER_LASTS, Offer, Secret, Signal, Signals};
 use crate::metrics::Reason;
@@ -86,11 +86,13 @@ impl Offers {
 
 /// A session from another cluster that can move.
 pub(crate) struct Moves<'a> {
-    pub(crate) listener: &'a Listener,
+    pub(crate) drain: &'a SessionDrain,
+    pub(crate) offers: &'a Offers,
     pub(crate) plane: &'a DataPlane,
-    pub(crate) session: &'a PeerSession,
-    /// The workload's address.
-    pub(crate) own: IpAddr,
+    pub(crate) caller: &'a SpiffeId,
+    pub(crate) service: &'a ServiceName,
+    /// The workload's address, with the listener's port.
+    pub(crate) own: SocketAddr,
     pub(crate) signals: Signals,
     pub(crate) switch: Switch<TcpStream>,
 }
@@ -100,11 +102,11 @@ impl Moves<'_> {
     pub(crate) async fn run(mut self, mut source: IpAddr) -> Infallible {
         loop {
             tokio::select! {
-                () = self.listener.drain.wait_for_notice(source) => sleep(ENDS_WITHIN).await,
+                () = self.drain.wait_for_notice(source) => sleep(ENDS_WITHIN).await,
                 _ = self.signals.next() => {}
             }
             let Some(sidecar) = self.own_id() else { continue };
-            let offered = self.listener.offers.make(self.session.peer.id(), sidecar, &mut self.signals);
+            let offered = self.offers.make(self.caller, sidecar, &mut self.signals);
             let Some((tls, from)) = Box::pin(offered).await else { continue };
             match timeout(OFFER_LASTS, accept(tls)).await.unwrap_or_else(|late| Err(late.into())) {
                 Ok(stream) => {
@@ -114,7 +116,7 @@ impl Moves<'_> {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(%error, service = %self.session.service, "a session stays on its connection")
+                    tracing::debug!(%error, service = %self.service, "a session stays on its connection")
                 }
             }
         }
@@ -124,10 +126,10 @@ impl Moves<'_> {
     fn own_id(&self) -> Option<SidecarId> {
         let view = self.plane.view();
         let ports =
-            view.services.get(&self.session.service)?.endpoints_at(self.own).iter().filter_map(|own| own.sidecar_port);
+            view.services.get(self.service)?.endpoints_at(self.own.ip()).iter().filter_map(|own| own.sidecar_port);
         // Several workloads may share the address, and a container's port may be published under another number.
-        let port = ports.min_by_key(|port| *port != self.listener.port())?;
-        Some(SidecarId::of(SocketAddr::new(self.own, port)))
+        let port = ports.min_by_key(|port| *port != self.own.port())?;
+        Some(SidecarId::of(SocketAddr::new(self.own.ip(), port)))
     }
 }
 

@@ -19,7 +19,7 @@ use tokio::net::TcpStream;
 use tokio_rustls::rustls::ServerConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::authorize::LandingSite;
+use super::LandingSite;
 use crate::data_plane::DataPlane;
 use crate::http::fields::client_certificate;
 use crate::metrics::Reason;
@@ -111,7 +111,7 @@ pub(crate) enum Peer {
 
 impl Peer {
     /// The address of the connection's other end; `None` for the sidecar's own workload.
-    pub(super) fn other_end(&self) -> Option<IpAddr> {
+    pub(crate) fn other_end(&self) -> Option<IpAddr> {
         match self {
             Self::Mesh(address) | Self::Istio(address, _) | Self::Address(address) => Some(*address),
             Self::OwnWorkload => None,
@@ -119,7 +119,7 @@ impl Peer {
     }
 
     /// The address of an unauthenticated client.
-    pub(super) fn address(&self) -> Option<IpAddr> {
+    pub(crate) fn address(&self) -> Option<IpAddr> {
         match self {
             Self::Address(address) => Some(*address),
             Self::OwnWorkload | Self::Mesh(_) | Self::Istio(..) => None,
@@ -154,7 +154,7 @@ pub(crate) struct PeerSession {
     /// The service named by the SNI: the only one that the session may call.
     pub(crate) service: ServiceName,
     /// The global name of that service, with which each request's host is compared.
-    pub(super) host: String,
+    pub(crate) host: String,
     /// The instances that the SNI selects; `None` for all.
     pub(crate) selection: Option<Selection>,
     /// The cached `X-Forwarded-Client-Cert` value for the application.
@@ -181,18 +181,18 @@ impl PeerSession {
     }
 
     /// The value of `X-Forwarded-Client-Cert`. It can be cached, because a process's SPIFFE ID never changes.
-    pub(super) fn client_certificate(&self, plane: &DataPlane) -> HeaderValue {
+    pub(crate) fn client_certificate(&self, plane: &DataPlane) -> HeaderValue {
         let written = || client_certificate(plane.identity().id().as_ref(), self.peer.id());
         self.client_certificate.get_or_init(written).clone()
     }
 
     /// Returns the description of the own workload to send with the next response.
-    pub(super) fn describe_own(&self, plane: &DataPlane) -> Option<HeaderValue> {
+    pub(crate) fn describe_own(&self, plane: &DataPlane) -> Option<HeaderValue> {
         self.last_pair.describe_own(plane.observer())
     }
 
     /// Returns the workload pair that a request is counted in. `description` is the peer's description of its workload.
-    pub(super) fn workload_pair(
+    pub(crate) fn workload_pair(
         &self,
         plane: &DataPlane,
         site: LandingSite,
@@ -209,7 +209,7 @@ impl PeerSession {
 
     /// Whether the peer's certificate is still trusted. If not, the session is ended gracefully: a legitimate peer
     /// reconnects with a newer certificate.
-    pub(super) fn is_trusted(&self) -> bool {
+    pub(crate) fn is_trusted(&self) -> bool {
         let is_trusted = self.peer.verified().is_some();
         if !is_trusted {
             self.expired.cancel();

@@ -1,0 +1,28 @@
+//! The ground floor of the pipeline: the [`Connection`], the [`Exchange`] of one request, its [`Record`], and the [`Error`] that
+//! ends it. Nothing here knows a stage.
+
+mod connection;
+mod destination;
+mod error;
+mod exchange;
+mod extensions;
+mod ingress_port;
+mod listener;
+mod peer;
+mod record;
+mod workload;
+
+pub(crate) use connection::{Connection, Scope, client_of};
+pub(crate) use destination::{LastDestination, ServiceDestination};
+pub(crate) use error::{DENIED, Error, FAULT_INJECTED, NO_CAPACITY};
+pub(crate) use exchange::{DRY_RUN_HOST, Exchange, IsDryRun, dry_run_authority, is_dry_run, is_grpc};
+pub(crate) use extensions::{Extensions, PluginStream, Visit, has_plugins_for, is_sent};
+pub(crate) use ingress_port::IngressHandshake;
+pub use ingress_port::{ChainCertificates, GatewayPorts, Security};
+pub(crate) use listener::{Listener, UNREAD_PEER_MAX};
+pub use listener::{OutboundPolicy, Role};
+pub use peer::ClientSources;
+pub(crate) use peer::{Peer, PeerSession, SETTING};
+pub(crate) use record::{OtherEnd, Record};
+pub(crate) use workload::ApplicationPort;
+pub use workload::{Inbound, LandingSite, Workload};

@@ -1,0 +1,133 @@
+//! A connection as the stages see it.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use http::{HeaderMap, HeaderValue};
+use isthmus_model::decision::caller::{Credential, Statement, identify};
+use isthmus_model::name::ServiceName;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::rules::authorization::Caller;
+use isthmus_model::view::{Extent, View};
+
+use super::{ApplicationPort, Exchange, IngressHandshake, LandingSite, LastDestination, Listener, Peer, PeerSession};
+use crate::data_plane::DataPlane;
+use crate::http::fields::client_address;
+use crate::http::head::Authority;
+use crate::metrics::LastCount;
+use crate::net::accept::Lifetime;
+use crate::net::limits::ConnectionPermit;
+use crate::observe::pairs::LastPair;
+use crate::upstream::private::PrivateUpstream;
+
+/// The destinations that a connection's requests can have.
+#[derive(Clone)]
+pub(crate) enum Scope {
+    /// Any service or permitted external host, by the authority of each request.
+    Authority,
+    /// One port of one service, whatever authority a request has.
+    Port(ServiceName, u16, Extent),
+    /// External hosts by the authority of each request, on a connection that was redirected from this address.
+    Redirected(SocketAddr),
+    /// The ingress routes, with the result of the client's handshake.
+    Routes(Arc<IngressHandshake>),
+    /// The service for which a data plane opened the session.
+    Session(Arc<PeerSession>, LandingSite),
+    /// The application beside this sidecar, called at its own port.
+    Application(Arc<ApplicationPort>),
+}
+
+/// A client's connection, or a data plane's session, as its requests see it.
+pub(crate) struct Connection {
+    pub(crate) plane: DataPlane,
+    pub(crate) listener: Arc<Listener>,
+    pub(crate) peer: Peer,
+    pub(crate) scope: Scope,
+    pub(crate) last: LastDestination,
+    pub(crate) counted: LastCount,
+    pub(crate) paired: LastPair,
+    /// Whether a CONNECT opened it. Such a connection takes no further CONNECT.
+    pub(crate) is_within_connect: bool,
+    /// The instance that this CONNECT has named. Each request looks it up, because a name may move to another address.
+    pub(crate) named_instance: Option<Box<Authority>>,
+    pub(crate) private: PrivateUpstream,
+    pub(crate) life: Lifetime,
+    /// Its permit from the listener's connection limit; also held by tunnels that outlive it. `None` if it is counted
+    /// elsewhere.
+    pub(crate) permit: Option<Arc<ConnectionPermit>>,
+}
+
+impl Connection {
+    /// Creates the inner connection of a CONNECT tunnel on this one.
+    pub(crate) fn inner_connection(&self, scope: Scope, permit: Option<Arc<ConnectionPermit>>) -> Self {
+        Self {
+            plane: self.plane.clone(),
+            listener: self.listener.clone(),
+            peer: self.peer.clone(),
+            scope,
+            last: LastDestination::default(),
+            counted: LastCount::default(),
+            paired: LastPair::default(),
+            is_within_connect: true,
+            named_instance: None,
+            private: PrivateUpstream::default(),
+            life: self.life.clone(),
+            permit,
+        }
+    }
+
+    /// Returns the verified certificate of a client from outside.
+    pub(crate) fn client_certificate(&self) -> Option<&HeaderValue> {
+        if let Scope::Routes(ingress) = &self.scope { ingress.certificate.as_ref() } else { None }
+    }
+
+    /// Returns the verified identity of the caller, on the landing side.
+    pub(crate) fn caller(&self) -> Option<&SpiffeId> {
+        match (&self.scope, &self.peer) {
+            (Scope::Session(session, _), _) => Some(session.peer.id()),
+            (_, Peer::Istio(_, id)) => Some(id),
+            _ => None,
+        }
+    }
+
+    /// Returns the caller of `exchange`, or of opaque bytes, as policies see it.
+    pub(crate) fn identify_caller<'a>(&'a self, view: &'a View, exchange: Option<&'a Exchange>) -> Caller<'a> {
+        let credential = match (&self.scope, &self.peer) {
+            (Scope::Session(session, _), _) => Credential::Federation(session.peer.id()),
+            (_, Peer::Istio(_, id)) => Credential::Istio(id),
+            _ => Credential::None,
+        };
+        let statement = exchange.map(|exchange| Statement {
+            client: exchange.client_address.or_else(|| client_of(self, exchange.request.headers())),
+            ingress: exchange.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default()),
+        });
+        identify(view, credential, self.peer.other_end(), statement.unwrap_or_default())
+    }
+
+    /// Whether this is the caller's side.
+    pub(crate) fn is_for_callers(&self) -> bool {
+        matches!(self.scope, Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_))
+    }
+
+    /// Reports to the gateway that this client calls the workload in plaintext.
+    pub(crate) fn note_plaintext(&self) {
+        if let Some(client) = self.peer.address() {
+            self.plane.note_plaintext(client);
+        }
+    }
+
+    /// Awaits `waiting` while the connection counts as pending. `None` if newer connections displace it, or its
+    /// listener drains.
+    pub(crate) async fn while_pending<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
+        match &self.permit {
+            Some(permit) => permit.mark_pending().wait_pending(waiting, &self.life.drain, self.plane.metrics()).await,
+            None => Some(waiting.await),
+        }
+    }
+}
+
+/// The address of an unauthenticated client, also behind trusted proxies.
+pub(crate) fn client_of(connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
+    let trusts = |proxy| connection.listener.trusts_proxy(proxy);
+    connection.peer.address().map(|peer| client_address(headers, peer, trusts))
+}

@@ -1,0 +1,71 @@
+//! The service that a call is for.
+
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+
+use http::HeaderValue;
+use isthmus_model::service::ServicePort;
+use isthmus_model::view::{Extent, Service, View};
+
+/// A service and one of its ports.
+#[derive(Clone, Debug)]
+pub(crate) struct ServiceDestination {
+    /// The service, restricted to the call's extent.
+    pub(crate) service: Arc<Service>,
+    pub(crate) port: ServicePort,
+    pub(crate) extent: Extent,
+    /// The external host that the service stands for, as its ServiceEntry names it.
+    pub(crate) external: Option<Arc<str>>,
+}
+
+impl ServiceDestination {
+    /// Restricts the destination to `extent`.
+    pub(crate) fn for_extent(self, extent: Extent) -> Self {
+        let service = self.service.for_extent(extent);
+        let port = if service.contested_ports.is_empty() { None } else { service.called_port(self.port.port) };
+        Self { port: port.unwrap_or(self.port), service, extent, ..self }
+    }
+
+    /// Restricts a rule's backend to the own cluster, if it means only local instances for a call of extent `called`.
+    pub(crate) fn kept_within(self, called: Extent) -> Self {
+        if self.service.is_local_backend(called) { self.for_extent(Extent::Cluster) } else { self }
+    }
+
+    /// Returns the destination from the current view if it has changed, since reading a request or an attempt may take a
+    /// while. A destination that is gone stays as it was. So does one instance of another cluster: it is called by its
+    /// host name, and its address may be another's by now.
+    pub(crate) fn refreshed(&self, view: &View) -> Option<Self> {
+        if self.external.is_some() || (self.service.instance.is_some() && !self.service.remotes.is_empty()) {
+            return None;
+        }
+        let present = view.services.get(&self.service.name)?;
+        let present = match &self.service.subset {
+            Some(subset) => present.subsets.get(subset)?,
+            None => present,
+        };
+        let present = present.for_extent(self.extent);
+        if Arc::ptr_eq(&present, &self.service) {
+            return None;
+        }
+        Some(Self { port: present.called_port(self.port.port)?, service: present, ..self.clone() })
+    }
+}
+
+/// A cache of the service that a connection called last. Most connections call only one, so its name is parsed and
+/// looked up once per view.
+#[derive(Default)]
+pub(crate) struct LastDestination(Mutex<Option<(Weak<View>, HeaderValue, ServiceDestination)>>);
+
+impl LastDestination {
+    pub(crate) fn get(&self, view: &Arc<View>, host: &HeaderValue) -> Option<ServiceDestination> {
+        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = last.as_ref().filter(|(of, named, _)| Weak::as_ptr(of) == Arc::as_ptr(view) && named == host);
+        known.map(|(.., destination)| destination.clone())
+    }
+
+    pub(crate) fn set(&self, view: &Arc<View>, host: &HeaderValue, destination: &ServiceDestination) {
+        // Copied, because the value is a slice of the connection's buffer and would keep all of it alive.
+        let Ok(host) = HeaderValue::from_bytes(host.as_bytes()) else { return };
+        let last = Some((Arc::downgrade(view), host, destination.clone()));
+        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
+    }
+}

@@ -1,0 +1,86 @@
+//! A request's state at its plug-ins, and the facts that they may read about its connection.
+
+use std::collections::VecDeque;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use bytes::Bytes;
+use isthmus_wire::plugin::Reply;
+
+use super::{Connection, Error, LandingSite, Peer, Scope};
+use crate::metrics::Direction;
+use crate::plugins::Running;
+use crate::plugins::link::{Link, Properties};
+
+/// The plug-ins that a request has passed, and those still ahead of it.
+pub(crate) struct Extensions {
+    pub(crate) passed: Vec<PluginStream>,
+    pub(crate) ahead: VecDeque<Arc<Running>>,
+    /// Whether a plug-in of the last pass changed the target, method or host.
+    pub(crate) has_other_target: bool,
+}
+
+/// A request's stream at one plug-in. The stream ends when this and both bodies are dropped.
+pub(crate) struct PluginStream {
+    pub(crate) visit: Arc<Visit>,
+    pub(crate) response: crate::plugins::link::Inbox,
+}
+
+/// The state shared by a request and its response.
+pub(crate) struct Visit {
+    pub(crate) link: Arc<Link>,
+    pub(crate) number: u32,
+    pub(crate) running: Arc<Running>,
+    /// Whether the plug-in has seen the end of the response.
+    pub(crate) is_over: AtomicBool,
+    /// A response or error that the plug-in produced after the request was forwarded.
+    pub(crate) outcome: Mutex<Option<Result<Reply, Error>>>,
+}
+
+impl Visit {
+    pub(crate) fn settle(&self, outcome: Result<Reply, Error>) {
+        *self.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+    }
+}
+
+impl Drop for Visit {
+    fn drop(&mut self) {
+        self.link.end(self.number, self.is_over.load(Ordering::Relaxed));
+    }
+}
+
+/// Whether the connection's requests are sent by the workload beside this sidecar, or received by it. `None` at a gateway, whose plug-ins are
+/// for the routes of its Gateways, and must not see the calls that it forwards for other namespaces.
+pub(crate) fn is_sent(connection: &Connection) -> Option<bool> {
+    match (&connection.peer, &connection.scope) {
+        (Peer::OwnWorkload, _) => Some(true),
+        (_, Scope::Session(_, LandingSite::Workload(_)) | Scope::Application(_)) => Some(false),
+        _ => None,
+    }
+}
+
+/// Whether a plug-in of the workload would see the connection's requests for `port`.
+pub(crate) fn has_plugins_for(connection: &Connection, port: u16) -> bool {
+    let running = is_sent(connection).zip(connection.plane.plugins().current());
+    running.is_some_and(|(is_sent, running)| running.iter().any(|running| running.plugin.sees(is_sent, port)))
+}
+
+impl Properties for Connection {
+    /// Returns a property for a plug-in. Zero bytes separate the segments of `path`. Integers and booleans are encoded
+    /// as in Envoy.
+    fn property(&self, path: &[u8]) -> Option<Bytes> {
+        let number = |number: i64| Some(Bytes::copy_from_slice(&number.to_le_bytes()));
+        let text = |text: String| Some(Bytes::from(text));
+        let own = || self.plane.identity().id().map(|id| id.to_string());
+        let peer = || self.caller().map(ToString::to_string);
+        match path {
+            b"source\0address" => text(format!("{}:0", self.peer.other_end()?)),
+            b"destination\0port" => number(self.listener.port().into()),
+            b"connection\0mtls" => Some(Bytes::copy_from_slice(&[u8::from(peer().is_some())])),
+            b"connection\0uri_san_peer_certificate" => text(peer()?),
+            b"connection\0uri_san_local_certificate" => text(own()?),
+            b"listener_direction" => number(if self.listener.direction() == Direction::Inbound { 1 } else { 2 }),
+            _ => None,
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The facts that the stages record about a request. `observe` turns them into metrics, logs and spans.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+use std::time::{Instant, SystemTime};
+
+use futures_util::future::BoxFuture;
+use http::header::UPGRADE;
+use http::{Method, Request, Response, Version};
+use http_body::Body as _;
+use isthmus_model::decision::plan::UpstreamKey;
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::view::Extent;
+use isthmus_wire::observe::Cause;
+
+use super::{Connection, DENIED, Scope, is_grpc};
+use crate::http::upgrade::is_connect;
+use crate::http::{Body, Received};
+use crate::observe::flow::{ConnectionEnds, Length, NONE};
+use crate::observe::pairs::{Called, End, Pair, Protocol};
+use crate::observe::trace::SpanId;
+
+/// The facts that the stages record about a request.
+pub(crate) struct Record {
+    pub(crate) connection: Arc<Connection>,
+    pub(crate) started: Instant,
+    /// The HTTP version that the client speaks.
+    pub(crate) version: Version,
+    pub(crate) is_grpc: bool,
+    /// Whether an error response closes the HTTP/1 connection: after a CONNECT or an upgrade, the next bytes may not be
+    /// a request.
+    pub(crate) ends_connection: bool,
+    pub(crate) is_connect: bool,
+    pub(crate) is_head: bool,
+    pub(crate) received: Length,
+    pub(crate) service: Called,
+    /// The port that was called.
+    pub(crate) port: u16,
+    /// The responder, or on the landing side the caller.
+    pub(crate) other: OtherEnd,
+    /// The response flag for a response that did not come from an [`Error`](super::Error), such as an authorizer's denial.
+    pub(crate) flag: &'static str,
+    /// Whether the response accepts a protocol upgrade.
+    pub(crate) is_upgraded: bool,
+    pub(crate) is_finished: bool,
+    /// Whether it is a dry run. Only refused dry runs are counted.
+    pub(crate) is_dry_run: bool,
+}
+
+/// The other end of a request.
+#[derive(Default)]
+pub(crate) struct OtherEnd {
+    pub(crate) cluster: Option<ClusterName>,
+    /// The workload pair that the request is counted in, if the other end is a data plane.
+    pub(crate) pair: Option<Arc<Pair>>,
+    /// The address that the request was last sent to.
+    pub(crate) upstream: Option<SocketAddr>,
+    pub(crate) attempts: u8,
+    /// The span of the last attempt, if there were several.
+    pub(crate) span: Option<(SpanId, SystemTime)>,
+    /// The step at which the last attempt failed.
+    pub(crate) failed_at: Cause,
+}
+
+impl OtherEnd {
+    /// Notes an attempt at `upstream`, which is in `cluster`.
+    pub(crate) fn record_attempt(&mut self, cluster: &ClusterName, upstream: &UpstreamKey) {
+        (self.cluster, self.pair, self.upstream) = (Some(cluster.clone()), None, Some(upstream.address()));
+        self.attempts = self.attempts.saturating_add(1);
+    }
+
+    /// Notes the end of an attempt, which need not be the one that began last.
+    pub(crate) fn record_end(&mut self, cluster: &ClusterName, upstream: &UpstreamKey, pair: Option<Arc<Pair>>) {
+        if self.cluster.as_ref() != Some(cluster) {
+            self.cluster = Some(cluster.clone());
+        }
+        (self.pair, self.upstream) = (pair, Some(upstream.address()));
+    }
+}
+
+impl Connection {
+    /// Returns the end under which the client of an application's own port is counted.
+    pub(crate) fn calling_end(&self) -> End {
+        self.caller().map(|caller| End::of_peer(caller, None)).unwrap_or_default()
+    }
+
+    /// Returns the ends under which the connection's opaque bytes are counted.
+    pub(crate) fn connection_ends(&self, pair: Arc<Pair>, upstream: Option<SocketAddr>, port: u16) -> ConnectionEnds {
+        ConnectionEnds {
+            pair,
+            telemetry: self.plane.telemetry().clone(),
+            client: self.peer.other_end(),
+            upstream,
+            port,
+        }
+    }
+}
+
+impl Record {
+    pub(crate) fn new(connection: Arc<Connection>, request: &mut Request<Received>) -> Self {
+        let is_connect = is_connect(request);
+        Self {
+            connection,
+            started: Instant::now(),
+            version: request.version(),
+            is_grpc: request.version() == Version::HTTP_2 && !is_connect && is_grpc(request.headers()),
+            ends_connection: is_connect || request.headers().contains_key(UPGRADE),
+            is_connect,
+            is_head: request.method() == Method::HEAD,
+            received: request.body_mut().length(),
+            service: Called::default(),
+            port: 0,
+            other: OtherEnd::default(),
+            flag: NONE,
+            is_upgraded: false,
+            is_finished: false,
+            is_dry_run: false,
+        }
+    }
+
+    /// Records the called service and port.
+    pub(crate) fn set_service(&mut self, service: &ServiceName, port: u16) {
+        (self.service, self.port) = (Called::Service(service.clone()), port);
+    }
+
+    /// Records the address of the application that gets the request.
+    pub(crate) fn set_application(&mut self, address: SocketAddr) {
+        (self.other.upstream, self.port, self.other.attempts) = (Some(address), address.port(), 1);
+    }
+
+    /// The [departure](crate::data_plane::DataPlane::departure) of the local instance that has answered.
+    pub(crate) fn departure(&self) -> Option<BoxFuture<'static, ()>> {
+        let (Called::Service(service), plane) = (&self.service, &self.connection.plane) else { return None };
+        let is_landing = matches!(self.connection.scope, Scope::Session(..) | Scope::Application(_));
+        let is_local = is_landing || self.other.cluster.as_ref() == Some(&plane.view().site.cluster);
+        let is_balanced = matches!(
+            self.connection.scope,
+            Scope::Authority | Scope::Routes(_) | Scope::Port(.., Extent::Cluster | Extent::Clusterset)
+        );
+        plane.departure(service, self.other.upstream.filter(|_| is_local)?.ip(), is_balanced)
+    }
+
+    /// Records the called external host, by its name in the ServiceEntry if it has one.
+    pub(crate) fn set_external(&mut self, name: Option<Arc<str>>, port: u16) {
+        (self.service, self.port) = (name.map_or(Called::Passthrough, Called::External), port);
+    }
+
+    pub(crate) fn protocol(&self) -> Protocol {
+        match self.is_grpc {
+            _ if self.is_connect => Protocol::Tcp,
+            true => Protocol::Grpc,
+            false => Protocol::Http,
+        }
+    }
+
+    /// Returns the workload pair that the request is counted in.
+    pub(crate) fn workload_pair(&self) -> Arc<Pair> {
+        if let Some(pair) = &self.other.pair {
+            return pair.clone();
+        }
+        let observer = self.connection.plane.observer();
+        match &self.connection.scope {
+            Scope::Session(session, site) => {
+                session.workload_pair(&self.connection.plane, *site, None, self.protocol())
+            }
+            Scope::Application(_) => {
+                observer.incoming(self.protocol(), self.service.clone(), self.connection.calling_end(), false)
+            }
+            Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {
+                let destination = End { cluster: self.other.cluster.clone(), ..End::default() };
+                let find = || observer.outgoing(self.protocol(), self.service.clone(), destination.clone());
+                self.connection.paired.get(self.protocol(), &self.service, &destination, find)
+            }
+        }
+    }
+
+    /// Records that an external authorizer denied the request with `response`.
+    pub(crate) fn record_denial(&mut self, response: Response<Body>) -> Response<Body> {
+        self.flag = DENIED;
+        response
+    }
+}

@@ -1,0 +1,71 @@
+//! Serves a client's connection as HTTP. Its requests enter the pipeline at the top, also if the connection is the content of
+//! a CONNECT: this is the one call that leads upwards.
+
+use std::pin::{Pin, pin};
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::time::timeout;
+
+use super::classify::{DETECT_WITHIN, Detected, Detector};
+use super::context::Connection;
+use super::run;
+use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, Protocol, serve_client};
+use crate::net::socket::{ByteStream, Prefixed, Stream, set_user_timeout};
+
+/// How long an HTTP/2 client may leave its connection unread. A client reads its connection even while its streams wait, and it has as much
+/// time to answer a ping.
+const UNREAD_HTTP2_MAX: Duration = Duration::from_secs(PING_EVERY.as_secs() + PONG_WITHIN.as_secs());
+
+/// A boxed future, because the stages serve a tunnel's content recursively.
+pub(crate) type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
+
+impl Connection {
+    /// Awaits `detecting`, which lasts while both sides are silent. The connection counts as pending only for
+    /// [`DETECT_WITHIN`], because a client may open connections long before it uses them.
+    pub(crate) async fn while_detecting<T>(&self, detecting: impl Future<Output = T>) -> Option<T> {
+        let mut detecting = pin!(detecting);
+        match self.while_pending(timeout(DETECT_WITHIN, detecting.as_mut())).await? {
+            Ok(detected) => Some(detected),
+            Err(_) => Some(detecting.await),
+        }
+    }
+
+    /// Serves a client that speaks HTTP, in whichever version.
+    pub(crate) fn serve_http(self, stream: Stream) -> Serving {
+        self.serve_negotiated(None, stream)
+    }
+
+    /// Serves an HTTP client. If ALPN `negotiated` a version, the client must speak it (RFC 7301 §3.2).
+    pub(crate) fn serve_negotiated(self, negotiated: Option<Protocol>, mut stream: Stream) -> Serving {
+        Box::pin(async move {
+            let Some(Detected { protocol, read, .. }) = self.first_bytes(&mut stream).await else { return };
+            if negotiated.is_none_or(|negotiated| negotiated == protocol) {
+                self.serve(protocol, Prefixed::new(read, stream)).await;
+            } else {
+                tracing::debug!(?negotiated, ?protocol, "a client does not speak the protocol that it negotiated");
+            }
+        })
+    }
+
+    /// Reads from a client that is expected to speak HTTP, until its version is known. `None` if it sends nothing in time.
+    pub(super) async fn first_bytes(&self, stream: &mut Stream) -> Option<Detected> {
+        let mut detector = Detector::default();
+        let read = self.while_pending(detector.read_http_version(stream, HEAD_WITHIN)).await?;
+        read.inspect_err(|error| tracing::debug!(%error, "a connection closed before its first request")).ok()?;
+        Some(detector.into_detected())
+    }
+
+    /// Serves the requests of a client that speaks `protocol`.
+    pub(crate) fn serve(self, protocol: Protocol, stream: Prefixed<Stream>) -> Serving {
+        Box::pin(async move {
+            if let Some(socket) = stream.socket().filter(|_| protocol == Protocol::Http2) {
+                set_user_timeout(socket, UNREAD_HTTP2_MAX);
+            }
+            let (drain, idle) = (self.life.drain.clone(), self.listener.idle_timeout());
+            let connection = Arc::new(self);
+            let handle = move |request| run(connection.clone(), request);
+            serve_client(stream, protocol, idle, &drain, Arc::new(handle)).await;
+        })
+    }
+}
