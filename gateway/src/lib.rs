@@ -2,6 +2,8 @@
 //!
 //! [`app`] puts the modules together. The modules are layered: each uses only those below it in ARCHITECTURE.md.
 
+#![deny(clippy::disallowed_methods)]
+
 pub mod admin;
 pub mod app;
 mod backups;

@@ -3,7 +3,7 @@
 use std::collections::HashMap;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use isthmus_federation::raft::status::RegistryStatus;
 use isthmus_model::decision::quota::{Division, QuotaShare, Usage, data_plane_share, divide_limit};
@@ -11,6 +11,7 @@ use isthmus_model::registry::node::NodeId;
 use isthmus_proxy::DataPlane;
 use isthmus_wire::quota::LIMITS_PER_GATEWAY_MAX;
 use tokio::sync::watch;
+use tokio::time::Instant;
 
 /// How long a silent sidecar's demand counts. Sidecars report every second.
 const SIDECAR_COUNTS_FOR: Duration = Duration::from_secs(3);

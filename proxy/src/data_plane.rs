@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, PoisonError, Weak};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use http::HeaderValue;
 use ipnet::IpNet;
@@ -16,6 +16,7 @@ use isthmus_model::rules::telemetry::{Edge, Tally};
 use isthmus_model::service::Place;
 use isthmus_model::view::{Service, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
+use tokio::time::Instant;
 
 use crate::agent::{ANSWER_WITHIN, AgentHandle};
 use crate::istiod::Istiod;

@@ -8,6 +8,8 @@
 //! A sidecar gets its view and identity through [`agent`]; [`workload_api`] hands the identity to applications that do
 //! their TLS themselves. Beside Istio, [`istiod`] keeps a second certificate.
 
+#![deny(clippy::disallowed_methods)]
+
 pub mod agent;
 pub mod app;
 pub mod app_health;

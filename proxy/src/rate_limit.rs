@@ -7,10 +7,11 @@ use std::collections::HashMap;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::net::IpAddr;
 use std::sync::{Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::HeaderMap;
 use isthmus_model::rules::http::RateLimit;
+use tokio::time::Instant;
 
 /// The maximum number of counters. When the table is full, the namespace with the most counters has them evicted for
 /// other namespaces, and its own new keys share one counter per limit.

@@ -7,7 +7,7 @@
 mod namespaces;
 
 use std::collections::BTreeMap;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use isthmus_config::kube::{REDIRECTED_BY_NODE, SIDECAR_CONTAINER};
@@ -19,7 +19,7 @@ use kube::{Api, ResourceExt};
 use namespaces::Holder;
 use serde_json::json;
 use tokio::task::block_in_place;
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 
 use super::LastFailure;
 use super::inject::redirect::arguments;

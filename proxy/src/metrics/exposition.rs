@@ -325,7 +325,8 @@ impl End {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, Instant};
+    use std::time::Duration;
+    use tokio::time::Instant;
 
     use super::*;
     use crate::observe::pairs::Outcome;

@@ -13,7 +13,7 @@ use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use futures_util::FutureExt;
 use isthmus_model::name::NamespacedName;
@@ -23,6 +23,7 @@ pub use sizes::{ClientLimits, Limits};
 use sizes::{OF_GATEWAY, OF_NAMESPACE};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::metrics::{Direction, DirectionLabels, Metrics, Reason};

@@ -1,9 +1,10 @@
 //! The certificate authorities that this machine trusts.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use rustls_native_certs::load_native_certs;
+use tokio::time::Instant;
 use tokio_rustls::rustls::pki_types::CertificateDer;
 
 /// The age at which they are read again. Packages and mounted ConfigMaps replace them while a process runs.

@@ -9,11 +9,12 @@ use std::cell::RefCell;
 use std::io::Write;
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_model::rules::telemetry::{LogFilter, LogFormat, Settings};
 use line::request_of;
 use prometheus_client::metrics::counter::Counter;
+use tokio::time::Instant;
 
 use super::pairs::Reporter;
 use super::telemetry::{Details, Ended};

@@ -3,11 +3,11 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::time::Instant;
 
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName};
 use http_body::Frame;
+use tokio::time::Instant;
 
 use super::pairs::{Outcome, Pair, Reporter};
 use super::telemetry::{Details, Ended, Telemetry};

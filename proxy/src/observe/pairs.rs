@@ -9,12 +9,13 @@ use std::hash::{Hash, Hasher};
 use std::ops::AddAssign;
 use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{DURATION_BOUNDS, PASSTHROUGH, Tally};
 use prometheus_client::metrics::counter::Counter;
+use tokio::time::Instant;
 
 use super::peer::WorkloadNames;
 

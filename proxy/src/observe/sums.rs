@@ -1,9 +1,10 @@
 //! Call totals, which data planes report to their gateway.
 
 use std::sync::{Arc, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_model::rules::telemetry::{Edge, PASSTHROUGH, Tally};
+use tokio::time::Instant;
 
 use super::flow::{CLIENT_LEFT, NONE};
 use super::pairs::{Called, Counts, End, Outcome, Pair, Pairs, Protocol, Reporter};

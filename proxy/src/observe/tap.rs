@@ -2,12 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::HeaderName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::LogFilter;
 use isthmus_wire::observe::{self, Tapped};
+use tokio::time::Instant;
 
 use super::access_log::line::{json_line, request_of};
 use super::pairs::End;

@@ -33,7 +33,6 @@ use crate::http::head::absolute;
 use crate::http::replay::Replay;
 use crate::http::{Body, Received, reply};
 use crate::upstream::application::CONNECT_WITHIN;
-use crate::upstream::balance;
 
 /// The maximum number of services listed in a result.
 const KNOWN_MAX: usize = 1_000;
@@ -63,7 +62,7 @@ impl DataPlane {
 
     /// Lists the services in this data plane's view, with the readiness and ejections of their destinations.
     fn known_services(&self) -> Vec<KnownService> {
-        let (view, ejected) = (self.view(), self.balancer().ejections(balance::now()));
+        let (view, ejected) = (self.view(), self.balancer().ejections(Instant::now()));
         let ejected_for = |service: &Service, is_meant: &dyn Fn(&UpstreamKey) -> bool| {
             let ejected = ejected.iter().filter(|(name, key, _)| *name == service.name && is_meant(key));
             ejected.map(|(.., left)| u64::try_from(left.as_millis()).unwrap_or(u64::MAX)).max().unwrap_or_default()

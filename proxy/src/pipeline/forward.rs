@@ -128,12 +128,7 @@ async fn send_with_retries(
     let mut attempts = {
         let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
         let destinations = Destinations { balancer, traffic, sessions, site: &site, service, refresh, port };
-        let rules = Rules {
-            safety: outgoing.safety(),
-            retry: outgoing.retry,
-            budget,
-            deadline: outgoing.deadline.map(Into::into),
-        };
+        let rules = Rules { safety: outgoing.safety(), retry: outgoing.retry, budget, deadline: outgoing.deadline };
         Attempts::new(destinations, outgoing.call(client), Some(&outgoing.body), rules)
     };
     // A response that the route lists, which is returned if no further attempt begins.

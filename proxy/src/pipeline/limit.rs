@@ -1,9 +1,10 @@
 //! Counts a request for the rate limits of its rule.
 
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use http::Request;
 use isthmus_model::rules::http::RateLimit;
+use tokio::time::Instant;
 
 use super::context::{Connection, Error, client_of};
 use super::route::MatchedHead;

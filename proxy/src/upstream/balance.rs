@@ -21,7 +21,7 @@ use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, PoisonError, RwLock};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, Tried};
 use isthmus_model::decision::plan::UpstreamKey;
@@ -31,17 +31,13 @@ use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
 pub(crate) use locality::REMOTE_SIDECARS_MAX;
 pub use locality::{Pick, PortBalancer};
+use tokio::time::Instant;
 
 use crate::metrics::Metrics;
 
 /// The maximum number of services whose balancing state is kept. A sidecar uses dozens; a gateway's clients may use all
 /// of the federation's. At the limit, the state of idle services is dropped.
 pub const SERVICES_MAX: usize = 16_384;
-
-/// The present time for balancing. It is tokio's, as that of sessions is, so that tests can pause both.
-pub(crate) fn now() -> Instant {
-    tokio::time::Instant::now().into_std()
-}
 
 /// Load, failures and retry budgets of every service in use.
 #[derive(Debug)]

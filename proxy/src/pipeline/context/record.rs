@@ -2,16 +2,16 @@
 
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Instant, SystemTime};
+use std::time::SystemTime;
 
 use futures_util::future::BoxFuture;
 use http::header::UPGRADE;
 use http::{Method, Request, Response, Version};
-use http_body::Body as _;
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::view::Extent;
 use isthmus_wire::observe::Cause;
+use tokio::time::Instant;
 
 use super::{Connection, DENIED, Scope, is_grpc};
 use crate::http::upgrade::is_connect;

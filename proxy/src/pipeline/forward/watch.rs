@@ -6,6 +6,7 @@ use std::sync::atomic::Ordering;
 
 use http::Response;
 use http_body::Body as _;
+use tokio::time::Instant;
 
 use super::Outgoing;
 use crate::http::Body;
@@ -14,7 +15,6 @@ use crate::http::held::{BodyEnd, Held};
 use crate::http::replay::Broke;
 use crate::observe::flow::grpc_status;
 use crate::pipeline::context::is_dry_run;
-use crate::upstream::balance;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::Attempts;
 use crate::upstream::balance::ending::{Ending, Verdict};
@@ -38,7 +38,7 @@ impl<'a> Waiting<'a> {
 
     /// Records that the request is sent through the session of `lease`.
     pub(super) fn record_sent(&mut self, lease: &Lease) {
-        self.pick.restart_timer(balance::now());
+        self.pick.restart_timer(Instant::now());
         self.session = Some(lease.pulse().clone());
     }
 
@@ -58,7 +58,7 @@ impl Drop for Waiting<'_> {
         if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
             let kind = CallKind::of(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
             let ending = Ending::of_abandoned(kind, self.pick.asked_at(), self.session.as_deref());
-            self.pick.record_ending(ending, balance::now());
+            self.pick.record_ending(ending, Instant::now());
         }
     }
 }
@@ -87,7 +87,7 @@ impl Responding {
         if is_final {
             attempts.record_ending(&pick, ending);
         } else {
-            pick.record_answer(balance::now());
+            pick.record_answer(Instant::now());
         }
         Self { pick, pending: (!is_final).then_some(ending), request_broke: outgoing.body.watch_broke() }
     }
@@ -103,14 +103,14 @@ impl Held for Responding {
             // A stream may pause for as long as it likes.
             BodyEnd::Failed(BodyError::Idle) => by_head,
         };
-        self.pick.record_ending(ending, balance::now());
+        self.pick.record_ending(ending, Instant::now());
     }
 }
 
 impl Drop for Responding {
     fn drop(&mut self) {
         if let Some(by_head) = self.pending {
-            self.pick.record_ending(by_head, balance::now());
+            self.pick.record_ending(by_head, Instant::now());
         }
     }
 }

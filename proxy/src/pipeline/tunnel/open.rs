@@ -12,6 +12,7 @@ use isthmus_model::view::{Extent, Site};
 use isthmus_wire::observe::Cause;
 use tokio::io::AsyncRead;
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use super::watch::WatchedClient;
 use crate::data_plane::DataPlane;
@@ -30,7 +31,6 @@ use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
 use crate::pipeline::forward::{AttemptError, SESSIONS_PER_ATTEMPT, no_response_error};
 use crate::upstream::application::CONNECT_WITHIN;
-use crate::upstream::balance;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Call, Destinations, Hedged, Rules, Safety};
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
@@ -150,7 +150,7 @@ pub(super) async fn open_with(
     while let Some((mut pick, opened)) = attempts.next(&mut hedged, start).await {
         match opened {
             Ok((transport, pair)) => {
-                pick.record_opened(balance::now());
+                pick.record_opened(Instant::now());
                 let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
                 let is_direct = !matches!(transport, Transport::Secured(_, Some(_)));
@@ -208,7 +208,7 @@ async fn open_at(
     for _ in 0..SESSIONS_PER_ATTEMPT {
         let callee = Callee { destination: &pick.destination, key: pick.key(), service: name, site };
         let lease = plane.sessions().lease_stream(callee, suspicion).await?;
-        pick.restart_timer(balance::now());
+        pick.restart_timer(Instant::now());
         let mut request = Request::new(Body::empty());
         *request.method_mut() = Method::CONNECT;
         *request.uri_mut() = Uri::from(authority.clone());

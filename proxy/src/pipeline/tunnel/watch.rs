@@ -3,10 +3,11 @@
 use std::io;
 use std::pin::Pin;
 use std::task::{Context, Poll, ready};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::time::Instant;
 
 use crate::net::socket::ByteStream;
 use crate::upstream::balance;
@@ -43,7 +44,7 @@ impl<'a, S> WatchedClient<'a, S> {
         if !self.has_sent {
             pick.record_greeting(self.kind);
         }
-        pick.record_success(balance::now());
+        pick.record_success(Instant::now());
     }
 }
 
@@ -62,7 +63,7 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
         let before = buf.filled().len();
         let read = ready!(Pin::new(&mut self.client).poll_read(cx, buf));
         let Some(pick) = self.unanswered else { return Poll::Ready(read) };
-        let now = balance::now();
+        let now = Instant::now();
         if buf.filled().len() > before {
             (self.has_sent, self.waits_since) = (true, Some(now));
         } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= WAITED_MIN) {

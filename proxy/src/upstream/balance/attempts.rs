@@ -7,7 +7,7 @@ mod failure;
 
 use std::future::pending;
 use std::pin::Pin;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 pub(crate) use choice::{Call, Destinations};
 pub use choice::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, Tried};
@@ -16,12 +16,12 @@ use engine::{Command, Cost, Engine, Event, Inputs, Payload};
 pub(crate) use engine::{Rules, Safety};
 pub(crate) use failure::{AttemptFailure, Delivery};
 use isthmus_model::decision::plan::UpstreamKey;
-use tokio::time::sleep_until;
+use tokio::time::{Instant, sleep_until};
 
 use crate::http::replay::Replay;
+use crate::upstream::balance::Pick;
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::ending::{Ending, Verdict};
-use crate::upstream::balance::{self, Pick};
 use crate::upstream::suspicion::{Suspected, Suspicion, Watched};
 
 /// The time within which a failure counts as prompt, besides [`PROMPT_ROUND_TRIPS`]. Destinations that took longer to
@@ -73,7 +73,7 @@ impl<'a> Attempts<'a> {
         body: Option<&'a Replay>,
         rules: Rules<'a>,
     ) -> Self {
-        let (began, engine) = (balance::now(), Engine::new(rules));
+        let (began, engine) = (Instant::now(), Engine::new(rules));
         destinations.traffic.lock_budget().deposit(rules.budget, began);
         Self { destinations, call, body, engine, command: None, tried: Tried::default(), began, place: None }
     }
@@ -113,7 +113,7 @@ impl<'a> Attempts<'a> {
 
     fn step(&mut self, event: Event) -> Command {
         let Destinations { balancer, traffic, service, port, .. } = self.destinations;
-        let (policy, now) = (service.traffic_policy(port), balance::now());
+        let (policy, now) = (service.traffic_policy(port), Instant::now());
         let payload = match self.body {
             None | Some(Replay::Whole(..)) => Payload::Whole,
             Some(body) => body.kept_len().map_or(Payload::Lost, Payload::Streamed),
@@ -134,9 +134,9 @@ impl<'a> Attempts<'a> {
         loop {
             let (Command::Send(backoff) | Command::Revisit(backoff)) = command else { return None };
             if let Some(until) = backoff {
-                sleep_until(until.into()).await;
+                sleep_until(until).await;
             }
-            self.began = balance::now();
+            self.began = Instant::now();
             if matches!(command, Command::Revisit(_)) {
                 return self.destinations.pick_untried(&self.tried.for_revisit()?);
             }
@@ -149,12 +149,12 @@ impl<'a> Attempts<'a> {
 
     /// Executes the engine's commands while the attempt at `to` is overdue. Resolves if the call takes another way.
     async fn leave(&mut self, to: &UpstreamKey, Suspected { doubt, is_sent }: Suspected) -> Pick {
-        let (mut way, grave_at) = (None, doubt.grave_at.into_std());
+        let (mut way, grave_at) = (None, doubt.grave_at);
         let found = loop {
             match (self.step(Event::Overdue { grave_at, is_sent, has_way: way.is_some() }), way.take()) {
                 (Command::FindWay, _) => way = Some(self.destinations.find_way(&self.tried, to, doubt.since).await),
                 (Command::Switch | Command::Hedge, Some(found)) => break found,
-                (Command::Wait(Some(until)), _) => sleep_until(until.into()).await,
+                (Command::Wait(Some(until)), _) => sleep_until(until).await,
                 _ => pending().await,
             }
         };
@@ -167,7 +167,7 @@ impl<'a> Attempts<'a> {
                 self.tried.record_failed(&left, false);
             }
         }
-        self.began = balance::now();
+        self.began = Instant::now();
         found
     }
 
@@ -176,7 +176,7 @@ impl<'a> Attempts<'a> {
     pub(crate) fn record_ending(&self, pick: &Pick, ending: Ending) {
         let is_excused = |failure| self.call.is_dry_run || (self.engine.revisits > 0 && !pick.is_on_trial(failure));
         if !matches!(ending.verdict(), Verdict::Failed(failure) if is_excused(failure)) {
-            pick.record_ending(ending, balance::now());
+            pick.record_ending(ending, Instant::now());
         }
     }
 
@@ -189,7 +189,7 @@ impl<'a> Attempts<'a> {
         let round_trip = self.destinations.sessions.round_trip(pick.key()).unwrap_or_default();
         // A route with its own retry policy accepts the time that retries take.
         let is_prompt = self.engine.rules.retry.is_some()
-            || balance::now() - self.began <= PROMPT + round_trip * PROMPT_ROUND_TRIPS;
+            || Instant::now() - self.began <= PROMPT + round_trip * PROMPT_ROUND_TRIPS;
         self.tried.record_failed(pick, is_prompt && delivery != Delivery::NoCapacity);
         self.step(Event::Failed(Box::new(failure)));
     }

@@ -2,10 +2,10 @@
 
 use std::hash::Hash;
 use std::sync::Arc;
-use std::time::Instant;
 
 use isthmus_model::decision::plan::Upstream;
 use isthmus_model::rules::traffic::Warmup;
+use tokio::time::Instant;
 
 use super::load::Target;
 

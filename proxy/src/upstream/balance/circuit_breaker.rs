@@ -11,10 +11,10 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::time::Instant;
 
 use isthmus_model::rules::traffic::{CircuitBreaker, RetryBudget};
 use prometheus_client::metrics::gauge::Gauge;
+use tokio::time::Instant;
 
 use crate::metrics::Reason;
 use crate::net::limits::{self as listener, ClientLimits, ConnectionLimit, ConnectionPermit};

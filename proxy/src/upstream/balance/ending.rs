@@ -1,8 +1,7 @@
 //! The ways in which a call can end, and the meaning of each for the health of its destination.
 
-use std::time::Instant;
-
 use http::{Response, StatusCode};
+use tokio::time::Instant;
 
 use super::outliers::Failure;
 use super::silence::CallKind;

@@ -4,10 +4,11 @@
 
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::rules::traffic::Warmup;
+use tokio::time::Instant;
 
 use super::outliers::Record;
 use super::silence::Silence;

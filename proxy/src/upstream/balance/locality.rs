@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::uri::Authority;
 use http::{Method, Uri};
@@ -21,6 +21,7 @@ use isthmus_model::rules::traffic::OutlierDetection;
 use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Place};
 use isthmus_model::view::{Extent, Service};
 pub use pick::Pick;
+use tokio::time::Instant;
 
 use super::attempts::Tried;
 use super::candidates::{Candidate, Candidates};
@@ -100,7 +101,7 @@ impl PortBalancer {
             latest: Mutex::default(),
             turn: AtomicU64::new(0),
             greeted: AtomicU64::new(0),
-            budget: Mutex::new(RetryTokens::new(&service.traffic_policy(port).retries, super::now())),
+            budget: Mutex::new(RetryTokens::new(&service.traffic_policy(port).retries, Instant::now())),
             authorities: Mutex::default(),
         }
     }

@@ -17,9 +17,10 @@
 //! Other results that arrive during an ejection belong to earlier requests, and change nothing. All destinations can be
 //! ejected at once: the plan then ignores ejections.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_model::rules::traffic::{COUNT_MAX, OutlierDetection};
+use tokio::time::Instant;
 
 use super::silence::{CallKind, Silence};
 

@@ -4,9 +4,10 @@
 //! destination as a probe. If that answers sooner than the clients gave up, the suspect is ejected.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::{Method, Uri};
+use tokio::time::Instant;
 
 /// A destination is suspected after so many abandoned calls, if it has answered nothing for [`SUSPECTED_AFTER`].
 const ABANDONED_MIN: u32 = 3;

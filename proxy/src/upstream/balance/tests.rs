@@ -1,5 +1,5 @@
 use std::collections::{BTreeMap, BTreeSet, HashMap};
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::health::Reach;

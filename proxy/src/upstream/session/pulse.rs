@@ -81,8 +81,8 @@ impl Pulse {
 
     /// Whether the peer has received the bytes that were `sent` at that time, and its answer could come back: it has
     /// answered since, and is not silent.
-    pub(crate) fn confirms_delivery(&self, sent: std::time::Instant) -> bool {
-        !self.is_silent() && self.has_answered_since(sent.into())
+    pub(crate) fn confirms_delivery(&self, sent: Instant) -> bool {
+        !self.is_silent() && self.has_answered_since(sent)
     }
 
     pub(super) fn count_waiting(&self) -> Waiting<'_> {

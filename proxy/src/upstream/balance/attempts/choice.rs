@@ -18,7 +18,7 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::{ATTEMPTS_MAX, AttemptFailure};
-use crate::upstream::balance::{self, Balancer, Pick, PortBalancer};
+use crate::upstream::balance::{Balancer, Pick, PortBalancer};
 use crate::upstream::session::{Callee, Pool, Readiness};
 use crate::upstream::suspicion::{Suspicion, Watched};
 
@@ -117,7 +117,7 @@ pub(crate) struct Call<'a> {
 }
 
 impl Destinations<'_> {
-    pub(super) fn pick_first(&self, call: &Call<'_>, now: std::time::Instant) -> Option<Pick> {
+    pub(super) fn pick_first(&self, call: &Call<'_>, now: Instant) -> Option<Pick> {
         let Self { balancer, traffic, service, port, .. } = *self;
         if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_at(service, port, key, now)) {
             return Some(preferred);
@@ -139,15 +139,15 @@ impl Destinations<'_> {
     }
 
     pub(super) fn pick_untried(&self, tried: &Tried) -> Option<Pick> {
-        self.pick_from(&self.current(), tried, balance::now())
+        self.pick_from(&self.current(), tried, Instant::now())
     }
 
     pub(super) fn pick_at(&self, key: &UpstreamKey) -> Option<Pick> {
-        self.traffic.pick_at(&self.current(), self.port, key, balance::now())
+        self.traffic.pick_at(&self.current(), self.port, key, Instant::now())
     }
 
     /// Prefers remote sidecars that have an open session, so that no request waits for an additional handshake.
-    fn pick_from(&self, service: &Arc<Service>, tried: &Tried, now: std::time::Instant) -> Option<Pick> {
+    fn pick_from(&self, service: &Arc<Service>, tried: &Tried, now: Instant) -> Option<Pick> {
         let Self { balancer, traffic, sessions, port, .. } = *self;
         let pick = traffic.pick(service, port, tried, balancer.random(), now)?;
         let readiness =
@@ -160,8 +160,8 @@ impl Destinations<'_> {
         if let Some(opening) = opening {
             tokio::spawn(async move {
                 match opening.wait_for_error().await {
-                    None => pick.record_session_opened(balance::now()),
-                    Some(error) => pick.record_ending(AttemptFailure::from(error).ending, balance::now()),
+                    None => pick.record_session_opened(Instant::now()),
+                    Some(error) => pick.record_ending(AttemptFailure::from(error).ending, Instant::now()),
                 }
             });
         }
@@ -217,7 +217,7 @@ impl Destinations<'_> {
         let silent = avoided.racing.iter().filter(|(key, _)| !self.sessions.has_answered_since(key, since));
         elsewhere.silent.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
         [&elsewhere, avoided].into_iter().find_map(|avoided| {
-            let pick = self.traffic.pick(&service, self.port, avoided, self.balancer.random(), balance::now())?;
+            let pick = self.traffic.pick(&service, self.port, avoided, self.balancer.random(), Instant::now())?;
             (!avoided.contains(pick.key())).then_some(pick)
         })
     }

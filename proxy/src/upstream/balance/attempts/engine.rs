@@ -4,11 +4,12 @@
 //! A write is never on two ways at once. Idempotence does not make that safe: a first copy that arrives late overwrites
 //! the client's later writes.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use http::Method;
 use isthmus_model::rules::http::Retry;
 use isthmus_model::rules::traffic::RetryBudget;
+use tokio::time::Instant;
 
 use super::{AttemptFailure, Delivery};
 

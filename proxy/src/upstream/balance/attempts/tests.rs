@@ -34,7 +34,7 @@ async fn tried(
     let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
     let rules = Rules { safety: Safety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
     let (mut attempts, suspicions) = (Attempts::new(destinations, Call::default(), None, rules), Default::default());
-    let (began, mut tried, mut hedged) = (balance::now(), Vec::new(), Hedged::new(&suspicions));
+    let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), Hedged::new(&suspicions));
     let start = |pick, _| std::future::ready((pick, Err::<(), ()>(())));
     while let Some((pick, _)) = attempts.next(&mut hedged, start).await {
         let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
@@ -43,7 +43,7 @@ async fn tried(
         tried.push(ip.octets()[3]);
         attempts.record_failure(&pick, AttemptFailure { delivery, ..AttemptFailure::no_capacity("") });
     }
-    (tried, balance::now() - began)
+    (tried, Instant::now() - began)
 }
 
 #[tokio::test(start_paused = true)]

@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::TrafficPolicy;
+use tokio::time::Instant;
 
 use super::PortBalancer;
 use crate::metrics::ServiceLabels;
