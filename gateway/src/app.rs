@@ -102,7 +102,8 @@ fn take_part(
     shutdown: &CancellationToken,
 ) -> (Quotas, Watched<PeerTable>) {
     let quotas = Quotas::new(handle.status());
-    let watcher = PeerWatcher::new(handle.clone(), own, quotas.clone());
+    let watcher =
+        PeerWatcher::new(handle.registry(), handle.dialer().clone(), config.cluster.clone(), own, quotas.clone());
     let peers = watcher.table();
     tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
     tasks.spawn(watcher.run(shutdown.clone()));

@@ -18,7 +18,7 @@ pub(crate) use health::unchecked_instances;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::LocalHealth;
 use isthmus_model::value::map::OrdMap;
-use tokio::net::TcpStream;
+use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio_util::sync::CancellationToken;
 

@@ -13,13 +13,13 @@ use isthmus_wire::grpc_health::HealthCheckRequest;
 use isthmus_wire::grpc_health::health_check_response::ServingStatus;
 use isthmus_wire::grpc_health::health_client::HealthClient;
 use serde::Serialize;
-use tokio::net::TcpStream;
 use tonic::Status;
 use tonic::transport::Endpoint;
 
 use crate::http::Body;
 use crate::http::replay::Replay;
 use crate::net::grpc;
+use crate::net::tcp::TcpStream;
 use crate::upstream::application::{Pool, Reuse};
 
 /// The path prefix on the status port: `/app-health/<container>/<kind>`.

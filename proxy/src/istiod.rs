@@ -17,7 +17,7 @@ use isthmus_wire::istio_ca::istio_certificate_service_client::IstioCertificateSe
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use serde::{Deserialize, Serialize};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
@@ -25,6 +25,7 @@ use tokio_util::sync::CancellationToken;
 use tonic::transport::Endpoint;
 
 use crate::net::grpc;
+use crate::net::tcp::TcpStream;
 
 /// The default of [`IstioConfig::directory`], where pods have the volume.
 pub const DIRECTORY: &str = "/var/run/secrets/isthmus-istio";
@@ -153,7 +154,9 @@ async fn request(config: &IstioConfig, roots: &io::Result<String>) -> Result<Ist
     let roots = roots.as_ref().map_err(|error| Failure::Absent(format!("cannot read {}: {error}", file.display())))?;
     let found = lookup_host(&config.address).await;
     let found: Vec<_> = found.map_err(|error| Failure::Absent(format!("{}: {error}", config.address)))?.collect();
-    let asking = async { ask(config, roots, TcpStream::connect(&found[..]).await.context("cannot connect")?).await };
+    let asking = async {
+        ask(config, roots, tokio::net::TcpStream::connect(&found[..]).await.context("cannot connect")?.into()).await
+    };
     let answered = timeout(ANSWER_WITHIN, Box::pin(asking)).await.context("no answer in time").flatten();
     answered.map_err(|error| Failure::Failed(format!("{}: {error:#}", config.address)))
 }

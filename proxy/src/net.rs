@@ -16,4 +16,5 @@ pub mod socket;
 pub(crate) mod source;
 pub mod splice;
 pub mod system_roots;
+pub mod tcp;
 pub mod unix;

@@ -20,7 +20,7 @@ use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
 use prometheus_client::metrics::gauge::{ConstGauge, Gauge};
 use prometheus_client::registry::Registry;
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
@@ -35,6 +35,7 @@ use crate::metrics::exposition::expose;
 use crate::net::accept::accept_each;
 use crate::net::limits::{ConnectionLimit, Limits};
 use crate::net::socket::{Prefixed, Stream};
+use crate::net::tcp::TcpStream;
 
 /// The most concurrent connections: many times what a scraper, a health checker and a person need. Above it, the oldest
 /// is closed, so that silent clients cannot lock others out.

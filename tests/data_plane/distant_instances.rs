@@ -170,7 +170,7 @@ async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<Socket
             let hello = Preface::new(&mut client, HANG_GUARD).client_hello().await.expect("TLS");
             let upstream = TcpStream::connect(turn(&hello.sni).unwrap_or(usual)).await.expect("connected");
             // The gateways' own relay: it delivers a refusal even if a write to the refusing side has failed.
-            tokio::spawn(async move { relay(client, hello.bytes, upstream, &metrics()).await });
+            tokio::spawn(async move { relay(client.into(), hello.bytes, upstream.into(), &metrics()).await });
         }
     });
     address

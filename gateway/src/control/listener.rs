@@ -13,7 +13,7 @@ use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
 use isthmus_proxy::net::handshake;
 use isthmus_proxy::net::preface::{OpeningError, Preface, usable};
 use isthmus_proxy::net::socket::{Prefixed, set_user_timeout};
-use tokio::net::TcpStream;
+use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::mpsc;
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;

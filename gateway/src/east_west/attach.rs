@@ -15,10 +15,10 @@ use isthmus_model::decision::paths::Hop;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::traffic::Keepalive;
 use isthmus_proxy::net::socket::keep_alive;
+use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_wire::peer::Heartbeat;
 use isthmus_wire::peer::relay_client::RelayClient;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
@@ -57,9 +57,9 @@ pub(crate) struct Attacher {
 /// The listener's end of an [`Attacher`].
 pub(crate) struct DialedBack {
     /// The connections on which a relay has begun to send, each with a token that asks its session to move.
-    pub(super) used: mpsc::Receiver<(TcpStream, CancellationToken)>,
+    pub(crate) used: mpsc::Receiver<(TcpStream, CancellationToken)>,
     /// Changes when a relay stops.
-    pub(super) stops: watch::Receiver<()>,
+    pub(crate) stops: watch::Receiver<()>,
 }
 
 impl Attacher {
@@ -152,9 +152,9 @@ impl Attacher {
         // The caller cannot ask for small segments on this leg, and the lines of such sites often need them.
         let mut stream = timeout(OPEN_WITHIN, self.connector.open(hop, Segments::Small)).await??;
         stream.write_all(&self.client_hello(name)?).await?;
-        keep_alive(&stream, KEEP_ALIVE);
-        let is_used = stream.peek(&mut [0]).await? > 0;
-        keep_alive(&stream, Keepalive::DEFAULT);
+        stream.kernel().inspect(|socket| keep_alive(socket, KEEP_ALIVE));
+        let is_used = stream.has_data().await?;
+        stream.kernel().inspect(|socket| keep_alive(socket, Keepalive::DEFAULT));
         Ok(is_used.then_some(stream))
     }
 

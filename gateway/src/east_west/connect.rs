@@ -12,7 +12,8 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::admission::is_dialable;
 use isthmus_model::rules::external::is_metadata_service;
 use isthmus_proxy::net::socket::connect_with;
-use tokio::net::{TcpStream, lookup_host};
+use isthmus_proxy::net::tcp::TcpStream;
+use tokio::net::lookup_host;
 use tokio::sync::Semaphore;
 
 use super::http_proxy::HttpProxy;

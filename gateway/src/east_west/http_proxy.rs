@@ -11,8 +11,9 @@ use isthmus_federation::route::Segments;
 use isthmus_identity::tls::dial::{Way, dial_tcp};
 use isthmus_model::name::host::HostPort;
 use isthmus_proxy::net::socket::connect_with;
+use isthmus_proxy::net::tcp::TcpStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpStream, lookup_host};
+use tokio::net::lookup_host;
 
 /// The longest head of a proxy's response, in bytes, and its most fields.
 const HEAD_LEN_MAX: usize = 16 << 10;

@@ -22,7 +22,7 @@ use isthmus_proxy::metrics::Reason;
 use isthmus_proxy::net::limits::PendingConnection;
 use isthmus_proxy::net::socket::set_user_timeout;
 use isthmus_proxy::net::splice;
-use tokio::net::TcpStream;
+use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 

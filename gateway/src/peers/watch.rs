@@ -5,10 +5,11 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::Handle;
 use isthmus_federation::dial::Dialer;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::health::{PeerHealth, PeerTable, Reach};
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::WireError;
@@ -39,17 +40,25 @@ const REOPENING_PAUSE: Duration = Duration::from_millis(20);
 
 /// Watches every other gateway of the registry.
 pub struct PeerWatcher {
-    handle: Handle,
+    registry: watch::Receiver<Arc<Registry>>,
+    dialer: Dialer,
+    cluster: ClusterName,
     own: NodeId,
     table: watch::Sender<Arc<PeerTable>>,
     quotas: Quotas,
 }
 
 impl PeerWatcher {
-    /// Creates a watcher for the gateway `own`. `quotas` receives the other gateways' usage of limits.
+    /// Creates a watcher for the gateway `own` of `cluster`. `quotas` receives the other gateways' usage of limits.
     #[must_use]
-    pub fn new(handle: Handle, own: NodeId, quotas: Quotas) -> Self {
-        Self { handle, own, table: watch::Sender::default(), quotas }
+    pub fn new(
+        registry: watch::Receiver<Arc<Registry>>,
+        dialer: Dialer,
+        cluster: ClusterName,
+        own: NodeId,
+        quotas: Quotas,
+    ) -> Self {
+        Self { registry, dialer, cluster, own, table: watch::Sender::default(), quotas }
     }
 
     /// Returns the other gateways' health. A mere heartbeat is stored but not signalled.
@@ -60,7 +69,7 @@ impl PeerWatcher {
 
     /// Watches until `shutdown`.
     pub async fn run(self, shutdown: CancellationToken) {
-        let mut registry = self.handle.registry();
+        let mut registry = self.registry.clone();
         let mut watched: BTreeMap<NodeId, (PeerAddress, CancellationToken)> = BTreeMap::new();
         let relayed = watch::Sender::default();
         loop {
@@ -80,8 +89,7 @@ impl PeerWatcher {
                 watched.entry(*id).or_insert_with(|| {
                     let stop = shutdown.child_token();
                     let (table, quotas) = (self.table.clone(), self.quotas.clone());
-                    let (dialer, is_sibling) =
-                        (self.handle.dialer().clone(), address.cluster == *self.handle.cluster());
+                    let (dialer, is_sibling) = (self.dialer.clone(), address.cluster == self.cluster);
                     let (own, relayed) = (self.own, relayed.clone());
                     let peer =
                         Peer { own, id: *id, address: address.clone(), is_sibling, dialer, table, relayed, quotas };

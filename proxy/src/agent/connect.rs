@@ -17,7 +17,7 @@ use isthmus_model::rules::traffic::Keepalive;
 use isthmus_wire::WireError;
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::view::UPDATE_BYTES_MAX;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::UnixStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
@@ -28,6 +28,7 @@ use super::attempts::{ControlAddr, Proof};
 use super::{AgentConfig, Introduction};
 use crate::net::grpc::{self, Connection};
 use crate::net::socket::new_socket;
+use crate::net::tcp::TcpStream;
 
 /// The timeout from the first SYN to the end of the TLS handshake; it allows for two retransmissions in either step.
 const CONNECT_WITHIN: Duration = Duration::from_secs(5);
@@ -121,7 +122,7 @@ async fn connect_from(own: IpAddr, gateway: SocketAddr) -> io::Result<TcpStream>
     {
         socket.bind((own, 0).into())?;
     }
-    socket.connect(gateway).await
+    socket.connect(gateway).await.map(Into::into)
 }
 
 async fn handshake(
@@ -131,7 +132,6 @@ async fn handshake(
     sni: &str,
 ) -> Result<TlsStream<TcpStream>, SessionError> {
     let stream = connect_from(own, gateway).await.map_err(SessionError::Connect)?;
-    stream.set_nodelay(true).map_err(SessionError::Connect)?;
     let name = ServerName::try_from(sni.to_owned()).map_err(|error| SessionError::Tls(io::Error::other(error)))?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| match VerifyError::find_in(&error) {
         Some(refusal) => SessionError::Certificate(refusal.clone()),

@@ -13,7 +13,6 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::selection::SidecarId;
 use isthmus_model::value::digest::Digest;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 use tokio_rustls::server::TlsStream;
@@ -23,6 +22,7 @@ use crate::data_plane::DataPlane;
 use crate::http::h2::signals::{OFFER_LASTS, Offer, Secret, Signal, Signals};
 use crate::metrics::Reason;
 use crate::net::movable::{Movable, Switch};
+use crate::net::tcp::TcpStream;
 
 /// The time from a gateway's notice to the offer. Most sessions have only short requests, and end before.
 const ENDS_WITHIN: Duration = Duration::from_millis(250);
@@ -138,5 +138,5 @@ async fn accept(mut tls: Box<TlsStream<Movable<TcpStream>>>) -> io::Result<TcpSt
     tls.write_u8(1).await?;
     tls.flush().await?;
     let stream = tls.into_inner().0.into_inner();
-    if stream.peek(&mut [0]).await? == 0 { Err(io::ErrorKind::UnexpectedEof.into()) } else { Ok(stream) }
+    if stream.has_data().await? { Ok(stream) } else { Err(io::ErrorKind::UnexpectedEof.into()) }
 }

@@ -14,7 +14,6 @@ use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_model::view::{Service, View};
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 
@@ -26,6 +25,7 @@ use crate::net::accept::Accepted;
 use crate::net::copy::IDLE_MAX;
 use crate::net::preface::Preface;
 use crate::net::socket::{Prefixed, Stream};
+use crate::net::tcp::TcpStream;
 use crate::observe::pairs::Called;
 use crate::pipeline::classify::{Detected, Detector, is_tls};
 use crate::pipeline::context::{Connection, Error, Listener, Peer, Scope};
@@ -182,7 +182,7 @@ async fn open(
             .flatten()
             .filter(|call| !(call.port.protocol.is_http() && takes_requests));
         if found.is_none() && takes_requests {
-            timeout(IDLE_MAX, stream.peek(&mut [0])).await??;
+            timeout(IDLE_MAX, stream.has_data()).await??;
         }
     }
     let may_speak_first = detector.is_silent() && (found.is_some() || !(is_restricted || takes_requests));

@@ -10,7 +10,6 @@ use isthmus_model::decision::plan::Lookup;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
-use tokio::net::TcpStream;
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
@@ -27,6 +26,7 @@ use crate::net::accept::{Accepted, Lifetime, Tasks};
 use crate::net::limits::ConnectionPermit;
 use crate::net::movable::Movable;
 use crate::net::socket::{Stream, cut_when_revoked, original_destination, set_user_timeout};
+use crate::net::tcp::TcpStream;
 use crate::net::{handshake, send_queue};
 use crate::observe::pairs::LastPair;
 use crate::on_wake::OnWake;
@@ -229,7 +229,7 @@ impl Listener {
         let serving = async move {
             let tune = |tls: &TlsStream<Movable<TcpStream>>| {
                 set_user_timeout(tls.get_ref().0.get_ref(), DISTANT_SILENCE_MAX);
-                send_queue::tune(tls.get_ref().0.get_ref());
+                tls.get_ref().0.get_ref().kernel().into_iter().for_each(send_queue::tune);
             };
             if tls.get_ref().1.alpn_protocol() == Some(MOVE_ALPN) {
                 tune(&tls);

@@ -10,12 +10,13 @@ use std::time::Duration;
 use isthmus_model::rules::traffic::Keepalive;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
-use tokio::net::{TcpListener, TcpStream, UnixListener, UnixStream, unix};
-use tokio::sync::watch;
+use tokio::net::{TcpListener, UnixListener, UnixStream, unix};
+use tokio::sync::{mpsc, watch};
 use tokio::time::Instant;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+use super::tcp::{TcpStream, simulated};
 use crate::metrics::{Direction, Metrics};
 use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
 use crate::net::socket::keep_alive;
@@ -242,7 +243,7 @@ impl Listener for TcpListener {
     type Peer = SocketAddr;
 
     async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        Self::accept(self).await
+        Self::accept(self).await.map(|(socket, peer)| (socket.into(), peer))
     }
 }
 
@@ -300,13 +301,24 @@ pub(super) struct GatedListener {
     local: SocketAddr,
     owner: Owner,
     listener: Option<TcpListener>,
+    /// The connections of a simulated network, which replace the socket.
+    simulated: Option<mpsc::Receiver<TcpStream>>,
     open: Option<watch::Receiver<bool>>,
 }
 
 impl GatedListener {
     pub(super) fn bind(address: SocketAddr, owner: Owner) -> io::Result<Self> {
+        if let Some(network) = simulated() {
+            return Ok(Self {
+                local: address,
+                owner,
+                listener: None,
+                simulated: Some(network.listen(address)),
+                open: None,
+            });
+        }
         let listener = listen(address, owner)?;
-        Ok(Self { local: listener.local_addr()?, owner, listener: Some(listener), open: None })
+        Ok(Self { local: listener.local_addr()?, owner, listener: Some(listener), simulated: None, open: None })
     }
 
     pub(super) fn only_while(mut self, open: watch::Receiver<bool>) -> Self {
@@ -326,6 +338,10 @@ impl Listener for GatedListener {
     type Peer = SocketAddr;
 
     async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
+        if let Some(simulated) = &mut self.simulated {
+            let stream = simulated.recv().await.ok_or(io::ErrorKind::NotConnected)?;
+            return stream.peer_addr().map(|peer| (stream, peer));
+        }
         loop {
             let open = self.open.as_mut().is_none_or(|open| *open.borrow_and_update());
             if !open {
@@ -337,8 +353,8 @@ impl Listener for GatedListener {
                 }
             }
             let next = async {
-                match &self.listener {
-                    Some(listener) => Some(listener.accept().await),
+                match &mut self.listener {
+                    Some(listener) => Some(Listener::accept(listener).await),
                     None if open => {
                         tokio::time::sleep(REOPEN_PAUSE).await;
                         None

@@ -12,10 +12,10 @@ use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use lane::Lane;
-use tokio::net::TcpStream;
 use tokio::sync::Notify;
 
 use super::socket::{ByteStream, deliver_on_close, reset_on_close, set_user_timeout};
+use super::tcp::TcpStream;
 
 /// The idle timeout where a peer is not trusted to leave: Envoy's and ztunnel's default for TCP.
 pub const IDLE_MAX: Duration = Duration::from_secs(3600);
@@ -148,7 +148,7 @@ impl Both<'_, '_> {
     }
 
     fn probe(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        for socket in self.sockets().into_iter().flatten() {
+        for socket in self.sockets().into_iter().flatten().filter_map(TcpStream::kernel) {
             socket.take_error()?.map_or(Ok(()), Err)?;
         }
         // A stream of a session has no socket.

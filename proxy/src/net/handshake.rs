@@ -4,11 +4,11 @@ use std::io;
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
+use super::tcp::TcpStream;
 use crate::metrics::{Metrics, Reason};
 use crate::net::limits::PendingConnection;
 use crate::net::movable::Movable;
@@ -41,7 +41,7 @@ pub trait Unread {
 
 impl Unread for TcpStream {
     async fn begins(&self) -> bool {
-        matches!(self.peek(&mut [0]).await, Ok(1..))
+        self.has_data().await.unwrap_or(false)
     }
 }
 
@@ -119,7 +119,9 @@ mod tests {
         let address = listener.local_addr().expect("bound");
         let metrics = Metrics::register(&mut Registry::default());
         let tls = TlsAcceptor::from(LiveIdentity::new().server_config(ClientAuth::Required, &[b"h2"]));
-        let reset = |peer: &TcpStream| socket2::SockRef::from(peer).set_linger(Some(Duration::ZERO));
+        let reset = |peer: &TcpStream| {
+            socket2::SockRef::from(peer.kernel().expect("a socket")).set_linger(Some(Duration::ZERO))
+        };
         for (what, words, resets, failed) in [
             ("a probe", &b""[..], false, 0),
             ("a probe that resets", b"", true, 0),
@@ -136,7 +138,10 @@ mod tests {
             let gate = ConnectionLimit::new(Limits::for_direction(Direction::Control), Gauge::default());
             let entry = gate.try_admit(address.ip()).expect("the first");
             let pending = entry.mark_pending();
-            assert!(accept_new(&tls, stream, HANDSHAKE_WITHIN, pending, &metrics).await.is_none(), "{what}");
+            assert!(
+                accept_new(&tls, TcpStream::from(stream), HANDSHAKE_WITHIN, pending, &metrics).await.is_none(),
+                "{what}"
+            );
             let labels = crate::metrics::ReasonLabels { reason: Reason::Tls };
             assert_eq!(metrics.handshakes_failed.get_or_create(&labels).get(), failed, "{what}");
         }

@@ -9,12 +9,12 @@ use std::time::Duration;
 use bytes::{Buf, Bytes, BytesMut};
 use ipnet::IpNet;
 use tokio::io::{AsyncRead, AsyncReadExt};
-use tokio::net::TcpStream;
 use tokio::time::{Instant, timeout_at};
 use tokio_util::sync::CancellationToken;
 
 use super::client_hello::{self, CLIENT_HELLO_MAX, sni};
 use super::proxy_protocol;
+use super::tcp::TcpStream;
 use crate::metrics::{Metrics, Reason};
 use crate::net::limits::ConnectionPermit;
 

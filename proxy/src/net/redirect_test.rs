@@ -86,5 +86,5 @@ async fn returned(listener: &TcpListener, service: SocketAddr) -> io::Result<Opt
     let options = SockRef::from(&socket);
     if service.is_ipv4() { options.set_ttl_v4(1) } else { options.set_unicast_hops_v6(1) }?;
     let _sent = socket.connect(service).await?;
-    Ok(original_destination(&listener.accept().await?.0))
+    Ok(original_destination(&listener.accept().await?.0.into()))
 }

@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
 use super::flow_control::growth::WINDOW_MAX;
+use super::tcp::TcpStream;
 
 /// Unsent bytes that the kernel takes: 3 ms at 300 Mbit/s, in which a busy process gets its next turn. By default it takes
 /// megabytes, behind which pings and small responses would wait on a slow link.
@@ -35,7 +35,7 @@ static SEND_BUFFER: LazyLock<Option<usize>> = LazyLock::new(|| {
 });
 
 /// Sets `TCP_NOTSENT_LOWAT` (tcp(7)), and the largest send buffer. Only bytes in flight can fill that.
-pub(crate) fn tune(stream: &TcpStream) {
+pub(crate) fn tune(stream: &tokio::net::TcpStream) {
     let socket = SockRef::from(stream);
     let enlarge = |()| SEND_BUFFER.map_or(Ok(()), |size| socket.set_send_buffer_size(size));
     if let Err(error) = socket.set_tcp_notsent_lowat(UNSENT_MAX).and_then(enlarge) {
@@ -93,7 +93,7 @@ impl Refilled {
 
     /// Prepares the connection for a link between clusters.
     pub fn tune(&mut self) {
-        tune(&self.stream);
+        self.stream.kernel().into_iter().for_each(tune);
         self.refill = Some(Refill::default());
     }
 }
@@ -116,8 +116,8 @@ impl AsyncWrite for Refilled {
     ) -> Poll<io::Result<usize>> {
         let Self { stream, refill } = self.get_mut();
         let written = Pin::new(&mut *stream).poll_write_vectored(cx, bufs);
-        let Some(refill) = refill else { return written };
-        refill.poll(cx, written, || SockRef::from(&*stream).send_vectored(bufs))
+        let (Some(refill), Some(socket)) = (refill, stream.kernel()) else { return written };
+        refill.poll(cx, written, || SockRef::from(socket).send_vectored(bufs))
     }
 
     fn is_write_vectored(&self) -> bool {

@@ -17,9 +17,11 @@ use isthmus_model::rules::traffic::Keepalive;
 use rustix::event::{PollFd, PollFlags, Timespec, poll};
 use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
-use tokio::net::{TcpSocket, TcpStream};
+use tokio::net::TcpSocket;
 use tokio::time::timeout;
 use tokio_rustls::server::TlsStream;
+
+use super::tcp::{TcpStream, simulated};
 
 /// Connects within `within`, without Nagle's delay.
 ///
@@ -35,7 +37,7 @@ pub(crate) async fn connect_probed(
     keepalive: Keepalive,
     within: Duration,
 ) -> io::Result<TcpStream> {
-    timeout(within, new_socket(address, keepalive)?.connect(address)).await?
+    timeout(within, open(address, keepalive, Segments::Full)).await?
 }
 
 /// A socket for a connection to `address`, without Nagle's delay.
@@ -51,11 +53,18 @@ pub(crate) fn new_socket(address: SocketAddr, keepalive: Keepalive) -> io::Resul
 /// # Errors
 /// The system's error.
 pub async fn connect_with(address: SocketAddr, segments: Segments) -> io::Result<TcpStream> {
-    let socket = new_socket(address, Keepalive::DEFAULT)?;
+    open(address, Keepalive::DEFAULT, segments).await
+}
+
+async fn open(address: SocketAddr, keepalive: Keepalive, segments: Segments) -> io::Result<TcpStream> {
+    if let Some(network) = simulated() {
+        return network.connect(address).await;
+    }
+    let socket = new_socket(address, keepalive)?;
     if segments == Segments::Small {
         SockRef::from(&socket).set_tcp_mss(SMALL_SEGMENT)?;
     }
-    socket.connect(address).await
+    socket.connect(address).await.map(Into::into)
 }
 
 /// The loopback address of a family.
@@ -67,7 +76,7 @@ pub fn loopback(is_ipv6: bool) -> IpAddr {
 /// The original destination, if the connection was redirected here.
 pub(crate) fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
     let local = stream.local_addr().ok()?;
-    let socket = SockRef::from(stream);
+    let socket = SockRef::from(stream.kernel()?);
     let original =
         if local.ip().to_canonical().is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
     // Without connection tracking the option does not exist, and nothing was redirected.
@@ -79,7 +88,7 @@ pub(crate) fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
 /// Sets `TCP_USER_TIMEOUT` (tcp(7)): the system breaks `stream` when the peer does not take written data within `after`,
 /// so that a peer that is gone or does not read cannot hold it for ever. Idle connections are not affected.
 pub fn set_user_timeout(stream: &TcpStream, after: Duration) {
-    if let Err(error) = SockRef::from(stream).set_tcp_user_timeout(Some(after)) {
+    if let Some(Err(error)) = stream.kernel().map(|socket| SockRef::from(socket).set_tcp_user_timeout(Some(after))) {
         tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
     }
 }
@@ -106,13 +115,18 @@ pub(crate) fn deliver_on_close(socket: Option<&TcpStream>) {
 }
 
 fn set_linger(socket: Option<&TcpStream>, linger: Option<Duration>) {
-    if let Some(Err(error)) = socket.map(|socket| SockRef::from(socket).set_linger(linger)) {
+    if let Some(TcpStream::Simulated(stream)) = socket {
+        stream.set_reset_on_close(linger.is_some());
+    } else if let Some(Err(error)) =
+        socket.and_then(TcpStream::kernel).map(|socket| SockRef::from(socket).set_linger(linger))
+    {
         tracing::debug!(%error, "cannot set SO_LINGER");
     }
 }
 
 /// Ready when the kernel has sent all that was written, or the connection is broken.
 fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    let Some(socket) = socket.kernel() else { return Poll::Ready(Ok(())) };
     // With this threshold, a socket is writable only without unsent data. The runtime's readiness may be older.
     SockRef::from(socket).set_tcp_notsent_lowat(1)?;
     loop {
@@ -287,7 +301,7 @@ mod tests {
     async fn a_peer_that_does_not_read_is_given_up() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
         let peer = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
-        let (mut stream, _) = listener.accept().await.expect("accepted");
+        let mut stream = TcpStream::from(listener.accept().await.expect("accepted").0);
         set_user_timeout(&stream, Duration::from_millis(500));
         let writing = async { while stream.write_all(&[0; 65_536]).await.is_ok() {} };
         timeout(HANG_GUARD, writing).await.expect("it breaks");

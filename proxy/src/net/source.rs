@@ -14,10 +14,11 @@ use isthmus_model::rules::traffic::Keepalive;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpBindAddressNoPort;
 use socket2::SockRef;
-use tokio::net::{TcpStream, UdpSocket};
+use tokio::net::UdpSocket;
 use tokio::time::{Instant, timeout};
 
 use super::socket::{connect_probed, new_socket, reset_on_close};
+use super::tcp::TcpStream;
 
 /// The first bytes of the private ranges (RFC 1918) and of the shared one (RFC 6598).
 pub(crate) const FIRST_BYTES: [u8; 4] = [10, 100, 172, 192];
@@ -99,7 +100,7 @@ impl CallerAddresses {
         // Otherwise each connection would take a port from the whole pod, until a minute after its end.
         setsockopt(&socket, IpBindAddressNoPort, &true)?;
         socket.bind((stand_in.address, 0).into())?;
-        let stream = timeout(within, socket.connect(application)).await??;
+        let stream = timeout(within, socket.connect(application)).await??.into();
         if self.test(stand_in, application.ip()).await {
             return Ok(Some(stream));
         }

@@ -18,10 +18,10 @@ use rustix::io::Errno;
 use rustix::pipe::{PipeFlags, SpliceFlags, pipe_with, splice};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWriteExt, Interest, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::net::tcp::{ReadHalf, WriteHalf};
 use tokio::sync::Notify;
 
+use super::tcp::TcpStream;
 use crate::metrics::Metrics;
 use crate::net::copy::{IDLE_MAX, Progress};
 use crate::net::send_queue::{self, Refill};
@@ -62,6 +62,10 @@ pub async fn relay(
     let first = read.len() as u64;
     drop(read);
     metrics.passthrough.inc_by(first);
+    let (TcpStream::Kernel(client), TcpStream::Kernel(upstream)) = (&mut client, &mut upstream) else {
+        let (from_client, to_client) = Box::pin(tokio::io::copy_bidirectional(&mut client, &mut upstream)).await?;
+        return Ok(Relayed { to_upstream: first + from_client, to_client });
+    };
     let (moved, ended) = (Progress::default(), AtomicBool::new(false));
     let ((from_client, to_client), (from_upstream, to_upstream)) = (client.split(), upstream.split());
     let mut there = OneWay {
@@ -215,7 +219,7 @@ impl OneWay<'_> {
     /// never for the pipe.
     async fn splice(&self, pipe: &Pipe) -> io::Result<u64> {
         const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
-        let (from, to): (&TcpStream, &TcpStream) = (self.from.as_ref(), self.to.as_ref());
+        let (from, to): (&tokio::net::TcpStream, &tokio::net::TcpStream) = (self.from.as_ref(), self.to.as_ref());
         let (mut total, mut refill) = (0, Refill::default());
         loop {
             let fill = || retry_interrupted(|| splice(from, None, &pipe.into, None, CHUNK, FLAGS));

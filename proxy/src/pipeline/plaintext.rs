@@ -8,7 +8,6 @@ use bytes::Bytes;
 use futures_util::future::{FutureExt, select};
 use isthmus_model::rules::traffic::Keepalive;
 use isthmus_model::service::AppProtocol;
-use tokio::net::TcpStream;
 
 use super::authorize::LocalEndpoints;
 use super::classify::{Detected, Detector, guard_stream, only_tls};
@@ -17,6 +16,7 @@ use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::copy::{Until, copy};
 use crate::net::socket::{Prefixed, Stream, reset_on_close};
+use crate::net::tcp::TcpStream;
 use crate::observe::pairs::{Called, Protocol as CallProtocol};
 use crate::upstream::application::CONNECT_WITHIN;
 

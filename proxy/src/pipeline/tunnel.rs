@@ -16,7 +16,6 @@ use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
 use open::{Opened, open, open_with};
-use tokio::net::TcpStream;
 
 use super::classify::{Detected, Detector, guard_stream, is_tls, no_bytes, only_tls};
 use super::context::{Connection, Error, Exchange, LandingSite, Scope, ServiceDestination};
@@ -32,6 +31,7 @@ use crate::net::copy::{Until, copy};
 use crate::net::limits::ConnectionPermit;
 use crate::net::preface::Preface;
 use crate::net::socket::{Prefixed, Stream, reset_on_close};
+use crate::net::tcp::TcpStream;
 use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::upstream::application::{CONNECT_WITHIN, Pool};
 

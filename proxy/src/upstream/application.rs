@@ -17,7 +17,6 @@ use http::header::{AUTHORIZATION, CONTENT_LENGTH, COOKIE, HOST, WWW_AUTHENTICATE
 use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use isthmus_model::rules::traffic::{Keepalive, TrafficPolicy};
-use tokio::net::TcpStream;
 
 use super::balance::attempts::{Delivery, Safety};
 use super::istio::IstioClient;
@@ -34,6 +33,7 @@ use crate::http::replay::Replay;
 use crate::http::server::Protocol as Content;
 use crate::http::{Body, upgrade};
 use crate::net::socket::{Stream, connect_probed};
+use crate::net::tcp::TcpStream;
 use crate::upstream::session::SendError;
 
 /// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a

@@ -34,6 +34,7 @@ pub use locality::{Pick, PortBalancer};
 use tokio::time::Instant;
 
 use crate::metrics::Metrics;
+use crate::net::tcp::simulated;
 
 /// The maximum number of services whose balancing state is kept. A sidecar uses dozens; a gateway's clients may use all
 /// of the federation's. At the limit, the state of idle services is dropped.
@@ -144,7 +145,7 @@ struct Rng(AtomicU64);
 
 impl Rng {
     fn seeded() -> Self {
-        Self(AtomicU64::new(RandomState::new().hash_one(0)))
+        Self(AtomicU64::new(simulated().map_or_else(|| RandomState::new().hash_one(0), |network| network.seed())))
     }
 
     fn next(&self) -> u64 {

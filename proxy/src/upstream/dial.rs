@@ -30,7 +30,6 @@ use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_model::view::{Site, View};
 pub(super) use moves::Moves;
 use tokio::io::AsyncBufReadExt;
-use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
 use tokio_rustls::TlsConnector;
@@ -48,6 +47,7 @@ use crate::net::handshake::HANDSHAKE_WITHIN;
 use crate::net::movable::Movable;
 use crate::net::send_queue::Refilled;
 use crate::net::socket::{Stream, connect_with, cut_when_revoked, set_user_timeout};
+use crate::net::tcp::TcpStream;
 use crate::upstream::session::DESTINATIONS_MAX;
 
 /// The longest server name (RFC 1035 §2.3.4).
@@ -324,7 +324,10 @@ impl Dial {
         view: &watch::Receiver<Arc<View>>,
     ) -> Result<((Tls, RoundTrip), Option<SocketAddr>), DialError> {
         let (began, address) = (Instant::now(), self.address);
-        let ways = || self.ways(&view.borrow().clone());
+        let ways = || {
+            let present = view.borrow().clone();
+            self.ways(&present)
+        };
         let connect =
             |to, segments| async move { connect_with(to, segments).await.inspect(|_| self.path.record_accepted()) };
         let opened = dial(ways, connect, |tcp| self.handshake(identity, tcp), &self.progress).await;

@@ -10,7 +10,6 @@ use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::service::Endpoint;
 use isthmus_model::view::Service;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -19,6 +18,7 @@ use super::over_tls::make_room;
 use crate::http::server::Protocol;
 use crate::istiod::Istiod;
 use crate::net::socket::Stream;
+use crate::net::tcp::TcpStream;
 
 /// The most servers whose connections are pooled: a gateway may call every service of a large cluster.
 const SERVERS_MAX: usize = 8_192;

@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use isthmus_identity::tls::{ServerTlsError, server_name, server_tls_config};
 use isthmus_model::rules::server_tls::ServerTls;
-use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -16,6 +15,7 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use super::application::{Pool, Security};
 use crate::net::socket::Stream;
 use crate::net::system_roots::{Roots, system_roots};
+use crate::net::tcp::TcpStream;
 
 /// The maximum number of TLS configurations whose connections are pooled.
 const APPLICATIONS_MAX: usize = 1_024;

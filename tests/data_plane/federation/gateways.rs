@@ -85,7 +85,7 @@ pub(crate) async fn naming_gateway(workloads: Vec<SocketAddr>) -> SocketAddr {
                 };
                 let workload = workloads.iter().find(is_meant).unwrap_or(&workloads[0]);
                 let Ok(upstream) = TcpStream::connect(workload).await else { return };
-                let _ = relay(client, hello.bytes, upstream, &metrics()).await;
+                let _ = relay(client.into(), hello.bytes, upstream.into(), &metrics()).await;
             });
         }
     });

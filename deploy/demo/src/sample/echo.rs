@@ -4,8 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_proxy::net::accept::accept_each;
+use isthmus_proxy::net::tcp::TcpStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::TcpListener;
 use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -62,7 +62,7 @@ impl Port {
         socket.bind((source, 0).into()).expect("an address of the loopback");
         let mut stream = socket.connect(self.address).await.expect("connected");
         stream.write_all(words).await.expect("written");
-        stream
+        stream.into()
     }
 
     async fn handshake(&self, source: [u8; 4], words: &[u8]) -> io::Result<TlsStream<TcpStream>> {

@@ -14,9 +14,9 @@ use isthmus_model::registry::node::NodeId;
 use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
 use isthmus_proxy::net::limits::ConnectionPermit;
 use isthmus_proxy::net::socket::set_user_timeout;
+use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_wire::peer::DialBack;
 use tokio::io::AsyncWriteExt;
-use tokio::net::TcpStream;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -61,7 +61,8 @@ struct Spare {
 impl Spare {
     /// The gateway sends nothing before the connection is used, so anything to read is its end.
     fn is_open(&self) -> bool {
-        self.stream.try_read(&mut [0]).is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock)
+        let read = self.stream.kernel().map(|socket| socket.try_read(&mut [0]));
+        read.is_none_or(|read| read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
     }
 }
 
@@ -194,7 +195,7 @@ mod tests {
             let far = TcpStream::connect(self.2.local_addr().expect("bound")).await.expect("connected");
             let (near, peer) = self.2.accept().await.expect("accepted");
             let permit = ConnectionLimit::new(Limits::PUBLIC, Default::default()).try_admit(peer.ip());
-            self.0.redeem(ticket, near, permit.expect("admitted")).then_some(far)
+            self.0.redeem(ticket, near.into(), permit.expect("admitted")).then_some(far)
         }
     }
 

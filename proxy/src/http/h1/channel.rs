@@ -10,11 +10,11 @@ use std::task::{Context, Poll, Waker, ready};
 use bytes::{Buf, Bytes, BytesMut};
 use http_body::{Frame, SizeHint};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio_util::io::poll_read_buf;
 
 use super::framing::{Decoder, Framing, FramingError, Part};
 use crate::net::socket::{Prefixed, Stream};
+use crate::net::tcp::TcpStream;
 
 /// Bytes of a message's first read, which holds most heads whole.
 const HEAD_READ: usize = 4 * 1024;

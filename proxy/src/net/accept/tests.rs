@@ -61,7 +61,7 @@ async fn connections_are_accepted_without_nagles_delay() {
     let handle = |accepted: Accepted| {
         let (sender, stop) = (sender.clone(), stop.clone());
         async move {
-            sender.send(accepted.stream.nodelay()).expect("heard");
+            sender.send(accepted.stream.kernel().expect("a socket").nodelay()).expect("heard");
             stop.cancel();
         }
     };

@@ -23,10 +23,10 @@ async fn error_of(copying: JoinHandle<io::Result<()>>) -> io::ErrorKind {
     copying.await.expect("joined").expect_err("it is told").kind()
 }
 
-async fn pair() -> (TcpStream, TcpStream) {
+async fn pair() -> (TcpStream, super::TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let dialed = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
-    (dialed, listener.accept().await.expect("accepted").0)
+    (dialed, listener.accept().await.expect("accepted").0.into())
 }
 
 /// A source that yields its bytes and then fails with the given error, without blocking.
@@ -118,7 +118,7 @@ async fn a_local_abort_and_an_endless_sender_without_a_reader_end_at_once() {
 #[tokio::test(start_paused = true)]
 async fn a_disconnected_client_costs_only_the_bytes_in_flight() {
     pace_clock();
-    let ((client, left), (right, mut server)) = (pair().await, pair().await);
+    let ((client, left), (mut server, right)) = (pair().await, pair().await);
     let copying = start(left, right, None);
     let flooding = tokio::spawn(async move {
         let mut sent = 0_usize;

@@ -1,7 +1,7 @@
 //! Relays between real sockets: bytes both ways, half-closes, resets.
 
 use tokio::io::AsyncReadExt;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 
 use super::*;
 
@@ -22,8 +22,9 @@ async fn half_close_is_passed_on_and_the_other_direction_goes_on() {
     let (upstream_side, mut server) = pair().await;
     let counted = metrics();
     let counts = counted.clone();
-    let relaying =
-        tokio::spawn(async move { relay(client_side, Bytes::from_static(b"first "), upstream_side, &counts).await });
+    let relaying = tokio::spawn(async move {
+        relay(client_side.into(), Bytes::from_static(b"first "), upstream_side.into(), &counts).await
+    });
     client.write_all(b"question").await.expect("written");
     client.shutdown().await.expect("half closed");
     let mut question = String::new();
@@ -47,7 +48,8 @@ async fn large_transfers_arrive_whole_in_both_directions_at_once() {
     let (there, back): (Vec<u8>, Vec<u8>) = (pattern(1), pattern(2));
     let (client, client_side) = pair().await;
     let (upstream_side, server) = pair().await;
-    let relaying = tokio::spawn(async move { relay(client_side, Bytes::new(), upstream_side, &metrics()).await });
+    let relaying =
+        tokio::spawn(async move { relay(client_side.into(), Bytes::new(), upstream_side.into(), &metrics()).await });
     let talk = async |stream: TcpStream, send: &[u8]| {
         let (mut read, mut write) = stream.into_split();
         let mut received = Vec::with_capacity(SIZE);
@@ -69,7 +71,8 @@ async fn large_transfers_arrive_whole_in_both_directions_at_once() {
 async fn a_reset_ends_the_relay() {
     let (client, client_side) = pair().await;
     let (upstream_side, mut server) = pair().await;
-    let relaying = tokio::spawn(async move { relay(client_side, Bytes::new(), upstream_side, &metrics()).await });
+    let relaying =
+        tokio::spawn(async move { relay(client_side.into(), Bytes::new(), upstream_side.into(), &metrics()).await });
     SockRef::from(&client).set_linger(Some(std::time::Duration::ZERO)).expect("set");
     drop(client);
     assert!(relaying.await.expect("joined").is_err());

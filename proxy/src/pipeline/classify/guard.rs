@@ -11,11 +11,11 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 
 use super::{is_tls, is_token};
 use crate::metrics::{Reason, ReasonLabels};
 use crate::net::socket::{ByteStream, Stream};
+use crate::net::tcp::TcpStream;
 use crate::pipeline::authorize::unread::only_http;
 use crate::pipeline::context::Connection;
 

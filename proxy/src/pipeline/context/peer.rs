@@ -15,7 +15,6 @@ use isthmus_identity::clock;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::selection::Selection;
-use tokio::net::TcpStream;
 use tokio_rustls::rustls::ServerConnection;
 use tokio_util::sync::CancellationToken;
 
@@ -23,6 +22,7 @@ use super::LandingSite;
 use crate::data_plane::DataPlane;
 use crate::http::fields::client_certificate;
 use crate::metrics::Reason;
+use crate::net::tcp::TcpStream;
 use crate::observe::pairs::{Called, End, Pair, Protocol};
 use crate::observe::peer::SessionPair;
 

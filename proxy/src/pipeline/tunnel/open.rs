@@ -11,7 +11,6 @@ use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::view::{Extent, Site};
 use isthmus_wire::observe::Cause;
 use tokio::io::AsyncRead;
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use super::watch::WatchedClient;
@@ -24,6 +23,7 @@ use crate::metrics::{Reason, ReasonLabels};
 use crate::net::copy::{Until, copy};
 use crate::net::limits::ConnectionPermit;
 use crate::net::socket::{ByteStream, Prefixed, Stream, connect_probed};
+use crate::net::tcp::TcpStream;
 use crate::observe::flow::ConnectionEnds;
 use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::pipeline::authorize::{DirectCall, unread};

@@ -6,11 +6,10 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
-use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::net::socket::ByteStream;
-use crate::upstream::balance;
+use crate::net::tcp::TcpStream;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::ending::Ending;
 use crate::upstream::balance::silence::CallKind;
@@ -35,7 +34,7 @@ pub(super) struct WatchedClient<'a, S> {
 impl<'a, S> WatchedClient<'a, S> {
     pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a Pulse>, port: u16) -> Self {
         let kind = CallKind::of(port, None);
-        let waits_since = pick.expects_greeting(kind).then(balance::now);
+        let waits_since = pick.expects_greeting(kind).then(Instant::now);
         Self { client, unanswered: Some(pick), session, kind, has_sent: false, waits_since }
     }
 
