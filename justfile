@@ -23,7 +23,7 @@ verify:
     .ci/run --full
 
 # The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests
-nightly: (sim-nightly "100")
+nightly: (sim-nightly "100") (sim-calls-nightly "1000")
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
     .ci/losses
@@ -38,13 +38,21 @@ fix:
 demo *ARGS:
     cargo run -- demo {{ARGS}}
 
-# The simulation from one seed, with its events
+# The registry's simulation from one seed, with its events
 sim SEED:
     SIM_SEED={{SEED}} SIM_ALOUD=1 cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture
 
 # Many seeds
 sim-nightly SEEDS="500":
     SIM_SEEDS={{SEEDS}} cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture
+
+# The simulation of calls from one seed, with its events
+sim-calls SEED:
+    SIM_SEED={{SEED}} cargo test --workspace --lib simulation::no_seed -- --nocapture
+
+# Many seeds
+sim-calls-nightly SEEDS="1000":
+    SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::no_seed -- --nocapture
 
 # 200 clusters of 50 exports for an hour of virtual time
 sim-hour:

@@ -28,6 +28,9 @@ pub mod process;
 pub mod quotas;
 pub mod rotation;
 pub mod sidecars;
+#[cfg(test)]
+#[path = "../../tests/calls/mod.rs"]
+mod simulation;
 pub mod state;
 pub mod telemetry;
 mod token_keys;

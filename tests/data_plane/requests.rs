@@ -19,7 +19,7 @@ use tokio::sync::mpsc;
 use tokio::time::Instant;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, TCP, app, counting_app, dead, echo, endpoint, exchange, frozen, gateway, get,
+    ANY_PORT, Federation, HOST, HTTP, TCP, app, counting_app, dead, echo, endpoint, exchange, frozen, get,
     mortal_gateway, read_head, remote, request, reviews, splicing_gateway, status,
 };
 
@@ -153,30 +153,6 @@ async fn an_upload_goes_elsewhere_if_the_application_has_stopped() {
     let body = "x".repeat(900 << 10);
     let response = request(east.address, "POST", "/", "", &body).await;
     assert!(response.contains("\r\n\r\nnorth|") && response.ends_with(&format!("|{body}")), "{response:.500}");
-}
-
-#[tokio::test(start_paused = true)]
-async fn a_gateway_that_freezes_under_a_session_is_found_out_by_its_silence() {
-    pace_clock();
-    let federation = Federation::found(&["us-east", "us-west", "us-north"]);
-    let west = federation.workload("us-west", app("west").await, echo().await).await;
-    let north = federation.workload("us-north", app("north").await, echo().await).await;
-    let (near, freeze) = gateway(west.address).await;
-    let offers = vec![
-        remote("us-west", SameRegion, near),
-        remote("us-north", OtherRegion, splicing_gateway(north.address).await),
-    ];
-    let east = federation.outbound("us-east", reviews(vec![], offers)).await;
-    let response = get(east.address, "/").await;
-    assert!(response.contains("\r\n\r\nwest|"), "{response}");
-
-    freeze.send_replace(true);
-    let start = Instant::now();
-    let response = get(east.address, "/").await;
-    assert!(response.contains("\r\n\r\nnorth|"), "{response}");
-    assert!(start.elapsed() < Duration::from_millis(1_500), "{:?}", start.elapsed());
-    let response = get(east.address, "/").await;
-    assert!(response.contains("\r\n\r\nnorth|"), "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -335,7 +311,7 @@ async fn a_partial_view_is_completed_before_the_request_is_answered() {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "needs 12000 open files"]
-async fn a_killed_region_fails_no_idempotent_request_that_is_under_way() {
+async fn a_killed_region_fails_no_safe_request_that_is_under_way() {
     raise_file_limit();
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);

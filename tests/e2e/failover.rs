@@ -53,15 +53,6 @@ async fn a_remote_gateway_may_be_killed_or_frozen_and_a_whole_region_with_it() {
         answers_from(client.outbound(), "details", cluster).await;
     }
 
-    // Killed: its sessions are reset.
-    let load = Load::start(client.outbound(), "details", RATE);
-    load.reaches("us-west").await;
-    west.crash().await;
-    load.leaves("us-west", SOME).await;
-    west.start(None);
-    load.reaches("us-west").await;
-    nothing_failed(&load.stop().await, "remote gateway killed");
-
     // Frozen: its sockets stay open and nobody answers.
     let load = Load::start(client.outbound(), "details", RATE);
     load.reaches("eu-central").await;

@@ -1,0 +1,123 @@
+//! The application of each machine. It has a port for each service, and enters each call that it executes in the ledger.
+
+use std::io;
+use std::sync::Arc;
+use std::time::Duration;
+
+use futures_util::future::join_all;
+use isthmus_proxy::net::tcp::{Network, TcpStream};
+use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::task::JoinSet;
+use tokio::time::{Instant, sleep, sleep_until};
+
+use super::ledger::{Execution, Kind};
+use super::world::{Host, World};
+
+pub(super) mod port {
+    pub(crate) const KV: u16 = 80;
+    pub(crate) const PAY: u16 = 81;
+    pub(crate) const SET: u16 = 82;
+    /// Answers `/primary` and `/replica`, as Patroni does.
+    pub(crate) const ROLE: u16 = 8008;
+    pub(crate) const HTTP: [u16; 4] = [KV, PAY, SET, ROLE];
+    pub(crate) const DB: u16 = 5432;
+    pub(crate) const DB_READ: u16 = 5433;
+    pub(crate) const FILES: u16 = 7000;
+}
+
+/// The pieces of a file, their length, and the pause after each. A file has no framing: only its stream's end ends it.
+const PIECES: u8 = 8;
+const PIECE_LEN: usize = 500;
+const PIECE_PAUSE: Duration = Duration::from_millis(150);
+
+/// A fault of an application that still runs.
+#[derive(Clone, Copy, Debug)]
+pub(super) enum Mood {
+    /// It executes nothing until then.
+    Hangs(Instant),
+    /// It executes requests, and closes their connections without a response.
+    Closes,
+}
+
+pub(super) type Stream = BufReader<TcpStream>;
+
+pub(super) async fn serve(world: Arc<World>, host: Host) {
+    let listen = |port| {
+        let world = world.clone();
+        async move {
+            let (mut accepted, mut tasks) = (world.network.listen(host.at(port)), JoinSet::new());
+            while let Some(stream) = accepted.recv().await {
+                tasks.spawn(answer(world.clone(), host, port, BufReader::with_capacity(1_024, stream)));
+            }
+        }
+    };
+    join_all(port::HTTP.into_iter().chain([port::DB, port::DB_READ, port::FILES]).map(listen)).await;
+}
+
+/// Reads lines up to an empty one, and returns the second word: a request's target, or a response's status.
+pub(super) async fn read_head(stream: &mut Stream) -> io::Result<String> {
+    let mut head = String::new();
+    while !head.ends_with("\r\n\r\n") {
+        if stream.read_line(&mut head).await? == 0 {
+            return Err(io::ErrorKind::UnexpectedEof.into());
+        }
+    }
+    Ok(head.split(' ').nth(1).expect("two words").to_owned())
+}
+
+/// Answers the calls of one connection. Those on ports for TCP look like requests too.
+async fn answer(world: Arc<World>, host: Host, port: u16, mut stream: Stream) -> io::Result<()> {
+    set_incomplete(&stream, port == port::FILES);
+    loop {
+        let target = read_head(&mut stream).await?;
+        let (mood, call) = (world.running().moods.get(&host).copied(), target[1..].parse::<usize>().ok());
+        call.inspect(|call| world.ledger().calls[*call].moods.extend(mood));
+        if let Some(Mood::Hangs(until)) = mood {
+            sleep_until(until).await;
+        }
+        let is_primary = world.ledger().present_roles().primary == Some(host);
+        let kind = call.map(|call| {
+            let call = &mut world.ledger().calls[call];
+            call.executions.push(Execution { host, port, at: world.now() });
+            call.kind
+        });
+        match call.zip(kind) {
+            Some((call, Kind::Download)) => return send_file(&mut stream, call).await,
+            Some((call, Kind::Upload)) => {
+                receive_file(&world, &mut stream, call).await?;
+                set_incomplete(&stream, false);
+            }
+            _ if matches!(mood, Some(Mood::Closes)) => return Ok(()),
+            _ => {}
+        }
+        let status = if call.is_some() || is_primary == (target == "/primary") { 200 } else { 503 };
+        stream.write_all(format!("HTTP/1.1 {status} \r\ncontent-length: 0\r\n\r\n").as_bytes()).await?;
+    }
+}
+
+/// An application that ends within a file resets its connection. Any orderly end of half a file is thus a proxy's.
+pub(super) fn set_incomplete(stream: &Stream, is_incomplete: bool) {
+    if let TcpStream::Simulated(socket) = stream.get_ref() {
+        socket.set_reset_on_close(is_incomplete);
+    }
+}
+
+fn pieces(call: usize) -> impl Iterator<Item = [u8; PIECE_LEN]> {
+    (0..PIECES).map(move |number| [call.to_le_bytes()[0].wrapping_add(number); PIECE_LEN])
+}
+
+pub(super) async fn send_file(stream: &mut Stream, call: usize) -> io::Result<()> {
+    for piece in pieces(call) {
+        sleep(PIECE_PAUSE).await;
+        stream.write_all(&piece).await?;
+    }
+    set_incomplete(stream, false);
+    stream.shutdown().await
+}
+
+pub(super) async fn receive_file(world: &World, stream: &mut Stream, call: usize) -> io::Result<()> {
+    let mut file = Vec::new();
+    stream.read_to_end(&mut file).await?;
+    world.ledger().calls[call].is_damaged |= file != pieces(call).collect::<Vec<_>>().concat();
+    Ok(())
+}

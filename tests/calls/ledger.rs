@@ -1,0 +1,226 @@
+//! The record of a run, and the invariants that it has to meet.
+
+use std::ops::Range;
+use std::time::Duration;
+
+use isthmus_identity::tls::dial::SOCKETS_MAX;
+use isthmus_proxy::upstream::balance::attempts::ATTEMPTS_MAX;
+
+use super::applications::{Mood, port};
+use super::faults::FAULTS_UNTIL;
+use super::world::{GATEWAYS, Host, MACHINES};
+
+/// The time for which an instance may get calls after losing its role: two health checks that time out.
+const ROLE_KNOWN_WITHIN: Duration = Duration::from_secs(5);
+/// The time within which a safe call succeeds while it has an intact way.
+const SUCCEEDS_WITHIN: Duration = Duration::from_secs(4);
+/// The time after its last fault from which a host counts as intact.
+pub(super) const RECOVERS_WITHIN: Duration = Duration::from_secs(5);
+/// The time in which pings show a fault.
+const NOTICED_WITHIN: Duration = Duration::from_millis(1_100);
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Kind {
+    Get,
+    Put,
+    Post,
+    Download,
+    Upload,
+    ToPrimary,
+    ToReplica,
+    ToPrivate,
+    ToInstance,
+}
+
+impl Kind {
+    pub(super) const ALL: [Self; 9] = [
+        Self::Get,
+        Self::Put,
+        Self::Post,
+        Self::Download,
+        Self::Upload,
+        Self::ToPrimary,
+        Self::ToReplica,
+        Self::ToPrivate,
+        Self::ToInstance,
+    ];
+
+    /// Its method, host and port.
+    pub(super) fn request(self) -> (&'static str, &'static str, u16) {
+        const KV: &str = "kv.shop.svc.clusterset.local";
+        match self {
+            Self::Get => ("GET", KV, port::KV),
+            Self::Put => ("PUT", KV, port::KV),
+            Self::Post => ("POST", KV, port::KV),
+            Self::Download | Self::Upload => ("POST", KV, port::FILES),
+            Self::ToPrimary => ("POST", "db.shop.svc.clusterset.local", port::DB),
+            Self::ToReplica => ("POST", "db-read.shop.svc.clusterset.local", port::DB_READ),
+            Self::ToPrivate => ("POST", "pay.shop.svc.cluster.local", port::PAY),
+            Self::ToInstance => ("POST", "set-0.c1.set.shop.svc.clusterset.local", port::SET),
+        }
+    }
+}
+
+#[derive(Clone, Debug)]
+pub(super) struct Roles {
+    /// The instances of `kv`.
+    pub(super) members: Vec<Host>,
+    pub(super) primary: Option<Host>,
+    pub(super) first_of_set: Host,
+}
+
+impl Roles {
+    fn allow(&self, kind: Kind, host: Host) -> bool {
+        match kind {
+            Kind::Get | Kind::Put | Kind::Post | Kind::Download | Kind::Upload => self.members.contains(&host),
+            Kind::ToPrimary => self.primary == Some(host),
+            Kind::ToReplica => self.primary != Some(host) && host != MACHINES[0],
+            Kind::ToPrivate => host == MACHINES[0],
+            Kind::ToInstance => self.first_of_set == host,
+        }
+    }
+}
+
+#[derive(Debug)]
+pub(super) struct Execution {
+    pub(super) host: Host,
+    pub(super) port: u16,
+    pub(super) at: Duration,
+}
+
+pub(super) struct Call {
+    pub(super) kind: Kind,
+    began: Duration,
+    pub(super) ended: Duration,
+    /// The status or the error that the client saw.
+    pub(super) result: String,
+    pub(super) attempts: Option<u64>,
+    pub(super) executions: Vec<Execution>,
+    /// The faults of the applications that got it.
+    pub(super) moods: Vec<Mood>,
+    /// Whether a stream ended in order, with other bytes than were sent.
+    pub(super) is_damaged: bool,
+}
+
+impl Call {
+    pub(super) fn new(kind: Kind, began: Duration) -> Self {
+        let (result, attempts, executions, moods, is_damaged) = Default::default();
+        Self { kind, began, ended: began, result, attempts, executions, moods, is_damaged }
+    }
+
+    fn is_confirmed(&self) -> bool {
+        self.result == "200"
+    }
+
+    fn describe(&self) -> String {
+        format!("{:?} {:?}: {}; {:?}", self.began..self.ended, self.kind, self.result, self.executions)
+    }
+}
+
+pub(super) struct Fault {
+    pub(super) host: Host,
+    pub(super) during: Range<Duration>,
+    pub(super) what: String,
+}
+
+#[derive(Default)]
+pub(super) struct Ledger {
+    pub(super) calls: Vec<Call>,
+    pub(super) faults: Vec<Fault>,
+    /// The roles, each with the time from which it holds.
+    pub(super) roles: Vec<(Duration, Roles)>,
+    pub(super) sockets_of_a_dial: usize,
+}
+
+impl Ledger {
+    pub(super) fn present_roles(&self) -> &Roles {
+        &self.roles.last().expect("set at the start").1
+    }
+
+    /// Returns the first violation of an invariant.
+    pub(super) fn check(&self) -> Result<(), String> {
+        for (number, call) in self.calls.iter().enumerate() {
+            let ((method, _, port), count) = (call.kind.request(), call.executions.len());
+            let next = self.calls[number + 1..].iter().find(|next| next.kind == call.kind && next.is_confirmed());
+            let is_late = call.executions.last().zip(next).is_some_and(|(last, next)| last.at > next.ended);
+            let is_slow = !call.is_confirmed() || call.ended - call.began > SUCCEEDS_WITHIN;
+            let violations = [
+                (method == "POST" && count > 1, "executed twice"),
+                (method != "GET" && call.is_confirmed() && is_late, "took effect after a later write was confirmed"),
+                (call.is_damaged, "an incomplete stream ended in order"),
+                (call.is_confirmed() && count == 0, "confirmed, and not executed"),
+                (
+                    method != "GET" && call.result.starts_with("503") && count > 0,
+                    "reported as undelivered, and executed",
+                ),
+                (
+                    call.executions.iter().any(|one| one.port != port || !self.was_allowed(call, one)),
+                    "reached a wrong instance",
+                ),
+                (call.attempts > Some(ATTEMPTS_MAX.into()), "had too many attempts"),
+                (is_slow && self.must_succeed(call), "failed or was slow, although it had an intact way"),
+            ];
+            if let Some((_, violation)) = violations.iter().find(|(is_violated, _)| *is_violated) {
+                return Err(format!("{violation}: {}", call.describe()));
+            }
+        }
+        if self.sockets_of_a_dial > SOCKETS_MAX {
+            return Err(format!("a dial had {} sockets", self.sockets_of_a_dial));
+        }
+        Ok(())
+    }
+
+    fn was_allowed(&self, call: &Call, execution: &Execution) -> bool {
+        let first = self.roles.iter().rposition(|(since, _)| *since + ROLE_KNOWN_WITHIN <= call.began).unwrap_or(0);
+        self.roles[first..]
+            .iter()
+            .any(|(since, roles)| *since <= execution.at && roles.allow(call.kind, execution.host))
+    }
+
+    /// After the recovery, every call must succeed. Before, a safe one must if a gateway and an instance are intact. The
+    /// manual names the exceptions: a call is repeated only once, and waits for an application that hangs.
+    fn must_succeed(&self, call: &Call) -> bool {
+        if call.kind != Kind::Get {
+            return call.began > FAULTS_UNTIL + RECOVERS_WITHIN;
+        }
+        let faults =
+            || self.faults.iter().filter(|fault| fault.during.start <= call.ended.min(call.began + SUCCEEDS_WITHIN));
+        let is_intact =
+            |host: &Host| !faults().any(|fault| fault.host == *host && fault.during.end + RECOVERS_WITHIN > call.began);
+        let has_gateway = |cluster| GATEWAYS.iter().any(|gateway| gateway.0 == cluster && is_intact(gateway));
+        // The caller's gateway says which clusters can be reached.
+        let has_way =
+            has_gateway(0) && self.roles[0].1.members.iter().any(|host| is_intact(host) && has_gateway(host.0));
+        let surprises =
+            faults().filter(|fault| fault.during.start + NOTICED_WITHIN > call.began).count() + call.moods.len();
+        has_way && surprises < 2 && !call.moods.iter().any(|mood| matches!(mood, Mood::Hangs(_)))
+    }
+
+    pub(super) fn summary(&self) -> String {
+        let (calls, faults, sockets) = (self.calls.len(), self.faults.len(), self.sockets_of_a_dial);
+        let failed = self.calls.iter().filter(|call| !call.is_confirmed()).count();
+        let timed: Vec<Duration> = self
+            .calls
+            .iter()
+            .filter(|call| call.kind == Kind::Get && self.must_succeed(call))
+            .map(|call| call.ended - call.began)
+            .collect();
+        let (count, slowest) = (timed.len(), timed.iter().max().map_or(0, Duration::as_millis));
+        format!(
+            "{faults} faults, {calls} calls, {failed} failed; {count} reads with an intact way, in up to {slowest} ms; up to {sockets} sockets in a dial"
+        )
+    }
+
+    /// All faults, roles and calls, in the order in which they began.
+    pub(super) fn events(&self) -> String {
+        let faults = self
+            .faults
+            .iter()
+            .map(|Fault { host, during, what }| (during.start, format!("{during:?} FAULT {host:?}: {what}")));
+        let roles = self.roles.iter().map(|(since, roles)| (*since, format!("{since:?} {roles:?}")));
+        let mut events: Vec<_> =
+            faults.chain(roles).chain(self.calls.iter().map(|call| (call.began, call.describe()))).collect();
+        events.sort();
+        events.into_iter().fold(self.summary(), |text, (_, line)| text + "\n" + &line)
+    }
+}

@@ -1,0 +1,74 @@
+//! Calls among three clusters in one process, in virtual time, under faults that follow from a seed (tests/README.md).
+//!
+//! The data planes, east-west listeners, health checks, health streams and views are the real ones. The network is in
+//! memory, the registry is fixed, and sidecars get their gateway's view without the control protocol. This is a module of
+//! the gateway's crate, whose parts it puts together.
+
+mod applications;
+mod clients;
+mod faults;
+mod ledger;
+mod network;
+mod world;
+
+use std::cell::Cell;
+use std::sync::atomic::{AtomicU64, Ordering};
+
+use ledger::Ledger;
+use network::Network;
+use world::World;
+
+/// The seeds of `cargo test`.
+const SEEDS: u64 = 4;
+
+thread_local! {
+    /// Whether a task of this thread has panicked. The runtime would go on without it.
+    static HAS_PANICKED: Cell<bool> = const { Cell::new(false) };
+}
+
+fn run(seed: u64) -> Ledger {
+    Network::run(seed, async |network| {
+        let world = World::start(network).await;
+        tokio::join!(clients::run(&world), faults::run(&world));
+        let mut ledger = std::mem::take(&mut *world.ledger());
+        ledger.sockets_of_a_dial = world.network.most_sockets_of_a_task();
+        ledger
+    })
+}
+
+/// `SIM_SEED` selects one seed and prints its events, and `SIM_SEEDS` runs so many.
+#[test]
+fn no_seed_loses_or_misleads_a_call() {
+    let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
+    let seeds = number("SIM_SEED").map_or(0..number("SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    let next = AtomicU64::new(seeds.start);
+    let report = std::panic::take_hook();
+    std::panic::set_hook(Box::new(move |panic| {
+        HAS_PANICKED.set(true);
+        report(panic);
+    }));
+    let work = || {
+        let mut failures = Vec::new();
+        while let seed = next.fetch_add(1, Ordering::Relaxed)
+            && seed < seeds.end
+        {
+            let ledger = run(seed);
+            println!("seed {seed}: {}", if seeds.end - seeds.start == 1 { ledger.events() } else { ledger.summary() });
+            let violation = HAS_PANICKED.take().then(|| "a task has panicked".to_owned()).or(ledger.check().err());
+            failures.extend(violation.map(|violation| format!("just sim-calls {seed}: {violation}")));
+        }
+        failures
+    };
+    let failures: Vec<String> = std::thread::scope(|scope| {
+        let workers: Vec<_> =
+            (0..std::thread::available_parallelism().map_or(1, usize::from)).map(|_| scope.spawn(work)).collect();
+        workers.into_iter().flat_map(|worker| worker.join().expect("no panic")).collect()
+    });
+    assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[test]
+fn a_seed_repeats_its_run() {
+    let (first, second) = (run(SEEDS).events(), run(SEEDS).events());
+    assert_eq!(first.lines().zip(second.lines()).find(|(first, second)| first != second), None);
+}

@@ -1,0 +1,389 @@
+//! TCP in memory, between processes that can freeze and die. A task belongs to the process whose task has spawned it.
+
+use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::io::{self, ErrorKind, IoSlice};
+use std::net::{IpAddr, SocketAddr};
+use std::pin::Pin;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker, ready};
+use std::time::Duration;
+
+use bytes::Bytes;
+use futures_util::future::BoxFuture;
+use isthmus_proxy::net::tcp::{self, SimulatedStream, TcpStream};
+use rand::rngs::StdRng;
+use rand::{Rng, SeedableRng};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::runtime::{Builder, RngSeed};
+use tokio::sync::mpsc;
+use tokio::task::{self, Id};
+use tokio::time::{Instant, Sleep, sleep, sleep_until};
+use tokio_util::sync::CancellationToken;
+
+use super::world::EAST_WEST;
+
+/// The time after which a lost SYN is sent again.
+const SYN_AGAIN: Duration = Duration::from_secs(1);
+
+pub(super) type Pid = usize;
+
+struct Process {
+    host: IpAddr,
+    /// Until then it reads and sends nothing, while its kernel accepts connections. Its timers go on.
+    frozen_until: Instant,
+    killed: CancellationToken,
+}
+
+/// One direction between two hosts that delivers nothing for a while.
+#[derive(Clone, Copy)]
+pub(super) struct Outage {
+    pub(super) until: Instant,
+    /// Whether packets are dropped, so that their sender has to repeat them. Otherwise they wait on the way.
+    pub(super) drops: bool,
+}
+
+enum Segment {
+    Data(Bytes),
+    End,
+    Reset,
+}
+
+/// One end of a connection. Its peer has the same number, with the lowest bit flipped.
+struct End {
+    process: Pid,
+    /// The segments on their way here, each with its arrival, and whether its sender still has to repeat it.
+    incoming: VecDeque<(Instant, Segment, bool)>,
+    reader: Option<Waker>,
+    resets_on_close: bool,
+}
+
+struct State {
+    chance: StdRng,
+    processes: Vec<Process>,
+    tasks: HashMap<Id, Pid>,
+    /// The process that is being started.
+    starting: Option<Pid>,
+    listeners: BTreeMap<SocketAddr, (Pid, mpsc::Sender<TcpStream>)>,
+    balancers: BTreeMap<SocketAddr, Vec<SocketAddr>>,
+    outages: BTreeMap<(IpAddr, IpAddr), Outage>,
+    /// The delay between two clusters, in one direction.
+    distance: Duration,
+    /// The ends that are open.
+    ends: BTreeMap<u64, End>,
+    connections: u64,
+    /// A token for each task, which each of its sockets to a gateway holds.
+    sockets: HashMap<Id, Arc<()>>,
+    most_sockets: usize,
+}
+
+#[derive(Clone)]
+pub(super) struct Network(Arc<Mutex<State>>);
+
+impl Network {
+    /// Runs `life` on a paused clock, with a new network. All chance derives from `seed`.
+    pub(super) fn run<T>(seed: u64, life: impl AsyncFnOnce(Self) -> T) -> T {
+        let mut chance = StdRng::seed_from_u64(seed);
+        let distance = Duration::from_millis(chance.gen_range(2..60));
+        let (processes, tasks, starting, listeners, balancers, outages, ends, sockets) = Default::default();
+        let state = State {
+            chance,
+            processes,
+            tasks,
+            starting,
+            listeners,
+            balancers,
+            outages,
+            distance,
+            ends,
+            connections: 0,
+            sockets,
+            most_sockets: 0,
+        };
+        let network = Self(Arc::new(Mutex::new(state)));
+        let inheriting = network.clone();
+        let runtime = Builder::new_current_thread()
+            .enable_time()
+            .start_paused(true)
+            .rng_seed(RngSeed::from_bytes(&seed.to_be_bytes()))
+            .on_task_spawn(move |new| {
+                let mut state = inheriting.lock();
+                let parent = state.starting.take().or_else(|| state.tasks.get(&task::try_id()?).copied());
+                state.tasks.extend(parent.map(|process| (new.id(), process)));
+            })
+            .build()
+            .expect("a runtime");
+        tcp::simulate(Some(Arc::new(network.clone())));
+        let result = runtime.block_on(life(network));
+        tcp::simulate(None);
+        result
+    }
+
+    fn lock(&self) -> MutexGuard<'_, State> {
+        self.0.lock().expect("no panic")
+    }
+
+    /// A random number below `bound`.
+    pub(super) fn below(&self, bound: usize) -> usize {
+        self.lock().chance.gen_range(0..bound)
+    }
+
+    /// Starts a process on `host`. `main` gets a token that is cancelled when it is killed.
+    pub(super) fn start<F: Future<Output = ()> + Send + 'static>(
+        &self,
+        host: IpAddr,
+        main: impl FnOnce(CancellationToken) -> F,
+    ) -> Pid {
+        let (killed, pid) = (CancellationToken::new(), self.lock().processes.len());
+        self.lock().processes.push(Process { host, frozen_until: Instant::now(), killed: killed.clone() });
+        self.lock().starting = Some(pid);
+        tokio::spawn(killed.clone().run_until_cancelled_owned(Box::pin(main(killed))));
+        pid
+    }
+
+    /// Closes the sockets of a process as the kernel does, before any of its destructors runs.
+    pub(super) fn kill(&self, pid: Pid) {
+        let mut state = self.lock();
+        let own: Vec<u64> = state.ends.iter().filter(|(_, end)| end.process == pid).map(|(id, _)| *id).collect();
+        own.into_iter().for_each(|end| state.close(end));
+        state.processes[pid].killed.cancel();
+    }
+
+    pub(super) fn freeze(&self, pid: Pid, until: Instant) {
+        let process = &mut self.lock().processes[pid];
+        process.frozen_until = process.frozen_until.max(until);
+    }
+
+    pub(super) fn is_running(&self, pid: Pid) -> bool {
+        let process = &self.lock().processes[pid];
+        !process.killed.is_cancelled() && process.frozen_until <= Instant::now()
+    }
+
+    pub(super) fn interrupt(&self, from: IpAddr, to: IpAddr, outage: Outage) {
+        self.lock().outages.insert((from, to), outage);
+    }
+
+    /// Resets the connections between two hosts as a firewall does. The bytes that have passed it still reach `far`.
+    pub(super) fn reset(&self, near: IpAddr, far: IpAddr) {
+        let mut state = self.lock();
+        let host = |end: u64| state.ends.get(&end).map(|end| state.processes[end.process].host);
+        let ends: Vec<u64> =
+            state.ends.keys().copied().filter(|end| host(*end) == Some(near) && host(end ^ 1) == Some(far)).collect();
+        for end in ends {
+            state.send(end, Segment::Reset);
+            state.ends.entry(end).and_modify(|end| end.incoming.clear());
+            state.deliver(end, (Instant::now(), Segment::Reset, false));
+        }
+    }
+
+    /// Makes `address` a load balancer's, which leaves out only backends that do not listen.
+    pub(super) fn balance(&self, address: SocketAddr, backends: Vec<SocketAddr>) {
+        self.lock().balancers.insert(address, backends);
+    }
+
+    /// The most sockets to gateways that one task had at once. Each dial has a task of its own.
+    pub(super) fn most_sockets_of_a_task(&self) -> usize {
+        self.lock().most_sockets
+    }
+
+    async fn open(self, to: SocketAddr) -> io::Result<TcpStream> {
+        let (own, host, to, token) = self.lock().begin_connect(to);
+        while !self.is_running(own)
+            || [(host, to.ip()), (to.ip(), host)].iter().any(|way| self.lock().outage(*way).is_some())
+        {
+            sleep(SYN_AGAIN).await;
+        }
+        let delay = self.lock().delay((host, to.ip()));
+        sleep(2 * delay).await;
+        let mut state = self.lock();
+        let listener = state.listener(to).filter(|_| !state.processes[own].killed.is_cancelled());
+        let (server, accept) = listener.ok_or(ErrorKind::ConnectionRefused)?;
+        state.connections += 1;
+        let (id, from) = (2 * state.connections, SocketAddr::new(host, 40_000));
+        let mut end = |id, process, addresses, _token| {
+            state.ends.insert(id, End { process, incoming: VecDeque::new(), reader: None, resets_on_close: false });
+            let timer = Mutex::new(Box::pin(sleep_until(Instant::now())));
+            TcpStream::Simulated(Box::new(Socket { network: self.clone(), id, addresses, timer, _token }))
+        };
+        let (near, far) = (end(id, own, (from, to), token), end(id + 1, server, (to, from), None));
+        drop(state);
+        accept.try_send(far).map_err(|_| ErrorKind::ConnectionRefused)?;
+        Ok(near)
+    }
+}
+
+impl tcp::Network for Network {
+    fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
+        Box::pin(self.clone().open(to))
+    }
+
+    fn listen(&self, address: SocketAddr) -> mpsc::Receiver<TcpStream> {
+        let ((accept, accepted), own) = (mpsc::channel(1_024), self.lock().tasks[&task::id()]);
+        self.lock().listeners.insert(address, (own, accept));
+        accepted
+    }
+
+    fn seed(&self) -> u64 {
+        self.lock().chance.r#gen()
+    }
+}
+
+impl State {
+    fn listener(&self, address: SocketAddr) -> Option<(Pid, mpsc::Sender<TcpStream>)> {
+        let is_open = |(pid, accept): &&(Pid, mpsc::Sender<_>)| {
+            !accept.is_closed() && !self.processes[*pid].killed.is_cancelled()
+        };
+        self.listeners.get(&address).filter(is_open).cloned()
+    }
+
+    /// Returns the calling process and its host, the backend that gets the connection, and the token that counts it.
+    fn begin_connect(&mut self, to: SocketAddr) -> (Pid, IpAddr, SocketAddr, Option<Arc<()>>) {
+        let own = self.tasks[&task::id()];
+        let token = (to.port() == EAST_WEST).then(|| self.sockets.entry(task::id()).or_default().clone());
+        self.most_sockets = self.most_sockets.max(token.as_ref().map_or(0, |token| Arc::strong_count(token) - 1));
+        let mut backends = self.balancers.get(&to).cloned().unwrap_or_default();
+        backends.retain(|backend| self.listener(*backend).is_some());
+        let to = if backends.is_empty() { to } else { backends[self.chance.gen_range(0..backends.len())] };
+        (own, self.processes[own].host, to, token)
+    }
+
+    fn outage(&self, way: (IpAddr, IpAddr)) -> Option<Outage> {
+        self.outages.get(&way).copied().filter(|outage| outage.until > Instant::now())
+    }
+
+    /// Each cluster has a /24.
+    fn delay(&self, way: (IpAddr, IpAddr)) -> Duration {
+        match way {
+            (from, to) if from == to => Duration::ZERO,
+            (IpAddr::V4(from), IpAddr::V4(to)) if from.octets()[2] == to.octets()[2] => Duration::from_millis(1),
+            _ => self.distance,
+        }
+    }
+
+    fn send(&mut self, from: u64, segment: Segment) {
+        let process = |end| self.ends.get(&end).map(|end| &self.processes[end.process]);
+        let (Some(sender), Some(receiver)) = (process(from), process(from ^ 1)) else {
+            return self.deliver(from, (Instant::now(), Segment::Reset, false));
+        };
+        let (way, sent) = ((sender.host, receiver.host), sender.frozen_until.max(Instant::now()));
+        let (passes, is_dropped) =
+            self.outage(way).map_or((sent, false), |outage| (outage.until.max(sent), outage.drops));
+        self.deliver(from ^ 1, (passes + self.delay(way), segment, is_dropped));
+    }
+
+    fn deliver(&mut self, to: u64, segment: (Instant, Segment, bool)) {
+        if let Some(end) = self.ends.get_mut(&to) {
+            end.incoming.push_back(segment);
+            end.reader.take().into_iter().for_each(Waker::wake);
+        }
+    }
+
+    fn close(&mut self, id: u64) {
+        let (Some(end), now) = (self.ends.get(&id), Instant::now()) else { return };
+        let is_reset =
+            end.resets_on_close || matches!(end.incoming.front(), Some((at, Segment::Data(_), _)) if *at <= now);
+        if let Some(peer) = self.ends.get_mut(&(id ^ 1)).filter(|_| is_reset) {
+            let lost = peer.incoming.iter().position(|(at, _, is_dropped)| *is_dropped && *at > now);
+            peer.incoming.truncate(lost.unwrap_or(usize::MAX));
+        }
+        self.send(id, if is_reset { Segment::Reset } else { Segment::End });
+        self.ends.remove(&id).and_then(|end| end.reader).into_iter().for_each(Waker::wake);
+    }
+}
+
+struct Socket {
+    network: Network,
+    id: u64,
+    addresses: (SocketAddr, SocketAddr),
+    timer: Mutex<Pin<Box<Sleep>>>,
+    _token: Option<Arc<()>>,
+}
+
+impl std::fmt::Debug for Socket {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        self.addresses.fmt(f)
+    }
+}
+
+impl Drop for Socket {
+    fn drop(&mut self) {
+        self.network.lock().close(self.id);
+    }
+}
+
+impl SimulatedStream for Socket {
+    fn addresses(&self) -> (SocketAddr, SocketAddr) {
+        self.addresses
+    }
+
+    fn poll_has_data(&self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        let State { ends, processes, .. } = &mut *self.network.lock();
+        let end = ends.get_mut(&self.id).ok_or(ErrorKind::NotConnected)?;
+        end.reader = Some(cx.waker().clone());
+        let Some((at, segment, _)) = end.incoming.front() else { return Poll::Pending };
+        let at = processes[end.process].frozen_until.max(*at);
+        if at > Instant::now() {
+            let mut timer = self.timer.lock().expect("no panic");
+            timer.as_mut().reset(at);
+            ready!(timer.as_mut().poll(cx));
+        }
+        Poll::Ready(match segment {
+            Segment::Data(_) => Ok(true),
+            Segment::End => Ok(false),
+            Segment::Reset => Err(ErrorKind::ConnectionReset.into()),
+        })
+    }
+
+    fn set_reset_on_close(&self, resets: bool) {
+        self.network.lock().ends.entry(self.id).and_modify(|end| end.resets_on_close = resets);
+    }
+}
+
+impl AsyncRead for Socket {
+    fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
+        ready!(self.poll_has_data(cx))?;
+        let (mut state, now) = (self.network.lock(), Instant::now());
+        let incoming = &mut state.ends.get_mut(&self.id).expect("it is open").incoming;
+        while let Some((at, Segment::Data(data), _)) = incoming.front_mut()
+            && *at <= now
+            && buf.remaining() > 0
+        {
+            buf.put_slice(&data.split_to(data.len().min(buf.remaining())));
+            if data.is_empty() {
+                incoming.pop_front();
+            }
+        }
+        Poll::Ready(Ok(()))
+    }
+}
+
+impl AsyncWrite for Socket {
+    fn poll_write(self: Pin<&mut Self>, _: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        let (mut state, now) = (self.network.lock(), Instant::now());
+        let mut arrived =
+            state.ends.get(&self.id).ok_or(ErrorKind::NotConnected)?.incoming.iter().take_while(|(at, ..)| *at <= now);
+        if arrived.any(|(_, segment, _)| matches!(segment, Segment::Reset)) {
+            return Poll::Ready(Err(ErrorKind::ConnectionReset.into()));
+        }
+        if !buf.is_empty() {
+            state.send(self.id, Segment::Data(Bytes::copy_from_slice(buf)));
+        }
+        Poll::Ready(Ok(buf.len()))
+    }
+
+    fn poll_write_vectored(
+        self: Pin<&mut Self>,
+        cx: &mut Context<'_>,
+        bufs: &[IoSlice<'_>],
+    ) -> Poll<io::Result<usize>> {
+        self.poll_write(cx, &bufs.iter().map(|buf| &**buf).collect::<Vec<_>>().concat())
+    }
+
+    fn poll_flush(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        Poll::Ready(Ok(()))
+    }
+
+    fn poll_shutdown(self: Pin<&mut Self>, _: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.network.lock().send(self.id, Segment::End);
+        Poll::Ready(Ok(()))
+    }
+}
