@@ -19,7 +19,7 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::LocalHealth;
 use isthmus_model::value::map::OrdMap;
 use isthmus_proxy::net::tcp::TcpStream;
-use tokio::sync::{mpsc, watch};
+use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 /// The pause between rounds of probes.
@@ -33,8 +33,6 @@ const SILENT_MAX: u32 = 4;
 const AT_ONCE: usize = 64;
 /// The most addresses probed per round. The rest rely on request failures and the source's readiness.
 const ADDRESSES_MAX: usize = 4_096;
-/// The longest wait of a starting gateway for health checks: enough for a thousand instances that do not answer.
-const FIRST_CHECKS_WITHIN: Duration = Duration::from_secs(10);
 /// The most addresses that a log line gives as examples of a change.
 const LOGGED_MAX: usize = 3;
 
@@ -125,22 +123,23 @@ pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<LocalH
     watch
 }
 
-/// Runs probes and health checks until `shutdown`. Returns when each check has its first result: a gateway that served
-/// earlier would tell its sidecars and peers that no instance is healthy.
+/// Runs probes and health checks until `shutdown`. Returns their results, and the catalog for the view, which follows
+/// `catalog` once its new checks have run. A gateway that served earlier would tell its sidecars and peers that no instance
+/// is healthy.
 pub async fn start(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     shutdown: CancellationToken,
-) -> watch::Receiver<Arc<LocalHealth>> {
-    let (publish, watch) =
+) -> (watch::Receiver<Arc<LocalCatalog>>, watch::Receiver<Arc<LocalHealth>>) {
+    let (publish, health) =
         watch::channel(Arc::new(LocalHealth { passed: Some(OrdMap::new()), ..LocalHealth::default() }));
-    let (first_round, mut ended) = mpsc::channel(1);
-    let checking = health::run_checks(catalog.clone(), publish.clone(), first_round);
+    let first = catalog.borrow().clone();
+    let (release, mut checked) = watch::channel(first);
+    let checking = health::run_checks(catalog.clone(), publish.clone(), release);
     tokio::spawn(shutdown.clone().run_until_cancelled_owned(checking));
     tokio::spawn(shutdown.run_until_cancelled_owned(run_probes(catalog, publish)));
-    if tokio::time::timeout(FIRST_CHECKS_WITHIN, ended.recv()).await.is_err() {
-        tracing::warn!("many health checks time out; instances count as unhealthy until their first check has run");
-    }
-    watch
+    // Fails only when the gateway stops.
+    let _ = checked.changed().await;
+    (checked, health)
 }
 
 async fn run_probes(catalog: watch::Receiver<Arc<LocalCatalog>>, publish: watch::Sender<Arc<LocalHealth>>) {

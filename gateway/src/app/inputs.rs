@@ -179,9 +179,9 @@ pub(super) async fn services(
     let catalog = token_keys::resolved(catalog, servers.clone(), problems.clone(), tasks, shutdown);
     let places = plugins::Places { directory: config.objects.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
-    let health = match &config.source {
-        CatalogSource::Manifests(_) => probe::start(catalog.clone(), shutdown.clone()).await,
-        CatalogSource::Api(_) => probe::without_probes(shutdown.clone()),
+    let (catalog, health) = match &config.source {
+        CatalogSource::Manifests(_) => probe::start(catalog, shutdown.clone()).await,
+        CatalogSource::Api(_) => (catalog, probe::without_probes(shutdown.clone())),
     };
     Ok((source, catalog, health, Fetched { programs, problems }))
 }

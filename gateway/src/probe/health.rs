@@ -12,10 +12,16 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::service::{CheckKey, HealthCheck};
 use isthmus_proxy::app_health::AppHealthCheck;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The timeout of a check.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+/// The longest wait of a starting gateway for health checks: enough for a thousand instances that do not answer.
+const FIRST_CHECKS_WITHIN: Duration = Duration::from_secs(10);
+/// The longest wait of a later catalog for its new checks. Without it, editing a check would close all connections.
+const NEW_CHECKS_WITHIN: Duration = Duration::from_millis(500);
+/// The time for which the results of removed checks stay, while the view takes up the next catalog.
+const REMOVED_AFTER: Duration = Duration::from_millis(100);
 /// The most concurrent checks.
 const AT_ONCE: usize = 256;
 /// The most checks, counted by instance and service.
@@ -125,31 +131,38 @@ fn set_passed(health: &mut Arc<LocalHealth>, key: &CheckKey, has_passed: bool) -
     if has_passed { passed.insert(key.clone(), ()).is_none() } else { passed.remove(key).is_some() }
 }
 
-/// Runs the checks of `catalog`, and publishes those that pass. `first_round` closes when all checks of the first catalog
+/// Runs the checks of `catalog`, and publishes those that pass. Each catalog goes to `release` when its new checks
 /// have a result.
 pub(super) async fn run_checks(
     mut catalog: watch::Receiver<Arc<LocalCatalog>>,
     publish: watch::Sender<Arc<LocalHealth>>,
-    first_round: mpsc::Sender<Infallible>,
+    release: watch::Sender<Arc<LocalCatalog>>,
 ) {
-    let (turns, mut first_round) = (Arc::new(Semaphore::new(AT_ONCE)), Some(first_round));
+    let (turns, mut patience) = (Arc::new(Semaphore::new(AT_ONCE)), FIRST_CHECKS_WITHIN);
     let mut running: BTreeMap<CheckKey, watch::Sender<Arc<HealthCheck>>> = BTreeMap::new();
     loop {
         let (current, mut removed) = (catalog.borrow_and_update().clone(), std::mem::take(&mut running));
+        let (first_round, mut ended) = mpsc::channel(1);
         for (key, wanted) in wanted_checks(&current) {
             let task = removed.remove(&key).unwrap_or_else(|| {
                 let (task, settings) = watch::channel(wanted.clone());
                 let check = Check { key: key.clone(), settings, turns: turns.clone(), publish: publish.clone() };
-                tokio::spawn(check.run(first_round.clone()));
+                tokio::spawn(check.run(Some(first_round.clone())));
                 task
             });
             task.send_if_modified(|settings| std::mem::replace(settings, wanted.clone()) != *wanted);
             running.insert(key, task);
         }
+        drop(first_round);
+        // After the timeout, the remaining instances count as unhealthy.
+        let _ = timeout(std::mem::replace(&mut patience, NEW_CHECKS_WITHIN), ended.recv()).await;
+        release.send_replace(current);
+        if !removed.is_empty() {
+            sleep(REMOVED_AFTER).await;
+        }
         for key in removed.into_keys() {
             publish.send_if_modified(|all| set_passed(all, &key, false));
         }
-        first_round = None;
         if catalog.changed().await.is_err() {
             return;
         }
@@ -161,6 +174,8 @@ mod tests {
     use std::net::Ipv4Addr;
 
     use isthmus_model::service::{Endpoint, LocalService};
+    use isthmus_model::value::map::OrdMap;
+    use isthmus_tests::harness::pace_clock;
 
     use super::*;
 
@@ -184,6 +199,31 @@ mod tests {
     fn a_result_from_before_a_long_pause_does_not_count() {
         let before = Health::record_result(None, &CHECK, true, Instant::now());
         assert!(!Health::record_result(Some(before), &CHECK, false, before.at + 60 * CHECK.every).is_healthy);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_catalog_reaches_the_view_with_the_results_of_its_new_checks() {
+        pace_clock();
+        let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
+        let [first, second] = listeners.each_ref().map(|listener| {
+            let port = listener.local_addr().expect("bound").port();
+            let endpoint = serde_json::json!({"address": "127.0.0.1", "ports": {"80": port}, "workload": "shop/db", "ready": true});
+            let endpoints = Arc::from([serde_json::from_value(endpoint).expect("an endpoint")]);
+            let service = LocalService { endpoints, health: Some(Arc::new(CHECK)), ..LocalService::default() };
+            Arc::new(LocalCatalog { services: OrdMap::unit("shop/db".parse().expect("valid"), service), ..LocalCatalog::default() })
+        });
+        let (source, catalog) = watch::channel(first.clone());
+        let (mut checked, mut health) = crate::probe::start(catalog, Default::default()).await;
+        let has_passed = |health: &LocalHealth, catalog| {
+            wanted_checks(catalog)
+                .keys()
+                .all(|key| health.passed.as_ref().is_some_and(|passed| passed.contains_key(key)))
+        };
+        assert!(has_passed(health.borrow().as_ref(), &first), "at the start");
+        source.send_replace(second.clone());
+        checked.changed().await.expect("running");
+        assert!(has_passed(health.borrow().as_ref(), &second), "after an edit");
+        health.wait_for(|health| !has_passed(health, &first)).await.expect("the old result goes");
     }
 
     #[test]
