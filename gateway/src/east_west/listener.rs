@@ -1,7 +1,6 @@
 //! The east-west listener.
 
 use std::cmp::Reverse;
-use std::convert::Infallible;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -31,7 +30,7 @@ use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_proxy::{DataPlane, Metrics};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
@@ -319,7 +318,7 @@ impl ListenerState {
             let Some(upstream) = connect(address).await else { continue };
             // From here on, the sidecar's handshake limits apply.
             drop(pending);
-            let departure = self.plane.departure(&service.name, address.ip(), service.instance.is_none());
+            let departure = self.plane.departure(&service.name, address.ip(), true);
             let departed = async {
                 let Some(departure) = departure else { return std::future::pending().await };
                 departure.await;
@@ -328,7 +327,7 @@ impl ListenerState {
             let ended = tokio::select! {
                 relayed = relay(client, read, upstream, self.metrics()) => relayed.map(drop),
                 () = departed => Err(io::Error::other("the instance has left its service")),
-                never = self.retire_when_outdated(&service.name, selection, address) => match never {},
+                () = self.retire_when_outdated(&service.name, selection, address) => Err(io::Error::other("the instance has lost its name or labels")),
             };
             if let Err(error) = ended {
                 tracing::debug!(service = %service.name, %peer, %address, %error, "a session ended");
@@ -344,23 +343,24 @@ impl ListenerState {
     }
 
     /// Has `sidecar` end its sessions when it loses the host name or the labels for which one was passed to it. The caller
-    /// would go on using that session, and sidecars do not know their labels.
-    async fn retire_when_outdated(
-        &self,
-        service: &ServiceName,
-        selection: &Selection,
-        sidecar: SocketAddr,
-    ) -> Infallible {
+    /// would go on using that session, and sidecars do not know their labels. Resolves if the sidecar cannot be told.
+    async fn retire_when_outdated(&self, service: &ServiceName, selection: &Selection, sidecar: SocketAddr) {
         let is_outdated = |view: &Arc<View>| {
             view.services.get(service).is_some_and(|now| now.contradicts(&view.site.cluster, selection, sidecar.ip()))
         };
+        // A notice misses a session whose handshake has not ended.
+        let is_open_at = Instant::now() + handshake::HANDSHAKE_WITHIN + RETIRE_EVERY;
         let may_change = !matches!(selection.widened(), Selection::Any { variant: None, .. } | Selection::Exactly(_));
         if may_change && self.plane.watch_view().wait_for(is_outdated).await.is_ok() {
-            while !Box::pin(self.plane.retire_sessions(sidecar)).await {
+            while Box::pin(self.plane.retire_sessions(sidecar)).await {
+                if Instant::now() >= is_open_at {
+                    return std::future::pending().await;
+                }
                 sleep(RETIRE_EVERY).await;
             }
+        } else {
+            std::future::pending().await
         }
-        std::future::pending().await
     }
 
     /// Forwards a connection that the load balancer gave to this gateway instead of `gateway`.

@@ -1,14 +1,19 @@
 //! Tells when an instance has left a service that closes its connections then, as HAProxy's `shutdown-sessions` does.
 
-use std::future::{pending, ready};
+use std::future::ready;
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use futures_util::future::BoxFuture;
 use isthmus_model::name::ServiceName;
 use isthmus_model::view::View;
+use tokio::time::sleep;
 
 use crate::data_plane::DataPlane;
+
+/// How long a connection stays once its gateway drains, and so no longer sees its instance. Sessions move meanwhile.
+const UNWATCHED_FOR: Duration = Duration::from_secs(3);
 
 impl DataPlane {
     /// Returns a future that completes when the local instance at `address` is no longer ready and healthy in `service`.
@@ -36,7 +41,7 @@ impl DataPlane {
                 has_served && serves == Some(false)
             };
             if views.wait_for(has_left).await.is_err() {
-                pending().await
+                sleep(UNWATCHED_FOR).await;
             }
         }))
     }

@@ -276,9 +276,15 @@ impl Call<'_> {
             }
         }
         let (Some(permitted), count @ 1..) = (permitted, addresses.len() as u64) else {
+            let error = Error::unavailable(format!("{service} has no ready instance for port {port} here"));
+            let mut ready = endpoints.iter().filter(|endpoint| endpoint.answers_any()).peekable();
+            let has_only_sidecars = ready.peek().is_some() && ready.all(|endpoint| endpoint.sidecar_port.is_some());
+            // A session for instances without a sidecar would end here again.
+            let is_outdated = has_only_sidecars && !matches!(self.selection, Some(Selection::Plain { .. }));
             return Err(match denied {
                 Some(denial) => denial.into(),
-                None => Error::unavailable(format!("{service} has no ready instance for port {port} here")),
+                None if is_outdated => Error { delivery: DeliveryStatus::SessionOver, ..error },
+                None => error,
             });
         };
         match self.selection.and_then(Selection::clients) {
