@@ -22,7 +22,7 @@ use super::context::{Connection, Error, Exchange, LandingSite, Scope, ServiceDes
 use super::route::CalledPort;
 use super::serve::Serving;
 use super::{authorize, route};
-use crate::http::fields::PeerFields;
+use crate::http::fields::{DeliveryStatus, PeerFields};
 use crate::http::server::{HEAD_WITHIN, Protocol};
 use crate::http::upgrade::Switched;
 use crate::http::{Body, reply};
@@ -218,7 +218,8 @@ async fn open_unless_http(
     }
     let opened = open(connection, destination).await;
     // A cluster that calls the port HTTP refuses bytes, and a client may connect long before its first request.
-    if opened.is_err() && destination.service.is_contested(destination.port.port) {
+    let is_refused = opened.as_ref().is_err_and(|error| error.delivery == DeliveryStatus::Denied);
+    if is_refused && destination.service.is_contested(destination.port.port) {
         detector.read_client(client, HEAD_WITHIN).await?;
     }
     if detector.is_http() { Ok(None) } else { opened.map(Some).map_err(io::Error::other) }

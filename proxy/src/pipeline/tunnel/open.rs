@@ -161,7 +161,10 @@ pub(super) async fn open_with(
             }
             Err(AttemptError::Refused(reason)) => {
                 attempts.record_ending(&pick, Ending::Refused);
-                return Err(Error::unavailable(format!("{name} refuses this caller: {reason}")));
+                return Err(Error::new(
+                    StatusCode::SERVICE_UNAVAILABLE,
+                    format!("{name} refuses this caller: {reason}"),
+                ));
             }
             Err(AttemptError::Failed(failure)) => attempts.record_failure(&pick, failure),
         }
