@@ -55,6 +55,8 @@ const SERVER_NAME_LEN_MAX: usize = 253;
 /// How long to wait for the view to authorize a new instance of another cluster, and the round trips that are added.
 /// That takes a write to the registry.
 const NEWS_WITHIN: (Duration, u32) = (Duration::from_millis(500), 4);
+/// The longest such wait. A connect with lost SYNs takes seconds, and all calls to the destination wait for its dial.
+const NEWS_WITHIN_MAX: Duration = Duration::from_secs(3);
 
 /// The time for a connect before the fallbacks begin: longer than nearly every round trip.
 const FALLBACK_AFTER: Duration = Duration::from_millis(500);
@@ -225,7 +227,7 @@ impl Dial {
             }
         };
         let within = NEWS_WITHIN.0 + self.progress.get().copied().unwrap_or_default() * NEWS_WITHIN.1;
-        match timeout(within, introduced).await {
+        match timeout(within.min(NEWS_WITHIN_MAX), introduced).await {
             Ok(Some(known)) => {
                 *backend = Arc::new(known);
                 true
