@@ -12,8 +12,8 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 
 use attempt::Attempt;
-pub(super) use attempt::AttemptError;
-use http::{Response, StatusCode, uri};
+pub(super) use attempt::{AttemptError, check_delivery};
+use http::{Response, StatusCode};
 use http_body::Body as _;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ClusterName;
@@ -41,16 +41,16 @@ use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
 use crate::observe::pairs::Protocol as CallProtocol;
 use crate::upstream::application::{AppError, Pool, Pooling};
+use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Delivery, Destinations, Hedged, Rules};
 use crate::upstream::balance::circuit_breaker::Kind;
 use crate::upstream::balance::ending::Ending;
-use crate::upstream::balance::{Pick, PortBalancer};
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
 
-/// How many sessions one attempt tries, since all of the usual ones may be closing: those, and a new one.
-pub(super) const SESSIONS_PER_ATTEMPT: usize = SESSIONS_USUAL + 1;
+/// How many sessions an attempt tries after its first. All of the usual ones may be closing, and the last is then new.
+pub(super) const SPARE_SESSIONS: usize = SESSIONS_USUAL;
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
 pub(super) async fn to_service(
@@ -63,13 +63,11 @@ pub(super) async fn to_service(
     unread::check_outbound_connect(connection, destination, rule.is_some(), exchange)?;
     let plane = &connection.plane;
     let (service, port) = (&destination.service, destination.port.port);
-    let traffic = plane.balancer().port_balancer(service, port);
-    let authority = traffic.authority(port);
+    let host = &|| format!("{}:{port}", service.name.host());
     let client = connection.peer.address();
     let client_address = client_of(connection, exchange.request.headers());
     let (speaks_http2, headers) = (exchange.prefers_http2, exchange.headers_of_copies.take());
-    let (mut outgoing, received) =
-        Outgoing::new(connection, exchange, destination.port.protocol, &|| authority.to_string());
+    let (mut outgoing, received) = Outgoing::new(connection, exchange, destination.port.protocol, host);
     outgoing.client_address = client_address;
     outgoing.apply_rule(rule);
     // Dropped here, so that it takes no memory while the request is in flight.
@@ -88,8 +86,7 @@ pub(super) async fn to_service(
     });
     outgoing.client = kept.as_ref().map(|client| client.key);
     let protocol = Some(record.protocol());
-    let to = ServiceTarget { destination, traffic: &traffic, authority: &authority };
-    let mut response = send_with_retries(plane, client, to, &outgoing, protocol, &mut record.other).await?;
+    let mut response = send_with_retries(plane, client, destination, &outgoing, protocol, &mut record.other).await?;
     if let Some(client) = kept {
         client.set_cookie(&mut response);
     }
@@ -101,18 +98,11 @@ pub(super) async fn to_service(
     })
 }
 
-/// The service that a request is for, with its balancer.
-struct ServiceTarget<'a> {
-    destination: &'a ServiceDestination,
-    traffic: &'a Arc<PortBalancer>,
-    authority: &'a uri::Authority,
-}
-
 /// Sends a prepared request, with retries, and returns the response.
 async fn send_with_retries(
     plane: &DataPlane,
     client: Option<IpAddr>,
-    ServiceTarget { destination, traffic, authority }: ServiceTarget<'_>,
+    destination: &ServiceDestination,
     outgoing: &Outgoing<'_>,
     protocol: Option<CallProtocol>,
     other: &mut OtherEnd,
@@ -122,6 +112,8 @@ async fn send_with_retries(
     let (destination, site) = (refreshed.as_ref().unwrap_or(destination), view.site.clone());
     drop(view);
     let (service, port) = (&destination.service, destination.port.port);
+    let traffic = &plane.balancer().port_balancer(service, port);
+    let authority = &traffic.authority(port);
     let permit = traffic.permits().try_acquire(Kind::Requests, &service.traffic_policy(port).limits);
     let permit = permit.map_err(|overflow| Error::busy(format!("{}: {overflow}", service.name)))?;
     let refresh = &|| Some(destination.refreshed(&plane.view())?.service);

@@ -11,7 +11,7 @@ use isthmus_wire::observe::Cause;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use super::watch::Waiting;
-use super::{Outgoing, SESSIONS_PER_ATTEMPT};
+use super::{Outgoing, SPARE_SESSIONS};
 use crate::data_plane::DataPlane;
 use crate::http::fields::{DeliveryStatus, take_delivery_status, take_peer};
 use crate::http::for_others::strip_response;
@@ -25,8 +25,7 @@ use crate::upstream::application::{AppError, Pool, Pooling};
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptFailure, Delivery};
 use crate::upstream::balance::circuit_breaker::Kind;
-use crate::upstream::dial::DialError;
-use crate::upstream::session::{Callee, SendError};
+use crate::upstream::session::{Callee, Lease};
 use crate::upstream::suspicion::Suspicion;
 
 /// One attempt at one upstream.
@@ -101,16 +100,13 @@ impl Attempt<'_> {
                 .await;
             return sent.map_err(|error| error.into_attempt(*is_http2));
         }
-        let mut closed = None;
-        for _ in 0..SESSIONS_PER_ATTEMPT {
+        let mut spare = 0..SPARE_SESSIONS;
+        loop {
             match self.through_session(waiting).await {
-                // A closing session is not the upstream's fault: try the next.
-                Err((error, true)) if body.is_intact() => closed = Some(error),
-                Err((error, _)) => return Err(error),
-                Ok(response) => return Ok(response),
+                Err(error) if error.is_session_over() && body.is_intact() && spare.next().is_some() => {}
+                ended => return ended,
             }
         }
-        Err(closed.unwrap_or_else(|| DialError::Abandoned.into()))
     }
 
     /// Returns the connections to `endpoint` if it has a sidecar of Istio, and counts the attempt for its workload.
@@ -127,23 +123,19 @@ impl Attempt<'_> {
         Ok(Some(pool))
     }
 
-    /// Sends the request through a session. An error comes with whether to try another session to the same upstream.
-    async fn through_session(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, (AttemptError, bool)> {
+    async fn through_session(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
         let Self { plane, destination, authority, site, outgoing, protocol, pair, suspicion } = self;
         let (body, pick) = (&outgoing.body, &*waiting.pick);
         let (sessions, service) = (plane.sessions(), &destination.service.name);
-        let pending = pick
-            .try_acquire(Kind::Pending)
-            .map_err(|overflow| (AttemptFailure::no_capacity(overflow).into(), false))?;
+        let pending = pick.try_acquire(Kind::Pending).map_err(AttemptFailure::no_capacity)?;
         let callee = Callee { destination: &pick.destination, key: pick.key(), service, site };
         let lease = match outgoing.private {
-            Some(private) => Box::pin(sessions.lease_private(private, callee, suspicion)).await,
-            None => sessions.lease_stream(callee, suspicion).await,
+            Some(private) => Box::pin(sessions.lease_private(private, callee, suspicion)).await?,
+            None => sessions.lease_stream(callee, suspicion).await?,
         };
-        let lease = lease.map_err(|error| (error.into(), false))?;
-        let failed = |error: SendError, pick: &Pick| {
-            let has_another = sessions.may_try_another(&lease, &error, pick.key(), service);
-            (error.into(), has_another)
+        let failed = |error, pick: &Pick| {
+            let is_session_over = sessions.may_try_another(&lease, &error, pick.key(), service);
+            AttemptFailure { is_session_over, ..AttemptFailure::from(error) }
         };
         if outgoing.needs_settings() {
             Box::pin(lease.wait_for_settings(suspicion)).await.map_err(|error| failed(error, pick))?;
@@ -154,20 +146,14 @@ impl Attempt<'_> {
         drop(pending);
         waiting.record_sent(&lease);
         let request = outgoing.to_peer(authority, destination.port.protocol, lease.describe_own(plane.observer()));
-        let request = request.map_err(|error| (AttemptError::Refused(Error::bad_request(error)), false))?;
+        let request = request.map_err(|error| AttemptError::Refused(Error::bad_request(error)))?;
         let may_be_repeated = outgoing.safety().may_repeat(Delivery::Unknown);
         let sent = lease.send(request, may_be_repeated.then_some(suspicion)).await;
         let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
         *pair.lock().unwrap_or_else(PoisonError::into_inner) = counted;
-        if let Some((delivery, reason)) = take_delivery_status(response.headers_mut()) {
-            let is_over = delivery == DeliveryStatus::SessionOver;
-            if is_over {
-                lease.retire();
-            }
-            return Err((AttemptError::from_delivery_status(response.status(), delivery, reason), is_over));
-        }
+        check_delivery(&mut response, &lease)?;
         Spelling::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
         if outgoing.asks_for_protocol() {
             from_http2(&mut response);
@@ -190,21 +176,27 @@ impl<T: Into<AttemptFailure>> From<T> for AttemptError {
 }
 
 impl AttemptError {
-    /// Converts the delivery status that the landing side reports with its own response.
-    pub(in crate::pipeline) fn from_delivery_status(
-        status: StatusCode,
-        delivery: DeliveryStatus,
-        reason: String,
-    ) -> Self {
-        Self::Failed(match delivery {
-            DeliveryStatus::Denied | DeliveryStatus::InPlace => return Self::Refused(Error::new(status, reason)),
-            DeliveryStatus::SessionOver => AttemptFailure::not_delivered(Cause::Identity, reason),
-            DeliveryStatus::NotSent => AttemptFailure::not_delivered(Cause::Instance, reason),
-            DeliveryStatus::Busy => AttemptFailure::no_capacity(reason),
-            DeliveryStatus::Broken => AttemptFailure::no_response(Delivery::Unknown, reason),
-            DeliveryStatus::Closed => AttemptFailure::no_response(Delivery::Ended, reason),
-        })
+    pub(in crate::pipeline) fn is_session_over(&self) -> bool {
+        matches!(self, Self::Failed(failure) if failure.is_session_over)
     }
+}
+
+/// Fails if `response` is the landing side's own, which reports how far the request has got.
+pub(in crate::pipeline) fn check_delivery<B>(response: &mut Response<B>, lease: &Lease) -> Result<(), AttemptError> {
+    let Some((delivery, reason)) = take_delivery_status(response.headers_mut()) else { return Ok(()) };
+    Err(match delivery {
+        DeliveryStatus::Denied | DeliveryStatus::InPlace => {
+            AttemptError::Refused(Error::new(response.status(), reason))
+        }
+        DeliveryStatus::SessionOver => {
+            lease.retire();
+            AttemptFailure { is_session_over: true, ..AttemptFailure::not_delivered(Cause::Identity, reason) }.into()
+        }
+        DeliveryStatus::NotSent => AttemptFailure::not_delivered(Cause::Instance, reason).into(),
+        DeliveryStatus::Busy => AttemptFailure::no_capacity(reason).into(),
+        DeliveryStatus::Broken => AttemptFailure::no_response(Delivery::Unknown, reason).into(),
+        DeliveryStatus::Closed => AttemptFailure::no_response(Delivery::Ended, reason).into(),
+    })
 }
 
 impl AppError {

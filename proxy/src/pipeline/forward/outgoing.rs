@@ -211,7 +211,7 @@ impl<'a> Outgoing<'a> {
         };
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Unknown } else { Delivery::NotDelivered };
         let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "it did not answer in time".to_owned());
-        AttemptFailure { delivery, status, ending, reason, cause: Cause::Connection }
+        AttemptFailure { delivery, status, ending, reason, cause: Cause::Connection, is_session_over: false }
     }
 
     /// Builds the request for an application, and marks it as sent.

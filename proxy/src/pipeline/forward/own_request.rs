@@ -10,7 +10,7 @@ use isthmus_model::rules::http::{Backend, Retry};
 use tokio::time::Instant as Deadline;
 
 use super::outgoing::speaks_http2;
-use super::{Outgoing, ServiceTarget, send_with_retries};
+use super::{Outgoing, send_with_retries};
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Body, Received};
@@ -55,8 +55,6 @@ impl OwnRequest {
         other: &mut OtherEnd,
     ) -> Result<Response<Body>, Error> {
         let Self { head, body, is_http2, client, ingress, deadline } = self;
-        let traffic = plane.balancer().port_balancer(&destination.service, destination.port.port);
-        let authority = traffic.authority(destination.port.port);
         let outgoing = Outgoing {
             head: &head,
             body,
@@ -78,14 +76,6 @@ impl OwnRequest {
             failure: Mutex::default(),
         };
         // As in Envoy, such requests are not in the caller's metrics.
-        send_with_retries(
-            plane,
-            client,
-            ServiceTarget { destination, traffic: &traffic, authority: &authority },
-            &outgoing,
-            None,
-            other,
-        )
-        .await
+        send_with_retries(plane, client, destination, &outgoing, None, other).await
     }
 }

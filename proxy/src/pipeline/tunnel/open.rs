@@ -16,7 +16,7 @@ use tokio::time::Instant;
 use super::watch::WatchedClient;
 use crate::data_plane::DataPlane;
 use crate::http::Body;
-use crate::http::fields::{DeliveryStatus, PeerFields, take_delivery_status, take_peer};
+use crate::http::fields::{PeerFields, take_peer};
 use crate::http::server::Protocol;
 use crate::http::upgrade::Switched;
 use crate::metrics::{Reason, ReasonLabels};
@@ -29,7 +29,7 @@ use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
 use crate::pipeline::authorize::{DirectCall, unread};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
-use crate::pipeline::forward::{AttemptError, SESSIONS_PER_ATTEMPT, no_response_error};
+use crate::pipeline::forward::{AttemptError, SPARE_SESSIONS, check_delivery, no_response_error};
 use crate::upstream::application::CONNECT_WITHIN;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Call, Destinations, Hedged, Rules, Safety};
@@ -96,8 +96,8 @@ impl Opened {
 }
 
 /// None of the client's bytes was sent, so a retry is safe after any failure.
-fn not_reached(error: impl ToString) -> AttemptError {
-    AttemptFailure::not_delivered(Cause::Connection, error).into()
+fn not_reached(error: impl ToString) -> AttemptFailure {
+    AttemptFailure::not_delivered(Cause::Connection, error)
 }
 
 /// Opens a byte stream to `destination`, for the client of `connection`.
@@ -144,8 +144,13 @@ pub(super) async fn open_with(
     let suspicions = Default::default();
     let mut hedged = Hedged::new(&suspicions);
     let start = |mut pick, suspicion| async move {
-        let opened = open_at(plane, destination, fields, site, &mut pick, suspicion).await;
-        (pick, opened)
+        let mut spare = 0..SPARE_SESSIONS;
+        loop {
+            match open_at(plane, destination, fields, site, &mut pick, suspicion).await {
+                Err(error) if error.is_session_over() && spare.next().is_some() => {}
+                opened => return (pick, opened),
+            }
+        }
     };
     while let Some((mut pick, opened)) = attempts.next(&mut hedged, start).await {
         match opened {
@@ -207,43 +212,25 @@ async fn open_at(
     }
     let authority =
         plane.balancer().port_balancer(&destination.service, destination.port.port).authority(destination.port.port);
-    let mut last_error = String::new();
-    for _ in 0..SESSIONS_PER_ATTEMPT {
-        let callee = Callee { destination: &pick.destination, key: pick.key(), service: name, site };
-        let lease = plane.sessions().lease_stream(callee, suspicion).await?;
-        pick.restart_timer(Instant::now());
-        let mut request = Request::new(Body::empty());
-        *request.method_mut() = Method::CONNECT;
-        *request.uri_mut() = Uri::from(authority.clone());
-        PeerFields { peer: lease.describe_own(observer), ..fields.clone() }.write(request.headers_mut());
-        // No client bytes are sent before the response, so a lost CONNECT can be repeated elsewhere.
-        let mut response = match lease.send(request, Some(suspicion)).await {
-            Ok(response) => response,
-            // The session was just closing: the next is tried.
-            Err(error) if plane.sessions().may_try_another(&lease, &error, pick.key(), name) => {
-                last_error = error.to_string();
-                continue;
-            }
-            Err(error) => return Err(not_reached(error)),
-        };
-        match (response.status(), take_delivery_status(response.headers_mut())) {
-            (StatusCode::OK, _) => {
-                let pair = lease.workload_pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
-                let stream = Switched::of(response.extensions_mut()).stream().await;
-                let stream = stream.map_err(not_reached)?;
-                return Ok((Transport::Secured(stream, Some(lease)), pair));
-            }
-            (_, Some((DeliveryStatus::SessionOver, reason))) => {
-                lease.retire();
-                last_error = reason;
-            }
-            (status, Some((delivery, reason))) => {
-                return Err(AttemptError::from_delivery_status(status, delivery, reason));
-            }
-            (status, None) => return Err(not_reached(format!("CONNECT was answered with {status}"))),
-        }
+    let callee = Callee { destination: &pick.destination, key: pick.key(), service: name, site };
+    let lease = plane.sessions().lease_stream(callee, suspicion).await?;
+    pick.restart_timer(Instant::now());
+    let mut request = Request::new(Body::empty());
+    *request.method_mut() = Method::CONNECT;
+    *request.uri_mut() = Uri::from(authority);
+    PeerFields { peer: lease.describe_own(observer), ..fields.clone() }.write(request.headers_mut());
+    // No client bytes are sent before the response, so a lost CONNECT can be repeated elsewhere.
+    let mut response = lease.send(request, Some(suspicion)).await.map_err(|error| {
+        let is_session_over = plane.sessions().may_try_another(&lease, &error, pick.key(), name);
+        AttemptFailure { is_session_over, ..not_reached(error) }
+    })?;
+    check_delivery(&mut response, &lease)?;
+    if response.status() != StatusCode::OK {
+        return Err(not_reached(format!("CONNECT was answered with {}", response.status())).into());
     }
-    Err(not_reached(last_error))
+    let pair = lease.workload_pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
+    let stream = Switched::of(response.extensions_mut()).stream().await.map_err(not_reached)?;
+    Ok((Transport::Secured(stream, Some(lease)), pair))
 }
 
 /// Opens the stream at an instance without our sidecar.

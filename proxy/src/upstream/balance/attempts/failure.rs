@@ -39,12 +39,21 @@ pub(crate) struct AttemptFailure {
     pub(crate) reason: String,
     /// The step that failed.
     pub(crate) cause: Cause,
+    /// The session was closing. That is not the upstream's fault, and its next session may take the call.
+    pub(crate) is_session_over: bool,
 }
 
 impl AttemptFailure {
     pub(crate) fn not_delivered(cause: Cause, reason: impl ToString) -> Self {
         let (delivery, status) = (Delivery::NotDelivered, StatusCode::SERVICE_UNAVAILABLE);
-        Self { delivery, status, ending: Ending::Unreachable, reason: reason.to_string(), cause }
+        Self {
+            delivery,
+            status,
+            ending: Ending::Unreachable,
+            reason: reason.to_string(),
+            cause,
+            is_session_over: false,
+        }
     }
 
     pub(crate) fn no_capacity(reason: impl ToString) -> Self {
@@ -57,7 +66,7 @@ impl AttemptFailure {
 
     pub(crate) fn no_response(delivery: Delivery, reason: impl ToString) -> Self {
         let (status, ending) = (StatusCode::BAD_GATEWAY, Ending::BrokeOff);
-        Self { delivery, status, ending, reason: reason.to_string(), cause: Cause::Instance }
+        Self { delivery, status, ending, ..Self::not_delivered(Cause::Instance, reason) }
     }
 }
 
