@@ -121,16 +121,15 @@ pub(super) fn may_answer(destination: &Upstream, site: &Site, id: &SpiffeId) -> 
 
 /// The input of one dial.
 pub(super) struct Dial {
-    destination: Upstream,
-    address: SocketAddr,
-    service: ServiceName,
-    sni: String,
-    site: Arc<Site>,
-    path: Arc<Path>,
-    last_long: Arc<LastLong>,
+    pub(super) destination: Upstream,
+    pub(super) key: UpstreamKey,
+    pub(super) service: ServiceName,
+    pub(super) site: Arc<Site>,
+    pub(super) path: Arc<Path>,
+    pub(super) last_long: Arc<LastLong>,
     /// Whether the last session needed a fallback. The next one then tries them at once.
-    needs_fallback: Arc<AtomicBool>,
-    progress: Progress,
+    pub(super) needs_fallback: Arc<AtomicBool>,
+    pub(super) progress: Progress,
 }
 
 /// A new session whose connection is not driven yet.
@@ -153,18 +152,11 @@ pub(super) struct Opened {
 }
 
 impl Dial {
-    pub(super) fn new(
-        destination: Upstream,
-        key: &UpstreamKey,
-        service: &ServiceName,
-        site: Arc<Site>,
-        path: Arc<Path>,
-        last_long: Arc<LastLong>,
-        needs_fallback: Arc<AtomicBool>,
-    ) -> Self {
-        let (cluster, address, selection) = match key {
-            UpstreamKey::Local(address) => (&site.cluster, *address, None),
-            UpstreamKey::Remote(cluster, address, selection) => (cluster, *address, Some(selection)),
+    fn sni(&self) -> String {
+        let Self { key, site, service, .. } = self;
+        let (cluster, selection) = match key {
+            UpstreamKey::Local(_) => (&site.cluster, None),
+            UpstreamKey::Remote(cluster, _, selection) => (cluster, Some(selection)),
         };
         let target = site.federation.trust_domain(cluster);
         let label = selection.and_then(Selection::label);
@@ -172,18 +164,7 @@ impl Dial {
             // If the name is too long, omit the label and let the gateway choose, unless the call names an instance.
             name.len() <= SERVER_NAME_LEN_MAX || matches!(selection, Some(Selection::Instance(_)))
         });
-        let sni = named.unwrap_or_else(|| target.service_sni(service));
-        Self {
-            destination,
-            address,
-            service: service.clone(),
-            sni,
-            site,
-            path,
-            last_long,
-            needs_fallback,
-            progress: Progress::default(),
-        }
+        named.unwrap_or_else(|| target.service_sni(service))
     }
 
     /// Opens the session. `on_doubt` learns whether that takes longer than the path explains.
@@ -194,16 +175,16 @@ impl Dial {
         metrics: &Metrics,
         mut on_doubt: impl FnMut(Option<Doubt>),
     ) -> Result<Opened, DialError> {
-        let mut opened = self.open_watched(identity, &view, &mut on_doubt).await;
+        let mut opened = Box::pin(self.open(identity, &view, &mut on_doubt)).await;
         if let Err(DialError::Tls(_, error)) = &opened
             && let Some(VerifyError::Unexpected(stranger)) = VerifyError::find_in(error.as_ref())
             && self.is_introduced(stranger, view.clone()).await
         {
-            opened = self.open_watched(identity, &view, &mut on_doubt).await;
+            opened = Box::pin(self.open(identity, &view, &mut on_doubt)).await;
         }
         if let Err(error) = &opened {
             metrics.handshake_failed(error.reason());
-            tracing::debug!(%error, sni = self.sni, "dial failed");
+            tracing::debug!(%error, sni = self.sni(), "dial failed");
         }
         opened
     }
@@ -233,20 +214,6 @@ impl Dial {
                 true
             }
             Ok(None) | Err(_) => false,
-        }
-    }
-
-    async fn open_watched(
-        &self,
-        identity: &LiveIdentity,
-        view: &watch::Receiver<Arc<View>>,
-        on_doubt: &mut impl FnMut(Option<Doubt>),
-    ) -> Result<Opened, DialError> {
-        let began = Instant::now();
-        tokio::select! {
-            biased;
-            opened = Box::pin(self.open(identity, view)) => opened,
-            never = self.report_doubt(began, on_doubt) => match never {},
         }
     }
 
@@ -295,7 +262,7 @@ impl Dial {
     /// view says so. The session keeps its destination, so balancing sees no difference.
     fn ways(&self, view: &View) -> Vec<Way<SocketAddr>> {
         let way = |address| Way::new(address, self.destination.is_behind_load_balancer());
-        let mut ways = vec![Way { patience_min: self.handshake_patience_min(), ..way(self.address) }];
+        let mut ways = vec![Way { patience_min: self.handshake_patience_min(), ..way(self.key.address()) }];
         // A relay accepts the connection before it knows whether it can pass it on.
         if let (Upstream::Remote { backend, .. }, Some(gateway)) = (&self.destination, self.destination.gateway())
             && (self.is_indirect() || !self.progress.initialized())
@@ -314,26 +281,30 @@ impl Dial {
             });
             let detour =
                 |address: &SocketAddr| Way { patience_min: RELAYED_PATIENCE_MIN, detour_after, ..way(*address) };
-            ways.extend(others.filter(|other| **other != self.address).map(detour));
+            ways.extend(others.filter(|other| **other != self.key.address()).map(detour));
         }
         ways
     }
 
-    /// Returns TLS with the duration of its handshake, and the fallback that it passes.
-    async fn open_tls(
+    async fn open(
         &self,
         identity: &LiveIdentity,
         view: &watch::Receiver<Arc<View>>,
-    ) -> Result<((Tls, RoundTrip), Option<SocketAddr>), DialError> {
-        let (began, address) = (Instant::now(), self.address);
+        on_doubt: &mut impl FnMut(Option<Doubt>),
+    ) -> Result<Opened, DialError> {
+        let (began, address, renewals) = (Instant::now(), self.key.address(), identity.renewals());
         let ways = || {
             let present = view.borrow().clone();
             self.ways(&present)
         };
         let connect =
             |to, segments| async move { connect_with(to, segments).await.inspect(|_| self.path.record_accepted()) };
-        let opened = dial(ways, connect, |tcp| self.handshake(identity, tcp), &self.progress).await;
-        let (opened, used) = opened.map_err(|error| match error {
+        let opened = tokio::select! {
+            biased;
+            opened = dial(ways, connect, |tcp| self.handshake(identity, tcp), &self.progress) => opened,
+            never = self.report_doubt(began, on_doubt) => match never {},
+        };
+        let ((mut tls, round_trip), used) = opened.map_err(|error| match error {
             NotOpened::Connect(error) => DialError::Connect(address, Arc::new(error)),
             NotOpened::Handshake(error) => DialError::Tls(address, Arc::new(error)),
             NotOpened::TimedOut(_) if self.path.has_answered_since(began) && self.progress.initialized() => {
@@ -344,12 +315,6 @@ impl Dial {
         if self.destination.gateway().is_some_and(|gateway| !gateway.fallbacks.is_empty()) {
             self.needs_fallback.store(used != address, Ordering::Relaxed);
         }
-        Ok((opened, (used != address).then_some(used)))
-    }
-
-    async fn open(&self, identity: &LiveIdentity, view: &watch::Receiver<Arc<View>>) -> Result<Opened, DialError> {
-        let (renewals, address) = (identity.renewals(), self.address);
-        let ((mut tls, round_trip), fallback) = self.open_tls(identity, view).await?;
         self.progress.get().copied().into_iter().for_each(|took| self.path.record_connect(took));
         let peer = identity.peer(tls.get_ref().1).map(Arc::new);
         let peer = peer.filter(|peer| may_answer(&self.destination, &self.site, peer.id()));
@@ -363,10 +328,10 @@ impl Dial {
         let stream: Stream = Box::new(cut_when_revoked(stream, peer.clone()));
         let (stream, moves) = match switch {
             Some(switch) => {
-                let ((stream, signals), way) = (Signals::on(stream, false), fallback.unwrap_or(address));
+                let (stream, signals) = Signals::on(stream, false);
                 let (identity, view, peer, service) =
                     (identity.clone(), view.clone(), peer.id().clone(), self.service.clone());
-                (stream, Some(Box::new(Moves { identity, view, peer, service, way, signals, switch })))
+                (stream, Some(Box::new(Moves { identity, view, peer, service, way: used, signals, switch })))
             }
             None => (stream, None),
         };
@@ -375,24 +340,14 @@ impl Dial {
         });
         let (sender, connection) =
             opened.await.map_err(|error| DialError::Tls(address, Arc::new(io::Error::other(error))))?;
-        Ok(Opened {
-            sender,
-            connection,
-            peer,
-            renewals,
-            heard,
-            path: self.path.clone(),
-            round_trip,
-            flow,
-            fallback,
-            moves,
-        })
+        let (path, fallback) = (self.path.clone(), (used != address).then_some(used));
+        Ok(Opened { sender, connection, peer, renewals, heard, path, round_trip, flow, fallback, moves })
     }
 
     async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<(Tls, RoundTrip)> {
         let (destination, site, began) = (self.destination.clone(), self.site.clone(), Instant::now());
         let expected = Arc::new(move |id: &SpiffeId| may_answer(&destination, &site, id));
-        let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni, tcp).await?;
+        let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni(), tcp).await?;
         let took = began.elapsed();
         // In TLS 1.3 the client finishes first. The server may have given up, and requests would count as delivered.
         if took > HANDSHAKE_WITHIN / 2 && tls.fill_buf().await?.is_empty() {

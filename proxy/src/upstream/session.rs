@@ -394,8 +394,9 @@ impl PoolState {
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let (path, last_long) = (slots.path(key), slots.last_long(service));
-        let key = unnamed.as_ref().unwrap_or(key);
-        Dial::new(destination.clone(), key, service, site.clone(), path, last_long, self.needs_fallback.clone())
+        let (key, needs_fallback) = (unnamed.unwrap_or_else(|| key.clone()), self.needs_fallback.clone());
+        let (destination, service, site) = (destination.clone(), service.clone(), site.clone());
+        Dial { destination, key, service, site, path, last_long, needs_fallback, progress: Default::default() }
     }
 
     /// Whether requests should avoid a session: its gateway, the `fallback` that it passes, or the sidecar is gone.
