@@ -265,8 +265,11 @@ impl State {
             return self.deliver(from, (Instant::now(), Segment::Reset, false));
         };
         let (way, sent) = ((sender.host, receiver.host), sender.frozen_until.max(Instant::now()));
+        // After an outage, TCP sends one segment, and twice as many in each round trip (RFC 5681 §3.1). So a request can
+        // arrive well before its cancellation.
+        let slow_start = 2 * self.delay(way) * (1 + self.ends[&(from ^ 1)].incoming.len()).ilog2();
         let (passes, is_dropped) =
-            self.outage(way).map_or((sent, false), |outage| (outage.until.max(sent), outage.drops));
+            self.outage(way).map_or((sent, false), |outage| (sent.max(outage.until + slow_start), outage.drops));
         self.deliver(from ^ 1, (passes + self.delay(way), segment, is_dropped));
     }
 
