@@ -209,7 +209,7 @@ pub struct HealthCheck {
 pub struct CheckKey {
     /// The service.
     pub service: ServiceName,
-    /// The address that is asked.
+    /// The instance's address, with the port of the check.
     pub address: SocketAddr,
     /// See [`HealthCheck::path`].
     pub path: Option<String>,

@@ -12,7 +12,7 @@ use tokio::time::sleep;
 
 use crate::data_plane::DataPlane;
 
-/// How long a connection stays once its gateway drains, and so no longer sees its instance. Sessions move meanwhile.
+/// The grace period of a connection at a draining gateway, which has stopped watching instances. Sessions move meanwhile.
 const UNWATCHED_FOR: Duration = Duration::from_secs(3);
 
 impl DataPlane {

@@ -85,7 +85,7 @@ pub(super) enum Event {
 pub(super) enum Command {
     /// Send to an untried destination, after a backoff until this time.
     Send(Option<Instant>),
-    /// The same for a destination that has failed promptly.
+    /// Send again to a destination that has failed promptly, after a backoff until this time.
     Revisit(Option<Instant>),
     /// Open other sessions, and report `Overdue` again when one answers.
     FindWay,
