@@ -22,6 +22,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry};
 use isthmus_model::registry::node::Introduction;
+use isthmus_model::rules::telemetry::{LogFilter, PerSide, Settings};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
@@ -229,7 +230,10 @@ impl World {
     fn data_plane(&self, host: Host, view: watch::Receiver<Arc<View>>, identity: LiveIdentity) -> DataPlane {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         self.running().metrics.insert(host, metrics.clone());
-        DataPlane::new(view, None, identity, metrics)
+        let plane = DataPlane::new(view, None, identity, metrics);
+        // The access log bypasses the test harness, and would bury the result.
+        plane.telemetry().follow(Arc::new(Settings { logged: PerSide::both(LogFilter::Off), ..Settings::default() }));
+        plane
     }
 
     fn identity(&self, host: Host) -> LiveIdentity {
