@@ -179,7 +179,20 @@ async fn a_cluster_that_missed_a_new_root_stays_apart_until_it_is_installed_agai
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_chooses_if_one_side_began_to_replace_the_root() {
+#[ignore = "needs more time"]
+async fn a_gateway_that_missed_the_takeover_returns_to_the_rotation_that_waits_for_it() {
+    let [mut east, west] = taken_over().await;
+    let rotating = rotate(&west);
+    in_phase(&west, "distribute").await;
+    drop(rotating);
+
+    east.start(None);
+    east.vip("ratings").await;
+    assert_eq!(roots(&east).await, roots(&west).await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_operator_chooses_if_the_lost_side_began_to_replace_the_root() {
     let [mut east, mut west] = taken_over().await;
     west.crash().await;
     east.start(None);
@@ -189,7 +202,7 @@ async fn an_operator_chooses_if_one_side_began_to_replace_the_root() {
     drop(rotating);
 
     west.start(None);
-    reports(&east, "one side has changed the root").await;
+    reports(&east, "different root CAs").await;
     east.ask(["registry", "follow", "us-west", "--yes"]).await;
     east.vip("ratings").await;
     export(&east, "details");

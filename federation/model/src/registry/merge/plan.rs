@@ -12,6 +12,7 @@ use crate::registry::exporters::ExportRules;
 use crate::registry::node::{ISSUED_MAX, Issued, Node, NodeId};
 use crate::registry::takeover::Fork;
 use crate::registry::token::ClusterRole;
+use crate::registry::trust::{Phase, Rotation};
 use crate::registry::voucher::WITHDRAWN_PER_CLUSTER_MAX;
 use crate::registry::{NODES_MAX, Registry};
 use crate::value::digest::Digest;
@@ -34,8 +35,8 @@ pub enum Conflict {
     /// The gateway is not in the new registry, and cannot be carried over.
     #[error("the gateway is not a member of the other registry: let it join again, with an empty data directory")]
     NotMember,
-    /// The registries have different roots.
-    #[error("one side has changed the root")]
+    /// The return could undo a rotation, or its abort.
+    #[error("the two registries have different root CAs")]
     RootChanged,
     /// The former registry restricted the cluster that took over.
     #[error("this side has taken rights from cluster {0}")]
@@ -79,7 +80,7 @@ impl Registry {
         }
         let lost = dropped.iter().filter(|change| sides.must_be_carried(change)).count();
         match consent {
-            Consent::Automatic if report.roots != self.root_keys() => return Err(Conflict::RootChanged),
+            Consent::Automatic if sides.have_roots_diverged() => return Err(Conflict::RootChanged),
             Consent::Automatic if !against.is_empty() => return Err(Conflict::TakerRestricted(taker.clone())),
             Consent::Automatic if lost > 0 => return Err(Conflict::Unconfirmed(lost)),
             Consent::Automatic | Consent::Operator => {}
@@ -100,6 +101,22 @@ struct Sides<'a> {
 }
 
 impl Sides<'_> {
+    /// Whether the replaced registry may have changed the roots in a way that the new one lacks.
+    fn have_roots_diverged(&self) -> bool {
+        let (ours, theirs, takeover) = (self.ours, self.theirs, &self.fork.signed.takeover);
+        // `Fork::merged` would also cover a rotation that an operator has dropped.
+        let is_only_behind =
+            theirs.ancestry.first() == Some(&takeover.replaces) && theirs.revision <= takeover.revision;
+        // A rotation from before the takeover may have been aborted there.
+        let is_new = |rotation: &Rotation| {
+            rotation.phase == Phase::Distribute && rotation.started_at >= ours.epoch().restored_at
+        };
+        let lacks_only_new_root = ours.trust().is_some_and(|trust| {
+            trust.rotation().is_some_and(is_new) && theirs.roots == BTreeSet::from([trust.issuer().key])
+        });
+        theirs.roots != ours.root_keys() && !is_only_behind && !lacks_only_new_root
+    }
+
     /// Whether a cluster is believed about others: it could act on them at the takeover, and still can.
     fn is_trusted(&self, cluster: &ClusterName) -> bool {
         let before = &self.fork.rights;

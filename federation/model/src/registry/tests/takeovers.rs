@@ -175,6 +175,25 @@ fn a_guest_is_not_believed_about_others_and_loses_nothing_by_itself() {
 }
 
 #[test]
+fn a_gateway_returns_into_a_rotation_unless_its_side_has_aborted_it_or_begun_another() {
+    let rotation = |key| Command::StartRotation { root: fixture::root(key, [1, 2]) };
+    let mut old = four();
+    let mut new = old.taken_over(2);
+    new.changes("us-west", rotation(0xbb));
+    old.changes("us-east", administer("us-west", true));
+    assert_eq!(new.takes_back(SHOP, &old, Consent::Automatic), Ok(()));
+
+    let behind = old.clone();
+    old.changes("us-east", rotation(0xcc));
+    assert_eq!(new.takes_back(EAST, &old, Consent::Automatic), Err(Conflict::RootChanged));
+
+    let mut new = old.taken_over(2);
+    assert_eq!(new.takes_back(SHOP, &behind, Consent::Automatic), Ok(()));
+    old.changes("us-east", Command::AbortRotation);
+    assert_eq!(new.takes_back(EAST, &old, Consent::Automatic), Err(Conflict::RootChanged));
+}
+
+#[test]
 fn an_operator_chooses_after_a_new_root_or_a_dismissal_of_the_taker() {
     let rotation = Command::StartRotation { root: fixture::root(0xbb, [1]) };
     let restricted = || Conflict::TakerRestricted(cluster("us-west"));
