@@ -194,10 +194,14 @@ impl Destinations<'_> {
             };
             is_alive.then_some(pick)
         };
-        let (mut avoided, mut probes, mut next) = (tried.clone(), FuturesUnordered::new(), self.pick_at(suspect));
-        wants_next.notify_one();
+        let (mut avoided, mut probes) = (tried.clone(), FuturesUnordered::new());
+        let mut next = self.pick_at(suspect).or_else(|| self.pick_other(tried, since));
         loop {
             if let Some(pick) = next.take() {
+                // The suspect is overdue already, whenever its turn comes.
+                if pick.key() == suspect {
+                    wants_next.notify_one();
+                }
                 let shares_path = avoided.racing.iter().any(|(key, _)| key.path() == pick.key().path());
                 avoided.racing.push((pick.key().clone(), pick.proximity));
                 probes.push(probe(pick, shares_path));
