@@ -68,11 +68,6 @@ fn no_seed_loses_or_misleads_a_call() {
 }
 
 #[test]
-fn a_read_leaves_a_frozen_sidecar_that_it_tries_through_a_second_gateway() {
-    assert_eq!(run(561).check(), Ok(()));
-}
-
-#[test]
 fn a_seed_repeats_its_run() {
     let (first, second) = (run(SEEDS).events(), run(SEEDS).events());
     assert_eq!(first.lines().zip(second.lines()).find(|(first, second)| first != second), None);

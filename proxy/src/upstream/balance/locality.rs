@@ -240,7 +240,10 @@ impl PortBalancer {
     /// Chooses the destination `key`, if the service has it.
     #[must_use]
     pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {
-        self.pick_any(service, port, now, |other| other == key)
+        // A plan leads to a remote sidecar through one gateway, which has to be that of `key`.
+        let gateway = key.gateway_key();
+        self.pick_any(service, port, now, |other| other == key || Some(other) == gateway.as_ref())
+            .filter(|pick| pick.key() == key)
     }
 
     /// Picks any untried destination, even an ejected one, then a remote gateway that was already tried: an attempt

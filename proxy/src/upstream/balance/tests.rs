@@ -4,7 +4,7 @@ use std::time::Duration;
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
-use isthmus_model::service::selection::{Selection, Sidecars};
+use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarId, Sidecars};
 use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Place, ServicePort};
 use isthmus_model::view::{Gateway, RemoteBackend, RemoteCluster, Service};
 use prometheus_client::registry::Registry;
@@ -371,4 +371,23 @@ fn a_request_looks_further_away_before_it_has_tried_every_near_instance() {
         remote.push(matches!(pick.key(), UpstreamKey::Remote(..)));
     }
     assert_eq!(remote, [false, false, true, false]);
+}
+
+#[test]
+fn a_remote_sidecar_is_found_through_each_of_its_gateways() {
+    let (mut backend, id) = (remote(1, 1), SidecarId::of(([10, 1, 1, 1], 15006).into()));
+    let gateways = &mut Arc::make_mut(&mut backend.cluster).gateways;
+    let first = Gateway { knows_sidecars: true, ..gateways[&1].clone() };
+    *gateways =
+        BTreeMap::from([(2, Gateway { east_west: ([10, 1, 0, 2], 15443).into(), ..first.clone() }), (1, first)]);
+    backend.sidecars = [SidecarGroup { variant: None, ids: [id].into_iter().collect() }].into_iter().collect();
+    let service = Service { remotes: vec![backend.clone()], ..Service::clone(&service(0)) };
+    for gateway in backend.cluster.gateways.values() {
+        let key = UpstreamKey::Remote(
+            backend.cluster.name.clone(),
+            gateway.east_west,
+            Selection::Sidecar { id, variant: None },
+        );
+        assert_eq!(Fixture::of(0).traffic.pick_at(&service, PORT, &key, Instant::now()).map(key_of), Some(key));
+    }
 }
