@@ -80,9 +80,6 @@ impl Responding {
         attempts: &Attempts<'_>,
     ) -> Self {
         let ending = Ending::of_head(response);
-        if response.status().is_client_error() || matches!(ending, Ending::Grpc(1..)) {
-            pick.forget_suspect();
-        }
         let is_final = ending.verdict() != Verdict::Healthy || response.body().is_end_stream();
         if is_final {
             attempts.record_ending(&pick, ending);

@@ -1,4 +1,4 @@
-//! Tells the balancer whether a server answers on a TCP connection, or the client gives up first.
+//! Tells the balancer whether a server answers on a TCP connection, or either side ends it first.
 
 use std::io;
 use std::pin::Pin;
@@ -38,6 +38,13 @@ impl<'a, S> WatchedClient<'a, S> {
         Self { client, unanswered: Some(pick), session, kind, has_sent: false, waits_since }
     }
 
+    /// Records that the server's side has ended, if the client was still waiting for its first bytes.
+    pub(super) fn record_unanswered(&mut self, ending: Ending) {
+        if let Some(pick) = self.unanswered.take_if(|_| self.waits_since.is_some()) {
+            pick.record_ending(ending, Instant::now());
+        }
+    }
+
     fn record_answer(&mut self) {
         let Some(pick) = self.unanswered.take() else { return };
         if !self.has_sent {
@@ -53,7 +60,7 @@ impl<S: ByteStream> ByteStream for WatchedClient<'_, S> {
     }
 
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.client.poll_reset(cx)
+        self.client.poll_reset(cx).map(|()| self.waits_since = None)
     }
 }
 
@@ -98,6 +105,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+        self.record_unanswered(Ending::Closed);
         Pin::new(&mut self.client).poll_shutdown(cx)
     }
 }

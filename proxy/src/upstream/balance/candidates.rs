@@ -68,7 +68,7 @@ impl Candidates {
     }
 
     /// Chooses by the power of two choices: the cheaper of two samples that `fits`, else the first member that does. An
-    /// upstream in slow start is skipped at random, less often as its share grows.
+    /// upstream that is in slow start, or fails calls, is skipped at random, less often as its share grows.
     pub(super) fn pick_of_two(
         &self,
         random: u64,
@@ -82,7 +82,7 @@ impl Candidates {
         }
         let (first, second) = self.sample_two(random);
         let (a, b) = (&self.members[first], &self.members[second]);
-        let (share_a, share_b) = (a.target.slow_start_share(warmup, now), b.target.slow_start_share(warmup, now));
+        let (share_a, share_b) = (a.target.share(warmup, now), b.target.share(warmup, now));
         let second_is_better = if share_a == share_b {
             b.target.cost(b.weight, now).is_below(&a.target.cost(a.weight, now))
         } else {

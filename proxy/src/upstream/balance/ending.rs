@@ -23,6 +23,8 @@ pub(crate) enum Ending {
     Unreachable,
     /// The connection broke before or during the response.
     BrokeOff,
+    /// The server has closed a TCP connection in order, without a byte.
+    Closed,
     /// No response began within the route's timeout.
     TimedOut,
     /// The client gave up before any response.
@@ -39,6 +41,8 @@ pub(crate) enum Ending {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Healthy,
+    /// The destination is alive and has not done the work. The client may be the cause, so this ejects nobody.
+    Declined,
     Failed(Failure),
     /// The destination hangs, or the call is one that waits ([`silence`](super::silence)).
     Unanswered(CallKind),
@@ -68,13 +72,15 @@ impl Ending {
             Self::Status(status) => match status.as_u16() {
                 502..=504 => Verdict::Failed(Failure::GatewayError),
                 500 | 505..=599 => Verdict::Failed(Failure::ServerError),
+                400..=499 | 501 => Verdict::Declined,
                 _ => Verdict::Healthy,
             },
             // By their HTTP counterparts in `google/rpc/code.proto`: DEADLINE_EXCEEDED and UNAVAILABLE are 504 and 503.
             Self::Grpc(4 | 14) => Verdict::Failed(Failure::GatewayError),
             // UNKNOWN, INTERNAL and DATA_LOSS are 500.
             Self::Grpc(2 | 13 | 15) => Verdict::Failed(Failure::ServerError),
-            Self::Grpc(_) | Self::Refused => Verdict::Healthy,
+            Self::Grpc(0) => Verdict::Healthy,
+            Self::Grpc(_) | Self::Refused | Self::Closed => Verdict::Declined,
             Self::AddressSilent => Verdict::Failed(Failure::Address),
             Self::Unreachable => Verdict::Failed(Failure::Connect),
             Self::BrokeOff | Self::TimedOut => Verdict::Failed(Failure::Reset),
@@ -87,7 +93,7 @@ impl Ending {
 #[cfg(test)]
 mod tests {
     use Failure::{Address, Connect, GatewayError, Reset, ServerError};
-    use Verdict::{Failed, Healthy, Unanswered, Unknown};
+    use Verdict::{Declined, Failed, Healthy, Unanswered, Unknown};
 
     use super::*;
 
@@ -99,8 +105,9 @@ mod tests {
     fn every_ending_has_its_verdict() {
         let kind = CallKind::of(80, None);
         for (endings, verdict) in [
-            (&[101, 200, 304, 404, 429, 501].map(status)[..], Healthy),
-            (&[Ending::Refused], Healthy),
+            (&[101, 200, 304].map(status)[..], Healthy),
+            (&[404, 429, 501].map(status), Declined),
+            (&[Ending::Refused, Ending::Closed], Declined),
             (&[500, 507].map(status), Failed(ServerError)),
             (&[502, 503, 504].map(status), Failed(GatewayError)),
             (&[Ending::AddressSilent], Failed(Address)),

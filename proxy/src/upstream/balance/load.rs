@@ -93,12 +93,20 @@ fn differ_much(a: u64, b: u64) -> bool {
 /// Initial share of a new upstream, in per mille.
 const FIRST_SHARE: u64 = 100;
 
+/// Each call has a weight of 1/`UNSERVED_OF` in the share of calls that an upstream has failed or declined.
+const UNSERVED_OF: u64 = 8;
+/// The time after the last such call at which that share is forgotten. Some protocols never show a success.
+const UNSERVED_MEMORY: Duration = Duration::from_secs(60);
+
 /// One upstream of one service, shared by all requests to it.
 #[derive(Debug)]
 pub(super) struct Target {
     pub(super) key: UpstreamKey,
     in_flight: AtomicU32,
     latency: Latency,
+    /// The share of recent calls that it has failed or declined, in per mille, and the time of the last one.
+    unserved: AtomicU64,
+    unserved_at_micros: AtomicU64,
     /// Whether `record` has failures. If not, its lock is not taken.
     marked: AtomicBool,
     record: Mutex<Record>,
@@ -116,6 +124,8 @@ impl Target {
             key,
             in_flight: AtomicU32::new(0),
             latency: Latency::unknown(now),
+            unserved: AtomicU64::new(0),
+            unserved_at_micros: AtomicU64::new(0),
             marked: AtomicBool::new(false),
             record: Mutex::default(),
             is_new: AtomicBool::new(false),
@@ -139,9 +149,30 @@ impl Target {
         self.is_new.store(true, Ordering::Release);
     }
 
+    /// Returns the share of its normal traffic that the upstream gets, in per mille. One that fails or declines calls is
+    /// quick and idle, and would otherwise attract them.
+    pub(super) fn share(&self, warmup: &Warmup, now: Instant) -> u64 {
+        self.slow_start_share(warmup, now).min(1_000 - self.unserved(now)).max(FIRST_SHARE)
+    }
+
+    fn unserved(&self, now: Instant) -> u64 {
+        let unserved = self.unserved.load(Ordering::Relaxed);
+        let at = || self.latency.since + Duration::from_micros(self.unserved_at_micros.load(Ordering::Relaxed));
+        if unserved > 0 && now < at() + UNSERVED_MEMORY { unserved } else { 0 }
+    }
+
+    /// Records whether the upstream has done the work of a call.
+    pub(super) fn record_served(&self, is_served: bool, now: Instant) {
+        let unserved = (self.unserved(now) * (UNSERVED_OF - 1) + if is_served { 0 } else { 1_000 }) / UNSERVED_OF;
+        self.unserved.store(unserved, Ordering::Relaxed);
+        if !is_served {
+            self.unserved_at_micros.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
+        }
+    }
+
     /// Returns the share of its normal traffic that the upstream gets during slow start, in per mille; 1,000
     /// afterwards.
-    pub(super) fn slow_start_share(&self, warmup: &Warmup, now: Instant) -> u64 {
+    fn slow_start_share(&self, warmup: &Warmup, now: Instant) -> u64 {
         if !self.is_new.load(Ordering::Acquire) {
             return 1_000;
         }

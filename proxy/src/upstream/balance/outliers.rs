@@ -82,6 +82,8 @@ pub struct Record {
     failures: u32,
     /// The number of the latest failures that are no [`Failure::ServerError`].
     gateway_errors: u32,
+    /// Whether the last failure was an error or a reset, from a destination that can be reached.
+    is_for_errors: bool,
     ejections: u32,
     silence: Option<Silence>,
     /// Set if it was ejected because it hangs: the time in which another destination answered.
@@ -151,9 +153,10 @@ impl Record {
         is_back
     }
 
-    /// Records that a TCP connection has opened: a success, except that a hanging application's kernel opens it too.
+    /// Records that a TCP connection has opened: a success, except that an application's kernel also opens those that it
+    /// leaves hanging or resets.
     pub fn record_opened(&mut self) -> bool {
-        if self.answered_elsewhere.is_some() {
+        if self.answered_elsewhere.is_some() || (self.state == State::Healthy && self.is_for_errors) {
             return false;
         }
         let silence = self.silence.take();
@@ -215,7 +218,7 @@ impl Record {
         match self.state {
             State::Ejected { .. } => return None,
             State::Healthy => {
-                self.failures += 1;
+                (self.failures, self.is_for_errors) = (self.failures + 1, !failure.is_certain());
                 self.gateway_errors = if failure == Failure::ServerError { 0 } else { self.gateway_errors + 1 };
                 let are_too_many = (1..=self.gateway_errors).contains(&policy.gateway_errors);
                 if self.failures < failure.failure_threshold(policy) && !are_too_many {
@@ -226,7 +229,7 @@ impl Record {
                     return None;
                 }
             }
-            State::Trial { .. } | State::Probation => {}
+            State::Trial { .. } | State::Probation => self.is_for_errors = !failure.is_certain(),
         }
         self.answered_elsewhere = None;
         Some(self.eject(policy, now))

@@ -100,11 +100,6 @@ impl Pick {
         (self.is_timed, self.suspect) = (false, None);
     }
 
-    /// Keeps this attempt from proving that another destination hangs. A refusal is quick for calls that would wait too.
-    pub(crate) fn forget_suspect(&mut self) {
-        self.suspect = None;
-    }
-
     /// Records that the server has spoken first on a connection of this kind.
     pub(crate) fn record_greeting(&self, kind: CallKind) {
         self.traffic.greeted.fetch_or(kind.bit(), Ordering::Relaxed);
@@ -124,6 +119,7 @@ impl Pick {
     /// Records a good response: updates the latency, and readmits a destination that is on trial.
     pub fn record_success(&self, now: Instant) {
         self.record_good(Record::record_success, now);
+        self.target().record_served(true, now);
         self.judge_suspect(now);
     }
 
@@ -131,6 +127,10 @@ impl Pick {
         if self.is_timed {
             self.target().record_latency(self.waited(now), now);
         }
+        self.record_alive(change, now);
+    }
+
+    fn record_alive(&self, change: fn(&mut Record) -> bool, now: Instant) {
         let gateway = self.gateway.iter().map(|gateway| (gateway, Record::record_success as fn(&mut Record) -> bool));
         for (target, change) in gateway.chain([(self.target(), change)]) {
             if target.is_marked() && target.update_record(change) {
@@ -164,6 +164,11 @@ impl Pick {
     pub(crate) fn record_ending(&self, ending: Ending, now: Instant) {
         match ending.verdict() {
             Verdict::Healthy => self.record_success(now),
+            // Its time says nothing: a refusal is quick for calls that would wait too.
+            Verdict::Declined => {
+                self.record_alive(Record::record_success, now);
+                self.target().record_served(false, now);
+            }
             Verdict::Failed(failure) => self.record_failure(failure, now),
             Verdict::Unanswered(kind) => {
                 let (target, waited) = (self.target(), self.waited(now));
@@ -190,6 +195,9 @@ impl Pick {
     /// Records a failure, which may eject the destination or its gateway.
     pub fn record_failure(&self, failure: Failure, now: Instant) {
         let policy = &self.policy.outliers;
+        if !failure.is_certain() {
+            self.target().record_served(false, now);
+        }
         let spare = !failure.is_certain() && self.traffic.is_ejected_enough(policy, now);
         self.may_eject(self.blamed_target(failure), &failure, |record| {
             record.record_failure(failure, policy, spare, now)
