@@ -2,7 +2,7 @@
 //!
 //! | decision | modules |
 //! | --- | --- |
-//! | the destinations of an outgoing request | [`plan`], [`failback`], [`affinity`] |
+//! | the destinations of an outgoing request | [`plan`], [`failback`], [`comparison`], [`affinity`] |
 //! | the admission of an incoming request | [`membership`], [`quota`] |
 //! | the roles of gateways | [`voters`], [`speaker`] |
 //! | the paths between gateways | [`paths`] |
@@ -10,6 +10,7 @@
 
 pub mod affinity;
 pub mod caller;
+pub mod comparison;
 pub mod drain;
 pub mod failback;
 pub mod membership;

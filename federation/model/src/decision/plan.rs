@@ -81,6 +81,12 @@ impl UpstreamKey {
         }
     }
 
+    /// Returns the cluster of a destination that is not in the local one.
+    #[must_use]
+    pub fn cluster(&self) -> Option<&ClusterName> {
+        if let Self::Remote(cluster, ..) = self { Some(cluster) } else { None }
+    }
+
     /// Returns the key of the network path to the destination.
     #[must_use]
     pub fn path(&self) -> PathKey {

@@ -267,6 +267,9 @@ pub struct OutlierDetection {
     /// The maximum share of a service's destinations that may be ejected for their responses, in per mille. Ejections
     /// of unreachable destinations have no such limit.
     pub share_max_permille: u32,
+    /// Whether a rule states it. It then decides alone which destinations are bad.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_stated: bool,
 }
 
 impl Default for OutlierDetection {
@@ -282,6 +285,7 @@ impl Default for OutlierDetection {
             first: Duration::from_secs(1),
             longest: Duration::from_secs(30),
             share_max_permille: 500,
+            is_stated: false,
         }
     }
 }

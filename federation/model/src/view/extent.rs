@@ -134,15 +134,25 @@ impl Service {
         self.has_failed_over() || (self.fails_over && self.steering().is_some_and(Steering::moves_own_calls))
     }
 
+    /// The service with the clusters to which a comparison may send its calls.
+    #[must_use]
+    pub fn with_alternatives(&self) -> &Self {
+        self.alternatives.as_deref().unwrap_or(self)
+    }
+
     /// The service as calls of that extent see it.
     #[must_use]
     pub fn for_extent(self: &Arc<Self>, extent: Extent) -> Arc<Self> {
         match extent {
             Extent::Instance(address) => Arc::new(self.for_instance(address)),
-            Extent::Cluster if self.spans_clusters() && !self.leaves_cluster() => self
-                .cluster_ips
-                .own
-                .get_or_build(|| Self { remotes: Vec::new(), federated: false, ..Self::clone(self) }),
+            Extent::Cluster if self.spans_clusters() && !self.leaves_cluster() => {
+                self.cluster_ips.own.get_or_build(|| Self {
+                    remotes: Vec::new(),
+                    federated: false,
+                    alternatives: self.fails_over.then(|| Arc::new(Self { exported_here: true, ..Self::clone(self) })),
+                    ..Self::clone(self)
+                })
+            }
             Extent::Cluster | Extent::Clusterset => self.clone(),
             Extent::Exporter(id) => match self.named_clusters.iter().find(|named| named.id == id) {
                 Some(named) => named.service.get_or_build(|| self.for_exporter(extent, Some(named))),
@@ -199,6 +209,8 @@ impl Service {
             self.remotes.iter().filter(|remote| elsewhere.is_some_and(|(cluster, _)| *cluster == remote.cluster.name));
         Self {
             instance: Some(address),
+            compares_clusters: false,
+            alternatives: None,
             remotes: remotes
                 .map(|remote| RemoteBackend { capacity: Capacity { ready: 1, total: 1 }, ..remote.clone() })
                 .collect(),

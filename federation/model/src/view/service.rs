@@ -108,6 +108,10 @@ pub struct Service {
     pub fails_over: bool,
     /// Whether it fails over, and its last ready local instances are terminating.
     pub is_terminating: bool,
+    /// Whether calls may leave a cluster that is alive and worse than another.
+    pub compares_clusters: bool,
+    /// The whole service, if this is its local part and fails over. Only a comparison sends calls there.
+    pub alternatives: Option<Arc<Self>>,
     /// The shares, priorities and evacuations of the exporting clusters, if there are any.
     pub steering: Option<Arc<Steering>>,
     /// The service as [`Extent::Diverted`] sees it.
@@ -148,6 +152,8 @@ impl Service {
             preference: Preference::None,
             fails_over: false,
             is_terminating: false,
+            compares_clusters: true,
+            alternatives: None,
             steering: None,
             diverted: Derived::default(),
             tunnels: None,
@@ -168,6 +174,7 @@ impl Service {
                 contested_ports: self.contested_ports.clone(),
                 steering: self.steering.clone(),
                 is_terminating: self.is_terminating,
+                compares_clusters: self.compares_clusters,
                 remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
                 traffic: members.traffic.clone(),
                 keeps_clients: self.keeps_clients,

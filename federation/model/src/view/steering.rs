@@ -51,6 +51,12 @@ impl Steering {
         Some(Self { own, others, keeps_own, ..Self::default() })
     }
 
+    /// The wishes for a cluster; `None` is the local one.
+    #[must_use]
+    pub fn standing(&self, cluster: Option<&ClusterName>) -> Standing {
+        cluster.map_or(self.own, |cluster| self.others.get(cluster).copied()).unwrap_or_default()
+    }
+
     /// Whether any export states a share or a priority.
     #[must_use]
     pub fn has_claims(&self) -> bool {

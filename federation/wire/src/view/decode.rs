@@ -158,6 +158,7 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
         fails_over: record.fails_over,
         is_terminating: record.is_terminating,
         is_private: record.is_private,
+        compares_clusters: record.compares_clusters,
         contested_ports: contested.collect::<Result<_, _>>()?,
         steering: record.steering.as_ref().map(steering::decode).transpose()?,
         named_clusters: steering::decode_named(&name, &record.named_clusters)?,

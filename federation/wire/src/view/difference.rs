@@ -249,7 +249,7 @@ fn same(a: &Service, b: &Service) -> bool {
     };
     (a.vip, a.federated, a.exported_here, a.is_private) == (b.vip, b.federated, b.exported_here, b.is_private)
         && (a.keeps_clients, a.preference, a.fails_over) == (b.keeps_clients, b.preference, b.fails_over)
-        && (&a.ports, &a.contested_ports) == (&b.ports, &b.contested_ports)
+        && (&a.ports, &a.contested_ports, a.compares_clusters) == (&b.ports, &b.contested_ports, b.compares_clusters)
         && (&a.steering, &a.named_clusters, a.is_terminating) == (&b.steering, &b.named_clusters, b.is_terminating)
         && a.tunnels == b.tunnels
         && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)

@@ -93,6 +93,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         http_only: service.tunnels.iter().flat_map(|tunnels| &tunnels.http_only).copied().map(u32::from).collect(),
         is_forward_proxy: service.is_forward_proxy(),
         is_private: service.is_private,
+        compares_clusters: service.compares_clusters,
         closes_connections: service.closes_connections(),
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
     }

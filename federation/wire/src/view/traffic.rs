@@ -37,6 +37,7 @@ fn traffic(policy: &TrafficPolicy) -> control::TrafficPolicy {
             first: millis(ejection.first),
             longest: millis(ejection.longest),
             share_max_permille: ejection.share_max_permille,
+            is_stated: ejection.is_stated,
         }),
         limits: non_default(&policy.limits).map(|limits| control::Limits {
             requests: limits.requests as u64,
@@ -145,6 +146,7 @@ fn policy(record: &control::TrafficPolicy) -> Result<TrafficPolicy, WireError> {
         first: Duration::from_millis(ejection.first),
         longest: Duration::from_millis(ejection.longest),
         share_max_permille: ejection.share_max_permille,
+        is_stated: ejection.is_stated,
     });
     let limits = record.limits.as_ref().map(|limits| CircuitBreaker {
         requests: count(limits.requests),

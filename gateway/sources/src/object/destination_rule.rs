@@ -252,6 +252,7 @@ fn detect(spec: OutlierSpec, policy: &mut TrafficPolicy, warnings: &mut Vec<Fiel
         warnings,
     );
     let outliers = &mut policy.outliers;
+    outliers.is_stated = true;
     // As in Istio's `applyOutlierDetection`, 0 disables a check, and the former field replaces that of all 5xx.
     let is_former = spec.consecutive_errors.is_some_and(|errors| errors > 0);
     outliers.server_errors = match spec.consecutive5xx_errors.or(is_former.then_some(0)) {

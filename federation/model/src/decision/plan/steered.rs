@@ -27,8 +27,7 @@ pub(super) fn levels(pool: &Pool<'_>, steering: &Steering, localities: &[u32], f
     let is_listed = |candidate: &Candidate| localities[candidate.share] > 0;
     let serving = pool.serving().filter(|candidate| is_listed(candidate)).map(|candidate| {
         let exporter = candidate.destination.cluster();
-        let standing = exporter.map_or(steering.own, |cluster| steering.others.get(cluster).copied());
-        let Standing { claim, evacuated } = standing.unwrap_or_default();
+        let Standing { claim, evacuated } = steering.standing(exporter);
         (exporter, Standing { claim: claim.filter(|_| follows_claims), evacuated })
     });
     let division =

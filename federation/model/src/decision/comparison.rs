@@ -1,0 +1,264 @@
+//! Failover by comparison: moves calls away from a cluster that is alive, but fails some calls or has become slow.
+//!
+//! Each call has a cost between 0 and 1 (`tally`). A cluster whose recent calls cost clearly more than usual is
+//! suspect. A `Shift` then sends trial calls to another cluster, and turns the results of both into the share that
+//! moves. [`scope`] says which services and clusters take part. Times are seconds since the comparison began.
+
+pub mod scope;
+mod shift;
+mod tally;
+
+use std::collections::BTreeMap;
+
+use shift::Shift;
+pub use tally::{Outcome, Tally};
+use tally::{TOLERATED_COST, UsualLatency, Window};
+
+use crate::name::{ClusterName, Label, ServiceName};
+
+/// The instances of one cluster; `None` is the caller's.
+pub type Group = Option<ClusterName>;
+
+/// A group's first calls, and those of its first seconds, show how many late answers are usual there.
+const WARM_UP_CALLS: f64 = 10.0;
+const WARM_UP_SECS: f64 = 5.0;
+/// The time constant with which a lasting change becomes the usual.
+const USUAL_AFTER_SECS: f64 = 300.0;
+/// A crash or a pause ends many calls at once. Bad calls that end this much later show that the fault lasts.
+const LASTING_SECS: f64 = 0.5;
+/// The time after a caller's last bad call for which it exchanges results with other callers.
+const EXCHANGES_FOR_SECS: f64 = 300.0;
+/// The calls per exchange that suffice. A caller with fewer fills them up with those of other callers.
+const POOLED_CALLS: f64 = 40.0;
+/// The groups in one report. Few callers use more at once.
+pub const REPORTED_MAX: usize = 16;
+/// The time after its last call for which a group or a service counts as in use.
+const IN_USE_SECS: f64 = 10.0;
+/// The usual age of other callers' results.
+const POOLED_AGE_SECS: f64 = 1.0;
+
+/// A call that has ended.
+#[derive(Clone, Copy, Debug)]
+pub struct Sample {
+    /// Its class among calls of similar latency.
+    pub kind: u8,
+    /// The time at which it was sent.
+    pub began: f64,
+    /// Its result.
+    pub outcome: Outcome,
+}
+
+/// Calls that go to another cluster at present, with the recent results of both.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Moved {
+    /// The group that they would go to.
+    pub from: (Group, Tally),
+    /// The group that they go to.
+    pub to: (Group, Tally),
+    /// Their share of the first group's calls, from 0 to 1.
+    pub share: f64,
+}
+
+/// The service, subset and port of a comparison.
+pub type Subject = (ServiceName, Option<Label>, u16);
+
+/// A caller's report to its gateway. The answer is one too, with the results of other callers.
+#[derive(Clone, Debug, PartialEq)]
+pub struct Report {
+    /// The calls that it is about.
+    pub subject: Subject,
+    /// The results since the last report, of [`REPORTED_MAX`] groups at most.
+    pub results: Vec<(Group, Tally)>,
+    /// As many moves at most.
+    pub moved: Vec<Moved>,
+}
+
+/// The results of one group.
+#[derive(Debug, Default)]
+struct Record {
+    first_at: f64,
+    recent: Window<100, 2_000>,
+    /// The mean cost of late answers in good times.
+    usual_lateness: f64,
+    suspect_since: Option<f64>,
+    /// The last time that a call was meant for it, other than as a trial.
+    chosen_at: Option<f64>,
+    /// A bit for each of this caller's last calls, which is set if the call was bad.
+    own_history: u16,
+    own_bad_at: f64,
+    /// This caller's results since the last exchange.
+    unreported: Tally,
+}
+
+impl Record {
+    /// Whether this caller sees the trouble itself. Only then do other callers' results count, so that a client with bad
+    /// requests moves nobody else.
+    fn is_troubled(&self, now: f64) -> bool {
+        self.own_history.count_ones() >= 2 && now < self.own_bad_at + EXCHANGES_FOR_SECS
+    }
+
+    /// Adds the results of calls that `began` then. Returns whether they confirm a suspicion. While the caller
+    /// `is_shifting` calls, nothing becomes the usual.
+    fn add(&mut self, results: &Tally, is_shifting: bool, began: f64, now: f64) -> bool {
+        let elapsed = self.recent.add(results, now);
+        let recent = self.recent.tally;
+        if !is_shifting {
+            let is_new = recent.calls <= WARM_UP_CALLS || now < self.first_at + WARM_UP_SECS;
+            let weight = if is_new { 1.0 } else { elapsed.min(1.0) / USUAL_AFTER_SECS };
+            self.usual_lateness += weight * (recent.lateness() - self.usual_lateness);
+        }
+        let is_suspect = recent.exceeds(TOLERATED_COST + 1.5 * self.usual_lateness)
+            || recent.only_failures().exceeds(TOLERATED_COST);
+        self.suspect_since = is_suspect.then(|| self.suspect_since.unwrap_or(now));
+        results.cost > 0.0 && self.suspect_since.is_some_and(|since| began > since || now >= since + LASTING_SECS)
+    }
+}
+
+/// One caller's comparison of the clusters behind one port of a service.
+#[derive(Debug, Default)]
+pub struct Comparison {
+    usual: UsualLatency,
+    records: BTreeMap<Group, Record>,
+    /// The groups that may get moved calls, nearest first.
+    receivers: Vec<Group>,
+    shifts: Vec<Shift>,
+    /// The calls in the last report.
+    reported_calls: f64,
+    called_at: f64,
+}
+
+impl Comparison {
+    /// Sets the groups that may get moved calls, and forgets those that the service has lost.
+    pub fn set_groups(&mut self, receivers: Vec<Group>, exists: impl Fn(&Group) -> bool) {
+        self.records.retain(|group, _| exists(group));
+        self.shifts.retain(|shift| exists(&shift.from) && receivers.contains(&shift.to));
+        self.receivers = receivers;
+    }
+
+    /// Returns the group that takes a call in place of `planned`, if any does. `random` is uniform below 1.
+    pub fn redirect(&mut self, planned: Option<&ClusterName>, random: f64, now: f64) -> Option<Group> {
+        self.shifts.retain_mut(|shift| shift.advance(now));
+        let mut group = planned.cloned();
+        // A group that is better, and still bad, passes moved calls on to a third.
+        for _ in 0..2 {
+            self.record_of(&group, now).chosen_at = Some(now);
+            // Each shift takes its share of the calls that the earlier ones leave.
+            let mut own = self.shifts.iter_mut().filter(|shift| shift.from == group);
+            let Some(shift) = own.find_map(|shift| shift.takes(random).then_some(shift)) else { break };
+            group.clone_from(&shift.to);
+            if !shift.is_moving() {
+                break;
+            }
+        }
+        (group.as_ref() != planned).then_some(group)
+    }
+
+    /// Records one of this caller's calls.
+    pub fn record(&mut self, group: &Group, Sample { kind, began, outcome }: Sample, now: f64) {
+        self.called_at = now;
+        let results = Tally::of(outcome, self.usual.limit(kind));
+        if let Outcome::Answered(Some(took)) = outcome {
+            self.usual.learn(kind, took, !self.is_shifting(), now);
+        }
+        // The calls that start an exchange are no fair sample, and stay out of it.
+        let is_exchanging = self.is_exchanging(now);
+        let record = self.record_of(group, now);
+        if is_exchanging {
+            record.unreported += &results;
+        }
+        let is_bad = results.cost > TOLERATED_COST;
+        record.own_history = record.own_history << 1 | u16::from(is_bad);
+        if is_bad {
+            record.own_bad_at = now;
+        }
+        self.add(group, &results, began, now);
+    }
+
+    fn record_of(&mut self, group: &Group, now: f64) -> &mut Record {
+        self.records.entry(group.clone()).or_insert_with(|| Record { first_at: now, ..Record::default() })
+    }
+
+    fn add(&mut self, group: &Group, results: &Tally, began: f64, now: f64) {
+        self.shifts.iter_mut().for_each(|shift| shift.add(group, results, began, now));
+        let is_shifting = self.is_shifting();
+        let record = self.record_of(group, now);
+        // A group that gets only trials has no calls to move.
+        if record.add(results, is_shifting, began, now) && record.chosen_at.is_some_and(|at| at >= began - IN_USE_SECS)
+        {
+            let recent = record.recent.tally;
+            self.begin_trial(group, &recent, now);
+        }
+    }
+
+    /// Tries the nearest group that may still help the `suspect`, unless one is being tried or can take more.
+    fn begin_trial(&mut self, suspect: &Group, recent: &Tally, now: f64) {
+        if self.shifts.iter().any(|shift| shift.from == *suspect && shift.has_room(now)) {
+            return;
+        }
+        for receiver in self.receivers.iter().filter(|receiver| *receiver != suspect) {
+            // Calls return by the shift that has moved them.
+            if self.shifts.iter().any(|shift| shift.from == *receiver && shift.to == *suspect && !shift.is_resting()) {
+                continue;
+            }
+            let Some(known) = self.shifts.iter_mut().find(|shift| shift.from == *suspect && shift.to == *receiver)
+            else {
+                return self.shifts.push(Shift::new(suspect.clone(), receiver.clone(), now));
+            };
+            if known.try_again(recent, now) {
+                return;
+            }
+        }
+    }
+
+    fn is_shifting(&self) -> bool {
+        !self.shifts.iter().all(Shift::is_resting)
+    }
+
+    fn is_exchanging(&self, now: f64) -> bool {
+        self.records.values().any(|record| record.is_troubled(now))
+    }
+
+    /// Whether there is anything to [report](Self::take_report). There is not while all is well.
+    #[must_use]
+    pub fn has_news(&self, now: f64) -> bool {
+        now < self.called_at + IN_USE_SECS && (self.is_exchanging(now) || self.is_shifting())
+    }
+
+    /// Returns the next report.
+    pub fn take_report(&mut self, subject: Subject) -> Report {
+        let all = self.records.iter_mut().filter(|(_, record)| record.unreported.total() > 0.0);
+        let mut results: Vec<_> =
+            all.map(|(group, record)| (group.clone(), std::mem::take(&mut record.unreported))).collect();
+        results.truncate(REPORTED_MAX);
+        self.reported_calls = results.iter().map(|(_, results)| results.total()).sum();
+        Report { subject, results, moved: self.moved() }
+    }
+
+    /// Adds the results that other callers have had since the last exchange.
+    pub fn add_pooled(&mut self, pooled: &[(Group, Tally)], now: f64) {
+        let calls: f64 = pooled.iter().map(|(_, results)| results.total()).sum();
+        let weight = ((POOLED_CALLS - self.reported_calls) / calls.max(1.0)).min(1.0);
+        if weight > 0.0 && self.is_exchanging(now) {
+            for (group, results) in pooled {
+                if self.records.contains_key(group) || self.receivers.contains(group) {
+                    self.add(group, &results.scaled(weight), now - POOLED_AGE_SECS, now);
+                }
+            }
+        }
+    }
+
+    /// Lists the calls that are moved, without trials.
+    fn moved(&self) -> Vec<Moved> {
+        let mut left: BTreeMap<&Group, f64> = BTreeMap::new();
+        let moved = self.shifts.iter().filter_map(|shift| {
+            let (moved, left) = (shift.moved()?, left.entry(&shift.from).or_insert(1.0));
+            let share = moved.share * *left;
+            *left -= share;
+            Some(Moved { share, ..moved })
+        });
+        moved.take(REPORTED_MAX).collect()
+    }
+}
+
+#[cfg(test)]
+mod tests;

@@ -1,0 +1,74 @@
+//! The services and clusters that a comparison may move calls between. Whatever an operator has stated comes first.
+
+use super::Group;
+use crate::decision::plan::{LocalityPlan, Priority, Upstream, follows_claims};
+use crate::name::ClusterName;
+use crate::service::Claim;
+use crate::view::{Service, Standing};
+
+/// The nearest clusters that are tried. If they are all bad, the cause is not in one region.
+const RECEIVERS_MAX: usize = 4;
+
+/// Returns the service with all clusters that are compared for calls to `port`, if any are.
+#[must_use]
+pub fn compared(service: &Service, port: u16) -> Option<&Service> {
+    let whole = service.with_alternatives();
+    let policy = whole.traffic_policy(port);
+    let is_compared = whole.compares_clusters
+        && whole.remotes.len() + usize::from(!whole.endpoints.is_empty()) > 1
+        && !(whole.keeps_clients || policy.affinity.is_some() || policy.outliers.is_stated)
+        && whole.locality_shares(port).len() < 2
+        && !claims(whole, port).any(|claim| matches!(claim, Claim::Share(_)));
+    is_compared.then_some(whole)
+}
+
+fn claims(service: &Service, port: u16) -> impl Iterator<Item = Claim> {
+    let steering = service.steering().filter(|_| follows_claims(service, port)).into_iter();
+    steering
+        .flat_map(|steering| steering.own.iter().chain(steering.others.values()))
+        .filter_map(|standing| standing.claim)
+}
+
+/// Whether any export's priority applies.
+#[must_use]
+pub fn has_priorities(service: &Service, port: u16) -> bool {
+    claims(service, port).any(|claim| matches!(claim, Claim::Priority(_)))
+}
+
+fn standing(service: &Service, cluster: Option<&ClusterName>) -> Standing {
+    service.steering().map(|steering| steering.standing(cluster)).unwrap_or_default()
+}
+
+fn rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
+    Claim::rank(standing(service, cluster).claim.filter(|_| follows_claims(service, port)))
+}
+
+/// Returns the clusters whose priority puts them behind `active`.
+#[must_use]
+pub fn standbys(service: &Service, port: u16, active: Option<&ClusterName>) -> Vec<Group> {
+    let all = service.remotes.iter().map(|remote| Some(&remote.cluster.name)).chain([None]);
+    let behind = all.filter(|cluster| rank(service, port, *cluster) > rank(service, port, active));
+    if has_priorities(service, port) { behind.map(Option::<&_>::cloned).collect() } else { Vec::new() }
+}
+
+/// Returns the clusters of `plan` that may get moved calls, nearest first: no standby, and none that is evacuated.
+#[must_use]
+pub fn receivers(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<Group> {
+    fn clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
+        level.destinations.iter().map(Upstream::cluster)
+    }
+    let serving = plan.levels.iter().filter(|level| level.share > 0).flat_map(clusters);
+    let present = || plan.levels.iter().flat_map(clusters).filter(|cluster| standing(service, *cluster).evacuated == 0);
+    // The own cluster may keep its calls whatever its rank is.
+    let active = serving.chain(present()).map(|cluster| rank(service, port, cluster)).min();
+    let keeps_own = service.steering().is_some_and(|steering| steering.keeps_own);
+    let mut found: Vec<Group> = Vec::new();
+    for cluster in
+        present().filter(|cluster| Some(rank(service, port, *cluster)) == active || (keeps_own && cluster.is_none()))
+    {
+        if found.len() < RECEIVERS_MAX && found.iter().all(|known| known.as_ref() != cluster) {
+            found.push(cluster.cloned());
+        }
+    }
+    found
+}

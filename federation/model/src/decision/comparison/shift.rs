@@ -1,0 +1,312 @@
+//! The share of a suspect group's calls that goes to one other group, as a function of the results of both.
+//!
+//! | phase | finding | next |
+//! | --- | --- | --- |
+//! | trial | the other group is clearly better | moving |
+//! | trial | it is not, or the suspect is well | resting, twice as long each time |
+//! | moving | the other group has become worse than in its trial | the share is cut, and then grows slowly |
+//! | moving | the suspect's calls are still bad | the share grows, up to all but a few calls |
+//! | moving | they are good, or no worse than the other group's | the share shrinks; at 0, resting |
+//! | resting | the rest is over, or the suspect has become worse still | trial |
+//!
+//! An overloaded group thus keeps as many calls as it answers in time. "Near" is the suspect, and "far" the other group.
+
+use super::tally::{TOLERATED_COST, Tally, Window};
+use super::{Group, Moved};
+
+/// The share of a first trial, and of those that repeat one without a gain. It grows while the results look better.
+const TRIAL_SHARE: f64 = 0.2;
+const LEAST_SHARE: f64 = 0.04;
+/// A trial that has proven nothing with so many calls ends.
+const TRIAL_CALLS_MAX: f64 = 200.0;
+/// Its least duration then, in which slow calls end, and its longest.
+const TRIAL_SECS: (f64, f64) = (6.0, 300.0);
+/// Fewer bad calls prove nothing, because the z-test assumes many.
+const BAD_CALLS_MIN: f64 = 4.0;
+/// A group is better if its calls cost less than this part of the suspect's.
+const BETTER: f64 = 0.75;
+/// The differences, in standard errors, that begin a move, and that keep it going.
+const PROVEN: f64 = 3.0;
+const LIKELY: f64 = 1.5;
+const REST_SECS: f64 = 4.0;
+const REST_SECS_MAX: f64 = 30.0;
+/// The time between changes of the share while moving.
+const STEP_SECS: f64 = 0.25;
+/// The change of the logarithm of the suspect's share for a call's cost, and the calls per second that count. More would
+/// change the share faster than a queue follows it.
+const EVIDENCE_WEIGHT: f64 = 2.5;
+const EVIDENCE_RATE: f64 = 5.0;
+/// The share that the suspect keeps, to show its recovery. The first is for one that fails all calls.
+const KEPT_MIN: (f64, f64) = (0.006, 0.02);
+/// The share that returns in a second: at most, just after bad results, and without any results.
+const RETURN_MAX: f64 = 0.1;
+const RETURN_CAREFULLY: f64 = 0.02;
+const RETURN_UNSEEN: f64 = 0.001;
+const CAREFUL_FOR_SECS: f64 = 15.0;
+/// Calls return at full speed until the suspect has this share, or this part of the one with which it last turned bad.
+const SAFE_KEPT: f64 = 0.35;
+const SAFE_PART: f64 = 0.7;
+/// The time for which late answers keep coming from a queue.
+const QUEUEING_SECS: f64 = 0.2;
+/// The time after a cut in which the share regains its speed of growth.
+const STRAINED_FOR_SECS: f64 = 120.0;
+
+#[derive(Clone, Copy, Debug, PartialEq)]
+enum Phase {
+    /// With the share at which it began.
+    Trial(f64),
+    Moving,
+    Resting,
+}
+
+#[derive(Debug)]
+pub(super) struct Shift {
+    pub(super) from: Group,
+    pub(super) to: Group,
+    share: f64,
+    /// The distance to the next call that goes the rarer way, in units of their mean distance.
+    due: Option<f64>,
+    phase: Phase,
+    /// The beginning of the trial or of the rest.
+    since: f64,
+    rest_secs: f64,
+    cut_at: f64,
+    /// The cost of the far group's distance.
+    least_lateness: f64,
+    results: Results,
+}
+
+/// The results of the calls that began after the trial did. Earlier ones would be unfair: they raised the suspicion,
+/// and slow calls have had longer to end.
+#[derive(Debug, Default)]
+struct Results {
+    /// Both groups in the trial.
+    trial: (Tally, Tally),
+    near: Window<60, 1_000>,
+    far: Window<100, 2_000>,
+    /// The near group since the last step.
+    step: Tally,
+    stepped_at: f64,
+    /// The far group since the last cut: enough calls to show failures, and few enough to show a queue early.
+    uncut: Window<40, 1_000>,
+    last: Window<6, 200>,
+    /// The time since which those last calls are late.
+    late_since: Option<f64>,
+    /// The share that the near group had when it last turned bad, and the time of its last bad step.
+    turned_at: Option<f64>,
+    bad_at: f64,
+}
+
+impl Shift {
+    pub(super) fn new(from: Group, to: Group, now: f64) -> Self {
+        let (phase, results) = (Phase::Trial(TRIAL_SHARE), Results::default());
+        Self {
+            from,
+            to,
+            share: TRIAL_SHARE,
+            due: None,
+            phase,
+            since: now,
+            rest_secs: 0.0,
+            cut_at: f64::MIN,
+            least_lateness: 1.0,
+            results,
+        }
+    }
+
+    pub(super) fn is_resting(&self) -> bool {
+        self.phase == Phase::Resting
+    }
+
+    pub(super) fn is_moving(&self) -> bool {
+        self.phase == Phase::Moving
+    }
+
+    /// Whether the next call moves. Independent draws would come in bursts, which make a busy group queue. A fixed pattern
+    /// could match that of the client's requests. So the gaps vary by half.
+    pub(super) fn takes(&mut self, random: f64) -> bool {
+        let due = self.due.get_or_insert(random);
+        *due -= self.share.min(1.0 - self.share);
+        let is_rare = *due < 0.0;
+        if is_rare {
+            *due += 0.5 + random;
+        }
+        is_rare == (self.share < 0.5)
+    }
+
+    /// Whether the far group may take more calls.
+    pub(super) fn has_room(&self, now: f64) -> bool {
+        !self.is_resting() && now > self.cut_at + REST_SECS_MAX
+    }
+
+    /// Begins another trial if it is time for one. `recent` are the suspect's results.
+    pub(super) fn try_again(&mut self, recent: &Tally, now: f64) -> bool {
+        let is_worse = recent.worse_than(&self.results.near.tally) >= PROVEN
+            && self.results.near.tally.mean() < BETTER * recent.mean();
+        let is_due = self.is_resting() && (is_worse || now >= self.since + self.rest_secs);
+        if is_due {
+            self.share = if is_worse || self.rest_secs == 0.0 { TRIAL_SHARE } else { LEAST_SHARE };
+            (self.phase, self.since, self.results) = (Phase::Trial(self.share), now, Results::default());
+        }
+        is_due
+    }
+
+    pub(super) fn add(&mut self, group: &Group, new: &Tally, began: f64, now: f64) {
+        if self.is_resting() || began < self.since {
+            return;
+        }
+        let (results, is_trial) = (&mut self.results, self.phase != Phase::Moving);
+        if *group == self.from {
+            results.near.add(new, now);
+            *if is_trial { &mut results.trial.0 } else { &mut results.step } += new;
+        } else if *group == self.to {
+            results.far.add(new, now);
+            if began < self.cut_at {
+                return;
+            }
+            if is_trial {
+                results.trial.1 += new;
+            } else {
+                results.uncut.add(new, now);
+            }
+            results.last.add(new, now);
+            if results.last.tally.calls - results.last.tally.failed >= 3.0 {
+                self.least_lateness = self.least_lateness.min(results.last.tally.lateness());
+            }
+            self.results.late_since = self.is_late().then(|| self.results.late_since.unwrap_or(now));
+        }
+    }
+
+    /// Updates the share. Returns whether the shift is still worth remembering.
+    pub(super) fn advance(&mut self, now: f64) -> bool {
+        match self.phase {
+            Phase::Trial(share) => self.judge_trial(share, now),
+            Phase::Moving if self.is_queueing() || self.is_failing() => self.cut(now),
+            Phase::Moving if now >= self.results.stepped_at + STEP_SECS => self.step(now),
+            Phase::Moving | Phase::Resting => {}
+        }
+        !self.is_resting() || now < self.since + 2.0 * REST_SECS_MAX
+    }
+
+    fn judge_trial(&mut self, first_share: f64, now: f64) {
+        let near = self.results.trial.0;
+        let far = self.results.trial.1.with_refusals_beyond(&near);
+        let is_better = far.mean() < BETTER * near.mean();
+        let certainty = if is_better && far.calls >= 3.0 { near.worse_than(&far) } else { 0.0 };
+        // Calls lose nothing by leaving a group that fails them all, and need not wait for the share to grow.
+        let fails_all = near.failed >= near.total().max(BAD_CALLS_MIN) && far.bad() == 0.0 && self.has_room(now);
+        // A queue that grows delays the proof, and so do rare calls. A flawless far group gets more meanwhile.
+        let is_unrivalled = (near.bad() >= near.total() || certainty >= LIKELY && now > self.since + 2.0)
+            && far.calls >= 3.0
+            && far.bad() == 0.0;
+        let is_no_better = !is_better
+            && far.cost >= 1.25 * BAD_CALLS_MIN * near.cost_of_bad()
+            && (near.bad() >= 2.0 * BAD_CALLS_MIN || far.worse_than(&near) >= PROVEN && near.calls >= BAD_CALLS_MIN);
+        let is_well = near.total() >= TRIAL_CALLS_MAX / 2.0 && near.mean() < TOLERATED_COST;
+        let is_exhausted = is_well || far.total() >= TRIAL_CALLS_MAX;
+        if self.is_queueing() {
+            self.cut_at = now;
+            self.rest(true, now);
+        } else if certainty >= PROVEN && near.bad() >= BAD_CALLS_MIN {
+            (self.phase, self.results.stepped_at, self.results.bad_at) = (Phase::Moving, now, now);
+            self.share = if fails_all { 1.0 - KEPT_MIN.0 } else { self.share.max(first_share) };
+        } else if is_no_better || now > self.since + if is_exhausted { TRIAL_SECS.0 } else { TRIAL_SECS.1 } {
+            self.rest(is_no_better || !is_well, now);
+        } else {
+            self.share = match () {
+                () if fails_all => 4.0 * TRIAL_SHARE,
+                () if is_unrivalled && !is_exhausted => 3.0 * first_share,
+                () if is_exhausted => LEAST_SHARE,
+                () if certainty >= 1.0 && far.mean() < near.mean() / 4.0 => 2.0 * first_share,
+                () if far.cost >= 3.0 * near.cost_of_bad() => first_share.min(TRIAL_SHARE / 3.0),
+                () => first_share,
+            };
+        }
+    }
+
+    fn rest(&mut self, was_in_vain: bool, now: f64) {
+        self.rest_secs = if was_in_vain { (2.0 * self.rest_secs).clamp(REST_SECS, REST_SECS_MAX) } else { 0.0 };
+        (self.phase, self.share, self.since) = (Phase::Resting, 0.0, now);
+    }
+
+    fn cut(&mut self, now: f64) {
+        if self.share <= LEAST_SHARE {
+            // Another trial finds out whether so few calls were the cause.
+            return self.rest(true, now);
+        }
+        let rise = (self.results.last.tally.lateness() - self.least_lateness).max(0.0);
+        self.share = (self.share * (0.5 - rise)).max(LEAST_SHARE);
+        self.cut_at = now;
+        (self.results.uncut, self.results.last, self.results.late_since) = Default::default();
+    }
+
+    fn step(&mut self, now: f64) {
+        let results = &mut self.results;
+        let (step, elapsed) = (std::mem::take(&mut results.step), now - results.stepped_at);
+        results.stepped_at = now;
+        let near = results.near.tally;
+        let far = results.far.tally.with_refusals_beyond(&near);
+        // Close to the load that was too much, callers that all return at full speed would overshoot together.
+        let kept = 1.0 - self.share;
+        let speed = if kept < results.turned_at.map_or(SAFE_KEPT, |kept| SAFE_PART * kept) {
+            RETURN_MAX
+        } else {
+            (RETURN_CAREFULLY * ((now - results.bad_at) / CAREFUL_FOR_SECS).powi(2)).clamp(RETURN_CAREFULLY, RETURN_MAX)
+        };
+        // Each call is evidence for one of two claims: the group is as bad as it has been, or as good as the other.
+        let between = far.mean() + ((near.mean() - far.mean()) / 2.0).max(2.0 * TOLERATED_COST);
+        // Rare callers share their results, and one lucky series would bring them all back. So good news counts less.
+        let is_rare = elapsed > 3.0 * STEP_SECS;
+        let counted_secs = if is_rare && step.mean() < between { STEP_SECS / 3.0 } else { elapsed };
+        let evidence = EVIDENCE_WEIGHT * step.calls.min(EVIDENCE_RATE * counted_secs) * (between - step.mean());
+        let is_worse = near.worse_than(&far) >= LIKELY || step.worse_than(&far) >= PROVEN;
+        let wanted = if is_worse { kept * evidence.exp() + RETURN_UNSEEN * elapsed } else { 1.0 };
+        if wanted < kept {
+            if now > results.bad_at + 3.0 && kept > 0.1 {
+                results.turned_at = Some(kept);
+            }
+            results.bad_at = now;
+        }
+        // Where both groups have bad calls, it takes more calls to see a recovery.
+        let kept_min = KEPT_MIN.1 + (KEPT_MIN.0 - KEPT_MIN.1) * near.per_call(near.failed) + far.variance() / 4.0;
+        let doublings = STEP_SECS * ((now - self.cut_at) / STRAINED_FOR_SECS).min(1.0);
+        let most = (self.share * doublings.exp2()).min(1.0 - kept_min);
+        self.share = (1.0 - wanted).max(self.share - speed * elapsed).min(most);
+        if self.share <= 0.0 {
+            self.rest(far.mean() > TOLERATED_COST, now);
+        }
+    }
+
+    /// Whether the far group's last calls were late, and later than its distance explains.
+    fn is_late(&self) -> bool {
+        let (last, near) = (self.results.last.tally, self.results.near.tally);
+        // Late answers are a smaller evil the more certainly the calls would fail otherwise.
+        let tolerated = TOLERATED_COST + 0.2 * near.per_call(near.failed).powi(4);
+        last.late >= (0.7 * last.calls).max(3.0) && last.lateness() > 2.0 * self.least_lateness + tolerated
+    }
+
+    /// Whether that lasts. After a pause, as for garbage collection, the late calls all end at once.
+    fn is_queueing(&self) -> bool {
+        self.results.late_since.is_some_and(|since| self.results.last.at >= since + QUEUEING_SECS)
+    }
+
+    /// Whether the far group fails more calls than in its trial. It may still be the better one for the moved calls, but
+    /// its own callers pay for them.
+    fn is_failing(&self) -> bool {
+        let Results { trial, uncut, near, .. } = &self.results;
+        let [before, lately] = [trial.1, uncut.tally].map(|far| far.with_refusals_beyond(&near.tally));
+        // A trial can prove a gain by chance. A near group that has recovered gets its calls back more slowly.
+        let has_lost_gain =
+            lately.calls >= 20.0 && lately.mean() > (BETTER * near.tally.mean()).max(trial.0.mean() / 4.0);
+        let enough = if before.cost < 2.0 && before.calls >= 10.0 { 2.0 } else { PROVEN };
+        lately.bad() >= BAD_CALLS_MIN && (has_lost_gain || lately.worse_than(&before) >= enough)
+    }
+
+    pub(super) fn moved(&self) -> Option<Moved> {
+        self.is_moving().then(|| Moved {
+            from: (self.from.clone(), self.results.near.tally),
+            to: (self.to.clone(), self.results.far.tally),
+            share: self.share,
+        })
+    }
+}

@@ -1,0 +1,129 @@
+//! Single rules, with calls that end at once. The scenarios with queues and many callers are in `tests/calls/brownout`.
+
+use super::*;
+
+const GOOD: Outcome = Outcome::Answered(Some(0.02));
+const SLOW: Outcome = Outcome::Answered(Some(1.0));
+
+/// A caller with 40 calls a second, and three groups that have been well so far.
+struct Caller {
+    comparison: Comparison,
+    groups: Vec<Group>,
+    now: f64,
+}
+
+impl Caller {
+    fn new() -> Self {
+        let groups = vec![None, "second".parse().ok(), "third".parse().ok()];
+        let mut caller = Self { comparison: Comparison::default(), groups: groups.clone(), now: 0.0 };
+        caller.comparison.set_groups(groups, |_| true);
+        assert_eq!(caller.run(10, [GOOD; 3]), [100, 0, 0]);
+        assert!(!caller.comparison.has_news(caller.now));
+        caller
+    }
+
+    /// Returns each group's percentage of the calls.
+    fn run(&mut self, seconds: u32, outcomes: [Outcome; 3]) -> [u32; 3] {
+        let mut calls = [0; 3];
+        for _ in 0..40 * seconds {
+            self.now += 0.025;
+            let group = self.comparison.redirect(None, 0.5, self.now).flatten();
+            let index = self.groups.iter().position(|known| *known == group).expect("a group");
+            calls[index] += 1;
+            self.comparison.record(&group, Sample { kind: 0, began: self.now, outcome: outcomes[index] }, self.now);
+        }
+        calls.map(|calls| calls * 100 / (40 * seconds))
+    }
+}
+
+#[test]
+fn calls_pass_a_group_that_is_no_better() {
+    for second in [SLOW, Outcome::Failed, Outcome::Refused, Outcome::Closed, Outcome::Abandoned(3.0)] {
+        let mut caller = Caller::new();
+        caller.run(10, [SLOW, second, GOOD]);
+        assert!(caller.run(600, [SLOW, second, GOOD])[2] >= 97, "{second:?}");
+    }
+}
+
+#[test]
+fn calls_leave_a_group_that_fails_after_they_moved_there() {
+    let mut caller = Caller::new();
+    caller.run(60, [SLOW, GOOD, GOOD]);
+    caller.run(10, [SLOW, Outcome::Failed, GOOD]);
+    assert!(caller.run(60, [SLOW, Outcome::Failed, GOOD])[2] >= 95);
+}
+
+#[test]
+fn calls_return_gradually() {
+    let mut caller = Caller::new();
+    caller.run(10, [SLOW, GOOD, GOOD]);
+    let near: Vec<u32> = (0..40).map(|_| caller.run(1, [GOOD; 3])[0]).collect();
+    assert!(near[0] < 10 && near.windows(2).all(|pair| pair[1] <= pair[0] + 20) && near[39] == 100, "{near:?}");
+    assert!(!caller.comparison.has_news(caller.now));
+}
+
+#[test]
+fn calls_that_all_end_badly_at_one_moment_cause_no_trial() {
+    let mut caller = Caller::new();
+    let broken = Sample { kind: 0, began: caller.now - 0.1, outcome: Outcome::Failed };
+    (0..50).for_each(|_| caller.comparison.record(&None, broken, caller.now));
+    assert_eq!(caller.run(10, [GOOD; 3]), [100, 0, 0]);
+}
+
+#[test]
+fn results_of_others_move_no_caller_whose_own_calls_are_good() {
+    let mut caller = Caller::new();
+    for _ in 0..10 {
+        caller.comparison.add_pooled(&[(None, Tally::of(Outcome::Failed, None).scaled(1_000.0))], caller.now);
+        assert_eq!(caller.run(1, [GOOD; 3]), [100, 0, 0]);
+    }
+}
+
+#[test]
+fn a_lasting_latency_becomes_the_usual_one() {
+    let mut caller = Caller::new();
+    caller.run(900, [SLOW; 3]);
+    assert_eq!(caller.run(120, [SLOW; 3]), [100, 0, 0]);
+}
+
+#[test]
+fn calls_do_not_stay_with_the_second_best_group() {
+    let mut caller = Caller::new();
+    caller.run(60, [Outcome::Failed, SLOW, GOOD]);
+    assert!(caller.run(60, [Outcome::Failed, SLOW, GOOD])[2] >= 95);
+}
+
+#[test]
+fn calls_leave_again_after_a_long_fault_and_a_lost_receiver() {
+    let mut caller = Caller::new();
+    caller.run(1_800, [SLOW, GOOD, GOOD]);
+    caller.comparison.set_groups(vec![None, caller.groups[2].clone()], |_| true);
+    assert!(caller.run(60, [SLOW, GOOD, GOOD])[2] >= 90);
+}
+
+#[test]
+fn a_cold_start_does_not_become_the_usual() {
+    let mut caller = Caller::new();
+    caller.comparison.usual = UsualLatency::default();
+    caller.run(2, [SLOW; 3]);
+    caller.run(10, [GOOD; 3]);
+    assert!(caller.run(30, [SLOW, GOOD, GOOD])[1] >= 90);
+}
+
+#[test]
+fn a_latency_that_rises_for_minutes_is_noticed() {
+    let mut caller = Caller::new();
+    caller.run(60, [GOOD; 3]);
+    let far: Vec<u32> =
+        (4..120).map(|step| caller.run(1, [Outcome::Answered(Some(0.005 * f64::from(step))), GOOD, GOOD])[1]).collect();
+    assert!(far[100] >= 90, "{far:?}");
+}
+
+#[test]
+fn a_pause_of_the_receiver_sends_no_calls_back() {
+    let mut caller = Caller::new();
+    caller.run(20, [SLOW, GOOD, Outcome::Failed]);
+    let delayed = Sample { kind: 0, began: caller.now - 0.4, outcome: Outcome::Answered(Some(0.4)) };
+    (0..8).for_each(|_| caller.comparison.record(&caller.groups[1], delayed, caller.now));
+    assert!(caller.run(10, [SLOW, GOOD, Outcome::Failed])[1] >= 95);
+}
