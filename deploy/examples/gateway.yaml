@@ -29,6 +29,8 @@ manifests: /etc/isthmus/manifests
 vip_range: 10.11.0.0/16
 # Ports whose bytes pass unread unless the Service declares a protocol (docs/reference/protocols.md). The example is the default.
 opaque_ports: [21, 22, 25, 110, 143, 587, 3128, 3306, 4222, 4444, 5432, 6379, 9300, 11211]
+# This cluster's calls leave a cluster that is slow or fails some calls (docs/explanation/brownouts.md). Default: true.
+brownout_failover: true
 # Pods of other clusters keep their real addresses (docs/how-to/databases.md#real-addresses). Default: false, unless the cluster joined
 # before version 0.3.0.
 # flat_network: true

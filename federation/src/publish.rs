@@ -28,6 +28,8 @@ pub struct Inputs {
     pub pod_networks: PodNetworks,
     /// Whether all instances of other clusters keep their real addresses.
     pub has_flat_network: bool,
+    /// Whether calls may leave a cluster that is alive and worse than another.
+    pub compares_clusters: bool,
     /// The callers whose statements about another client are believed.
     pub forwarders: Arc<TrustedForwarders>,
     /// The committed state.
@@ -60,6 +62,7 @@ impl Inputs {
             ingress: self.ingress.clone(),
             pod_networks: self.pod_networks.clone(),
             has_flat_network: self.has_flat_network,
+            compares_clusters: self.compares_clusters,
             forwarders: self.forwarders.clone(),
             agreement,
         }

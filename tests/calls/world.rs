@@ -293,6 +293,7 @@ impl World {
             ingress,
             pod_networks,
             has_flat_network,
+            compares_clusters: true,
             forwarders,
             registry,
             catalog,

@@ -242,6 +242,7 @@ impl Host {
                 ingress: None,
                 pod_networks: Default::default(),
                 has_flat_network: false,
+                compares_clusters: true,
                 forwarders: Arc::default(),
                 registry,
                 catalog,

@@ -115,6 +115,8 @@ pub struct GatewayConfig {
     /// version 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flat_network: Option<bool>,
+    /// Whether this cluster's calls leave a cluster that is alive and worse than another.
+    pub brownout_failover: bool,
     /// The way to istiod, if the cluster also runs Istio. The sidecars of new pods get it too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub istio: Option<IstioConfig>,

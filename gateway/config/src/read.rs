@@ -75,6 +75,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let egress_sources = clients(top, "egress_sources");
     let pod_networks = top.section("pod_networks", |section| section.entries(NODES_MAX, network, str::parse));
     let flat_network = top.scalar("flat_network", boolean).map(|flat| flat.value);
+    let brownout_failover = top.scalar("brownout_failover", boolean).is_none_or(|found| found.value);
     let istio = top.optional_section("istio", |section| istio::read(section, base));
     let dns = top.section("dns", |section| dns(section, listen.as_ref()));
     let providers = providers::read(top);
@@ -107,6 +108,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         egress_sources,
         pod_networks: pod_networks.into_iter().collect(),
         flat_network,
+        brownout_failover,
         istio,
         dns,
         providers,

@@ -139,6 +139,7 @@ pub(super) fn view_inputs(
         ingress: config.ingress.as_ref().map(|ingress| ingress.gateway.as_str().into()),
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
         has_flat_network: config.flat_network.unwrap_or(!member.data.is_new_installation()?),
+        compares_clusters: config.brownout_failover,
         forwarders: Arc::new(config.objects.forwarders()),
         registry: handle.registry(),
         catalog: catalog.clone(),

@@ -203,6 +203,7 @@ impl World {
             ingress: None,
             pod_networks: Arc::default(),
             has_flat_network: false,
+            compares_clusters: true,
             forwarders: Arc::default(),
             agreement: Agreement { leader: None, stale_since: None },
         };

@@ -121,6 +121,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
         ingress: None,
         pod_networks: Arc::default(),
         has_flat_network: false,
+        compares_clusters: true,
         forwarders: Arc::default(),
         agreement: Agreement::default(),
         targets: Default::default(),

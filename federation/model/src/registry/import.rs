@@ -97,7 +97,12 @@ impl Subject {
             Self::TrafficPolicy => a.is_node_local != b.is_node_local,
             Self::TrafficDistribution => a.traffic_distribution != b.traffic_distribution,
             Self::Labels => a.labels != b.labels,
-            Self::Annotations => a.annotations != b.annotations,
+            Self::Annotations => {
+                // One cluster sets this one for all.
+                let [a, b] = [a, b]
+                    .map(|one| one.annotations.iter().filter(|(name, _)| *name != ServiceSettings::BROWNOUT_FAILOVER));
+                a.ne(b)
+            }
         }
     }
 }

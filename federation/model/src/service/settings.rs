@@ -143,6 +143,16 @@ pub enum Transport {
 }
 
 impl ServiceSettings {
+    /// The annotation of a Service whose value `false` turns the comparison of its clusters off. It reaches other clusters
+    /// among the exported annotations, which every released registry stores.
+    pub const BROWNOUT_FAILOVER: &str = "isthmus.dev/brownout-failover";
+
+    /// Whether that annotation is set.
+    #[must_use]
+    pub fn forbids_comparison(&self) -> bool {
+        self.annotations.get(Self::BROWNOUT_FAILOVER).is_some_and(|value| value == "false")
+    }
+
     /// The approximate serialized size, in bytes.
     pub(super) fn size(&self) -> usize {
         let texts = self.labels.iter().chain(&self.annotations).map(|(key, value)| key.len() + value.len() + 6);

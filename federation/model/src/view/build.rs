@@ -52,6 +52,8 @@ pub struct Sources {
     pub pod_networks: PodNetworks,
     /// Whether all instances of other clusters keep their real addresses.
     pub has_flat_network: bool,
+    /// Whether calls may leave a cluster that is alive and worse than another.
+    pub compares_clusters: bool,
     /// The callers whose statements about another client are believed.
     pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
@@ -182,8 +184,11 @@ impl Sources {
             None => own_ports,
         };
         let fails_over = local.is_some_and(|local| local.fails_over);
+        let exported =
+            offers.into_iter().flat_map(Offers::iter).filter_map(|(_, offer)| offer.export.settings.as_ref());
         let service = Service {
             vip,
+            compares_clusters: self.compares_clusters && !exported.chain(settings).any(|one| one.forbids_comparison()),
             named_clusters,
             contested_ports: offers.map(|offers| contested_ports(offers, &ports)).unwrap_or_default(),
             steering: offers.and_then(|offers| self.steering(name, offers, fails_over)),

@@ -129,7 +129,12 @@ impl ServiceObjects<'_> {
     fn settings(&self, record: &ServiceRecord) -> Option<Arc<ServiceSettings>> {
         let mut settings = record.settings.clone();
         if let Some((_, export)) = self.export {
-            (settings.labels, settings.annotations) = (export.labels.clone(), export.annotations.clone());
+            settings.labels = export.labels.clone();
+            settings.annotations.extend(export.annotations.clone());
+            if settings.check_limits().is_err() {
+                // The export's own fill the limit, and the registry would refuse it with the Service's.
+                settings.annotations = export.annotations.clone();
+            }
             (settings.claim, settings.has_cluster_name) = (export.claim, export.has_cluster_name);
         }
         (settings != ServiceSettings::default()).then(|| Arc::new(settings))

@@ -12,6 +12,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use isthmus_model::name::ServiceName;
+use isthmus_model::service::ServiceSettings;
 use serde::Deserialize;
 use serde_json::{Map, Value, json};
 
@@ -40,6 +41,9 @@ struct Brief {
     /// Whether the connections to an instance end when it leaves the service.
     #[serde(default)]
     close_connections: bool,
+    /// Whether calls leave a cluster that is alive and worse than another.
+    #[serde(default = "yes")]
+    brownout_failover: bool,
     share: Option<Value>,
     priority: Option<Value>,
     /// Whether the cluster's instances have a name of their own.
@@ -87,6 +91,9 @@ impl Brief {
         }
         if self.close_connections {
             service["metadata"]["annotations"][CLOSE_CONNECTIONS_ANNOTATION] = "true".into();
+        }
+        if !self.brownout_failover {
+            service["metadata"]["annotations"][ServiceSettings::BROWNOUT_FAILOVER] = "false".into();
         }
         let mut objects = vec![service];
         let mut annotations =

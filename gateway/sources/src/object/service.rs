@@ -106,6 +106,9 @@ pub(crate) fn convert(
     settings.other_ports.sort();
     let annotations = service.metadata.annotations.as_ref();
     let fails_over = fails_over(annotations, warnings);
+    if switch(annotations, ServiceSettings::BROWNOUT_FAILOVER, warnings) == Some(false) {
+        settings.annotations.insert(ServiceSettings::BROWNOUT_FAILOVER.to_owned(), false.to_string());
+    }
     let subset_labels = subset_labels(annotations, warnings);
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
     let health = health.map(|text| health::read(text, &ports)).transpose()?.map(Arc::new);
@@ -170,20 +173,20 @@ fn fails_over(annotations: Option<&BTreeMap<String, String>>, warnings: &mut Vec
     extent.is_some_and(|extent| extent == CLUSTERSET)
 }
 
+/// Reads an annotation that is `true` or `false`.
+fn switch(annotations: Option<&BTreeMap<String, String>>, name: &str, warnings: &mut Vec<FieldError>) -> Option<bool> {
+    let value = annotations?.get(name)?;
+    let reason = || format!("annotation {name}: {value:?} is not supported: use \"true\" or \"false\"");
+    value.parse().inspect_err(|_| warnings.push(FieldError::about(value, reason()))).ok()
+}
+
 fn tunnels(
     given: &[PortSpec],
     ports: &[ServicePort],
     annotations: Option<&BTreeMap<String, String>>,
     warnings: &mut Vec<FieldError>,
 ) -> Option<Arc<TunnelRules>> {
-    let mut is_on = |name: &str| {
-        let value = annotations.and_then(|annotations| annotations.get(name));
-        if let Some(other) = value.filter(|value| !["true", "false"].contains(&value.as_str())) {
-            warnings
-                .push(FieldError::about(other, format!("annotation {name}: {other:?} is not supported: use \"true\"")));
-        }
-        value.is_some_and(|value| value == "true")
-    };
+    let mut is_on = |name| switch(annotations, name, warnings) == Some(true);
     let (is_forward_proxy, closes_connections) = (is_on(FORWARD_PROXY_ANNOTATION), is_on(CLOSE_CONNECTIONS_ANNOTATION));
     let stated = given.iter().filter(|spec| spec.app_protocol.is_some() && is_tcp(spec.protocol.as_deref()));
     let is_stated = |port: &u16| stated.clone().any(|spec| spec.port == i32::from(*port));

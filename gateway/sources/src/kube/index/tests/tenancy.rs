@@ -40,6 +40,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
         has_flat_network: false,
+        compares_clusters: true,
         forwarders: Arc::default(),
         agreement: Default::default(),
         targets: Default::default(),
