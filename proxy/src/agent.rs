@@ -44,6 +44,7 @@ use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
 use views::{Questions, Views};
 
+use crate::comparisons::Comparisons;
 use crate::metrics::Metrics;
 use crate::rate_limit::federated::FederatedLimits;
 
@@ -164,6 +165,8 @@ pub struct AgentHandle {
     pub plaintext: PlaintextClients,
     /// The local counts for federation-wide limits, which the gateway divides.
     pub limits: FederatedLimits,
+    /// The comparisons of clusters, whose results the gateway pools.
+    pub comparisons: Arc<Comparisons>,
     /// The dry runs that the gateway requests.
     pub dry_runs: watch::Receiver<DryRunRequest>,
     /// Fetches the WebAssembly modules of plug-ins.
@@ -210,6 +213,7 @@ pub struct Agent {
     demand: mpsc::Receiver<LookupKey>,
     plaintext: mpsc::Receiver<IpAddr>,
     limits: FederatedLimits,
+    comparisons: Arc<Comparisons>,
     dry_runs: watch::Sender<DryRunRequest>,
     attachment: watch::Sender<Attachment>,
     metrics: Arc<Metrics>,
@@ -245,7 +249,7 @@ impl Agent {
         let (demand, questions) = mpsc::channel(DEMAND_LEN);
         let (plaintext, reports) = PlaintextClients::new();
         let (limits, (dry_runs, asked)) = (FederatedLimits::default(), watch::channel(None));
-        let (attachment, modules) = watch::channel(None);
+        let ((attachment, modules), comparisons) = (watch::channel(None), Arc::<Comparisons>::default());
         let (since, identity, changed) = (SystemTime::now(), LiveIdentity::new(), Arc::new(Notify::new()));
         identity_file::load(&config, &identity);
         let blank =
@@ -262,6 +266,7 @@ impl Agent {
             demand: questions,
             plaintext: reports,
             limits: limits.clone(),
+            comparisons: comparisons.clone(),
             dry_runs,
             attachment,
             metrics,
@@ -281,6 +286,7 @@ impl Agent {
         tokio::spawn(async move { shutdown.run_until_cancelled(agent.run()).await });
         AgentHandle {
             view,
+            comparisons,
             demand,
             identity,
             state: watched,

@@ -19,6 +19,7 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
 use crate::agent::{ANSWER_WITHIN, AgentHandle};
+use crate::comparisons::Comparisons;
 use crate::istiod::Istiod;
 use crate::metrics::Metrics;
 use crate::net::limits::ClientLimits;
@@ -166,7 +167,8 @@ impl DataPlane {
     ) -> Self {
         let Options { demand, agent, names, place, pod_cidrs, clients, istiod } = options;
         let sessions = session::Pool::new(view.clone(), identity.clone(), metrics.clone());
-        let balancer = Balancer::new(metrics.clone(), place);
+        let comparisons = agent.as_ref().map(|agent| agent.comparisons.clone()).unwrap_or_default();
+        let balancer = Balancer::new(metrics.clone(), place, comparisons);
         let applications = application::Pool::default();
         let observer = Observer::new(names, identity.clone(), metrics.pairs.clone(), metrics.telemetry.clone());
         let (calls, empty_services) = (AtomicU64::new(0), EmptyServices::default());
@@ -279,6 +281,12 @@ impl DataPlane {
 
     pub(crate) fn balancer(&self) -> &Balancer {
         &self.0.balancer
+    }
+
+    /// The comparisons of clusters that have news for the gateway.
+    #[must_use]
+    pub fn comparisons(&self) -> &Comparisons {
+        &self.0.balancer.comparisons
     }
 
     pub(crate) fn count_call(&self) {

@@ -13,6 +13,7 @@
 pub mod agent;
 pub mod app;
 pub mod app_health;
+pub mod comparisons;
 pub mod config;
 pub mod data_plane;
 pub mod fair_queue;

@@ -6,6 +6,7 @@
 //! [`error`] names the invalid field. [`workload`], [`grpc_health`], [`otlp`], [`ext_authz`], [`ext_proc`] and
 //! [`istio_ca`] are third-party protocols.
 
+pub mod comparison;
 pub mod error;
 mod field;
 pub mod health;

@@ -70,7 +70,7 @@ async fn serve_stream(
                 settings: is_new.then(|| encode_settings(&settings)),
                 report_interval: u64::try_from(next.as_millis()).unwrap_or_default(),
                 taps: has_other_taps.then(|| Taps { taps: ordered.taps.clone() }),
-                dry_run: None,
+                ..Instruction::default()
             };
             (interval, sent_settings, taps) = (next, Some(settings), Some(ordered.taps));
             outgoing.send(Ok(instruction)).await.map_err(gone)?;

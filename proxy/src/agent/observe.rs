@@ -1,11 +1,12 @@
 //! The `Observe` stream, which runs beside `Attach`: the sidecar reports its traffic, and receives log settings, taps
-//! and dry runs.
+//! and dry runs. While calls go badly, it also exchanges their results with other sidecars.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::NamespacedName;
 use isthmus_model::value::time::UnixMillis;
+use isthmus_wire::comparison::{decode_reports, encode_reports};
 use isthmus_wire::control::control_client::ControlClient;
 use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, PluginState as PluginMessage, Report, Taps};
 use isthmus_wire::telemetry::{decode_settings, encode_calls};
@@ -15,6 +16,7 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::Status;
 use tonic::transport::Channel;
 
+use crate::comparisons::Comparisons;
 use crate::metrics::Metrics;
 use crate::plugins::PluginState;
 
@@ -33,10 +35,11 @@ pub(super) async fn keep_stream_open(
     client: ControlClient<Channel>,
     ticket: Vec<u8>,
     metrics: Arc<Metrics>,
+    comparisons: Arc<Comparisons>,
     dry_runs: watch::Sender<DryRunRequest>,
 ) {
     loop {
-        if let Err(status) = send_reports(client.clone(), ticket.clone(), &metrics, &dry_runs).await {
+        if let Err(status) = send_reports(client.clone(), ticket.clone(), &metrics, &comparisons, &dry_runs).await {
             tracing::debug!(%status, "the gateway takes no reports at present");
         }
         // Stop the taps of the ended stream; the next stream brings its own.
@@ -63,6 +66,7 @@ async fn send_reports(
     mut client: ControlClient<Channel>,
     ticket: Vec<u8>,
     metrics: &Metrics,
+    comparisons: &Comparisons,
     dry_runs: &watch::Sender<DryRunRequest>,
 ) -> Result<(), Status> {
     let ((outbox, reports), (answers, mut answered)) = (mpsc::channel(1), mpsc::channel(1));
@@ -80,7 +84,8 @@ async fn send_reports(
         let pause = if taps.is_on() || has_news { REPORT_INTERVAL_MIN } else { interval };
         tokio::select! {
             instruction = instructions.message() => {
-                let Some(Instruction { settings, report_interval, dry_run, taps }) = instruction? else { return Ok(()) };
+                let Some(Instruction { settings, report_interval, dry_run, taps, pooled }) = instruction? else { return Ok(()) };
+                comparisons.add_pooled(&decode_reports(&pooled).map_err(|error| Status::invalid_argument(error.to_string()))?);
                 if let Some(settings) = settings {
                     match decode_settings(settings) {
                         Ok(settings) => metrics.telemetry.follow(Arc::new(settings)),
@@ -104,6 +109,7 @@ async fn send_reports(
             }
             // `changed` cannot fail, because `metrics` owns the sender.
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
+            () = comparisons.wait_for_news(), if !has_news => has_news = true,
             () = sleep_until(reported + pause) => {
                 has_news = false;
                 let (covers, calls) = metrics.pairs.take_calls();
@@ -111,7 +117,8 @@ async fn send_reports(
                 let calls = calls.iter().map(|(edge, tally)| encode_calls(edge, tally)).collect();
                 reported = Instant::now();
                 let plugins = plugins.borrow().clone().into_iter().map(|(name, state)| encode_plugin(name, state)).collect();
-                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, ..Report::default() };
+                let comparisons = encode_reports(&comparisons.take_reports());
+                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }

@@ -100,7 +100,13 @@ pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) 
     session.agent.attachment.send_replace(Some((client.clone(), welcome.observe_ticket.clone())));
     let _observing = (!welcome.observe_ticket.is_empty()).then(|| {
         let (metrics, dry_runs) = (session.agent.metrics.clone(), session.agent.dry_runs.clone());
-        let observing = observe::keep_stream_open(client, welcome.observe_ticket, metrics, dry_runs);
+        let observing = observe::keep_stream_open(
+            client,
+            welcome.observe_ticket,
+            metrics,
+            session.agent.comparisons.clone(),
+            dry_runs,
+        );
         AbortOnDropHandle::new(tokio::spawn(observing))
     });
     loop {

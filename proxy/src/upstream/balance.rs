@@ -2,7 +2,8 @@
 //!
 //! The model's plan says which localities share the traffic ([`locality`]). Within one, an upstream is chosen by the
 //! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail or hang are ejected for a while
-//! (`ending`, [`outliers`], `silence`). Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when and where
+//! (`ending`, [`outliers`], `silence`). Calls leave a cluster that does worse than another ([`crate::comparisons`]).
+//! Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when and where
 //! a failed request is retried.
 
 pub mod attempts;
@@ -33,6 +34,7 @@ pub(crate) use locality::REMOTE_SIDECARS_MAX;
 pub use locality::{Pick, PortBalancer};
 use tokio::time::Instant;
 
+use crate::comparisons::Comparisons;
 use crate::metrics::Metrics;
 use crate::net::tcp::simulated;
 
@@ -52,6 +54,7 @@ pub struct Balancer {
     /// The zone and node of the local clients.
     place: Place,
     metrics: Arc<Metrics>,
+    pub(crate) comparisons: Arc<Comparisons>,
 }
 
 /// A subset of a service, a port of it, or both.
@@ -60,10 +63,10 @@ type Part = (ServiceName, Option<Label>, Option<u16>);
 impl Balancer {
     /// Creates a balancer without any history.
     #[must_use]
-    pub fn new(metrics: Arc<Metrics>, place: Place) -> Self {
+    pub fn new(metrics: Arc<Metrics>, place: Place, comparisons: Arc<Comparisons>) -> Self {
         let chance = Rng::seeded();
         let (services, parts) = (RwLock::default(), RwLock::default());
-        Self { services, parts, own_client: chance.next(), chance, place, metrics }
+        Self { services, parts, own_client: chance.next(), chance, place, metrics, comparisons }
     }
 
     /// Returns the balancer of a service's port. Callers read the policy from the current `service`, so that a changed
@@ -92,12 +95,7 @@ impl Balancer {
         if all.len() >= SERVICES_MAX {
             all.retain(|_, traffic| Arc::strong_count(traffic) > 1 || traffic.permits().are_taken());
         }
-        let place = || (self.place.clone(), self.own_client);
-        let new = || {
-            let (place, seed) = place();
-            Arc::new(PortBalancer::new(service, port, place, seed, self.metrics.clone()))
-        };
-        all.entry(key.clone()).or_insert_with(new).clone()
+        all.entry(key.clone()).or_insert_with(|| Arc::new(PortBalancer::new(service, port, self))).clone()
     }
 
     /// Tells the balancers when their services changed between two views.

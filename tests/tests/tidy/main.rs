@@ -101,7 +101,7 @@ const FLOORS: [(&str, &[&str]); 6] = [
         "proxy/src",
         &[
             "fair_queue help log on_wake rate_limit",
-            "observe plugins",
+            "comparisons observe plugins",
             "metrics",
             "net",
             "agent http istiod",

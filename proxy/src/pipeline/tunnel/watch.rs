@@ -17,6 +17,8 @@ use crate::upstream::session::Pulse;
 
 /// A client that closes sooner has not waited for an answer: it checks the port, or only sends.
 const WAITED_MIN: Duration = Duration::from_millis(100);
+/// A server that closes sooner turns the client away, even one that has not spoken yet. Later, it ends an idle connection.
+const TURNED_AWAY_WITHIN: Duration = Duration::from_secs(1);
 
 /// The stream to a client.
 pub(super) struct WatchedClient<'a, S> {
@@ -27,6 +29,7 @@ pub(super) struct WatchedClient<'a, S> {
     session: Option<&'a Pulse>,
     kind: CallKind,
     has_sent: bool,
+    has_ended: bool,
     /// The time from which the client waits for an answer. `None` for an unused connection of a pool.
     waits_since: Option<Instant>,
 }
@@ -35,12 +38,13 @@ impl<'a, S> WatchedClient<'a, S> {
     pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a Pulse>, port: u16) -> Self {
         let kind = CallKind::of(port, None);
         let waits_since = pick.expects_greeting(kind).then(Instant::now);
-        Self { client, unanswered: Some(pick), session, kind, has_sent: false, waits_since }
+        Self { client, unanswered: Some(pick), session, kind, has_sent: false, has_ended: false, waits_since }
     }
 
     /// Records that the server's side has ended, if the client was still waiting for its first bytes.
-    pub(super) fn record_unanswered(&mut self, ending: Ending) {
-        if let Some(pick) = self.unanswered.take_if(|_| self.waits_since.is_some()) {
+    fn record_unanswered(&mut self, ending: Ending) {
+        let is_new = |pick: &Pick| !self.has_ended && pick.asked_at().elapsed() < TURNED_AWAY_WITHIN;
+        if let Some(pick) = self.unanswered.take_if(|pick| self.waits_since.is_some() || is_new(pick)) {
             pick.record_ending(ending, Instant::now());
         }
     }
@@ -50,7 +54,8 @@ impl<'a, S> WatchedClient<'a, S> {
         if !self.has_sent {
             pick.record_greeting(self.kind);
         }
-        pick.record_success(Instant::now());
+        let now = Instant::now();
+        pick.record_first_bytes(self.waits_since.unwrap_or(now), now);
     }
 }
 
@@ -60,7 +65,8 @@ impl<S: ByteStream> ByteStream for WatchedClient<'_, S> {
     }
 
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.client.poll_reset(cx).map(|()| self.waits_since = None)
+        self.record_unanswered(Ending::BrokeOff);
+        self.client.poll_reset(cx)
     }
 }
 
@@ -70,10 +76,11 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
         let read = ready!(Pin::new(&mut self.client).poll_read(cx, buf));
         let Some(pick) = self.unanswered else { return Poll::Ready(read) };
         let now = Instant::now();
-        if buf.filled().len() > before {
+        self.has_ended = buf.filled().len() == before;
+        if !self.has_ended {
             (self.has_sent, self.waits_since) = (true, Some(now));
         } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= WAITED_MIN) {
-            pick.record_ending(Ending::of_abandoned(self.kind, since, self.session), now);
+            pick.record_ending_since(since, Ending::of_abandoned(self.kind, since, self.session), now);
         }
         Poll::Ready(read)
     }

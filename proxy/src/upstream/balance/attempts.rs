@@ -15,6 +15,7 @@ pub use engine::ATTEMPTS_MAX;
 use engine::{Command, Cost, Engine, Event, Inputs, Payload};
 pub(crate) use engine::{Rules, Safety};
 pub(crate) use failure::{AttemptFailure, Delivery};
+use isthmus_model::decision::comparison::scope::standbys;
 use isthmus_model::decision::plan::UpstreamKey;
 use tokio::time::{Instant, sleep_until};
 
@@ -22,6 +23,7 @@ use crate::http::replay::Replay;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::circuit_breaker::{Kind, Permit};
 use crate::upstream::balance::ending::{Ending, Verdict};
+use crate::upstream::balance::silence::CallKind;
 use crate::upstream::suspicion::{Suspected, Suspicion, Watched};
 
 /// The time within which a failure counts as prompt, besides [`PROMPT_ROUND_TRIPS`]. Destinations that took longer to
@@ -89,7 +91,10 @@ impl<'a> Attempts<'a> {
             None => self.destinations.pick_first(&self.call, self.began),
             Some(command) => Box::pin(self.pick_further(command)).await,
         };
-        while let Some(pick) = next.take() {
+        while let Some(mut pick) = next.take() {
+            if !self.call.is_dry_run {
+                pick.compare_as(|| CallKind::of(self.destinations.port, self.call.request));
+            }
             let (to, suspicion) = (pick.key().clone(), &hedged.suspicions[usize::from(hedged.earlier.is_some())]);
             let (mut attempt, mut known) = (Box::pin(start(pick, suspicion)), None);
             while next.is_none() {
@@ -191,13 +196,22 @@ impl<'a> Attempts<'a> {
         let is_prompt = self.engine.rules.retry.is_some()
             || Instant::now() - self.began <= PROMPT + round_trip * PROMPT_ROUND_TRIPS;
         self.tried.record_failed(pick, is_prompt && delivery != Delivery::NoCapacity);
+        if is_prompt && (delivery == Delivery::Ended || (ending == Ending::TimedOut && !pick.may_hang())) {
+            self.avoid_standbys(pick);
+        }
         self.step(Event::Failed(Box::new(failure)));
     }
 
     /// Records a response that the route's `retry` lists. Returns whether another attempt may follow.
     pub(crate) fn record_rejection(&mut self, pick: &Pick) -> bool {
         self.tried.record_failed(pick, true);
+        self.avoid_standbys(pick);
         self.step(Event::Rejected) != Command::Fail
+    }
+
+    /// Keeps the next attempt from the standbys of a site that has failed this call, but is alive.
+    fn avoid_standbys(&mut self, alive: &Pick) {
+        self.tried.standbys = standbys(self.destinations.service, self.destinations.port, alive.key().cluster());
     }
 
     /// The failure for the client when no attempt is left. `None` if there was no destination.

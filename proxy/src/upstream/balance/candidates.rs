@@ -3,11 +3,13 @@
 use std::hash::Hash;
 use std::sync::Arc;
 
+use isthmus_model::decision::comparison::Group;
 use isthmus_model::decision::plan::Upstream;
 use isthmus_model::rules::traffic::Warmup;
 use tokio::time::Instant;
 
 use super::load::Target;
+use crate::comparisons::SharedComparison;
 
 /// The destinations of a level.
 #[derive(Debug)]
@@ -25,6 +27,24 @@ pub(super) struct Candidate {
     pub(super) target: Arc<Target>,
     /// The state of the destination's gateway, if that serves other destinations too.
     pub(super) gateway: Option<Arc<Target>>,
+    /// Its cluster, if that is compared with others.
+    pub(super) group: Option<Arc<ComparedGroup>>,
+}
+
+/// The destinations of one plan in one cluster that is compared with others.
+#[derive(Debug)]
+pub(super) struct ComparedGroup {
+    pub(super) comparison: Arc<SharedComparison>,
+    pub(super) name: Group,
+    pub(super) targets: Vec<Arc<Target>>,
+}
+
+impl ComparedGroup {
+    /// Whether errors may eject one more destination: up to half of them, rounded up, and never the last.
+    pub(super) fn has_room_for_ejection(&self) -> bool {
+        let out = self.targets.iter().filter(|target| target.ejected_until().is_some() || target.is_on_trial()).count();
+        2 * out < self.targets.len() && out + 1 < self.targets.len()
+    }
 }
 
 impl Candidate {

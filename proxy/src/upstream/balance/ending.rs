@@ -1,6 +1,7 @@
 //! The ways in which a call can end, and the meaning of each for the health of its destination.
 
 use http::{Response, StatusCode};
+use isthmus_model::decision::comparison::Outcome;
 use tokio::time::Instant;
 
 use super::outliers::Failure;
@@ -63,6 +64,18 @@ impl Ending {
             Self::Abandoned(kind)
         } else {
             Self::Unconfirmed
+        }
+    }
+
+    /// Returns the meaning for the comparison of clusters, of a call that `took` so many seconds to its answer, or `waited` in
+    /// vain. An unreachable destination is ejected, and its calls are retried, so it does not count.
+    pub(super) fn outcome(self, took: Option<f64>, waited: f64) -> Option<Outcome> {
+        match self.verdict() {
+            Verdict::Healthy => Some(Outcome::Answered(took)),
+            Verdict::Declined => Some(if self == Self::Closed { Outcome::Closed } else { Outcome::Refused }),
+            Verdict::Failed(failure) => (!failure.is_certain()).then_some(Outcome::Failed),
+            Verdict::Unanswered(_) => Some(Outcome::Abandoned(waited)),
+            Verdict::Unknown => None,
         }
     }
 

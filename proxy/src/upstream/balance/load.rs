@@ -97,6 +97,8 @@ const FIRST_SHARE: u64 = 100;
 const UNSERVED_OF: u64 = 8;
 /// The time after the last such call at which that share is forgotten. Some protocols never show a success.
 const UNSERVED_MEMORY: Duration = Duration::from_secs(60);
+/// The time without a served call after which an upstream may be dead.
+const DEAD_AFTER: Duration = Duration::from_secs(2);
 
 /// One upstream of one service, shared by all requests to it.
 #[derive(Debug)]
@@ -107,6 +109,9 @@ pub(super) struct Target {
     /// The share of recent calls that it has failed or declined, in per mille, and the time of the last one.
     unserved: AtomicU64,
     unserved_at_micros: AtomicU64,
+    /// The time of the last call that it has served, and the number of calls since.
+    served_at_micros: AtomicU64,
+    unserved_in_row: AtomicU64,
     /// Whether `record` has failures. If not, its lock is not taken.
     marked: AtomicBool,
     record: Mutex<Record>,
@@ -126,6 +131,8 @@ impl Target {
             latency: Latency::unknown(now),
             unserved: AtomicU64::new(0),
             unserved_at_micros: AtomicU64::new(0),
+            served_at_micros: AtomicU64::new(0),
+            unserved_in_row: AtomicU64::new(0),
             marked: AtomicBool::new(false),
             record: Mutex::default(),
             is_new: AtomicBool::new(false),
@@ -155,7 +162,8 @@ impl Target {
         self.slow_start_share(warmup, now).min(1_000 - self.unserved(now)).max(FIRST_SHARE)
     }
 
-    fn unserved(&self, now: Instant) -> u64 {
+    /// The share of recent calls that it has failed or declined, in per mille.
+    pub(super) fn unserved(&self, now: Instant) -> u64 {
         let unserved = self.unserved.load(Ordering::Relaxed);
         let at = || self.latency.since + Duration::from_micros(self.unserved_at_micros.load(Ordering::Relaxed));
         if unserved > 0 && now < at() + UNSERVED_MEMORY { unserved } else { 0 }
@@ -165,9 +173,16 @@ impl Target {
     pub(super) fn record_served(&self, is_served: bool, now: Instant) {
         let unserved = (self.unserved(now) * (UNSERVED_OF - 1) + if is_served { 0 } else { 1_000 }) / UNSERVED_OF;
         self.unserved.store(unserved, Ordering::Relaxed);
-        if !is_served {
-            self.unserved_at_micros.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
-        }
+        let in_row = if is_served { 0 } else { self.unserved_in_row.load(Ordering::Relaxed) + 1 };
+        self.unserved_in_row.store(in_row, Ordering::Relaxed);
+        let at = if is_served { &self.served_at_micros } else { &self.unserved_at_micros };
+        at.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
+    }
+
+    /// Whether it has served none of its last `calls`, and none for [`DEAD_AFTER`].
+    pub(super) fn has_served_none(&self, calls: u64, now: Instant) -> bool {
+        let served_at = self.latency.since + Duration::from_micros(self.served_at_micros.load(Ordering::Relaxed));
+        self.unserved_in_row.load(Ordering::Relaxed) >= calls && now >= served_at + DEAD_AFTER
     }
 
     /// Returns the share of its normal traffic that the upstream gets during slow start, in per mille; 1,000
@@ -234,6 +249,10 @@ impl Target {
 
     pub(super) fn ejected_until(&self) -> Option<Instant> {
         if self.is_marked() { self.lock().ejected_until() } else { None }
+    }
+
+    pub(super) fn is_ejected_for_errors(&self, now: Instant) -> bool {
+        !self.is_usable(now) && self.lock().is_for_errors()
     }
 
     pub(super) fn is_on_trial(&self) -> bool {

@@ -1,33 +1,35 @@
 //! The balancer of one service: its cached locality plans, and the choice of a destination within them.
 
+mod ejection;
 mod pick;
+mod planned;
 
-use std::cell::Cell;
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
-use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
 
+use ejection::ErrorLimit;
 use http::uri::Authority;
 use http::{Method, Uri};
 use isthmus_model::decision::affinity::score;
-use isthmus_model::decision::failback::{Shares, hold_back};
-use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan};
+use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
-use isthmus_model::rules::traffic::OutlierDetection;
 use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Place};
-use isthmus_model::view::{Extent, Service};
+use isthmus_model::view::Service;
 pub use pick::Pick;
+use planned::{PlanKey, Planned};
 use tokio::time::Instant;
 
+use super::Balancer;
 use super::attempts::Tried;
 use super::candidates::{Candidate, Candidates};
 use super::circuit_breaker::{Permits, RetryTokens};
 use super::load::Target;
 use super::silence::{CallKind, Silence};
+use crate::comparisons::{Comparisons, SharedComparison};
 use crate::metrics::Metrics;
 
 /// The maximum number of remote sidecars per level that one data plane calls, each over its own session. If there are
@@ -35,9 +37,6 @@ use crate::metrics::Metrics;
 pub(crate) const REMOTE_SIDECARS_MAX: usize = 16;
 /// The number of destinations tracked per service at which those that are in no plan are dropped.
 const TARGETS_MAX: usize = 2 * ENDPOINTS_PER_SERVICE_MAX;
-
-/// The lifetime of a plan while traffic shifts back to a nearer level.
-const MOVING_FOR: Duration = Duration::from_millis(250);
 
 /// The balancing state of one service, or of a subset or port that is balanced separately.
 #[derive(Debug)]
@@ -51,6 +50,9 @@ pub struct PortBalancer {
     metrics: Arc<Metrics>,
     targets: Mutex<HashMap<UpstreamKey, Arc<Target>>>,
     plans: Mutex<BTreeMap<PlanKey, Arc<Planned>>>,
+    /// The comparison of each port, for as long as a plan uses it.
+    comparisons: Mutex<BTreeMap<u16, Weak<SharedComparison>>>,
+    reported: Arc<Comparisons>,
     /// The latest version of the service, and the time at which it came.
     latest: Mutex<Option<(Weak<Service>, Instant)>>,
     /// Counts ejections and readmissions. A plan made at an older count is stale.
@@ -62,39 +64,16 @@ pub struct PortBalancer {
     authorities: Mutex<BTreeMap<u16, Authority>>,
 }
 
-/// The port of a cached plan, whether its calls may leave the cluster, and their alias.
-type PlanKey = (u16, bool, Option<Extent>);
-
-/// A plan with the shared state of its destinations, level by level.
-#[derive(Debug)]
-struct Planned {
-    /// The service that the plan was made from. Compared by address, which stays unique while it is held.
-    service: Arc<Service>,
-    turn: u64,
-    at: Instant,
-    /// When the plan goes stale: the first ejection ends, or failback takes its next step.
-    expires: Option<Instant>,
-    shares: Shares,
-    plan: LocalityPlan,
-    levels: Vec<Candidates>,
-}
-
-impl Planned {
-    fn candidates(&self, level: &Priority) -> Option<&Candidates> {
-        // Compare by address: with locality weights, several levels may have the same proximity.
-        let index = self.plan.levels.iter().position(|other| std::ptr::eq(other, level))?;
-        self.levels.get(index)
-    }
-}
-
 impl PortBalancer {
-    pub(super) fn new(service: &Service, port: u16, place: Place, seed: u64, metrics: Arc<Metrics>) -> Self {
-        metrics.begin_service(service.name.to_string());
+    pub(super) fn new(service: &Service, port: u16, balancer: &Balancer) -> Self {
+        balancer.metrics.begin_service(service.name.to_string());
         Self {
             service: service.name.clone(),
-            place,
-            seed,
-            metrics,
+            place: balancer.place.clone(),
+            seed: balancer.own_client,
+            metrics: balancer.metrics.clone(),
+            reported: balancer.comparisons.clone(),
+            comparisons: Mutex::default(),
             permits: Permits::default(),
             targets: Mutex::default(),
             plans: Mutex::default(),
@@ -123,16 +102,6 @@ impl PortBalancer {
         &self.permits
     }
 
-    /// Whether the limit on ejections for error responses is reached.
-    fn is_ejected_enough(&self, policy: &OutlierDetection, now: Instant) -> bool {
-        let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
-        let all = || targets.values().filter(|target| !target.leads_to_others());
-        let ejected = all().filter(|target| !target.is_usable(now)).count() as u64;
-        // A usable target counts only if a plan still refers to it. Ejected ones are in no plan, and count anyway.
-        let planned = all().filter(|target| target.is_usable(now) && Arc::strong_count(target) > 1).count() as u64;
-        (ejected + 1) * 1_000 > u64::from(policy.share_max_permille) * (ejected + planned)
-    }
-
     /// Lists the ejected destinations, each with its remaining ejection time.
     pub(super) fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
         let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
@@ -159,14 +128,20 @@ impl PortBalancer {
         let planned = self.current_plan(service, port, now);
         let low = u32::try_from(random & 0xFFFF_FFFF).unwrap_or(0);
         let fits = |c: &Candidate| !tried.contains(&c.target.key) && c.admits(now);
-        let from = |level: &Priority| {
-            let candidates = planned.candidates(level)?;
+        let from = |proximity: Proximity, candidates: &Candidates| {
             let chosen = candidates.pick_of_two(random >> 32, &service.traffic_policy(port).warmup, now, fits)?;
-            Some(self.to_pick(service, port, level.proximity, &candidates.members[chosen], now))
+            Some(self.to_pick(service, port, proximity, &candidates.members[chosen], now))
         };
         let fresh = planned.plan.failover_order(low).filter(|level| !tried.has_enough_of(level.proximity));
         let rest = planned.plan.failover_order(low).filter(|level| tried.has_enough_of(level.proximity));
-        fresh.chain(rest).find_map(from).or_else(|| self.last_resort(service, port, tried, now))
+        let Some(pick) = fresh.chain(rest).find_map(|level| from(level.proximity, planned.candidates(level)?)) else {
+            return self.last_resort(service, port, tried, now);
+        };
+        let receiver = planned
+            .redirect(pick.key().cluster(), random >> 16, now)
+            .filter(|(proximity, _)| !tried.has_enough_of(*proximity));
+        let moved = receiver.and_then(|(proximity, candidates)| from(*proximity, candidates));
+        Some(moved.inspect(|_| pick.pass_trial_on(now)).unwrap_or(pick))
     }
 
     /// Chooses the destination that `client` has affinity to, unless outlier detection does not admit it. Requests to
@@ -214,7 +189,7 @@ impl PortBalancer {
         Some(probe)
     }
 
-    /// Chooses a destination from `open` that is on the same level as `pick`.
+    /// Chooses a destination from `open` that is on the same level as `pick`, and in its cluster if clusters are compared.
     #[must_use]
     pub(super) fn pick_open(
         self: &Arc<Self>,
@@ -227,7 +202,7 @@ impl PortBalancer {
     ) -> Option<Pick> {
         let planned = self.current_plan(service, port, now);
         let has_pick = |level: &&Candidates| level.members.iter().any(|m| Arc::ptr_eq(&m.target, pick.target()));
-        let level = planned.levels.iter().find(has_pick)?;
+        let level = planned.receivers.values().map(|(_, group)| group).chain(&planned.levels).find(has_pick)?;
         let is_open = |member: &&Candidate| open.contains(&member.target.key) && member.target.is_usable(now);
         let members: Vec<&Candidate> = level.members.iter().filter(is_open).collect();
         let at = |random: u64| members.get(usize::try_from(random % members.len().max(1) as u64).unwrap_or(0)).copied();
@@ -242,7 +217,7 @@ impl PortBalancer {
     pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {
         // A plan leads to a remote sidecar through one gateway, which has to be that of `key`.
         let gateway = key.gateway_key();
-        self.pick_any(service, port, now, |other| other == key || Some(other) == gateway.as_ref())
+        self.pick_any(service.with_alternatives(), port, now, |other| other == key || Some(other) == gateway.as_ref())
             .filter(|pick| pick.key() == key)
     }
 
@@ -276,7 +251,7 @@ impl PortBalancer {
         candidate: &Candidate,
         now: Instant,
     ) -> Pick {
-        Pick::new(self, service.traffic_policy(port), proximity, candidate, now)
+        Pick::new(self, service.traffic_policy(port), ErrorLimit::of(service, port), proximity, candidate, now)
     }
 
     fn new_candidate(&self, upstream: &Upstream, port: u16, now: Instant) -> Candidate {
@@ -284,104 +259,7 @@ impl PortBalancer {
         let gateway = key.gateway_key().map(|gateway| self.target_state(gateway, now, false));
         gateway.iter().for_each(|gateway| gateway.lead_to_others());
         let (weight, target) = (upstream.weight(), self.target_state(key, now, false));
-        Candidate { upstream: Arc::new(upstream.clone()), weight, target, gateway }
-    }
-
-    /// The destinations of a level that this data plane uses.
-    fn level_members(&self, level: &Priority, port: u16, now: Instant) -> Vec<Candidate> {
-        let all = level.destinations.iter().map(|destination| self.new_candidate(destination, port, now));
-        let (mut sidecars, mut members): (Vec<_>, Vec<_>) =
-            all.partition(|member| member.target.key.is_remote_sidecar());
-        if sidecars.len() > REMOTE_SIDECARS_MAX {
-            // Scale the weights so that the subset gets the share of all the sidecars.
-            let part = |of: usize| u32::try_from(of).unwrap_or(u32::MAX);
-            let count = part(sidecars.len());
-            sidecars.sort_by_cached_key(|sidecar| Reverse(sidecar.target.key.affinity_score(self.seed)));
-            sidecars.truncate(REMOTE_SIDECARS_MAX);
-            sidecars.iter_mut().for_each(|sidecar| sidecar.weight = count);
-            members.iter_mut().for_each(|other| other.weight = other.weight.saturating_mul(part(REMOTE_SIDECARS_MAX)));
-        }
-        members.append(&mut sidecars);
-        members
-    }
-
-    fn current_plan(&self, service: &Arc<Service>, port: u16, now: Instant) -> Arc<Planned> {
-        let turn = self.turn.load(Ordering::Acquire);
-        if service.instance.is_some() {
-            // A call to one instance has one destination, so its plan is cheap and not cached.
-            return Arc::new(self.build_plan(service, port, turn, None, now));
-        }
-        let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
-        let key = (port, service.spans_clusters(), service.alias);
-        if let Some(known) = plans.get(&key) {
-            let fresh = Arc::ptr_eq(&known.service, service)
-                && known.turn == turn
-                && known.expires.is_none_or(|expires| now < expires);
-            if fresh {
-                return known.clone();
-            }
-        }
-        // Ports and aliases that the service has lost would otherwise stay for ever.
-        plans.retain(|(port, _, alias), known| {
-            service.port(*port).is_some() && (alias.is_none() || Arc::strong_count(&known.service) > 1)
-        });
-        let before = plans.get(&key).cloned();
-        let planned = Arc::new(self.build_plan(service, port, turn, before.as_deref(), now));
-        plans.insert(key, planned.clone());
-        planned
-    }
-
-    fn build_plan(
-        &self,
-        service: &Arc<Service>,
-        port: u16,
-        turn: u64,
-        before: Option<&Planned>,
-        now: Instant,
-    ) -> Planned {
-        let expires: Cell<Option<Instant>> = Cell::new(None);
-        // Destinations present at the first request get no slow start.
-        let is_first = before.is_none();
-        let is_usable = |key: UpstreamKey| {
-            let target = self.target_state(key, now, !is_first);
-            let usable = target.is_usable(now);
-            if !usable && let Some(until) = target.ejected_until() {
-                expires.set(Some(expires.get().map_or(until, |earliest| earliest.min(until))));
-            }
-            usable
-        };
-        let mut plan = plan(service, port, self.place.by(service.preference), |key| {
-            is_usable(key.clone()) && key.gateway_key().is_none_or(is_usable)
-        });
-        let shares = if has_fixed_shares(service, port) {
-            Shares::default()
-        } else {
-            let known = before.map(|before| before.shares.clone()).unwrap_or_default();
-            let since = before.map_or(now, |before| self.failback_since(before, service, now));
-            hold_back(&mut plan, &known, now.saturating_duration_since(since), &service.traffic_policy(port).warmup)
-        };
-        let moves = shares.are_moving().then(|| now + MOVING_FOR);
-        let expires = expires.get().into_iter().chain(moves).min();
-        let levels = plan.levels.iter().map(|level| Candidates::new(self.level_members(level, port, now))).collect();
-        Planned { service: service.clone(), turn, at: now, expires, shares, plan, levels }
-    }
-
-    /// Notes that `service` has arrived in a new view.
-    pub(super) fn note_version(&self, service: &Arc<Service>, now: Instant) {
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some((Arc::downgrade(service), now));
-    }
-
-    /// The time from which a failback advances. Plans are made only for requests, so a level may have recovered long
-    /// before this one: when its ejection ended, or when the view changed.
-    fn failback_since(&self, before: &Planned, service: &Arc<Service>, now: Instant) -> Instant {
-        if before.shares.are_moving() {
-            return before.at;
-        }
-        let changed = (!Arc::ptr_eq(&before.service, service)).then(|| {
-            let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
-            latest.as_ref().filter(|(known, _)| known.as_ptr() == Arc::as_ptr(service)).map_or(now, |(_, at)| *at)
-        });
-        before.expires.filter(|expires| *expires <= now).max(changed).unwrap_or(now)
+        Candidate { upstream: Arc::new(upstream.clone()), weight, target, gateway, group: None }
     }
 
     /// Returns the state of a destination. One that is created here begins a slow start if `arrives`.

@@ -82,7 +82,7 @@ pub struct Record {
     failures: u32,
     /// The number of the latest failures that are no [`Failure::ServerError`].
     gateway_errors: u32,
-    /// Whether the last failure was an error or a reset, from a destination that can be reached.
+    /// Whether the last failure that ejected it was an error or a reset, from a destination that can be reached.
     is_for_errors: bool,
     ejections: u32,
     silence: Option<Silence>,
@@ -95,6 +95,11 @@ impl Record {
     #[must_use]
     pub fn is_usable(&self, now: Instant) -> bool {
         !matches!(self.state, State::Ejected { until } if now < until)
+    }
+
+    /// Whether an ejection is for errors, and not because the destination hangs or cannot be reached.
+    pub(super) fn is_for_errors(&self) -> bool {
+        self.is_for_errors && self.answered_elsewhere.is_none()
     }
 
     /// When the ejection ends.
@@ -153,16 +158,20 @@ impl Record {
         is_back
     }
 
-    /// Records that a TCP connection has opened: a success, except that an application's kernel also opens those that it
-    /// leaves hanging or resets.
+    /// Records that a TCP connection has opened: a success, except that a hanging application's kernel opens it too.
     pub fn record_opened(&mut self) -> bool {
-        if self.answered_elsewhere.is_some() || (self.state == State::Healthy && self.is_for_errors) {
+        if self.answered_elsewhere.is_some() {
             return false;
         }
         let silence = self.silence.take();
         let is_back = self.record_success();
         self.silence = silence;
         is_back
+    }
+
+    /// The same after a recent failure, which stays on record: the application may reset each connection that it accepts.
+    pub(super) fn record_opened_after_failure(&mut self) -> bool {
+        self.is_on_trial() && self.answered_elsewhere.is_none() && self.record_answer()
     }
 
     /// Records a call that its client abandoned after `waited`. The destination has answered nothing `since`. Returns the
@@ -218,7 +227,7 @@ impl Record {
         match self.state {
             State::Ejected { .. } => return None,
             State::Healthy => {
-                (self.failures, self.is_for_errors) = (self.failures + 1, !failure.is_certain());
+                self.failures += 1;
                 self.gateway_errors = if failure == Failure::ServerError { 0 } else { self.gateway_errors + 1 };
                 let are_too_many = (1..=self.gateway_errors).contains(&policy.gateway_errors);
                 if self.failures < failure.failure_threshold(policy) && !are_too_many {
@@ -229,9 +238,9 @@ impl Record {
                     return None;
                 }
             }
-            State::Trial { .. } | State::Probation => self.is_for_errors = !failure.is_certain(),
+            State::Trial { .. } | State::Probation => {}
         }
-        self.answered_elsewhere = None;
+        (self.answered_elsewhere, self.is_for_errors) = (None, !failure.is_certain());
         Some(self.eject(policy, now))
     }
 

@@ -40,6 +40,10 @@ impl CallKind {
         Self(hasher.finish().to_le_bytes()[0] % 64)
     }
 
+    pub(super) fn number(self) -> u8 {
+        self.0
+    }
+
     pub(super) fn bit(self) -> u64 {
         1 << self.0
     }

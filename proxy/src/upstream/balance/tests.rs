@@ -68,7 +68,7 @@ fn remote(number: u8, instances: u32) -> RemoteBackend {
 }
 
 pub(crate) fn balancer() -> Balancer {
-    Balancer::new(Arc::new(Metrics::register(&mut Registry::default())), Place::default())
+    Balancer::new(Arc::new(Metrics::register(&mut Registry::default())), Place::default(), Arc::default())
 }
 
 struct Fixture {

@@ -36,9 +36,9 @@ pub enum Outcome {
 pub struct Tally {
     /// The calls that have a cost.
     pub calls: f64,
-    /// Those that failed.
+    /// The calls that failed.
     pub failed: f64,
-    /// Those that were late.
+    /// The calls that were late.
     pub late: f64,
     /// The sum of their costs.
     pub cost: f64,
@@ -58,15 +58,11 @@ impl AddAssign<&Self> for Tally {
 }
 
 impl Tally {
-    /// The sums, in the order of the fields.
-    #[must_use]
-    pub fn to_array(self) -> [f64; 7] {
+    fn to_array(self) -> [f64; 7] {
         [self.calls, self.failed, self.late, self.cost, self.squares, self.seconds, self.refused]
     }
 
-    /// The inverse of [`to_array`](Self::to_array).
-    #[must_use]
-    pub fn from_array([calls, failed, late, cost, squares, seconds, refused]: [f64; 7]) -> Self {
+    fn from_array([calls, failed, late, cost, squares, seconds, refused]: [f64; 7]) -> Self {
         Self { calls, failed, late, cost, squares, seconds, refused }
     }
 
@@ -75,7 +71,9 @@ impl Tally {
         let one = Self { calls: 1.0, ..Self::default() };
         match (outcome, limit) {
             (Outcome::Answered(Some(seconds)) | Outcome::Abandoned(seconds), Some(limit)) if seconds > limit => {
-                let cost = (1.0 - limit / seconds).powi(2);
+                // The answer that a client did not wait for would have come later still.
+                let took = if outcome == Outcome::Abandoned(seconds) { 2.0 * seconds } else { seconds };
+                let cost = (1.0 - limit / took).powi(2);
                 Self { late: 1.0, cost, squares: cost * cost, seconds, ..one }
             }
             (Outcome::Answered(seconds), _) => Self { seconds: seconds.unwrap_or_default(), ..one },
@@ -124,6 +122,11 @@ impl Tally {
         self.per_call(self.cost - self.failed).max(0.0)
     }
 
+    /// The same calls, if late answers cost nothing.
+    pub(super) fn only_failures(&self) -> Self {
+        Self { late: 0.0, cost: self.failed, squares: self.failed, ..*self }
+    }
+
     /// Whether the mean cost is three standard errors above `mean`, and rests on several bad calls.
     pub(super) fn exceeds(&self, mean: f64) -> bool {
         let expected = mean * self.calls;
@@ -143,9 +146,9 @@ impl Tally {
     }
 
     /// Counts refusals as failures as far as they are more frequent than at `other`. A cluster that denies this caller,
-    /// or sheds load with 429, is quick and no better.
+    /// or sheds load with 429, is quick and no better. The fewer answers `other` has given, the more refusals may be usual.
     pub(super) fn with_refusals_beyond(&self, other: &Self) -> Self {
-        let expected = self.total() * other.refused / (other.total() - other.failed).max(1.0);
+        let expected = self.total() * (other.refused + 1.0) / (other.total() - other.failed + 1.0);
         let mut all =
             Self::of(Outcome::Failed, None).scaled((self.refused - expected - 2.0 * expected.sqrt()).max(0.0));
         all += self;
@@ -157,7 +160,8 @@ impl Tally {
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Window<const CALLS: u32, const MILLIS: u32> {
     pub(super) tally: Tally,
-    at: f64,
+    /// The time of the last results.
+    pub(super) at: f64,
 }
 
 impl<const CALLS: u32, const MILLIS: u32> Window<CALLS, MILLIS> {
@@ -184,6 +188,7 @@ struct Usual {
     answers: u8,
     /// A geometric mean, which few slow answers hardly move.
     seconds: f64,
+    first_at: f64,
     at: f64,
 }
 
@@ -196,16 +201,17 @@ impl UsualLatency {
 
     /// Learns from an answer. Unless all `is_calm`, a fault must not become the usual.
     pub(super) fn learn(&mut self, kind: u8, seconds: f64, is_calm: bool, now: f64) {
-        let seconds = seconds.max(0.001);
+        let (seconds, is_late) = (seconds.max(0.001), self.limit(kind).is_some_and(|limit| seconds > limit));
         let Some(usual) = self.0.iter_mut().find(|usual| usual.kind == kind) else {
-            return self.0.push(Usual { kind, answers: 1, seconds, at: now });
+            return self.0.push(Usual { kind, answers: 1, seconds, first_at: now, at: now });
         };
         let elapsed = (now - std::mem::replace(&mut usual.at, now)).max(0.0);
         if is_calm || usual.answers < JUDGED_AFTER {
             usual.answers = (usual.answers + 1).min(LEARNED_AFTER);
+            // Timely answers soon outweigh the first ones, which a cold start may have delayed.
+            let memory = if is_late { USUAL_AFTER_SECS } else { (now - usual.first_at).clamp(1.0, USUAL_AFTER_SECS) };
             let by_count = f64::from(usual.answers).recip();
-            let weight =
-                if usual.answers < LEARNED_AFTER { by_count } else { by_count.min(elapsed / USUAL_AFTER_SECS) };
+            let weight = if usual.answers < LEARNED_AFTER { by_count } else { by_count.min(elapsed / memory) };
             usual.seconds *= (seconds / usual.seconds).powf(weight);
         }
     }

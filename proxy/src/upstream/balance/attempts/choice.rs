@@ -11,6 +11,7 @@ use std::sync::Arc;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http::{Method, Uri};
+use isthmus_model::decision::comparison::Group;
 use isthmus_model::decision::plan::{PathKey, Upstream, UpstreamKey};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::view::{Service, Site};
@@ -36,6 +37,8 @@ pub struct Tried {
     destinations: Vec<Destination>,
     /// The addresses that did not respond, with one entry per failed attempt.
     pub(super) silent: Vec<PathKey>,
+    /// The clusters that the next attempt leaves out.
+    pub(super) standbys: Vec<Group>,
     /// Destinations that have not failed, but are being tried already.
     racing: Vec<(UpstreamKey, Proximity)>,
 }
@@ -51,6 +54,7 @@ struct Destination {
 impl Tried {
     /// Records a failed destination. One that failed `promptly` may be retried.
     pub fn record_failed(&mut self, pick: &Pick, promptly: bool) {
+        self.standbys.clear();
         self.destinations.push(Destination { key: pick.key().clone(), proximity: pick.proximity, promptly });
     }
 
@@ -63,7 +67,7 @@ impl Tried {
         };
         let fewest: usize = self.destinations.iter().filter_map(prompt_failures).min()?;
         let others = self.destinations.iter().filter(|tried| prompt_failures(tried) != Some(fewest));
-        Some(Self { destinations: others.cloned().collect(), ..Self::default() })
+        Some(Self { destinations: others.cloned().collect(), standbys: self.standbys.clone(), ..Self::default() })
     }
 
     /// Whether a destination has failed this request. After [`TRIES_PER_GATEWAY`] attempts at an unresponsive gateway,
@@ -71,6 +75,7 @@ impl Tried {
     #[must_use]
     pub fn contains(&self, key: &UpstreamKey) -> bool {
         self.destinations.iter().any(|tried| tried.key == *key)
+            || self.is_standby(key)
             || self.racing.iter().any(|(racing, _)| racing == key)
             || self.silent.iter().filter(|path| **path == key.path()).count() >= TRIES_PER_GATEWAY
     }
@@ -78,7 +83,14 @@ impl Tried {
     /// Whether `key` may be tried again because it is a remote gateway that could choose another instance.
     pub(crate) fn may_repeat(&self, key: &UpstreamKey) -> bool {
         let tries = self.destinations.iter().filter(|tried| tried.key == *key).count();
-        matches!(key, UpstreamKey::Remote(..)) && !key.is_remote_sidecar() && tries < TRIES_PER_GATEWAY
+        matches!(key, UpstreamKey::Remote(..))
+            && !key.is_remote_sidecar()
+            && tries < TRIES_PER_GATEWAY
+            && !self.is_standby(key)
+    }
+
+    fn is_standby(&self, key: &UpstreamKey) -> bool {
+        self.standbys.iter().any(|standby| standby.as_ref() == key.cluster())
     }
 
     /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are overdue at this level.
@@ -160,7 +172,7 @@ impl Destinations<'_> {
         if let Some(opening) = opening {
             tokio::spawn(async move {
                 match opening.wait_for_error().await {
-                    None => pick.record_session_opened(Instant::now()),
+                    None => pick.pass_trial_on(Instant::now()),
                     Some(error) => pick.record_ending(AttemptFailure::from(error).ending, Instant::now()),
                 }
             });

@@ -4,19 +4,28 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
+use isthmus_model::decision::comparison::Outcome;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::TrafficPolicy;
 use tokio::time::Instant;
 
 use super::PortBalancer;
+use super::ejection::ErrorLimit;
 use crate::metrics::ServiceLabels;
-use crate::upstream::balance::candidates::Candidate;
+use crate::upstream::balance::candidates::{Candidate, ComparedGroup};
 use crate::upstream::balance::circuit_breaker::{Kind, Overflow, Permit};
 use crate::upstream::balance::ending::{Ending, Verdict};
 use crate::upstream::balance::load::{Load, Target};
 use crate::upstream::balance::outliers::{Failure, Record};
 use crate::upstream::balance::silence::CallKind;
+
+/// The errors in a row that do not come about by chance while a destination serves a third of its calls. Fewer resets and
+/// timeouts suffice, because each may take long.
+const DEAD_ERRORS: u64 = 20;
+const DEAD_RESETS: u64 = 6;
+/// A response that has lasted so many seconds is a stream. Streams end with errors as a matter of course.
+const STREAM_SECS: f64 = 5.0;
 
 /// A destination chosen for one attempt. It counts as load there until it is dropped.
 #[derive(Debug)]
@@ -26,7 +35,13 @@ pub struct Pick {
     pub(in crate::upstream::balance) proximity: Proximity,
     traffic: Arc<PortBalancer>,
     policy: Arc<TrafficPolicy>,
+    error_limit: ErrorLimit,
     load: Load,
+    /// The destination's cluster, if that is compared with others, and the kind of call as which the attempt counts there.
+    group: Option<Arc<ComparedGroup>>,
+    kind: Option<CallKind>,
+    /// The seconds after which a response began that has not ended yet.
+    answered_after: Option<f32>,
     /// The state of the destination's gateway, if that serves other destinations too.
     gateway: Option<Arc<Target>>,
     /// The beginning of the wait for an answer.
@@ -41,6 +56,7 @@ impl Pick {
     pub(super) fn new(
         traffic: &Arc<PortBalancer>,
         policy: &Arc<TrafficPolicy>,
+        error_limit: ErrorLimit,
         proximity: Proximity,
         candidate: &Candidate,
         now: Instant,
@@ -52,6 +68,10 @@ impl Pick {
             policy: policy.clone(),
             load: Load::for_target(&candidate.target),
             gateway: candidate.gateway.clone(),
+            error_limit,
+            group: candidate.group.clone(),
+            kind: None,
+            answered_after: None,
             asked_at: now,
             is_timed: true,
             suspect: None,
@@ -76,6 +96,11 @@ impl Pick {
         self.traffic.permits.try_acquire(kind, &self.policy.limits)
     }
 
+    /// Lets the attempt's ending count in the comparison of clusters, if there is one.
+    pub(in crate::upstream::balance) fn compare_as(&mut self, kind: impl FnOnce() -> CallKind) {
+        self.kind = self.group.is_some().then(kind);
+    }
+
     /// Restarts the latency measurement. The time to open a session does not count, because later requests find it
     /// open.
     pub fn restart_timer(&mut self, now: Instant) {
@@ -97,6 +122,7 @@ impl Pick {
     pub(crate) fn record_answer(&mut self, now: Instant) {
         self.record_good(Record::record_answer, now);
         self.judge_suspect(now);
+        self.answered_after = self.is_timed.then(|| self.waited(now).as_secs_f32());
         (self.is_timed, self.suspect) = (false, None);
     }
 
@@ -112,7 +138,8 @@ impl Pick {
 
     /// Records that a TCP connection is open. The server's first bytes are a success.
     pub(crate) fn record_opened(&mut self, now: Instant) {
-        self.record_good(Record::record_opened, now);
+        let has_failed = self.target().unserved(now) > 0;
+        self.record_good(if has_failed { Record::record_opened_after_failure } else { Record::record_opened }, now);
         (self.is_timed, self.asked_at) = (false, now);
     }
 
@@ -153,8 +180,8 @@ impl Pick {
         }
     }
 
-    /// Records that the destination's session has opened, while the request went to another destination.
-    pub(in crate::upstream::balance) fn record_session_opened(&self, now: Instant) {
+    /// Lets the next call be the destination's trial, because this one goes to another destination.
+    pub(in crate::upstream::balance) fn pass_trial_on(&self, now: Instant) {
         for target in self.gateway.iter().chain([self.target()]) {
             target.update_record(|record| record.pass_trial_on(now));
         }
@@ -162,6 +189,30 @@ impl Pick {
 
     /// Records the end of the attempt.
     pub(crate) fn record_ending(&self, ending: Ending, now: Instant) {
+        self.record_ending_since(self.asked_at, ending, now);
+    }
+
+    /// Records the first bytes of a TCP server, for which the client has waited `since`.
+    pub(crate) fn record_first_bytes(&self, since: Instant, now: Instant) {
+        self.compare(since, Outcome::Answered(Some((now - since).as_secs_f64())), now);
+        self.record_success(now);
+    }
+
+    fn compare(&self, since: Instant, outcome: Outcome, now: Instant) {
+        if let Some((group, kind)) = self.group.as_ref().zip(self.kind) {
+            group.comparison.record(&group.name, kind.number(), since, outcome, now);
+        }
+    }
+
+    /// Records the end of an attempt whose client has waited `since`. A TCP client may have been idle before.
+    pub(crate) fn record_ending_since(&self, since: Instant, ending: Ending, now: Instant) {
+        if self.kind.is_some() {
+            let waited = (now - since).as_secs_f64();
+            let took = self.answered_after.map(f64::from).or(self.is_timed.then_some(waited));
+            let is_stream = took.is_some_and(|took| waited - took > STREAM_SECS);
+            let outcome = if is_stream { Some(Outcome::Answered(None)) } else { ending.outcome(took, waited) };
+            outcome.into_iter().for_each(|outcome| self.compare(since, outcome, now));
+        }
         match ending.verdict() {
             Verdict::Healthy => self.record_success(now),
             // Its time says nothing: a refusal is quick for calls that would wait too.
@@ -187,6 +238,11 @@ impl Pick {
         self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(self.target())
     }
 
+    /// Whether the destination has served nothing lately.
+    pub(in crate::upstream::balance) fn may_hang(&self) -> bool {
+        self.target().has_served_none(1, Instant::now())
+    }
+
     /// Whether a failure would end a trial.
     pub(in crate::upstream::balance) fn is_on_trial(&self, failure: Failure) -> bool {
         self.blamed_target(failure).is_on_trial()
@@ -198,7 +254,14 @@ impl Pick {
         if !failure.is_certain() {
             self.target().record_served(false, now);
         }
-        let spare = !failure.is_certain() && self.traffic.is_ejected_enough(policy, now);
+        let spare = !failure.is_certain()
+            && match self.error_limit {
+                ErrorLimit::WithinCluster => !self.group.as_ref().is_some_and(|group| group.has_room_for_ejection()),
+                ErrorLimit::OnlyDead => !self
+                    .target()
+                    .has_served_none(if failure == Failure::Reset { DEAD_RESETS } else { DEAD_ERRORS }, now),
+                ErrorLimit::Share => self.traffic.has_ejected_share(policy, now),
+            };
         self.may_eject(self.blamed_target(failure), &failure, |record| {
             record.record_failure(failure, policy, spare, now)
         });

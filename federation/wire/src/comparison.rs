@@ -1,0 +1,95 @@
+//! Conversion of the reports in which data planes compare clusters.
+
+use isthmus_model::decision::comparison::{Group, Moved, REPORTED_MAX, Report, Tally};
+
+use crate::error::WireError;
+use crate::field;
+use crate::observe::{ClusterResults, Comparison, Move};
+
+/// The comparisons in one message. A data plane with more bad services judges the others alone.
+pub const REPORTS_MAX: usize = 64;
+/// More than any sum in a report, and so small that no sum of them is infinite.
+const SUM_MAX: f64 = 1e12;
+
+/// Encodes reports.
+#[must_use]
+pub fn encode_reports(reports: &[Report]) -> Vec<Comparison> {
+    let encode = |Report { subject: (service, subset, port), results, moved }: &Report| Comparison {
+        service: service.to_string(),
+        subset: subset.as_ref().map(ToString::to_string).unwrap_or_default(),
+        port: (*port).into(),
+        results: results.iter().map(encode_results).collect(),
+        moves: moved.iter().map(encode_move).collect(),
+    };
+    reports.iter().map(encode).collect()
+}
+
+/// Decodes reports.
+///
+/// # Errors
+/// An invalid name or port, or too many entries.
+pub fn decode_reports(reports: &[Comparison]) -> Result<Vec<Report>, WireError> {
+    field::count("comparisons", reports.len(), REPORTS_MAX)?;
+    let decode = |Comparison { service, subset, port, results, moves }: &Comparison| {
+        field::count("comparison.results", results.len(), REPORTED_MAX)?;
+        field::count("comparison.moves", moves.len(), REPORTED_MAX)?;
+        let subset = (!subset.is_empty()).then(|| field::name("comparison.subset", subset)).transpose()?;
+        Ok(Report {
+            subject: (field::name("comparison.service", service)?, subset, field::port("comparison.port", *port)?),
+            results: results.iter().map(decode_results).collect::<Result<_, _>>()?,
+            moved: moves.iter().map(decode_move).collect::<Result<_, _>>()?,
+        })
+    };
+    reports.iter().map(decode).collect()
+}
+
+/// Encodes a move.
+#[must_use]
+pub fn encode_move(Moved { from, to, share }: &Moved) -> Move {
+    Move { from: Some(encode_results(from)), to: Some(encode_results(to)), share: *share }
+}
+
+/// Decodes a move.
+///
+/// # Errors
+/// An invalid name.
+pub fn decode_move(Move { from, to, share }: &Move) -> Result<Moved, WireError> {
+    let [from, to] = [from, to].map(|side| decode_results(&side.clone().unwrap_or_default()));
+    Ok(Moved { from: from?, to: to?, share: at_most(*share, 1.0) })
+}
+
+fn encode_results((group, results): &(Group, Tally)) -> ClusterResults {
+    let Tally { calls, failed, late, cost, squares, seconds, refused } = *results;
+    let cluster = group.as_ref().map(ToString::to_string).unwrap_or_default();
+    ClusterResults { cluster, calls, failed, late, cost, squares, seconds, refused }
+}
+
+fn decode_results(record: &ClusterResults) -> Result<(Group, Tally), WireError> {
+    let group = (!record.cluster.is_empty()).then(|| field::name("results.cluster", &record.cluster)).transpose()?;
+    let [calls, seconds, refused] = [record.calls, record.seconds, record.refused].map(|sum| at_most(sum, SUM_MAX));
+    let [failed, late, cost] = [record.failed, record.late, record.cost].map(|sum| at_most(sum, calls));
+    Ok((group, Tally { calls, failed, late, cost, squares: at_most(record.squares, cost), seconds, refused }))
+}
+
+/// A NaN would stay in every sum that it is added to.
+fn at_most(number: f64, most: f64) -> f64 {
+    if number > 0.0 { number.min(most) } else { 0.0 }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_report_arrives_whole_and_impossible_numbers_do_not() {
+        let results = Tally { calls: 9.0, failed: 2.0, late: 3.0, cost: 4.0, squares: 3.5, seconds: 1.5, refused: 1.0 };
+        let (from, to) = ((None, results), ("us-west".parse().ok(), results));
+        let subject = ("shop/reviews".parse().expect("valid"), "v1".parse().ok(), 80);
+        let reports = [Report { subject, results: vec![to.clone()], moved: vec![Moved { from, to, share: 0.5 }] }];
+        assert_eq!(decode_reports(&encode_reports(&reports)).expect("valid"), reports);
+
+        let wrong =
+            ClusterResults { calls: 2.0, failed: f64::INFINITY, cost: f64::NAN, refused: -1.0, ..Default::default() };
+        assert_eq!(decode_results(&wrong).expect("valid").1, Tally { calls: 2.0, failed: 2.0, ..Tally::default() });
+    }
+}

@@ -1,0 +1,98 @@
+//! The shell of the model's [`Comparison`]: its clock and lock, and the exchange of results with the gateway.
+
+use std::collections::BTreeMap;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+
+use isthmus_model::decision::comparison::{Comparison, Group, Outcome, Report, Sample, Subject};
+use isthmus_model::name::ClusterName;
+use isthmus_wire::comparison::REPORTS_MAX;
+use tokio::sync::Notify;
+use tokio::time::Instant;
+
+/// The comparisons of one data plane that have news for its gateway.
+#[derive(Debug, Default)]
+pub struct Comparisons {
+    listed: Mutex<BTreeMap<Subject, Weak<SharedComparison>>>,
+    added: Notify,
+}
+
+impl Comparisons {
+    fn listed(&self) -> MutexGuard<'_, BTreeMap<Subject, Weak<SharedComparison>>> {
+        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Waits until there is something to report. One task may wait.
+    pub async fn wait_for_news(&self) {
+        while self.listed().is_empty() {
+            self.added.notified().await;
+        }
+    }
+
+    /// Returns the next reports.
+    pub fn take_reports(&self) -> Vec<Report> {
+        let mut reports = Vec::new();
+        self.listed().retain(|subject, shared| {
+            let Some(shared) = shared.upgrade() else { return false };
+            let mut comparison = shared.lock();
+            reports.push(comparison.take_report(subject.clone()));
+            let has_news = comparison.has_news(shared.seconds(Instant::now()));
+            shared.is_listed.store(has_news, Ordering::Relaxed);
+            has_news
+        });
+        reports.truncate(REPORTS_MAX);
+        reports
+    }
+
+    /// Adds the results of other data planes.
+    pub fn add_pooled(&self, pooled: &[Report]) {
+        for Report { subject, results, .. } in pooled {
+            if let Some(shared) = self.listed().get(subject).and_then(Weak::upgrade) {
+                shared.lock().add_pooled(results, shared.seconds(Instant::now()));
+            }
+        }
+    }
+}
+
+/// The comparison for one port of a service.
+#[derive(Debug)]
+pub(crate) struct SharedComparison {
+    subject: Subject,
+    began: Instant,
+    comparison: Mutex<Comparison>,
+    list: Arc<Comparisons>,
+    is_listed: AtomicBool,
+}
+
+impl SharedComparison {
+    pub(crate) fn new(subject: Subject, list: Arc<Comparisons>, began: Instant) -> Self {
+        Self { subject, began, comparison: Mutex::default(), list, is_listed: AtomicBool::new(false) }
+    }
+
+    pub(crate) fn lock(&self) -> MutexGuard<'_, Comparison> {
+        self.comparison.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn seconds(&self, at: Instant) -> f64 {
+        at.saturating_duration_since(self.began).as_secs_f64()
+    }
+
+    /// Returns the group that takes a call in place of `planned`, if any does.
+    pub(crate) fn redirect(&self, planned: Option<&ClusterName>, random: u64, now: Instant) -> Option<Group> {
+        self.lock().redirect(planned, (random & 0xFFFF) as f64 / 65_536.0, self.seconds(now))
+    }
+
+    /// Records a call that was sent at `began`.
+    pub(crate) fn record(self: &Arc<Self>, group: &Group, kind: u8, began: Instant, outcome: Outcome, now: Instant) {
+        let (sample, now) = (Sample { kind, began: self.seconds(began), outcome }, self.seconds(now));
+        let mut comparison = self.lock();
+        comparison.record(group, sample, now);
+        let is_news = comparison.has_news(now) && !self.is_listed.swap(true, Ordering::Relaxed);
+        // The list is locked before a comparison.
+        drop(comparison);
+        if is_news {
+            self.list.listed().insert(self.subject.clone(), Arc::downgrade(self));
+            self.list.added.notify_one();
+        }
+    }
+}

@@ -1,0 +1,46 @@
+//! The limit on ejections for errors. Requests may cause errors, and all instances may have the same ones.
+
+use std::sync::{Arc, PoisonError};
+
+use isthmus_model::decision::comparison::scope;
+use isthmus_model::rules::traffic::OutlierDetection;
+use isthmus_model::view::Service;
+use tokio::time::Instant;
+
+use super::PortBalancer;
+
+/// The limit for one service.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum ErrorLimit {
+    /// Ejections choose among the instances of a cluster, and do not count against its health. The comparison alone moves
+    /// calls between clusters.
+    WithinCluster,
+    /// An ejection may wake a standby, so only a destination that fails all calls is ejected.
+    OnlyDead,
+    /// The policy's share of all destinations: Istio's `maxEjectionPercent`.
+    Share,
+}
+
+impl ErrorLimit {
+    pub(super) fn of(service: &Service, port: u16) -> Self {
+        if scope::has_priorities(service, port) && !service.traffic_policy(port).outliers.is_stated {
+            Self::OnlyDead
+        } else if service.steering().is_none() && scope::compared(service, port).is_some() {
+            Self::WithinCluster
+        } else {
+            Self::Share
+        }
+    }
+}
+
+impl PortBalancer {
+    /// Whether [`ErrorLimit::Share`] is reached.
+    pub(super) fn has_ejected_share(&self, policy: &OutlierDetection, now: Instant) -> bool {
+        let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = || targets.values().filter(|target| !target.leads_to_others());
+        let ejected = all().filter(|target| !target.is_usable(now)).count() as u64;
+        // A usable target counts only if a plan still refers to it. Ejected ones are in no plan, and count anyway.
+        let planned = all().filter(|target| target.is_usable(now) && Arc::strong_count(target) > 1).count() as u64;
+        (ejected + 1) * 1_000 > u64::from(policy.share_max_permille) * (ejected + planned)
+    }
+}
