@@ -7,12 +7,12 @@ use std::fmt::Display;
 use std::net::IpAddr;
 
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
-use isthmus_api::{ExplainRequest, Explanation, Proxy, Step, StepState};
+use isthmus_api::{ExplainRequest, Explanation, MovedCalls, Proxy, Step, StepState};
 use isthmus_model::decision::membership::Denial::NotHere;
 use isthmus_model::decision::plan::deciding_rule;
 use isthmus_model::health::Reach;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::name::{ClusterName, NamespacedName};
+use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, DryRunResult};
@@ -39,6 +39,8 @@ pub(crate) struct Facts<'a> {
     pub(crate) no_names: Option<String>,
     /// The result of the dry run. `None` if the sidecar did not answer.
     pub(crate) dry_run_result: Option<DryRunResult>,
+    /// The calls to its backend that the sidecar moves by comparison.
+    pub(crate) moved: Vec<MovedCalls>,
 }
 
 /// The result of one step.
@@ -97,6 +99,12 @@ pub(crate) fn addresses_of<'a>(
     })
 }
 
+/// Returns the service and port that a dry run was routed to.
+pub(crate) fn backend_of(dry_run_result: &DryRunResult) -> Option<(ServiceName, u16)> {
+    let (name, port) = dry_run_result.backend.rsplit_once(':')?;
+    name.parse().ok().zip(port.parse().ok())
+}
+
 impl Facts<'_> {
     fn called(&self) -> Option<&Service> {
         self.now.snapshot.services.get(&self.asked.to).map(AsRef::as_ref)
@@ -104,8 +112,8 @@ impl Facts<'_> {
 
     /// Returns the service that a route leads to, or else the called service.
     fn backend(&self) -> Option<&Service> {
-        let backend = self.dry_run_result.as_ref().and_then(|dry_run_result| dry_run_result.backend.rsplit_once(':'));
-        let name = backend.and_then(|(name, _)| name.parse().ok()).unwrap_or_else(|| self.asked.to.clone());
+        let name =
+            self.dry_run_result.as_ref().and_then(backend_of).map_or_else(|| self.asked.to.clone(), |(name, _)| name);
         self.now.snapshot.services.get(&name).map(AsRef::as_ref)
     }
 
@@ -207,7 +215,9 @@ impl Facts<'_> {
             Cause::Route,
             |dry_run_result| Bad(dry_run_result.reason.clone(), remedy()),
             |DryRunResult { backend, .. }| {
-                let shares = self.deciding_rule(backend).map(|rule| format!("; shares: {rule}")).unwrap_or_default();
+                let rule = self.deciding_rule(backend).map(|rule| format!("; shares: {rule}"));
+                let shares: String =
+                    rule.into_iter().chain(self.moved.iter().map(|moved| format!("; moved: {moved}"))).collect();
                 match backend.strip_prefix(&format!("{}:", self.asked.to)) {
                     Some(_) => format!("to the service itself{shares}"),
                     None => format!("a rule leads to {backend}{shares}"),

@@ -1,6 +1,7 @@
 //! Live traffic: the last 15 minutes of calls that this cluster's data planes report to this gateway, and recent
 //! events.
 
+mod comparisons;
 mod events;
 mod first_seen;
 mod history;
@@ -10,6 +11,7 @@ pub mod prometheus;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+pub(crate) use comparisons::{ComparisonPool, Reporter};
 pub use events::Events;
 use first_seen::FirstSeen;
 use history::History;
@@ -38,6 +40,7 @@ pub struct Live {
     viewed: watch::Sender<Option<Instant>>,
     events: Events,
     pub(crate) problems: FirstSeen,
+    pub(crate) comparisons: ComparisonPool,
     orders: Orders,
 }
 
@@ -49,6 +52,7 @@ impl Default for Live {
             viewed: watch::Sender::default(),
             events: Events::default(),
             problems: FirstSeen::default(),
+            comparisons: ComparisonPool::default(),
             orders: Orders::default(),
         }
     }

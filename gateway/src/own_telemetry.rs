@@ -11,6 +11,7 @@ use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::live::Reporter;
 use crate::state::AdminState;
 
 /// How often problems are polled.
@@ -22,6 +23,7 @@ pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, 
     spawn(Box::pin(follow_settings(state.config.telemetry(), state.clone(), plane.clone())) as Work);
     spawn(Box::pin(state.live.clone().follow(plane.clone())));
     spawn(Box::pin(state.live.events().clone().follow(state.snapshots.clone(), state.attached.clone())));
+    spawn(Box::pin(state.live.comparisons.clone().follow(Reporter::default(), plane.clone())));
     spawn(Box::pin(date_problems(state.clone())));
     let (plane, ended) = (plane.clone(), shutdown.clone().cancelled_owned());
     tasks.spawn(async move { plane.export_spans(ended).await });

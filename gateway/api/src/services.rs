@@ -1,5 +1,6 @@
 //! Services, and the destinations of their calls.
 
+use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 
 use isthmus_model::health::Reach;
@@ -69,6 +70,51 @@ pub struct Endpoints {
     pub cluster_names: Vec<String>,
     /// The levels, nearest first.
     pub levels: Vec<Level>,
+    /// The calls that leave these shares, because another cluster does better.
+    #[serde(default)]
+    pub moved: Vec<MovedCalls>,
+}
+
+/// Calls that data planes move from one cluster to another.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct MovedCalls {
+    /// The number of these data planes.
+    pub proxies: u32,
+    /// The mean share of their calls for `from` that they move.
+    pub percent: u32,
+    /// The cluster that the calls leave.
+    pub from: ClusterResults,
+    /// The cluster that gets them.
+    pub to: ClusterResults,
+}
+
+/// The results of recent calls to one cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterResults {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// The share that failed.
+    pub failed_percent: u32,
+    /// The share that took much longer than usual.
+    pub late_percent: u32,
+    /// The mean latency of the calls that did not fail; null if all did.
+    pub mean_ms: Option<u32>,
+}
+
+impl fmt::Display for MovedCalls {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { proxies, percent, from, to } = self;
+        let send = if *proxies == 1 { "proxy sends" } else { "proxies send" };
+        write!(f, "{proxies} {send} {percent} % of the calls for {from} to {to}")
+    }
+}
+
+impl fmt::Display for ClusterResults {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let Self { cluster, failed_percent, late_percent, mean_ms } = self;
+        let mean = mean_ms.map(|mean| format!(", mean {mean} ms")).unwrap_or_default();
+        write!(f, "{cluster} ({failed_percent} % failed, {late_percent} % late{mean})")
+    }
 }
 
 /// The destinations of one proximity.

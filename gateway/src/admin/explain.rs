@@ -15,7 +15,7 @@ use isthmus_wire::observe::{DryRun, DryRunResult};
 use tokio::time::timeout;
 
 use super::failure::{Failure, read_json};
-use super::traffic::proxies;
+use super::traffic::{moved_calls, proxies};
 use crate::explain::{self, Facts};
 use crate::kube::look_up;
 use crate::state::AdminState;
@@ -65,6 +65,10 @@ pub(super) async fn answer(
     };
     let names = async { if state.pod.is_some() { look_up().await.err() } else { None } };
     let (dry_run_result, no_names) = tokio::join!(dry_run_result, names);
+    let moved = match dry_run_result.as_ref().and_then(explain::backend_of).zip(callers.first()) {
+        Some(((service, port), caller)) => moved_calls(&state, &service, port, Some(caller.address)).await,
+        None => Vec::new(),
+    };
     let is_on_kubernetes = state.pod.is_some();
     let facts = Facts {
         now: &now,
@@ -74,6 +78,7 @@ pub(super) async fn answer(
         is_on_kubernetes,
         no_names,
         dry_run_result,
+        moved,
     };
     Ok(Json(explain::explain(&facts)))
 }

@@ -115,6 +115,7 @@ struct PortQuery {
 }
 
 async fn endpoints(
+    State(state): State<AdminState>,
     State(now): State<GatewaySnapshot>,
     path: Result<Path<(Label, Label)>, PathRejection>,
     query: Result<Query<PortQuery>, QueryRejection>,
@@ -123,7 +124,11 @@ async fn endpoints(
     let Path((namespace, name)) = path.map_err(|rejection| bad(rejection.body_text()))?;
     let Query(PortQuery { port }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let found = now.endpoints(&ServiceName { namespace, name }, port);
-    found.map(Json).map_err(|error| Failure::new(StatusCode::NOT_FOUND, error.to_string()))
+    let mut found = found.map_err(|error| Failure::new(StatusCode::NOT_FOUND, error.to_string()))?;
+    if let Some(port) = found.port {
+        found.moved = super::traffic::moved_calls(&state, &found.service, port, None).await;
+    }
+    Ok(Json(found))
 }
 
 #[derive(Deserialize)]

@@ -4,6 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use isthmus_api as api;
+use isthmus_model::decision::comparison::{self, Moved};
+use isthmus_model::name::ServiceName;
 use isthmus_model::rules::telemetry::Edge;
 
 use crate::live::{Observed, PRESENT, STEP};
@@ -37,6 +39,41 @@ pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::Traf
     };
     let (own, others) = tokio::join!(state.live.look(|_| true, with_history), others);
     api::TrafficReport { silent_gateways: others.silent, ..joined(own.into_iter().chain(others.entries)) }
+}
+
+/// Sums up the calls to a port that the cluster's data planes move by comparison, or only the sidecar at `caller`.
+pub(super) async fn moved_calls(
+    state: &AdminState,
+    service: &ServiceName,
+    port: u16,
+    caller: Option<IpAddr>,
+) -> Vec<api::MovedCalls> {
+    let mut all = state.live.comparisons.moved(service, port, caller);
+    if let Some(others) = &state.others {
+        all.extend(others.sibling_moves(service, port, caller).await.entries);
+    }
+    let mut sums: BTreeMap<_, (u32, f64, comparison::Tally, comparison::Tally)> = BTreeMap::new();
+    for Moved { from, to, share } in all {
+        let (proxies, shares, near, far) = sums.entry((from.0, to.0)).or_default();
+        (*proxies, *shares) = (*proxies + 1, *shares + share);
+        *near += &from.1;
+        *far += &to.1;
+    }
+    let percent = |share: f64| (100.0 * share).round() as u32;
+    let results = |group: comparison::Group, sum: comparison::Tally| api::ClusterResults {
+        cluster: group.unwrap_or_else(|| state.config.cluster.clone()),
+        failed_percent: percent(sum.per_call(sum.failed)),
+        late_percent: percent(sum.per_call(sum.late)),
+        mean_ms: (sum.calls - sum.failed >= 1.0)
+            .then(|| (1_000.0 * sum.seconds / (sum.calls - sum.failed)).round() as u32),
+    };
+    let moved = sums.into_iter().map(|((from, to), (proxies, shares, near, far))| api::MovedCalls {
+        proxies,
+        percent: percent(shares / f64::from(proxies)),
+        from: results(from, near),
+        to: results(to, far),
+    });
+    moved.collect()
 }
 
 /// Sums the calls by caller and destination, because their instances may report to different gateways.

@@ -8,14 +8,15 @@ use isthmus_model::rules::plugin::PLUGINS_MAX;
 use isthmus_model::rules::telemetry::{Edge, LogFilter, PerSide, Settings, Tally};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{PolicyTarget, View};
-use isthmus_wire::observe::{DryRun, DryRunResult, Instruction, Report, Taps};
+use isthmus_wire::comparison::{decode_reports, encode_reports};
+use isthmus_wire::observe::{Comparison, DryRun, DryRunResult, Instruction, Report, Taps};
 use isthmus_wire::telemetry::{CALLS_PER_REPORT_MAX, decode_calls, encode_settings};
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Status, Streaming};
 
 use super::attach::{HELLO_TIMEOUT, Inputs};
-use crate::live::REPORT_INTERVAL;
+use crate::live::{REPORT_INTERVAL, Reporter};
 use crate::sidecars::attached::{Question, Watched};
 
 /// The shortest interval between two reports. Sidecars wait at least a second.
@@ -105,6 +106,10 @@ async fn serve_stream(
                 }
                 watched.has_plugins(std::mem::take(&mut report.plugins));
                 record_report(inputs, &watched.identity, &report)?;
+                let pooled = exchange_results(inputs, &current, watched, &report.comparisons)?;
+                if !pooled.is_empty() {
+                    outgoing.send(Ok(Instruction { pooled, ..Instruction::default() })).await.map_err(gone)?;
+                }
             }
         }
     }
@@ -137,6 +142,22 @@ fn record_report(inputs: &Inputs, identity: &SpiffeId, report: &Report) -> Resul
     let calls = calls.into_iter().map(|(edge, tally)| vouched_for(identity, edge, tally));
     inputs.live.record(&identity.to_string(), Duration::from_millis(report.covers), calls);
     Ok(())
+}
+
+/// Returns other data planes' results for the services whose calls go badly at this sidecar.
+fn exchange_results(
+    inputs: &Inputs,
+    view: &View,
+    watched: &Watched,
+    own: &[Comparison],
+) -> Result<Vec<Comparison>, Status> {
+    let own = decode_reports(own).map_err(|error| Status::invalid_argument(error.to_string()))?;
+    let workload = watched.identity.as_workload().cloned();
+    let tenant =
+        workload.as_ref().map(|one| one.namespace.clone()).filter(|own| !view.forwarders.namespaces.contains(own));
+    Ok(encode_reports(
+        &inputs.live.comparisons.exchange(&Reporter { tenant, workload, address: Some(watched.address) }, own),
+    ))
 }
 
 /// Restricts a report to calls that this sidecar can make or receive: it may name an app only in its own namespace.

@@ -57,7 +57,16 @@ fn failure_at(
     let proxies: Vec<Proxy> = caller.into_iter().collect();
     let callers: Vec<&Proxy> = proxies.iter().collect();
     let (is_on_kubernetes, no_names) = (true, None);
-    let facts = Facts { now, asked, callers: &callers, proxies: &proxies, is_on_kubernetes, no_names, dry_run_result };
+    let facts = Facts {
+        now,
+        asked,
+        callers: &callers,
+        proxies: &proxies,
+        is_on_kubernetes,
+        no_names,
+        dry_run_result,
+        moved: Vec::new(),
+    };
     let Explanation { works, steps, remedy } = explain(&facts);
     assert_eq!(steps.len(), 7);
     let bad = steps.into_iter().find(|step| step.state == StepState::Bad);

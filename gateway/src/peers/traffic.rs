@@ -14,17 +14,19 @@ use futures_util::future::join_all;
 use isthmus_api::Proxy;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::{Handle, caller};
+use isthmus_model::decision::comparison::Moved;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::rules::telemetry::{Edge, LogFilter};
 use isthmus_model::view::View;
+use isthmus_wire::comparison::{decode_move, encode_move};
 use isthmus_wire::observe::traffic_client::TrafficClient;
 use isthmus_wire::observe::traffic_server::Traffic;
 use isthmus_wire::observe::{
-    AttachedSidecars, DryRun, DryRunResult, History, LogRequest, Logging, RecentCalls, RecentRequest, SidecarsRequest,
-    Tap, TryRequest, WatchRequest, Watched,
+    AttachedSidecars, DryRun, DryRunResult, History, LogRequest, Logging, MoveList, MovesRequest, RecentCalls,
+    RecentRequest, SidecarsRequest, Tap, TryRequest, WatchRequest, Watched,
 };
 use isthmus_wire::telemetry::{CALLS_PER_GATEWAY_MAX, decode_calls, encode_calls};
 use tokio::sync::watch;
@@ -121,6 +123,17 @@ impl Traffic for TrafficService {
         Ok(Response::new(Logging { sidecars: self.count_watchable(&service) }))
     }
 
+    async fn moves(&self, request: Request<MovesRequest>) -> Result<Response<MoveList>, Status> {
+        self.only_siblings(&request)?;
+        let MovesRequest { service, port, caller } = request.into_inner();
+        let moved = self.live.comparisons.moved(
+            &parse("service", &service)?,
+            u16::try_from(port).unwrap_or(0),
+            caller.parse().ok(),
+        );
+        Ok(Response::new(MoveList { moves: moved.iter().map(encode_move).collect() }))
+    }
+
     async fn r#try(&self, request: Request<TryRequest>) -> Result<Response<DryRunResult>, Status> {
         self.only_siblings(&request)?;
         let TryRequest { workload, address, dry_run } = request.into_inner();
@@ -208,6 +221,18 @@ impl OtherGateways {
         let question = |mut client: TrafficClient<Channel>, _| async move {
             let answer = client.sidecars(SidecarsRequest {}).await.ok()?.into_inner();
             serde_json::from_slice(&answer.proxies).ok()
+        };
+        self.query_gateways(|cluster| *cluster == self.cluster, question).await
+    }
+
+    /// Returns the calls to a port that the data planes of this cluster's other gateways move, or the sidecar at `caller`.
+    pub async fn sibling_moves(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Answers<Moved> {
+        let question = |mut client: TrafficClient<Channel>, _| {
+            let caller = caller.map(|address| address.to_string()).unwrap_or_default();
+            let request = MovesRequest { service: service.to_string(), port: port.into(), caller };
+            async move {
+                client.moves(request).await.ok()?.into_inner().moves.iter().map(|one| decode_move(one).ok()).collect()
+            }
         };
         self.query_gateways(|cluster| *cluster == self.cluster, question).await
     }

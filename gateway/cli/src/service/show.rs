@@ -45,8 +45,9 @@ pub(super) fn table(endpoints: &Endpoints) -> String {
         }
     }
     let rule = endpoints.rule.iter().map(|rule| format!("shares: {rule}\n"));
+    let moved = endpoints.moved.iter().map(|moved| format!("moved: {moved}\n"));
     let notes: String =
-        rule.chain(endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"))).collect();
+        rule.chain(moved).chain(endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"))).collect();
     format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}")
 }
 

@@ -1,0 +1,122 @@
+//! Pools the results of data planes whose calls go badly, so that rare callers can judge as soon as frequent ones. It
+//! also knows the calls that they move.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use isthmus_model::decision::comparison::{Group, Moved, REPORTED_MAX, Report, Subject, Tally};
+use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_model::name::{Label, ServiceName};
+use isthmus_proxy::DataPlane;
+use tokio::time::{Instant, sleep};
+
+/// The time between the reports of a data plane that has news.
+const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
+/// The time for which a report counts. With the limits on a sidecar's reports, it bounds the table.
+const KEPT_FOR: Duration = Duration::from_secs(3);
+/// The reports that one answer sums up: enough for callers with a call every five seconds.
+const POOLED_MAX: usize = 200;
+/// The calls that one report counts as at most, so that a frequent caller with bad requests does not outweigh all others.
+const REPORT_WEIGHT: f64 = 4.0;
+
+/// A data plane. The default is the gateway's own.
+#[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Reporter {
+    /// Its namespace, if that is not trusted. Its results then stay there, and it gets no others.
+    pub(crate) tenant: Option<Label>,
+    pub(crate) workload: Option<WorkloadName>,
+    pub(crate) address: Option<IpAddr>,
+}
+
+/// The last report of each data plane. Clones share them.
+#[derive(Clone, Default)]
+pub(crate) struct ComparisonPool(Arc<Mutex<Table>>);
+
+#[derive(Default)]
+struct Table {
+    reports: BTreeMap<Subject, BTreeMap<Reporter, (Instant, Report)>>,
+    swept_at: Option<Instant>,
+}
+
+impl ComparisonPool {
+    /// Takes a data plane's reports, and returns the results that others have reported since its last ones.
+    pub(crate) fn exchange(&self, reporter: &Reporter, reports: Vec<Report>) -> Vec<Report> {
+        let (mut table, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        if table.swept_at.is_none_or(|at| now > at + KEPT_FOR) {
+            table.swept_at = Some(now);
+            table.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + KEPT_FOR));
+            table.reports.retain(|_, all| !all.is_empty());
+        }
+        let answers = reports.into_iter().filter_map(|report| {
+            let subject = report.subject.clone();
+            let all = table.reports.entry(subject.clone()).or_default();
+            let age_max = all.insert(reporter.clone(), (now, report)).map_or(EXCHANGE_INTERVAL, |(at, _)| now - at);
+            let others = all.iter().filter(|(other, (at, _))| {
+                other.tenant == reporter.tenant && *other != reporter && now - *at <= age_max
+            });
+            let mut sums: BTreeMap<Group, Tally> = BTreeMap::new();
+            for (_, (_, Report { results, .. })) in others.take(POOLED_MAX) {
+                let calls: f64 = results.iter().map(|(_, results)| results.total()).sum();
+                for (group, results) in results {
+                    *sums.entry(group.clone()).or_default() +=
+                        &results.scaled(REPORT_WEIGHT / calls.max(REPORT_WEIGHT));
+                }
+            }
+            (!sums.is_empty()).then(|| Report {
+                subject,
+                results: sums.into_iter().take(REPORTED_MAX).collect(),
+                moved: Vec::new(),
+            })
+        });
+        answers.collect()
+    }
+
+    /// Lists the calls to a port that data planes move, or only the sidecar at `caller`.
+    pub(crate) fn moved(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Vec<Moved> {
+        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = table.reports.iter().filter(|((name, _, number), _)| name == service && *number == port);
+        let meant = all
+            .flat_map(|(_, all)| all)
+            .filter(|(reporter, (at, _))| at.elapsed() < KEPT_FOR && (caller.is_none() || reporter.address == caller));
+        meant.flat_map(|(_, (_, report))| report.moved.clone()).collect()
+    }
+
+    /// Exchanges the results of a data plane in this process until dropped.
+    pub(crate) async fn follow(self, reporter: Reporter, plane: DataPlane) {
+        let comparisons = plane.comparisons();
+        loop {
+            comparisons.wait_for_news().await;
+            comparisons.add_pooled(&self.exchange(&reporter, comparisons.take_reports()));
+            sleep(EXCHANGE_INTERVAL).await;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_sidecar_gets_each_result_once_and_none_of_another_tenant() {
+        let pool = ComparisonPool::default();
+        let exchange = async |tenant: &str, host: u8, calls: f64| {
+            sleep(Duration::from_millis(10)).await;
+            let reporter =
+                Reporter { tenant: tenant.parse().ok(), workload: None, address: Some([10, 0, 0, host].into()) };
+            let (subject, results) =
+                (("shop/reviews".parse().expect("valid"), None, 80), vec![(None, Tally { calls, ..Tally::default() })]);
+            pool.exchange(&reporter, vec![Report { subject, results, moved: Vec::new() }])
+                .pop()
+                .map(|pooled| pooled.results[0].1.calls)
+        };
+        for (tenant, host, calls) in
+            [("shop", 1, 1.0), ("shop", 2, 2.0), ("shop", 3, 64.0 * REPORT_WEIGHT), ("bank", 4, 8.0), ("", 5, 16.0)]
+        {
+            exchange(tenant, host, calls).await;
+        }
+        assert_eq!(exchange("shop", 1, 1.0).await, Some(2.0 + REPORT_WEIGHT));
+        assert_eq!(exchange("shop", 1, 1.0).await, None);
+    }
+}
