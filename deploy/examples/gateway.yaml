@@ -126,6 +126,8 @@ ingress:
   stream_idle_timeout: 5m
   # Refuse clients that have only TLS 1.2. Default: false.
   tls13_only: false
+  # A path that answers 200 while this cluster should get a host's clients (docs/how-to/external-failover.md). Default: none.
+  health_path: /region-health
 # On Kubernetes: whether Gateways have separate addresses, a shared one, or both (docs/reference/gateway-api.md#addresses).
 # Default: separate, unless they share one already.
 # ingress_services: separate

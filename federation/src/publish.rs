@@ -24,6 +24,8 @@ pub struct Inputs {
     pub vip_range: Option<IpNet>,
     /// The name by which routes refer to the ingress gateways, if ingress is enabled.
     pub ingress: Option<Arc<str>>,
+    /// The path of that ingress's health check.
+    pub health_path: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
     /// Whether all instances of other clusters keep their real addresses.
@@ -60,6 +62,7 @@ impl Inputs {
             health: self.health.borrow_and_update().clone(),
             vip_range: self.vip_range,
             ingress: self.ingress.clone(),
+            health_path: self.health_path.clone(),
             pod_networks: self.pod_networks.clone(),
             has_flat_network: self.has_flat_network,
             compares_clusters: self.compares_clusters,

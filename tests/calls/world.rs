@@ -294,6 +294,7 @@ impl World {
             pod_networks,
             has_flat_network,
             compares_clusters: true,
+            health_path: None,
             forwarders,
             registry,
             catalog,

@@ -260,7 +260,7 @@ impl Outbound {
         let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
         let route = HttpRoute { parents, rules: Arc::from([rule]), ..HttpRoute::default() };
         let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-        let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public");
+        let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public", None);
         self.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
     }
 }

@@ -210,7 +210,7 @@ async fn the_ingress_checks_tokens_for_the_gateways_that_a_policy_names() {
     let parents = vec![Parent::Gateway { gateway: text("public"), section: None }];
     let route = HttpRoute { parents, rules: [rule].into(), ..HttpRoute::default() };
     let named = text("HTTPRoute shop/all").try_into().expect("valid");
-    let routes = Routes::for_gateway(&OrdMap::unit(named, Arc::new(route)), "public");
+    let routes = Routes::for_gateway(&OrdMap::unit(named, Arc::new(route)), "public", None);
     east.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
     let question = "OPTIONS / HTTP/1.1\r\nHost: a\r\nOrigin: https://a.example\r\n\
                     Access-Control-Request-Method: PUT\r\nConnection: close\r\n\r\n";

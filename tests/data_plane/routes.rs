@@ -19,7 +19,7 @@ fn route(outbound: &Outbound, rules: Vec<(&str, Action)>) {
     let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
     let route = HttpRoute { parents, rules: rules.collect(), ..HttpRoute::default() };
     let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-    let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public");
+    let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public", None);
     outbound.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
 }
 

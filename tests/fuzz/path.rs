@@ -57,7 +57,7 @@ fn found(path: &str, prefix: &str, asked: &str) -> Option<u16> {
     let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
     let all = OrdMap::unit(name, Arc::new(route));
     let (routes, of_service) = (
-        Routes::for_gateway(&all, "public"),
+        Routes::for_gateway(&all, "public", None),
         ByService::from_catalog(&all).routes_for(&"shop/reviews".parse().expect("valid"), &[], None),
     );
     let in_mesh = of_service.for_port(80).expect("it has routes").match_request(&Asked(asked));

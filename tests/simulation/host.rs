@@ -243,6 +243,7 @@ impl Host {
                 pod_networks: Default::default(),
                 has_flat_network: false,
                 compares_clusters: true,
+                health_path: None,
                 forwarders: Arc::default(),
                 registry,
                 catalog,

@@ -155,6 +155,8 @@ pub struct View {
     pub plugins: OrdMap<NamespacedName, WasmPlugin>,
     /// The time at which the local cluster began to drain. Set only on gateways.
     pub draining: Option<UnixMillis>,
+    /// Whether the local cluster is wholly evacuated. Set only on gateways.
+    pub is_evacuated: bool,
 }
 
 impl View {
@@ -200,6 +202,7 @@ impl View {
             telemetry: OrdMap::new(),
             plugins: OrdMap::new(),
             draining: None,
+            is_evacuated: false,
         }
     }
 

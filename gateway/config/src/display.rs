@@ -108,6 +108,7 @@ impl fmt::Display for Ingress {
         }
         writeln!(f, "  certificates: {}", quoted(&self.certificates.to_string_lossy()))?;
         writeln!(f, "  tls13_only: {}", self.tls13_only)?;
+        self.health_path.iter().try_for_each(|path| writeln!(f, "  health_path: {}", quoted(path)))?;
         writeln!(f, "  stream_idle_timeout: {}", duration::format(self.stream_idle_timeout))
     }
 }

@@ -23,6 +23,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU64;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 pub use backup::BackupSchedule;
@@ -241,6 +242,8 @@ pub struct Ingress {
     pub stream_idle_timeout: Duration,
     /// Whether clients need TLS 1.3.
     pub tls13_only: bool,
+    /// The path that says whether the cluster should get a host's clients.
+    pub health_path: Option<Arc<str>>,
 }
 
 /// Load balancers that send the PROXY protocol, by listener. Their headers are trusted, and connections from their

@@ -10,6 +10,7 @@ use isthmus_dns::server::private_networks;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::registry::NODES_MAX;
+use isthmus_model::rules::ingress::read_health_path;
 use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_proxy::config::istio;
 use isthmus_proxy::config::section::{self, Dialect, Section, add_missing};
@@ -60,9 +61,8 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let source = source(top, path);
     let objects = objects::read(top, base, source.as_ref());
     let listen = listen(top);
-    let has_ingress = top.has("ingress");
     // In Kubernetes, the listeners of Gateways are an ingress too.
-    let takes_requests = has_ingress || matches!(source, Some(CatalogSource::Api(_)));
+    let takes_requests = top.has("ingress") || matches!(source, Some(CatalogSource::Api(_)));
     let proxy_protocol = top.section("proxy_protocol", |section| proxy_protocol(section, takes_requests));
     let control_socket = top.optional_section("control_socket", |section| control_socket(section, base));
     let advertise = east_west::advertise(top, listen.as_ref());
@@ -77,8 +77,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let flat_network = top.scalar("flat_network", boolean).map(|flat| flat.value);
     let brownout_failover = top.scalar("brownout_failover", boolean).is_none_or(|found| found.value);
     let istio = top.optional_section("istio", |section| istio::read(section, base));
-    let dns = top.section("dns", |section| dns(section, listen.as_ref()));
-    let providers = providers::read(top);
+    let (dns, providers) = (top.section("dns", |section| dns(section, listen.as_ref())), providers::read(top));
     let (dashboard, access_log) = (top.scalar("dashboard", boolean), top.section("access_log", telemetry::read));
     let (tracing, prometheus) = (telemetry::read_tracing(top), telemetry::read_prometheus(top));
     let backup = top.optional_section("backup", |section| backup::read(section, base, data_dir.as_ref()));
@@ -375,8 +374,9 @@ fn ingress(section: &mut Section<'_>, base: &Path, listen: Option<&Listen>) -> O
         .scalar("stream_idle_timeout", within(STREAM_IDLE_MIN, STREAM_IDLE_MAX))
         .map_or(IDLE_TIMEOUT_DEFAULT, |found| found.value);
     let tls13_only = section.scalar("tls13_only", str::parse::<bool>).is_some_and(|found| found.value);
+    let health_path = section.scalar("health_path", read_health_path).map(|found| found.value);
     let (gateway, https, http) = (gateway?, https?, http.map(|http| http.value));
-    Some(Ingress { gateway, https, http, certificates: certificates?, stream_idle_timeout, tls13_only })
+    Some(Ingress { gateway, https, http, certificates: certificates?, stream_idle_timeout, tls13_only, health_path })
 }
 
 fn opaque_ports(top: &mut Section<'_>) -> BTreeSet<u16> {

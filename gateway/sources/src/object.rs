@@ -12,7 +12,7 @@ pub(crate) mod destination_rule;
 pub(crate) mod endpoint_slice;
 pub(crate) mod extension_policy;
 pub(crate) mod fallback;
-mod health;
+pub(crate) mod health;
 pub(crate) mod http_route;
 mod istio;
 pub(crate) mod istio_gateway;

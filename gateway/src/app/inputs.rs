@@ -137,6 +137,7 @@ pub(super) fn view_inputs(
         site: Arc::new(config.site()),
         vip_range: config.vip_range,
         ingress: config.ingress.as_ref().map(|ingress| ingress.gateway.as_str().into()),
+        health_path: config.ingress.as_ref().and_then(|ingress| ingress.health_path.clone()),
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
         has_flat_network: config.flat_network.unwrap_or(!member.data.is_new_installation()?),
         compares_clusters: config.brownout_failover,

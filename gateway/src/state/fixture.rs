@@ -204,6 +204,7 @@ impl World {
             pod_networks: Arc::default(),
             has_flat_network: false,
             compares_clusters: true,
+            health_path: None,
             forwarders: Arc::default(),
             agreement: Agreement { leader: None, stale_since: None },
         };

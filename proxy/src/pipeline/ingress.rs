@@ -2,11 +2,12 @@
 
 use std::sync::Arc;
 
-use http::header::{Entry, HOST};
+use http::header::{CACHE_CONTROL, Entry, HOST};
 use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
+use isthmus_model::decision::plan::has_healthy_instance;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http as rules;
-use isthmus_model::rules::http::Routes;
+use isthmus_model::rules::http::{Action, Routes, Rule};
 use isthmus_model::rules::plugin::Phase;
 use isthmus_model::view::{Extent, ISTIO_PORT_OFFSET, View};
 
@@ -16,8 +17,8 @@ use super::filter::Called;
 use super::route::{CalledPort, Claims, MatchedHead};
 use super::rule::{apply, apply_rule};
 use super::{authorize, cors, ext_authz, extend, route};
-use crate::http::Body;
 use crate::http::fields::set_called;
+use crate::http::{Body, reply};
 
 /// The reason for refusing a request that policies or plug-ins moved to another Gateway's route.
 const OTHER_GATEWAY: &str = "the request matches a route of another Gateway after its policies were applied";
@@ -40,6 +41,12 @@ pub(super) async fn serve_ingress(
     let called = exchange.authority(scheme)?;
     let security = listener.role.security().ok_or_else(route::no_match)?;
     let routes = security.routes_for_host(&connection.plane.view(), ingress, &called.host)?;
+    // Health checkers have no credentials, so this comes before policies.
+    if matches!(*exchange.request.method(), Method::GET | Method::HEAD)
+        && let Some(rules) = routes.checked_rules(scheme, &called.host, exchange.request.uri().path())
+    {
+        return Ok(Box::pin(answer_health_check(connection, &rules)).await);
+    }
     // Policies and external services must see the headers that the application gets.
     exchange.write_caller_headers(connection);
     set_called(exchange.request.headers_mut(), &called.host, called.port);
@@ -96,6 +103,32 @@ pub(super) async fn serve_ingress(
     let mut response = followed.map_err(Error::for_public)?;
     ext_authz::append_headers(response.headers_mut(), &added);
     Ok(response)
+}
+
+/// Says whether this cluster should get the clients of a host with these rules. The answer is public, and has no reason.
+async fn answer_health_check(connection: &Connection, rules: &[&Rule]) -> Response<Body> {
+    let (plane, called) =
+        (&connection.plane, CalledPort { extent: Extent::Clusterset, port: connection.listener.port() });
+    let mut backends = Vec::new();
+    for rule in rules {
+        if let Action::Forward(all) = &rule.action {
+            backends.extend(all.iter().filter(|backend| backend.weight > 0));
+        }
+    }
+    let mut is_served = rules.iter().all(|rule| match &rule.action {
+        Action::Forward(_) => false,
+        Action::Redirect(_) => true,
+        Action::Respond(response) => response.status < 500,
+    });
+    while !is_served && let Some(backend) = backends.pop() {
+        let found = route::for_requests(plane, backend, called).await;
+        is_served = found.is_ok_and(|found| has_healthy_instance(&found.service, found.port.port));
+    }
+    let view = plane.view();
+    let is_healthy = is_served && !view.is_evacuated && view.draining.is_none();
+    let mut response = reply::empty(if is_healthy { StatusCode::OK } else { StatusCode::SERVICE_UNAVAILABLE });
+    response.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+    response
 }
 
 /// Returns the ports that a rule's condition may name for a listener.

@@ -122,6 +122,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
         pod_networks: Arc::default(),
         has_flat_network: false,
         compares_clusters: true,
+        health_path: None,
         forwarders: Arc::default(),
         agreement: Agreement::default(),
         targets: Default::default(),

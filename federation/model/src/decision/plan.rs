@@ -235,6 +235,12 @@ pub fn plan(service: &Service, port: u16, here: Option<&str>, usable: impl Fn(&U
     }
 }
 
+/// Whether calls to `port` have an instance that is ready, answers probes, and is not behind gateways that are down.
+#[must_use]
+pub fn has_healthy_instance(service: &Service, port: u16) -> bool {
+    !plan_by(service, port, &candidates(service, port, None, Probes::Count, &|_| true), |_| true).levels.is_empty()
+}
+
 /// Whether the operators fix the shares of clusters or localities, so that these do not follow the failback's pace.
 #[must_use]
 pub fn has_fixed_shares(service: &Service, port: u16) -> bool {

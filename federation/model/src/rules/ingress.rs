@@ -3,12 +3,16 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
 use crate::name::{Label, NamespacedName};
 use crate::rules::RouteKind;
 use crate::rules::http::HostPattern;
+
+/// The longest path of a health check, as in Route 53.
+const HEALTH_PATH_MAX: usize = 255;
 
 /// A gateway, or a ListenerSet that adds listeners to one.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -24,6 +28,21 @@ pub struct IngressGateway {
     pub refused: Option<Refusal>,
     /// The settings of its own Service. `None` if it has only the address that gateways share.
     pub infrastructure: Option<Infrastructure>,
+    /// The path at which its listeners say whether the cluster should get a host's clients.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub health_path: Option<Arc<str>>,
+}
+
+/// Reads the path of a gateway's health check.
+///
+/// # Errors
+/// If it is no plain path. `/` is none either: it would hide every host's front page.
+pub fn read_health_path(text: &str) -> Result<Arc<str>, String> {
+    let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
+    let is_path = text.starts_with('/') && (2..=HEALTH_PATH_MAX).contains(&text.len()) && text.chars().all(is_plain);
+    is_path.then(|| text.into()).ok_or_else(|| {
+        format!("{text:?} is no path for a health check: write one like /region-health, with up to {HEALTH_PATH_MAX} letters, digits and /-._~")
+    })
 }
 
 /// The settings of a gateway's own Service.

@@ -48,6 +48,8 @@ pub struct Sources {
     pub vip_range: Option<IpNet>,
     /// The name by which routes refer to the gateways' ingress, if they accept requests from outside.
     pub ingress: Option<Arc<str>>,
+    /// The path of that ingress's health check.
+    pub health_path: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
     /// Whether all instances of other clusters keep their real addresses.
@@ -91,6 +93,7 @@ impl Sources {
             telemetry: self.catalog.telemetry.clone(),
             plugins: self.catalog.plugins.clone(),
             has_flat_network: self.has_flat_network,
+            is_evacuated: self.is_evacuated(),
             draining: registry.draining_since(&self.site.cluster),
             ..View::empty(Site::clone(&self.site), Coverage::Complete)
         };
@@ -104,9 +107,15 @@ impl Sources {
         view
     }
 
+    pub(super) fn is_evacuated(&self) -> bool {
+        self.registry.evacuated().get(&self.site.cluster) == Some(&100)
+    }
+
     pub(super) fn ingress_routes(&self) -> Routes {
         let gateway = self.ingress.as_deref();
-        gateway.map(|gateway| Routes::for_gateway(&self.catalog.routes, gateway)).unwrap_or_default()
+        gateway
+            .map(|gateway| Routes::for_gateway(&self.catalog.routes, gateway, self.health_path.as_ref()))
+            .unwrap_or_default()
     }
 
     pub(super) fn control_ports(&self) -> Arc<[SocketAddr]> {

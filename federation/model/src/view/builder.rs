@@ -76,6 +76,7 @@ impl<'a> Change<'a> {
             epoch: registry.epoch(),
             clusters: self.current_clusters(),
             agreement: self.now.agreement.clone(),
+            is_evacuated: self.now.is_evacuated(),
             draining: registry.draining_since(&site.cluster),
             ..self.view.clone()
         };

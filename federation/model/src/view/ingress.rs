@@ -82,6 +82,7 @@ struct Served<'a> {
     listener: &'a IngressListener,
     protocol: ListenerProtocol,
     routes: &'a [(&'a RouteName, &'a HttpRoute)],
+    health_path: Option<&'a Arc<str>>,
 }
 
 /// Builds the ports of a catalog's gateways.
@@ -98,6 +99,7 @@ pub(super) fn ingress_ports(catalog: &LocalCatalog) -> IngressPorts {
     for (name, gateway) in &catalog.gateways {
         let owner = gateway.parent.as_ref().unwrap_or(name);
         let has_service = catalog.gateways.get(owner).is_some_and(|owner| owner.infrastructure.is_some());
+        let health_path = gateway.health_path.as_ref().or_else(|| catalog.gateways.get(owner)?.health_path.as_ref());
         for (index, listener) in gateway.listeners.iter().enumerate() {
             let Ok(protocol) = listener.protocol else { continue };
             let routes = by_listener.get(&*IngressListener::key(name, index)).map_or(&[][..], Vec::as_slice);
@@ -110,7 +112,7 @@ pub(super) fn ingress_ports(catalog: &LocalCatalog) -> IngressPorts {
                 has_service.then(|| Some(owner.clone())).into_iter().chain(listener.is_shared.then_some(None))
             {
                 let place = (IngressPortName { gateway, port: listener.port }, host.clone());
-                grouped.entry(place).or_default().push(Served { listener, protocol, routes });
+                grouped.entry(place).or_default().push(Served { listener, protocol, routes, health_path });
             }
         }
     }
@@ -136,7 +138,7 @@ fn merge_listeners(name: String, served: &[Served<'_>]) -> FilterChain {
         is_tls13_only: terminating().any(|one| one.listener.is_tls13_only),
         is_http: protocol == ListenerProtocol::Https,
     };
-    let attached = served.iter().flat_map(|Served { listener, protocol, routes }| {
+    let attached = served.iter().flat_map(|Served { listener, protocol, routes, health_path }| {
         routes.iter().map(move |(name, route)| {
             let is_usual = name.kind == RouteKind::Virtual && [80, 443].contains(&listener.port);
             let ports =
@@ -148,7 +150,7 @@ fn merge_listeners(name: String, served: &[Served<'_>]) -> FilterChain {
                 ListenerProtocol::Tls => (Vec::new(), true, true),
                 ListenerProtocol::Tcp => (Vec::new(), false, true),
             };
-            Attached { name, route, schemes, has_names, has_streams, ports }
+            Attached { name, route, schemes, has_names, has_streams, ports, health_path: *health_path }
         })
     });
     FilterChain { name: name.into(), protocol, tls: Arc::new(tls), routes: Routes::build(attached.collect()) }

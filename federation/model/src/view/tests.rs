@@ -163,6 +163,7 @@ impl World {
             pod_networks: Arc::new([("127.0.11.0/24".parse().expect("a network"), cluster("us-west"))]),
             has_flat_network: false,
             compares_clusters: true,
+            health_path: None,
             forwarders: Arc::default(),
             agreement: self.agreement.clone(),
             targets: Default::default(),

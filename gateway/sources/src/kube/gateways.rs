@@ -23,6 +23,7 @@ pub(super) use records::{Namespaces, Record, Records};
 use super::imports::{GATEWAY_NAMESPACE, IMPORT_NAME_LABEL};
 use super::index::{Change, Watched};
 use super::watch::{Pauses, Watcher, watcher_config};
+use crate::object::health::health_path;
 use crate::object::{DEFAULT_NAMESPACE, FieldError};
 
 /// The GatewayClass that gateways create.
@@ -87,7 +88,11 @@ impl Part {
         let since = object.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |created| created.0.as_second());
         match self {
             Self::Gateway | Self::ListenerSet => {
-                Some(Record::Gateway(Box::new(manifest::read(&name.namespace, since, spec))))
+                let mut record = manifest::read(&name.namespace, since, spec);
+                // A wrong path must not close the listeners. `check` reports it.
+                record.gateway.health_path =
+                    health_path(&serde_json::json!(object.metadata.annotations), &mut Vec::new());
+                Some(Record::Gateway(Box::new(record)))
             }
             Self::GatewayClass => (spec["controllerName"] == CONTROLLER).then(|| {
                 let reference = &spec["parametersRef"];
@@ -186,7 +191,10 @@ pub(crate) fn check(manifest: &Value) -> Option<Vec<FieldError>> {
     let refused = gateway.refused.map(|refusal| FieldError::new(refusal.message));
     let ignored =
         manifest::without_effect(spec).into_iter().map(|field| FieldError::new(format!("{field} has no effect here")));
-    Some(refused.into_iter().chain(gateway.listeners.into_iter().filter_map(problem)).chain(ignored).collect())
+    let mut errors =
+        refused.into_iter().chain(gateway.listeners.into_iter().filter_map(problem)).chain(ignored).collect();
+    health_path(&metadata["annotations"], &mut errors);
+    Some(errors)
 }
 
 #[cfg(test)]

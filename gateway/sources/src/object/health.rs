@@ -1,7 +1,9 @@
 //! Active health checks: the annotation `isthmus.dev/health-check` of a Service.
 
+use std::sync::Arc;
 use std::time::Duration;
 
+use isthmus_model::rules::ingress::read_health_path;
 use isthmus_model::service::{HealthCheck, ServicePort};
 use serde::Deserialize;
 
@@ -58,6 +60,13 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
         return Err(wrong(format!("healthy and unhealthy: 1 to {THRESHOLD_MAX} are possible")));
     }
     Ok(HealthCheck { path: written.path, port: written.port, every, healthy, unhealthy })
+}
+
+/// Reads the annotation of a gateway that names the path for the health checks of DNS services and global load balancers.
+pub(crate) fn health_path(annotations: &serde_json::Value, warnings: &mut Vec<FieldError>) -> Option<Arc<str>> {
+    const NAME: &str = "isthmus.dev/health-path";
+    let path = read_health_path(annotations.get(NAME)?.as_str().unwrap_or_default());
+    path.map_err(|reason| warnings.push(FieldError::about(NAME, format!("annotation {NAME}: {reason}")))).ok()
 }
 
 #[cfg(test)]

@@ -13,6 +13,7 @@ use isthmus_model::view::ISTIO_PORT_OFFSET;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::health::health_path;
 use super::{FieldError, ReadOptions};
 
 /// The manifest.
@@ -83,7 +84,7 @@ pub(crate) fn convert(
     options: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<IngressGateway, FieldError> {
-    let since = manifest.created();
+    let (since, health_path) = (manifest.created(), health_path(manifest.annotations(), warnings));
     let Spec { selector, servers } = manifest.spec;
     let others = selector.iter().next_back().filter(|_| !options.aliases.select_ingress(&selector));
     if servers.len() > SERVERS_MAX || servers.iter().any(|server| server.hosts.len() > SERVERS_MAX) {
@@ -122,7 +123,7 @@ pub(crate) fn convert(
             listeners.push(listener);
         }
     }
-    Ok(IngressGateway { since, listeners, ..IngressGateway::default() })
+    Ok(IngressGateway { since, listeners, health_path, ..IngressGateway::default() })
 }
 
 impl TlsSpec {

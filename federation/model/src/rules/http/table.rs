@@ -1,7 +1,7 @@
 //! Route matches in order of precedence, and the route table of one gateway.
 
 use std::cmp::Reverse;
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
 use imbl::OrdMap;
@@ -26,6 +26,8 @@ struct Hosts {
     connections: Vec<(HostPattern, ForConnections)>,
     /// The oldest rule for connections that name no server.
     stream: Option<ForConnections>,
+    /// The health paths of all sections, so that other requests need not search those.
+    health_paths: BTreeSet<Arc<str>>,
 }
 
 /// A rule for connections, and the Gateway objects that accept its route.
@@ -42,6 +44,7 @@ type Sectioned = Entry<Section>;
 struct Section {
     schemes: Vec<Scheme>,
     gateways: Arc<[NamespacedName]>,
+    health_path: Option<Arc<str>>,
 }
 
 /// The rule that matched a request.
@@ -129,6 +132,8 @@ pub(crate) struct Attached<'a> {
     pub(crate) has_streams: bool,
     /// The ports that its rules for connections can ask for; empty if they do not count.
     pub(crate) ports: Vec<u16>,
+    /// The health path of the listener's gateway.
+    pub(crate) health_path: Option<&'a Arc<str>>,
 }
 
 impl Hosts {
@@ -156,8 +161,9 @@ impl Hosts {
         }
     }
 
-    fn add_requests(&mut self, Attached { route, schemes, .. }: Attached<'_>) {
-        let section = Section { schemes, gateways: route.gateways.clone().into() };
+    fn add_requests(&mut self, Attached { route, schemes, health_path, .. }: Attached<'_>) {
+        self.health_paths.extend(health_path.cloned());
+        let section = Section { schemes, gateways: route.gateways.clone().into(), health_path: health_path.cloned() };
         let rules = route.ingress_rules.as_ref().unwrap_or(&route.rules);
         // The rules after a catch-all get no requests. Moving the catch-all would change that.
         let reachable = || {
@@ -183,7 +189,11 @@ impl Hosts {
 impl Routes {
     /// Builds the table of the routes that attach to `gateway`.
     #[must_use]
-    pub fn for_gateway(routes: &OrdMap<RouteName, Arc<HttpRoute>>, gateway: &str) -> Self {
+    pub fn for_gateway(
+        routes: &OrdMap<RouteName, Arc<HttpRoute>>,
+        gateway: &str,
+        health_path: Option<&Arc<str>>,
+    ) -> Self {
         let attached = routes.iter().map(|(name, route)| {
             let has = |scheme: &Scheme| {
                 route.parents.iter().any(|parent| {
@@ -193,7 +203,7 @@ impl Routes {
             };
             let (schemes, has_names) =
                 ([Scheme::Http, Scheme::Https].into_iter().filter(has).collect(), has(&Scheme::Https));
-            Attached { name, route, schemes, has_names, has_streams: false, ports: Vec::new() }
+            Attached { name, route, schemes, has_names, has_streams: false, ports: Vec::new(), health_path }
         });
         Self::build(attached.collect())
     }
@@ -233,6 +243,16 @@ impl Routes {
     ) -> Option<(Matched<'_>, &[NamespacedName])> {
         let entry = first_match(self.of_host(scheme, host), |section| section.schemes.contains(&scheme), request)?;
         Some((entry.to_matched(), &entry.part.gateways))
+    }
+
+    /// Returns the rules for `host`, if `path` is the health path of a gateway that serves it. At a shared address, a gateway
+    /// thus takes no path away from the hosts of others.
+    #[must_use]
+    pub fn checked_rules(&self, scheme: Scheme, host: &str, path: &str) -> Option<Vec<&Rule>> {
+        self.0.health_paths.get(path)?;
+        let entries = self.of_host(scheme, host).iter().filter(|entry| entry.part.schemes.contains(&scheme));
+        let is_checked = entries.clone().any(|entry| entry.part.health_path.as_deref() == Some(path));
+        is_checked.then(|| entries.map(|entry| entry.to_matched().rule).collect())
     }
 
     /// Whether there are TLS passthrough rules.

@@ -82,7 +82,7 @@ fn routes(routes: Vec<HttpRoute>) -> Routes {
         let name = RouteName { kind: RouteKind::Http, name };
         (name, Arc::new(route))
     });
-    Routes::for_gateway(&named.collect::<OrdMap<_, _>>(), "public")
+    Routes::for_gateway(&named.collect::<OrdMap<_, _>>(), "public", None)
 }
 
 /// The service that a request goes to.
@@ -334,7 +334,7 @@ fn connections_are_passed_on_for_hosts_of_their_own_route_only() {
         ("VirtualService shop/old", of_istio),
     ];
     let routes = routes.map(|(name, route)| (name.to_owned().try_into().expect("valid"), Arc::new(route)));
-    let routes = Routes::for_gateway(&routes.into_iter().collect(), "public");
+    let routes = Routes::for_gateway(&routes.into_iter().collect(), "public", None);
     for (name, expected) in
         [("vault.example.com", true), ("www.example.com", false), ("a.example.org", true), ("foreign.example", false)]
     {

@@ -125,7 +125,7 @@ pub(super) fn read(own: &Label, since: i64, spec: &Value) -> GatewayRecord {
     let frontend =
         per_port.chain([(None, &frontend["default"])]).map(|(port, tls)| (port, validation(&tls["validation"], own)));
     GatewayRecord {
-        gateway: IngressGateway { since, listeners, parent, refused, infrastructure },
+        gateway: IngressGateway { since, listeners, parent, refused, infrastructure, health_path: None },
         class: spec["gatewayClassName"].as_str().unwrap_or_default().to_owned(),
         routes_from,
         sets_from: allowed(&spec["allowedListeners"]["namespaces"], Allowed::None).unwrap_or(Allowed::None),

@@ -41,6 +41,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         pod_networks: Arc::default(),
         has_flat_network: false,
         compares_clusters: true,
+        health_path: None,
         forwarders: Arc::default(),
         agreement: Default::default(),
         targets: Default::default(),
