@@ -10,8 +10,9 @@ use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
 
+use super::federation::Host;
 use super::ledger::{Execution, Kind};
-use super::world::{Host, World};
+use super::world::World;
 
 pub(super) mod port {
     pub(crate) const KV: u16 = 80;

@@ -13,8 +13,9 @@ use tokio_util::task::TaskTracker;
 
 use super::applications::{Stream, port, read_head, receive_file, send_file, set_incomplete};
 use super::faults::FAULTS_UNTIL;
+use super::federation::Host;
 use super::ledger::{Call, Kind, RECOVERS_WITHIN};
-use super::world::{Host, READER, WRITERS, World};
+use super::world::{READER, WRITERS, World};
 
 /// The time after which a client gives a call up. Some faults last longer.
 const PATIENCE: Duration = Duration::from_secs(6);
@@ -31,8 +32,13 @@ pub(super) async fn run(world: &Arc<World>) {
 }
 
 async fn client(world: Arc<World>, host: Host, kind: Kind) {
-    let retries =
-        || world.running().metrics[&READER].retries.get_or_create(&ServiceLabels { service: "shop/kv".into() }).get();
+    let retries = || {
+        world.running().planes[&READER]
+            .metrics()
+            .retries
+            .get_or_create(&ServiceLabels { service: "shop/kv".into() })
+            .get()
+    };
     let pause_max = if matches!(kind, Kind::Get | Kind::Put | Kind::Post) { 200 } else { 800 };
     let mut kept = None;
     loop {

@@ -7,9 +7,10 @@ use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
 use super::applications::Mood;
+use super::federation::{GATEWAYS, Host, Program};
 use super::ledger::{Fault, Roles};
 use super::network::Outage;
-use super::world::{GATEWAYS, Host, MACHINES, Program, READER, WRITERS, World};
+use super::world::{MACHINES, READER, WRITERS, World};
 
 /// The time at which all faults have ended.
 pub(super) const FAULTS_UNTIL: Duration = Duration::from_secs(30);

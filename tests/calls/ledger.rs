@@ -8,7 +8,8 @@ use isthmus_proxy::upstream::balance::attempts::ATTEMPTS_MAX;
 
 use super::applications::{Mood, port};
 use super::faults::FAULTS_UNTIL;
-use super::world::{GATEWAYS, Host, MACHINES};
+use super::federation::{GATEWAYS, Host};
+use super::world::MACHINES;
 
 /// The time for which an instance may get calls after losing its role: two health checks that time out.
 const ROLE_KNOWN_WITHIN: Duration = Duration::from_secs(5);

@@ -7,11 +7,13 @@
 mod applications;
 mod clients;
 mod faults;
+mod federation;
 mod ledger;
 mod network;
 mod world;
 
 use std::cell::Cell;
+use std::ops::Range;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use ledger::Ledger;
@@ -36,11 +38,14 @@ fn run(seed: u64) -> Ledger {
     })
 }
 
-/// `SIM_SEED` selects one seed and prints its events, and `SIM_SEEDS` runs so many.
-#[test]
-fn no_seed_loses_or_misleads_a_call() {
+/// `SIM_SEED` selects one seed, and `SIM_SEEDS` runs so many.
+fn seeds(default: u64) -> Range<u64> {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
-    let seeds = number("SIM_SEED").map_or(0..number("SIM_SEEDS").unwrap_or(SEEDS), |seed| seed..seed + 1);
+    number("SIM_SEED").map_or(0..number("SIM_SEEDS").unwrap_or(default), |seed| seed..seed + 1)
+}
+
+/// Checks the seeds on all cores. `recipe` repeats one.
+fn check_seeds(seeds: &Range<u64>, recipe: &str, check: impl Fn(u64) -> Result<(), String> + Sync) {
     let next = AtomicU64::new(seeds.start);
     let report = std::panic::take_hook();
     std::panic::set_hook(Box::new(move |panic| {
@@ -52,10 +57,9 @@ fn no_seed_loses_or_misleads_a_call() {
         while let seed = next.fetch_add(1, Ordering::Relaxed)
             && seed < seeds.end
         {
-            let ledger = run(seed);
-            println!("seed {seed}: {}", if seeds.end - seeds.start == 1 { ledger.events() } else { ledger.summary() });
-            let violation = HAS_PANICKED.take().then(|| "a task has panicked".to_owned()).or(ledger.check().err());
-            failures.extend(violation.map(|violation| format!("just sim-calls {seed}: {violation}")));
+            let violation = check(seed).err();
+            let violation = HAS_PANICKED.take().then(|| "a task has panicked".to_owned()).or(violation);
+            failures.extend(violation.map(|violation| format!("just {recipe} {seed}: {violation}")));
         }
         failures
     };
@@ -65,6 +69,16 @@ fn no_seed_loses_or_misleads_a_call() {
         workers.into_iter().flat_map(|worker| worker.join().expect("no panic")).collect()
     });
     assert!(failures.is_empty(), "{} seeds fail:\n{}", failures.len(), failures.join("\n"));
+}
+
+#[test]
+fn no_seed_loses_or_misleads_a_call() {
+    let seeds = seeds(SEEDS);
+    check_seeds(&seeds, "sim-calls", |seed| {
+        let ledger = run(seed);
+        println!("seed {seed}: {}", if seeds.end - seeds.start == 1 { ledger.events() } else { ledger.summary() });
+        ledger.check()
+    });
 }
 
 #[test]

@@ -20,7 +20,7 @@ use tokio::task::{self, Id};
 use tokio::time::{Instant, Sleep, sleep, sleep_until};
 use tokio_util::sync::CancellationToken;
 
-use super::world::EAST_WEST;
+use super::federation::EAST_WEST;
 
 /// The time after which a lost SYN is sent again.
 const SYN_AGAIN: Duration = Duration::from_secs(1);
