@@ -23,7 +23,7 @@ verify:
     .ci/run --full
 
 # The checks that are too long for CI: the optimized build with its demo, more seeds of the simulation, and the long tests
-nightly: (sim-nightly "100") (sim-calls-nightly "1000")
+nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-brownout-nightly "20")
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
     .ci/losses
@@ -53,6 +53,14 @@ sim-calls SEED:
 # Many seeds
 sim-calls-nightly SEEDS="1000":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::no_seed -- --nocapture
+
+# One scenario of a cluster that is alive and bad, with one seed
+sim-brownout SCENARIO SEED:
+    SIM_SEED={{SEED}} cargo test --workspace --lib simulation::brownout::{{SCENARIO}} -- --ignored --exact --nocapture
+
+# All scenarios, with many seeds
+sim-brownout-nightly SEEDS="20":
+    SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::brownout -- --ignored --nocapture
 
 # 200 clusters of 50 exports for an hour of virtual time
 sim-hour:

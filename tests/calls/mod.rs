@@ -5,6 +5,7 @@
 //! the gateway's crate, whose parts it puts together.
 
 mod applications;
+mod brownout;
 mod clients;
 mod faults;
 mod federation;

@@ -1,0 +1,328 @@
+//! The applications and callers of one scenario. All calls are POSTs, so that no retry hides a bad choice.
+
+use std::io;
+use std::ops::Range;
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Duration;
+
+use isthmus_model::catalog::LocalCatalog;
+use isthmus_model::registry::command::Command;
+use isthmus_model::rules::traffic::TrafficPolicy;
+use isthmus_model::service::ServiceSettings;
+use isthmus_model::view::Extent;
+use isthmus_proxy::config::OUTBOUND_PORT;
+use isthmus_proxy::listeners::{BoundListener, INBOUND_PORT, Role};
+use isthmus_proxy::metrics::ServiceLabels;
+use isthmus_proxy::net::tcp::{Network as _, TcpStream};
+use serde_json::json;
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
+use tokio::sync::Semaphore;
+use tokio::time::{Instant, sleep, sleep_until, timeout};
+
+use super::WELL;
+use crate::simulation::applications::{Stream, read_head, set_incomplete};
+use crate::simulation::federation::{FIRST_CLIENT, Federation, GATEWAYS, Host};
+use crate::simulation::network::Network;
+
+const SERVICE: &str = "shop/app";
+const PORT: u16 = 80;
+/// The time in which the processes find each other, and that of the calls before the fault, for one caller and for many.
+const START: Duration = Duration::from_secs(2);
+const WARM_UP: [Duration; 2] = [Duration::from_secs(6), Duration::from_secs(15)];
+const IN_TIME: Duration = Duration::from_millis(500);
+const PATIENCE: Duration = Duration::from_secs(3);
+/// An upload has two such parts, and a pause between them.
+static UPLOAD_PART: [u8; 70_000] = [0; 70_000];
+
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Fault {
+    Status(u16),
+    Reset,
+    /// Each connection is closed as soon as it is accepted.
+    Close,
+    /// A call that would wait long for a slot gets 503.
+    Shed,
+    /// The applications are killed.
+    Dead,
+}
+
+/// The instances of one cluster during the fault. Before it, they are [`WELL`].
+#[derive(Clone, Copy)]
+pub(super) struct Side {
+    pub(super) instances: u8,
+    /// So many of them have the fault at once in this percentage of the calls.
+    pub(super) faulty: u8,
+    pub(super) percent: usize,
+    pub(super) fault: Fault,
+    pub(super) millis: u64,
+    /// The calls that one instance works on at once. Others wait.
+    pub(super) slots: usize,
+}
+
+/// A call that is slow or fails everywhere, and all the time.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(super) enum Odd {
+    LongPoll,
+    SlowPath,
+    FailingPath,
+    Invalid,
+    Upload,
+}
+
+#[derive(Clone)]
+pub(super) struct Scenario {
+    pub(super) sides: [Side; 3],
+    /// The seconds of the fault, and those after its beginning whose calls count.
+    pub(super) lasts: u64,
+    pub(super) measured: Range<u64>,
+    pub(super) callers: u8,
+    /// The calls per second of all these callers, and of one in `c1` that cannot leave it.
+    pub(super) rate: u32,
+    pub(super) far_rate: u32,
+    /// With their percentage.
+    pub(super) odd: Option<(Odd, usize)>,
+    pub(super) is_tcp: bool,
+    /// Whether the near callers use the ClusterIP.
+    pub(super) is_local: bool,
+    pub(super) fails_over: bool,
+    pub(super) settings: [ServiceSettings; 3],
+    pub(super) policy: TrafficPolicy,
+    pub(super) evacuated: Option<&'static str>,
+}
+
+#[derive(Debug)]
+pub(super) struct Results {
+    /// The percentage of all clusters' calls, without odd ones, that got a good answer in time.
+    pub(super) good: f64,
+    /// The percentage of the near callers' calls that left, and its range over periods of two seconds.
+    pub(super) far: f64,
+    pub(super) swing: f64,
+    pub(super) ejections: u64,
+}
+
+struct Call {
+    began: Instant,
+    from: u8,
+    odd: Option<Odd>,
+    is_far: bool,
+    is_good: bool,
+}
+
+struct Run {
+    scenario: Scenario,
+    network: Network,
+    fault_at: Instant,
+    calls: Mutex<Vec<Call>>,
+}
+
+impl Scenario {
+    pub(super) fn new(sides: [Side; 3]) -> Self {
+        let (far_rate, odd, is_tcp, fails_over, settings, policy, evacuated) = Default::default();
+        Self {
+            sides,
+            lasts: 1_000,
+            measured: 10..30,
+            callers: 1,
+            rate: 40,
+            far_rate,
+            odd,
+            is_tcp,
+            is_local: false,
+            fails_over,
+            settings,
+            policy,
+            evacuated,
+        }
+    }
+
+    /// Counts from the beginning of the fault, so that no trial goes unseen.
+    pub(super) fn all_the_time(self) -> Self {
+        Self { measured: 0..10, ..self }
+    }
+
+    fn catalog(&self, cluster: u8, machines: &[Host], is_meshed: bool) -> LocalCatalog {
+        let endpoint = |host: &Host| {
+            let sidecar = is_meshed.then_some(INBOUND_PORT);
+            json!({"address": host.ip(), "ports": {"80": PORT}, "sidecar_port": sidecar, "workload": SERVICE, "ready": true})
+        };
+        let service = json!({
+            "endpoints": machines.iter().map(endpoint).collect::<Vec<_>>(), "exported": true, "fails_over": self.fails_over,
+            "ports": [{"port": PORT, "protocol": if self.is_tcp { "tcp" } else { "http" }}],
+            "settings": self.settings[usize::from(cluster)],
+        });
+        let (mut catalog, name) = (LocalCatalog::default(), || SERVICE.parse().expect("valid"));
+        if !machines.is_empty() {
+            catalog.services.insert(name(), serde_json::from_value(service).expect("a service"));
+        }
+        catalog.traffic.insert(name(), Arc::new(self.policy.clone()));
+        catalog
+    }
+
+    pub(super) async fn run(self, network: Network) -> Results {
+        let (federation, fault_at) =
+            (Federation::new(network.clone()), Instant::now() + START + WARM_UP[usize::from(self.callers > 1)]);
+        let run = Arc::new(Run { scenario: self.clone(), network: network.clone(), fault_at, calls: Mutex::default() });
+        let mut doomed = Vec::new();
+        for (cluster, side) in (0..).zip(self.sides) {
+            let (machines, is_meshed): (Vec<_>, _) =
+                ((0..side.instances).map(|n| Host(cluster, 21 + n)).collect(), network.below(2) == 0);
+            federation.catalogs[usize::from(cluster)]
+                .send_replace(Arc::new(self.catalog(cluster, &machines, is_meshed)));
+            for (number, host) in (0..).zip(machines) {
+                let pid = network
+                    .start(host.ip(), |_| run.clone().serve(host, if number < side.faulty { side } else { WELL }));
+                doomed.extend((side.fault == Fault::Dead).then_some(pid));
+                if is_meshed {
+                    federation.launch_sidecar(host);
+                }
+            }
+        }
+        federation.start(
+            self.evacuated.map(|name| Command::Evacuate { cluster: name.parse().expect("valid"), percent: 100 }),
+        );
+        let has_sidecars = self.callers > 1 || network.below(3) > 0;
+        let near = (0..self.callers).map(|n| if has_sidecars { Host(0, FIRST_CLIENT + n) } else { GATEWAYS[0] });
+        let near = near.map(|host| (host, self.rate / u32::from(self.callers)));
+        for (host, rate) in near.chain([(Host(1, FIRST_CLIENT), self.far_rate)]).filter(|(_, rate)| *rate > 0) {
+            if host != GATEWAYS[0] {
+                federation.launch_sidecar(host);
+            }
+            network.start(host.ip(), |_| run.clone().keep_calling(federation.clone(), host, rate));
+        }
+        sleep_until(fault_at).await;
+        doomed.into_iter().for_each(|pid| network.kill(pid));
+        sleep_until(run.after(self.measured.end) + PATIENCE).await;
+        let labels = ServiceLabels { service: SERVICE.into() };
+        run.results(
+            federation.running().planes.values().map(|one| one.metrics().ejections.get_or_create(&labels).get()).sum(),
+        )
+    }
+}
+
+impl Run {
+    fn after(&self, seconds: u64) -> Instant {
+        self.fault_at + Duration::from_secs(seconds)
+    }
+
+    fn calls(&self) -> MutexGuard<'_, Vec<Call>> {
+        self.calls.lock().expect("no panic")
+    }
+
+    fn results(&self, ejections: u64) -> Results {
+        let (calls, measured) = (self.calls(), &self.scenario.measured);
+        let percent = |seconds: &Range<u64>, holds: fn(&Call) -> Option<bool>| {
+            let within =
+                calls.iter().filter(|call| (self.after(seconds.start)..self.after(seconds.end)).contains(&call.began));
+            let all: Vec<bool> = within.filter_map(holds).collect();
+            100.0 * all.iter().filter(|holds| **holds).count() as f64 / all.len().max(1) as f64
+        };
+        let far = |seconds: &Range<u64>| percent(seconds, |call| (call.from == 0).then_some(call.is_far));
+        let periods = measured.clone().step_by(2).map(|from| far(&(from..from + 2)));
+        let swing = periods.clone().fold(0.0, f64::max) - periods.fold(100.0, f64::min);
+        Results {
+            good: percent(measured, |call| call.odd.is_none().then_some(call.is_good)),
+            far: far(measured),
+            swing,
+            ejections,
+        }
+    }
+
+    async fn serve(self: Arc<Self>, host: Host, side: Side) {
+        let (mut accepted, slots) = (self.network.listen(host.at(PORT)), Arc::new(Semaphore::new(side.slots)));
+        while let Some(stream) = accepted.recv().await {
+            if side.fault == Fault::Close && Instant::now() >= self.fault_at {
+                continue;
+            }
+            tokio::spawn(self.clone().answer(host, side, slots.clone(), BufReader::with_capacity(1_024, stream)));
+        }
+    }
+
+    async fn answer(
+        self: Arc<Self>,
+        host: Host,
+        faulty: Side,
+        slots: Arc<Semaphore>,
+        mut stream: Stream,
+    ) -> io::Result<()> {
+        loop {
+            let number = read_head(&mut stream).await?.rsplit('/').next().and_then(|last| last.parse::<usize>().ok());
+            let odd = {
+                let call = &mut self.calls()[number.expect("a number")];
+                call.is_far = host.0 != call.from;
+                call.odd
+            };
+            let side =
+                if (self.fault_at..self.after(self.scenario.lasts)).contains(&Instant::now()) { faulty } else { WELL };
+            let work = async |millis| {
+                let wait = Duration::from_millis(if side.fault == Fault::Shed { 100 } else { 1_000_000 });
+                let Ok(_slot) = timeout(wait, slots.acquire()).await else { return 503 };
+                sleep(Duration::from_millis(millis)).await;
+                200
+            };
+            let status = match odd {
+                Some(Odd::LongPoll) => work(self.network.below(4_000) as u64).await,
+                Some(Odd::SlowPath) => work(2_000).await,
+                Some(Odd::FailingPath) => 500,
+                Some(Odd::Invalid) => 400,
+                Some(Odd::Upload) => stream.read_exact(&mut vec![0; 2 * UPLOAD_PART.len()]).await.map(|_| 200)?,
+                None if self.network.below(100) >= side.percent => work(side.millis).await,
+                None => {
+                    set_incomplete(&stream, side.fault == Fault::Reset);
+                    let Fault::Status(status) = side.fault else { return Ok(()) };
+                    status
+                }
+            };
+            stream.write_all(format!("HTTP/1.1 {status} \r\ncontent-length: 0\r\n\r\n").as_bytes()).await?;
+        }
+    }
+
+    /// Begins calls at a fixed rate, whether or not earlier ones have ended.
+    async fn keep_calling(self: Arc<Self>, federation: Arc<Federation>, host: Host, rate: u32) {
+        sleep(START).await;
+        // This listener stands for the ClusterIP, to which a kernel would redirect.
+        let role = Role::Service { name: SERVICE.parse().expect("valid"), port: PORT, extent: Extent::Cluster };
+        let local = BoundListener::bind(host.at(PORT), federation.running().planes[&host].clone(), role);
+        tokio::spawn(local.expect("bound").serve(Default::default()));
+        let mut began = Instant::now() + Duration::from_millis(self.network.below(1_000) as u64) / rate;
+        while began < self.after(self.scenario.measured.end) {
+            sleep_until(began).await;
+            let odd = self.scenario.odd.filter(|(_, percent)| self.network.below(100) < *percent).map(|(odd, _)| odd);
+            let (run, number) = (self.clone(), self.calls().len());
+            self.calls().push(Call { began, from: host.0, odd, is_far: false, is_good: false });
+            tokio::spawn(async move {
+                let status = timeout(PATIENCE, run.call(host, number, odd)).await;
+                run.calls()[number].is_good =
+                    matches!(status, Ok(Ok(status)) if status == "200") && began.elapsed() < IN_TIME;
+            });
+            began += Duration::from_secs(1) / rate;
+        }
+    }
+
+    async fn call(&self, host: Host, number: usize, odd: Option<Odd>) -> io::Result<String> {
+        let name = format!("app.shop.svc.clusterset.local:{PORT}");
+        let port = if self.scenario.is_local || host.0 > 0 { PORT } else { OUTBOUND_PORT };
+        let mut stream = BufReader::with_capacity(1_024, TcpStream::connect(host.at(port)).await?);
+        if self.scenario.is_tcp {
+            stream.write_all(format!("CONNECT {name} HTTP/1.1\r\nhost: {name}\r\n\r\n").as_bytes()).await?;
+            read_head(&mut stream).await?;
+            // A server that closes at once does so before the first bytes, which would turn its close into a reset.
+            if timeout(Duration::from_millis(10), stream.read_u8()).await.is_ok() {
+                return Err(io::ErrorKind::UnexpectedEof.into());
+            }
+        }
+        // Only their size tells uploads from other calls.
+        let (path, parts) = if odd == Some(Odd::Upload) { (None, 2) } else { (odd, 0) };
+        let length = parts * UPLOAD_PART.len();
+        stream
+            .write_all(
+                format!("POST /{path:?}/{number} HTTP/1.1\r\nhost: {name}\r\ncontent-length: {length}\r\n\r\n")
+                    .as_bytes(),
+            )
+            .await?;
+        for _ in 0..parts {
+            stream.write_all(&UPLOAD_PART).await?;
+            sleep(if Instant::now() < self.fault_at { Duration::ZERO } else { PATIENCE / 3 }).await;
+        }
+        read_head(&mut stream).await
+    }
+}
