@@ -1,7 +1,12 @@
 //! Operators steer calls: shares, standby sites, evacuations, and the names of single clusters.
 
+mod brownout;
+mod external;
+
 use std::fs;
 use std::net::SocketAddr;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 
 use isthmus_tests::harness::dns::RecordType;
 use isthmus_tests::harness::{http, wait_and_confirm, wait_for, wait_until};
@@ -17,6 +22,7 @@ use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, call, c
 const CALLS: u32 = 200;
 const NOISE_PERCENT: u32 = 16;
 const INGRESS: [u16; 2] = [8080, 8443];
+const HEALTH: &str = "/region-health";
 const ROUTE: &str = "
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
@@ -50,6 +56,23 @@ impl Cluster {
     async fn lists(&self, problem: &str) {
         wait_until(problem, async || self.ask(["problems"]).await.to_string().contains(problem)).await;
     }
+}
+
+/// Starts two clusters whose ingresses lead to `reviews`. The second has further settings.
+async fn with_ingresses(of_west: &str) -> [Cluster; 2] {
+    let mut clusters = ["us-east", "us-west"].map(|name| Cluster::new(name, ""));
+    for (cluster, own) in clusters.iter().zip(["found: true", of_west]) {
+        let [http, https] = INGRESS.map(|port| cluster.at(port));
+        let settings = format!(
+            "{own}\ningress: {{gateway: public, http: '{http}', https: '{https}', certificates: tls, health_path: {HEALTH}}}"
+        );
+        fs::write(cluster.path("gateway.yaml"), cluster.config(DOMAIN, cluster.name, &settings)).expect("written");
+        fs::create_dir(cluster.path("tls")).expect("made");
+        certify_in(cluster, "web", "DNS:example.com").await;
+        cluster.write("route.yaml", ROUTE);
+    }
+    federate(&mut clusters).await;
+    clusters
 }
 
 /// Waits until `cluster` answers this percentage of the calls through `proxy`. No call may fail.
@@ -117,15 +140,8 @@ async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl"]
 async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
-    let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
-    let [ingress, https] = INGRESS.map(|port| clusters[1].at(port));
-    let settings = format!("ingress: {{gateway: public, http: '{ingress}', https: '{https}', certificates: tls}}");
-    fs::write(clusters[1].path("gateway.yaml"), clusters[1].config(DOMAIN, "us-west", &settings)).expect("written");
-    fs::create_dir(clusters[1].path("tls")).expect("made");
-    certify_in(&clusters[1], "web", "DNS:example.com").await;
-    federate(&mut clusters).await;
-    let [east, west] = clusters;
-    west.write("route.yaml", ROUTE);
+    let [east, west] = with_ingresses("").await;
+    let ingress = west.at(INGRESS[0]);
     let _instances = tokio::join!(east.run_reviews(""), west.run_reviews(""), Workload::exported(&west, "db", 21));
     let client = Client::run(&west, "productpage", 30).await;
     tokio::join!(east.sees("reviews", "us-west", 1), east.sees("db", "us-west", 1), west.sees("reviews", "us-east", 1));
@@ -160,16 +176,23 @@ async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
     }
 }
 
-/// An application that answers every request with 500.
-async fn failing_app(address: SocketAddr) {
+/// An application that answers one request of so many with 500, and the others with 204.
+async fn failing_app(address: SocketAddr, one_of: u32) {
+    let requests = Arc::new(AtomicU32::new(0));
     let listener = TcpListener::bind(address).await.expect("bound");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
+            let requests = requests.clone();
             tokio::spawn(async move {
                 let mut lines = BufReader::new(stream).lines();
                 while let Some(line) = lines.next_line().await? {
                     if line.is_empty() {
-                        lines.get_mut().write_all(b"HTTP/1.1 500 Oops\r\ncontent-length: 0\r\n\r\n").await?;
+                        let status =
+                            if requests.fetch_add(1, Ordering::Relaxed).is_multiple_of(one_of) { 500 } else { 204 };
+                        lines
+                            .get_mut()
+                            .write_all(format!("HTTP/1.1 {status} \r\ncontent-length: 0\r\n\r\n").as_bytes())
+                            .await?;
                     }
                 }
                 std::io::Result::Ok(())
@@ -182,7 +205,7 @@ async fn failing_app(address: SocketAddr) {
 #[ignore = "needs more time"]
 async fn an_evacuation_returns_by_itself_if_errors_rise() {
     let [east, west] = start(["us-east", "us-west"]).await;
-    failing_app((east.host(20), HTTP).into()).await;
+    failing_app((east.host(20), HTTP).into(), 1).await;
     east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported));
     let (_instance, client) = tokio::join!(west.run_reviews(""), Client::run(&west, "productpage", 30));
     tokio::join!(west.sees("reviews", "us-east", 1), east.sees("reviews", "us-west", 1));

@@ -101,6 +101,9 @@ async fn two_teams_have_one_host_and_listeners_of_every_kind() {
         (format!("{STRANGER} https://a.example.com:7444/"), &[" 200 ", "!Subject"]),
         (format!("{CLIENT} https://a.example.com:7445/"), REFUSED),
         ("http://a.example.com:81/".to_owned(), ok),
+        // The gateway answers itself, also at a ListenerSet and before a redirect.
+        ("http://a.example.com:81/region-health".to_owned(), &[" 200 ", "!reviews"]),
+        ("http://www.example.com/region-health".to_owned(), ok),
         ("http://a.example.com:81/ --http1.0 -H Host:".to_owned(), ok),
         ("http://www.example.com/".to_owned(), &[" 301 ", "https://www.example.com/"]),
         ("http://www.example.com/.well-known/acme-challenge/a".to_owned(), ok),

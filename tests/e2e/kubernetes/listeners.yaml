@@ -1,7 +1,7 @@
 # Two teams with one host. `mesh` has sidecars and every kind of listener; `books` has a class of its own.
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
-metadata: {name: door, namespace: mesh}
+metadata: {name: door, namespace: mesh, annotations: {isthmus.dev/health-path: /region-health}}
 spec:
   gatewayClassName: isthmus
   allowedListeners: {namespaces: {from: Same}}
@@ -69,7 +69,7 @@ spec: {parentRefs: [{name: door}], hostnames: [www.example.com], rules: [{backen
 ---
 apiVersion: networking.istio.io/v1
 kind: Gateway
-metadata: {name: door, namespace: mesh}
+metadata: {name: door, namespace: mesh, annotations: {isthmus.dev/health-path: /region-health}}
 spec:
   selector: {istio: ingressgateway}
   servers:

@@ -1,0 +1,100 @@
+//! An instance fails some calls, and never two in a row. `tests/calls/brownout.rs` has the figures.
+
+use super::*;
+
+/// Returns how many of 100 calls the instance of the other cluster answers.
+async fn moved(call: &impl AsyncFn() -> std::io::Result<http::Response>) -> u32 {
+    let mut moved = 0;
+    for _ in 0..100 {
+        moved += u32::from(call().await.expect("a response").status == 200);
+    }
+    moved
+}
+
+impl Cluster {
+    /// Exports the failing instance, with further lines of a short manifest.
+    fn export_failing(&self, more: &str) {
+        self.write(
+            "reviews.yaml",
+            &format!("service: shop/reviews\nport: {HTTP}\ninstances: [{}]\n{more}\n", self.host(20)),
+        );
+    }
+
+    async fn fails_beside(&self, other: &Self, one_of: u32) -> (Workload, Client) {
+        failing_app((self.host(20), HTTP).into(), one_of).await;
+        self.export_failing("");
+        let running = tokio::join!(other.run_reviews(""), Client::run(self, "productpage", 30));
+        tokio::join!(self.sees("reviews", self.name, 1), self.sees("reviews", other.name, 1));
+        running
+    }
+}
+
+async fn call_through(client: &Client) -> std::io::Result<http::Response> {
+    http::get_via_proxy(client.outbound(), &format!("http://{}:{HTTP}/", host("reviews"))).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
+async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
+    let [east, west] = with_ingresses("").await;
+    let (_far, client) = east.fails_beside(&west, 2).await;
+    let (inside, outside) = (async || call_through(&client).await, async || http::get(east.at(INGRESS[0]), "/").await);
+    let is_shown = async || {
+        let moved = &east.ask(["service", "show", "shop/reviews", "--port", "9080"]).await["moved"][0];
+        moved["proxies"] == 2
+            && moved["from"]["failed_percent"].as_u64() > Some(10)
+            && moved["to"]["cluster"] == "us-west"
+    };
+    let is_explained = async || {
+        let text = east.ask(["explain", "shop/productpage", "shop/reviews:9080"]).await.to_string();
+        text.contains("moved: 1 proxy sends") && text.contains("to us-west (0 % failed")
+    };
+    wait_until("the calls to leave, with a reason", async || {
+        moved(&inside).await.min(moved(&outside).await) >= 90 && is_shown().await && is_explained().await
+    })
+    .await;
+
+    east.export_failing("brownout_failover: false");
+    wait_and_confirm("the calls to stay", async || moved(&inside).await + moved(&outside).await, |moved| *moved == 0)
+        .await;
+    assert!(
+        !east.ask(["problems"]).await.to_string().to_lowercase().contains("annotations"),
+        "one cluster may set it alone"
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
+async fn a_setting_keeps_the_calls_and_a_standby_gets_no_retries() {
+    let [east, west] = with_ingresses("brownout_failover: false").await;
+    let (_far, client) = west.fails_beside(&east, 2).await;
+    let (inside, outside) = (async || call_through(&client).await, async || http::get(west.at(INGRESS[0]), "/").await);
+    assert_eq!((moved(&inside).await, moved(&outside).await), (0, 0));
+
+    east.state("isthmus.dev/priority: '2'");
+    west.follows("us-east priority 2").await;
+    west.write("route.yaml", &ROUTE.replace("[{backendRefs", "[{retry: {attempts: 2, codes: [500]}, backendRefs"));
+    let twice = async || [outside().await, outside().await].map(|response| response.expect("a response").status);
+    wait_until("the route to retry", async || !twice().await.contains(&500)).await;
+    assert_eq!(twice().await, [204; 2]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs a full run"]
+async fn thirty_rare_callers_learn_from_each_other() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let (_far, first) = east.fails_beside(&west, 4).await;
+    let mut clients = vec![first];
+    for number in 31..60 {
+        clients.push(Client::run(&east, format!("client-{number}").leak(), number).await);
+    }
+    let (mut pace, mut failed) = (tokio::time::interval(std::time::Duration::from_secs(1) / 30), [0; 6]);
+    for number in 0..1_800 {
+        pace.tick().await;
+        // The order changes, so that the failures do not always meet the same clients.
+        let response = call_through(&clients[(number + number / 30) % 30]).await;
+        failed[number / 300] += u32::from(response.expect("a response").status == 500);
+    }
+    println!("failed calls of 300: {failed:?}");
+    assert!(failed[4] + failed[5] <= 18, "{failed:?}");
+}
