@@ -169,7 +169,8 @@ impl Record {
         is_back
     }
 
-    /// The same after a recent failure, which stays on record: the application may reset each connection that it accepts.
+    /// Records that a TCP connection has opened soon after a failure. The failure stays on record, because the application
+    /// may reset each connection that it accepts.
     pub(super) fn record_opened_after_failure(&mut self) -> bool {
         self.is_on_trial() && self.answered_elsewhere.is_none() && self.record_answer()
     }

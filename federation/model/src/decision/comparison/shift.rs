@@ -267,7 +267,7 @@ impl Shift {
             }
             results.bad_at = now;
         }
-        // Where both groups have bad calls, it takes more calls to see a recovery.
+        // A recovery takes more calls to show if the far group has bad calls too.
         let kept_min = KEPT_MIN.1 + (KEPT_MIN.0 - KEPT_MIN.1) * near.per_call(near.failed) + far.variance() / 4.0;
         let doublings = STEP_SECS * ((now - self.cut_at) / STRAINED_FOR_SECS).min(1.0);
         let most = (self.share * doublings.exp2()).min(1.0 - kept_min);

@@ -12,8 +12,9 @@ pub(super) const TOLERATED_COST: f64 = 0.02;
 /// An answer is late at twice the usual latency, but no sooner than this after it. Less is not worth the price of
 /// traffic between regions, and busy machines cause it all the time.
 const MARGIN_SECS: f64 = 0.2;
-/// The answers of a kind after which later ones are judged, and those whose mean is its first usual latency.
+/// The number of answers that a kind of call needs before any can count as late.
 const JUDGED_AFTER: u8 = 4;
+/// The number of answers after which the usual latency changes from a plain mean to a moving average.
 const LEARNED_AFTER: u8 = 16;
 
 /// The result of a call.
@@ -82,7 +83,7 @@ impl Tally {
         }
     }
 
-    /// The same results with another weight.
+    /// Multiplies all sums by `weight`.
     #[must_use]
     pub fn scaled(&self, weight: f64) -> Self {
         Self::from_array(self.to_array().map(|sum| sum * weight))
@@ -122,7 +123,7 @@ impl Tally {
         self.per_call(self.cost - self.failed).max(0.0)
     }
 
-    /// The same calls, if late answers cost nothing.
+    /// Returns the tally without the cost of late answers.
     pub(super) fn only_failures(&self) -> Self {
         Self { late: 0.0, cost: self.failed, squares: self.failed, ..*self }
     }
