@@ -261,6 +261,7 @@ impl Answer {
         tokio::spawn(killed.clone().run_until_cancelled_owned(async move {
             let mut connections = JoinSet::new();
             while let Ok((stream, _)) = listener.accept().await {
+                stream.set_nodelay(true).expect("set");
                 connections.spawn(async move {
                     let mut connection = h2::server::handshake(stream).await?;
                     while let Some((request, respond)) = connection.accept().await.transpose()? {
@@ -300,8 +301,9 @@ async fn call(channel: &SendRequest<Bytes>, on_message: impl Fn()) -> String {
     last["grpc-status"].to_str().expect("text").to_owned()
 }
 
-#[tokio::test(flavor = "multi_thread")]
+#[tokio::test(start_paused = true)]
 async fn grpc_calls_leave_a_server_that_fails_and_stay_with_one_that_refuses() {
+    pace_clock();
     let (sound, _running) = Answer::Trailers("0").serve().await;
     for (answer, moves) in [
         (Answer::Headers("14"), true),
@@ -313,6 +315,7 @@ async fn grpc_calls_leave_a_server_that_fails_and_stay_with_one_that_refuses() {
         let (channel, mut succeeded) = (channel(sites.caller.address).await, 0);
         for _ in 0..100 {
             succeeded += u32::from(call(&channel, || ()).await == "0");
+            sleep(Duration::from_millis(1)).await;
         }
         assert!(if moves { succeeded >= 90 } else { succeeded == 0 }, "{answer:?}: {succeeded}");
     }

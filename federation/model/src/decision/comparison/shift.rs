@@ -214,6 +214,7 @@ impl Shift {
             self.rest(is_no_better || !is_well, now);
         } else {
             self.share = match () {
+                () if fails_all && far.calls > 0.0 => 1.0 - KEPT_MIN.0,
                 () if fails_all => 4.0 * TRIAL_SHARE,
                 () if is_unrivalled && !is_exhausted => 3.0 * first_share,
                 () if is_exhausted => LEAST_SHARE,

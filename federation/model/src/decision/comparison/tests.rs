@@ -127,3 +127,19 @@ fn a_pause_of_the_receiver_sends_no_calls_back() {
     (0..8).for_each(|_| caller.comparison.record(&caller.groups[1], delayed, caller.now));
     assert!(caller.run(10, [SLOW, GOOD, Outcome::Failed])[1] >= 95);
 }
+
+proptest::proptest! {
+    #[test]
+    fn a_group_that_fails_all_calls_gets_ten_of_the_first_hundred(draws in proptest::collection::vec(0.0..1.0_f64, 100)) {
+        let (mut comparison, mut now, mut failed) = (Comparison::default(), 0.0, 0);
+        comparison.set_groups(vec![None, "second".parse().ok()], |_| true);
+        for random in draws {
+            now += 0.01;
+            let group = comparison.redirect(None, random, now).flatten();
+            let outcome = if group.is_some() { GOOD } else { Outcome::Failed };
+            failed += u32::from(group.is_none());
+            comparison.record(&group, Sample { kind: 0, began: now, outcome }, now);
+        }
+        assert!(failed <= 10, "{failed}");
+    }
+}
