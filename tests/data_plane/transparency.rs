@@ -274,9 +274,21 @@ async fn a_rule_ends_idle_connections() {
 async fn connections_to_an_instance_that_has_left_end_only_if_the_service_says_so() {
     pace_clock();
     let ways = [Way::ToPlainInstance, Way::ToSidecar, Way::ToOtherGateway];
-    let tried = ways.into_iter().flat_map(|way| [(way, true), (way, false)]).map(async |(way, closes_connections)| {
+    let cases = ways.into_iter().flat_map(|way| [(way, true, false), (way, false, false)]);
+    // Within a cluster, an instance that fails its probes gets the connection as the last resort.
+    let cases = cases.chain([(Way::ToPlainInstance, true, true), (Way::ToSidecar, true, true)]);
+    let tried = cases.map(async |(way, closes_connections, is_silent)| {
         let tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
-        let line = Line::new(way, |service| Service { tunnels: tunnels.clone(), ..service }).await;
+        let probed = |one: &Endpoint| Endpoint {
+            silent: one.ports.keys().copied().filter(|_| is_silent).collect(),
+            ..one.clone()
+        };
+        let change = |service: Service| Service {
+            tunnels: tunnels.clone(),
+            endpoints: service.endpoints.iter().map(probed).collect(),
+            ..service
+        };
+        let line = Line::new(way, change).await;
         let (mut client, mut server) = line.open().await;
         line.watcher.as_ref().expect("there is one").view.send_modify(|view| {
             let known = Service::clone(&view.services[&service()]);

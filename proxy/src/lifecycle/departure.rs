@@ -18,7 +18,7 @@ const UNWATCHED_FOR: Duration = Duration::from_secs(3);
 impl DataPlane {
     /// Returns a future that completes when the local instance at `address` is no longer ready and healthy in `service`.
     /// `None` if the service keeps its connections. A connection that `is_balanced` was meant for a ready instance, which
-    /// may have left while it was opened. Others name an instance, and end only when that has served and then stops.
+    /// may have left while it was opened. Others name an instance, and end only when that has been ready and then leaves.
     #[must_use]
     pub fn departure(
         &self,
@@ -26,19 +26,14 @@ impl DataPlane {
         address: IpAddr,
         is_balanced: bool,
     ) -> Option<BoxFuture<'static, ()>> {
-        let view = self.view();
-        let there = view.services.get(service).filter(|service| service.closes_connections())?.endpoints_at(address);
-        if is_balanced && !there.iter().any(|endpoint| endpoint.ready) {
+        let mut before = Fitness::of(&self.view(), service, address)?;
+        if is_balanced && before == Fitness::Unready {
             return Some(Box::pin(ready(())));
         }
-        // A ready instance gets connections while it fails its probes, too, if all do.
-        let mut has_served = serves(&view, service, address) == Some(true);
         let (mut views, service) = (self.watch_view(), service.clone());
         Some(Box::pin(async move {
             let has_left = |view: &Arc<View>| {
-                let serves = serves(view, &service, address);
-                has_served |= serves == Some(true);
-                has_served && serves == Some(false)
+                Fitness::of(view, &service, address).is_some_and(|now| now < std::mem::replace(&mut before, now))
             };
             if views.wait_for(has_left).await.is_err() {
                 sleep(UNWATCHED_FOR).await;
@@ -47,8 +42,25 @@ impl DataPlane {
     }
 }
 
-/// Whether the instance serves. `None` while a sidecar's view lacks the service, or that has dropped the option.
-fn serves(view: &View, service: &ServiceName, address: IpAddr) -> Option<bool> {
-    let service = view.services.get(service).filter(|service| service.closes_connections())?;
-    Some(service.endpoints_at(address).iter().any(|endpoint| endpoint.answers_any()))
+/// The state of an instance. Its connections end with each step down.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Fitness {
+    Unready,
+    /// It is ready and fails its probes. It gets connections if all instances do.
+    Silent,
+    Serving,
+}
+
+impl Fitness {
+    /// `None` while a sidecar's view lacks the service, or that keeps its connections.
+    fn of(view: &View, service: &ServiceName, address: IpAddr) -> Option<Self> {
+        let service = view.services.get(service).filter(|service| service.closes_connections())?;
+        let ready = service.endpoints_at(address).iter().filter(|endpoint| endpoint.ready);
+        Some(
+            ready
+                .map(|one| if one.answers_any() { Self::Serving } else { Self::Silent })
+                .max()
+                .unwrap_or(Self::Unready),
+        )
+    }
 }
