@@ -211,7 +211,7 @@ impl<'a> Attempts<'a> {
 
     /// Keeps the next attempt from the standbys of a site that has failed this call, but is alive.
     fn avoid_standbys(&mut self, alive: &Pick) {
-        self.tried.standbys = standbys(self.destinations.service, self.destinations.port, alive.key().cluster());
+        self.tried.standbys = standbys(&self.destinations.current(), self.destinations.port, alive.key().cluster());
     }
 
     /// The failure for the client when no attempt is left. `None` if there was no destination.

@@ -1,7 +1,7 @@
 //! The services and clusters that a comparison may move calls between. Whatever an operator has stated comes first.
 
 use super::Group;
-use crate::decision::plan::{LocalityPlan, Priority, Upstream, follows_claims};
+use crate::decision::plan::{LocalityPlan, Priority, Upstream, follows_claims, plan};
 use crate::name::ClusterName;
 use crate::service::Claim;
 use crate::view::{Service, Standing};
@@ -43,24 +43,33 @@ fn rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
     Claim::rank(standing(service, cluster).claim.filter(|_| follows_claims(service, port)))
 }
 
-/// Returns the clusters whose priority puts them behind `active`.
+/// Returns the clusters whose priority puts them behind `active`, unless they have taken over.
 #[must_use]
 pub fn standbys(service: &Service, port: u16, active: Option<&ClusterName>) -> Vec<Group> {
+    if !has_priorities(service, port) {
+        return Vec::new();
+    }
+    let plan = plan(service, port, None, |_| true);
     let all = service.remotes.iter().map(|remote| Some(&remote.cluster.name)).chain([None]);
     let behind = all.filter(|cluster| rank(service, port, *cluster) > rank(service, port, active));
-    if has_priorities(service, port) { behind.map(Option::<&_>::cloned).collect() } else { Vec::new() }
+    behind.filter(|cluster| serving(&plan).all(|other| other != *cluster)).map(Option::<&_>::cloned).collect()
+}
+
+fn clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
+    level.destinations.iter().map(Upstream::cluster)
+}
+
+/// The clusters that have a share.
+fn serving(plan: &LocalityPlan) -> impl Iterator<Item = Option<&ClusterName>> {
+    plan.levels.iter().filter(|level| level.share > 0).flat_map(clusters)
 }
 
 /// Returns the clusters of `plan` that may get moved calls, nearest first: no standby, and none that is evacuated.
 #[must_use]
 pub fn receivers(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<Group> {
-    fn clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
-        level.destinations.iter().map(Upstream::cluster)
-    }
-    let serving = plan.levels.iter().filter(|level| level.share > 0).flat_map(clusters);
     let present = || plan.levels.iter().flat_map(clusters).filter(|cluster| standing(service, *cluster).evacuated == 0);
     // The own cluster may keep its calls whatever its rank is.
-    let active = serving.chain(present()).map(|cluster| rank(service, port, cluster)).min();
+    let active = serving(plan).chain(present()).map(|cluster| rank(service, port, cluster)).min();
     let keeps_own = service.steering().is_some_and(|steering| steering.keeps_own);
     let mut found: Vec<Group> = Vec::new();
     for cluster in

@@ -146,7 +146,7 @@ impl Destinations<'_> {
         Some((!call.is_dry_run).then(probe).flatten().unwrap_or(pick))
     }
 
-    fn current(&self) -> Arc<Service> {
+    pub(super) fn current(&self) -> Arc<Service> {
         (self.refresh)().unwrap_or_else(|| self.service.clone())
     }
 

@@ -7,6 +7,7 @@ use proptest::prelude::*;
 use super::super::tests::{PORT, remote, service};
 use super::super::{LocalityPlan, deciding_rule, plan};
 use super::*;
+use crate::decision::comparison::scope::standbys;
 use crate::health::Reach;
 use crate::name::locality::Proximity;
 use crate::rules::traffic::{LocalityShare, TrafficPolicy};
@@ -54,6 +55,13 @@ fn by_cluster(plan: &LocalityPlan) -> [u32; 4] {
 
 fn shares(service: &Service) -> [u32; 4] {
     by_cluster(&plan(service, PORT, None, |_| true))
+}
+
+#[test]
+fn a_standby_that_has_taken_over_gets_retries() {
+    let avoided = |ready| standbys(&steered([1, 2, 3, 3].map(priority), ready), PORT, None);
+    assert_eq!(avoided(WELL), ["c1", "c2", "c3"].map(|name| name.parse().ok()));
+    assert_eq!(avoided([0, 4, 4, 4]), ["c2", "c3"].map(|name| name.parse().ok()));
 }
 
 #[test]
