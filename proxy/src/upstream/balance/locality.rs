@@ -129,8 +129,8 @@ impl PortBalancer {
         let low = u32::try_from(random & 0xFFFF_FFFF).unwrap_or(0);
         let fits = |c: &Candidate| !tried.contains(&c.target.key) && c.admits(now);
         let from = |proximity: Proximity, candidates: &Candidates| {
-            let chosen = candidates.pick_of_two(random >> 32, &service.traffic_policy(port).warmup, now, fits)?;
-            Some(self.to_pick(service, port, proximity, &candidates.members[chosen], now))
+            let chosen = candidates.pick_of_two(random >> 32, &planned.policy.warmup, now, fits)?;
+            Some(planned.pick(self, proximity, &candidates.members[chosen], now))
         };
         let fresh = planned.plan.failover_order(low).filter(|level| !tried.has_enough_of(level.proximity));
         let rest = planned.plan.failover_order(low).filter(|level| tried.has_enough_of(level.proximity));
@@ -162,7 +162,7 @@ impl PortBalancer {
         let grouped =
             own.upstream.for_client(score(client, ())).map(|upstream| self.new_candidate(&upstream, port, now));
         let own = grouped.as_ref().unwrap_or(own);
-        let picked = || self.to_pick(service, port, level.proximity, own, now);
+        let picked = || planned.pick(self, level.proximity, own, now);
         (own.target.is_usable(now) && own.admits(now)).then(picked)
     }
 
@@ -181,8 +181,8 @@ impl PortBalancer {
         let is_silent = |one: &Candidate| one.target.has_silence(|its: &Silence| its.is_recent(now));
         let fits = |one: &Candidate| !Arc::ptr_eq(&one.target, suspect) && !is_silent(one) && one.admits(now);
         let mut probe = planned.plan.levels.iter().zip(&planned.levels).find_map(|(level, candidates)| {
-            let chosen = candidates.pick_of_two(random, &service.traffic_policy(port).warmup, now, fits)?;
-            Some(self.to_pick(service, port, level.proximity, &candidates.members[chosen], now))
+            let chosen = candidates.pick_of_two(random, &planned.policy.warmup, now, fits)?;
+            Some(planned.pick(self, level.proximity, &candidates.members[chosen], now))
         })?;
         suspect.update_record(|record| record.silence().map(|silence| silence.begin_probe(kind(), now)));
         probe.suspect = Some(suspect.clone());
@@ -209,7 +209,7 @@ impl PortBalancer {
         let (first, second) = (at(random & 0xFFFF_FFFF)?, at(random >> 32)?);
         let is_better = second.target.cost(second.weight, now).is_below(&first.target.cost(first.weight, now));
         let chosen = if is_better { second } else { first };
-        chosen.admits(now).then(|| self.to_pick(service, port, pick.proximity, chosen, now))
+        chosen.admits(now).then(|| planned.pick(self, pick.proximity, chosen, now))
     }
 
     /// Chooses the destination `key`, if the service has it.
@@ -239,19 +239,9 @@ impl PortBalancer {
         plan(service, port, self.place.by(service.preference), &fits).levels.into_iter().find_map(|level| {
             let mut destinations = level.destinations.into_iter();
             let destination = destinations.find(|destination| fits(&destination.key(port)))?;
-            Some(self.to_pick(service, port, level.proximity, &self.new_candidate(&destination, port, now), now))
+            let (policy, candidate) = (service.traffic_policy(port), self.new_candidate(&destination, port, now));
+            Some(Pick::new(self, policy, ErrorLimit::of(service, port), level.proximity, &candidate, now))
         })
-    }
-
-    fn to_pick(
-        self: &Arc<Self>,
-        service: &Service,
-        port: u16,
-        proximity: Proximity,
-        candidate: &Candidate,
-        now: Instant,
-    ) -> Pick {
-        Pick::new(self, service.traffic_policy(port), ErrorLimit::of(service, port), proximity, candidate, now)
     }
 
     fn new_candidate(&self, upstream: &Upstream, port: u16, now: Instant) -> Candidate {

@@ -12,11 +12,12 @@ use isthmus_model::decision::failback::{Shares, hold_back};
 use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
+use isthmus_model::rules::traffic::TrafficPolicy;
 use isthmus_model::view::{Extent, Service};
 use tokio::time::Instant;
 
 use super::ejection::ErrorLimit;
-use super::{PortBalancer, REMOTE_SIDECARS_MAX};
+use super::{Pick, PortBalancer, REMOTE_SIDECARS_MAX};
 use crate::comparisons::SharedComparison;
 use crate::upstream::balance::candidates::{Candidate, Candidates, ComparedGroup};
 
@@ -31,6 +32,8 @@ pub(super) type PlanKey = (u16, bool, Option<Extent>);
 pub(super) struct Planned {
     /// The service that the plan was made from. Compared by address, which stays unique while it is held.
     service: Arc<Service>,
+    pub(super) policy: Arc<TrafficPolicy>,
+    error_limit: ErrorLimit,
     turn: u64,
     at: Instant,
     /// When the plan goes stale: the first ejection ends, or failback takes its next step.
@@ -44,6 +47,10 @@ pub(super) struct Planned {
 }
 
 impl Planned {
+    pub(super) fn pick(&self, traffic: &Arc<PortBalancer>, proximity: Proximity, of: &Candidate, now: Instant) -> Pick {
+        Pick::new(traffic, &self.policy, self.error_limit, proximity, of, now)
+    }
+
     /// Returns the destinations that take a call in place of those in `cluster`, if any do.
     pub(super) fn redirect(
         &self,
@@ -123,7 +130,8 @@ impl PortBalancer {
         let expires: Cell<Option<Instant>> = Cell::new(None);
         // Destinations present at the first request get no slow start.
         let is_first = before.is_none();
-        let is_within_cluster = ErrorLimit::of(service, port) == ErrorLimit::WithinCluster;
+        let (policy, error_limit) = (service.traffic_policy(port).clone(), ErrorLimit::of(service, port));
+        let is_within_cluster = error_limit == ErrorLimit::WithinCluster;
         let is_usable = |key: UpstreamKey| {
             let target = self.target_state(key, now, !is_first);
             let usable = target.is_usable(now);
@@ -165,13 +173,14 @@ impl PortBalancer {
         } else {
             let known = before.map(|before| before.shares.clone()).unwrap_or_default();
             let since = before.map_or(now, |before| self.failback_since(before, service, now));
-            hold_back(&mut plan, &known, now.saturating_duration_since(since), &service.traffic_policy(port).warmup)
+            hold_back(&mut plan, &known, now.saturating_duration_since(since), &policy.warmup)
         };
         let moves = shares.are_moving().then(|| now + MOVING_FOR);
         let expires = expires.get().into_iter().chain(moves).min();
         let levels = plan.levels.iter().map(|level| candidates(&mut level.destinations.iter())).collect();
         let comparison = compared.map(|compared| compared.comparison);
-        Planned { service: service.clone(), turn, at: now, expires, shares, plan, levels, comparison, receivers }
+        let service = service.clone();
+        Planned { service, policy, error_limit, turn, at: now, expires, shares, plan, levels, comparison, receivers }
     }
 
     /// Tells the port's comparison about the clusters of a new plan.
