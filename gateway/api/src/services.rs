@@ -73,6 +73,9 @@ pub struct Endpoints {
     /// The calls that leave these shares, because another cluster does better.
     #[serde(default)]
     pub moved: Vec<MovedCalls>,
+    /// `cluster/gateway` of each gateway that did not answer, so that its proxies' moves are missing.
+    #[serde(default)]
+    pub silent_gateways: Vec<String>,
 }
 
 /// Calls that data planes move from one cluster to another.

@@ -66,7 +66,7 @@ pub(super) async fn answer(
     let names = async { if state.pod.is_some() { look_up().await.err() } else { None } };
     let (dry_run_result, no_names) = tokio::join!(dry_run_result, names);
     let moved = match dry_run_result.as_ref().and_then(explain::backend_of).zip(callers.first()) {
-        Some(((service, port), caller)) => moved_calls(&state, &service, port, Some(caller.address)).await,
+        Some(((service, port), caller)) => moved_calls(&state, &service, port, Some(caller.address)).await.entries,
         None => Vec::new(),
     };
     let is_on_kubernetes = state.pod.is_some();

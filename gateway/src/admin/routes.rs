@@ -126,7 +126,8 @@ async fn endpoints(
     let found = now.endpoints(&ServiceName { namespace, name }, port);
     let mut found = found.map_err(|error| Failure::new(StatusCode::NOT_FOUND, error.to_string()))?;
     if let Some(port) = found.port {
-        found.moved = super::traffic::moved_calls(&state, &found.service, port, None).await;
+        let moved = super::traffic::moved_calls(&state, &found.service, port, None).await;
+        (found.moved, found.silent_gateways) = (moved.entries, moved.silent);
     }
     Ok(Json(found))
 }

@@ -47,11 +47,12 @@ pub(super) async fn moved_calls(
     service: &ServiceName,
     port: u16,
     caller: Option<IpAddr>,
-) -> Vec<api::MovedCalls> {
-    let mut all = state.live.comparisons.moved(service, port, caller);
-    if let Some(others) = &state.others {
-        all.extend(others.sibling_moves(service, port, caller).await.entries);
-    }
+) -> Answers<api::MovedCalls> {
+    let Answers { entries: mut all, silent } = match &state.others {
+        Some(others) => others.sibling_moves(service, port, caller).await,
+        None => Answers::default(),
+    };
+    all.extend(state.live.comparisons.moved(service, port, caller));
     let mut sums: BTreeMap<_, (u32, f64, comparison::Tally, comparison::Tally)> = BTreeMap::new();
     for Moved { from, to, share } in all {
         let (proxies, shares, near, far) = sums.entry((from.0, to.0)).or_default();
@@ -73,7 +74,7 @@ pub(super) async fn moved_calls(
         from: results(from, near),
         to: results(to, far),
     });
-    moved.collect()
+    Answers { entries: moved.collect(), silent }
 }
 
 /// Sums the calls by caller and destination, because their instances may report to different gateways.

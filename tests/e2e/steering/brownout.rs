@@ -38,9 +38,12 @@ async fn call_through(client: &Client) -> std::io::Result<http::Response> {
 async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
     let [east, west] = with_ingresses("").await;
     let (_far, client) = east.fails_beside(&west, 2).await;
+    let mut sibling = east.add_gateway("second").await;
+    let show = async |at: &Cluster| at.ask(["service", "show", "shop/reviews", "--port", "9080"]).await;
+    sibling.sees("reviews", west.name, 1).await;
     let (inside, outside) = (async || call_through(&client).await, async || http::get(east.at(INGRESS[0]), "/").await);
-    let is_shown = async || {
-        let moved = &east.ask(["service", "show", "shop/reviews", "--port", "9080"]).await["moved"][0];
+    let is_shown = async |at: &Cluster| {
+        let moved = &show(at).await["moved"][0];
         moved["proxies"] == 2
             && moved["from"]["failed_percent"].as_u64() > Some(10)
             && moved["to"]["cluster"] == "us-west"
@@ -50,7 +53,10 @@ async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
         text.contains("moved: 1 proxy sends") && text.contains("to us-west (0 % failed")
     };
     wait_until("the calls to leave, with a reason", async || {
-        moved(&inside).await.min(moved(&outside).await) >= 90 && is_shown().await && is_explained().await
+        moved(&inside).await.min(moved(&outside).await) >= 90
+            && is_shown(&east).await
+            && is_shown(&sibling).await
+            && is_explained().await
     })
     .await;
 
@@ -61,6 +67,9 @@ async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
         !east.ask(["problems"]).await.to_string().to_lowercase().contains("annotations"),
         "one cluster may set it alone"
     );
+
+    sibling.crash().await;
+    assert_eq!(show(&east).await["silent_gateways"][0], "us-east/second");
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -7,6 +7,7 @@ use isthmus_model::name::locality::Proximity;
 use crate::CliError;
 use crate::namespace::Namespace;
 use crate::table::Table;
+use crate::top::without;
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -48,7 +49,7 @@ pub(super) fn table(endpoints: &Endpoints) -> String {
     let moved = endpoints.moved.iter().map(|moved| format!("moved: {moved}\n"));
     let notes: String =
         rule.chain(moved).chain(endpoints.cluster_names.iter().map(|name| format!("one cluster: {name}\n"))).collect();
-    format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}")
+    format!("{service} ({host}), {port}, {vip}\n{notes}\n{table}{}", without(&endpoints.silent_gateways))
 }
 
 fn row(level: &Level, destination: &Destination) -> [String; 7] {
