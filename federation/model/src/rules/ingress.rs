@@ -28,9 +28,9 @@ pub struct IngressGateway {
     pub refused: Option<Refusal>,
     /// The settings of its own Service. `None` if it has only the address that gateways share.
     pub infrastructure: Option<Infrastructure>,
-    /// The path at which its listeners say whether the cluster should get a host's clients.
+    /// The path at which its listeners say whether the cluster should get a host's clients, or the reason why it is invalid.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub health_path: Option<Arc<str>>,
+    pub health_path: Option<Result<Arc<str>, String>>,
 }
 
 /// Reads the path of a gateway's health check.

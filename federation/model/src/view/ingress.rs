@@ -100,6 +100,7 @@ pub(super) fn ingress_ports(catalog: &LocalCatalog) -> IngressPorts {
         let owner = gateway.parent.as_ref().unwrap_or(name);
         let has_service = catalog.gateways.get(owner).is_some_and(|owner| owner.infrastructure.is_some());
         let health_path = gateway.health_path.as_ref().or_else(|| catalog.gateways.get(owner)?.health_path.as_ref());
+        let health_path = health_path.and_then(|path| path.as_ref().ok());
         for (index, listener) in gateway.listeners.iter().enumerate() {
             let Ok(protocol) = listener.protocol else { continue };
             let routes = by_listener.get(&*IngressListener::key(name, index)).map_or(&[][..], Vec::as_slice);

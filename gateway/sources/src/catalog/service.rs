@@ -117,7 +117,7 @@ impl ServiceObjects<'_> {
             is_terminating,
             dual_stack,
             cluster_ips: record.cluster_ips.clone(),
-            settings: self.settings(record),
+            settings: self.settings(record, mismatches),
             hostnames,
             fails_over: record.fails_over,
             health: record.health.clone(),
@@ -126,13 +126,18 @@ impl ServiceObjects<'_> {
     }
 
     /// Returns the service's settings, or `None` if they are the default.
-    fn settings(&self, record: &ServiceRecord) -> Option<Arc<ServiceSettings>> {
+    fn settings(&self, record: &ServiceRecord, mismatches: &mut Vec<ReferenceError>) -> Option<Arc<ServiceSettings>> {
         let mut settings = record.settings.clone();
-        if let Some((_, export)) = self.export {
+        if let Some((key, export)) = self.export {
             settings.labels = export.labels.clone();
             settings.annotations.extend(export.annotations.clone());
-            if settings.check_limits().is_err() {
-                // The export's own fill the limit, and the registry would refuse it with the Service's.
+            if let Err((what, max)) = settings.check_limits()
+                && record.settings.forbids_comparison()
+            {
+                let name = ServiceSettings::BROWNOUT_FAILOVER;
+                let reason =
+                    format!("its Service's {name} has no effect, because {max} {what} are allowed: remove one");
+                mismatches.push(ReferenceError::new(key.clone(), reason));
                 settings.annotations = export.annotations.clone();
             }
             (settings.claim, settings.has_cluster_name) = (export.claim, export.has_cluster_name);

@@ -98,6 +98,18 @@ fn a_service_its_slices_and_its_export_are_joined() {
 }
 
 #[test]
+fn a_brownout_switch_that_does_not_fit_into_the_export_is_reported() {
+    let service = SERVICE.replace("shop}", "shop, annotations: {isthmus.dev/brownout-failover: 'false'}}");
+    for (count, fits) in [(63, true), (64, false)] {
+        let labels: Vec<String> = (0..count).map(|number| format!("key{number}: a")).collect();
+        let (catalog, mismatches) =
+            build_text(&format!("{service}{EXPORT}spec: {{exportedLabels: {{{}}}}}", labels.join(", ")));
+        assert_eq!(reviews(&catalog).settings.as_ref().expect("some").forbids_comparison(), fits);
+        assert_eq!(mismatches.concat().contains("brownout-failover has no effect"), !fits, "{mismatches:?}");
+    }
+}
+
+#[test]
 fn an_export_waits_for_its_service() {
     let (catalog, mismatches) = build_text(EXPORT);
     assert!(catalog.services.is_empty());

@@ -89,7 +89,7 @@ impl Part {
         match self {
             Self::Gateway | Self::ListenerSet => {
                 let mut record = manifest::read(&name.namespace, since, spec);
-                // A wrong path must not close the listeners. `check` reports it.
+                // A wrong path must not close the listeners. The object's status reports it.
                 record.gateway.health_path =
                     health_path(&serde_json::json!(object.metadata.annotations), &mut Vec::new());
                 Some(Record::Gateway(Box::new(record)))

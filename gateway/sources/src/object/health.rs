@@ -63,10 +63,14 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
 }
 
 /// Reads the annotation of a gateway that names the path for the health checks of DNS services and global load balancers.
-pub(crate) fn health_path(annotations: &serde_json::Value, warnings: &mut Vec<FieldError>) -> Option<Arc<str>> {
+pub(crate) fn health_path(
+    annotations: &serde_json::Value,
+    warnings: &mut Vec<FieldError>,
+) -> Option<Result<Arc<str>, String>> {
     const NAME: &str = "isthmus.dev/health-path";
     let path = read_health_path(annotations.get(NAME)?.as_str().unwrap_or_default());
-    path.map_err(|reason| warnings.push(FieldError::about(NAME, format!("annotation {NAME}: {reason}")))).ok()
+    let path = path.map_err(|reason| format!("annotation {NAME}: {reason}"));
+    Some(path.inspect_err(|reason| warnings.push(FieldError::about(NAME, reason.clone()))))
 }
 
 #[cfg(test)]

@@ -81,7 +81,10 @@ impl Inputs<'_> {
         let invalid = self.troubles.get(name).filter(|trouble| trouble.reason == INVALID_PARAMETERS);
         match gateway.refused.as_ref().or(invalid) {
             Some(refusal) => condition("Accepted", Some(refusal.clone())),
-            None if refused == 0 => condition("Accepted", None),
+            None if refused == 0 => {
+                let message = gateway.health_path.clone().and_then(Result::err).unwrap_or_default();
+                Condition { message, ..condition("Accepted", None) }
+            }
             None => {
                 let refusal = Refusal::new(
                     LISTENERS_NOT_VALID,
@@ -186,6 +189,15 @@ mod tests {
             let conditions = of["conditions"].as_array().expect("a list").iter();
             conditions.filter_map(|condition| condition["reason"].as_str()).collect::<Vec<_>>().join(" ")
         })
+    }
+
+    #[test]
+    fn a_gateway_with_an_invalid_health_path_is_accepted_and_says_so() {
+        let name = NamespacedName::try_from("shop/public".to_owned()).expect("valid");
+        let gateway = IngressGateway { health_path: Some(Err("no path".to_owned())), ..IngressGateway::default() };
+        let (catalog, unusable, troubles) = &Default::default();
+        let accepted = Inputs { catalog, unusable, troubles, node: [10, 0, 0, 1].into() }.accepted(&name, &gateway);
+        assert_eq!((accepted.is_true, accepted.message.as_str()), (true, "no path"));
     }
 
     #[test]
