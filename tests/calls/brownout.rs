@@ -49,7 +49,8 @@ fn stating(cluster: usize, settings: ServiceSettings) -> Scenario {
     scenario.all_the_time()
 }
 
-/// At least `good` percent of the calls get a good answer in time, and `far` percent leave the near cluster.
+/// At least `good` percent of the calls get a good answer in time, and `far` percent leave the near cluster. Unless servers
+/// close at once, 99 percent arrive: a lost call must not pass for one that stayed.
 fn expect(name: &str, scenario: &Scenario, good: u8, far: &RangeInclusive<u8>, holds: fn(&Results) -> bool) {
     check_seeds(&seeds(1), &format!("sim-brownout {name}"), |seed| {
         // With one seed for all scenarios, they would all have the same sidecars.
@@ -57,7 +58,10 @@ fn expect(name: &str, scenario: &Scenario, good: u8, far: &RangeInclusive<u8>, h
         let results = Network::run(own, async |network| scenario.clone().run(network).await);
         println!("{name} {seed}: {results:.1?}");
         let is_far = (f64::from(*far.start())..=f64::from(*far.end())).contains(&results.far);
-        (results.good >= good.into() && is_far && holds(&results)).then_some(()).ok_or(format!("{results:.1?}"))
+        let arrive = results.arrived >= 99.0 || scenario.sides[0].fault == Fault::Close;
+        (results.good >= good.into() && is_far && arrive && holds(&results))
+            .then_some(())
+            .ok_or(format!("{results:.1?}"))
     });
 }
 
@@ -110,10 +114,14 @@ scenarios! {
     requests_that_all_fail: odd(Odd::FailingPath, 100) => good 0, far 0..=5;
 }
 
-// No cascade. Without a move, 50 % and 85 % of all calls would be good in the first two.
+fn loses_nothing(results: &Results) -> bool {
+    results.good >= results.good_at_home
+}
+
+// No cascade.
 scenarios! {
-    the_far_cluster_queues: Scenario { far_rate: 40, ..between(SLOW, TIGHT) } => good 50, far 1..=50;
-    the_far_cluster_sheds: Scenario { far_rate: 40, ..between(FAILS_SOME, Side { fault: Fault::Shed, ..TIGHT }) } => good 84, far 1..=70;
+    the_far_cluster_queues: Scenario { far_rate: 40, ..between(SLOW, TIGHT) } => good 0, far 1..=50, loses_nothing;
+    the_far_cluster_sheds: Scenario { far_rate: 40, ..between(FAILS_SOME, Side { fault: Fault::Shed, ..TIGHT }) } => good 0, far 1..=70, loses_nothing;
     a_dead_cluster_is_left_anyway: between(Side { fault: Fault::Dead, ..WELL }, OVERLOADED).all_the_time() => good 0, far 99..=100;
     an_evacuated_cluster_is_left_anyway: Scenario { evacuated: Some("c0"), ..between(WELL, SLOW).all_the_time() } => good 0, far 100..=100;
     twenty_callers: Scenario { callers: 20, rate: 60, measured: 40..60, ..near(Side { millis: 100, ..OVERLOADED }) }

@@ -94,6 +94,10 @@ pub(super) struct Scenario {
 pub(super) struct Results {
     /// The percentage of all clusters' calls, without odd ones, that got a good answer in time.
     pub(super) good: f64,
+    /// The most that this could be if the same calls had stayed in their clusters. It assumes a lasting fault of all instances.
+    pub(super) good_at_home: f64,
+    /// The percentage of the calls that an application has read.
+    pub(super) arrived: f64,
     /// The percentage of the near callers' calls that left, and its range over periods of two seconds.
     pub(super) far: f64,
     pub(super) swing: f64,
@@ -104,7 +108,9 @@ struct Call {
     began: Instant,
     from: u8,
     odd: Option<Odd>,
-    is_far: bool,
+    /// Its draw in each cluster. Below a [`Side::percent`], it meets the fault.
+    draws: [usize; 3],
+    arrived_in: Option<u8>,
     is_good: bool,
 }
 
@@ -210,17 +216,24 @@ impl Run {
 
     fn results(&self, ejections: u64) -> Results {
         let (calls, measured) = (self.calls(), &self.scenario.measured);
-        let percent = |seconds: &Range<u64>, holds: fn(&Call) -> Option<bool>| {
+        let percent = |seconds: &Range<u64>, holds: &dyn Fn(&Call) -> Option<bool>| {
             let within =
                 calls.iter().filter(|call| (self.after(seconds.start)..self.after(seconds.end)).contains(&call.began));
             let all: Vec<bool> = within.filter_map(holds).collect();
             100.0 * all.iter().filter(|holds| **holds).count() as f64 / all.len().max(1) as f64
         };
-        let far = |seconds: &Range<u64>| percent(seconds, |call| (call.from == 0).then_some(call.is_far));
+        let far =
+            |seconds: &Range<u64>| percent(seconds, &|call| (call.from == 0).then_some(call.arrived_in > Some(0)));
+        let is_good_at_home = |call: &Call| {
+            let (side, draw) = (self.scenario.sides[usize::from(call.from)], call.draws[usize::from(call.from)]);
+            Some(draw >= side.percent && Duration::from_millis(side.millis) < IN_TIME)
+        };
         let periods = measured.clone().step_by(2).map(|from| far(&(from..from + 2)));
         let swing = periods.clone().fold(0.0, f64::max) - periods.fold(100.0, f64::min);
         Results {
-            good: percent(measured, |call| call.odd.is_none().then_some(call.is_good)),
+            good: percent(measured, &|call| call.odd.is_none().then_some(call.is_good)),
+            good_at_home: percent(measured, &is_good_at_home),
+            arrived: percent(measured, &|call| Some(call.arrived_in.is_some())),
             far: far(measured),
             swing,
             ejections,
@@ -246,10 +259,10 @@ impl Run {
     ) -> io::Result<()> {
         loop {
             let number = read_head(&mut stream).await?.rsplit('/').next().and_then(|last| last.parse::<usize>().ok());
-            let odd = {
+            let (odd, draw) = {
                 let call = &mut self.calls()[number.expect("a number")];
-                call.is_far = host.0 != call.from;
-                call.odd
+                call.arrived_in = Some(host.0);
+                (call.odd, call.draws[usize::from(host.0)])
             };
             let side =
                 if (self.fault_at..self.after(self.scenario.lasts)).contains(&Instant::now()) { faulty } else { WELL };
@@ -265,7 +278,7 @@ impl Run {
                 Some(Odd::FailingPath) => 500,
                 Some(Odd::Invalid) => 400,
                 Some(Odd::Upload) => stream.read_exact(&mut vec![0; 2 * UPLOAD_PART.len()]).await.map(|_| 200)?,
-                None if self.network.below(100) >= side.percent => work(side.millis).await,
+                None if draw >= side.percent => work(side.millis).await,
                 None => {
                     set_incomplete(&stream, side.fault == Fault::Reset);
                     let Fault::Status(status) = side.fault else { return Ok(()) };
@@ -288,7 +301,8 @@ impl Run {
             sleep_until(began).await;
             let odd = self.scenario.odd.filter(|(_, percent)| self.network.below(100) < *percent).map(|(odd, _)| odd);
             let (run, number) = (self.clone(), self.calls().len());
-            self.calls().push(Call { began, from: host.0, odd, is_far: false, is_good: false });
+            let draws = [100; 3].map(|bound| self.network.below(bound));
+            self.calls().push(Call { began, from: host.0, odd, draws, arrived_in: None, is_good: false });
             tokio::spawn(async move {
                 let status = timeout(PATIENCE, run.call(host, number, odd)).await;
                 run.calls()[number].is_good =
