@@ -125,6 +125,7 @@ async fn two_teams_have_one_host_and_listeners_of_every_kind() {
     // Conditions that cannot be checked keep everybody out.
     outside.expect(east, &shared, &format!("{CLIENT} https://named.example.net:9443/"), REFUSED).await;
     outside.expect(east, &shared, "https://other.example.net:9443/", ok).await;
+    outside.expect(east, &shared, "https://other.example.net:9443/region-health", &[" 200 ", "!reviews"]).await;
     east.delete(OBJECTS).await;
     let services = async || east.kubectl(["-n", "isthmus-system", "get", "services", "-o", "name"], "").await;
     wait_until("their Services to be deleted", async || !services().await.contains("-door-")).await;
