@@ -120,8 +120,8 @@ fn loses_nothing(results: &Results) -> bool {
 
 // No cascade.
 scenarios! {
-    the_far_cluster_queues: Scenario { far_rate: 40, ..between(SLOW, TIGHT) } => good 0, far 1..=50, loses_nothing;
-    the_far_cluster_sheds: Scenario { far_rate: 40, ..between(FAILS_SOME, Side { fault: Fault::Shed, ..TIGHT }) } => good 0, far 1..=70, loses_nothing;
+    the_far_cluster_queues: Scenario { far_rate: 40, ..between(SLOW, TIGHT) } => good 50, far 1..=50, loses_nothing;
+    the_far_cluster_sheds: Scenario { far_rate: 40, ..between(FAILS_SOME, Side { fault: Fault::Shed, ..TIGHT }) } => good 84, far 1..=70, loses_nothing;
     a_dead_cluster_is_left_anyway: between(Side { fault: Fault::Dead, ..WELL }, OVERLOADED).all_the_time() => good 0, far 99..=100;
     an_evacuated_cluster_is_left_anyway: Scenario { evacuated: Some("c0"), ..between(WELL, SLOW).all_the_time() } => good 0, far 100..=100;
     twenty_callers: Scenario { callers: 20, rate: 60, measured: 40..60, ..near(Side { millis: 100, ..OVERLOADED }) }
