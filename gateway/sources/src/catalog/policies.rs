@@ -91,11 +91,7 @@ impl Policies<'_> {
         catalog.plugins = plugins.collect();
         catalog.pull_secrets =
             self.secrets.iter().map(|(key, secret)| (key.namespaced(), PullSecret::clone(secret))).collect();
-        // In Istio, a namespace's Sidecar replaces that of the mesh. A team must not lift the operator's restriction so.
-        let of_mesh = self.sidecars.iter().filter(|(key, record)| is_root(&key.namespace) && record.labels.is_empty());
-        let is_restricted =
-            of_mesh.min_by_key(|(_, record)| record.created).is_some_and(|(_, one)| one.egress.registry_only);
-        let sidecars = self.sidecars.iter().map(|(key, SidecarRecord { labels, created, egress })| {
+        let sidecars = self.sidecars.iter().map(|(key, record @ SidecarRecord { labels, created, egress, .. })| {
             let pods = Some(LabelSelector { match_labels: labels.clone() });
             let mut selects = scope(key, &Target { pods, ..Target::default() });
             // Unlike a policy, a Sidecar with a selector stays within a root namespace.
@@ -105,11 +101,27 @@ impl Policies<'_> {
                 }
                 _ => true,
             });
-            let registry_only = egress.registry_only || (is_restricted && !trusted.contains(&key.namespace));
+            let registry_only = self.is_registry_only(key, record, trusted);
             let egress = Arc::new(Egress { registry_only, hosts: egress.hosts.clone() });
             (key.namespaced(), EgressPolicy { selects, created: *created, egress })
         });
         catalog.egress = sidecars.collect();
+    }
+
+    /// In Istio, a narrower Sidecar replaces a wider one. Here it inherits a policy that it does not state, and only a trusted
+    /// namespace can lift that of the mesh.
+    fn is_registry_only(&self, key: &ObjectKey, own: &SidecarRecord, trusted: &TrustedNamespaces) -> bool {
+        let oldest = |is_meant: &dyn Fn(&ObjectKey) -> bool| {
+            let wide = self.sidecars.iter().filter(|(key, one)| is_meant(key) && one.labels.is_empty());
+            wide.map(|(_, one)| *one).min_by_key(|one| one.created)
+        };
+        let (of_namespace, of_mesh) =
+            (oldest(&|other| other.namespace == key.namespace), oldest(&|other| is_root(&other.namespace)));
+        let stated = [Some(own), of_namespace, of_mesh].into_iter().flatten().find(|one| one.has_policy);
+        stated
+            .into_iter()
+            .chain(of_mesh.filter(|_| !trusted.contains(&key.namespace)))
+            .any(|one| one.egress.registry_only)
     }
 
     /// Returns the policies that deny plaintext. Of the PeerAuthentications for one workload, the narrowest applies.

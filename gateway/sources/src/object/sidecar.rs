@@ -68,6 +68,8 @@ pub(crate) struct SidecarRecord {
     pub(crate) labels: Labels,
     pub(crate) created: i64,
     pub(crate) egress: Arc<Egress>,
+    /// Whether it states `outboundTrafficPolicy`.
+    pub(crate) has_policy: bool,
 }
 
 impl SidecarRecord {
@@ -79,6 +81,7 @@ impl SidecarRecord {
         restricts.then(|| Self {
             labels,
             created: i64::MIN,
+            has_policy: true,
             egress: Arc::new(Egress { registry_only: true, hosts: Vec::new() }),
         })
     }
@@ -117,9 +120,10 @@ pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Res
     if hosts.len() > EGRESS_HOSTS_MAX {
         return Err(FieldError::about("egress", format!("egress.hosts: {EGRESS_HOSTS_MAX} at most are possible")));
     }
+    let has_policy = policy.is_some();
     let registry_only = policy.is_some_and(|policy| policy.mode == Mode::RegistryOnly);
     let labels = workload_selector.map(|selector| selector.labels).unwrap_or_default();
-    Ok(SidecarRecord { labels, created, egress: Arc::new(Egress { registry_only, hosts }) })
+    Ok(SidecarRecord { labels, created, has_policy, egress: Arc::new(Egress { registry_only, hosts }) })
 }
 
 fn host(text: &str) -> Result<EgressHost, FieldError> {
