@@ -29,6 +29,10 @@ use crate::request::requested_key;
 /// The tolerated clock difference between two machines. Certificates are backdated by this much, and the verifier
 /// extends a leaf's validity by this much at both ends. Five minutes is familiar to operators from Kerberos.
 pub const CLOCK_SKEW: Duration = Duration::from_secs(5 * 60);
+/// The furthest that a clock can be set back without harm to a new federation: more than a wrong time zone. A root is
+/// backdated by this much, because it cannot be renewed like the certificates below it.
+pub const CLOCK_CORRECTION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
+
 /// The lifetime of a federated root: 10 years of 365 days.
 pub const ROOT_LIFETIME: Duration = Duration::from_secs(10 * 365 * 24 * 60 * 60);
 /// The lifetime of a cluster's intermediate: 90 days. A cluster survives up to a quarter without the root, and a stolen

@@ -152,7 +152,9 @@ pub enum VerifyError {
     #[error("the peer's certificate is not meant for {0} authentication")]
     Usage(&'static str),
     /// The certificate is not valid yet.
-    #[error("the peer's certificate becomes valid in {in_future:?}: compare the clocks of both machines")]
+    #[error(
+        "the peer's certificate becomes valid in {in_future:?}: compare the clocks of both machines. If both are right, one was ahead, and `isthmus problem list` there has the remedy"
+    )]
     NotYetValid {
         /// The time until it becomes valid.
         in_future: Duration,

@@ -33,8 +33,8 @@ pub mod verify;
 
 pub use archive::{ArchiveError, ArchiveReader, ArchiveWriter, Recipient};
 pub use authority::{
-    CLOCK_SKEW, ClusterAuthority, INTERMEDIATE_LIFETIME, LiveAuthority, ROOT_LIFETIME, ROOT_VALIDITY_LEFT_MIN,
-    RootAuthority, RootCertificate,
+    CLOCK_CORRECTION_MAX, CLOCK_SKEW, ClusterAuthority, INTERMEDIATE_LIFETIME, LiveAuthority, ROOT_LIFETIME,
+    ROOT_VALIDITY_LEFT_MIN, RootAuthority, RootCertificate,
 };
 pub use certificate::{CERTIFICATE_LEN_MAX, certificate_key_digest, certificate_summary};
 pub use error::{IdentityError, VerifyError};

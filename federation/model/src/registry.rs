@@ -243,6 +243,12 @@ impl Registry {
         self.revision
     }
 
+    /// The latest time of any entry. It never goes back, also if a clock does.
+    #[must_use]
+    pub fn time(&self) -> UnixMillis {
+        self.now
+    }
+
     /// The version of this state.
     #[must_use]
     pub fn epoch(&self) -> Epoch {

@@ -357,6 +357,10 @@ impl Opener {
 /// The message of the error that has caused a call to fail. The layers above it only repeat it, or say "transport error".
 #[must_use]
 pub fn root_cause(status: &Status) -> String {
+    // rustls shows this error only in its debug format.
+    if let Some(error) = VerifyError::find_in(status) {
+        return error.to_string();
+    }
     let causes = std::iter::successors(std::error::Error::source(status), |error| error.source());
     causes.last().map_or_else(|| status.message().to_owned(), ToString::to_string)
 }

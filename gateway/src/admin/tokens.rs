@@ -10,7 +10,7 @@ use axum::http::StatusCode;
 use isthmus_api as api;
 use isthmus_config::duration;
 use isthmus_federation::Addresses;
-use isthmus_identity::{BearerToken, CONTACTS_MAX};
+use isthmus_identity::{BearerToken, CLOCK_CORRECTION_MAX, CONTACTS_MAX};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
@@ -150,7 +150,12 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
         Grant::Workload { .. } => control_contacts(reading, &root),
     };
     let token = BearerToken::mint(federation.domain.clone(), cluster, contacts, root);
-    let expires_at = reading.now.saturating_add(ttl);
+    // The registry judges a join token by its own time.
+    let lead = reading.registry_lead().filter(|_| matches!(grant, Grant::Join(_))).unwrap_or_default();
+    if let Some(problem) = reading.clock_correction().filter(|_| lead > CLOCK_CORRECTION_MAX) {
+        return Err(Failure::new(StatusCode::CONFLICT, problem.reason));
+    }
+    let expires_at = reading.now.saturating_add(lead + ttl);
     let (id, secret_hash, gateway) = (token.id.clone(), token.secret.hash(), reading.config.gateway.clone());
     let command = Command::MintToken { id, secret_hash, grant, expires_at, gateway, root };
     Ok(Minted { token, command, expires_at, role })

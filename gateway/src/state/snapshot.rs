@@ -207,6 +207,7 @@ impl GatewaySnapshot {
             .chain(self.outages())
             .chain(self.unreached())
             .chain(clocks)
+            .chain(self.clock_correction())
             .chain(refused)
             .chain(empty)
             .chain(self.of_objects());

@@ -15,7 +15,7 @@ use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use x509_parser::certificate::X509Certificate;
 use zeroize::Zeroizing;
 
-use super::{ROOT_LIFETIME, RootCertificate, dated, issuer, named};
+use super::{CLOCK_CORRECTION_MAX, ROOT_LIFETIME, RootCertificate, dated, issuer, named};
 use crate::certificate::{self, Window};
 use crate::error::IdentityError;
 use crate::file;
@@ -43,6 +43,7 @@ impl RootAuthority {
     pub fn create(federation: &FederationDomain, now: SystemTime) -> Result<Self, IdentityError> {
         let key = PrivateKey::generate()?;
         let mut params = dated(now, ROOT_LIFETIME, None)?;
+        params.not_before -= CLOCK_CORRECTION_MAX;
         params.distinguished_name = named(federation.as_str(), common_name_of(federation));
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(1));
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign];

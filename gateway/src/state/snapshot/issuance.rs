@@ -1,6 +1,9 @@
-//! The certificate requests that wait for the root.
+//! The certificate requests that wait for the root, and clocks that keep it from signing.
 
-use isthmus_api::{CaRequest, Issuance};
+use std::time::Duration;
+
+use isthmus_api::{CaRequest, Issuance, Problem, time};
+use isthmus_identity::{CLOCK_CORRECTION_MAX, CLOCK_SKEW};
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::trust::{Custody, Trust};
 use isthmus_model::value::time::UnixMillis;
@@ -24,6 +27,27 @@ impl GatewaySnapshot {
         let mut waiting: Vec<CaRequest> = self.registry.nodes().iter().filter_map(request).collect();
         waiting.sort_by_key(|request| (request.since, request.node));
         waiting
+    }
+
+    /// The time by which the registry is ahead of this gateway's clock, if a skew does not explain it.
+    pub(crate) fn registry_lead(&self) -> Option<Duration> {
+        Some(self.registry.time().since(self.now)).filter(|lead| *lead > CLOCK_SKEW)
+    }
+
+    pub(crate) fn clock_correction(&self) -> Option<Problem> {
+        let is_harmless = self.registry_lead()? <= CLOCK_CORRECTION_MAX
+            && self.registry.nodes().get(&self.status.node)?.pending.is_none();
+        let (severity, effect) = match is_harmless {
+            true => ("warning", "the lifetime of new join tokens begins only then"),
+            false => {
+                ("error", "joins fail until then: wait, or found the federation again with an empty data directory")
+            }
+        };
+        let why = format!(
+            "the registry has an entry of {}, so this clock is behind, or one was ahead: set all by NTP. If this clock is right, {effect}",
+            time::moment(self.registry.time())
+        );
+        Some(Problem::about("clock".to_owned(), severity, &why))
     }
 
     pub(crate) fn issuance(&self) -> Issuance {
