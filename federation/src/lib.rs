@@ -35,6 +35,7 @@ pub use member::{backup, data_dir};
 pub use node::{Handle, Replica};
 pub use raft::config::{Addresses, Options, Timing, Voting};
 pub use raft::election::NotHandedOver;
+pub use raft::lineage::{Origin, second_founding};
 pub use raft::propose::ProposeError;
 pub use raft::status::RegistryStatus;
 pub use raft::{clocks, protocol, replicas, snapshot, status, store};

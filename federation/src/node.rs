@@ -17,6 +17,7 @@ mod takeover;
 
 use std::sync::Arc;
 
+use crate::rpc::caller::GatewayCaller;
 use context::Context;
 pub use file::StartError;
 pub use follow::FollowError;
@@ -40,6 +41,7 @@ pub use takeover::{TakeoverError, TakeoverPlan};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
+use tonic::Status;
 use tonic::service::Routes;
 
 use crate::member::{JoinService, Member};
@@ -133,6 +135,14 @@ impl Handle {
         tokio::spawn(async move { follow::follow_chosen(&supervisor, &cluster).await })
             .await
             .map_err(file::start_error)?
+    }
+
+    /// Checks the time of the founding that a caller names.
+    ///
+    /// # Errors
+    /// `FAILED_PRECONDITION` if the caller belongs to another founding, which is also reported as a problem.
+    pub fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
+        self.0.check_founding(theirs, caller)
     }
 
     /// The replicas' progress.

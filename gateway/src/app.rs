@@ -265,6 +265,7 @@ impl GatewayContext {
         state: &AdminState,
     ) {
         let health = HealthServer::new(HealthService {
+            replica: Some(replica.handle().clone()),
             view: self.view.clone(),
             quotas: self.quotas.clone(),
             paths: self.paths.clone(),

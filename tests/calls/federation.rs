@@ -245,7 +245,8 @@ impl Federation {
             BoundListener::bind(host.at(OUTBOUND_PORT), plane.clone(), Role::ForwardProxy { sources: Arc::default() });
         tokio::spawn(forward_proxy.expect("bound").serve(shutdown.clone()));
         let (paths, sources, watchers) = Default::default();
-        let health = HealthService { view, quotas, paths, sources, watchers, shutdown: shutdown.clone() };
+        let health =
+            HealthService { replica: None, view, quotas, paths, sources, watchers, shutdown: shutdown.clone() };
         let routes = Routes::new(HealthServer::new(health)).add_service(LinkServer::new(LinkService::default()));
         let gateway_server = serve::start(routes, serve::Limits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
         let relay = Relay::new(false, fixed(Default::default()), fixed(Default::default()), plane.metrics());

@@ -38,6 +38,9 @@ pub struct PeerHealth {
     /// Whether it last reported that it has no contact with a registry quorum, and so cannot write to the registry.
     #[serde(default)]
     pub stale: bool,
+    /// Whether the gateway at its address belongs to another founding of the federation.
+    #[serde(default)]
+    pub is_foreign: bool,
     /// The capacity of the services that its cluster exports. Retained while the gateway is down.
     pub services: OrdMap<ServiceName, Capacity>,
     /// The instances of the headless services that its cluster exports.

@@ -28,6 +28,7 @@ use zeroize::Zeroizing;
 
 use super::data_dir::IndirectPaths;
 use super::rate_limit::Attempts;
+use crate::raft::lineage::Origin;
 use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::protocol::{self, ADDRESS_LISTS, Spoken};
 use crate::raft::status::RegistryStatus;
@@ -204,6 +205,7 @@ impl JoinService {
                 certificate: issued.certificates.gateway.0.clone(),
                 roots: registry.root_certificates(),
                 federation: self.federation.to_string(),
+                origin: serde_json::to_vec(&Origin::of(&registry)).unwrap_or_default(),
                 seeds: serde_json::to_vec(&registry.seeds(self.own_id())).unwrap_or_default(),
                 indirect_paths: serde_json::to_vec(&self.indirect_paths_of(&registry, id)).unwrap_or_default(),
             }),

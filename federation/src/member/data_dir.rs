@@ -16,6 +16,8 @@ use isthmus_model::value::time::UnixMillis;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
+use crate::raft::lineage::Origin;
+
 /// A gateway's data directory.
 #[derive(Clone, Debug)]
 pub struct DataDir {
@@ -53,6 +55,9 @@ pub struct NodeFile {
     /// The reason that it may be relayed without a setting; `None` if its cluster was a member before there were relays.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub indirect_paths: Option<IndirectPaths>,
+    /// The facts about its federation that it needs without a registry.
+    #[serde(default)]
+    pub origin: Origin,
 }
 
 /// The reason that a gateway may use relays, and its sidecars their own gateway, without a setting. Such a path leads past
@@ -364,6 +369,7 @@ impl NodeFile {
             discarded: Vec::new(),
             rolled_back: false,
             indirect_paths: None,
+            origin: Origin::default(),
         }
     }
 

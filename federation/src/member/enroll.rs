@@ -16,6 +16,7 @@ use isthmus_model::registry::node::{Certificates, Introduction, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 
 use super::data_dir::{DataDir, DataDirError, IndirectPaths, NodeFile};
+use crate::raft::lineage::Origin;
 
 /// The timeouts of a join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -103,13 +104,13 @@ impl NewGateway {
         node: NodeId,
         certificates: &Certificates,
         roots: Vec<Vec<u8>>,
-        indirect_paths: Option<IndirectPaths>,
+        (indirect_paths, origin): (Option<IndirectPaths>, Origin),
     ) -> Result<Member, EnrollError> {
         let credentials = self.keys.certified(certificates)?;
         credentials.install(&data.next_identity(), &data.identity_path())?;
         let (federation, cluster, gateway) = (name.federation.clone(), name.cluster.clone(), name.gateway.clone());
         let mut file = NodeFile::new(federation, cluster, gateway, node, &roots);
-        file.indirect_paths = indirect_paths;
+        (file.indirect_paths, file.origin) = (indirect_paths, origin);
         data.write_node(&file)?;
         let (name, data, opening_key) = (name.clone(), data.clone(), self.opening_key);
         Ok(Member { name, node, credentials, opening_key, roots, founding: None, data })

@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 
 use super::data_dir::{DataDir, IndirectPaths};
 use super::enroll::{EnrollError, GatewayName, Member, NewGateway};
+use crate::raft::lineage::Origin;
 
 /// The node id that the first gateway gets.
 pub const FOUNDER: NodeId = 1;
@@ -147,8 +148,14 @@ fn store_founding(
     data.write_json(&data.founding_path(), &command)?;
     let Command::Found { root, certificates, .. } = &command else { return Err(EnrollError::NotAFounding) };
     let roots = vec![root.certificate.0.clone()];
-    let mut member =
-        newborn.into_member(name, data, FOUNDER, certificates, roots, Some(IndirectPaths::NewFederation))?;
+    let mut member = newborn.into_member(
+        name,
+        data,
+        FOUNDER,
+        certificates,
+        roots,
+        (Some(IndirectPaths::NewFederation), Origin::default()),
+    )?;
     member.founding = Some(command);
     Ok(member)
 }

@@ -94,7 +94,8 @@ pub async fn join(
         data.write_json(&data.seeds_path(), &seeds)?;
     }
     let indirect_paths = serde_json::from_slice(&admission.indirect_paths).ok();
-    newborn.into_member(name, data, admission.node, &certificates, roots, indirect_paths)
+    let origin = serde_json::from_slice(&admission.origin).unwrap_or_default();
+    newborn.into_member(name, data, admission.node, &certificates, roots, (indirect_paths, origin))
 }
 
 /// Returns one of `peers` at which a gateway of the federation answers before the deadline, whatever its root.

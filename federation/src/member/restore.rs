@@ -21,6 +21,7 @@ use isthmus_model::registry::restoration::{Restoration, Survivor};
 use super::backup::Image;
 use super::data_dir::{DataDir, DataDirError};
 use super::enroll::{EnrollError, GatewayName, Member, NewGateway, resume};
+use crate::raft::lineage::Origin;
 use crate::raft::{lineage, store};
 use crate::rpc::peer::{Peer, PeerAddress};
 
@@ -128,7 +129,14 @@ pub fn restore(
             let certificates = issuer.certify(&introduction.requests, &id, INTERMEDIATE_LIFETIME, now)?;
             let survivor = Survivor::Anew { introduction: Box::new(introduction), certificates: certificates.clone() };
             let restored = restore_registry(registry, &restoration(survivor), &roots, &newborn.opening_key)?;
-            newborn.into_member(name, data, restored.1, &certificates, restored.0.root_certificates(), None)?;
+            newborn.into_member(
+                name,
+                data,
+                restored.1,
+                &certificates,
+                restored.0.root_certificates(),
+                (None, Origin::default()),
+            )?;
             (false, restored)
         }
     };

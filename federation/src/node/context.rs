@@ -94,8 +94,9 @@ impl Context {
     /// Greets the other members that pass `is_meant`.
     pub(super) async fn greet(&self, is_meant: impl Fn(NodeId, &Node) -> bool) -> Vec<Greeted> {
         let moved_to = self.moved_to().map(|address| address.to_string()).unwrap_or_default();
-        let greeting = &Greeting { moved_to, stopping: self.is_stopping.load(Ordering::Relaxed) };
         let registry = self.committed();
+        let (stopping, founded_at) = (self.is_stopping.load(Ordering::Relaxed), registry.founded_at().map(|at| at.0));
+        let greeting = &Greeting { moved_to, stopping, founded_at };
         let others: Vec<(NodeId, PeerAddress)> = registry
             .members()
             .filter(|(id, node)| **id != self.node && is_meant(**id, node))

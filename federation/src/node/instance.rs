@@ -65,7 +65,7 @@ impl Instance {
         let (log, machine) = file::open(context).await?;
         let (registry, due, digests) = (machine.watch(), machine.due(), machine.digests());
         let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
-        let network = network(context, registry.clone(), log.clone(), rolled_back.clone())?;
+        let network = network(context, registry.clone(), log.clone(), rolled_back.clone(), founding.is_some())?;
         let Network { dialer, quorum, lineage, protocols, problems, pace, .. } = network.clone();
         let config = Arc::new(raft_config(&context.name.federation, timing, entries_per_snapshot)?);
         let raft = Raft::new(context.node, config, network.clone(), log.clone(), machine).await.map_err(start_error)?;
@@ -173,17 +173,26 @@ fn network(
     registry: watch::Receiver<Arc<Registry>>,
     log: LogStore,
     rolled_back: RolledBack,
+    is_founder: bool,
 ) -> Result<Network, DataDirError> {
     let (file, problems) = (context.data.read_node()?, ReplicationProblems::default());
     if file.as_ref().is_some_and(|file| file.rolled_back) {
         rolled_back.cancel();
     }
-    let discarded = file.map(|file| file.discarded).unwrap_or_default();
+    let (discarded, mut origin) = file.map(|file| (file.discarded, file.origin)).unwrap_or_default();
+    origin.is_founder = is_founder;
     Ok(Network {
         pace: Pace::new(context.options.timing),
         dialer: context.dialer.clone(),
         quorum: QuorumAck::default(),
-        lineage: LineageCheck::new(context.own_name(), registry.clone(), discarded, rolled_back, problems.clone()),
+        lineage: LineageCheck::new(
+            context.own_name(),
+            registry.clone(),
+            discarded,
+            origin,
+            rolled_back,
+            problems.clone(),
+        ),
         clocks: context.options.clocks.clone(),
         protocols: Protocols::new(registry),
         sending: Sending::new(context.options.snapshot_rate),

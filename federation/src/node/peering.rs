@@ -134,7 +134,9 @@ impl peering_server::Peering for PeeringService {
     type RejoinStream = ReceiverStream<Piece>;
 
     async fn greet(&self, request: Request<Greeting>) -> Result<Response<ReplicaState>, Status> {
-        self.hear(&caller::calling_gateway(&request)?, request.get_ref());
+        let caller = caller::calling_gateway(&request)?;
+        self.supervisor.check_founding(request.get_ref().founded_at, &caller)?;
+        self.hear(&caller, request.get_ref());
         let context = &self.supervisor.context;
         let (registry, status) = (context.committed(), context.status.borrow().clone());
         let takes_part = status.role != Role::Stopped

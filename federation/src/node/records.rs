@@ -11,7 +11,7 @@ use tokio::time::{sleep, timeout};
 use super::context::Context;
 use crate::member::data_dir::{DataDir, NodeFile};
 use crate::raft::config::Addresses;
-use crate::raft::lineage::{self, LineageCheck, RolledBack};
+use crate::raft::lineage::{self, LineageCheck, Origin, RolledBack};
 use crate::raft::propose::{ProposeError, Proposer};
 
 /// How often the gateway's address is compared with its record, while the registry does not change.
@@ -28,14 +28,20 @@ pub(super) async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled
     }
 }
 
-/// Records the registry's lineage in the data directory whenever it changes.
+/// Records the registry's lineage and origin in the data directory whenever they change.
 pub(super) async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Arc<Registry>>) {
     loop {
         let noted = registry.borrow_and_update().clone();
-        if let Err(error) = data.update_node(|file| file.with_lineage(lineage::lineage_mark(&noted))) {
+        let note = |mut file: NodeFile| {
+            file.origin = Origin::of(&noted).filter(|_| !noted.predates(file.node)).unwrap_or(file.origin);
+            file.with_lineage(lineage::lineage_mark(&noted))
+        };
+        if let Err(error) = data.update_node(note) {
             tracing::error!(%error, "the lineage of the registry could not be written down");
         }
-        if registry.wait_for(|registry| registry.lineage() != noted.lineage()).await.is_err() {
+        let shared =
+            |registry: &Registry| registry.federation().map(|federation| std::ptr::from_ref(federation).addr());
+        if registry.wait_for(|registry| shared(registry) != shared(&noted)).await.is_err() {
             return;
         }
     }

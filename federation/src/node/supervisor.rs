@@ -22,6 +22,7 @@ use super::instance::Instance;
 use crate::raft::propose::{PROPOSE_TIMEOUT, ProposeError};
 use crate::raft::replicas::{DISK_FREE_MIN, disk_usage};
 use crate::raft::status::Role;
+use crate::rpc::caller::GatewayCaller;
 
 /// How often a stopped replica is tried again.
 const RESUME_EVERY: Duration = Duration::from_secs(2);
@@ -48,6 +49,10 @@ impl Supervisor {
     /// The running replica. It keeps the file open, so it must not be held for long.
     pub(super) fn running(&self) -> Option<Arc<Instance>> {
         self.running.borrow().clone()
+    }
+
+    pub(super) fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
+        self.running().map_or(Ok(()), |instance| instance.lineage().check_founding(theirs, caller))
     }
 
     /// Proposes a command. One that is under way when the replica stops is not repeated in another registry.

@@ -3,6 +3,9 @@
 //! A restored registry differs from the one that was backed up: a replica that still has the lost one has other entries
 //! at the same log positions. Raft cannot detect this, so every message carries the sender's lineage, and a replica
 //! refuses messages of another lineage. A replica with an empty registry accepts any lineage, and thereby adopts it.
+//!
+//! A second founding under the same root begins another lineage too. Its time tells it from the first: every registry has
+//! that, whichever version founded it.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -11,6 +14,8 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::restoration::Lineage;
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
+use isthmus_model::value::time::UnixMillis;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -31,6 +36,23 @@ struct Rival {
     conflict: Option<String>,
 }
 
+/// The facts by which a replica judges its first leader, while its registry is empty.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Origin {
+    founded_at: Option<UnixMillis>,
+    /// Whether the replica has yet to found the federation, and so has no leader but itself.
+    #[serde(skip)]
+    pub(crate) is_founder: bool,
+}
+
+impl Origin {
+    /// `None` while `registry` is empty.
+    pub(crate) fn of(registry: &Registry) -> Option<Self> {
+        Some(Self { founded_at: Some(registry.founded_at()?), is_founder: false })
+    }
+}
+
 /// Decides whether a message belongs to the registry that this replica has. Cheap to clone.
 #[derive(Clone)]
 pub struct LineageCheck {
@@ -39,6 +61,7 @@ pub struct LineageCheck {
     registry: watch::Receiver<Arc<Registry>>,
     /// The lineages of registries that this gateway discarded.
     discarded: Arc<[Blob]>,
+    origin: Arc<Origin>,
     rolled_back: RolledBack,
     problems: ReplicationProblems,
     rival: Arc<Mutex<Option<Rival>>>,
@@ -54,6 +77,7 @@ impl LineageCheck {
         own_name: String,
         registry: watch::Receiver<Arc<Registry>>,
         discarded: Vec<Blob>,
+        origin: Origin,
         rolled_back: RolledBack,
         problems: ReplicationProblems,
     ) -> Self {
@@ -61,6 +85,7 @@ impl LineageCheck {
             own_name: own_name.into(),
             registry,
             discarded: discarded.into(),
+            origin: origin.into(),
             rolled_back,
             problems,
             rival: Arc::default(),
@@ -71,6 +96,24 @@ impl LineageCheck {
     pub(crate) fn local_mark(&self) -> Vec<u8> {
         let registry = self.registry.borrow().clone();
         lineage_mark(&registry).0
+    }
+
+    /// The time of the founding, as messages carry it.
+    pub(crate) fn founded_at(&self) -> Option<u64> {
+        self.registry.borrow().founded_at().or(self.origin.founded_at).map(|at| at.0)
+    }
+
+    /// Refuses a caller of another founding, with `FAILED_PRECONDITION` and the remedy. Before protocol 6, callers name none.
+    pub(crate) fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
+        let ours = self.founded_at();
+        if ours.is_none() && self.origin.is_founder {
+            return Err(Status::unavailable("this gateway founds a federation"));
+        }
+        let Some((ours, theirs)) = ours.zip(theirs).filter(|(ours, theirs)| ours != theirs) else { return Ok(()) };
+        let peer = caller.name();
+        let why = second_founding(if ours > theirs { &self.own_name } else { &peer });
+        self.problems.record(Direction::Incoming, &peer, &why);
+        Err(Status::failed_precondition(why))
     }
 
     /// Checks the lineage of a message from `caller`.
@@ -175,6 +218,16 @@ impl LineageCheck {
             self.own_name
         )
     }
+}
+
+/// The problem of a `gateway` whose cluster has founded the federation a second time.
+#[must_use]
+pub fn second_founding(gateway: &str) -> String {
+    format!(
+        "the cluster of {gateway} has founded the federation again, under the same root, so the other clusters do not call it. \
+         Remove `found` there, empty its data directories, and let it join. If the others have no quorum, run \
+         `isthmus registry takeover` in one of them first (docs/how-to/lost-cluster.md)"
+    )
 }
 
 /// A gateway, and the lineage of its registry.

@@ -189,6 +189,7 @@ impl Replica {
             spoken: Some(Spoken::supported().to_wire()),
             acknowledged,
             last_log: log.last_index(),
+            founded_at: lineage.founded_at(),
         }
     }
 

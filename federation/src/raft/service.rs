@@ -69,9 +69,11 @@ impl RaftService {
     where
         T: Serialize + DeserializeOwned + Voted,
     {
-        let RaftMessage { format, body, quorum_age_ms, lineage, clock_ms, spoken, acknowledged, last_log } = message;
+        let RaftMessage { format, body, quorum_age_ms, lineage, clock_ms, spoken, acknowledged, last_log, founded_at } =
+            message;
         let spoken = Spoken::from_wire(spoken);
         let protocol = self.negotiate_protocol(&spoken, format, caller)?;
+        self.lineage.check_founding(founded_at, caller)?;
         self.lineage.check_peer(&lineage, caller)?;
         let message: T = codec::read(&body).map_err(|error| {
             let peer = caller.name();

@@ -99,6 +99,7 @@ fn head(image: &Encoded) -> Head {
 /// A message as isthmus 0.1.0 sends it to a gateway that it has heard from.
 fn message() -> RaftMessage {
     RaftMessage {
+        founded_at: None,
         format: 3,
         body: serde_json::to_vec(&every::vote_request()).expect("serializable"),
         quorum_age_ms: Some(12),

@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::caller;
 use isthmus_federation::raft::protocol::LATEST;
+use isthmus_federation::{Handle, caller};
 use isthmus_model::decision::drain;
 use isthmus_model::health::Links;
 use isthmus_model::name::ServiceName;
@@ -38,6 +38,8 @@ const WAITING_MAX: usize = 4;
 /// Reports this cluster's capacity, and this gateway's links, to other gateways.
 #[derive(Clone)]
 pub(crate) struct HealthService {
+    /// `None` in tests, which have no federation.
+    pub(crate) replica: Option<Handle>,
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) quotas: Quotas,
     pub(crate) paths: PathState,
@@ -166,7 +168,11 @@ impl health_server::Health for HealthService {
     type WatchStream = ReceiverStream<Result<HealthUpdate, Status>>;
 
     async fn watch(&self, request: Request<HealthRequest>) -> Result<Response<Self::WatchStream>, Status> {
-        let cluster = caller::calling_gateway(&request)?.cluster().clone();
+        let caller = caller::calling_gateway(&request)?;
+        if let Some(replica) = &self.replica {
+            replica.check_founding(request.get_ref().founded_at, &caller)?;
+        }
+        let cluster = caller.cluster().clone();
         let is_sibling = cluster == self.view.borrow().site.cluster;
         let watching = self.watchers.register_watcher(cluster);
         let (updates, stream) = mpsc::channel(WAITING_MAX);
@@ -195,7 +201,7 @@ mod tests {
     async fn a_gateway_reports_a_lost_quorum_at_once_also_on_a_quiet_path() {
         for (is_quiet, heartbeat) in [(false, HEARTBEAT), (true, QUIET_HEARTBEAT)] {
             let began = Instant::now();
-            loses_its_quorum_for_one_heartbeat(HealthRequest { node: 2, is_quiet }).await;
+            loses_its_quorum_for_one_heartbeat(HealthRequest { node: 2, is_quiet, founded_at: None }).await;
             assert!((heartbeat..=heartbeat + heartbeat / 10).contains(&began.elapsed()), "{:?}", began.elapsed());
         }
     }
@@ -209,7 +215,7 @@ mod tests {
         let (updates, mut receiver) = mpsc::channel(WAITING_MAX);
         let quotas = Quotas::new(watch::Sender::default().subscribe());
         let (paths, sources, watchers, shutdown) = Default::default();
-        let service = HealthService { view: watched, quotas, paths, sources, watchers, shutdown };
+        let service = HealthService { replica: None, view: watched, quotas, paths, sources, watchers, shutdown };
         tokio::spawn(send_updates(service, (request, false), updates));
         let mut next = async || receiver.recv().await.expect("an update").expect("no error").stale;
         assert!(!next().await, "the first word");

@@ -20,6 +20,7 @@ use isthmus_wire::quota::{self, LIMITS_PER_GATEWAY_MAX};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 use tokio_util::sync::CancellationToken;
+use tonic::Code;
 
 use super::link::measure_round_trips;
 use super::{QUIET_HEARTBEAT, SILENCE_MIN};
@@ -90,9 +91,18 @@ impl PeerWatcher {
                     let stop = shutdown.child_token();
                     let (table, quotas) = (self.table.clone(), self.quotas.clone());
                     let (dialer, is_sibling) = (self.dialer.clone(), address.cluster == self.cluster);
-                    let (own, relayed) = (self.own, relayed.clone());
-                    let peer =
-                        Peer { own, id: *id, address: address.clone(), is_sibling, dialer, table, relayed, quotas };
+                    let (own, relayed, registry) = (self.own, relayed.clone(), self.registry.clone());
+                    let peer = Peer {
+                        own,
+                        id: *id,
+                        address: address.clone(),
+                        is_sibling,
+                        registry,
+                        dialer,
+                        table,
+                        relayed,
+                        quotas,
+                    };
                     let watching = async move {
                         tokio::join!(peer.watch_peer(), measure_round_trips(&peer.dialer, &peer.address))
                     };
@@ -132,6 +142,7 @@ struct Peer {
     address: PeerAddress,
     /// Whether it is of this gateway's cluster.
     is_sibling: bool,
+    registry: watch::Receiver<Arc<Registry>>,
     dialer: Dialer,
     table: watch::Sender<Arc<PeerTable>>,
     /// The gateways that a live relay hears.
@@ -165,7 +176,8 @@ impl Peer {
         let mut lenient = 0;
         loop {
             let is_quiet = || self.dialer.path(&self.address).is_quiet();
-            let request = HealthRequest { node: self.own, is_quiet: is_quiet() };
+            let founded_at = self.registry.borrow().founded_at().map(|at| at.0);
+            let request = HealthRequest { node: self.own, is_quiet: is_quiet(), founded_at };
             let opening = health::watch(self.dialer.channel(&self.address), request);
             match self.wait_for(opening, 3, "it does not answer").await {
                 // The path was found while the stream opened.
@@ -187,7 +199,7 @@ impl Peer {
                     tokio::time::sleep(REOPENING_PAUSE).await;
                     continue;
                 }
-                Some(Err(status)) => self.mark_down(status.message()),
+                Some(Err(status)) => self.mark_down_as(status.code() == Code::FailedPrecondition, status.message()),
                 None => {}
             }
             lenient = 0;
@@ -258,6 +270,7 @@ impl Peer {
             reach: Reach::Up,
             heard_at: Some(now),
             stale,
+            is_foreign: false,
             services,
             instances,
             variants,
@@ -280,10 +293,14 @@ impl Peer {
     }
 
     fn mark_down(&self, why: &str) {
+        self.mark_down_as(false, why);
+    }
+
+    fn mark_down_as(&self, is_foreign: bool, why: &str) {
         let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
-        if known.reach != Reach::Down {
+        if known.reach != Reach::Down || known.is_foreign != is_foreign {
             tracing::warn!(cluster = %self.address.cluster, gateway = %self.address.gateway, why, "a gateway is down");
-            self.publish_health(PeerHealth { reach: Reach::Down, ..known }, true);
+            self.publish_health(PeerHealth { reach: Reach::Down, is_foreign, ..known }, true);
         }
     }
 

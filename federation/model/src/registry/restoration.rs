@@ -53,6 +53,12 @@ impl Registry {
         self.federation()?.lineage.as_ref()
     }
 
+    /// The time of the founding, which begins the first lineage, and identifies it.
+    #[must_use]
+    pub fn founded_at(&self) -> Option<UnixMillis> {
+        Some(self.federation()?.founded_at)
+    }
+
     /// The certified gateway of that name.
     #[must_use]
     pub fn member(&self, cluster: &ClusterName, gateway: &Label) -> Option<(NodeId, &Node)> {

@@ -1,7 +1,8 @@
 //! Outages of the registry and of clusters, and the lack of a second keeper.
 
-use isthmus_api::Problem;
+use isthmus_api::{Gateway, Problem};
 use isthmus_federation::replicas::DISK_FREE_MIN;
+use isthmus_federation::second_founding;
 use isthmus_federation::status::Role;
 use isthmus_model::decision::survival::Survival;
 use isthmus_model::health::Reach;
@@ -24,6 +25,12 @@ impl GatewaySnapshot {
         let when = if self.status.stale_since.is_some() { ", once there is a quorum again" } else { "" };
         for cluster in self.clusters().clusters {
             let name = &cluster.name;
+            let is_foreign = |gateway: &&Gateway| self.peers.get(&gateway.node).is_some_and(|peer| peer.is_foreign);
+            if let Some(gateway) = cluster.gateways.iter().find(is_foreign) {
+                let why = second_founding(&format!("{name}/{}", gateway.name));
+                problems.push(Problem::about(format!("cluster {name}"), "error", &why));
+                continue;
+            }
             if cluster.reach == Reach::Down {
                 let tried = self.attempts_at(&Vec::from_iter(cluster.gateways.iter().map(|gateway| gateway.node)));
                 let why = format!(
