@@ -17,6 +17,7 @@ mod takeover;
 
 use std::sync::Arc;
 
+use crate::raft::protocol::LastSpoken;
 use crate::rpc::caller::GatewayCaller;
 use context::Context;
 pub use file::StartError;
@@ -160,6 +161,12 @@ impl Handle {
         &self.0.context.name.cluster
     }
 
+    /// The protocols that the other gateways spoke last.
+    #[must_use]
+    pub fn last_spoken(&self) -> &LastSpoken {
+        &self.0.context.last_spoken
+    }
+
     /// Channels to other gateways.
     #[must_use]
     pub fn dialer(&self) -> &Dialer {
@@ -183,6 +190,7 @@ impl Replica {
             (Arc::new(Supervisor::start(context, member.founding.take()).await?), TaskTracker::new());
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(supervisor.clone().resume_after_errors()));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(follow::follow_takeovers(supervisor.clone())));
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(records::keep_protocols(supervisor.context.clone())));
         tasks.spawn(shutdown.run_until_cancelled_owned(announce::repeat(supervisor.context.clone())));
         Ok(Self { handle: Handle(supervisor), tasks })
     }

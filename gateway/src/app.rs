@@ -103,7 +103,8 @@ fn take_part(
 ) -> (Quotas, Watched<PeerTable>) {
     let quotas = Quotas::new(handle.status());
     let watcher =
-        PeerWatcher::new(handle.registry(), handle.dialer().clone(), config.cluster.clone(), own, quotas.clone());
+        PeerWatcher::new(handle.registry(), handle.dialer().clone(), config.cluster.clone(), own, quotas.clone())
+            .with_protocols(handle.last_spoken().clone());
     let peers = watcher.table();
     tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
     tasks.spawn(watcher.run(shutdown.clone()));

@@ -201,6 +201,11 @@ impl DataDir {
         self.path.join("seeds.json")
     }
 
+    /// The protocols that the other gateways spoke last.
+    pub(crate) fn protocols_path(&self) -> PathBuf {
+        self.path.join("protocols.json")
+    }
+
     fn node_file(&self) -> PathBuf {
         self.path.join("node.json")
     }

@@ -15,6 +15,7 @@ use tokio_util::sync::CancellationToken;
 use crate::member::data_dir::DataDir;
 use crate::member::{GatewayName, Member};
 use crate::raft::config::{Addresses, Options};
+use crate::raft::protocol::LastSpoken;
 use crate::raft::resignations::Resignations;
 use crate::raft::status::RegistryStatus;
 use crate::rpc::dial::Dialer;
@@ -35,6 +36,7 @@ pub(super) struct Context {
     pub(super) registry: watch::Sender<Arc<Registry>>,
     pub(super) status: watch::Sender<RegistryStatus>,
     pub(super) resignations: Resignations,
+    pub(super) last_spoken: LastSpoken,
     pub(super) is_stopping: AtomicBool,
     /// The registry that an operator last chose at this gateway.
     pub(super) choice: watch::Sender<Option<Choice>>,
@@ -51,6 +53,8 @@ pub(super) struct Greeted {
 impl Context {
     pub(super) fn new(member: &Member, identity: LiveIdentity, options: Options, shutdown: CancellationToken) -> Self {
         let dialer = Dialer::new(member.name.federation.clone(), identity.clone(), options.connect.clone());
+        // A damaged file is written again.
+        let last_spoken = member.data.read_json(&member.data.protocols_path()).ok().flatten().unwrap_or_default();
         Self {
             node: member.node,
             name: member.name.clone(),
@@ -62,6 +66,7 @@ impl Context {
             registry: watch::Sender::default(),
             status: watch::Sender::default(),
             resignations: Resignations::default(),
+            last_spoken: LastSpoken(watch::Sender::new(last_spoken)),
             is_stopping: AtomicBool::default(),
             choice: watch::Sender::default(),
             shutdown,

@@ -194,7 +194,7 @@ fn network(
             problems.clone(),
         ),
         clocks: context.options.clocks.clone(),
-        protocols: Protocols::new(registry),
+        protocols: Protocols::new(registry, context.last_spoken.clone()),
         sending: Sending::new(context.options.snapshot_rate),
         rest: Suspension::default(),
         problems,

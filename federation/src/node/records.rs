@@ -1,5 +1,6 @@
 //! The tasks that keep a gateway's records current, in its data directory and in the registry.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -44,6 +45,22 @@ pub(super) async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Ar
         if registry.wait_for(|registry| shared(registry) != shared(&noted)).await.is_err() {
             return;
         }
+    }
+}
+
+/// Records the protocols of the members in the data directory whenever one changes.
+pub(super) async fn keep_protocols(context: Arc<Context>) {
+    let (spoken, mut written) = (&context.last_spoken.0, BTreeMap::new());
+    while spoken.subscribe().wait_for(|all| *all != written).await.is_ok() {
+        let registry = context.committed();
+        spoken.send_modify(|all| {
+            all.retain(|id, _| registry.nodes().contains_key(id) || registry.predates(*id));
+            written.clone_from(all);
+        });
+        if let Err(error) = context.data.write_json(&context.data.protocols_path(), &written) {
+            tracing::warn!(%error, "the other gateways' versions could not be written down");
+        }
+        sleep(LOOK_INTERVAL).await;
     }
 }
 

@@ -219,15 +219,41 @@ pub fn in_use(registry: &Registry) -> u32 {
 /// Whether every gateway speaks a protocol, as far as gateway `own` has heard.
 #[must_use]
 pub fn is_spoken(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> bool {
-    let mut others = registry.members().filter(|(id, _)| **id != own);
+    held_back_by(protocol, registry, own, known).is_empty()
+}
+
+/// The gateways because of which a protocol cannot be used: they lack it, or gateway `own` has never heard them.
+#[must_use]
+pub fn held_back_by(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> Vec<NodeId> {
+    let lacks = |id: &NodeId| *id != own && known.get(id).is_none_or(|peer| peer.protocol < protocol);
+    let lacking: Vec<NodeId> = registry.members().map(|(id, _)| *id).filter(lacks).collect();
     // The cheaper check comes first: `in_use` scans all exports.
-    others.all(|(id, _)| known.get(id).is_some_and(|peer| peer.protocol >= protocol)) || in_use(registry) >= protocol
+    if lacking.is_empty() || in_use(registry) >= protocol { Vec::new() } else { lacking }
+}
+
+/// The latest protocol that each gateway spoke when it was last heard. It outlasts a restart, so that an upgraded gateway
+/// holds nothing back while it is switched off. Clones share it.
+#[derive(Clone, Debug, Default)]
+pub struct LastSpoken(pub(crate) watch::Sender<BTreeMap<NodeId, u32>>);
+
+impl LastSpoken {
+    /// The protocol of a gateway; 0 if it was never heard.
+    #[must_use]
+    pub fn of(&self, gateway: NodeId) -> u32 {
+        self.0.borrow().get(&gateway).copied().unwrap_or(0)
+    }
+
+    /// Records the protocol of a member.
+    pub fn record(&self, gateway: NodeId, protocol: u32) {
+        self.0.send_if_modified(|all| all.insert(gateway, protocol) != Some(protocol));
+    }
 }
 
 /// The protocol ranges that other replicas last advertised. Clones share them.
 #[derive(Clone, Debug)]
 pub struct Protocols {
     reported: Arc<Mutex<BTreeMap<NodeId, Spoken>>>,
+    last: LastSpoken,
     registry: watch::Receiver<Arc<Registry>>,
 }
 
@@ -244,8 +270,8 @@ pub(crate) enum Unsupported {
 
 impl Protocols {
     /// Starts with no known ranges. `registry` shows which protocols are in use.
-    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { reported: Arc::default(), registry }
+    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, last: LastSpoken) -> Self {
+        Self { reported: Arc::default(), last, registry }
     }
 
     /// Records a member's protocol range.
@@ -259,6 +285,7 @@ impl Protocols {
             known.clear();
         }
         tracing::info!(replica, "the gateway {spoken}");
+        self.last.record(replica, spoken.latest);
         known.insert(replica, spoken);
     }
 
@@ -317,6 +344,7 @@ impl Protocols {
                 Some(spoken) => {
                     return Err(Unsupported::Outdated { needed, gateway: gateway(), spoken: spoken.clone() });
                 }
+                None if self.last.of(*id) >= needed => {}
                 None => return Err(Unsupported::Unknown { needed, gateway: gateway() }),
             }
         }
@@ -369,7 +397,7 @@ mod tests {
         let nodes: BTreeMap<NodeId, Peer> =
             (1..=3).map(|id| (id, Peer::from(&fixture::member(&format!("c{id}"), "r1", 1)))).collect();
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes);
-        let protocols = Protocols::new(watch::Sender::default().subscribe());
+        let protocols = Protocols::new(watch::Sender::default().subscribe(), LastSpoken::default());
         let refused = |needed| protocols.check_replicas(needed, 1, &membership).err().map(|error| error.to_string());
         let next = LATEST + 1;
         assert_eq!(refused(EARLIEST), None, "everyone who can be a replica knows it");
@@ -381,5 +409,7 @@ mod tests {
         protocols.record_range(3, spoken(EARLIEST, next));
         assert_eq!(refused(next), None);
         assert_eq!((protocols.protocol_for(3), protocols.protocol_for(7)), (LATEST, EARLIEST));
+        protocols.forget_range(3);
+        assert_eq!(refused(next), None, "it spoke the protocol when it was last heard");
     }
 }

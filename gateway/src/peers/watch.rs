@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::dial::Dialer;
+use isthmus_federation::protocol::LastSpoken;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::health::{PeerHealth, PeerTable, Reach};
 use isthmus_model::name::ClusterName;
@@ -44,6 +45,7 @@ pub struct PeerWatcher {
     registry: watch::Receiver<Arc<Registry>>,
     dialer: Dialer,
     cluster: ClusterName,
+    last_spoken: LastSpoken,
     own: NodeId,
     table: watch::Sender<Arc<PeerTable>>,
     quotas: Quotas,
@@ -59,7 +61,21 @@ impl PeerWatcher {
         own: NodeId,
         quotas: Quotas,
     ) -> Self {
-        Self { registry, dialer, cluster, own, table: watch::Sender::default(), quotas }
+        Self {
+            registry,
+            dialer,
+            cluster,
+            last_spoken: LastSpoken::default(),
+            own,
+            table: watch::Sender::default(),
+            quotas,
+        }
+    }
+
+    /// Shares the other gateways' protocols with a replica.
+    #[must_use]
+    pub fn with_protocols(self, last_spoken: LastSpoken) -> Self {
+        Self { last_spoken, ..self }
     }
 
     /// Returns the other gateways' health. A mere heartbeat is stored but not signalled.
@@ -89,19 +105,17 @@ impl PeerWatcher {
             for (id, address) in &wanted {
                 watched.entry(*id).or_insert_with(|| {
                     let stop = shutdown.child_token();
-                    let (table, quotas) = (self.table.clone(), self.quotas.clone());
-                    let (dialer, is_sibling) = (self.dialer.clone(), address.cluster == self.cluster);
-                    let (own, relayed, registry) = (self.own, relayed.clone(), self.registry.clone());
                     let peer = Peer {
-                        own,
+                        own: self.own,
                         id: *id,
                         address: address.clone(),
-                        is_sibling,
-                        registry,
-                        dialer,
-                        table,
-                        relayed,
-                        quotas,
+                        is_sibling: address.cluster == self.cluster,
+                        registry: registry.clone(),
+                        last_spoken: self.last_spoken.clone(),
+                        dialer: self.dialer.clone(),
+                        table: self.table.clone(),
+                        relayed: relayed.clone(),
+                        quotas: self.quotas.clone(),
                     };
                     let watching = async move {
                         tokio::join!(peer.watch_peer(), measure_round_trips(&peer.dialer, &peer.address))
@@ -142,6 +156,7 @@ struct Peer {
     address: PeerAddress,
     /// Whether it is of this gateway's cluster.
     is_sibling: bool,
+    last_spoken: LastSpoken,
     registry: watch::Receiver<Arc<Registry>>,
     dialer: Dialer,
     table: watch::Sender<Arc<PeerTable>>,
@@ -283,6 +298,9 @@ impl Peer {
             round_trip: self.dialer.path(&self.address).round_trip().usual(),
             clock_ahead: (clock > 0).then(|| clock.cast_signed().saturating_sub(now.0.cast_signed())),
         };
+        if first {
+            self.last_spoken.record(self.id, protocol);
+        }
         if known.reach != Reach::Up {
             tracing::info!(cluster = %self.address.cluster, gateway = %self.address.gateway, "a gateway is up");
         }
@@ -300,7 +318,8 @@ impl Peer {
         let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
         if known.reach != Reach::Down || known.is_foreign != is_foreign {
             tracing::warn!(cluster = %self.address.cluster, gateway = %self.address.gateway, why, "a gateway is down");
-            self.publish_health(PeerHealth { reach: Reach::Down, is_foreign, ..known }, true);
+            let protocol = self.last_spoken.of(self.id);
+            self.publish_health(PeerHealth { reach: Reach::Down, is_foreign, protocol, ..known }, true);
         }
     }
 

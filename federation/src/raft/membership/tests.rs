@@ -177,7 +177,7 @@ fn after_upgrade(
     let mut stored = serde_json::to_value(Registry::default()).expect("serializable");
     stored["nodes"] = serde_json::to_value(&members).expect("serializable");
     let registry: Registry = serde_json::from_value(stored).expect("a registry");
-    let protocols = Protocols::new(watch::channel(Arc::default()).1);
+    let protocols = Protocols::new(watch::channel(Arc::default()).1, Default::default());
     members.keys().for_each(|id| protocols.record_range(*id, Spoken::supported()));
     next_step(&members, &Electorate::of(&registry, &view, &protocols, 5), &view)
 }
