@@ -3,6 +3,7 @@
 //! [`Registry::apply`] is the only way to change it. It never fails half way: an entry is either applied
 //! whole or refused with a [`Refusal`] and no effect, so replicas cannot diverge over a bad entry.
 
+mod administrators;
 pub mod admission;
 pub mod audit;
 pub mod command;
@@ -367,23 +368,6 @@ impl Registry {
         self.nodes.values().any(|node| node.cluster == *cluster)
     }
 
-    /// Whether a cluster's operators may act on other clusters.
-    #[must_use]
-    pub fn is_administrator(&self, cluster: &ClusterName) -> bool {
-        self.federation.as_ref().is_some_and(|federation| federation.administrators.contains(cluster))
-    }
-
-    fn check_administrator(&self, origin: &ClusterName) -> Result<(), Refusal> {
-        if self.is_administrator(origin) { Ok(()) } else { Err(Refusal::NotAdministrator { origin: origin.clone() }) }
-    }
-
-    /// Checks that `origin` is an administrator and that all `clusters` are members.
-    fn check_named(&self, origin: &ClusterName, clusters: &BTreeSet<ClusterName>) -> Result<(), Refusal> {
-        self.check_administrator(origin)?;
-        let unknown = clusters.iter().find(|cluster| !self.is_member(cluster));
-        unknown.map_or(Ok(()), |cluster| Err(Refusal::ClusterUnknown { cluster: cluster.clone() }))
-    }
-
     /// Returns the gateway `id` if it belongs to `origin`.
     fn own_node(&mut self, origin: &ClusterName, id: NodeId) -> Result<&mut Node, Refusal> {
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
@@ -434,48 +418,6 @@ impl Registry {
         }));
         self.record(at, &founder.cluster, Event::Founded);
         Ok(Outcome::Admitted { node: id })
-    }
-
-    fn set_administrator(
-        &mut self,
-        origin: &ClusterName,
-        cluster: &ClusterName,
-        administrator: bool,
-        at: UnixMillis,
-    ) -> Result<Outcome, Refusal> {
-        self.check_administrator(origin)?;
-        if administrator && !self.is_member(cluster) {
-            return Err(Refusal::ClusterUnknown { cluster: cluster.clone() });
-        }
-        if self.is_administrator(cluster) == administrator {
-            return Ok(Outcome::Unchanged);
-        }
-        if !administrator && self.is_last_administrator(cluster) {
-            return Err(Refusal::LastAdministrator { cluster: cluster.clone() });
-        }
-        self.record_administrator(origin, cluster, administrator, at);
-        self.restrict_credentials(cluster, token::ClusterRole::Keeper, administrator);
-        Ok(Outcome::Changed)
-    }
-
-    fn is_last_administrator(&self, cluster: &ClusterName) -> bool {
-        self.federation().is_some_and(|federation| federation.administrators.iter().eq([cluster]))
-    }
-
-    fn record_administrator(
-        &mut self,
-        origin: &ClusterName,
-        cluster: &ClusterName,
-        administrator: bool,
-        at: UnixMillis,
-    ) {
-        let Some(Federation { administrators, .. }) = self.federation_mut() else { return };
-        if administrator {
-            administrators.insert(cluster.clone());
-        } else {
-            administrators.remove(cluster);
-        }
-        self.record(at, origin, Event::AdministratorSet { cluster: cluster.clone(), administrator });
     }
 }
 

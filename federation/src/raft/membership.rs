@@ -12,7 +12,6 @@ use isthmus_model::decision::voters::{self, Candidate, VOTERS_MIN, VoterLimits, 
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
-use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::registry::trust::Trust;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
@@ -138,7 +137,7 @@ impl<'a> Electorate<'a> {
         let lacking = || view.nodes.keys().filter(|id| **id != view.own).map(|id| protocols.lacks(*id, ROLES));
         let (mut clusters, mut awaited) = (registry.clusters(), BTreeSet::new());
         let allows_siblings = if registry.roles().is_some() {
-            clusters.retain(|cluster| registry.role_of(cluster) != ClusterRole::Guest);
+            clusters.retain(|cluster| registry.role_of(cluster).may_vote());
             true
         } else if lacking().any(|lacks| lacks == Some(true)) {
             // The next leader may be of version 0.2.0, and would undo what its rule does not allow.

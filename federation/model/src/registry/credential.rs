@@ -89,7 +89,7 @@ impl Token {
     fn restrict(&mut self, most: ClusterRole, administrator: bool) {
         let Grant::Join(Invitation { role: Some(role), lasting: Some(terms), .. }) = &mut self.grant else { return };
         terms.administrator &= administrator;
-        if *role == ClusterRole::Keeper || (*role == ClusterRole::Voter && most != ClusterRole::Keeper) {
+        if role.includes(most) {
             *role = most;
         }
     }

@@ -40,7 +40,7 @@ impl Registry {
     /// Whether a cluster may export a service.
     #[must_use]
     pub fn may_export(&self, cluster: &ClusterName, service: &ServiceName) -> bool {
-        let is_witness = self.roles().is_some() && self.role_of(cluster) == ClusterRole::Witness;
+        let is_witness = self.role_of(cluster) == ClusterRole::Witness;
         !is_witness && self.exporters_of(service).is_none_or(|exporters| exporters.contains(cluster))
     }
 

@@ -30,7 +30,8 @@ impl Registry {
         self.federation()?.roles.as_ref()
     }
 
-    /// A cluster's role. The keepers that administrators named overrule the recorded one.
+    /// A cluster's effective role, from which all its rights follow. The keepers that administrators named overrule the
+    /// recorded role. Without recorded roles, the holders of the key are keepers. A promised role gives no right yet.
     #[must_use]
     pub fn role_of(&self, cluster: &ClusterName) -> ClusterRole {
         let recorded = match self.roles() {
@@ -49,6 +50,11 @@ impl Registry {
     #[must_use]
     pub fn promised_role(&self, cluster: &ClusterName) -> Option<ClusterRole> {
         self.federation()?.promised_roles.get(cluster).copied()
+    }
+
+    /// The role that a cluster has, or is promised.
+    pub(super) fn eventual_role(&self, cluster: &ClusterName) -> ClusterRole {
+        self.promised_role(cluster).unwrap_or_else(|| self.role_of(cluster))
     }
 
     /// Whether a gateway of `cluster` can open the signing root's key, or may import what an offline root signed.
@@ -77,8 +83,7 @@ impl Registry {
         });
         let keeps = |node: &&Node| {
             let is_new = node.joined_at.saturating_add(DIALED_WITHIN) > now;
-            let promised = self.promised_role(&node.cluster).filter(|_| is_new);
-            promised.unwrap_or_else(|| self.role_of(&node.cluster)) == ClusterRole::Keeper
+            ClusterRole::Keeper == if is_new { self.eventual_role(&node.cluster) } else { self.role_of(&node.cluster) }
         };
         let mut named: BTreeSet<_> = self.nodes.values().filter(keeps).map(|node| &node.cluster).collect();
         let mut unnamed = 0;
@@ -131,12 +136,8 @@ impl Registry {
             }
             return Ok(());
         }
-        let present = self.promised_role(cluster).unwrap_or_else(|| self.role_of(cluster));
-        let is_covered = granted.is_none_or(|granted| match granted {
-            ClusterRole::Keeper => true,
-            ClusterRole::Voter => present != ClusterRole::Keeper,
-            ClusterRole::Witness | ClusterRole::Guest => present == granted,
-        });
+        let present = self.eventual_role(cluster);
+        let is_covered = granted.is_none_or(|granted| granted.includes(present));
         if is_covered { Ok(()) } else { Err(Refusal::TokenWrongRole { cluster: cluster.clone(), present }) }
     }
 
@@ -149,7 +150,7 @@ impl Registry {
     ) -> Result<Outcome, Refusal> {
         let promised = self.promised_role(cluster).filter(|_| self.is_member(cluster));
         let Some(promised) = promised else { return Ok(Outcome::Unchanged) };
-        if self.role_of(origin) == ClusterRole::Guest {
+        if !self.role_of(origin).may_vote() {
             return Err(Refusal::NotAdministrator { origin: origin.clone() });
         }
         let role = if self.keeper_clusters().len() < KEEPERS_DEFAULT { promised } else { promised.without_key() };

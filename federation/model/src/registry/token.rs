@@ -75,6 +75,22 @@ pub enum ClusterRole {
 }
 
 impl ClusterRole {
+    /// Whether the cluster's gateways may vote. All other clusters are guests.
+    #[must_use]
+    pub fn may_vote(self) -> bool {
+        matches!(self, Self::Keeper | Self::Voter | Self::Witness)
+    }
+
+    /// Whether this role has all rights of `other`.
+    #[must_use]
+    pub fn includes(self, other: Self) -> bool {
+        match self {
+            Self::Keeper => true,
+            Self::Voter => other != Self::Keeper,
+            Self::Witness | Self::Guest => other == self,
+        }
+    }
+
     /// The role that remains when the root's key is taken away.
     #[must_use]
     pub fn without_key(self) -> Self {

@@ -16,7 +16,6 @@ use std::time::Duration;
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{LogPosition, SnapshotDigest};
@@ -152,7 +151,7 @@ impl Agreement {
             all.extend(answer);
         }
         let of = |answer| all.iter().filter(|(_, one)| *one == answer).count();
-        let voting = registry.clusters().into_iter().filter(|cluster| registry.role_of(cluster) != ClusterRole::Guest);
+        let voting = registry.clusters().into_iter().filter(|cluster| registry.role_of(cluster).may_vote());
         let clusters = registry.trust().and_then(|trust| trust.keepers()).map_or(voting.count(), |named| named.len());
         match (of(Answer::Same), of(Answer::Other)) {
             (0, 0) => all.is_empty() || clusters.min(self.voters_max) < SHARED_FROM,

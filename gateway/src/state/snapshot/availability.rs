@@ -39,7 +39,7 @@ impl GatewaySnapshot {
                      If it is gone for good{when}: isthmus cluster leave {name} --now"
                 );
                 // A shop or a laptop may be switched off.
-                let severity = if cluster.role == Some(ClusterRole::Guest) { "warning" } else { "error" };
+                let severity = if self.registry.role_of(name).may_vote() { "error" } else { "warning" };
                 problems.push(Problem::about(format!("cluster {name}"), severity, &why));
                 continue;
             }
