@@ -123,7 +123,7 @@ impl Gauges {
         let problems = gauge("manifest_problems", "Problems in the cluster's manifests");
         let exports = gauge("exports", "Services that the federation offers");
         let peers_up = gauge("peers_up", "Other gateways whose health stream lives");
-        let peers_down = gauge("peers_down", "Other gateways that do not answer");
+        let peers_down = gauge("peers_down", "Other gateways that do not answer, unless their cluster may be off");
         let term = gauge("registry_term", "Current term of the registry");
         let leads = gauge("registry_leader", "1 on the gateway that leads the registry");
         let applied = gauge("registry_applied_index", "Last entry applied here");
@@ -177,7 +177,11 @@ impl Gauges {
         self.problems.set(int(now.source.problems.len() + now.source.problems_suppressed));
         self.exports.set(int(now.registry.exports().len()));
         self.peers_up.set(int(now.peers.values().filter(|peer| peer.reach == Reach::Up).count()));
-        self.peers_down.set(int(now.peers.values().filter(|peer| peer.reach == Reach::Down).count()));
+        self.peers_down.set(int(now
+            .peers
+            .iter()
+            .filter(|(id, peer)| peer.reach == Reach::Down && !now.is_off(**id))
+            .count()));
         self.term.set(long(now.status.term));
         self.leads.set(i64::from(now.status.leader == Some(now.status.node)));
         self.applied.set(long(now.status.applied));
@@ -192,7 +196,9 @@ impl Gauges {
         self.certificates_end.set(issuance.own_certificates_end.map_or(0, |end| long(end.0 / 1000)));
         let sidecars = self.state.attached.list();
         self.sidecars_silent.set(int(sidecars.iter().filter(|sidecar| sidecar.silent_for.is_some()).count()));
-        self.replicas.read(&now.replicas());
+        let mut replicas = now.replicas();
+        replicas.replicas.retain(|replica| !now.is_off(replica.member.node));
+        self.replicas.read(&replicas);
         self.clusters.read(&now.clusters());
         self.generation.set(long(now.snapshot.generation));
         self.vips_unbound.set(int(now.vips.unbound.len()));

@@ -196,6 +196,7 @@ mod tests {
             reach,
             administrator: false,
             role: None,
+            terms: Default::default(),
             draining_since: None,
             evacuated_percent: 0,
             exports: 0,

@@ -23,6 +23,7 @@ pub mod roles;
 mod rotation;
 mod signatures;
 pub mod takeover;
+pub mod terms;
 pub mod token;
 pub mod trust;
 pub mod vip;
@@ -95,6 +96,9 @@ pub struct Federation {
     /// The declaration that was applied last. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub declaration: Option<declaration::Declaration>,
+    /// The clusters' terms. Since protocol 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub terms: Option<terms::TermsByCluster>,
 }
 
 /// The version of the registry's state, for readers that receive parts of it: they never replace a newer state with an
@@ -279,6 +283,9 @@ impl Registry {
         // A repeated redemption also returns `Admitted`, but changes nothing.
         if outcome == Outcome::Changed || self.next_node != admitted_before {
             self.revision += 1;
+            if entry.command.needs_protocol_6() {
+                self.begin_terms();
+            }
         }
         Ok(outcome)
     }
@@ -323,13 +330,7 @@ impl Registry {
                 self.issue_certificates(origin, *node, authority_key, certificates, at)
             }
             Command::UpdateNode { node, east_west, advertised, control, locality } => {
-                self.check_addresses(east_west, advertised)?;
-                control.iter().try_for_each(|control| self.check_address(control))?;
-                let record = self.own_node(origin, *node)?;
-                let (east_west, control, locality) = (*east_west, *control, locality.clone());
-                let updated = Node { east_west, advertised: advertised.clone(), control, locality, ..record.clone() };
-                let former = std::mem::replace(record, updated);
-                Ok(if former == *record { Outcome::Unchanged } else { Outcome::Changed })
+                self.update_node(origin, *node, (*east_west, advertised, *control), locality)
             }
             Command::Drain { cluster, draining } => self.drain(origin, cluster, *draining, at),
             Command::Evacuate { cluster, percent } => self.evacuate(origin, cluster, *percent, at),
@@ -348,6 +349,7 @@ impl Registry {
             Command::SetRole { cluster, role } => self.set_role(origin, cluster, *role, at),
             Command::ConfirmRole { cluster } => self.confirm_role(origin, cluster, at),
             Command::Declare { declaration, gateway } => self.declare((origin, gateway), declaration, at),
+            Command::SetTerms { cluster, change } => self.set_terms(origin, cluster, change, at),
             Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }
@@ -415,6 +417,7 @@ impl Registry {
             promised_roles: roles::Roles::new(),
             forks: Vec::new(),
             declaration: None,
+            terms: None,
         }));
         self.record(at, &founder.cluster, Event::Founded);
         Ok(Outcome::Admitted { node: id })

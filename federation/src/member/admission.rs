@@ -148,7 +148,10 @@ impl JoinService {
         match registry.token(id)?.check_join(secret_hash, newcomer, from, self.proposer.local.clocks.local_time())? {
             Admitted::Again(Redemption { node, .. }) if registry.nodes().contains_key(&node) => Ok(Some(node)),
             Admitted::Again(_) => Ok(None),
-            Admitted::New => self.check_name(&registry, registry.token(id)?, newcomer).await.map(|()| None),
+            Admitted::New => {
+                registry.check_chosen_name(registry.token(id)?, newcomer)?;
+                self.check_name(&registry, registry.token(id)?, newcomer).await.map(|()| None)
+            }
         }
     }
 

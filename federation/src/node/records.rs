@@ -81,10 +81,11 @@ pub(super) async fn propose_founding(context: Arc<Context>, proposer: Proposer, 
 
 /// Proposes this gateway's addresses and locality for as long as they differ from the recorded ones.
 pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer) {
-    let (node, locality) = (context.node, &context.name.locality);
+    let node = context.node;
     let mut registry = context.registry.subscribe();
     loop {
         let agreed = context.committed();
+        let locality = &agreed.bound_locality(&context.name.cluster, &context.name.locality);
         let known = agreed.nodes().get(&node).map(|known| {
             let addresses = Addresses { east_west: known.east_west, advertised: known.advertised.clone() };
             (addresses, known.control, &known.locality)

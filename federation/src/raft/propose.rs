@@ -15,7 +15,6 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry, Signature};
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
-use isthmus_model::registry::token::Token;
 use isthmus_model::rules::external::is_metadata_service;
 use isthmus_wire::peer::propose_reply::Result as ReplyResult;
 use isthmus_wire::peer::registry_client::RegistryClient;
@@ -218,7 +217,7 @@ impl Local {
         let entry = Entry { origin, at, command, signature };
         // Refused here too, so that it does not fill the log.
         let signed = signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry));
-        if let Err(refusal) = signed.and_then(|()| self.check_silence(&registry, &entry, metrics.id)) {
+        if let Err(refusal) = signed.and_then(|()| self.check_redemption(&registry, &entry, metrics.id)) {
             return Attempt::Settled(Err(refusal), 0);
         }
         if let Some(gateways) = depart_with_quorum(&registry, &entry, replicas) {
@@ -235,10 +234,11 @@ impl Local {
     }
 
     /// Refuses a credential unless all gateways of its cluster have been silent for as long as it demands. Only the
-    /// leader, `own`, hears them all.
-    fn check_silence(&self, registry: &Registry, entry: &Entry, own: NodeId) -> Result<(), Refusal> {
+    /// leader, `own`, hears them all. Also refuses a name that the token does not give, which older replicas would accept.
+    fn check_redemption(&self, registry: &Registry, entry: &Entry, own: NodeId) -> Result<(), Refusal> {
         let Command::RedeemToken { id, newcomer, .. } = &entry.command else { return Ok(()) };
-        let Some((cluster, _, terms)) = registry.token(id).ok().and_then(Token::credential) else { return Ok(()) };
+        let Ok(token) = registry.token(id) else { return Ok(()) };
+        let Some((cluster, _, terms)) = token.credential() else { return registry.check_chosen_name(token, newcomer) };
         let silence = Duration::from_secs(terms.silence_secs);
         // A repeated redemption finds its own gateway.
         let is_former =

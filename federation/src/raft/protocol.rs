@@ -9,6 +9,7 @@
 //! | 3 | 0.1.0 | Raft's messages as JSON of openraft 0.9; snapshots in chunks; several writes in one entry of the log |
 //! | 4 | 0.2.0 | settings of exported services; clusters that keep the root's key; rules about exporters; released addresses; signed commands |
 //! | 5 | 0.3.0 | roles of clusters; several voters in one cluster; takeovers; lists of addresses; relays; shares, priorities and names of exporting clusters; evacuations; names of instances; declarations and credentials |
+//! | 6 | 0.4.0 | terms of clusters; untrusted clusters; `export-to`; removal and readmission of gateways; rotations without absent guests |
 //!
 //! Replicated data must mean the same everywhere: a kind of command that a protocol introduced ([`introduced_in`]) is written
 //! only when every replica supports that protocol, and a replica refuses any entry that it does not fully understand
@@ -34,7 +35,10 @@ use crate::rpc::peer::{Peer, peer_name};
 /// The earliest protocol that this version speaks.
 pub const EARLIEST: u32 = 3;
 /// The latest protocol that this version speaks.
-pub const LATEST: u32 = 5;
+pub const LATEST: u32 = 6;
+
+/// The protocol that added the terms of clusters, and [further commands](Command::needs_protocol_6).
+pub const TERMS: u32 = 6;
 /// The protocol that added roles and takeovers, and lets several gateways of one cluster vote.
 pub(crate) const ROLES: u32 = 5;
 /// The protocol that lets a gateway advertise several names and addresses.
@@ -137,6 +141,8 @@ impl From<Incompatible> for Status {
 /// the next protocol.
 fn introduced_in(command: &Command) -> u32 {
     match command {
+        Command::SetTerms { .. } => TERMS,
+        _ if command.needs_protocol_6() => TERMS,
         Command::SetExport { export, .. } if export.steers() => STEERING,
         Command::Evacuate { .. } => STEERING,
         Command::SetExport { export, .. } if export.settings.is_some() => SETTINGS,
@@ -185,6 +191,9 @@ fn needs_roles(grant: &Grant) -> bool {
 /// The latest protocol whose features the registry uses. Every replica speaks it, or has to be upgraded.
 #[must_use]
 pub fn in_use(registry: &Registry) -> u32 {
+    if registry.terms().is_some() {
+        return TERMS;
+    }
     if registry.roles().is_some() || registry.tokens().values().any(|token| needs_roles(&token.grant)) {
         return ROLES;
     }
@@ -405,7 +414,7 @@ mod tests {
         protocols.record_range(2, spoken(EARLIEST, next));
         assert!(refused(next).is_some_and(|why| why.contains("c3/gw-1")), "learners count: they have the registry too");
         protocols.record_range(3, Spoken::supported());
-        assert!(refused(next).is_some_and(|why| why.ends_with("speaks protocols 3 to 5: upgrade it")));
+        assert!(refused(next).is_some_and(|why| why.ends_with("speaks protocols 3 to 6: upgrade it")));
         protocols.record_range(3, spoken(EARLIEST, next));
         assert_eq!(refused(next), None);
         assert_eq!((protocols.protocol_for(3), protocols.protocol_for(7)), (LATEST, EARLIEST));

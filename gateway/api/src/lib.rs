@@ -59,6 +59,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::{Locality, Proximity};
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::terms::Terms;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
@@ -290,6 +291,9 @@ pub struct Cluster {
     pub administrator: bool,
     /// Its role; null from a gateway of version 0.2.0.
     pub role: Option<ClusterRole>,
+    /// Its terms.
+    #[serde(default)]
+    pub terms: Terms,
     /// The start of its drain; null if it is not draining.
     pub draining_since: Option<UnixMillis>,
     /// The part of its calls that an evacuation moves elsewhere.

@@ -3,6 +3,7 @@
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::audit::Record;
+use isthmus_model::registry::terms::TermsChange;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
@@ -46,6 +47,8 @@ pub enum MembershipChange {
         /// The role.
         role: ClusterRole,
     },
+    /// Changes the cluster's terms.
+    Terms(TermsChange),
     /// Reverts a fence.
     Unfence {},
     /// Grants or revokes the right of the cluster's operators to act on other clusters.

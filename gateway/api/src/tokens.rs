@@ -39,13 +39,24 @@ pub struct Invitation {
     /// Whether a gateway may replace a running one of the same name.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
+    /// Whether a new cluster may be switched off without an alert. Its role is then a guest by default.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_off: bool,
 }
 
 impl Invitation {
     /// One gateway of `cluster`.
     #[must_use]
     pub fn of_cluster(cluster: ClusterName) -> Self {
-        Self { cluster: Some(cluster), region: None, from: None, uses: 1, role: None, replaces: false }
+        Self {
+            cluster: Some(cluster),
+            region: None,
+            from: None,
+            uses: 1,
+            role: None,
+            replaces: false,
+            may_be_off: false,
+        }
     }
 }
 
@@ -140,6 +151,9 @@ pub struct TokenCreated {
     /// Whether the cluster is a guest until another one has dialed it.
     #[serde(default)]
     pub if_dialed: bool,
+    /// Whether the cluster can leave the token's region, because a gateway has an earlier version.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub is_region_unbound: bool,
     /// Its expiry.
     pub expires_at: UnixMillis,
 }

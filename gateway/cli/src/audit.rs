@@ -3,6 +3,7 @@
 use isthmus_api::{Audit, time};
 use isthmus_model::registry::audit::Event;
 
+use super::cluster::describe_terms;
 use super::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
@@ -56,6 +57,7 @@ fn describe(event: &Event) -> String {
         Event::Evacuated { cluster, percent: 0 } => format!("ended the evacuation of {cluster}"),
         Event::Evacuated { cluster, percent } => format!("evacuated {percent} % of {cluster}"),
         Event::Drained { cluster, draining: false } => format!("ended the drain of {cluster}"),
+        Event::TermsSet { cluster, change } => format!("made {cluster} {}", describe_terms(change)),
         Event::Left { cluster } => format!("took {cluster} out"),
         Event::Fenced { cluster, why } => format!("fenced {cluster}: {why}"),
         Event::Restored { taken_at, .. } => {

@@ -9,8 +9,9 @@ use std::time::Duration;
 use clap::Subcommand;
 use isthmus_api::{AddressFound, AddressHint, Clusters, MembershipChange, MembershipChanged};
 use isthmus_model::decision::drain;
-use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::{HostPort, HostPortError};
+use isthmus_model::name::{ClusterName, Label};
+use isthmus_model::registry::terms::TermsChange;
 use isthmus_model::registry::token::ClusterRole;
 
 use super::{Asker, CliError, notify};
@@ -66,6 +67,18 @@ A cluster that was a keeper may have copied the root's key. If you do not trust 
 Examples:
   isthmus cluster set-role us-west keeper
   isthmus cluster set-role shop-17 guest";
+
+const REGION_EXAMPLES: &str = "\
+Policies and the choice of the nearest cluster use this region, whatever the cluster's own `locality` says.
+
+Examples:
+  isthmus cluster set-region shop-17 eu-west-1
+  isthmus cluster set-region shop-17 --undo";
+
+const OFF_EXAMPLES: &str = "\
+Examples:
+  isthmus cluster may-be-off shop-17
+  isthmus cluster may-be-off shop-17 --undo";
 
 const ADDRESS_EXAMPLES: &str = "\
 A gateway tells the others its new address by itself. This is for when it cannot, because theirs have changed too.
@@ -136,6 +149,27 @@ pub(super) enum Command {
         /// keeper (root's key and vote), voter (vote), witness (vote, no exports) or guest (neither key nor vote)
         role: ClusterRole,
     },
+    /// Bind a cluster to a region
+    #[command(after_help = REGION_EXAMPLES)]
+    SetRegion {
+        /// The cluster
+        cluster: ClusterName,
+        /// The region
+        #[arg(required_unless_present = "undo")]
+        region: Option<Label>,
+        /// Let the cluster state its region itself
+        #[arg(long, conflicts_with = "region")]
+        undo: bool,
+    },
+    /// Raise no alert while a cluster is switched off
+    #[command(after_help = OFF_EXAMPLES)]
+    MayBeOff {
+        /// The cluster
+        cluster: ClusterName,
+        /// Raise alerts again
+        #[arg(long)]
+        undo: bool,
+    },
     /// Let a cluster's operators act on other clusters: make it an administrator
     #[command(after_help = PROMOTE_EXAMPLES)]
     Promote {
@@ -188,6 +222,12 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
         }
         Command::Fence { cluster, reason: None, .. } => change(asker, &cluster, &MembershipChange::Unfence {}).await,
         Command::SetRole { cluster, role } => change(asker, &cluster, &MembershipChange::Role { role }).await,
+        Command::SetRegion { cluster, region, .. } => {
+            change(asker, &cluster, &MembershipChange::Terms(TermsChange::Region(region))).await
+        }
+        Command::MayBeOff { cluster, undo } => {
+            change(asker, &cluster, &MembershipChange::Terms(TermsChange::MayBeOff(!undo))).await
+        }
         Command::Promote { cluster, undo } => {
             change(asker, &cluster, &MembershipChange::Administer { administrator: !undo }).await
         }
@@ -209,6 +249,7 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
         MembershipChange::Fence { .. } => "fenced",
         MembershipChange::Unfence {} => "a member again",
         MembershipChange::Role { role } => &format!("a {role}"),
+        MembershipChange::Terms(change) => &describe_terms(change),
         MembershipChange::Administer { administrator: true } => "an administrator",
         MembershipChange::Administer { administrator: false } => "no administrator",
     };
@@ -216,6 +257,16 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
         let already = if changed.changed { "" } else { " already" };
         format!("cluster {} is {done}{already}\n", changed.cluster)
     })
+}
+
+/// The state of a cluster after `change`.
+pub(super) fn describe_terms(change: &TermsChange) -> String {
+    match change {
+        TermsChange::Region(Some(region)) => format!("bound to region {region}"),
+        TermsChange::Region(None) => "free to state its region".to_owned(),
+        TermsChange::MayBeOff(true) => "one that may be off".to_owned(),
+        TermsChange::MayBeOff(false) => "one that has to be on".to_owned(),
+    }
 }
 
 /// Waits until a draining cluster has no exports, and prints the progress.

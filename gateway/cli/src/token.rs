@@ -77,7 +77,7 @@ struct GrantArgs {
     /// A join token: lets a gateway of this cluster join
     #[arg(long)]
     cluster: Option<ClusterName>,
-    /// A join token: lets a gateway of a cluster in this region join
+    /// A join token: lets a gateway of a new cluster join, which stays in this region
     #[arg(long)]
     region: Option<Label>,
     /// How many gateways may join with it
@@ -89,6 +89,9 @@ struct GrantArgs {
     /// The role of a new cluster: keeper (root's key and vote), voter (vote), witness (vote, no exports) or guest (neither key nor vote)
     #[arg(long, conflicts_with = "workload")]
     role: Option<ClusterRole>,
+    /// Raise no alert while the new cluster is switched off; it is a guest unless --role says otherwise
+    #[arg(long, conflicts_with = "workload")]
+    may_be_off: bool,
     /// Let the gateway replace a running one of the same name
     #[arg(long, requires = "cluster")]
     replace: bool,
@@ -99,13 +102,13 @@ struct GrantArgs {
 
 impl GrantArgs {
     fn read(self, namespace: &Namespace) -> Result<Grant, CliError> {
-        let Self { cluster, region, uses, from, role, replace, workload } = self;
+        let Self { cluster, region, uses, from, role, may_be_off, replace, workload } = self;
         match namespace.qualify_any(workload.as_deref())? {
             Some(workload) => Ok(Grant::Workload { workload }),
             None if cluster.is_none() && region.is_none() => {
                 Err(CliError::Usage("token create: give --cluster, --region or --workload".to_owned()))
             }
-            None => Ok(Grant::Join(Invitation { cluster, region, from, uses, role, replaces: replace })),
+            None => Ok(Grant::Join(Invitation { cluster, region, from, uses, role, replaces: replace, may_be_off })),
         }
     }
 }
@@ -144,6 +147,11 @@ async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
         notify(format_args!("token {}, until {}; use it {hint}", created.id, time::moment(created.expires_at)));
         if matches!(request.grant, Grant::Join(_)) {
             notify(describe_role(&created));
+        }
+        if created.is_region_unbound {
+            notify(
+                "the cluster can change its region later, because a gateway is not upgraded: see `isthmus problem list`",
+            );
         }
     }
     asker.print(answer, |created: &TokenCreated| format!("{}\n", created.token))

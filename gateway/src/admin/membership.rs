@@ -29,6 +29,7 @@ pub(super) async fn change(
         api::MembershipChange::Leave {} => Command::Leave { cluster: cluster.clone() },
         api::MembershipChange::Fence { why } => Command::Fence { cluster: cluster.clone(), why },
         api::MembershipChange::Role { role } => Command::SetRole { cluster: cluster.clone(), role },
+        api::MembershipChange::Terms(change) => Command::SetTerms { cluster: cluster.clone(), change },
         api::MembershipChange::Unfence {} => Command::Unfence { cluster: cluster.clone() },
         api::MembershipChange::Administer { administrator } => {
             Command::SetAdministrator { cluster: cluster.clone(), administrator }

@@ -10,6 +10,7 @@ use axum::http::StatusCode;
 use isthmus_api as api;
 use isthmus_config::duration;
 use isthmus_federation::Addresses;
+use isthmus_federation::protocol::TERMS;
 use isthmus_identity::{BearerToken, CLOCK_CORRECTION_MAX, CONTACTS_MAX};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
@@ -36,12 +37,23 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
         check_reachable(state, &reading)?;
     }
     let Minted { token, command, expires_at, role } = mint(&reading, request)?;
-    let if_dialed =
-        matches!(&command, Command::MintToken { grant: Grant::Join(invitation), .. } if invitation.if_dialed);
+    let (if_dialed, is_region_unbound) = match &command {
+        Command::MintToken { grant: Grant::Join(one), .. } => {
+            (one.if_dialed, one.region.is_some() && !one.binds_region)
+        }
+        _ => (false, false),
+    };
     state.proposals.propose(command).await?;
     let cluster = token.cluster.as_ref().map(tracing::field::display);
     tracing::info!(id = %token.id, cluster, "minted a token");
-    Ok(api::TokenCreated { id: token.id.clone(), token: token.to_string(), role, if_dialed, expires_at })
+    Ok(api::TokenCreated {
+        id: token.id.clone(),
+        token: token.to_string(),
+        role,
+        if_dialed,
+        is_region_unbound,
+        expires_at,
+    })
 }
 
 /// Mints a join token for another gateway of this cluster, which reaches this one at `contact`.
@@ -97,6 +109,9 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
     let refuse = |why: &str| Err(Failure::new(StatusCode::CONFLICT, why));
     let member = invitation.cluster.as_ref().filter(|cluster| registry.clusters().contains(cluster));
     match (member.map(|cluster| registry.role_of(cluster)), invitation.role) {
+        (Some(_), _) if invitation.may_be_off => {
+            refuse("the cluster is a member: mark it with `isthmus cluster may-be-off`")
+        }
         (Some(present), asked) if asked.is_none_or(|asked| asked == present) => {
             invitation.role = None;
             Ok(Some(present))
@@ -110,6 +125,8 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
             refuse("the keepers are named: let the cluster join, and add it with `isthmus ca set-keepers`")
         }
         (None, asked) => {
+            // A vote that is often missing would put the quorum at risk.
+            let asked = asked.or(invitation.may_be_off.then_some(ClusterRole::Guest));
             invitation.if_dialed = asked.is_none();
             invitation.role = asked.or_else(|| Some(registry.default_role(invitation, reading.now)));
             Ok(invitation.role)
@@ -120,13 +137,22 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
 fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted, Failure> {
     let own = &reading.config.cluster;
     let (cluster, grant, role, ttl_max) = match request.grant {
-        api::Grant::Join(api::Invitation { cluster, region, from, uses, role, replaces }) => {
+        api::Grant::Join(api::Invitation { cluster, region, from, uses, role, replaces, may_be_off }) => {
             if cluster.is_none() && region.is_none() {
                 let message = "a join token is for a cluster, a region, or both: name one";
                 return Err(Failure::new(StatusCode::BAD_REQUEST, message));
             }
-            let mut invitation =
-                Invitation { cluster: cluster.clone(), region, from, uses, role, replaces, ..Invitation::default() };
+            let mut invitation = Invitation {
+                cluster: cluster.clone(),
+                binds_region: region.is_some() && reading.is_spoken(TERMS),
+                region,
+                from,
+                uses,
+                role,
+                replaces,
+                may_be_off,
+                ..Invitation::default()
+            };
             let role = settle_role(reading, &mut invitation)?;
             (cluster, Grant::Join(invitation), role, JOIN_TTL_MAX)
         }
@@ -212,7 +238,7 @@ impl GatewaySnapshot {
         api::Token {
             id: id.clone(),
             grant: match &token.grant {
-                Grant::Join(Invitation { cluster, region, from, uses, role, replaces, .. }) => {
+                Grant::Join(Invitation { cluster, region, from, uses, role, replaces, may_be_off, .. }) => {
                     api::Grant::Join(api::Invitation {
                         cluster: cluster.clone(),
                         region: region.clone(),
@@ -220,6 +246,7 @@ impl GatewaySnapshot {
                         uses: *uses,
                         role: *role,
                         replaces: *replaces,
+                        may_be_off: *may_be_off,
                     })
                 }
                 Grant::Workload { workload, .. } => api::Grant::Workload { workload: workload.clone() },

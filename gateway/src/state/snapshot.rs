@@ -6,6 +6,7 @@ mod declaration;
 mod exports;
 mod instances;
 mod issuance;
+mod membership;
 mod paths;
 mod replicas;
 mod services;
@@ -233,7 +234,7 @@ impl GatewaySnapshot {
             since: None,
         });
         let problems = others.chain(manifests).chain(self.missing_keepers()).chain(self.shared_exports());
-        let problems = problems.chain(self.conflicts()).collect();
+        let problems = problems.chain(self.conflicts()).chain(self.membership_problems()).collect();
         api::Problems { problems, suppressed: self.source.problems_suppressed }
     }
 

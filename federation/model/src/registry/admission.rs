@@ -8,6 +8,7 @@ use super::node::Introduction;
 use super::outcome::{Outcome, Refusal};
 use crate::name::ClusterName;
 use crate::name::host::HostPort;
+use crate::name::locality::Locality;
 use crate::value::time::UnixMillis;
 
 use super::audit::Event;
@@ -134,6 +135,10 @@ impl Registry {
         }
         // Checked again: the cluster may have become a member since the token was minted.
         self.check_grantor(&token.minted_by, &token.grant, Some(&newcomer.cluster))?;
+        // Before protocol 6, only the leader checks it.
+        if self.terms().is_some() {
+            self.check_chosen_name(token, newcomer)?;
+        }
         self.check_addresses(&newcomer.east_west, &newcomer.advertised)?;
         check_requests(&newcomer.requests)?;
         let credential = token.credential().map(|(_, role, terms)| (&newcomer.cluster, role, terms));
@@ -146,11 +151,14 @@ impl Registry {
         }
         if let Some(credential) = credential {
             self.renew_cluster(origin, credential, at)?;
-        } else if let Grant::Join(Invitation { cluster: ref named, role, if_dialed, .. }) = token.grant {
-            if named.is_none() && self.is_reserved(&newcomer.cluster) {
+        } else if let Grant::Join(invitation) = token.grant.clone() {
+            if invitation.cluster.is_none() && self.is_reserved(&newcomer.cluster) {
                 return Err(Refusal::NameDeclared { cluster: newcomer.cluster.clone() });
             }
-            self.admit_in_role(&newcomer.cluster, role, if_dialed)?;
+            self.admit_in_role(&newcomer.cluster, invitation.role, invitation.if_dialed)?;
+            if !self.is_member(&newcomer.cluster) {
+                self.record_terms(&newcomer.cluster, Some(invitation.terms()));
+            }
         }
         let node = self.admit_gateway(newcomer, at);
         if let Some(token) = self.tokens.get_mut(id) {
@@ -164,7 +172,48 @@ impl Registry {
         Ok(Outcome::Admitted { node })
     }
 
-    pub(super) fn check_addresses(&self, east_west: &SocketAddr, advertised: &[HostPort]) -> Result<(), Refusal> {
+    /// Checks the name that the holder of a token has chosen, if the token names no cluster. Rights go with names, so it
+    /// admits only new clusters, and further gateways of these until they are promoted.
+    ///
+    /// # Errors
+    /// [`Refusal::TokenWrongRole`] or [`Refusal::NameDeclared`].
+    pub fn check_chosen_name(&self, token: &Token, newcomer: &Introduction) -> Result<(), Refusal> {
+        let Grant::Join(Invitation { cluster: None, .. }) = &token.grant else { return Ok(()) };
+        let cluster = newcomer.cluster.clone();
+        if self.is_member(&cluster) {
+            let (is_own, present) =
+                (self.has_admitted(token, &cluster) && !self.is_administrator(&cluster), self.eventual_role(&cluster));
+            return if is_own { Ok(()) } else { Err(Refusal::TokenWrongRole { cluster, present }) };
+        }
+        let invites = |other: &Token| other.minted_by != cluster && other.is_of(&cluster) && other.is_open(self.now);
+        let is_taken = self.departed.get(&cluster).is_some_and(|gone| gone.at > token.minted_at)
+            || self.export_rules.values().any(|exporters| exporters.contains(&cluster))
+            || self.tokens.values().any(invites);
+        if is_taken { Err(Refusal::NameDeclared { cluster }) } else { Ok(()) }
+    }
+
+    /// Whether a present gateway of `cluster` has joined with `token`.
+    pub(super) fn has_admitted(&self, token: &Token, cluster: &ClusterName) -> bool {
+        token.redemptions.iter().filter_map(|used| self.nodes.get(&used.node)).any(|node| node.cluster == *cluster)
+    }
+
+    pub(super) fn update_node(
+        &mut self,
+        origin: &ClusterName,
+        id: NodeId,
+        (east_west, advertised, control): (SocketAddr, &[HostPort], Option<SocketAddr>),
+        locality: &Locality,
+    ) -> Result<Outcome, Refusal> {
+        self.check_addresses(&east_west, advertised)?;
+        control.iter().try_for_each(|control| self.check_address(control))?;
+        let locality = self.bound_locality(origin, locality);
+        let record = self.own_node(origin, id)?;
+        let updated = Node { east_west, advertised: advertised.to_vec(), control, locality, ..record.clone() };
+        let former = std::mem::replace(record, updated);
+        Ok(if former == *record { Outcome::Unchanged } else { Outcome::Changed })
+    }
+
+    fn check_addresses(&self, east_west: &SocketAddr, advertised: &[HostPort]) -> Result<(), Refusal> {
         if advertised.len() > ADVERTISED_MAX {
             return Err(limit_reached("advertised addresses", ADVERTISED_MAX));
         }
@@ -237,6 +286,7 @@ impl Registry {
             }
             admitted.inherited = node.inherited_keys(at);
         }
+        admitted.locality = self.bound_locality(&admitted.cluster, &admitted.locality);
         self.nodes.insert(new_id, admitted);
     }
 

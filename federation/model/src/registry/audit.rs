@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use super::command::ExportScope;
 use super::node::NodeId;
+use super::terms::TermsChange;
 use super::token::{ClusterRole, TokenId};
 use super::trust::Phase;
 use crate::name::{ClusterName, Label};
@@ -135,6 +136,13 @@ pub enum Event {
         cluster: ClusterName,
         /// The new part.
         percent: u8,
+    },
+    /// The terms of a cluster were changed. Since protocol 6.
+    TermsSet {
+        /// The cluster.
+        cluster: ClusterName,
+        /// The change.
+        change: TermsChange,
     },
     /// A cluster left.
     Left {

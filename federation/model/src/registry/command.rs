@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::declaration::Declaration;
 use super::node::{Certificates, Introduction, Issued, Node, NodeId, Requests};
+use super::terms::{Terms, TermsChange};
 use super::token::{ClusterRole, Grant, TokenId};
 use super::trust::{Envelopes, Phase, Root};
 use super::vip::VipNumber;
@@ -256,6 +257,13 @@ pub enum Command {
         /// The services. Any that have been exported again keep their numbers.
         services: Vec<ServiceName>,
     },
+    /// Changes the terms of a cluster. Since protocol 6.
+    SetTerms {
+        /// The cluster.
+        cluster: ClusterName,
+        /// The change.
+        change: TermsChange,
+    },
     /// Withdraws an export of the origin.
     WithdrawExport {
         /// The service.
@@ -283,6 +291,8 @@ pub enum Carried {
     Dismissal(ClusterName),
     /// A cluster has a lesser role.
     Demotion(ClusterName, ClusterRole),
+    /// A cluster has these terms. Since protocol 6.
+    Terms(ClusterName, Terms),
     /// Only these clusters may export. An empty set allows none.
     Exporters(ExportScope, BTreeSet<ClusterName>),
     /// A cluster's workload token or credential was revoked.

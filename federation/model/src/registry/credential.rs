@@ -13,6 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use super::audit::Event;
 use super::outcome::Refusal;
+use super::terms::Terms;
 use super::token::{ClusterRole, Grant, Invitation, Lasting, Token, TokenId};
 use super::{Registry, limit_reached};
 use crate::name::{ClusterName, Label};
@@ -173,6 +174,7 @@ impl Registry {
         self.remove_gateways(cluster, at);
         self.revoke_joins(at, |token| token.credential().is_none() && token.is_of(cluster));
         self.assign_role(cluster, role);
+        self.record_terms(cluster, Some(Terms { is_named: true, ..self.terms_of(cluster) }));
         if self.is_administrator(cluster) != administrator {
             self.record_administrator(origin, cluster, administrator, at);
         }

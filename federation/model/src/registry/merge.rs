@@ -101,6 +101,10 @@ impl Registry {
             Carried::Leave(cluster) => _ = self.leave_federation(origin, cluster, at)?,
             Carried::Dismissal(cluster) => _ = self.set_administrator(origin, cluster, false, at)?,
             Carried::Demotion(cluster, role) => _ = self.set_role(origin, cluster, *role, at)?,
+            Carried::Terms(cluster, terms) => {
+                self.begin_terms();
+                self.record_terms(cluster, Some(terms.clone()));
+            }
             Carried::Exporters(scope, clusters) => {
                 self.export_rules.insert(scope.clone(), clusters.clone());
                 self.enforce_rule(scope);

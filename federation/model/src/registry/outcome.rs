@@ -68,9 +68,9 @@ pub enum Refusal {
         /// The region that presented it.
         presented: Label,
     },
-    /// Minted for a role with fewer rights than the member has whose name was presented.
+    /// Presented for a member that has more rights than the token gives, or that it has neither named nor admitted.
     #[error(
-        "cluster {cluster} is a member already, and the token does not give the rights of a {present}: check `cluster` in the gateway's configuration, or create a token with --cluster {cluster}"
+        "cluster {cluster} is a member already, and the token does not give the rights of that {present}: check `cluster` in the gateway's configuration, or create a token with --cluster {cluster}"
     )]
     TokenWrongRole {
         /// The cluster that presented it.
@@ -126,9 +126,9 @@ pub enum Refusal {
         /// The silence that the credential demands.
         silence_secs: u64,
     },
-    /// A token that names no cluster was presented for a name in the declaration.
+    /// A token that names no cluster was presented for a name that has rights, or had them.
     #[error(
-        "the name {cluster} is declared: let it join with its credential, or with `isthmus token create --cluster {cluster}`"
+        "the name {cluster} is declared, invited, in a rule, or that of a former member: let it join with its credential, or with `isthmus token create --cluster {cluster}`"
     )]
     NameDeclared {
         /// The cluster.

@@ -9,7 +9,7 @@ use std::time::Duration;
 use super::audit::Event;
 use super::node::Node;
 use super::outcome::{Outcome, Refusal};
-use super::token::{ClusterRole, Grant, Invitation, Token};
+use super::token::{ClusterRole, Grant, Invitation};
 use super::trust::{Custody, Trust};
 use super::{Federation, Registry};
 use crate::name::ClusterName;
@@ -76,8 +76,7 @@ impl Registry {
     /// The role for a new cluster whose token names none. Open tokens count as the keepers that they will admit.
     #[must_use]
     pub fn default_role(&self, invitation: &Invitation, now: UnixMillis) -> ClusterRole {
-        let is_open = |token: &&Token| token.revoked_at.is_none() && token.expires_at > now && !token.is_used_up();
-        let invited = self.tokens.values().filter(is_open).filter_map(|token| match &token.grant {
+        let invited = self.tokens.values().filter(|token| token.is_open(now)).filter_map(|token| match &token.grant {
             Grant::Join(open) if open.role == Some(ClusterRole::Keeper) => Some(open),
             _ => None,
         });
@@ -109,8 +108,11 @@ impl Registry {
         }
     }
 
-    /// Records or removes a role, if the registry has roles.
+    /// Records a role, if the registry has roles, or removes it with the terms.
     pub(super) fn record_role(&mut self, cluster: &ClusterName, role: Option<ClusterRole>) {
+        if role.is_none() {
+            self.record_terms(cluster, None);
+        }
         let Some(Federation { roles: Some(roles), promised_roles, .. }) = self.federation_mut() else { return };
         promised_roles.remove(cluster);
         match role {

@@ -14,6 +14,7 @@ use super::node::NodeId;
 use super::outcome::Refusal;
 use super::restoration::Lineage;
 use super::roles::Roles;
+use super::terms::TermsByCluster;
 use super::token::ClusterRole;
 use crate::name::{ClusterName, FederationDomain};
 use crate::value::blob::Blob;
@@ -64,6 +65,9 @@ pub(super) struct Rights {
     pub(super) export_rules: ExportRules,
     /// The time of each cluster's last departure.
     pub(super) departures: BTreeMap<ClusterName, UnixMillis>,
+    /// Since protocol 6.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub(super) terms: Option<TermsByCluster>,
 }
 
 /// The point at which a takeover parted a registry from the former one.
@@ -104,6 +108,7 @@ impl Registry {
             administrators: self.federation().map(|federation| federation.administrators.clone()).unwrap_or_default(),
             roles: self.nodes.values().map(|node| (node.cluster.clone(), self.role_of(&node.cluster))).collect(),
             export_rules: self.export_rules.clone(),
+            terms: self.terms().cloned(),
             departures: self.departed.iter().map(|(cluster, gone)| (cluster.clone(), gone.at)).collect(),
         }
     }

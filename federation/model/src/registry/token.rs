@@ -145,6 +145,12 @@ pub struct Invitation {
     /// The terms of a credential, which is never used up. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasting: Option<Lasting>,
+    /// Whether a new cluster stays in `region`. Since protocol 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub binds_region: bool,
+    /// Whether a new cluster may be switched off without an alert. Since protocol 6.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub may_be_off: bool,
 }
 
 /// One gateway of any cluster.
@@ -159,6 +165,8 @@ impl Default for Invitation {
             if_dialed: false,
             replaces: false,
             lasting: None,
+            binds_region: false,
+            may_be_off: false,
         }
     }
 }
@@ -290,6 +298,11 @@ impl Token {
             Grant::Join(Invitation { uses, lasting: None, .. }) => self.redemptions.len() >= *uses as usize,
             Grant::Join(_) | Grant::Workload { .. } => false,
         }
+    }
+
+    /// Whether the token can still be used at `now`.
+    pub(super) fn is_open(&self, now: UnixMillis) -> bool {
+        self.check_open(now).is_ok() && !self.is_used_up()
     }
 
     /// The cluster, its role and the further terms, if this is a credential.

@@ -57,6 +57,9 @@ fn name(cluster: &Cluster) -> String {
     if cluster.administrator {
         name.push_str(" (administrator)");
     }
+    if cluster.terms.may_be_off {
+        name.push_str(" (may be off)");
+    }
     if cluster.draining_since.is_some() {
         name.push_str(" (draining)");
     }

@@ -31,6 +31,9 @@ impl GatewaySnapshot {
                 problems.push(Problem::about(format!("cluster {name}"), "error", &why));
                 continue;
             }
+            if cluster.terms.may_be_off {
+                continue;
+            }
             if cluster.reach == Reach::Down {
                 let tried = self.attempts_at(&Vec::from_iter(cluster.gateways.iter().map(|gateway| gateway.node)));
                 let why = format!(

@@ -39,6 +39,7 @@ impl GatewaySnapshot {
             reach: reach(gateways.iter().map(|gateway| gateway.reach)),
             administrator: self.registry.is_administrator(name),
             role: Some(self.registry.role_of(name)),
+            terms: self.registry.terms_of(name),
             draining_since: self.registry.draining_since(name),
             evacuated_percent: self.registry.evacuated().get(name).copied().unwrap_or(0),
             exports: self.exports_of(name),

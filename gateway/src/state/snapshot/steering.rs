@@ -1,7 +1,7 @@
 //! The plan of an evacuation, and the problems with wishes for where calls go.
 
 use isthmus_api as api;
-use isthmus_federation::raft::protocol::{STEERING, is_spoken};
+use isthmus_federation::raft::protocol::STEERING;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::traffic::LocalityShare;
@@ -51,7 +51,7 @@ impl GatewaySnapshot {
             let key = ObjectKey { kind: Kind::DestinationRule, namespace: rule.namespace.clone(), name: rule.name.clone() };
             Some(api::Problem::about(key.to_string(), "warning", &reason))
         });
-        let must_wait = !is_spoken(STEERING, &self.registry, self.status.node, &self.peers);
+        let must_wait = !self.is_spoken(STEERING);
         let steering = must_wait.then(|| catalog.services.iter()).into_iter().flatten();
         let waiting = steering.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.steers()));
         let reason =

@@ -11,6 +11,7 @@ use crate::registry::departure::DepartureKind;
 use crate::registry::exporters::ExportRules;
 use crate::registry::node::{ISSUED_MAX, Issued, Node, NodeId};
 use crate::registry::takeover::Fork;
+use crate::registry::terms::Terms;
 use crate::registry::token::ClusterRole;
 use crate::registry::trust::{Phase, Rotation};
 use crate::registry::voucher::WITHDRAWN_PER_CLUSTER_MAX;
@@ -180,6 +181,9 @@ impl Sides<'_> {
     fn must_be_carried(&self, change: &Carried) -> bool {
         match change {
             Carried::Gateway(..) | Carried::Renewal(..) => false,
+            Carried::Terms(cluster, terms) => {
+                self.ours.is_member(cluster) && terms.region != self.ours.terms_of(cluster).region
+            }
             Carried::Address(_, number) => !self.ours.vips.is_reserved(*number),
             _ => true,
         }
@@ -240,7 +244,20 @@ impl Sides<'_> {
             Some(lesser @ (ClusterRole::Witness | ClusterRole::Guest)) if present != ClusterRole::Guest => lesser,
             _ => present,
         };
-        dismissal.into_iter().chain((role != present).then(|| Carried::Demotion(cluster.clone(), role))).collect()
+        let demotion = (role != present).then(|| Carried::Demotion(cluster.clone(), role));
+        [dismissal, demotion, self.changed_terms(cluster)].into_iter().flatten().collect()
+    }
+
+    /// The terms of a cluster, if only the replaced registry has bound it to a region or marked it.
+    fn changed_terms(&self, cluster: &ClusterName) -> Option<Carried> {
+        let [before, theirs] =
+            [&self.fork.rights, &self.theirs.rights].map(|rights| rights.terms.as_ref()?.get(cluster).cloned());
+        let (before, theirs, ours) = (before.unwrap_or_default(), theirs?, self.ours.terms_of(cluster));
+        let region = theirs.region.filter(|_| ours.region == before.region).or_else(|| ours.region.clone());
+        let may_be_off = if ours.may_be_off == before.may_be_off { theirs.may_be_off } else { ours.may_be_off };
+        let is_named = if self.ours.terms().is_some() { ours.is_named } else { theirs.is_named };
+        ((&region, may_be_off) != (&ours.region, ours.may_be_off))
+            .then(|| Carried::Terms(cluster.clone(), Terms { region, may_be_off, is_named }))
     }
 
     fn has_departed_there(&self, cluster: &ClusterName) -> bool {
@@ -265,7 +282,11 @@ impl Sides<'_> {
         }
         if self.may_stay(id, node) {
             let role = self.theirs.rights.roles.get(&node.cluster).copied().unwrap_or(ClusterRole::Guest);
-            return vec![Carried::Gateway(id, Box::new(node.clone()), role)];
+            let terms = self.theirs.rights.terms.as_ref().and_then(|all| all.get(&node.cluster));
+            let terms = terms
+                .filter(|_| !ours.is_member(&node.cluster))
+                .map(|terms| Carried::Terms(node.cluster.clone(), terms.clone()));
+            return terms.into_iter().chain([Carried::Gateway(id, Box::new(node.clone()), role)]).collect();
         }
         let deny = |issued: &Issued| {
             [issued.gateway_key, issued.authority_key]

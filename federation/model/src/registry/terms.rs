@@ -1,0 +1,132 @@
+//! The terms on which a cluster is a member, beside its role. Its token or an administrator sets them, never the cluster itself.
+//!
+//! A registry has terms from its first command of protocol 6 on. Until then, an upgrade can be rolled back.
+
+use std::collections::BTreeMap;
+
+use serde::{Deserialize, Serialize};
+
+use super::Registry;
+use super::audit::Event;
+use super::command::{Carried, Command};
+use super::outcome::{Outcome, Refusal};
+use super::token::{Grant, Invitation, Token};
+use crate::name::locality::Locality;
+use crate::name::{ClusterName, Label};
+use crate::value::time::UnixMillis;
+
+/// The terms of one cluster.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Terms {
+    /// The region of its gateways, whatever their configuration says.
+    pub region: Option<Label>,
+    /// Whether it may be switched off without an alert.
+    pub may_be_off: bool,
+    /// Whether an administrator is known to have chosen its name.
+    pub is_named: bool,
+}
+
+/// The terms of each member, and of each fenced cluster.
+pub type TermsByCluster = BTreeMap<ClusterName, Terms>;
+
+/// An administrator's change of a cluster's terms.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum TermsChange {
+    /// Sets [`Terms::region`].
+    Region(Option<Label>),
+    /// Sets [`Terms::may_be_off`].
+    MayBeOff(bool),
+}
+
+impl Command {
+    /// Whether only gateways of protocol 6 can read it.
+    #[must_use]
+    pub fn needs_protocol_6(&self) -> bool {
+        match self {
+            Self::SetTerms { .. } => true,
+            Self::MintToken { grant: Grant::Join(invitation), .. } => invitation.binds_region || invitation.may_be_off,
+            Self::Merge { changes } => changes.iter().any(|change| matches!(change, Carried::Terms(..))),
+            _ => false,
+        }
+    }
+}
+
+impl Invitation {
+    /// The terms of a new cluster that joins with it.
+    pub(super) fn terms(&self) -> Terms {
+        let region = self.region.clone().filter(|_| self.binds_region);
+        Terms { region, may_be_off: self.may_be_off, is_named: self.cluster.is_some() }
+    }
+}
+
+impl Registry {
+    /// The terms of all clusters; `None` while the registry does not use protocol 6.
+    #[must_use]
+    pub fn terms(&self) -> Option<&TermsByCluster> {
+        self.federation()?.terms.as_ref()
+    }
+
+    /// The terms of a cluster.
+    #[must_use]
+    pub fn terms_of(&self, cluster: &ClusterName) -> Terms {
+        self.terms().and_then(|all| all.get(cluster)).cloned().unwrap_or_default()
+    }
+
+    /// The locality that is recorded for a gateway of `cluster` which states this one.
+    #[must_use]
+    pub fn bound_locality(&self, cluster: &ClusterName, stated: &Locality) -> Locality {
+        Locality { region: self.terms_of(cluster).region.unwrap_or_else(|| stated.region.clone()), ..stated.clone() }
+    }
+
+    /// Records the terms that the members' tokens show, as far as these are still on record.
+    pub(super) fn begin_terms(&mut self) {
+        if self.terms().is_some() {
+            return;
+        }
+        let of = |cluster: &ClusterName| {
+            let admitted = |token: &&Token| token.minted_by != *cluster && self.has_admitted(token, cluster);
+            let names: Vec<bool> = self.tokens.values().filter(admitted).map(|token| token.is_of(cluster)).collect();
+            Terms { is_named: !names.is_empty() && !names.contains(&false), ..Terms::default() }
+        };
+        let all = self.nodes.values().map(|node| (node.cluster.clone(), of(&node.cluster))).collect();
+        if let Some(federation) = self.federation_mut() {
+            federation.terms = Some(all);
+        }
+    }
+
+    /// Records or removes the terms of a cluster, if the registry has terms, and moves its gateways into their region.
+    pub(super) fn record_terms(&mut self, cluster: &ClusterName, terms: Option<Terms>) {
+        let Some(all) = self.federation_mut().and_then(|federation| federation.terms.as_mut()) else { return };
+        match terms {
+            Some(terms) => all.insert(cluster.clone(), terms),
+            None => all.remove(cluster),
+        };
+        for (id, mut node) in self.nodes.clone().into_iter().filter(|(_, node)| node.cluster == *cluster) {
+            node.locality = self.bound_locality(cluster, &node.locality);
+            self.nodes.insert(id, node);
+        }
+    }
+
+    pub(super) fn set_terms(
+        &mut self,
+        origin: &ClusterName,
+        cluster: &ClusterName,
+        change: &TermsChange,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        self.check_administrator(origin)?;
+        self.check_member_cluster(cluster)?;
+        let changed = |terms: Terms| match change.clone() {
+            TermsChange::Region(region) => Terms { region, ..terms },
+            TermsChange::MayBeOff(may_be_off) => Terms { may_be_off, ..terms },
+        };
+        if changed(self.terms_of(cluster)) == self.terms_of(cluster) {
+            return Ok(Outcome::Unchanged);
+        }
+        self.begin_terms();
+        self.record_terms(cluster, Some(changed(self.terms_of(cluster))));
+        self.record(at, origin, Event::TermsSet { cluster: cluster.clone(), change: change.clone() });
+        Ok(Outcome::Changed)
+    }
+}
