@@ -89,6 +89,15 @@ pub struct Links {
     pub absent: BTreeSet<NodeId>,
 }
 
+impl Links {
+    /// The part of an untrusted gateway's report that is believed: the gateways that it cannot dial. It relays to none of
+    /// the `members`, and hears none.
+    #[must_use]
+    pub fn about_itself(&self, members: BTreeSet<NodeId>) -> Self {
+        Self { relays: false, attached: BTreeMap::new(), undialed: self.undialed.clone(), absent: members }
+    }
+}
+
 /// The addresses at which the local cluster's data planes reach one gateway of another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DialTargets {

@@ -3,7 +3,8 @@
 //! The Raft library follows the leader with the latest term, and does not check that it votes. So a replica accepts a
 //! new leader or candidate only if its own membership lists it as a voter. A replica that was away while the voters
 //! changed does not know the new ones, and asks the members that it knows: the voters, and if none of them answers, the
-//! others. If no member answers, it accepts the claimant, which may be the only one left.
+//! others. If no member answers, it accepts the claimant, which may be the only one left. An untrusted cluster is
+//! never asked, and as a claimant it needs a confirmation: it may have got another role meanwhile.
 //!
 //! If there is no member to ask, a claimant that the local registry knows is not a voter. A claimant that it does not
 //! know, but that has a certificate, shows that the local registry is outdated: its data directory was rolled back,
@@ -81,7 +82,7 @@ impl Leadership {
     }
 
     /// Checks that `caller`, which claims to be the leader or candidate `claimed`, is a voter. A replica with an empty
-    /// registry accepts any caller.
+    /// registry accepts any trusted caller.
     ///
     /// # Errors
     /// `PERMISSION_DENIED` until members confirm the claim. The caller retries by itself.
@@ -109,8 +110,12 @@ impl Leadership {
     /// and later calls use their answer.
     pub(crate) fn is_voter(&self, caller: &GatewayCaller, node: NodeId, metrics: &RaftMetrics<NodeId, Peer>) -> bool {
         let members = metrics.membership_config.membership();
-        if members.voter_ids().next().is_none() || members.voter_ids().any(|voter| voter == node) {
+        if members.voter_ids().any(|voter| voter == node) {
             return true;
+        }
+        let is_trusted = !self.lineage.is_untrusted(caller.cluster());
+        if members.voter_ids().next().is_none() {
+            return is_trusted;
         }
         let name = caller.name();
         let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
@@ -120,22 +125,24 @@ impl Leadership {
         if known.claims.len() >= NODES_MAX {
             known.claims.clear();
         }
-        let witnesses = Witnesses::for_claim(caller, metrics.id, node, members);
+        let mut witnesses = Witnesses::for_claim(caller, metrics.id, node, members);
+        witnesses.others.retain(|other| !self.lineage.is_untrusted(&other.cluster));
         if witnesses.voters.is_empty() && witnesses.others.is_empty() {
             let registry = self.registry.borrow().clone();
-            return !registry.nodes().iter().any(|(id, known)| peer_name(*id, Some(&known.into())) == name);
+            return is_trusted
+                && !registry.nodes().iter().any(|(id, known)| peer_name(*id, Some(&known.into())) == name);
         }
         known.claims.insert(name.clone(), Judgement { node, at: Instant::now(), votes: false });
-        tokio::spawn(self.clone().verify_with_witnesses(name, node, witnesses));
+        tokio::spawn(self.clone().verify_with_witnesses(name, node, witnesses, is_trusted));
         false
     }
 
     /// Asks the witnesses and caches the majority's answer.
-    async fn verify_with_witnesses(self, name: String, node: NodeId, witnesses: Witnesses) {
+    async fn verify_with_witnesses(self, name: String, node: NodeId, witnesses: Witnesses, is_trusted: bool) {
         let claim = Claim { node, gateway: name.clone(), lineage: self.lineage.local_mark() };
         let votes = match self.poll_witnesses(&witnesses.voters, &claim).await {
             Some(votes) => votes,
-            None => self.poll_witnesses(&witnesses.others, &claim).await.unwrap_or(true),
+            None => self.poll_witnesses(&witnesses.others, &claim).await.unwrap_or(is_trusted),
         };
         if votes {
             tracing::info!(gateway = name, "this gateway votes in the registry by now, as far as others know");

@@ -7,9 +7,11 @@
 //! A second founding under the same root begins another lineage too. Its time tells it from the first: every registry has
 //! that, whichever version founded it.
 
+use std::collections::BTreeSet;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::restoration::Lineage;
 use isthmus_model::value::blob::Blob;
@@ -41,6 +43,7 @@ struct Rival {
 #[serde(default)]
 pub struct Origin {
     founded_at: Option<UnixMillis>,
+    untrusted: BTreeSet<ClusterName>,
     /// Whether the replica has yet to found the federation, and so has no leader but itself.
     #[serde(skip)]
     pub(crate) is_founder: bool,
@@ -49,7 +52,9 @@ pub struct Origin {
 impl Origin {
     /// `None` while `registry` is empty.
     pub(crate) fn of(registry: &Registry) -> Option<Self> {
-        Some(Self { founded_at: Some(registry.founded_at()?), is_founder: false })
+        let clusters = registry.nodes().values().map(|node| &node.cluster);
+        let untrusted = clusters.filter(|cluster| registry.is_untrusted(cluster)).cloned().collect();
+        Some(Self { founded_at: Some(registry.founded_at()?), untrusted, is_founder: false })
     }
 }
 
@@ -103,6 +108,21 @@ impl LineageCheck {
         self.registry.borrow().founded_at().or(self.origin.founded_at).map(|at| at.0)
     }
 
+    /// Whether a cluster is untrusted, as far as this gateway has ever heard.
+    pub(crate) fn is_untrusted(&self, cluster: &ClusterName) -> bool {
+        let registry = self.registry.borrow().clone();
+        let is_known = registry.roles().is_some_and(|roles| roles.contains_key(cluster));
+        if is_known { registry.is_untrusted(cluster) } else { self.origin.untrusted.contains(cluster) }
+    }
+
+    /// Reports `why`, unless it rests on the word of an untrusted caller: the remedies give up data.
+    fn refuse(&self, caller: &GatewayCaller, why: String) -> Status {
+        if !self.is_untrusted(caller.cluster()) {
+            self.problems.record(Direction::Incoming, &caller.name(), &why);
+        }
+        Status::failed_precondition(why)
+    }
+
     /// Refuses a caller of another founding, with `FAILED_PRECONDITION` and the remedy. Before protocol 6, callers name none.
     pub(crate) fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
         let ours = self.founded_at();
@@ -112,8 +132,7 @@ impl LineageCheck {
         let Some((ours, theirs)) = ours.zip(theirs).filter(|(ours, theirs)| ours != theirs) else { return Ok(()) };
         let peer = caller.name();
         let why = second_founding(if ours > theirs { &self.own_name } else { &peer });
-        self.problems.record(Direction::Incoming, &peer, &why);
-        Err(Status::failed_precondition(why))
+        Err(self.refuse(caller, why))
     }
 
     /// Checks the lineage of a message from `caller`.
@@ -139,8 +158,7 @@ impl LineageCheck {
                 Side { gateway: &peer, lineage: theirs },
             )
         };
-        self.problems.record(Direction::Incoming, &peer, &why);
-        Err(Status::failed_precondition(why))
+        Err(self.refuse(caller, why))
     }
 
     /// Refuses a registry that a takeover has parted from this one. That needs no operator unless there is a conflict.

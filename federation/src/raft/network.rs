@@ -169,8 +169,15 @@ impl Replica {
         // The library adopts a higher term from a response as it does from a request.
         if let (Some(theirs), Some(ours)) = (answer.vote(), rpc.vote()) {
             check_term(theirs.leader_id().term, ours.leader_id().term).map_err(Failure::Refused)?;
+            if theirs > ours && self.is_untrusted() {
+                return Err(Failure::Answer("an untrusted gateway reports a later leader".to_owned()));
+            }
         }
         Ok(answer)
+    }
+
+    fn is_untrusted(&self) -> bool {
+        self.peer.0.as_ref().is_some_and(|peer| self.network.lineage.is_untrusted(&peer.cluster))
     }
 
     fn round_trip(&self) -> Duration {
@@ -200,9 +207,10 @@ impl Replica {
             Code::FailedPrecondition => {
                 self.network.protocols.forget_range(replica);
                 self.peer_state.set_refuses(true);
-                self.network.problems.record(Direction::Outgoing, &peer, status.message());
+                let why = if self.is_untrusted() { "see `isthmus problem list` there" } else { status.message() };
+                self.network.problems.record(Direction::Outgoing, &peer, why);
             }
-            LACKS_COMMITTED => {
+            LACKS_COMMITTED if !self.is_untrusted() => {
                 let committed = status.details().try_into().map(u64::from_be_bytes).ok();
                 if committed > self.network.log.last_index() {
                     self.network.lineage.record_rollback();

@@ -3,7 +3,7 @@
 use isthmus_api::{Audit, time};
 use isthmus_model::registry::audit::Event;
 
-use super::cluster::describe_terms;
+use super::cluster::{describe_role, describe_terms};
 use super::table::Table;
 
 pub(super) const EXAMPLES: &str = "\
@@ -67,7 +67,7 @@ fn describe(event: &Event) -> String {
             format!("took the registry over at node {node}, from revision {revision}")
         }
         Event::Returned { cluster, gateway } => format!("took {cluster}/{gateway} back after a takeover"),
-        Event::RoleSet { cluster, role } => format!("made {cluster} a {role}"),
+        Event::RoleSet { cluster, role } => format!("made {cluster} {}", describe_role(*role)),
         Event::Unfenced { cluster } => format!("took the fence of {cluster} back"),
         Event::AdministratorSet { cluster, administrator: true } => format!("made {cluster} an administrator"),
         Event::AdministratorSet { cluster, administrator: false } => format!("made {cluster} no administrator"),

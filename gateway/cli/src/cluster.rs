@@ -146,7 +146,7 @@ pub(super) enum Command {
     SetRole {
         /// The cluster
         cluster: ClusterName,
-        /// keeper (root's key and vote), voter (vote), witness (vote, no exports) or guest (neither key nor vote)
+        /// keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that gets only what names it)
         role: ClusterRole,
     },
     /// Bind a cluster to a region
@@ -248,7 +248,7 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
         MembershipChange::Leave {} => "no member any more",
         MembershipChange::Fence { .. } => "fenced",
         MembershipChange::Unfence {} => "a member again",
-        MembershipChange::Role { role } => &format!("a {role}"),
+        MembershipChange::Role { role } => &describe_role(*role),
         MembershipChange::Terms(change) => &describe_terms(change),
         MembershipChange::Administer { administrator: true } => "an administrator",
         MembershipChange::Administer { administrator: false } => "no administrator",
@@ -257,6 +257,10 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
         let already = if changed.changed { "" } else { " already" };
         format!("cluster {} is {done}{already}\n", changed.cluster)
     })
+}
+
+pub(super) fn describe_role(role: ClusterRole) -> String {
+    if role == ClusterRole::Untrusted { role.to_string() } else { format!("a {role}") }
 }
 
 /// The state of a cluster after `change`.

@@ -86,7 +86,7 @@ struct GrantArgs {
     /// The network that joining gateways must come from, as the contacted gateway sees it
     #[arg(long, value_name = "CIDR", conflicts_with = "workload")]
     from: Option<IpNet>,
-    /// The role of a new cluster: keeper (root's key and vote), voter (vote), witness (vote, no exports) or guest (neither key nor vote)
+    /// The role of a new cluster: keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that needs permission to call or export)
     #[arg(long, conflicts_with = "workload")]
     role: Option<ClusterRole>,
     /// Raise no alert while the new cluster is switched off; it is a guest unless --role says otherwise
@@ -167,7 +167,12 @@ pub(crate) fn describe_role(token: &TokenCreated) -> String {
         Some(ClusterRole::Witness) => {
             "as a witness, the cluster does not get the root's key, may vote, and exports nothing"
         }
-        Some(ClusterRole::Guest) => "as a guest, the cluster gets neither the root's key nor a vote",
+        Some(ClusterRole::Guest) => {
+            "as a guest, the cluster gets neither the root's key nor a vote, and calls and exports like any other (see --role untrusted)"
+        }
+        Some(ClusterRole::Untrusted) => {
+            "the cluster is untrusted: it calls only exports whose export-to names it, and exports only what an export rule gives it"
+        }
         None => {
             "the cluster gets neither the root's key nor a vote, unless a gateway still has version 0.2.0: see `isthmus problem list`"
         }

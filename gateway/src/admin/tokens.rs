@@ -194,10 +194,13 @@ fn shown_root(registry: &Registry, node: NodeId) -> Option<Digest> {
 }
 
 /// Returns the addresses that a joining gateway tries, in order: the minting gateway, then others that present the same
-/// root. Clusters that were never dialed come last.
+/// root. Clusters that were never dialed come last. An untrusted one must not see the token's secret.
 fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<HostPort> {
     let shows = |id: &NodeId| shown_root(registry, *id).is_some_and(|shown| shown == *root);
-    let mut members: Vec<(&NodeId, &Node)> = registry.members().filter(|(id, _)| **id == own || shows(id)).collect();
+    let mut members: Vec<(&NodeId, &Node)> = registry
+        .members()
+        .filter(|(id, node)| **id == own || (shows(id) && !registry.is_untrusted(&node.cluster)))
+        .collect();
     members.sort_by_key(|(id, node)| (**id != own, registry.promised_role(&node.cluster).is_some(), **id));
     let mut seen = BTreeSet::new();
     let hosts = members.into_iter().flat_map(|(_, node)| node.contact().hosts);

@@ -133,7 +133,10 @@ impl Relay {
     pub(super) fn next(&self, own: &ClusterName, cluster: &ClusterName, gateway: Option<&Label>) -> Option<Next> {
         let (registry, peers) = (self.0.registry.borrow().clone(), self.0.peers.borrow().clone());
         let targets = registry.members().filter(|(_, node)| {
-            self.0.is_open && node.cluster == *cluster && gateway.is_none_or(|gateway| node.gateway == *gateway)
+            self.0.is_open
+                && node.cluster == *cluster
+                && !registry.is_untrusted(own)
+                && gateway.is_none_or(|gateway| node.gateway == *gateway)
         });
         let targets: Vec<NodeId> = targets.map(|(id, _)| *id).collect();
         let mut here: Vec<_> = targets.iter().filter_map(|id| self.0.attachments.borrow().get(id).cloned()).collect();

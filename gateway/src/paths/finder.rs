@@ -226,7 +226,7 @@ impl Finder {
         }
         let report = Report { peers: peers.collect(), attachments: self.attachments.report(), is_relayed, is_stranded };
         publish(&self.state.0.report, report);
-        publish(&self.state.0.links, seen.links(relays, &self.state.links()));
+        publish(&self.state.0.links, seen.links(relays && !registry.is_untrusted(seen.cluster), &self.state.links()));
 
         let own = (!*self.state.0.is_withdrawn.borrow()).then_some((self.own, control));
         let siblings = registry.members().filter(|(id, node)| **id != self.own && node.cluster == *seen.cluster);

@@ -211,7 +211,9 @@ impl OtherGateways {
             let history = answer.history.into_iter().take(CALLS_PER_GATEWAY_MAX);
             Some(history.filter_map(|history| read(history, cluster.as_str())).collect())
         };
-        let mut collected = self.query_gateways(|_| true, question).await;
+        let registry = self.handle.registry().borrow().clone();
+        let mut collected =
+            self.query_gateways(|cluster| *cluster == self.cluster || !registry.is_untrusted(cluster), question).await;
         collected.entries.truncate(CALLS_MAX);
         collected
     }

@@ -244,15 +244,19 @@ impl Peer {
     /// Reads a stream to its end, and returns how it ended.
     async fn read_stream(&self, mut stream: Updates, is_quiet: bool) -> Ended {
         const STOPPED: &str = "its health reports stopped";
-        let mut first = true;
+        let (mut first, is_believed) = (true, self.is_believed());
         loop {
             let message = match is_quiet && !first {
                 true => self.wait_quietly(stream.message()).await,
                 false => self.wait_for(stream.message(), 0, STOPPED).await,
             };
             match message {
+                // The next stream begins with the whole report.
+                Some(Ok(Some(_))) if self.is_believed() != is_believed => {
+                    return Ended::Broken { why: "its role has changed".to_owned(), after_update: true };
+                }
                 Some(Ok(Some(update))) => {
-                    if let Err(error) = update.and_then(|update| self.apply_update(update, first)) {
+                    if let Err(error) = update.and_then(|update| self.apply_update(update, first, is_believed)) {
                         return Ended::Invalid(error);
                     }
                     first = false;
@@ -266,7 +270,12 @@ impl Peer {
         }
     }
 
-    fn apply_update(&self, update: HealthUpdate, first: bool) -> Result<(), WireError> {
+    /// Whether the gateway is believed about others.
+    fn is_believed(&self) -> bool {
+        self.is_sibling || !self.registry.borrow().is_untrusted(&self.address.cluster)
+    }
+
+    fn apply_update(&self, update: HealthUpdate, first: bool, is_believed: bool) -> Result<(), WireError> {
         let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
         let mut offered = Offered::default();
         if !first {
@@ -274,9 +283,16 @@ impl Peer {
             offered = Offered { services, instances, variants, sidecars };
         }
         health::apply(&mut offered, &update)?;
-        self.quotas.record_peer_usage(self.id, quota::decode(&update.limits, LIMITS_PER_GATEWAY_MAX)?);
+        let registry = self.registry.borrow().clone();
+        // Its usage would come out of the others' shares.
+        let limits = if is_believed { &update.limits[..] } else { &[] };
+        self.quotas.record_peer_usage(self.id, quota::decode(limits, LIMITS_PER_GATEWAY_MAX)?);
         let Offered { services, instances, variants, sidecars } = offered;
         let links = update.links.as_ref().map(links::decode).transpose()?.map(Arc::new);
+        let links = links.or_else(|| known.links.clone().filter(|_| !first));
+        let links = links.map(|links| {
+            if is_believed { links } else { links.about_itself(registry.nodes().keys().copied().collect()).into() }
+        });
         let sources =
             update.sidecar_sources.as_ref().filter(|_| self.is_sibling).map(links::decode_sources).transpose()?;
         let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, clock, .. } = update;
@@ -293,7 +309,7 @@ impl Peer {
             keeps_clients,
             knows_sidecars,
             protocol,
-            links: links.or_else(|| known.links.clone().filter(|_| !first)),
+            links,
             sidecar_sources: sources.map_or_else(|| known.sidecar_sources.clone(), Arc::new),
             round_trip: self.dialer.path(&self.address).round_trip().usual(),
             clock_ahead: (clock > 0).then(|| clock.cast_signed().saturating_sub(now.0.cast_signed())),

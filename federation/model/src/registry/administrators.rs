@@ -38,6 +38,9 @@ impl Registry {
         if administrator && !self.is_member(cluster) {
             return Err(Refusal::ClusterUnknown { cluster: cluster.clone() });
         }
+        if administrator {
+            self.check_trusted(cluster)?;
+        }
         if self.is_administrator(cluster) == administrator {
             return Ok(Outcome::Unchanged);
         }

@@ -133,6 +133,10 @@ impl Registry {
             let is_current = self.nodes.contains_key(&node);
             return if is_current { Ok(Outcome::Admitted { node }) } else { Err(Refusal::TokenUsed) };
         }
+        // The contact has seen the secret, and reports the source address.
+        if *origin != newcomer.cluster {
+            self.check_trusted(origin)?;
+        }
         // Checked again: the cluster may have become a member since the token was minted.
         self.check_grantor(&token.minted_by, &token.grant, Some(&newcomer.cluster))?;
         // Before protocol 6, only the leader checks it.
@@ -226,7 +230,7 @@ impl Registry {
     #[must_use]
     pub fn seeds(&self, first: NodeId) -> BTreeMap<NodeId, Contact> {
         let mut all: Vec<_> = self.members().map(|(id, node)| (*id, node.contact())).collect();
-        all.retain(|(_, contact)| !contact.hosts.is_empty());
+        all.retain(|(id, contact)| !contact.hosts.is_empty() && (*id == first || !self.is_untrusted(&contact.cluster)));
         all.sort_by_key(|(id, contact)| (*id != first, self.promised_role(&contact.cluster).is_some()));
         all.into_iter().take(SEEDS_MAX).collect()
     }

@@ -160,7 +160,9 @@ impl Registry {
     ) -> Result<(), Refusal> {
         self.check_denied_by_itself(cluster)?;
         let listed = self.declaration().and_then(|declaration| declaration.administrators.as_ref());
-        let administrator = terms.administrator && listed.is_none_or(|listed| listed.contains(cluster));
+        let administrator = terms.administrator
+            && role != ClusterRole::Untrusted
+            && listed.is_none_or(|listed| listed.contains(cluster));
         if self.is_member(cluster) {
             if !administrator && self.is_last_administrator(cluster) {
                 return Err(Refusal::LastAdministrator { cluster: cluster.clone() });

@@ -43,6 +43,9 @@ pub enum Withheld {
     /// The cluster has joined again after a fence.
     #[error("it was fenced")]
     Fenced,
+    /// The cluster has the role of that name.
+    #[error("it is untrusted")]
+    Untrusted,
     /// The holder of a lesser credential must not get the right by the cluster's name.
     #[error("it joined with a credential that lacks this right")]
     Credential,
@@ -71,6 +74,9 @@ impl Registry {
         let includes = |is_keeper, is_administrator| if right == Right::Keeper { is_keeper } else { is_administrator };
         if includes(is_keeper, is_administrator) || !self.is_member(cluster) {
             return None;
+        }
+        if self.is_untrusted(cluster) {
+            return Some(Withheld::Untrusted);
         }
         if self.was_fenced(cluster) {
             return Some(Withheld::Fenced);

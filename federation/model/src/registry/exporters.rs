@@ -1,4 +1,4 @@
-//! Rules that restrict which clusters may export a namespace or a service. Without a rule, every member may export a
+//! Rules that restrict which clusters may export a namespace or a service. Without a rule, a trusted member may export a
 //! service and so receive a share of its traffic.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -40,8 +40,12 @@ impl Registry {
     /// Whether a cluster may export a service.
     #[must_use]
     pub fn may_export(&self, cluster: &ClusterName, service: &ServiceName) -> bool {
-        let is_witness = self.role_of(cluster) == ClusterRole::Witness;
-        !is_witness && self.exporters_of(service).is_none_or(|exporters| exporters.contains(cluster))
+        let is_named = self.exporters_of(service).map(|exporters| exporters.contains(cluster));
+        match self.role_of(cluster) {
+            ClusterRole::Keeper | ClusterRole::Voter | ClusterRole::Guest => is_named.unwrap_or(true),
+            ClusterRole::Untrusted => is_named.unwrap_or(false),
+            ClusterRole::Witness => false,
+        }
     }
 
     pub(super) fn check_exporter(&self, origin: &ClusterName, service: &ServiceName) -> Result<(), Refusal> {

@@ -44,6 +44,7 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         self.check_named(origin, clusters)?;
+        clusters.iter().try_for_each(|cluster| self.check_trusted(cluster))?;
         let trust = &mut self.federation_mut().ok_or(Refusal::NotFounded)?.trust;
         let keepers = Some(clusters.clone()).filter(|clusters| !clusters.is_empty());
         if trust.keepers() == keepers.as_ref() {

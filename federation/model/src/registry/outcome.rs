@@ -250,6 +250,12 @@ pub enum Refusal {
         /// The cluster that proposed the command.
         origin: ClusterName,
     },
+    /// An untrusted cluster can neither administer the federation nor keep its key.
+    #[error("cluster {cluster} is untrusted: give it another role first, with `isthmus cluster set-role`")]
+    Untrusted {
+        /// The cluster.
+        cluster: ClusterName,
+    },
     /// A named bound was reached.
     #[error("the limit of {limit} {what} is reached")]
     LimitReached {

@@ -46,6 +46,16 @@ impl Registry {
         }
     }
 
+    /// Whether a cluster has the role [`ClusterRole::Untrusted`].
+    #[must_use]
+    pub fn is_untrusted(&self, cluster: &ClusterName) -> bool {
+        self.role_of(cluster) == ClusterRole::Untrusted
+    }
+
+    pub(super) fn check_trusted(&self, cluster: &ClusterName) -> Result<(), Refusal> {
+        if self.is_untrusted(cluster) { Err(Refusal::Untrusted { cluster: cluster.clone() }) } else { Ok(()) }
+    }
+
     /// The role that a guest gets once another cluster has dialed it.
     #[must_use]
     pub fn promised_role(&self, cluster: &ClusterName) -> Option<ClusterRole> {
@@ -176,6 +186,9 @@ impl Registry {
         if role != ClusterRole::Keeper && self.is_last_keeper(cluster) {
             return Err(Refusal::LastKeeper { cluster: cluster.clone() });
         }
+        if role == ClusterRole::Untrusted {
+            self.set_administrator(origin, cluster, false, at)?;
+        }
         self.begin_roles();
         self.assign_role(cluster, role);
         self.restrict_credentials(cluster, role, true);
@@ -196,8 +209,12 @@ impl Registry {
         {
             federation.trust.forget_cluster(cluster);
         }
-        if role == ClusterRole::Witness {
-            self.withdraw_all(cluster);
+        if matches!(role, ClusterRole::Witness | ClusterRole::Untrusted) {
+            for service in self.exports_of(cluster).keys() {
+                if !self.may_export(cluster, service) {
+                    self.withdraw_export(cluster, service);
+                }
+            }
         }
     }
 

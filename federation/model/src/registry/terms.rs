@@ -10,6 +10,7 @@ use super::Registry;
 use super::audit::Event;
 use super::command::{Carried, Command};
 use super::outcome::{Outcome, Refusal};
+use super::token::ClusterRole::Untrusted;
 use super::token::{Grant, Invitation, Token};
 use crate::name::locality::Locality;
 use crate::name::{ClusterName, Label};
@@ -45,8 +46,16 @@ impl Command {
     pub fn needs_protocol_6(&self) -> bool {
         match self {
             Self::SetTerms { .. } => true,
-            Self::MintToken { grant: Grant::Join(invitation), .. } => invitation.binds_region || invitation.may_be_off,
-            Self::Merge { changes } => changes.iter().any(|change| matches!(change, Carried::Terms(..))),
+            Self::MintToken { grant: Grant::Join(invitation), .. } => {
+                invitation.binds_region || invitation.may_be_off || invitation.role == Some(Untrusted)
+            }
+            Self::SetRole { role, .. } => *role == Untrusted,
+            Self::Declare { declaration, .. } => {
+                declaration.credentials.iter().flatten().any(|one| one.role == Untrusted)
+            }
+            Self::Merge { changes } => changes.iter().any(|change| {
+                matches!(change, Carried::Terms(..) | Carried::Demotion(_, Untrusted) | Carried::Gateway(.., Untrusted))
+            }),
             _ => false,
         }
     }

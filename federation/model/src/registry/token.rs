@@ -72,6 +72,8 @@ pub enum ClusterRole {
     Witness,
     /// Gets neither the key nor a vote.
     Guest,
+    /// A guest that calls and exports only what it is given by name, and is not believed about others. Since protocol 6.
+    Untrusted,
 }
 
 impl ClusterRole {
@@ -87,7 +89,7 @@ impl ClusterRole {
         match self {
             Self::Keeper => true,
             Self::Voter => other != Self::Keeper,
-            Self::Witness | Self::Guest => other == self,
+            Self::Witness | Self::Guest | Self::Untrusted => other == self || other == Self::Untrusted,
         }
     }
 
@@ -108,8 +110,8 @@ impl std::str::FromStr for ClusterRole {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let mut all = [Self::Keeper, Self::Voter, Self::Witness, Self::Guest].into_iter();
-        all.find(|role| role.to_string() == text).ok_or("a role is keeper, voter, witness or guest")
+        let mut all = [Self::Keeper, Self::Voter, Self::Witness, Self::Guest, Self::Untrusted].into_iter();
+        all.find(|role| role.to_string() == text).ok_or("a role is keeper, voter, witness, guest or untrusted")
     }
 }
 

@@ -138,7 +138,8 @@ impl Agreement {
     async fn is_accepted(&self, registry: &Registry, own: u64, caller: &GatewayCaller, head: &Head) -> bool {
         // Choose witnesses from the registry, whose entries are signed: the leader could forge the list of voters.
         let others = registry.members().filter(|(id, node)| **id != own && node.cluster != *caller.cluster());
-        let others: Vec<PeerAddress> = others.map(|(_, node)| node.into()).collect();
+        let others: Vec<PeerAddress> =
+            others.filter(|(_, node)| !registry.is_untrusted(&node.cluster)).map(|(_, node)| node.into()).collect();
         let count = others.len().min(WITNESSES_MAX);
         let first = self.asked.fetch_add(count, Ordering::Relaxed);
         let witnesses = others.iter().cycle().skip(first % others.len().max(1)).take(count);

@@ -34,6 +34,19 @@ impl GatewaySnapshot {
             );
             return exported.map(|(name, _)| api::Problem::about(format!("service {name}"), "error", &why)).collect();
         }
+        if self.registry.is_untrusted(own) {
+            let problem = |name: &ServiceName| {
+                let why = format!(
+                    "an untrusted cluster exports it only if an export rule names that cluster: see `isthmus export-rule create {name} --help`"
+                );
+                api::Problem::about(format!("service {name}"), "error", &why)
+            };
+            return exported
+                .map(|(name, _)| name)
+                .filter(|name| !self.registry.may_export(own, name))
+                .map(problem)
+                .collect();
+        }
         let forbidden = exported.filter_map(|(name, _)| Some((name, self.registry.exporters_of(name)?)));
         let forbidden = forbidden.filter(|(_, exporters)| !exporters.contains(own));
         let problem = |(name, exporters): (&ServiceName, &BTreeSet<_>)| {

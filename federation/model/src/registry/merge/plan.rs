@@ -241,7 +241,8 @@ impl Sides<'_> {
         let (was, present) = (before.roles.get(cluster).copied(), self.ours.role_of(cluster));
         let role = match after.roles.get(cluster).copied().filter(|role| Some(*role) != was) {
             Some(ClusterRole::Voter) if was.is_none_or(|was| was == ClusterRole::Keeper) => present.without_key(),
-            Some(lesser @ (ClusterRole::Witness | ClusterRole::Guest)) if present != ClusterRole::Guest => lesser,
+            Some(lesser @ (ClusterRole::Witness | ClusterRole::Guest)) if present.may_vote() => lesser,
+            Some(ClusterRole::Untrusted) => ClusterRole::Untrusted,
             _ => present,
         };
         let demotion = (role != present).then(|| Carried::Demotion(cluster.clone(), role));
