@@ -6,7 +6,7 @@
 //!
 //! One of a cluster's gateways writes for it ([`isthmus_model::decision::speaker`]). If it fails, the next one writes its own
 //! catalog, which is the same once both have the same manifests. While any gateway of the federation does not support
-//! a setting of a service, exports omit it.
+//! a setting of a service, exports omit it. An export that lists its callers is withheld instead.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::node::Handle;
 use crate::raft::propose::ProposeError;
-use crate::raft::protocol::{self, SETTINGS, STEERING};
+use crate::raft::protocol::{self, SETTINGS, STEERING, TERMS};
 
 /// Concurrent writes: enough to fill a WAN round trip, few enough not to crowd out other clusters.
 const WRITES_AT_ONCE: usize = 16;
@@ -72,7 +72,13 @@ pub async fn sync(
             }
             let is_spoken = |protocol| commands.is_empty() || protocol::is_spoken(protocol, &registry, own, &known);
             let spoken = [STEERING, SETTINGS].into_iter().find(|protocol| is_spoken(*protocol));
-            let plain = |command| with_settings(command, &record, |settings| keep_spoken(settings, spoken));
+            let can_list_callers = is_spoken(TERMS);
+            let plain = |command| match command {
+                Command::SetExport { service, export } if export.export_to().is_some() && !can_list_callers => {
+                    record.contains_key(&service).then_some(Command::WithdrawExport { service })
+                }
+                command => with_settings(command, &record, |settings| keep_spoken(settings, spoken)),
+            };
             let settled = speaks && commands.is_empty();
             // `isthmus problem list` says which exports are forbidden. They wait until the rule changes.
             let is_allowed = |command: &Command| match command {

@@ -315,7 +315,16 @@ impl Agent {
         let view = self.published.borrow().clone();
         let tokens = if view.authentications.is_empty() { 0 } else { isthmus_wire::view::TOKENS_FORM };
         let plugins = if view.plugins.is_empty() { 0 } else { isthmus_wire::view::PLUGINS_FORM };
-        view.authorizations.values().map(|policy| policy.says.form()).max().unwrap_or(0).max(tokens).max(plugins)
+        let lists_callers = view.services.values().any(|service| service.export_to.is_some());
+        let callers = if lists_callers { isthmus_wire::view::EXPORT_TO_FORM } else { 0 };
+        view.authorizations
+            .values()
+            .map(|policy| policy.says.form())
+            .max()
+            .unwrap_or(0)
+            .max(tokens)
+            .max(plugins)
+            .max(callers)
     }
 
     fn on_attached(&mut self, gateway: &ControlAddr) {

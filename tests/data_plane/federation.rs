@@ -332,6 +332,7 @@ fn remote_cluster(name: &str, proximity: Proximity, gateways: &[SocketAddr]) -> 
         is_indirect: false,
     };
     Arc::new(RemoteCluster {
+        trust: Default::default(),
         name: name.parse().expect("valid"),
         locality: "r2".parse().expect("valid"),
         proximity,

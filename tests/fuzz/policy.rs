@@ -72,7 +72,13 @@ impl World {
         for (name, _) in CLUSTERS[1..].iter().zip(self.members).filter(|(_, member)| *member) {
             let locality = site.locality.clone();
             let (proximity, gateways) = (locality.proximity(&locality), BTreeMap::new());
-            let cluster = RemoteCluster { name: name.parse().expect("valid"), locality, proximity, gateways };
+            let cluster = RemoteCluster {
+                trust: Default::default(),
+                name: name.parse().expect("valid"),
+                locality,
+                proximity,
+                gateways,
+            };
             view.clusters.insert(cluster.name.clone(), cluster.into());
         }
         view.with_services(self.services.iter().map(Offered::service))

@@ -176,6 +176,7 @@ impl Offer {
             )
         };
         let cluster = RemoteCluster {
+            trust: Default::default(),
             name: format!("c{index}").parse().expect("valid"),
             locality: "us-east-1".parse().expect("valid"),
             proximity: Proximity::ALL[self.proximity],

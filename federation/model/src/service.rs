@@ -1,5 +1,6 @@
 //! A service as its cluster has it and exports it: ports, endpoints and settings.
 
+mod export_to;
 pub mod headless;
 pub mod selection;
 mod settings;
@@ -14,6 +15,7 @@ use serde::{Deserialize, Serialize};
 use crate::name::spiffe::WorkloadName;
 use crate::name::{ClusterName, Label, ServiceName};
 
+pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
 use headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
 use selection::{Labels, VariantId};
 pub use settings::{
@@ -344,6 +346,12 @@ impl Export {
     #[must_use]
     pub fn claim(&self) -> Option<Claim> {
         self.settings.as_ref()?.claim
+    }
+
+    /// The clusters that may call it, if it lists them.
+    #[must_use]
+    pub fn export_to(&self) -> Option<&ExportTo> {
+        self.settings.as_ref()?.export_to.as_deref()
     }
 
     /// Whether any setting needs protocol 5.

@@ -37,7 +37,7 @@ use crate::rules::telemetry::Telemetry;
 use crate::rules::tenancy::TrustedForwarders;
 use crate::service::headless::{Instances, NamedInstance};
 use crate::service::selection::{SidecarId, Sidecars, Variants};
-use crate::service::{AppProtocol, Capacity, ServicePort};
+use crate::service::{AppProtocol, Capacity, ClusterTrust, ServicePort};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
@@ -217,6 +217,12 @@ impl View {
     #[must_use]
     pub fn is_member(&self, cluster: &ClusterName) -> bool {
         *cluster == self.site.cluster || self.clusters.contains_key(cluster)
+    }
+
+    /// The trust in the calls of a member. A cluster trusts its own.
+    #[must_use]
+    pub fn trust_in(&self, cluster: &ClusterName) -> ClusterTrust {
+        self.clusters.get(cluster).map(|other| other.trust).unwrap_or_default()
     }
 
     /// Whether to stop sending to `cluster` through its gateway at `east_west`, because that gateway is down or has

@@ -21,6 +21,7 @@ mod authorization;
 mod decode;
 mod difference;
 mod encode;
+mod export_to;
 mod external;
 mod plugins;
 mod processors;
@@ -46,6 +47,8 @@ pub use apply::apply;
 pub use authentication::FORM as TOKENS_FORM;
 pub use authorization::is_sidecar_too_old;
 pub use difference::difference;
+pub use export_to::FORM as EXPORT_TO_FORM;
+pub use external::FORM as EXTERNAL_FORM;
 pub use plugins::FORM as PLUGINS_FORM;
 
 /// The most subscriptions that a sidecar keeps (the newest), and so the most that it sends at the start of a stream. A

@@ -270,7 +270,7 @@ impl Session {
 
     /// Warns once that the sidecar is too old for a service's routes, or for the rules of its calls to external hosts.
     fn warn_of_missing_routes(&mut self, current: &View) {
-        if self.asked.rules_form >= FORM || self.warned_of_routes {
+        if self.asked.rules_form >= isthmus_wire::view::EXTERNAL_FORM || self.warned_of_routes {
             return;
         }
         let own = self.asked.own_address.map(|own| PolicyTarget::Workload(self.asked.workload.as_ref(), own));

@@ -120,7 +120,13 @@ mod tests {
     fn only_services_and_single_gateways_of_members_may_be_relayed() {
         let (mut view, west) = (view(), "us-west".parse::<ClusterName>().expect("valid"));
         let (locality, proximity) = (view.site.locality.clone(), Proximity::OtherRegion);
-        let cluster = RemoteCluster { name: west.clone(), locality, proximity, gateways: Default::default() };
+        let cluster = RemoteCluster {
+            trust: Default::default(),
+            name: west.clone(),
+            locality,
+            proximity,
+            gateways: Default::default(),
+        };
         view.clusters.insert(west.clone(), Arc::new(cluster));
         let label = |text: &str| text.parse::<Label>().expect("valid");
         for (sni, meaning) in [

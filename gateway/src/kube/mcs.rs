@@ -134,9 +134,9 @@ fn diverted(view: &View, catalog: &LocalCatalog) -> BTreeMap<ServiceName, Divert
     diverted.collect()
 }
 
-/// The exports of the federation, and those that a drain has withdrawn from this cluster.
+/// The exports that this cluster may call, and those that a drain has withdrawn from it.
 fn with_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
-    let mut exports = registry.exports().clone();
+    let mut exports = registry.exports_to(cluster);
     if registry.draining_since(cluster).is_some() {
         for name in catalog.services.keys() {
             catalog

@@ -217,7 +217,8 @@ impl GatewaySnapshot {
             problem("istiod".to_owned(), "error", &why)
         });
         let others = others.chain(self.forbidden_exports()).chain(self.steering_problems()).chain(istiod);
-        let others = others.chain(self.instance_problems()).chain(self.declaration_problems());
+        let others =
+            others.chain(self.instance_problems()).chain(self.declaration_problems()).chain(self.withheld_exports());
         let is_api = matches!(self.config.source, CatalogSource::Api(_));
         let unchecked = (!is_api).then(|| unchecked_instances(&self.source.catalog)).into_iter().flatten();
         let others = others.chain(unchecked.map(|(name, why)| problem(format!("service {name}"), "error", &why)));

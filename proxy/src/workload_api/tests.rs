@@ -50,7 +50,13 @@ fn add_member(view: &mut View, name: &str) {
     let (name, locality): (ClusterName, Locality) =
         (name.parse().expect("valid"), "us-west-2/b".parse().expect("valid"));
     let proximity = Proximity::OtherRegion;
-    let cluster = RemoteCluster { name: name.clone(), locality, proximity, gateways: Default::default() };
+    let cluster = RemoteCluster {
+        trust: Default::default(),
+        name: name.clone(),
+        locality,
+        proximity,
+        gateways: Default::default(),
+    };
     view.clusters.insert(name, Arc::new(cluster));
 }
 

@@ -11,6 +11,7 @@ use std::net::IpAddr;
 
 use crate::name::spiffe::SpiffeId;
 use crate::rules::authorization::{Caller, Client, Identity, has_ingress_account};
+use crate::service::ClusterTrust;
 use crate::view::View;
 
 /// The certificate that the other end of a connection has shown.
@@ -46,7 +47,7 @@ pub fn identify<'a>(
         return Caller { address, client, ..Caller::default() };
     };
     let (cluster, trusted) = (&id.trust_domain.cluster, &view.forwarders);
-    let is_own = *cluster == view.site.cluster;
+    let (is_own, trust) = (*cluster == view.site.cluster, view.trust_in(cluster));
     let (identity, is_believed) = match id.as_workload() {
         Some(workload) => {
             let is_ingress = matches!(credential, Credential::Istio(_)) && has_ingress_account(workload);
@@ -54,7 +55,10 @@ pub fn identify<'a>(
         }
         None => {
             let ingress = statement.ingress.map(|objects| Identity::Ingress { gateway: id, objects, is_own });
-            (ingress.unwrap_or(Identity::Gateway(id)), is_own || trusted.clusters.contains(cluster))
+            (
+                ingress.unwrap_or(Identity::Gateway(id)),
+                is_own || (trust == ClusterTrust::Trusted && trusted.clusters.contains(cluster)),
+            )
         }
     };
     // A connection from another cluster has the address of a gateway.
@@ -65,7 +69,7 @@ pub fn identify<'a>(
         // A gateway that names no client still calls for one.
         _ => Client::Unverified,
     };
-    Caller { identity, region: view.region_of(cluster), address, client, is_believed }
+    Caller { identity, trust, region: view.region_of(cluster), address, client, is_believed }
 }
 
 #[cfg(test)]

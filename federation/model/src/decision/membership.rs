@@ -1,13 +1,13 @@
 //! Decides whether an authenticated peer may reach a service in this cluster, and at which application address.
 //!
 //! The default is to deny. A peer of the local cluster may call any service that the receiving workload backs; a peer
-//! of another member cluster may call only services that the local cluster exports.
+//! of another member cluster may call only services that the local cluster exports to it.
 
 use std::net::{IpAddr, SocketAddr};
 
 use crate::name::spiffe::SpiffeId;
 use crate::name::{ClusterName, ServiceName};
-use crate::service::AppProtocol;
+use crate::service::{AppProtocol, ExportTo};
 use crate::view::{Service, View};
 
 /// The reason why a peer is denied.
@@ -60,7 +60,10 @@ pub fn may_call<'a>(view: &'a View, peer: &SpiffeId, service: &ServiceName) -> R
         return Err(Denial::NotMember(peer_cluster.clone()));
     }
     let foreign = *peer_cluster != view.site.cluster;
-    let found = view.services.get(service).filter(|found| found.exported_here || !foreign);
+    let is_open = |found: &Service| {
+        found.exported_here && ExportTo::admits(found.export_to.as_deref(), peer_cluster, view.trust_in(peer_cluster))
+    };
+    let found = view.services.get(service).filter(|found| !foreign || is_open(found));
     found.map(|found| &**found).ok_or_else(|| Denial::NotExported(service.clone()))
 }
 

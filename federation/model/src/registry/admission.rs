@@ -14,7 +14,7 @@ use crate::value::time::UnixMillis;
 use super::audit::Event;
 use super::credential::REDEMPTIONS_MAX;
 use super::node::{ADVERTISED_MAX, Certificates, Contact, ISSUED_MAX, Node, NodeId, Pending, Requests};
-use super::token::{Admitted, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
+use super::token::{Admitted, ClusterRole, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
 use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit_reached, retain};
 use crate::value::digest::Digest;
 
@@ -182,7 +182,7 @@ impl Registry {
     /// # Errors
     /// [`Refusal::TokenWrongRole`] or [`Refusal::NameDeclared`].
     pub fn check_chosen_name(&self, token: &Token, newcomer: &Introduction) -> Result<(), Refusal> {
-        let Grant::Join(Invitation { cluster: None, .. }) = &token.grant else { return Ok(()) };
+        let Grant::Join(Invitation { cluster: None, role, .. }) = &token.grant else { return Ok(()) };
         let cluster = newcomer.cluster.clone();
         if self.is_member(&cluster) {
             let (is_own, present) =
@@ -192,7 +192,8 @@ impl Registry {
         let invites = |other: &Token| other.minted_by != cluster && other.is_of(&cluster) && other.is_open(self.now);
         let is_taken = self.departed.get(&cluster).is_some_and(|gone| gone.at > token.minted_at)
             || self.export_rules.values().any(|exporters| exporters.contains(&cluster))
-            || self.tokens.values().any(invites);
+            || self.tokens.values().any(invites)
+            || (*role == Some(ClusterRole::Untrusted) && self.is_named_by_export(&cluster));
         if is_taken { Err(Refusal::NameDeclared { cluster }) } else { Ok(()) }
     }
 

@@ -13,7 +13,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::outcome::{Outcome, Refusal};
 use crate::name::{ClusterName, ServiceName};
-use crate::service::{Export, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX};
+use crate::service::{ClusterTrust, Export, ExportTo, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX};
 use crate::value::map::key;
 use crate::value::time::UnixMillis;
 
@@ -88,6 +88,14 @@ impl Offers {
         let before = self.0.iter().take_while(|(known, _)| known < cluster).cloned();
         let after = self.0.iter().skip_while(|(known, _)| known <= cluster).cloned();
         Self(before.chain([(cluster.clone(), offer)]).chain(after).collect())
+    }
+
+    /// The clusters whose export `caller` may not call.
+    fn closed_to<'a>(&'a self, caller: &'a ClusterName, trust: ClusterTrust) -> impl Iterator<Item = &'a ClusterName> {
+        let closed = self.iter().filter(move |(cluster, offer)| {
+            *cluster != caller && !ExportTo::admits(offer.export.export_to(), caller, trust)
+        });
+        closed.map(|(cluster, _)| cluster)
     }
 
     fn without_cluster(&self, cluster: &ClusterName) -> Self {
@@ -240,6 +248,34 @@ impl<'de> Deserialize<'de> for Exports {
 }
 
 impl Registry {
+    /// The exports of a service that `caller` may call; `None` if there is none.
+    #[must_use]
+    pub fn offers_to(&self, caller: &ClusterName, service: &ServiceName) -> Option<Offers> {
+        let all = self.exports.get(service)?;
+        let open = all
+            .closed_to(caller, self.trust_in(caller))
+            .fold(all.clone(), |open, cluster| open.without_cluster(cluster));
+        Some(open).filter(|open| !open.is_empty())
+    }
+
+    /// All exports that `caller` may call.
+    #[must_use]
+    pub fn exports_to(&self, caller: &ClusterName) -> Exports {
+        let (mut open, trust) = (self.exports.clone(), self.trust_in(caller));
+        for (service, offers) in self.exports.iter() {
+            for cluster in offers.closed_to(caller, trust) {
+                open.remove(cluster, service);
+            }
+        }
+        open
+    }
+
+    /// Whether the `export-to` of any export has this very name.
+    pub(super) fn is_named_by_export(&self, cluster: &ClusterName) -> bool {
+        let mut all = self.exports.iter().flat_map(|(_, offers)| offers.values());
+        all.any(|offer| ExportTo::admits(offer.export.export_to(), cluster, ClusterTrust::SelfNamed))
+    }
+
     pub(super) fn set_export(
         &mut self,
         origin: &ClusterName,

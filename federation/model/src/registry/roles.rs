@@ -13,6 +13,7 @@ use super::token::{ClusterRole, Grant, Invitation};
 use super::trust::{Custody, Trust};
 use super::{Federation, Registry};
 use crate::name::ClusterName;
+use crate::service::ClusterTrust;
 use crate::value::time::UnixMillis;
 
 /// The clusters that get the root's key unless an operator says otherwise. Each further one is a place to steal it from.
@@ -50,6 +51,16 @@ impl Registry {
     #[must_use]
     pub fn is_untrusted(&self, cluster: &ClusterName) -> bool {
         self.role_of(cluster) == ClusterRole::Untrusted
+    }
+
+    /// The trust with which data planes judge the calls of a cluster.
+    #[must_use]
+    pub fn trust_in(&self, cluster: &ClusterName) -> ClusterTrust {
+        match self.is_untrusted(cluster) {
+            false => ClusterTrust::Trusted,
+            true if self.terms_of(cluster).is_named => ClusterTrust::Untrusted,
+            true => ClusterTrust::SelfNamed,
+        }
     }
 
     pub(super) fn check_trusted(&self, cluster: &ClusterName) -> Result<(), Refusal> {

@@ -56,6 +56,7 @@ impl Command {
             Self::Merge { changes } => changes.iter().any(|change| {
                 matches!(change, Carried::Terms(..) | Carried::Demotion(_, Untrusted) | Carried::Gateway(.., Untrusted))
             }),
+            Self::SetExport { export, .. } => export.export_to().is_some(),
             _ => false,
         }
     }

@@ -303,6 +303,10 @@ impl Rule {
 }
 
 impl Source {
+    fn is_about_identity(&self) -> bool {
+        !(self.principals.is_any() && self.namespaces.is_any() && self.clusters.is_any())
+    }
+
     fn size(&self) -> usize {
         let Self { principals, namespaces, clusters, addresses, client_addresses, token_principals } = self;
         let texts = principals.size() + namespaces.size() + clusters.size() + token_principals.size();

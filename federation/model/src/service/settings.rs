@@ -3,11 +3,12 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::ops::Not;
+use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::PORTS_PER_SERVICE_MAX;
 use super::headless::EXPORTED_INSTANCES_MAX;
+use super::{EXPORT_TO_MAX, ExportTo, PORTS_PER_SERVICE_MAX};
 use crate::name::{LABEL_LEN_MAX, Label};
 
 /// Maximum number of exported labels and annotations of one service, together.
@@ -50,6 +51,9 @@ pub struct ServiceSettings {
     /// Kubernetes. Set only in exports. Since protocol 5.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub instances: BTreeSet<Label>,
+    /// The clusters that may call the instances. Since protocol 6.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub export_to: Option<Arc<ExportTo>>,
 }
 
 /// An export's statement about the calls that it gets, from all clusters.
@@ -157,7 +161,8 @@ impl ServiceSettings {
     pub(super) fn size(&self) -> usize {
         let texts = self.labels.iter().chain(&self.annotations).map(|(key, value)| key.len() + value.len() + 6);
         let names = self.instances.iter().map(|name| name.as_str().len() + 3);
-        100 + 80 * self.other_ports.len() + texts.chain(names).sum::<usize>()
+        100 + 80 * self.other_ports.len()
+            + texts.chain(names).chain(self.export_to.as_deref().map(ExportTo::size)).sum::<usize>()
     }
 
     /// Whether any setting needs protocol 5.
@@ -195,6 +200,7 @@ impl ServiceSettings {
             ),
             (self.other_ports.len(), PORTS_PER_SERVICE_MAX, "ports of one service"),
             (self.instances.len(), EXPORTED_INSTANCES_MAX, "named instances of one export"),
+            (self.export_to.as_ref().map_or(0, |list| list.0.len()), EXPORT_TO_MAX, "entries of export-to"),
             (distribution, LABEL_LEN_MAX, "bytes of trafficDistribution"),
         ] {
             if count > limit {

@@ -134,6 +134,7 @@ impl Sources {
                 name: node.cluster.clone(),
                 locality: node.locality.clone(),
                 proximity: self.site.locality.proximity(&node.locality),
+                trust: self.registry.trust_in(&node.cluster),
                 gateways: BTreeMap::new(),
             });
             let recorded = || DialTargets { addresses: vec![node.east_west], ..DialTargets::default() };
@@ -204,6 +205,7 @@ impl Sources {
             cluster_ips: local.map(|local| local.cluster_ips.clone()).unwrap_or_default().into(),
             federated: offers.is_some(),
             exported_here: local.is_some_and(|local| local.exported),
+            export_to: local.and_then(|local| local.settings.as_ref()?.export_to.clone()),
             is_private: local.is_some_and(|local| !local.exported),
             endpoints,
             remotes,
@@ -231,9 +233,9 @@ impl Sources {
         }
     }
 
-    /// The exports of a service, including one that a drain has withdrawn from the local cluster.
+    /// The exports of a service that the local cluster may call, including one that a drain has withdrawn from it.
     fn offers(&self, name: &ServiceName) -> Option<Offers> {
-        let (offers, own) = (self.registry.exports().get(name).cloned(), &self.site.cluster);
+        let (offers, own) = (self.registry.offers_to(&self.site.cluster, name), &self.site.cluster);
         match self.catalog.drained_export(own, &self.registry, name) {
             Some(drained) => Some(offers.unwrap_or_default().with_export(own, Arc::new(drained))),
             None => offers,
@@ -244,7 +246,7 @@ impl Sources {
     pub(super) fn is_unimported(&self, name: &ServiceName) -> bool {
         let lacks_namespace = |imports: &Imports| !imports.namespaces.contains_key(&name.namespace);
         self.catalog.imports.as_ref().is_some_and(lacks_namespace)
-            && self.registry.exports().contains_key(name)
+            && self.registry.offers_to(&self.site.cluster, name).is_some()
             && !self.catalog.services.contains_key(name)
     }
 

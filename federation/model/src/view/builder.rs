@@ -136,7 +136,12 @@ impl<'a> Change<'a> {
     fn current_clusters(&self) -> OrdMap<ClusterName, Arc<RemoteCluster>> {
         let mut clusters = self.view.clusters.clone();
         let (before, now) = (self.before, self.now);
-        if self.same_nodes() && Arc::ptr_eq(&before.peers, &now.peers) && Arc::ptr_eq(&before.targets, &now.targets) {
+        let [was, is] = [before, now].map(|sources| sources.registry.federation().map(std::ptr::from_ref));
+        if was == is
+            && self.same_nodes()
+            && Arc::ptr_eq(&before.peers, &now.peers)
+            && Arc::ptr_eq(&before.targets, &now.targets)
+        {
             return clusters;
         }
         let now = self.now.remote_clusters();
@@ -227,6 +232,9 @@ impl<'a> Change<'a> {
         let (before, now, own) = (&*self.before.registry, &*self.now.registry, &self.now.site.cluster);
         for cluster in before.evacuated().diff(now.evacuated()).map(key) {
             touched.extend(now.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
+        }
+        if before.trust_in(own) != now.trust_in(own) {
+            touched.extend(now.exports().iter().map(|(name, _)| name).chain(self.now.catalog.services.keys()));
         }
         // Both matter only for the local cluster's exports.
         if before.draining_since(own) != now.draining_since(own) || !before.export_rules().ptr_eq(now.export_rules()) {

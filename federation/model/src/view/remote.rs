@@ -9,8 +9,8 @@ use crate::name::locality::{Locality, Proximity};
 use crate::name::spiffe::{Principal, SpiffeId, WorkloadName};
 use crate::name::{ClusterName, Label};
 use crate::registry::node::NodeId;
-use crate::service::Capacity;
 use crate::service::selection::{SidecarId, Sidecars, VariantId};
+use crate::service::{Capacity, ClusterTrust};
 
 /// A gateway of another cluster, at one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -40,6 +40,8 @@ pub struct RemoteCluster {
     pub locality: Locality,
     /// Its proximity to the local cluster.
     pub proximity: Proximity,
+    /// The trust in its calls.
+    pub trust: ClusterTrust,
     /// Its gateways, by id. Further addresses of a gateway have ids of their own, so that sidecars of version 0.2.0 use
     /// them too.
     pub gateways: BTreeMap<NodeId, Gateway>,

@@ -15,7 +15,7 @@ use crate::service::selection::{
     Labels, SIDECARS_PER_SERVICE_MAX, Selection, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_SERVICE_MAX, Variant,
     VariantId, Variants,
 };
-use crate::service::{AppProtocol, Capacity, Endpoint, Preference, ServicePort, TunnelRules};
+use crate::service::{AppProtocol, Capacity, Endpoint, ExportTo, Preference, ServicePort, TunnelRules};
 
 /// The instances of a headless service.
 pub type InstancesByCluster = BTreeMap<ClusterName, Instances>;
@@ -81,6 +81,8 @@ pub struct Service {
     pub federated: bool,
     /// Whether the local cluster exports it, so that other clusters may call it here.
     pub exported_here: bool,
+    /// The clusters that may call the local instances, if the export lists them.
+    pub export_to: Option<Arc<ExportTo>>,
     /// Whether the local cluster has it and does not export it. Its local names and routes' backends then mean only the
     /// local instances, even while there are none, whatever others export under its name.
     pub is_private: bool,
@@ -139,6 +141,7 @@ impl Service {
             contested_ports: Vec::new(),
             federated: false,
             exported_here: false,
+            export_to: None,
             is_private: false,
             endpoints: Arc::from([]),
             remotes: Vec::new(),

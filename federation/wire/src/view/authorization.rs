@@ -22,7 +22,7 @@ use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::View;
 
 use super::routes::{checked, field_of, fields, millis};
-use super::{AUTHORIZATIONS_MAX, Asked, authentication, plugins, scopes};
+use super::{AUTHORIZATIONS_MAX, Asked, authentication, export_to, plugins, scopes};
 use crate::control;
 use crate::control::access_condition::About;
 use crate::error::WireError;
@@ -67,6 +67,7 @@ pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
     };
     let mut policies: Authorizations =
         about(full, asked).map(|(name, policy)| (name.clone(), adapted(policy))).collect();
+    policies.extend(export_to::as_policies(full, asked));
     if policies.len() > AUTHORIZATIONS_MAX {
         // The sidecar would refuse the whole message, and later denials with it.
         let says = Arc::new(AccessRules { action: Action::Deny, rules: vec![Rule::default()] });

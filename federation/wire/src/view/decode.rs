@@ -14,8 +14,8 @@ use isthmus_model::registry::{Epoch, NODES_MAX};
 use isthmus_model::rules::subsets::SUBSETS_MAX;
 use isthmus_model::service::selection::{VARIANTS_PER_SERVICE_MAX, VariantId};
 use isthmus_model::service::{
-    AppProtocol, Capacity, ENDPOINTS_PER_SERVICE_MAX, Endpoint, IDENTITIES_PER_EXPORT_MAX, PORTS_PER_SERVICE_MAX,
-    Preference, ServicePort, TunnelRules,
+    AppProtocol, Capacity, ClusterTrust, ENDPOINTS_PER_SERVICE_MAX, Endpoint, IDENTITIES_PER_EXPORT_MAX,
+    PORTS_PER_SERVICE_MAX, Preference, ServicePort, TunnelRules,
 };
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
@@ -24,7 +24,7 @@ use isthmus_model::view::{
     Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site,
 };
 
-use super::{CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, routes, steering, traffic};
+use super::{CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, export_to, routes, steering, traffic};
 use crate::error::WireError;
 use crate::{control, field, instances, sidecars};
 
@@ -92,7 +92,12 @@ fn cluster(record: &control::Cluster, site: &Site) -> Result<RemoteCluster, Wire
         }
     }
     let name = field::name("clusters.name", &record.name)?;
-    Ok(RemoteCluster { name, proximity: site.locality.proximity(&locality), locality, gateways })
+    let trust = match (record.is_untrusted, record.is_self_named) {
+        (false, _) => ClusterTrust::Trusted,
+        (true, false) => ClusterTrust::Untrusted,
+        (true, true) => ClusterTrust::SelfNamed,
+    };
+    Ok(RemoteCluster { name, trust, proximity: site.locality.proximity(&locality), locality, gateways })
 }
 
 fn gateway(record: &control::Gateway) -> Result<Gateway, WireError> {
@@ -141,6 +146,7 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
         ports: record.ports.iter().map(port).collect::<Result<_, _>>()?,
         federated: record.federated,
         exported_here: record.exported_here,
+        export_to: record.export_to.as_ref().map(export_to::decode).transpose()?,
         endpoints: record.endpoints.iter().map(endpoint).collect::<Result<_, _>>()?,
         remotes: record.remotes.iter().map(|record| remote(&name, record, clusters)).collect::<Result<_, _>>()?,
         traffic: traffic::decode(record.traffic.as_ref())?,

@@ -251,7 +251,7 @@ fn same(a: &Service, b: &Service) -> bool {
         && (a.keeps_clients, a.preference, a.fails_over) == (b.keeps_clients, b.preference, b.fails_over)
         && (&a.ports, &a.contested_ports, a.compares_clusters) == (&b.ports, &b.contested_ports, b.compares_clusters)
         && (&a.steering, &a.named_clusters, a.is_terminating) == (&b.steering, &b.named_clusters, b.is_terminating)
-        && a.tunnels == b.tunnels
+        && (&a.tunnels, &a.export_to) == (&b.tunnels, &b.export_to)
         && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)
         && a.routes == b.routes
         && a.cluster_ips == b.cluster_ips

@@ -6,11 +6,11 @@ use isthmus_model::health::{Agreement, Reach};
 use isthmus_model::name::Label;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::service::selection::VariantId;
-use isthmus_model::service::{AppProtocol, Endpoint, Preference, ServicePort};
+use isthmus_model::service::{AppProtocol, ClusterTrust, Endpoint, Preference, ServicePort};
 use isthmus_model::view::{Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
 
 use super::decode::Clusters;
-use super::{routes, steering, traffic};
+use super::{export_to, routes, steering, traffic};
 use crate::{control, instances, sidecars};
 
 pub(super) fn clusters(clusters: &Clusters) -> control::Clusters {
@@ -21,6 +21,8 @@ fn cluster(cluster: &RemoteCluster) -> control::Cluster {
     control::Cluster {
         name: cluster.name.to_string(),
         locality: cluster.locality.to_string(),
+        is_untrusted: cluster.trust != ClusterTrust::Trusted,
+        is_self_named: cluster.trust == ClusterTrust::SelfNamed,
         gateways: cluster.gateways.iter().map(|(node, record)| gateway(node, record)).collect(),
     }
 }
@@ -71,6 +73,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         ports: service.ports.iter().map(port).collect(),
         federated: service.federated,
         exported_here: service.exported_here,
+        export_to: service.export_to.as_deref().map(export_to::encode),
         endpoints: service.endpoints.iter().map(endpoint).collect(),
         remotes: service.remotes.iter().map(remote).collect(),
         traffic: traffic::encode(&service.traffic),

@@ -21,7 +21,7 @@ use crate::error::WireError;
 use crate::field;
 
 /// The first version of the rule format in which sidecars follow rules for external hosts.
-pub(super) const FORM: u32 = 6;
+pub const FORM: u32 = 6;
 
 const HOSTS: &str = "external_hosts.hosts";
 const PORTS: &str = "external_hosts.ports";

@@ -76,7 +76,7 @@ fn clusters() -> impl Strategy<Value = Clusters> {
             let name: ClusterName = format!("c{number}").parse().expect("valid");
             let locality = locality.parse().expect("valid");
             let proximity = site().locality.proximity(&locality);
-            (name.clone(), Arc::new(RemoteCluster { name, locality, proximity, gateways }))
+            (name.clone(), Arc::new(RemoteCluster { trust: Default::default(), name, locality, proximity, gateways }))
         };
         clusters.into_iter().map(cluster).collect()
     })
@@ -384,7 +384,13 @@ fn one_cluster(reach: Reach) -> Clusters {
     let name: ClusterName = "c0".parse().expect("valid");
     let locality = "r1/a".parse().expect("valid");
     let proximity = site().locality.proximity(&locality);
-    let cluster = RemoteCluster { name: name.clone(), locality, proximity, gateways: BTreeMap::from([(1, gateway)]) };
+    let cluster = RemoteCluster {
+        trust: Default::default(),
+        name: name.clone(),
+        locality,
+        proximity,
+        gateways: BTreeMap::from([(1, gateway)]),
+    };
     Clusters::unit(name, Arc::new(cluster))
 }
 

@@ -141,6 +141,7 @@ impl ServiceObjects<'_> {
                 settings.annotations = export.annotations.clone();
             }
             (settings.claim, settings.has_cluster_name) = (export.claim, export.has_cluster_name);
+            settings.export_to.clone_from(&export.export_to);
         }
         (settings != ServiceSettings::default()).then(|| Arc::new(settings))
     }

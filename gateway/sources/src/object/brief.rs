@@ -18,7 +18,7 @@ use serde_json::{Map, Value, json};
 
 use super::endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
 use super::service::{CLOSE_CONNECTIONS_ANNOTATION, HEALTH_CHECK_ANNOTATION};
-use super::service_export::{CLUSTER_NAME_ANNOTATION, PRIORITY_ANNOTATION, SHARE_ANNOTATION};
+use super::service_export::{CLUSTER_NAME_ANNOTATION, EXPORT_TO_ANNOTATION, PRIORITY_ANNOTATION, SHARE_ANNOTATION};
 use super::{DEFAULT_NAMESPACE, FieldError};
 
 /// The default inbound port of sidecars.
@@ -48,6 +48,9 @@ struct Brief {
     priority: Option<Value>,
     /// Whether the cluster's instances have a name of their own.
     cluster_name: Option<bool>,
+    /// The other clusters that may call the instances. Without a value, none may.
+    #[serde(default, deserialize_with = "also_null")]
+    export_to: Option<Value>,
     /// The service account in the instances' certificates. Defaults to the service's name.
     service_account: Option<String>,
 }
@@ -121,6 +124,7 @@ impl Brief {
             (SHARE_ANNOTATION, self.share),
             (PRIORITY_ANNOTATION, self.priority),
             (CLUSTER_NAME_ANNOTATION, self.cluster_name.map(Value::from)),
+            (EXPORT_TO_ANNOTATION, self.export_to),
         ];
         let stated: Map<_, _> =
             stated.into_iter().filter_map(|(name, value)| Some((name.to_owned(), value?))).collect();
@@ -133,9 +137,13 @@ impl Brief {
         } else if !stated.is_empty() {
             return Err(FieldError::about(
                 "export",
-                "`share`, `priority` and `cluster_name` need an export: remove `export: false`",
+                "`share`, `priority`, `cluster_name` and `export_to` need an export: remove `export: false`",
             ));
         }
         Ok(objects)
     }
+}
+
+fn also_null<'de, D: serde::Deserializer<'de>>(deserializer: D) -> Result<Option<Value>, D::Error> {
+    Value::deserialize(deserializer).map(Some)
 }

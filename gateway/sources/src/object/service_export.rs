@@ -2,8 +2,9 @@
 //! for the imports in other clusters. Its own annotations steer the calls of all clusters.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 
-use isthmus_model::service::{Claim, ServiceSettings};
+use isthmus_model::service::{Claim, EXPORT_TO_MAX, ExportTo, ServiceSettings};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -15,7 +16,9 @@ pub(super) const SHARE_ANNOTATION: &str = "isthmus.dev/share";
 pub(super) const PRIORITY_ANNOTATION: &str = "isthmus.dev/priority";
 /// With the value `true`, the cluster's instances have a name of their own.
 pub(super) const CLUSTER_NAME_ANNOTATION: &str = "isthmus.dev/cluster-name";
-const ANNOTATIONS: [&str; 3] = [SHARE_ANNOTATION, PRIORITY_ANNOTATION, CLUSTER_NAME_ANNOTATION];
+/// The other clusters that may call the instances, separated by commas.
+pub(super) const EXPORT_TO_ANNOTATION: &str = "isthmus.dev/export-to";
+const ANNOTATIONS: [&str; 4] = [SHARE_ANNOTATION, PRIORITY_ANNOTATION, CLUSTER_NAME_ANNOTATION, EXPORT_TO_ANNOTATION];
 
 /// The manifest, defined here because k8s-openapi has only built-in kinds.
 #[derive(Deserialize, Serialize)]
@@ -45,16 +48,17 @@ pub(crate) struct ExportRecord {
     pub(crate) annotations: BTreeMap<String, String>,
     pub(crate) claim: Option<Claim>,
     pub(crate) has_cluster_name: bool,
+    pub(crate) export_to: Option<Arc<ExportTo>>,
 }
 
 impl ExportRecord {
-    /// The stand-in for an invalid export that tries to state a share or priority. It may be that of a standby site.
+    /// The stand-in for an invalid export that tries to state a share, a priority or its callers. It may be that of a standby
+    /// site, and a label of its namespace would export it to all.
     pub(super) fn last_resort(manifest: &Value) -> Option<Self> {
-        let is_stated = |name: &str| manifest["metadata"]["annotations"].get(name).is_some();
-        [SHARE_ANNOTATION, PRIORITY_ANNOTATION]
-            .into_iter()
-            .any(is_stated)
-            .then(|| Self { claim: Some(Claim::Share(0)), ..Self::default() })
+        let stated = |name: &str| manifest["metadata"]["annotations"].get(name);
+        let claim = stated(SHARE_ANNOTATION).or(stated(PRIORITY_ANNOTATION)).map(|_| Claim::Share(0));
+        let export_to = stated(EXPORT_TO_ANNOTATION).map(|value| export_to(value, &mut Vec::new()));
+        Some(Self { claim, export_to, ..Self::default() }).filter(|record| *record != Self::default())
     }
 }
 
@@ -79,7 +83,8 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         let reason = format!("{CLUSTER_NAME_ANNOTATION}: {text:?} is not supported: write \"true\" or \"false\"");
         text.parse().inspect_err(|_| warnings.push(FieldError::about(CLUSTER_NAME_ANNOTATION, reason))).unwrap_or(false)
     });
-    let steering = ExportRecord { claim, has_cluster_name, ..ExportRecord::default() };
+    let export_to = own.get(EXPORT_TO_ANNOTATION).map(|value| export_to(value, warnings));
+    let steering = ExportRecord { claim, has_cluster_name, export_to, ..ExportRecord::default() };
     let ExportSpec { exported_labels, exported_annotations } = export.spec.unwrap_or_default();
     let labels = texts("exportedLabels", exported_labels, warnings);
     let annotations = texts("exportedAnnotations", exported_annotations, warnings);
@@ -90,6 +95,28 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         return Ok(steering);
     }
     Ok(ExportRecord { labels: settings.labels, annotations: settings.annotations, ..steering })
+}
+
+/// Reads a list of clusters. An entry that cannot be read admits none: an error would leave the last, wider version in force.
+fn export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
+    let mut warn = |reason: String| warnings.push(FieldError::about("export-to", format!("export-to: {reason}")));
+    let items =
+        value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter().filter(|item| !item.is_null());
+    let texts: Vec<String> = items.map(|item| item.as_str().map_or_else(|| item.to_string(), str::to_owned)).collect();
+    let mut entries = texts.iter().flat_map(|text| text.split(',')).flat_map(str::split_whitespace);
+    let mut list = ExportTo::default();
+    for entry in entries.by_ref().take(EXPORT_TO_MAX) {
+        match entry.parse() {
+            Ok(pattern) => drop(list.0.insert(pattern)),
+            Err(_) => warn(format!("{entry:?} admits no cluster: write a name, or a prefix such as shop-*")),
+        }
+    }
+    if entries.next().is_some() {
+        warn(format!("only the first {EXPORT_TO_MAX} entries count: use prefixes"));
+    } else if list.0.is_empty() {
+        warn("no other cluster may call the service: list some, or write * for all".to_owned());
+    }
+    Arc::new(list)
 }
 
 /// Reads a percentage with one decimal at most: `10`, `10%`, `0.5`.

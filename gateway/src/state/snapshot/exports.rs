@@ -3,6 +3,7 @@
 use std::collections::BTreeSet;
 
 use isthmus_api::{self as api, ExportRule, ExportRules};
+use isthmus_federation::protocol::TERMS;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::command::ExportScope;
 use isthmus_model::registry::import::{describe_conflicts, describe_contested_ports};
@@ -58,6 +59,15 @@ impl GatewaySnapshot {
             api::Problem::about(format!("service {name}"), "error", &reason)
         };
         forbidden.map(problem).collect()
+    }
+
+    /// Returns a problem for each export that lists its callers, while a gateway could not follow that.
+    pub(super) fn withheld_exports(&self) -> impl Iterator<Item = api::Problem> {
+        let why = "it has export-to, and is withheld until every gateway has reported version 0.4.0";
+        let services = (!self.is_spoken(TERMS)).then(|| self.source.catalog.services.iter()).into_iter().flatten();
+        let listing =
+            services.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.export_to.is_some()));
+        listing.map(move |(name, _)| api::Problem::about(format!("service {name}"), "error", why))
     }
 
     /// Returns a problem for each of this cluster's exports on which the exporting clusters disagree. Other differences

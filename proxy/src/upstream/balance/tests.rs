@@ -51,6 +51,7 @@ fn remote(number: u8, instances: u32) -> RemoteBackend {
         is_indirect: false,
     };
     let cluster = RemoteCluster {
+        trust: Default::default(),
         name: format!("cluster-{number}").parse().expect("valid"),
         locality: "r2".parse().expect("valid"),
         proximity: Proximity::OtherRegion,

@@ -29,6 +29,7 @@ fn view() -> View {
         locality: "us-east-1".parse().expect("a locality"),
     };
     let west = RemoteCluster {
+        trust: Default::default(),
         name: "us-west".parse().expect("a cluster name"),
         locality: "us-west-2".parse().expect("a locality"),
         proximity: Proximity::OtherRegion,

@@ -64,6 +64,7 @@ pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready:
         )
     };
     let cluster = RemoteCluster {
+        trust: Default::default(),
         name: format!("c{number}").parse().expect("a cluster name"),
         locality: locality(),
         proximity,

@@ -3,6 +3,9 @@
 //! A gateway calls for clients that nobody vouches for. A value that admits callers therefore applies to it only if the
 //! value names it, and a rule that refuses callers without an identity refuses it too.
 //!
+//! An untrusted cluster gives its workloads any namespace and account. Only values that name the cluster admit them, or
+//! exempt them from a denial.
+//!
 //! In Istio the ingress is a workload, and policies name it by its service account. Here it is a part of the gateway,
 //! so its requests have all the names that Istio's installers give it.
 
@@ -11,6 +14,7 @@ use std::net::IpAddr;
 use super::{Source, ValueMatch};
 use crate::name::spiffe::{SpiffeId, WorkloadName};
 use crate::rules::pattern::Pattern;
+use crate::service::ClusterTrust;
 
 /// The namespaces of Istio's ingress: istioctl's, and that of the Helm instructions.
 const NAMESPACES: [&str; 2] = ["istio-system", "istio-ingress"];
@@ -24,6 +28,8 @@ const CLASS_SUFFIX: &str = "-istio";
 pub struct Caller<'a> {
     /// Its kind and identity.
     pub identity: Identity<'a>,
+    /// The trust in its cluster.
+    pub trust: ClusterTrust,
     /// The region of its cluster.
     pub region: Option<&'a str>,
     /// Its address; `None` if it is hidden behind gateways.
@@ -119,7 +125,7 @@ impl<'a> Names<'a> {
 
     /// Whether the conditions on the caller's identity hold, in a policy that `denies` or allows.
     pub(super) fn matches(&self, source: &Source, denies: bool) -> bool {
-        let Source { principals, namespaces, clusters, .. } = source;
+        let Source { principals, namespaces, .. } = source;
         let accounts = match self.identity {
             Identity::Workload(_) => return self.matches_certificate(source),
             Identity::Ingress { is_own: true, .. } => self.accounts.as_slice(),
@@ -129,13 +135,34 @@ impl<'a> Names<'a> {
             let is_exempt = self.is_named(accounts, &principals.none_of, &namespaces.none_of);
             return !is_exempt && self.compare(source, &self.accounts).is_included;
         }
-        if principals.is_any() && namespaces.is_any() && clusters.is_any() {
+        if !source.is_about_identity() {
             return true;
         }
         // A gateway's client may be in any namespace.
         self.is_named(accounts, &principals.any_of, &namespaces.any_of)
             && (namespaces.is_any() || !accounts.is_empty())
             && self.compare(source, accounts).is_match()
+    }
+
+    /// Whether a `DENY` applies to a caller of an untrusted cluster, because no exclusion names that cluster.
+    pub(super) fn lacks_exemption(&self, source: &Source, trust: ClusterTrust) -> bool {
+        self.compare(source, &self.accounts).is_included
+            && !self.is_cluster_named(&source.principals.none_of, &source.clusters.none_of, trust)
+    }
+
+    /// Whether any of the values matches the caller, and spells out its cluster.
+    pub(super) fn is_cluster_named(&self, principals: &[Pattern], clusters: &[Pattern], trust: ClusterTrust) -> bool {
+        let cluster = &self.id.trust_domain.cluster;
+        let spells_out = |pattern: &Pattern| match pattern {
+            Pattern::Exact(_) => true,
+            // The cluster is the first label of a trust domain.
+            Pattern::Prefix(start) => {
+                start.contains('.') || trust.accepts_prefix(cluster, start.trim_start_matches("spiffe://"))
+            }
+            Pattern::Suffix(_) | Pattern::Any | Pattern::Template(_) => false,
+        };
+        principals.iter().any(|one| one.matches(&self.principal) && spells_out(one))
+            || clusters.iter().any(|one| one.matches(cluster.as_str()) && spells_out(one))
     }
 
     /// Whether the conditions hold for the caller's own certificate, whichever client it calls for.

@@ -14,6 +14,7 @@ use crate::rules::authentication::Token;
 use crate::rules::http::authorizer::ExternalAuthorizer;
 use crate::rules::path::{PathError, RequestPath};
 use crate::rules::pattern::Pattern;
+use crate::service::ClusterTrust;
 
 /// Claims whose value is a space-separated list (RFC 8693 §4.2, and Keycloak's).
 const LISTS_WITH_SPACES: [&str; 2] = ["scope", "permission"];
@@ -248,15 +249,33 @@ impl Request<'_> {
     }
 
     fn matches_rule(&self, Rule { from, to, when }: &Rule, denies: bool) -> bool {
-        (from.is_empty() || from.iter().any(|source| self.is_from(source, denies)))
+        let is_vouched = |source| denies || self.is_vouched(source, when);
+        let is_from = |source| self.is_from(source, denies) && is_vouched(Some(source));
+        (if from.is_empty() { is_vouched(None) } else { from.iter().any(is_from) })
             && (to.is_empty() || to.iter().any(|operation| self.is_for(operation, denies)))
             && when.iter().all(|condition| self.matches_condition(condition, denies))
     }
 
+    /// Whether the caller's cluster is trusted, or the conditions of a rule on its identity name that cluster, or there are none.
+    fn is_vouched(&self, from: Option<&Source>, when: &[Condition]) -> bool {
+        let trust = self.access.caller.trust;
+        let Some(names) = self.names.filter(|_| trust != ClusterTrust::Trusted) else { return true };
+        let further =
+            when.iter().filter_map(|one| if let Condition::Source(source) = one { Some(source) } else { None });
+        let mut sources = from.into_iter().chain(further).filter(|source| source.is_about_identity()).peekable();
+        sources.peek().is_none()
+            || sources.any(|source| {
+                names.is_cluster_named(&source.principals.any_of, &source.clusters.any_of, trust)
+                    || self.waypoint.is_some_and(|waypoint| waypoint.is_spelt_out(source))
+            })
+    }
+
     fn is_from(&self, source: &Source, denies: bool) -> bool {
         let Source { principals, namespaces, clusters, addresses, client_addresses, token_principals } = source;
+        let trust = self.access.caller.trust;
         let has_identity = match self.names {
             Some(names) if self.is_about_connection => names.matches_certificate(source),
+            Some(names) if denies && trust != ClusterTrust::Trusted && names.lacks_exemption(source, trust) => true,
             Some(names) => names.matches(source, denies),
             None => [principals, namespaces, clusters].into_iter().all(|wanted| matches_unknown(wanted, denies)),
         };
@@ -272,11 +291,11 @@ impl Request<'_> {
     }
 
     fn is_from_region(&self, wanted: &ValueMatch<Pattern>, denies: bool) -> bool {
-        let Caller { identity, region, .. } = self.access.caller;
+        let Caller { identity, trust, region, .. } = self.access.caller;
         let is_there = is_known(wanted, region, denies);
         match identity {
-            Identity::Workload(_) => is_there,
-            // A gateway's client may be anywhere.
+            Identity::Workload(_) if trust == ClusterTrust::Trusted => is_there,
+            // A gateway's client may be anywhere, and a region names no untrusted cluster.
             _ => matches_unknown(wanted, denies) || (denies && is_there),
         }
     }
