@@ -14,7 +14,7 @@ use inputs::{Watched, bind_east_west, data_plane, enroll, options, places, servi
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::{Handle, NotHandedOver, Replica, addresses, exports, publish, serve, signing};
-use isthmus_identity::{BearerToken, LiveIdentity};
+use isthmus_identity::{BearerToken, CLOCK_SKEW, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::PeerTable;
 use isthmus_model::registry::node::NodeId;
@@ -23,7 +23,7 @@ use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, ClientSources, Role};
 use isthmus_proxy::net::accept::retry_while_in_use;
 use isthmus_proxy::net::unix::UnixServer;
-use isthmus_sources::{Source, SourceState};
+use isthmus_sources::Source;
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::observe::traffic_server::TrafficServer;
 use isthmus_wire::peer::health_server::HealthServer;
@@ -215,7 +215,7 @@ impl Gateway {
         context.serve_gateways(east_west, (relay, dialed), watchers, &replica, &state);
         let leaving = context.shutdown.child_token();
         if let Some(pod) = pod {
-            context.serve_kubernetes(pod, &state, source.state(), &leaving).await?;
+            context.serve_kubernetes(pod, &state, &handle, &leaving).await?;
         }
         context.serve_sidecars(control, control_socket, outbound.clone(), rotation, &state);
         context.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
@@ -297,7 +297,7 @@ impl GatewayContext {
         &self,
         pod: InPod,
         state: &AdminState,
-        source: watch::Receiver<Arc<SourceState>>,
+        replica: &Handle,
         leaving: &CancellationToken,
     ) -> anyhow::Result<()> {
         let (inviter, contact) = (state.clone(), self.config.listen.east_west);
@@ -314,7 +314,7 @@ impl GatewayContext {
         let leading = pod.lead(LeaderInputs {
             cluster: self.config.cluster.clone(),
             registry: state.registry.clone(),
-            source,
+            source: state.source.clone(),
             view: self.view.clone(),
             peers: state.peers.clone(),
             unusable_secrets,
@@ -322,6 +322,8 @@ impl GatewayContext {
             ingress: self.config.ingress.as_ref().map(|ingress| ingress.gateway.clone()),
             objects: Arc::new(self.config.objects.clone()),
             configures_dns: self.config.dns.configure,
+            replica: replica.clone(),
+            certificate_ttl: self.config.workload_certificate_ttl + CLOCK_SKEW,
         });
         self.tasks.spawn(leaving.clone().run_until_cancelled_owned(leading));
         Ok(())

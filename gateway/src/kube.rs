@@ -20,6 +20,7 @@ mod outside;
 mod policies;
 mod properties;
 mod routes;
+mod scale;
 mod siblings;
 mod status;
 mod unreachable;

@@ -110,6 +110,8 @@ impl OwnRotation {
     pub async fn run(self, shutdown: CancellationToken) {
         let started = Instant::now();
         let mut registry: watch::Receiver<Arc<Registry>> = self.handle.registry();
+        // New certificates set the trust bundle again.
+        let mut renewed = self.identity.trust_changes();
         let mut asked: Option<(Requirement, Instant)> = None;
         loop {
             let current = registry.borrow_and_update().clone();
@@ -118,7 +120,8 @@ impl OwnRotation {
             // Require renewal even after this gateway has acknowledged: sidecars may move here from another gateway.
             self.attached.ask_for(match &wanted {
                 Some(Requirement::CertifiedBy(key)) => Some(*key),
-                _ => None,
+                // A removed gateway may have certified them.
+                _ => current.has_retiring_keys(self.handle.cluster()).then(|| self.authority.current().key_digest()),
             });
             let open = present.as_ref().filter(|present| !present.acknowledged);
             asked = open.and(wanted).map(|wanted| {
@@ -137,6 +140,7 @@ impl OwnRotation {
             tokio::select! {
                 () = shutdown.cancelled() => return,
                 () = look_again => {}
+                Ok(()) = renewed.changed() => {}
                 changed = registry.changed() => if changed.is_err() { return },
             }
         }

@@ -18,6 +18,7 @@ mod maintenance;
 pub mod merge;
 pub mod node;
 pub mod outcome;
+pub mod removal;
 pub mod restoration;
 pub mod roles;
 mod rotation;
@@ -122,6 +123,9 @@ pub struct Registry {
     withdrawn: OrdMap<ClusterName, OrdMap<TokenId, UnixMillis>>,
     /// The deny list of keys.
     denied: OrdMap<Digest, Denied>,
+    /// The keys that are about to be denied. Since protocol 6.
+    #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
+    retiring: OrdMap<Digest, removal::Retiring>,
     /// Clusters that left or were fenced.
     departed: OrdMap<ClusterName, Departure>,
     /// Draining clusters, with the time at which each drain began.
@@ -350,6 +354,10 @@ impl Registry {
             Command::ConfirmRole { cluster } => self.confirm_role(origin, cluster, at),
             Command::Declare { declaration, gateway } => self.declare((origin, gateway), declaration, at),
             Command::SetTerms { cluster, change } => self.set_terms(origin, cluster, change, at),
+            Command::RemoveGateways { nodes, grace_secs } => {
+                self.remove_single_gateways(origin, nodes, Duration::from_secs(*grace_secs), at)
+            }
+            Command::DenyRetired => Ok(self.deny_retired(None, at)),
             Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }

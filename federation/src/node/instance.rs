@@ -153,6 +153,7 @@ impl Instance {
         }
         self.spawn(records::keep_lineage(context.data.clone(), context.registry.subscribe()));
         self.spawn(records::record_rollback(context.data.clone(), self.lineage().clone(), rolled_back));
+        self.spawn(records::deny_retired(context.clone(), self.proposer.clone()));
         self.spawn(records::propose_addresses(context.clone(), self.proposer.clone()));
     }
 

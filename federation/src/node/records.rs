@@ -64,6 +64,23 @@ pub(super) async fn keep_protocols(context: Arc<Context>) {
     }
 }
 
+/// Has the keys of removed gateways denied when their grace period ends, while this gateway leads.
+pub(super) async fn deny_retired(context: Arc<Context>, proposer: Proposer) {
+    let mut registry = context.registry.subscribe();
+    while registry.wait_for(|registry| registry.next_retirement().is_some()).await.is_ok() {
+        let is_due =
+            context.committed().next_retirement().is_some_and(|due| due <= context.options.clocks.local_time());
+        let leads = context.status.borrow().leader == Some(context.node);
+        if is_due
+            && leads
+            && let Err(error) = proposer.propose(Command::DenyRetired).await
+        {
+            tracing::warn!(%error, "the key of a removed gateway is not denied yet");
+        }
+        sleep(LOOK_INTERVAL).await;
+    }
+}
+
 /// Proposes the founding until it is committed. After a restart, replaying the log usually suffices; repeating the
 /// founding changes nothing.
 pub(super) async fn propose_founding(context: Arc<Context>, proposer: Proposer, founding: Command) {

@@ -254,10 +254,15 @@ impl Local {
 }
 
 /// The gateways that `entry` removes, if the other voters are no majority, and so could not even replace them.
+/// The removal of single gateways is not urgent, and always waits for their votes to move.
 fn depart_with_quorum(registry: &Registry, entry: &Entry, replicas: &Membership<NodeId, Peer>) -> Option<Vec<NodeId>> {
     if !matches!(
         entry.command,
-        Command::Leave { .. } | Command::Fence { .. } | Command::Merge { .. } | Command::RedeemToken { .. }
+        Command::Leave { .. }
+            | Command::Fence { .. }
+            | Command::Merge { .. }
+            | Command::RemoveGateways { .. }
+            | Command::RedeemToken { .. }
     ) {
         return None;
     }
@@ -266,7 +271,9 @@ fn depart_with_quorum(registry: &Registry, entry: &Entry, replicas: &Membership<
     let gone: Vec<NodeId> = registry.nodes().keys().filter(|id| !after.nodes().contains_key(*id)).copied().collect();
     let keeps_quorum =
         replicas.get_joint_config().iter().all(|voters| is_majority(voters, |voter| !gone.contains(voter)));
-    (!keeps_quorum).then_some(gone)
+    let takes_vote = matches!(entry.command, Command::RemoveGateways { .. })
+        && replicas.voter_ids().any(|voter| gone.contains(&voter));
+    (!keeps_quorum || takes_vote).then_some(gone)
 }
 
 /// Refuses gateway addresses that belong to a cloud's metadata service, because every other gateway would connect
@@ -310,7 +317,7 @@ fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> 
         Command::RedeemToken { secret_hash, .. } if !sha256(token_secret).same_as(secret_hash) => {
             Err(Status::permission_denied("a token is redeemed with its secret"))
         }
-        Command::ReleaseAddresses { .. } | Command::RequireSignatures => {
+        Command::ReleaseAddresses { .. } | Command::RequireSignatures | Command::DenyRetired => {
             Err(Status::permission_denied("only the registry's leader does this"))
         }
         _ => Ok(()),

@@ -141,7 +141,7 @@ impl From<Incompatible> for Status {
 /// the next protocol.
 fn introduced_in(command: &Command) -> u32 {
     match command {
-        Command::SetTerms { .. } => TERMS,
+        Command::SetTerms { .. } | Command::DenyRetired | Command::RemoveGateways { .. } => TERMS,
         _ if command.needs_protocol_6() => TERMS,
         Command::SetExport { export, .. } if export.steers() => STEERING,
         Command::Evacuate { .. } => STEERING,
@@ -272,7 +272,7 @@ pub(crate) enum Unsupported {
     #[error("this needs protocol {needed} on every gateway, and {gateway} {spoken}: upgrade it")]
     Outdated { needed: u32, gateway: String, spoken: Spoken },
     #[error(
-        "this needs protocol {needed} on every gateway, and {gateway} was not heard: start it, or fence its cluster"
+        "this needs protocol {needed} on every gateway, and {gateway} was not heard: start it, or see `isthmus problem list`"
     )]
     Unknown { needed: u32, gateway: String },
 }
@@ -332,7 +332,9 @@ impl Protocols {
         if needed > EARLIEST && needed <= in_use(&registry) {
             return Ok(());
         }
-        self.check_replicas(needed, own, replicas)
+        // A gateway that is removed need not read that.
+        let is_removed = |id| matches!(command, Command::RemoveGateways { nodes, .. } if nodes.contains(&id));
+        self.check_replicas(needed, |id| id == own || is_removed(id), replicas)
     }
 
     /// Whether a replica lacks a protocol; `None` until it was heard.
@@ -340,12 +342,17 @@ impl Protocols {
         self.lock_ranges().get(&replica).map(|spoken| spoken.latest < protocol)
     }
 
-    fn check_replicas(&self, needed: u32, own: NodeId, replicas: &Membership<NodeId, Peer>) -> Result<(), Unsupported> {
+    fn check_replicas(
+        &self,
+        needed: u32,
+        is_exempt: impl Fn(NodeId) -> bool,
+        replicas: &Membership<NodeId, Peer>,
+    ) -> Result<(), Unsupported> {
         if needed <= EARLIEST {
             return Ok(());
         }
         let known = self.lock_ranges();
-        let others = replicas.nodes().filter(|(id, _)| **id != own);
+        let others = replicas.nodes().filter(|(id, _)| !is_exempt(**id));
         for (id, peer) in others {
             let gateway = || peer_name(*id, Some(peer));
             match known.get(id) {
@@ -407,7 +414,8 @@ mod tests {
             (1..=3).map(|id| (id, Peer::from(&fixture::member(&format!("c{id}"), "r1", 1)))).collect();
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes);
         let protocols = Protocols::new(watch::Sender::default().subscribe(), LastSpoken::default());
-        let refused = |needed| protocols.check_replicas(needed, 1, &membership).err().map(|error| error.to_string());
+        let refused =
+            |needed| protocols.check_replicas(needed, |id| id == 1, &membership).err().map(|error| error.to_string());
         let next = LATEST + 1;
         assert_eq!(refused(EARLIEST), None, "everyone who can be a replica knows it");
         assert!(refused(next).is_some_and(|why| why.contains("c2/gw-1 was not heard")));

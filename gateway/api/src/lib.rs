@@ -88,8 +88,8 @@ pub use explain::{ExplainRequest, Explanation, Step, StepState};
 pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
 pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
 pub use membership::{
-    AddressFound, AddressHint, Audit, Departed, EvacuatedService, EvacuationPlan, LinkTest, MembershipChange,
-    MembershipChanged,
+    AddressFound, AddressHint, Audit, Departed, EvacuatedService, EvacuationPlan, GatewayRemoval, LinkTest,
+    MembershipChange, MembershipChanged,
 };
 pub use orders::{LogRequest, Logging, TapRequest, Tapped};
 pub use overview::{

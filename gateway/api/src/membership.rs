@@ -67,6 +67,14 @@ pub struct MembershipChanged {
     pub changed: bool,
 }
 
+/// The gateways to remove, or those that were removed: `{"gateways":["us-west/gw-3"]}`.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(deny_unknown_fields)]
+pub struct GatewayRemoval {
+    /// Each as `cluster/gateway`.
+    pub gateways: Vec<String>,
+}
+
 /// The services whose calls an evacuation would move.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct EvacuationPlan {

@@ -7,7 +7,7 @@ mod test;
 use std::time::Duration;
 
 use clap::Subcommand;
-use isthmus_api::{AddressFound, AddressHint, Clusters, MembershipChange, MembershipChanged};
+use isthmus_api::{AddressFound, AddressHint, Clusters, GatewayRemoval, MembershipChange, MembershipChanged};
 use isthmus_model::decision::drain;
 use isthmus_model::name::host::{HostPort, HostPortError};
 use isthmus_model::name::{ClusterName, Label};
@@ -17,8 +17,8 @@ use isthmus_model::registry::token::ClusterRole;
 use super::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
-A cluster may evacuate, drain and leave by itself. Everything else is for clusters that administer the federation:
-the one that founded it, and those that it made administrators.
+A cluster may evacuate, drain, leave and remove its gateways. Everything else is for clusters that
+administer the federation: the one that founded it, and those that it made administrators.
 Changes and tests need the Unix socket: --admin unix:PATH.
 
 Examples:
@@ -48,6 +48,13 @@ Examples:
   isthmus cluster leave us-west
   # Its gateways are gone already
   isthmus cluster leave us-west --now";
+
+const REMOVE_EXAMPLES: &str = "\
+Its key is denied at once, and the certificates that it signed for sidecars 30 seconds later.
+Running sidecars get new ones meanwhile. On Kubernetes, lower `replicas` instead.
+
+Examples:
+  isthmus cluster remove-gateway us-west/gw-3";
 
 const FENCE_EXAMPLES: &str = "\
 Its keys are refused and its sessions cut wherever the registry is heard, within two seconds.
@@ -129,6 +136,13 @@ pub(super) enum Command {
         #[arg(long)]
         now: bool,
     },
+    /// Remove a gateway that is gone from a cluster that has others
+    #[command(after_help = REMOVE_EXAMPLES)]
+    RemoveGateway {
+        /// The gateway
+        #[arg(required = true, value_name = "CLUSTER/GATEWAY")]
+        gateways: Vec<String>,
+    },
     /// Cut a cluster off at once, with all of its keys
     #[command(after_help = FENCE_EXAMPLES)]
     Fence {
@@ -146,7 +160,7 @@ pub(super) enum Command {
     SetRole {
         /// The cluster
         cluster: ClusterName,
-        /// keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that gets only what names it)
+        /// keeper (root's key and vote), voter (vote), witness (vote, no exports), guest (neither key nor vote) or untrusted (a guest that needs permission to call or export)
         role: ClusterRole,
     },
     /// Bind a cluster to a region
@@ -201,6 +215,10 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             let found =
                 asker.client.post(&format!("/v1/clusters/{cluster}/address"), &AddressHint { addresses }).await?;
             asker.print(found, |found: &AddressFound| format!("gateway {}/{} answers\n", found.cluster, found.gateway))
+        }
+        Command::RemoveGateway { gateways } => {
+            let removed = asker.client.post("/v1/gateways/removal", &GatewayRemoval { gateways }).await?;
+            asker.print(removed, |removed: &GatewayRemoval| format!("removed {}\n", removed.gateways.join(", ")))
         }
         Command::Evacuate(args) => evacuate::run(asker, &args).await,
         Command::Drain { cluster, undo } => {

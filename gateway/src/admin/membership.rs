@@ -2,14 +2,22 @@
 
 use std::time::Duration;
 
+use axum::Json;
+use axum::body::Bytes;
+use axum::extract::State;
+use axum::extract::rejection::BytesRejection;
+use axum::http::StatusCode;
 use isthmus_api as api;
 use isthmus_federation::ProposeError;
+use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::Node;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::registry::removal::GRACE_OF_LOST;
 
-use super::failure::Failure;
+use super::failure::{Failure, read_json};
 use crate::state::{AdminState, GatewaySnapshot};
 
 /// How long a leaving cluster waits for confirmation. The other clusters close its connections once they apply the
@@ -43,6 +51,33 @@ pub(super) async fn change(
     let changed = outcome? != Outcome::Unchanged;
     tracing::info!(%cluster, changed, "an operator changed the membership of a cluster");
     Ok(api::MembershipChanged { cluster, changed })
+}
+
+/// Removes gateways that do not answer.
+pub(super) async fn remove_gateways(
+    State(state): State<AdminState>,
+    State(now): State<GatewaySnapshot>,
+    body: Result<Bytes, BytesRejection>,
+) -> Result<Json<api::GatewayRemoval>, Failure> {
+    let request: api::GatewayRemoval = read_json("gateways", body)?;
+    let find = |name: &String| {
+        let is_meant = |node: &Node| name.split_once('/') == Some((node.cluster.as_str(), node.gateway.as_str()));
+        match now.registry.nodes().iter().find(|(_, node)| is_meant(node)) {
+            None => Err(Failure::new(
+                StatusCode::NOT_FOUND,
+                format!("{name:?} is no gateway: write CLUSTER/GATEWAY, as in `isthmus cluster list`"),
+            )),
+            Some((id, _)) if now.reach_of(*id) == Reach::Up => Err(Failure::new(
+                StatusCode::CONFLICT,
+                format!("{name} answers: stop it first, or fence its cluster if it was stolen"),
+            )),
+            Some((id, _)) => Ok(*id),
+        }
+    };
+    let nodes = request.gateways.iter().map(find).collect::<Result<_, _>>()?;
+    state.proposals.propose(Command::RemoveGateways { nodes, grace_secs: GRACE_OF_LOST.as_secs() }).await?;
+    tracing::info!(gateways = ?request.gateways, "an operator removed gateways");
+    Ok(Json(request))
 }
 
 /// Proposes this cluster's own departure, and succeeds as soon as the local replica has applied it.

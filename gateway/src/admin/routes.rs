@@ -71,6 +71,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
             .route("/v1/clusters/{name}", post(change_membership))
             .route("/v1/clusters/{name}/test", post(link::answer))
             .route("/v1/clusters/{name}/address", post(address::answer))
+            .route("/v1/gateways/removal", post(membership::remove_gateways))
             .route("/v1/exporters", post(set_exporters))
             .route("/v1/backup", post(backup::create))
             .route("/v1/diagnosis", get(diagnosis::answer))

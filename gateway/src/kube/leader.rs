@@ -6,6 +6,7 @@ use std::time::Duration;
 use futures_util::future::select_all;
 use isthmus_config::ObjectSettings;
 use isthmus_config::kube::{NAMESPACE, cause};
+use isthmus_federation::Handle;
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
@@ -52,6 +53,10 @@ pub struct LeaderInputs {
     pub objects: Arc<ObjectSettings>,
     /// Whether the cluster's DNS is to forward the federation's names.
     pub configures_dns: bool,
+    /// This gateway's replica of the registry.
+    pub replica: Handle,
+    /// The time for which the certificate of a workload is accepted.
+    pub certificate_ttl: Duration,
 }
 
 impl InPod {
@@ -73,6 +78,7 @@ impl InPod {
                 () = self.report_gateways(inputs.clone()) => return,
                 () = self.write_properties(inputs.clone()) => return,
                 () = self.keep_certificate() => {}
+                () = self.follow_scale(&inputs) => {}
                 () = self.configure_dns(), if inputs.configures_dns => {}
             }
         }

@@ -259,7 +259,7 @@ impl Registry {
     /// permanently.
     fn check_keys(&self, requests: &Requests, own: impl Fn(&Node) -> bool) -> Result<(), Refusal> {
         let asked = [requests.gateway_key, requests.authority_key];
-        if asked.iter().any(|key| self.denied.contains_key(key)) {
+        if asked.iter().any(|key| self.denied.contains_key(key) || self.retiring.contains_key(key)) {
             return Err(Refusal::KeyDenied);
         }
         let mut others = self.nodes.values().filter(|node| !own(node));

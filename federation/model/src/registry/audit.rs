@@ -144,6 +144,13 @@ pub enum Event {
         /// The change.
         change: TermsChange,
     },
+    /// A gateway was removed. Since protocol 6.
+    GatewayRemoved {
+        /// Its cluster.
+        cluster: ClusterName,
+        /// Its name.
+        gateway: Label,
+    },
     /// A cluster left.
     Left {
         /// The cluster.

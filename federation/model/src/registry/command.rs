@@ -264,6 +264,15 @@ pub enum Command {
         /// The change.
         change: TermsChange,
     },
+    /// Removes gateways of clusters that have others. Since protocol 6.
+    RemoveGateways {
+        /// The gateways.
+        nodes: BTreeSet<NodeId>,
+        /// The seconds for which the workload certificates that they signed stay trusted.
+        grace_secs: u64,
+    },
+    /// Denies the keys whose grace period is over. Since protocol 6.
+    DenyRetired,
     /// Withdraws an export of the origin.
     WithdrawExport {
         /// The service.
@@ -301,6 +310,8 @@ pub enum Carried {
     Denial(ClusterName, Digest, UnixMillis),
     /// A gateway joined, with its cluster's role.
     Gateway(NodeId, Box<Node>, ClusterRole),
+    /// A gateway was removed. Since protocol 6.
+    Removal(NodeId),
     /// A gateway renewed its certificates.
     Renewal(NodeId, Issued),
     /// Clients have resolved a service to the address of this number.

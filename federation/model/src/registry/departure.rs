@@ -252,6 +252,7 @@ impl Registry {
         for node in nodes.values() {
             self.deny_keys(node, at);
         }
+        self.deny_retired(Some(cluster), at);
         nodes
     }
 

@@ -10,11 +10,13 @@ use std::collections::{BTreeMap, BTreeSet};
 pub use plan::{Conflict, Consent};
 use serde::{Deserialize, Serialize};
 
+use super::admission::PENDING_DENIED;
 use super::audit::Event;
 use super::command::Carried;
 use super::departure::{Denied, DepartureKind};
 use super::node::{Node, NodeId};
 use super::outcome::{Outcome, Refusal};
+use super::removal::GRACE_OF_LOST;
 use super::restoration::Lineage;
 use super::takeover::Rights;
 use super::token::TokenId;
@@ -51,6 +53,8 @@ impl Registry {
         let replaced = self.forks().iter().rev().map(|fork| fork.signed.takeover.replaces);
         let redeemed =
             self.tokens.iter().flat_map(|(id, token)| token.redemptions.iter().map(|used| (used.node, id.clone())));
+        let until = self.now.saturating_add(PENDING_DENIED);
+        let retiring = self.retiring.iter().map(|(key, one)| (*key, Denied { cluster: one.cluster.clone(), until }));
         Report {
             ancestry: [self.lineage().copied()].into_iter().chain(replaced).collect(),
             restored_at: self.epoch().restored_at,
@@ -61,7 +65,7 @@ impl Registry {
             departed: self.departed.iter().map(|(cluster, gone)| (cluster.clone(), gone.manner.clone())).collect(),
             nodes: self.members().map(|(id, node)| (*id, node.clone())).collect(),
             joined_with: redeemed.collect(),
-            denied: self.denied.clone().into_iter().collect(),
+            denied: self.denied.clone().into_iter().chain(retiring).collect(),
             revoked: self
                 .withdrawn
                 .iter()
@@ -127,6 +131,8 @@ impl Registry {
                 }
                 self.insert_gateway(*id, Node::clone(node), at);
             }
+            // A gateway that has to stay has lost its keys all the same.
+            Carried::Removal(id) => _ = self.remove_single_gateways(origin, &BTreeSet::from([*id]), GRACE_OF_LOST, at),
             Carried::Renewal(id, issued) => {
                 let node = self.nodes.get_mut(id).ok_or(Refusal::NodeUnknown { node: *id })?;
                 if !node.issued.contains(issued) {

@@ -141,7 +141,9 @@ pub enum Refusal {
         cluster: ClusterName,
     },
     /// The federation has no such gateway, or has replaced it.
-    #[error("gateway {node} is not a member: it was replaced, left or was fenced; join again with a new token")]
+    #[error(
+        "gateway {node} is not a member: it was removed or replaced, left or was fenced; join again with a new token"
+    )]
     NodeUnknown {
         /// The gateway's node id.
         node: NodeId,
@@ -253,6 +255,12 @@ pub enum Refusal {
     /// An untrusted cluster can neither administer the federation nor keep its key.
     #[error("cluster {cluster} is untrusted: give it another role first, with `isthmus cluster set-role`")]
     Untrusted {
+        /// The cluster.
+        cluster: ClusterName,
+    },
+    /// A cluster would be left without a gateway.
+    #[error("cluster {cluster} has no other gateway: remove it with `isthmus cluster leave {cluster} --now`")]
+    LastGateway {
         /// The cluster.
         cluster: ClusterName,
     },

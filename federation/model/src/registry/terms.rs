@@ -45,7 +45,7 @@ impl Command {
     #[must_use]
     pub fn needs_protocol_6(&self) -> bool {
         match self {
-            Self::SetTerms { .. } => true,
+            Self::SetTerms { .. } | Self::DenyRetired | Self::RemoveGateways { .. } => true,
             Self::MintToken { grant: Grant::Join(invitation), .. } => {
                 invitation.binds_region || invitation.may_be_off || invitation.role == Some(Untrusted)
             }
@@ -54,7 +54,13 @@ impl Command {
                 declaration.credentials.iter().flatten().any(|one| one.role == Untrusted)
             }
             Self::Merge { changes } => changes.iter().any(|change| {
-                matches!(change, Carried::Terms(..) | Carried::Demotion(_, Untrusted) | Carried::Gateway(.., Untrusted))
+                matches!(
+                    change,
+                    Carried::Terms(..)
+                        | Carried::Removal(_)
+                        | Carried::Demotion(_, Untrusted)
+                        | Carried::Gateway(.., Untrusted)
+                )
             }),
             Self::SetExport { export, .. } => export.export_to().is_some(),
             _ => false,

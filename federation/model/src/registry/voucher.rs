@@ -32,6 +32,7 @@ impl Registry {
     pub fn has_signed_for(&self, cluster: &ClusterName, key: &Digest) -> bool {
         let own = self.nodes.values().filter(|node| node.cluster == *cluster);
         own.flat_map(Node::authority_keys).any(|known| known == *key)
+            || self.retiring.get(key).is_some_and(|retiring| retiring.cluster == *cluster)
     }
 
     /// The time of the earliest revocation on record, if the cluster's list is full and earlier ones may have been dropped.

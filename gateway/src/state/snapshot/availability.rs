@@ -50,7 +50,7 @@ impl GatewaySnapshot {
             problems.extend(down.map(|gateway| {
                 let severity = if self.status.voters.contains(&gateway.node) { "warning" } else { "notice" };
                 let tried = self.attempts_at(&[gateway.node]);
-                let why = format!("it does not answer: start it, or let a new gateway join under its name.{tried}");
+                let why = format!("it does not answer: start it, or let a new gateway join under its name.{tried} If it is gone for good{when}: isthmus cluster remove-gateway {name}/{}", gateway.name);
                 Problem::about(format!("gateway {name}/{}", gateway.name), severity, &why)
             }));
         }

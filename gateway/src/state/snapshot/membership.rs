@@ -44,8 +44,15 @@ impl GatewaySnapshot {
         let late: Vec<&Node> = ids.iter().filter_map(|id| self.registry.nodes().get(id)).take(NAMED_MAX).collect();
         let names =
             |nodes: &[&Node]| Vec::from_iter(nodes.iter().map(|node| format!("{}/{}", node.cluster, node.gateway)));
-        let clusters: BTreeSet<_> = late.iter().map(|node| &node.cluster).collect();
-        let commands = clusters.iter().map(|cluster| format!("isthmus cluster leave {cluster} --now"));
+        let has_sibling = |node: &&Node| {
+            self.registry.members().any(|(id, other)| other.cluster == node.cluster && !ids.contains(id))
+        };
+        let (single, whole): (Vec<&Node>, Vec<&Node>) = late.iter().copied().partition(has_sibling);
+        let leaves: BTreeSet<_> =
+            whole.iter().map(|node| format!("isthmus cluster leave {} --now", node.cluster)).collect();
+        let removal =
+            (!single.is_empty()).then(|| format!("isthmus cluster remove-gateway {}", names(&single).join(" ")));
+        let commands = leaves.into_iter().chain(removal);
         let why = format!(
             "the new features of this version wait for {}: upgrade and start them. To go on without them: {}",
             names(&late).join(", "),

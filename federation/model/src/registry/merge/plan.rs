@@ -66,7 +66,12 @@ impl Registry {
         }
         let is_common = |fork: &&Fork| report.ancestry.contains(&fork.signed.takeover.replaces);
         let fork = self.forks().iter().rfind(is_common).ok_or(Conflict::Unrelated)?;
-        let keys = self.nodes.values().flat_map(Node::keys).chain(self.denied.keys().copied()).collect();
+        let keys = self
+            .nodes
+            .values()
+            .flat_map(Node::keys)
+            .chain(self.denied.keys().chain(self.retiring.keys()).copied())
+            .collect();
         let sides = Sides { ours: self, theirs: report, fork, keys };
         let is_parent = report.ancestry.first() == Some(&fork.signed.takeover.replaces);
         let all = if is_parent && report.revision <= fork.merged { Vec::new() } else { sides.differences() };
@@ -158,7 +163,11 @@ impl Sides<'_> {
             Carried::Fence(one, _) | Carried::Leave(one) | Carried::Dismissal(one) | Carried::Demotion(one, _) => {
                 one == cluster
             }
-            Carried::Denial(owner, ..) => owner == cluster && self.has_departed_there(cluster),
+            Carried::Denial(owner, ..) => {
+                owner == cluster
+                    && (self.has_departed_there(cluster) || self.is_removed_there(self.fork.signed.takeover.node))
+            }
+            Carried::Removal(id) => *id == self.fork.signed.takeover.node,
             _ => false,
         }
     }
@@ -200,11 +209,15 @@ impl Sides<'_> {
             ours.clusters().into_iter().filter(|cluster| self.is_old_member(cluster) || self.was_carried(cluster));
         let mut changes: Vec<Carried> = members.flat_map(|cluster| self.lost_rights(cluster)).collect();
         changes.extend(theirs.nodes.iter().flat_map(|(id, node)| self.keys_of(*id, node)));
+        changes.extend(ours.nodes.keys().copied().filter(|id| self.is_removed_there(*id)).map(Carried::Removal));
         // The keys of a cluster that was fenced before the takeover are denied here too, unless the fence was lifted.
         let is_pardoned =
             |cluster| self.fork.rights.departures.contains_key(cluster) && !ours.departed.contains_key(cluster);
         let denied = theirs.denied.iter().filter(|(key, denied)| {
-            denied.until > ours.now && !ours.denied.contains_key(*key) && !is_pardoned(&denied.cluster)
+            denied.until > ours.now
+                && !ours.denied.contains_key(*key)
+                && !ours.retiring.contains_key(*key)
+                && !is_pardoned(&denied.cluster)
         });
         changes.extend(denied.map(|(key, denied)| Carried::Denial(denied.cluster.clone(), *key, denied.until)));
         for (cluster, tokens) in &theirs.revoked {
@@ -259,6 +272,18 @@ impl Sides<'_> {
         let is_named = if self.ours.terms().is_some() { ours.is_named } else { theirs.is_named };
         ((&region, may_be_off) != (&ours.region, ours.may_be_off))
             .then(|| Carried::Terms(cluster.clone(), Terms { region, may_be_off, is_named }))
+    }
+
+    /// Whether the replaced registry has removed a gateway of the new one, and kept its cluster.
+    fn is_removed_there(&self, id: NodeId) -> bool {
+        let theirs = self.theirs;
+        let is_denied = |node: &Node| {
+            theirs.rights.roles.contains_key(&node.cluster)
+                && node.issued.iter().any(|issued| theirs.denied.contains_key(&issued.gateway_key))
+        };
+        theirs.rights.terms.is_some()
+            && !theirs.nodes.contains_key(&id)
+            && self.ours.nodes.get(&id).is_some_and(is_denied)
     }
 
     fn has_departed_there(&self, cluster: &ClusterName) -> bool {

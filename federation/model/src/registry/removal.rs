@@ -1,0 +1,106 @@
+//! The removal of single gateways from a cluster that stays a member.
+//!
+//! A gateway's own keys are denied at once. Its intermediate has signed the certificates of running sidecars, whose
+//! connections would end with it, so that key *retires*: it is denied after a grace period.
+
+use std::collections::BTreeSet;
+use std::time::Duration;
+
+use serde::{Deserialize, Serialize};
+
+use super::admission::PENDING_DENIED;
+use super::audit::Event;
+use super::node::NodeId;
+use super::outcome::{Outcome, Refusal};
+use super::trust::{Custody, Root};
+use super::{Registry, retain};
+use crate::name::ClusterName;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
+
+/// The longest grace period, which is as long as a key stays on record after its usual renewal.
+pub(super) const GRACE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
+/// The grace period for a gateway that is gone. Its sidecars find another one, and get new certificates, in half of it.
+pub const GRACE_OF_LOST: Duration = Duration::from_secs(30);
+
+/// The key of an intermediate that no gateway has any more.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub(super) struct Retiring {
+    pub(super) cluster: ClusterName,
+    /// The end of the grace period.
+    due: UnixMillis,
+}
+
+impl Registry {
+    /// Whether sidecars of `cluster` may have certificates whose issuer is about to be denied.
+    #[must_use]
+    pub fn has_retiring_keys(&self, cluster: &ClusterName) -> bool {
+        self.retiring.values().any(|key| key.cluster == *cluster)
+    }
+
+    /// The next end of a grace period.
+    #[must_use]
+    pub fn next_retirement(&self) -> Option<UnixMillis> {
+        self.retiring.values().map(|key| key.due).min()
+    }
+
+    /// Checks that each cluster keeps a gateway without these, and each root a holder of its key.
+    ///
+    /// # Errors
+    /// [`Refusal::LastGateway`] or [`Refusal::LastKeeper`].
+    pub fn check_removal(&self, ids: &BTreeSet<NodeId>) -> Result<(), Refusal> {
+        for (id, node) in self.nodes.iter().filter(|(id, _)| ids.contains(id)) {
+            let cluster = node.cluster.clone();
+            if !self.members().any(|(id, other)| other.cluster == cluster && !ids.contains(id)) {
+                return Err(Refusal::LastGateway { cluster });
+            }
+            let loses_key = |root: &Root| matches!(&root.custody, Custody::Sealed { envelopes } if envelopes.0.contains_key(id) && envelopes.0.keys().all(|holder| ids.contains(holder)));
+            if self.trust().is_some_and(|trust| trust.roots().iter().any(loses_key)) {
+                return Err(Refusal::LastKeeper { cluster });
+            }
+        }
+        Ok(())
+    }
+
+    pub(super) fn remove_single_gateways(
+        &mut self,
+        origin: &ClusterName,
+        ids: &BTreeSet<NodeId>,
+        grace: Duration,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        for node in ids.iter().filter_map(|id| self.nodes.get(id)) {
+            self.check_own_or_administrator(origin, &node.cluster)?;
+            self.check_denied_by_itself(&node.cluster)?;
+        }
+        self.check_removal(ids)?;
+        let mut outcome = Outcome::Unchanged;
+        for id in ids {
+            let Some(node) = self.remove_node(*id) else { continue };
+            let signers: BTreeSet<Digest> = node.authority_keys().collect();
+            // Also expired keys: the denial is what shows the removal to the gateway, and after a takeover.
+            for key in node.keys().filter(|key| !signers.contains(key)) {
+                self.deny_key(key, &node.cluster, at.saturating_add(PENDING_DENIED), at);
+            }
+            self.retire_keys(signers, &node.cluster, at.saturating_add(grace.min(GRACE_MAX)));
+            self.record(at, origin, Event::GatewayRemoved { cluster: node.cluster, gateway: node.gateway });
+            outcome = Outcome::Changed;
+        }
+        Ok(outcome)
+    }
+
+    pub(super) fn retire_keys(&mut self, keys: BTreeSet<Digest>, cluster: &ClusterName, due: UnixMillis) {
+        self.retiring.extend(keys.into_iter().map(|key| (key, Retiring { cluster: cluster.clone(), due })));
+    }
+
+    /// Denies the keys whose grace period is over, and all retiring keys of a cluster that has `departed`.
+    pub(super) fn deny_retired(&mut self, departed: Option<&ClusterName>, at: UnixMillis) -> Outcome {
+        let is_due = |key: &Retiring| key.due <= at || Some(&key.cluster) == departed;
+        let before = self.retiring.clone();
+        for (key, Retiring { cluster, .. }) in before.iter().filter(|(_, key)| is_due(key)) {
+            self.deny_key(*key, cluster, at.saturating_add(PENDING_DENIED), at);
+        }
+        retain(&mut self.retiring, |key| !is_due(key));
+        if self.retiring.len() == before.len() { Outcome::Unchanged } else { Outcome::Changed }
+    }
+}

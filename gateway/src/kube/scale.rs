@@ -1,0 +1,76 @@
+//! Removes the gateways that a smaller StatefulSet has no place for.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
+use isthmus_model::health::Reach;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::NodeId;
+use k8s_openapi::api::apps::v1::StatefulSet;
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use tokio::time::sleep;
+
+use super::{InPod, LastFailure, LeaderInputs};
+
+/// The chart's StatefulSet.
+const STATEFUL_SET: &str = "isthmus";
+/// How often the API server is asked while a sibling is down.
+const LOOK_INTERVAL: Duration = Duration::from_secs(3);
+
+fn ordinal(pod: &str) -> Option<i32> {
+    pod.strip_prefix(STATEFUL_SET)?.strip_prefix('-')?.parse().ok()
+}
+
+impl InPod {
+    /// Runs for as long as this gateway leads.
+    pub(super) async fn follow_scale(&self, inputs: &LeaderInputs) {
+        let mut last = LastFailure::default();
+        loop {
+            sleep(LOOK_INTERVAL).await;
+            if let Err(error) = self.remove_surplus(inputs).await
+                && last.is_new(&error.to_string())
+            {
+                tracing::warn!(%error, "gateways that were scaled away cannot be removed yet");
+            }
+        }
+    }
+
+    async fn remove_surplus(&self, inputs: &LeaderInputs) -> anyhow::Result<()> {
+        let (registry, peers) = (inputs.registry.borrow().clone(), inputs.peers.borrow().clone());
+        let is_up = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
+        let down = registry
+            .nodes()
+            .iter()
+            .filter(|(id, node)| node.cluster == inputs.cluster && node.gateway != self.pod.name && !is_up(id));
+        let down: BTreeMap<i32, NodeId> =
+            down.filter_map(|(id, node)| Some((ordinal(node.gateway.as_str())?, *id))).collect();
+        if down.is_empty() {
+            return Ok(());
+        }
+        let set = Api::<StatefulSet>::namespaced(self.client.clone(), NAMESPACE).get(STATEFUL_SET).await?;
+        // With 0, the cluster is only switched off.
+        let Some(replicas) = set.spec.and_then(|spec| spec.replicas).filter(|replicas| *replicas > 0) else {
+            return Ok(());
+        };
+        // A pod that terminates still passes sessions on.
+        let pods = Api::<Pod>::namespaced(self.client.clone(), NAMESPACE)
+            .list(&ListParams::default().labels(GATEWAY_PODS))
+            .await?;
+        let present: BTreeSet<i32> = pods.iter().filter_map(|pod| ordinal(&pod.name_any())).collect();
+        let nodes: BTreeSet<NodeId> =
+            down.range(replicas..).filter(|(ordinal, _)| !present.contains(ordinal)).map(|(_, id)| *id).collect();
+        if nodes.is_empty() {
+            return Ok(());
+        }
+        // A refusal would be an entry of the log.
+        registry.check_removal(&nodes)?;
+        // No connection of a sidecar ends early for this.
+        let grace_secs = inputs.certificate_ttl.as_secs();
+        inputs.replica.propose(Command::RemoveGateways { nodes, grace_secs }).await?;
+        tracing::info!(replicas, "removed the gateways that were scaled away");
+        Ok(())
+    }
+}
