@@ -7,6 +7,7 @@
 //! | [`member`] | founding, joining, restoring and recovering a federation; signing of gateway certificates |
 //! | [`node`] | one running replica, assembled from these parts |
 //! | [`exports`], [`publish`] | writes the local catalog to the registry; builds the view that data planes read |
+//! | [`own_identity`] | renews the gateway's certificates, also after a long absence |
 //! | [`addresses`], [`signing`] | the leader's background tasks: releasing addresses, requiring signatures |
 //!
 //! Each row imports only from rows above it.
@@ -22,6 +23,7 @@ pub mod addresses;
 pub mod exports;
 pub mod member;
 pub mod node;
+pub mod own_identity;
 pub mod publish;
 pub mod raft;
 pub mod rpc;

@@ -13,6 +13,7 @@ use detours::Detours;
 use inputs::{Watched, bind_east_west, data_plane, enroll, options, places, services, view_inputs};
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_dns::{DnsConfig, DnsServer};
+use isthmus_federation::own_identity::OwnIdentity;
 use isthmus_federation::{Handle, NotHandedOver, Replica, addresses, exports, publish, serve, signing};
 use isthmus_identity::{BearerToken, CLOCK_SKEW, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
@@ -39,7 +40,6 @@ use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{Connector, DialedBack, EastWestListener, Relay, RelayService, Targets};
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
-use crate::own_identity::OwnIdentity;
 use crate::paths::{Outbound, PathState};
 use crate::peers::{
     HealthService, LinkService, OtherGateways, PeerWatcher, TrafficService, Watchers, wait_for_successor,

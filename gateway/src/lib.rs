@@ -18,7 +18,6 @@ mod http_server;
 pub mod ingress;
 pub mod kube;
 pub mod live;
-pub mod own_identity;
 mod own_telemetry;
 pub mod paths;
 pub mod peers;

@@ -15,6 +15,21 @@ const STEP_MIN: Duration = Duration::from_secs(1);
 
 static STEPPED: Notify = Notify::const_new();
 
+#[cfg(feature = "simulation")]
+thread_local! {
+    /// The time by which the simulation on this thread is ahead of the system's clock.
+    pub static SKIPPED: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
+}
+
+/// The date by which the federation's certificates are signed and judged.
+#[must_use]
+pub fn now() -> SystemTime {
+    let now = SystemTime::now();
+    #[cfg(feature = "simulation")]
+    let now = now + SKIPPED.get();
+    now
+}
+
 /// Compares the two clocks for ever, and wakes the timers after each step.
 pub async fn watch() {
     let mut last = (Instant::now(), SystemTime::now());

@@ -10,7 +10,7 @@
 //!
 //! Deliberately absent: revocation lists (lifetimes are short, and the registry revokes a cluster's keys), session
 //! resumption (see [`tls`]) and host name verification (identities are SPIFFE IDs, never DNS names). Callers pass the
-//! time in; only rustls, [`Peer`], [`LiveIdentity::is_valid`] and the timers of [`clock`] read the clock.
+//! time in; only handshakes, [`Peer`], [`LiveIdentity::is_valid`] and the timers of [`clock`] read the clock.
 
 pub mod archive;
 pub mod authority;

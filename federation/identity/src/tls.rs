@@ -51,6 +51,7 @@ pub use public::{Certificate, LoadedCertificates, PublicCertificates};
 pub use self_signed::SelfSigned;
 pub use web::{ServerTlsError, server_name, server_tls_config, web_client_config};
 
+use crate::clock;
 use crate::error::IdentityError;
 use crate::key::PrivateKey;
 use crate::verify::{PeerUsage, TrustBundle};
@@ -181,7 +182,7 @@ impl LiveIdentity {
     pub fn is_valid(&self) -> bool {
         let state = self.state();
         let (Some(own), Some(trust)) = (&state.credentials, &state.trust) else { return false };
-        trust.verify(&own.certified.cert, PeerUsage::Client, SystemTime::now()).is_ok()
+        trust.verify(&own.certified.cert, PeerUsage::Client, clock::now()).is_ok()
     }
 
     /// The start and end of the current leaf's validity.

@@ -9,9 +9,9 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
-use isthmus_identity::{IdentityError, OpeningKey, RootAuthority};
+use isthmus_identity::{IdentityError, OpeningKey, RootAuthority, clock};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
@@ -138,7 +138,7 @@ impl Keeper {
         let pending = node.pending.as_ref().ok_or(TaskError::Outdated)?;
         let root = registry.trust().ok_or(TaskError::Outdated)?.issuer();
         let identity = SpiffeId::gateway(self.federation.trust_domain(&node.cluster), node.gateway.clone());
-        let now = SystemTime::now();
+        let now = clock::now();
         let certificates = self.open(root)?.certify(&pending.requests, &identity, self.lifetime, now)?;
         tracing::info!(%identity, node = id, root = %root.key, "signed a gateway's certificates");
         Ok(Command::Issue { node: id, authority_key: *authority_key, certificates })

@@ -6,7 +6,7 @@
 
 use std::time::SystemTime;
 
-use isthmus_identity::{INTERMEDIATE_LIFETIME, IdentityError, RootAuthority, RootCertificate, check_issued};
+use isthmus_identity::{INTERMEDIATE_LIFETIME, IdentityError, RootAuthority, RootCertificate, check_issued, clock};
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Certificates, NodeId, Requests};
@@ -43,7 +43,7 @@ pub fn founder_key(name: &GatewayName, data: &DataDir) -> Result<Digest, EnrollE
 /// # Errors
 /// [`EnrollError`] if keys or certificates cannot be generated or stored.
 pub fn found(name: &GatewayName, data: &DataDir) -> Result<Member, EnrollError> {
-    found_under(name, data, || RootAuthority::create(&name.federation, SystemTime::now()))
+    found_under(name, data, || RootAuthority::create(&name.federation, clock::now()))
 }
 
 /// Founds a federation under `root`, whose key is sealed to this gateway. An interrupted founding is finished instead,
@@ -92,7 +92,7 @@ pub fn found_signed(
     answer: impl FnOnce(&Requests) -> Option<Certificates>,
 ) -> Result<Member, EnrollError> {
     let asked: RootRequest = data.read_json(&data.founding_request())?.ok_or(EnrollError::NothingAsked)?;
-    let now = SystemTime::now();
+    let now = clock::now();
     let root = RootCertificate::new(asked.root.0, &name.federation, now)?;
     let newborn = NewGateway::load_or_generate(name, data)?;
     let founder = newborn.introduction.clone();
@@ -125,7 +125,7 @@ fn founding_command(
     newborn: &NewGateway,
     authority: &RootAuthority,
 ) -> Result<Command, EnrollError> {
-    let now = SystemTime::now();
+    let now = clock::now();
     let founder = newborn.introduction.clone();
     let certificates = authority.certify(&founder.requests, &gateway_id(name), INTERMEDIATE_LIFETIME, now)?;
     let certificates = verify_certificates(name, newborn, authority.certificate(), &certificates, now)?;

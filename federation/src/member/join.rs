@@ -3,12 +3,12 @@
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use isthmus_identity::{
-    BearerToken, Expected, PeerUsage, TrustBundle, VerifyError, certificate_key_digest, pinned_client_config,
+    BearerToken, Expected, PeerUsage, TrustBundle, VerifyError, certificate_key_digest, clock, pinned_client_config,
 };
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
@@ -77,7 +77,7 @@ pub async fn join(
     }
     let trust = TrustBundle::new(name.federation.clone(), roots.clone())?;
     let verified = trust
-        .verify(&[CertificateDer::from(admission.certificate.clone())], PeerUsage::Server, SystemTime::now())
+        .verify(&[CertificateDer::from(admission.certificate.clone())], PeerUsage::Server, clock::now())
         .map_err(|error| bad(format!("this gateway's certificate: {error}")))?;
     let meant = SpiffeId::gateway(name.federation.trust_domain(&name.cluster), name.gateway.clone());
     if *verified.id() != meant {

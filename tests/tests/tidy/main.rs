@@ -96,7 +96,10 @@ const FLOORS: [(&str, &[&str]); 6] = [
             "authorization plugin telemetry",
         ],
     ),
-    ("federation/src", &["simulation", "rpc", "raft", "member", "node", "addresses exports publish signing"]),
+    (
+        "federation/src",
+        &["simulation", "rpc", "raft", "member", "node", "own_identity", "addresses exports publish signing"],
+    ),
     (
         "proxy/src",
         &[
@@ -132,7 +135,7 @@ const FLOORS: [(&str, &[&str]); 6] = [
         "gateway/src",
         &[
             "fetch http_server process quotas sidecars warnings",
-            "east_west ingress own_identity probe vips",
+            "east_west ingress probe vips",
             "live paths plugins rotation token_keys",
             "control peers",
             "kube",

@@ -114,17 +114,20 @@ struct IstioServerVerifier {
 }
 
 impl JudgesServer for IstioServerVerifier {
-    fn judge(
-        &self,
-        leaf: &CertificateDer<'_>,
-        issuers: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), VerifyError> {
+    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
         // Istio's keys are RSA by default.
         let algorithms = PROVIDER.signature_verification_algorithms.all;
         EndEntityCert::try_from(leaf)
             .map_err(VerifyError::Chain)?
-            .verify_for_usage(algorithms, &self.roots.roots, issuers, now, KeyUsage::server_auth(), None, None)
+            .verify_for_usage(
+                algorithms,
+                &self.roots.roots,
+                issuers,
+                UnixTime::now(),
+                KeyUsage::server_auth(),
+                None,
+                None,
+            )
             .map_err(VerifyError::Chain)?;
         let found = workload(leaf, &self.domain)?;
         if found == self.called {

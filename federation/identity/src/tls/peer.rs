@@ -11,6 +11,7 @@ use tokio::sync::watch;
 
 use super::LiveIdentity;
 use crate::authority::CLOCK_SKEW;
+use crate::clock;
 use crate::error::VerifyError;
 use crate::verify::{PeerUsage, TrustBundle, Verified};
 
@@ -45,7 +46,7 @@ impl LiveIdentity {
 /// Verifies the chain for either usage. The handshake has already checked the usage for the peer's role, which rustls
 /// does not expose here.
 fn judge(trust: &TrustBundle, chain: &[CertificateDer<'_>]) -> Result<Verified, VerifyError> {
-    let now = SystemTime::now();
+    let now = clock::now();
     let verify = |usage| trust.verify(chain, usage, now);
     verify(PeerUsage::Client).or_else(|_| verify(PeerUsage::Server))
 }
@@ -66,7 +67,7 @@ impl Peer {
     /// The peer, if it is trusted now. Costs a comparison unless the roots or the denylist changed.
     #[must_use]
     pub fn verified(&self) -> Option<Verified> {
-        self.verdict().ok().filter(|verdict| SystemTime::now() < verdict.not_after() + CLOCK_SKEW)
+        self.verdict().ok().filter(|verdict| clock::now() < verdict.not_after() + CLOCK_SKEW)
     }
 
     fn verdict(&self) -> Result<Verified, VerifyError> {

@@ -7,14 +7,14 @@ use std::sync::Arc;
 use isthmus_model::name::FederationDomain;
 use isthmus_model::value::digest::Digest;
 use rustls::ClientConfig;
-use rustls::pki_types::{CertificateDer, UnixTime};
+use rustls::pki_types::CertificateDer;
 
 use super::credentials::LiveCredentials;
-use super::verifier::{JudgesServer, check_expected, presented, system_time};
+use super::verifier::{JudgesServer, check_expected, presented};
 use super::{Expected, LiveIdentity, client_config};
-use crate::certificate;
 use crate::error::VerifyError;
 use crate::verify::{CHAIN_LEN_MAX, PeerUsage, TrustBundle};
+use crate::{certificate, clock};
 
 /// Returns a client configuration for first contact. The handshake fails, before any data is sent, unless the server's
 /// chain ends in the pinned `root`, belongs to `federation`, and has an identity that satisfies `expected`.
@@ -38,12 +38,7 @@ struct PinnedServer {
 }
 
 impl JudgesServer for PinnedServer {
-    fn judge(
-        &self,
-        leaf: &CertificateDer<'_>,
-        issuers: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), VerifyError> {
+    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
         let chain = presented(leaf, issuers);
         if chain.len() > CHAIN_LEN_MAX {
             return Err(VerifyError::ChainTooLong(chain.len()));
@@ -55,6 +50,6 @@ impl JudgesServer for PinnedServer {
         // Refuses a certificate that cannot be a root, such as an intermediate with the same key.
         let trust =
             TrustBundle::new(self.federation.clone(), vec![root.to_vec()]).map_err(|_| VerifyError::RootMismatch)?;
-        check_expected(&trust.verify(&chain, PeerUsage::Server, system_time(now))?, &self.expected)
+        check_expected(&trust.verify(&chain, PeerUsage::Server, clock::now())?, &self.expected)
     }
 }

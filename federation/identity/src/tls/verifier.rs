@@ -3,7 +3,6 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::verify_tls13_signature;
@@ -12,6 +11,7 @@ use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::{DigitallySignedStruct, DistinguishedName, SignatureScheme};
 
 use super::{ClientAuth, Expected, FormerIdentity, LiveIdentity, PROVIDER};
+use crate::clock;
 use crate::error::VerifyError;
 use crate::verify::{PeerUsage, Verified};
 
@@ -34,9 +34,9 @@ impl ClientCertVerifier for LiveClientVerifier {
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
-        now: UnixTime,
+        _now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let verified = verify(&self.identity, end_entity, intermediates, PeerUsage::Client, now).map(drop);
+        let verified = verify(&self.identity, end_entity, intermediates, PeerUsage::Client).map(drop);
         if verified.is_err() && self.client_auth == ClientAuth::AllowFormer {
             FormerIdentity::read(&presented(end_entity, intermediates))?;
         } else {
@@ -74,25 +74,15 @@ pub(super) struct LiveServerVerifier {
 }
 
 impl JudgesServer for LiveServerVerifier {
-    fn judge(
-        &self,
-        leaf: &CertificateDer<'_>,
-        issuers: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), VerifyError> {
-        let verified = verify(&self.identity, leaf, issuers, PeerUsage::Server, now)?;
+    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
+        let verified = verify(&self.identity, leaf, issuers, PeerUsage::Server)?;
         check_expected(&verified, &self.expected)
     }
 }
 
 /// Verification of a server's chain: against the current roots or, at first contact, against a token's root digest.
 pub(super) trait JudgesServer: Send + Sync {
-    fn judge(
-        &self,
-        leaf: &CertificateDer<'_>,
-        issuers: &[CertificateDer<'_>],
-        now: UnixTime,
-    ) -> Result<(), VerifyError>;
+    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError>;
 }
 
 /// Adapts a `JudgesServer` to rustls's `ServerCertVerifier`.
@@ -111,9 +101,9 @@ impl ServerCertVerifier for ServerVerifier {
         intermediates: &[CertificateDer<'_>],
         _server_name: &ServerName<'_>,
         _ocsp_response: &[u8],
-        now: UnixTime,
+        _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.0.judge(end_entity, intermediates, now)?;
+        self.0.judge(end_entity, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 
@@ -145,10 +135,9 @@ fn verify(
     leaf: &CertificateDer<'_>,
     issuers: &[CertificateDer<'_>],
     usage: PeerUsage,
-    now: UnixTime,
 ) -> Result<Verified, VerifyError> {
     let trust = identity.trust().ok_or(VerifyError::NoTrust)?;
-    trust.verify(&presented(leaf, issuers), usage, system_time(now))
+    trust.verify(&presented(leaf, issuers), usage, clock::now())
 }
 
 pub(super) fn check_expected(verified: &Verified, expected: &Expected) -> Result<(), VerifyError> {
@@ -160,10 +149,6 @@ pub(super) fn presented<'a>(
     issuers: &'a [CertificateDer<'_>],
 ) -> Vec<CertificateDer<'a>> {
     std::iter::once(leaf).chain(issuers).map(|certificate| CertificateDer::from(certificate.as_ref())).collect()
-}
-
-pub(super) fn system_time(time: UnixTime) -> SystemTime {
-    UNIX_EPOCH + Duration::from_secs(time.as_secs())
 }
 
 fn tls12_is_not_offered() -> rustls::Error {

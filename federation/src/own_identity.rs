@@ -8,9 +8,6 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::Handle;
-use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::Member;
 use isthmus_identity::{
     GatewayCredentials, GatewayKeys, IdentityError, LiveAuthority, LiveIdentity, TrustBundle, clock,
 };
@@ -23,6 +20,10 @@ use isthmus_model::value::digest::Digest;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
+
+use crate::member::Member;
+use crate::member::data_dir::DataDir;
+use crate::node::Handle;
 
 /// How often to check whether renewal is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
@@ -112,7 +113,7 @@ impl OwnIdentity {
         let bundle = TrustBundle::new(self.federation.clone(), committed.0.clone())
             .inspect_err(|error| tracing::error!(%error, "the registry's roots are unusable; the old ones stay"))
             .ok()
-            .filter(|bundle| !bundle.lacks_root_of(&self.chain, SystemTime::now()));
+            .filter(|bundle| !bundle.lacks_root_of(&self.chain, clock::now()));
         let has_roots = bundle.is_some();
         // Denied keys apply under the old roots too.
         if let Some(bundle) = bundle.or_else(|| self.live.trust().as_deref().cloned()) {
@@ -134,7 +135,7 @@ impl OwnIdentity {
     /// Returns the certificate request to propose, if any. Its keys are kept until they are certified.
     fn renewal_request(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         let (Some(node), Some(trust)) = (registry.nodes().get(&self.node), registry.trust()) else { return Ok(None) };
-        let is_due = self.is_unknown(node) || self.is_due(node, &trust.issuer().key, SystemTime::now());
+        let is_due = self.is_unknown(node) || self.is_due(node, &trust.issuer().key, clock::now());
         if self.next.is_none() && !is_due {
             return Ok(None);
         }
@@ -232,7 +233,7 @@ fn load_former(data: &DataDir, live: &LiveIdentity) {
         return;
     }
     match live.load_former(&former) {
-        Ok(end) if end > SystemTime::now() => {}
+        Ok(end) if end > clock::now() => {}
         Ok(_) => drop(std::fs::remove_file(former)),
         Err(error) => tracing::warn!(%error, "the credentials of the previous root cannot be used"),
     }
