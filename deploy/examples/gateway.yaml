@@ -96,6 +96,8 @@ join:
   attempt: 5s
   # The timeout of all attempts. Default: 60s.
   deadline: 60s
+  # How long after the expiry of its certificate a gateway returns without a token. Set it on all voters. Default: 90d.
+  return_within: 90d
   # Gateways of other clusters. A credential joins through them, and a founder asks them first (docs/how-to/gitops.md).
   # peers: [mesh.us-west.example.com]
 

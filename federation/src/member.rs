@@ -11,6 +11,7 @@ mod enroll;
 mod found;
 mod join;
 mod rate_limit;
+mod readmission;
 mod recover;
 mod restore;
 
@@ -19,5 +20,6 @@ pub(crate) use custody::Keeper;
 pub use enroll::{EnrollError, GatewayName, Member, Patience, resume};
 pub use found::{FOUNDER, ask_root, found, found_signed, found_under, founder_key};
 pub use join::{find_peer, join};
+pub(crate) use readmission::ReadmissionService;
 pub use recover::{Discarded, RecoverError, Remains, discard, read_remains, recover};
 pub use restore::{RestoreError, Restored, restore};

@@ -35,6 +35,7 @@ use isthmus_wire::peer::election_server::ElectionServer;
 use isthmus_wire::peer::join_server::JoinServer;
 use isthmus_wire::peer::peering_server::PeeringServer;
 use isthmus_wire::peer::raft_server::RaftServer;
+use isthmus_wire::peer::readmission_server::ReadmissionServer;
 use isthmus_wire::peer::registry_server::RegistryServer;
 use peering::PeeringService;
 use supervisor::Supervisor;
@@ -45,7 +46,7 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::member::{JoinService, Member};
+use crate::member::{JoinService, Member, ReadmissionService};
 use crate::raft::config::Options;
 use crate::raft::election::{ElectionService, NotHandedOver};
 use crate::raft::network::MESSAGE_LEN_MAX;
@@ -214,10 +215,11 @@ impl Replica {
             )
     }
 
-    /// The gRPC service for newcomers, to be served under the federation's join SNI.
+    /// The gRPC services for newcomers and for gateways that were away, to be served under the federation's join SNI.
     #[must_use]
     pub fn join_services(&self) -> Routes {
         Routes::new(self.handle.0.service::<JoinServer<JoinService>>())
+            .add_service(self.handle.0.service::<ReadmissionServer<ReadmissionService>>())
     }
 
     /// Stops replicating, once the token that it was started with is cancelled.

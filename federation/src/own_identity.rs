@@ -2,19 +2,23 @@
 //!
 //! The gateway requests a renewal through the registry, and a gateway that holds the root's key issues the certificates
 //! there. Until then the current certificates stay in use. New keys are written to disk before they are announced, so
-//! an interrupted renewal resumes after a restart.
+//! an interrupted renewal resumes after a restart. A gateway that has missed its renewal asks through `absence`.
+
+mod absence;
+mod standing;
 
 use std::collections::BTreeSet;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
+use absence::Inquirer;
 use isthmus_identity::{
     GatewayCredentials, GatewayKeys, IdentityError, LiveAuthority, LiveIdentity, TrustBundle, clock,
 };
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Node, NodeId, Requests};
+use isthmus_model::registry::node::{Certificates, Node, NodeId, Requests};
 use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::digest::Digest;
 use tokio::sync::watch;
@@ -24,6 +28,9 @@ use tokio_util::sync::CancellationToken;
 use crate::member::Member;
 use crate::member::data_dir::DataDir;
 use crate::node::Handle;
+
+pub use absence::Ways;
+pub use standing::Standing;
 
 /// How often to check whether renewal is due.
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
@@ -49,6 +56,7 @@ pub struct OwnIdentity {
     next: Option<(GatewayKeys, Requests)>,
     /// The time since which the registry has lacked this gateway's key.
     unknown_since: Option<Instant>,
+    standing: watch::Sender<Standing>,
 }
 
 impl OwnIdentity {
@@ -77,8 +85,15 @@ impl OwnIdentity {
             applied: (Vec::new(), BTreeSet::new()),
             next: None,
             unknown_since: None,
+            standing: watch::Sender::new(Standing::until(lifetime.1)),
         };
         Ok((own, authority))
+    }
+
+    /// Watches whether the gateway can take part in its federation.
+    #[must_use]
+    pub fn standing(&self) -> watch::Receiver<Standing> {
+        self.standing.subscribe()
     }
 
     /// Whether the registry has lacked this gateway's key for [`CATCH_UP`]. The registry was then restored from a
@@ -125,6 +140,11 @@ impl OwnIdentity {
         self.applied = committed;
     }
 
+    /// The roots that the gateway trusts at present, the oldest first.
+    fn trusted_roots(&self) -> Vec<Vec<u8>> {
+        self.live.trust().iter().flat_map(|trust| trust.roots()).map(<[u8]>::to_vec).collect()
+    }
+
     /// Saves the roots to disk, so that they are known after a restart without a quorum.
     fn keep_roots(&self, roots: &[Vec<u8>]) {
         if let Err(error) = self.data.update_node(|file| file.with_roots(roots)) {
@@ -139,24 +159,31 @@ impl OwnIdentity {
         if self.next.is_none() && !is_due {
             return Ok(None);
         }
-        if self.next.is_none() {
-            let keys = GatewayKeys::load_or_generate(&self.data.next_identity())?;
-            let requests = keys.requests()?;
-            self.next = Some((keys, requests));
+        let requests = self.next_requests()?;
+        Ok((!node.has_requested(&requests)).then_some(Command::RequestCertificates { node: self.node, requests }))
+    }
+
+    fn next_requests(&mut self) -> Result<Requests, IdentityError> {
+        if let Some((_, requests)) = &self.next {
+            return Ok(requests.clone());
         }
-        let Some((_, requests)) = &self.next else { return Ok(None) };
-        let waits = node.pending.as_ref().is_some_and(|pending| pending.requests.same_keys(requests));
-        let asked = Command::RequestCertificates { node: self.node, requests: requests.clone() };
-        Ok((!waits && node.issued_for(requests).is_none()).then_some(asked))
+        let keys = GatewayKeys::load_or_generate(&self.data.next_identity())?;
+        let requests = keys.requests()?;
+        self.next = Some((keys, requests.clone()));
+        Ok(requests)
     }
 
     /// Installs the new certificates, if they have been issued.
     fn install_issued(&mut self, registry: &Registry) -> Result<(), IdentityError> {
-        let Some((keys, requests)) = &self.next else { return Ok(()) };
-        let issued = registry.nodes().get(&self.node).and_then(|node| node.issued_for(requests));
-        let Some(issued) = issued else { return Ok(()) };
-        let credentials = keys.clone().certified(&issued.certificates)?;
-        if let Err(error) = self.keep_former(registry, &issued.certificates.root) {
+        let issued =
+            self.next.as_ref().and_then(|(_, requests)| registry.nodes().get(&self.node)?.issued_for(requests));
+        issued.map_or(Ok(()), |issued| self.install(registry, &issued.certificates))
+    }
+
+    fn install(&mut self, registry: &Registry, certificates: &Certificates) -> Result<(), IdentityError> {
+        let Some((keys, _)) = &self.next else { return Ok(()) };
+        let credentials = keys.clone().certified(certificates)?;
+        if let Err(error) = self.keep_former(registry, &certificates.root) {
             tracing::error!(%error, "the credentials of the previous root are not saved: sidecars that are switched off now will need new tokens");
         }
         credentials.install(&self.data.next_identity(), &self.data.identity_path())?;
@@ -164,10 +191,11 @@ impl OwnIdentity {
         (self.chain, self.lifetime) = (credentials.chain(), credentials.lifetime());
         self.authority.replace(credentials.authority().clone());
         self.next = None;
+        self.standing.send_replace(Standing { is_checked: true, ..Standing::until(self.lifetime.1) });
         // Roots that lacked the previous certificate's root may fit this one.
         self.applied.0.clear();
         self.apply_trust(registry);
-        tracing::info!(root = %issued.certificates.root, "this gateway has new certificates");
+        tracing::info!(root = %certificates.root, "this gateway has new certificates");
         Ok(())
     }
 
@@ -186,35 +214,21 @@ impl OwnIdentity {
     }
 
     /// Renews the certificates and follows the registry's trust until `shutdown`.
-    pub async fn run(mut self, handle: Handle, shutdown: CancellationToken) {
-        let mut registry: watch::Receiver<Arc<Registry>> = handle.registry();
-        loop {
-            let current = registry.borrow_and_update().clone();
-            self.apply_trust(&current);
-            let mut pause = LOOK_INTERVAL;
-            let mut request = self.renewal_request(&current);
-            if let Err(error) = self.install_issued(&current) {
-                tracing::error!(%error, "what was certified for this gateway is unusable; it asks again with new keys");
-                self.start_over();
-                pause = RETRY_PAUSE;
-                request = Ok(None);
-            }
-            match request {
-                Ok(None) => {}
-                Ok(Some(request)) => {
-                    if let Err(error) = handle.propose(request).await {
-                        tracing::warn!(%error, "this gateway's renewal is not agreed yet");
-                        pause = RETRY_PAUSE;
-                    }
-                }
-                Err(error) => tracing::error!(%error, "this gateway's certificates could not be renewed"),
-            }
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                () = clock::pause(pause) => {}
-                changed = registry.changed() => if changed.is_err() { return },
-            }
-        }
+    pub async fn run(self, handle: Handle, ways: Ways, shutdown: CancellationToken) {
+        let (node, standing, own) = (self.node, self.standing.clone(), Shared(Mutex::new(self)));
+        let inquirer = Inquirer { own: &own, handle: &handle, node, standing, ways };
+        shutdown
+            .run_until_cancelled(async { tokio::join!(own.follow_registry(&handle), Box::pin(inquirer.run())) })
+            .await;
+    }
+
+    /// Follows one state of the registry. Returns the request to propose, if any.
+    fn follow(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
+        self.apply_trust(registry);
+        let request = self.renewal_request(registry);
+        // It asks again with new keys.
+        self.install_issued(registry).inspect_err(|_| self.start_over())?;
+        request
     }
 
     /// Forgets keys whose certificates cannot be used.
@@ -222,6 +236,39 @@ impl OwnIdentity {
         self.next = None;
         if let Err(error) = std::fs::remove_dir_all(self.data.next_identity()) {
             tracing::error!(%error, "keys that cannot be used stay on disk");
+        }
+    }
+}
+
+/// The identity, for two tasks: an inquiry takes seconds, and must not delay a fence.
+struct Shared(Mutex<OwnIdentity>);
+
+impl Shared {
+    fn lock(&self) -> MutexGuard<'_, OwnIdentity> {
+        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    async fn follow_registry(&self, handle: &Handle) {
+        let mut registry = handle.registry();
+        loop {
+            let current = registry.borrow_and_update().clone();
+            let request = self.lock().follow(&current);
+            let has_failed = match request {
+                Ok(None) => false,
+                Ok(Some(request)) => handle
+                    .propose(request)
+                    .await
+                    .inspect_err(|error| tracing::warn!(%error, "this gateway's renewal is not agreed yet"))
+                    .is_err(),
+                Err(error) => {
+                    tracing::error!(%error, "this gateway's certificates could not be renewed");
+                    true
+                }
+            };
+            tokio::select! {
+                () = clock::pause(if has_failed { RETRY_PAUSE } else { LOOK_INTERVAL }) => {}
+                changed = registry.changed() => if changed.is_err() { return },
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use detours::Detours;
-use inputs::{Watched, bind_east_west, data_plane, enroll, options, places, services, view_inputs};
+use inputs::{Watched, bind_east_west, data_plane, enroll, options, places, services, view_inputs, ways};
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::own_identity::OwnIdentity;
@@ -167,7 +167,8 @@ impl Gateway {
         let options = options(&config, pod.as_ref(), &connector, &paths);
         let replica = Replica::start(&mut member, identity.clone(), options, shutdown.clone()).await?;
         let handle = replica.handle().clone();
-        tasks.spawn(own_identity.run(handle.clone(), shutdown.clone()));
+        let (standing, ways) = (own_identity.standing(), ways(&config, &member, &connector)?);
+        tasks.spawn(own_identity.run(handle.clone(), ways, shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
         let (source, catalog, health, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
@@ -191,6 +192,7 @@ impl Gateway {
             snapshots: context.view.clone(),
             registry: handle.registry(),
             status: handle.status(),
+            standing,
             source: source.state(),
             peers: peers.clone(),
             vips: vips.served(),

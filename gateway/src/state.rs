@@ -9,6 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use isthmus_config::GatewayConfig;
+use isthmus_federation::own_identity::Standing;
 use isthmus_federation::replicas::Replicas;
 use isthmus_federation::{Handle, ProposeError, RegistryStatus};
 use isthmus_identity::OpeningKey;
@@ -54,6 +55,8 @@ pub struct AdminState {
     pub registry: watch::Receiver<Arc<Registry>>,
     /// The status of this gateway's replica.
     pub status: watch::Receiver<RegistryStatus>,
+    /// Whether this gateway can take part in its federation.
+    pub standing: watch::Receiver<Standing>,
     /// This cluster's catalog and its problems.
     pub source: watch::Receiver<Arc<SourceState>>,
     /// The health that other gateways report.

@@ -218,7 +218,15 @@ async fn exposition(State(Exposition(gauges)): State<Exposition>, asked: HeaderM
 /// gateway without a ready sibling, such as the first of a joining cluster, is therefore ready without the registry.
 async fn readyz(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     let is_first = state.pod.as_ref().is_some_and(|pod| pod.ready_siblings.borrow().is_empty());
-    if is_first || state.registry.borrow().federation().is_some() {
+    let standing = state.standing.borrow().clone();
+    // A kept volume may be that of a gateway which was removed.
+    let is_checked = standing.is_checked || state.pod.is_none();
+    if !standing.can_serve(SystemTime::now().into()) {
+        (
+            StatusCode::SERVICE_UNAVAILABLE,
+            "its certificate has expired, or it was removed: see `isthmus problem list`\n",
+        )
+    } else if is_first || (is_checked && state.registry.borrow().federation().is_some()) {
         (StatusCode::OK, "ok\n")
     } else {
         (StatusCode::SERVICE_UNAVAILABLE, "waiting for the registry\n")

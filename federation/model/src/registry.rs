@@ -18,6 +18,7 @@ mod maintenance;
 pub mod merge;
 pub mod node;
 pub mod outcome;
+pub mod readmission;
 pub mod removal;
 pub mod restoration;
 pub mod roles;
@@ -358,6 +359,7 @@ impl Registry {
                 self.remove_single_gateways(origin, nodes, Duration::from_secs(*grace_secs), at)
             }
             Command::DenyRetired => Ok(self.deny_retired(None, at)),
+            Command::Readmit { request } => self.readmit(origin, request, at),
             Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }

@@ -41,7 +41,7 @@ const JOINS_AT_ONCE: usize = 8;
 const TOKEN_ARRIVAL: Duration = Duration::from_secs(1);
 /// How long the reply waits for the root's signature, which takes a voter one write. Well below the newcomer's timeout
 /// for one attempt.
-const SIGNED_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const SIGNED_WITHIN: Duration = Duration::from_secs(2);
 /// A CSR for a P-256 key is under 300 bytes.
 const CSR_LEN_MAX: usize = 4 << 10;
 

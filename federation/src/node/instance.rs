@@ -9,6 +9,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_wire::peer::election_server::ElectionServer;
 use isthmus_wire::peer::join_server::JoinServer;
 use isthmus_wire::peer::raft_server::RaftServer;
+use isthmus_wire::peer::readmission_server::ReadmissionServer;
 use isthmus_wire::peer::registry_server::RegistryServer;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -19,7 +20,7 @@ use super::context::Context;
 use super::file::{self, StartError, start_error};
 use super::records;
 use crate::member::data_dir::{DataDirError, IndirectPaths};
-use crate::member::{JoinService, Keeper};
+use crate::member::{JoinService, Keeper, ReadmissionService};
 use crate::raft::config::{Options, raft_config};
 use crate::raft::election::{Election, ElectionService};
 use crate::raft::leadership::Leadership;
@@ -61,7 +62,7 @@ pub(super) struct Instance {
 impl Instance {
     /// Opens the file and starts Raft. With `founding`, an empty replica becomes the only voter.
     pub(super) async fn start(context: &Arc<Context>, founding: Option<Command>) -> Result<Self, StartError> {
-        let Options { timing, voting, clocks, disk, entries_per_snapshot, .. } = context.options.clone();
+        let Options { timing, voting, clocks, disk, entries_per_snapshot, return_within, .. } = context.options.clone();
         let (log, machine) = file::open(context).await?;
         let (registry, due, digests) = (machine.watch(), machine.due(), machine.digests());
         let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
@@ -91,7 +92,7 @@ impl Instance {
         let replicating =
             Replicating { raft: raft.clone(), clocks: clocks.clone(), growth: Growth::default(), file, lately };
         let (quotas, resignations) = (Quotas::new(registry.clone()), context.resignations.clone());
-        let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations };
+        let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations, return_within };
         let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
         let indirect_paths = context.data.read_node()?.and_then(|file| file.indirect_paths);
@@ -222,6 +223,8 @@ fn services(
     indirect_paths: Option<IndirectPaths>,
 ) -> Routes {
     let elections = ElectionService::new(raft.election.clone(), raft.leadership.clone());
+    let readmissions =
+        ReadmissionService { proposer: proposer.clone(), registry: registry.clone(), quorum: raft.quorum.clone() };
     let joins =
         JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry, status, indirect_paths);
     let raft =
@@ -232,5 +235,6 @@ fn services(
         )
         .add_service(ElectionServer::new(elections).max_decoding_message_size(COMMAND_LEN_MAX))
         .add_service(JoinServer::new(joins).max_decoding_message_size(COMMAND_LEN_MAX))
+        .add_service(ReadmissionServer::new(readmissions).max_decoding_message_size(COMMAND_LEN_MAX))
         .prepare()
 }

@@ -21,6 +21,9 @@ use crate::rpc::route::Connect;
 /// Entries after which the log is compacted into a snapshot.
 const ENTRIES_PER_SNAPSHOT: NonZeroU64 = NonZeroU64::new(5_000).expect("not zero");
 
+/// The default time after the expiry of its certificate in which a gateway returns by itself. Sidecars have the same.
+pub const RETURN_WITHIN_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
+
 /// The operator's settings for voters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Voting {
@@ -87,6 +90,8 @@ pub struct Options {
     pub timing: Timing,
     /// The voter settings that apply while this replica leads.
     pub voting: Voting,
+    /// The time after the expiry of its certificate in which a gateway is readmitted, while this replica leads.
+    pub return_within: Duration,
     /// The local clock, and readings of other replicas' clocks.
     pub clocks: Clocks,
     /// The connector to other gateways.
@@ -112,6 +117,7 @@ impl Default for Options {
         Self {
             timing: Timing::default(),
             voting: Voting::default(),
+            return_within: RETURN_WITHIN_DEFAULT,
             clocks: Clocks::new(SystemTime::now),
             connect: Connect::tcp(),
             siblings: None,

@@ -182,6 +182,7 @@ pub(crate) struct Local {
     pub(crate) writer: Writer,
     pub(crate) lineage: LineageCheck,
     pub(crate) resignations: Resignations,
+    pub(crate) return_within: Duration,
 }
 
 impl Local {
@@ -217,7 +218,10 @@ impl Local {
         let entry = Entry { origin, at, command, signature };
         // Refused here too, so that it does not fill the log.
         let signed = signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry));
-        if let Err(refusal) = signed.and_then(|()| self.check_redemption(&registry, &entry, metrics.id)) {
+        if let Err(refusal) = signed
+            .and_then(|()| self.check_redemption(&registry, &entry, metrics.id))
+            .and_then(|()| self.check_absence(&registry, &entry))
+        {
             return Attempt::Settled(Err(refusal), 0);
         }
         if let Some(gateways) = depart_with_quorum(&registry, &entry, replicas) {
@@ -231,6 +235,14 @@ impl Local {
             Written::Elsewhere(leader) => Attempt::Elsewhere(leader),
             Written::Unclear(why) => Attempt::Failed(why),
         }
+    }
+
+    /// Refuses a gateway that has been away for too long. The leader's setting counts, because any member can propose this.
+    fn check_absence(&self, registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
+        let Command::Readmit { request } = &entry.command else { return Ok(()) };
+        let latest = registry.check_readmission(request)?.and_then(Node::latest);
+        let is_late = latest.is_some_and(|latest| entry.at.since(latest.certificates.not_after) > self.return_within);
+        if is_late { Err(Refusal::ReturnsTooLate) } else { Ok(()) }
     }
 
     /// Refuses a credential unless all gateways of its cluster have been silent for as long as it demands. Only the

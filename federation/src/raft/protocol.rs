@@ -141,7 +141,9 @@ impl From<Incompatible> for Status {
 /// the next protocol.
 fn introduced_in(command: &Command) -> u32 {
     match command {
-        Command::SetTerms { .. } | Command::DenyRetired | Command::RemoveGateways { .. } => TERMS,
+        Command::SetTerms { .. } | Command::Readmit { .. } | Command::DenyRetired | Command::RemoveGateways { .. } => {
+            TERMS
+        }
         _ if command.needs_protocol_6() => TERMS,
         Command::SetExport { export, .. } if export.steers() => STEERING,
         Command::Evacuate { .. } => STEERING,
@@ -332,9 +334,13 @@ impl Protocols {
         if needed > EARLIEST && needed <= in_use(&registry) {
             return Ok(());
         }
-        // A gateway that is removed need not read that.
-        let is_removed = |id| matches!(command, Command::RemoveGateways { nodes, .. } if nodes.contains(&id));
-        self.check_replicas(needed, |id| id == own || is_removed(id), replicas)
+        // A gateway that is removed need not read that, and one that asks for its readmission knows the protocol.
+        let is_subject = |id| match command {
+            Command::RemoveGateways { nodes, .. } => nodes.contains(&id),
+            Command::Readmit { request } => request.node == id,
+            _ => false,
+        };
+        self.check_replicas(needed, |id| id == own || is_subject(id), replicas)
     }
 
     /// Whether a replica lacks a protocol; `None` until it was heard.

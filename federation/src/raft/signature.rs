@@ -4,11 +4,12 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
-use isthmus_identity::{LiveIdentity, has_signed, sha256};
+use isthmus_identity::{IdentityError, LiveIdentity, PrivateKey, has_signed, sha256};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry, Signature};
-use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::node::{NodeId, Requests};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
+use isthmus_model::registry::readmission::Readmission;
 use isthmus_model::value::blob::Blob;
 use isthmus_wire::peer::CommandSignature;
 use tokio::sync::watch;
@@ -63,6 +64,28 @@ fn signed_bytes(registry: &Registry, node: NodeId, number: u64, command: &Comman
     text
 }
 
+fn readmission_bytes(node: NodeId, requests: &Requests) -> Vec<u8> {
+    format!("isthmus readmission\n{node}\n{}", serde_json::to_string(requests).unwrap_or_default()).into_bytes()
+}
+
+/// Signs the request of gateway `node`. A replay asks for the same keys, and changes nothing.
+pub(crate) fn sign_readmission(
+    key: &PrivateKey,
+    node: NodeId,
+    requests: Requests,
+) -> Result<Readmission, IdentityError> {
+    let signature = Blob(key.sign(&readmission_bytes(node, &requests))?);
+    Ok(Readmission { node, requests, key: key.digest(), public_key: Blob(key.public()), signature })
+}
+
+/// Checks that the request is signed with the key that it names.
+pub(crate) fn verify_readmission(request: &Readmission) -> Result<(), Refusal> {
+    let Readmission { node, requests, key, public_key, signature } = request;
+    let is_genuine =
+        sha256(&public_key.0) == *key && has_signed(&public_key.0, &readmission_bytes(*node, requests), &signature.0);
+    if is_genuine { Ok(()) } else { Err(Refusal::KeyOutdated) }
+}
+
 /// Applies an entry, if its signature is genuine.
 pub(crate) fn apply(registry: &mut Registry, entry: &Entry) -> Result<Outcome, Refusal> {
     verify_signature(registry, entry)?;
@@ -72,6 +95,9 @@ pub(crate) fn apply(registry: &mut Registry, entry: &Entry) -> Result<Outcome, R
 /// Checks that the gateway named in the signature signed the entry. The registry checks that gateway's cluster, and
 /// that a signature is present.
 pub(crate) fn verify_signature(registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
+    if let Command::Readmit { request } = &entry.command {
+        verify_readmission(request)?;
+    }
     let Some(Signature { node: id, number, key, bytes }) = &entry.signature else { return Ok(()) };
     let Some(node) = registry.nodes().get(id).filter(|_| registry.requires_signatures()) else { return Ok(()) };
     let digest = sha256(&key.0);

@@ -59,6 +59,7 @@ fn describe(event: &Event) -> String {
         Event::Drained { cluster, draining: false } => format!("ended the drain of {cluster}"),
         Event::TermsSet { cluster, change } => format!("made {cluster} {}", describe_terms(change)),
         Event::GatewayRemoved { cluster, gateway } => format!("removed gateway {cluster}/{gateway}"),
+        Event::Readmitted { cluster, gateway } => format!("took {cluster}/{gateway} back without a valid certificate"),
         Event::Left { cluster } => format!("took {cluster} out"),
         Event::Fenced { cluster, why } => format!("fenced {cluster}: {why}"),
         Event::Restored { taken_at, .. } => {

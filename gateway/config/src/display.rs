@@ -84,6 +84,7 @@ impl GatewayConfig {
         writeln!(f, "  voters: {}\n  voter_replace_after: {}", raft.voters, span(raft.voter_replace_after))?;
         writeln!(f, "  snapshot_rate: {}", size::format(raft.snapshot_rate))?;
         writeln!(f, "join:\n  attempt: {}\n  deadline: {}", span(self.join.attempt), span(self.join.deadline))?;
+        writeln!(f, "  return_within: {}", span(self.join.return_within))?;
         if !self.join.peers.is_empty() {
             writeln!(f, "  peers: {}", listed(&self.join.peers))?;
         }

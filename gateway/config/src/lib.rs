@@ -31,7 +31,7 @@ pub use east_west::{Advertise, EastWest, ProxyUrl};
 use ipnet::IpNet;
 use isthmus_federation::member::{GatewayName, Patience};
 use isthmus_federation::snapshot::RATE_DEFAULT;
-use isthmus_federation::{Addresses, Timing, Voting};
+use isthmus_federation::{Addresses, RETURN_WITHIN_DEFAULT, Timing, Voting};
 use isthmus_identity::BearerToken;
 use isthmus_model::decision::voters::VOTERS_DEFAULT;
 use isthmus_model::name::host::HostPort;
@@ -316,11 +316,19 @@ pub struct Join {
     /// The timeout for all attempts, after which the gateway exits.
     #[serde(with = "duration::text")]
     pub deadline: Duration,
+    /// The time after the expiry of its certificate in which a gateway returns by itself.
+    #[serde(with = "duration::text")]
+    pub return_within: Duration,
 }
 
 impl Default for Join {
     fn default() -> Self {
-        Self { peers: Vec::new(), attempt: Duration::from_secs(5), deadline: Duration::from_secs(60) }
+        Self {
+            peers: Vec::new(),
+            attempt: Duration::from_secs(5),
+            deadline: Duration::from_secs(60),
+            return_within: RETURN_WITHIN_DEFAULT,
+        }
     }
 }
 

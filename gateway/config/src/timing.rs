@@ -3,7 +3,7 @@
 use std::num::NonZeroU64;
 use std::time::Duration;
 
-use isthmus_identity::CONTACTS_MAX;
+use isthmus_identity::{CONTACTS_MAX, ROOT_LIFETIME};
 use isthmus_model::decision::voters::VOTERS_MAX;
 use isthmus_model::name::host::HostPort;
 use isthmus_proxy::config::section::Section;
@@ -71,11 +71,17 @@ pub(super) fn join(section: &mut Section<'_>) -> Join {
     let default = Join::default();
     let peers = section.list("peers", CONTACTS_MAX, |text| HostPort::with_default_port(text, EAST_WEST_PORT));
     let peers = peers.into_iter().flatten().map(|peer| peer.value).collect();
+    let return_within =
+        section.value("return_within", within(Duration::ZERO, ROOT_LIFETIME)).unwrap_or(default.return_within);
     let mut timeout = |name, default| {
         section.scalar(name, within(Duration::from_millis(100), TIMEOUT_MAX)).map_or(default, |found| found.value)
     };
-    let join =
-        Join { peers, attempt: timeout("attempt", default.attempt), deadline: timeout("deadline", default.deadline) };
+    let join = Join {
+        peers,
+        return_within,
+        attempt: timeout("attempt", default.attempt),
+        deadline: timeout("deadline", default.deadline),
+    };
     if join.attempt > join.deadline {
         section.report(section.line(), "`join.attempt` is longer than `join.deadline`".to_owned());
     }

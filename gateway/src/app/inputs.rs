@@ -7,6 +7,7 @@ use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::{DataDir, DataDirError};
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
+use isthmus_federation::own_identity::Ways;
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
 use isthmus_identity::{BearerToken, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
@@ -115,11 +116,19 @@ pub(super) fn options(
         timing: Timing { heartbeat: raft.heartbeat, election_min: raft.election_min, election_max: raft.election_max },
         voting: Voting { voters_max: raft.voters, replace_after: raft.voter_replace_after },
         snapshot_rate: raft.snapshot_rate,
+        return_within: config.join.return_within,
         connect: connector.direct(),
         siblings: pod.map(|pod| pod.siblings.clone()),
         outside: Some(paths.addresses()),
         ..Options::default()
     }
+}
+
+/// The ways on which a gateway asks for its readmission.
+pub(super) fn ways(config: &GatewayConfig, member: &Member, connector: &Connector) -> Result<Ways, DataDirError> {
+    let connector =
+        if member.data.is_new_installation()? { connector.clone() } else { connector.clone().without_environment() };
+    Ok(Ways { connectors: connector.for_join(), peers: config.join.peers.clone() })
 }
 
 pub(super) type Watched<T> = watch::Receiver<Arc<T>>;

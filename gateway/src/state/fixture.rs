@@ -233,6 +233,7 @@ impl World {
             live: Live::default(),
             others: None,
             replica: None,
+            standing: watch::Sender::default().subscribe(),
             plaintext: PlaintextCalls::default(),
             fetched: Fetched::default(),
             plugins: watch::Sender::default().subscribe(),

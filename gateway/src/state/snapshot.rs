@@ -23,6 +23,7 @@ use isthmus_api as api;
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart};
 use isthmus_config::{CatalogSource, GatewayConfig};
 use isthmus_federation::RegistryStatus;
+use isthmus_federation::own_identity::Standing;
 use isthmus_federation::status::Role;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::spiffe::WorkloadName;
@@ -51,6 +52,7 @@ pub(crate) struct GatewaySnapshot {
     pub(crate) snapshot: Arc<View>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) status: RegistryStatus,
+    standing: Standing,
     pub(crate) source: Arc<SourceState>,
     pub(crate) peers: Arc<PeerTable>,
     pub(crate) vips: Arc<BoundListeners>,
@@ -84,6 +86,7 @@ impl AdminState {
             snapshot,
             registry: self.registry.borrow().clone(),
             status: self.status.borrow().clone(),
+            standing: self.standing.borrow().clone(),
             source: self.source.borrow().clone(),
             peers: self.peers.borrow().clone(),
             vips: self.vips.borrow().clone(),

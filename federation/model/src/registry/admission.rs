@@ -304,8 +304,7 @@ impl Registry {
     ) -> Result<Outcome, Refusal> {
         check_requests(requests)?;
         let node = self.own_node(origin, id)?;
-        let waits = node.pending.as_ref().is_some_and(|pending| pending.requests.same_keys(requests));
-        if waits || node.issued_for(requests).is_some() {
+        if node.has_requested(requests) {
             return Ok(Outcome::Unchanged);
         }
         // Each renewal needs new keys, because the keys of a superseded request are denied.

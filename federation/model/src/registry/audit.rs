@@ -151,6 +151,13 @@ pub enum Event {
         /// Its name.
         gateway: Label,
     },
+    /// A gateway returned without a valid certificate. Since protocol 6.
+    Readmitted {
+        /// Its cluster.
+        cluster: ClusterName,
+        /// Its name.
+        gateway: Label,
+    },
     /// A cluster left.
     Left {
         /// The cluster.
@@ -195,6 +202,7 @@ impl Record {
         match &self.event {
             Event::TokenRedeemed { cluster, .. }
             | Event::Returned { cluster, .. }
+            | Event::Readmitted { cluster, .. }
             | Event::Certified { cluster, .. } => cluster,
             _ => &self.origin,
         }

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 
 use super::declaration::Declaration;
 use super::node::{Certificates, Introduction, Issued, Node, NodeId, Requests};
+use super::readmission::Readmission;
 use super::terms::{Terms, TermsChange};
 use super::token::{ClusterRole, Grant, TokenId};
 use super::trust::{Envelopes, Phase, Root};
@@ -273,6 +274,11 @@ pub enum Command {
     },
     /// Denies the keys whose grace period is over. Since protocol 6.
     DenyRetired,
+    /// Asks for new certificates for a gateway that cannot ask itself. Since protocol 6.
+    Readmit {
+        /// Its request.
+        request: Readmission,
+    },
     /// Withdraws an export of the origin.
     WithdrawExport {
         /// The service.

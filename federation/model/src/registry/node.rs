@@ -210,6 +210,13 @@ impl Node {
         self.issued.iter().rev().find(same)
     }
 
+    /// Whether it waits for certificates for the keys of `requests`, or has them.
+    #[must_use]
+    pub fn has_requested(&self, requests: &Requests) -> bool {
+        self.pending.as_ref().is_some_and(|pending| pending.requests.same_keys(requests))
+            || self.issued_for(requests).is_some()
+    }
+
     /// The digests of all its keys: pending, issued and inherited.
     pub fn keys(&self) -> impl Iterator<Item = Digest> + '_ {
         let inherited = self.inherited.iter().map(|inherited| inherited.authority_key);

@@ -134,7 +134,7 @@ pub enum Refusal {
         /// The cluster.
         cluster: ClusterName,
     },
-    /// A credential was presented for a cluster that is fenced.
+    /// A credential or a gateway of a fenced cluster asks to be admitted.
     #[error("cluster {cluster} is fenced: lift the fence, or let it join with a token of `isthmus token create`")]
     Fenced {
         /// The cluster.
@@ -264,6 +264,16 @@ pub enum Refusal {
         /// The cluster.
         cluster: ClusterName,
     },
+    /// A returning gateway has a key that the registry does not know as its newest.
+    #[error(
+        "the registry has another key for this gateway: its data directory is an old copy, or was copied; join again with a new token"
+    )]
+    KeyOutdated,
+    /// A gateway returns later than the leader's configuration allows.
+    #[error(
+        "the certificate expired longer ago than `join.return_within` of the voters allows: join again with a new token"
+    )]
+    ReturnsTooLate,
     /// A named bound was reached.
     #[error("the limit of {limit} {what} is reached")]
     LimitReached {

@@ -19,6 +19,10 @@ impl GatewaySnapshot {
     /// The failures of this gateway's disk, of the quorum, and of other gateways. The texts contain no ages, because a
     /// problem is dated by its text.
     pub(super) fn outages(&self) -> Vec<Problem> {
+        // All others seem to be down then, and the advice for that would do harm.
+        if let Some(why) = self.standing.problem(self.now) {
+            return vec![Problem::about("registry".to_owned(), "error", &why)];
+        }
         let registry = self.disk_failure().or_else(|| self.lost_quorum());
         let mut problems = Vec::from_iter(registry.map(|why| Problem::about("registry".to_owned(), "error", &why)));
         // `cluster leave` is a write.

@@ -1,0 +1,80 @@
+//! The return of a gateway whose certificate has expired, or whose root was replaced, while it was away.
+//!
+//! It cannot write to the registry, so another gateway proposes its request. The certificate counts for nothing here: the
+//! gateway signs with the newest key that the registry has on record for it.
+
+use serde::{Deserialize, Serialize};
+
+use super::Registry;
+use super::audit::Event;
+use super::node::{Node, NodeId, Requests};
+use super::outcome::{Outcome, Refusal};
+use super::removal::GRACE_MAX;
+use crate::name::ClusterName;
+use crate::value::blob::Blob;
+use crate::value::digest::Digest;
+use crate::value::time::UnixMillis;
+
+/// A gateway's request for new certificates. Its signature is verified before [`Registry::apply`].
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Readmission {
+    /// The gateway.
+    pub node: NodeId,
+    /// The certificate requests for its new keys.
+    pub requests: Requests,
+    /// The digest of `public_key`.
+    pub key: Digest,
+    /// The key that the gateway has (SubjectPublicKeyInfo, DER).
+    pub public_key: Blob,
+    /// The ECDSA signature, made with that key.
+    pub signature: Blob,
+}
+
+impl Registry {
+    /// The reason why the `key` of a gateway is denied, if it is.
+    #[must_use]
+    pub fn expulsion(&self, node: NodeId, key: &Digest) -> Option<Refusal> {
+        let cluster = self.denied.get(key)?.cluster.clone();
+        Some(match self.is_member(&cluster) {
+            true => Refusal::NodeUnknown { node },
+            false if self.was_fenced(&cluster) => Refusal::Fenced { cluster },
+            false => Refusal::NotMember { origin: cluster },
+        })
+    }
+
+    /// Returns the gateway if its request has yet to be recorded.
+    ///
+    /// # Errors
+    /// If it is no member, or does not sign with its newest key. The deny list alone would not do: it forgets expired keys.
+    pub fn check_readmission(&self, request: &Readmission) -> Result<Option<&Node>, Refusal> {
+        let Readmission { node: id, requests, key, .. } = request;
+        self.expulsion(*id, key).map_or(Ok(()), Err)?;
+        let node = self.nodes.get(id).ok_or(Refusal::NodeUnknown { node: *id })?;
+        if node.has_requested(requests) {
+            return Ok(None);
+        }
+        if node.latest().is_some_and(|latest| latest.gateway_key == *key) {
+            Ok(Some(node))
+        } else {
+            Err(Refusal::KeyOutdated)
+        }
+    }
+
+    pub(super) fn readmit(
+        &mut self,
+        origin: &ClusterName,
+        request: &Readmission,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        let Some(Node { cluster, gateway, issued, .. }) = self.check_readmission(request)?.cloned() else {
+            return Ok(Outcome::Unchanged);
+        };
+        self.request_certificates(&cluster, request.node, &request.requests, at)?;
+        // The new certificates push these off the record, and the site's sidecars need them for their own return.
+        let expired =
+            issued.iter().filter(|issued| issued.certificates.not_after <= at).map(|issued| issued.authority_key);
+        self.retire_keys(expired.collect(), &cluster, at.saturating_add(GRACE_MAX));
+        self.record(at, origin, Event::Readmitted { cluster, gateway });
+        Ok(Outcome::Changed)
+    }
+}

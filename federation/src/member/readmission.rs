@@ -1,0 +1,75 @@
+//! Answers gateways that were away: whether they are still members, and with new certificates.
+//!
+//! The callers are not authenticated. The answers are public, and only a request that a member has signed costs a write.
+
+use std::time::Duration;
+
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::Certificates;
+use isthmus_model::registry::readmission::Readmission;
+use isthmus_model::value::digest::Digest;
+use isthmus_wire::peer::{Inquiry, InquiryReply, readmission_server};
+use tokio::time::timeout;
+use tonic::{Request, Response, Status};
+
+use super::admission::SIGNED_WITHIN;
+use crate::raft::propose::{ProposeError, Proposer};
+use crate::raft::signature::verify_readmission;
+use crate::raft::status::{QuorumAck, RegistryWatch};
+
+/// The oldest contact with a quorum with which a gateway still says who is a member: a few elections.
+const FRESH_FOR: Duration = Duration::from_secs(15);
+
+pub(crate) struct ReadmissionService {
+    pub(crate) proposer: Proposer,
+    pub(crate) registry: RegistryWatch,
+    pub(crate) quorum: QuorumAck,
+}
+
+impl ReadmissionService {
+    /// Has the request recorded, and returns its certificates if they are issued in time.
+    async fn readmit(&self, registry: &Registry, request: Readmission) -> Result<Option<Certificates>, ProposeError> {
+        verify_readmission(&request)?;
+        if registry.check_readmission(&request)?.is_some() {
+            self.proposer.propose(Command::Readmit { request: request.clone() }).await?;
+            tracing::info!(node = request.node, "readmitted a gateway that has no valid certificate");
+        }
+        let issued = |registry: &Registry| {
+            Some(registry.nodes().get(&request.node)?.issued_for(&request.requests)?.certificates.clone())
+        };
+        let _ = timeout(SIGNED_WITHIN, self.registry.clone().wait_for(|registry| issued(registry).is_some())).await;
+        let registry = self.registry.borrow().clone();
+        Ok(issued(&registry))
+    }
+}
+
+#[tonic::async_trait]
+impl readmission_server::Readmission for ReadmissionService {
+    async fn inquire(&self, request: Request<Inquiry>) -> Result<Response<InquiryReply>, Status> {
+        let (Inquiry { node, key, founded_at, readmission }, registry) =
+            (request.into_inner(), self.registry.borrow().clone());
+        if registry.predates(node) || self.quorum.age().is_none_or(|age| age > FRESH_FOR) {
+            return Err(Status::unavailable("it has no contact with a quorum"));
+        }
+        if founded_at.is_some() && founded_at != self.proposer.local.lineage.founded_at() {
+            return Err(Status::failed_precondition("it belongs to another founding of the federation"));
+        }
+        let key = Digest(key.try_into().map_err(|_| Status::invalid_argument("key: expected 32 bytes"))?);
+        let result = if readmission.is_empty() {
+            registry.expulsion(node, &key).map_or(Ok(None), |refusal| Err(refusal.into()))
+        } else {
+            let request = serde_json::from_slice(&readmission)
+                .map_err(|error| Status::invalid_argument(format!("readmission: {error}")))?;
+            self.readmit(&registry, request).await
+        };
+        let mut reply = InquiryReply { roots: registry.root_certificates(), ..InquiryReply::default() };
+        match result {
+            Ok(None) => {}
+            Ok(Some(certificates)) => reply.certificates = serde_json::to_vec(&certificates).unwrap_or_default(),
+            Err(ProposeError::Refused(refusal)) => reply.refusal = serde_json::to_vec(&refusal).unwrap_or_default(),
+            Err(ProposeError::NoQuorum { last }) => return Err(Status::unavailable(last)),
+        }
+        Ok(Response::new(reply))
+    }
+}

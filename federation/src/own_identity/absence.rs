@@ -1,0 +1,231 @@
+//! Finds out what a gateway has missed while it was away, and gets it new certificates.
+//!
+//! The other gateways refuse an expired or denied certificate in the handshake, which says nothing of the cause. So a gateway
+//! asks where newcomers do: at its start, and while it hears no quorum.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::{Duration, UNIX_EPOCH};
+
+use futures_util::StreamExt;
+use futures_util::stream::FuturesUnordered;
+use isthmus_identity::{IdentityError, LiveIdentity, TrustBundle, certificate_key_digest, check_issued, clock};
+use isthmus_model::name::host::HostPort;
+use isthmus_model::name::spiffe::SpiffeId;
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::node::{Certificates, NO_ADDRESS, Node, NodeId};
+use isthmus_model::registry::outcome::Refusal;
+use isthmus_wire::peer::readmission_client::ReadmissionClient;
+use isthmus_wire::peer::{Inquiry, InquiryReply};
+use tokio::sync::watch;
+use tokio::time::timeout;
+use tokio_rustls::rustls::ClientConfig;
+use tonic::transport::Channel;
+use tonic::{Response, Status};
+
+use super::{Shared, Standing};
+use crate::node::Handle;
+use crate::raft::signature::sign_readmission;
+use crate::rpc::dial::{ALPN_H2, root_cause, tls_channel};
+use crate::rpc::route::Connect;
+
+/// The addresses that one round asks at once. The next round asks others.
+const HOSTS_PER_ROUND: usize = 8;
+/// The time for a connection and an answer, also over a satellite.
+const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+/// The pause between rounds doubles between these: a lost quorum makes all gateways ask.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+const PAUSE_MAX: Duration = Duration::from_secs(30);
+/// The pause while all seems well. The quorum that this gateway hears may be one that was taken over.
+const IDLE_PAUSE: Duration = Duration::from_secs(3600);
+
+/// The ways to other gateways, beside the addresses in the registry.
+pub struct Ways {
+    /// Each address is tried with each of these.
+    pub connectors: Vec<Connect>,
+    /// Further addresses.
+    pub peers: Vec<HostPort>,
+}
+
+/// The task that asks.
+pub(super) struct Inquirer<'a> {
+    pub(super) own: &'a Shared,
+    pub(super) handle: &'a Handle,
+    pub(super) node: NodeId,
+    pub(super) standing: watch::Sender<Standing>,
+    pub(super) ways: Ways,
+}
+
+/// The reason why one contact has not confirmed the membership.
+#[derive(Debug, thiserror::Error)]
+enum Setback {
+    #[error(transparent)]
+    Refused(#[from] Refusal),
+    #[error("{}", root_cause(.0))]
+    Unanswered(#[from] Status),
+    #[error("its request waits for the root's signature: see `isthmus csr list` at an administrator")]
+    Unsigned,
+    #[error(transparent)]
+    Identity(#[from] IdentityError),
+}
+
+/// A gateway that has answered.
+struct Contact {
+    client: ReadmissionClient<Channel>,
+    /// The roots that it trusts, as far as this gateway has reason to.
+    roots: Vec<Vec<u8>>,
+}
+
+impl Inquirer<'_> {
+    pub(super) async fn run(self) {
+        let (mut status, mut pause) = (self.handle.status(), PAUSE_MIN);
+        let _ = self.handle.registry().wait_for(|registry| !registry.predates(self.node)).await;
+        for round in 0.. {
+            let (refusal, obstacle) = self.ask_around(round).await;
+            let before = self.standing.borrow().clone();
+            let after = Standing { is_checked: true, refusal, obstacle, ..before.clone() };
+            let problem = after.problem(clock::now().into());
+            if let Some(problem) = problem.as_ref().filter(|_| after != before) {
+                tracing::error!("{problem}");
+            }
+            self.standing.send_replace(after);
+            if problem.is_none() && status.borrow().stale_since.is_none() {
+                pause = PAUSE_MIN;
+                tokio::select! {
+                    _ = status.wait_for(|status| status.stale_since.is_some()) => {}
+                    () = clock::pause(IDLE_PAUSE) => {}
+                }
+            }
+            // A lifted fence shows as the return of the quorum.
+            let was_stale = status.borrow().stale_since.is_some();
+            tokio::select! {
+                _ = status.wait_for(|status| was_stale && status.stale_since.is_none()) => {}
+                () = clock::pause(pause) => {}
+            }
+            pause = PAUSE_MAX.min(2 * pause);
+        }
+    }
+
+    /// The addresses of siblings and of the gateways that may vote. Guests are many, and seldom dialed.
+    fn hosts(&self, registry: &Registry) -> BTreeSet<HostPort> {
+        let of = |node: &Node| match node.cluster == *self.handle.cluster() {
+            true => vec![self.handle.dialer().usual_address(&node.into()).into()],
+            false if registry.role_of(&node.cluster).may_vote() => node.contact().hosts,
+            false => Vec::new(),
+        };
+        let known = registry.members().filter(|(id, _)| **id != self.node).flat_map(|(_, node)| of(node));
+        known.chain(self.ways.peers.clone()).filter(|host| host.address() != Some(NO_ADDRESS)).collect()
+    }
+
+    /// Returns a refusal, or the obstacle to certificates that are needed. A confirmation does not end the round: it may
+    /// come from a side that has missed a takeover.
+    async fn ask_around(&self, round: usize) -> (Option<Refusal>, Option<String>) {
+        let registry = self.handle.registry().borrow().clone();
+        let (hosts, mut asked) = (self.hosts(&registry), FuturesUnordered::new());
+        let first = round * HOSTS_PER_ROUND % hosts.len().max(1);
+        for host in hosts.iter().cycle().skip(first).take(HOSTS_PER_ROUND.min(hosts.len())) {
+            for connect in &self.ways.connectors {
+                let reaching = self.reach(&registry, (connect, host));
+                asked.push(async move { (host, reaching.await) });
+            }
+        }
+        let (mut is_lapsed, mut failures) = (self.is_expired(), BTreeSet::new());
+        let mut refusal = self.standing.borrow().refusal.clone();
+        while let Some((host, reached)) = asked.next().await {
+            let result = match reached {
+                Ok(contact) if self.is_expired() => {
+                    is_lapsed = true;
+                    self.renew_at(&registry, contact).await
+                }
+                Ok(_) => {
+                    refusal = None;
+                    self.standing.send_modify(|standing| standing.is_checked = true);
+                    continue;
+                }
+                Err(setback) => Err(setback),
+            };
+            match result {
+                Ok(()) => return (None, None),
+                Err(Setback::Refused(refusal)) => return (Some(refusal), None),
+                Err(unsigned @ Setback::Unsigned) => return (None, Some(unsigned.to_string())),
+                Err(setback) => drop(failures.insert(format!("{host} ({setback})"))),
+            }
+        }
+        (refusal, is_lapsed.then(|| format!("it has tried [{}]", Vec::from_iter(failures).join(", "))))
+    }
+
+    fn is_expired(&self) -> bool {
+        self.standing.borrow().is_expired(clock::now().into())
+    }
+
+    fn client(&self, (connect, host): (&Connect, &HostPort), tls: Arc<ClientConfig>) -> ReadmissionClient<Channel> {
+        ReadmissionClient::new(tls_channel(connect, host.clone(), self.handle.dialer().federation().join_sni(), tls))
+    }
+
+    async fn reach(&self, registry: &Arc<Registry>, way: (&Connect, &HostPort)) -> Result<Contact, Setback> {
+        let trusted = self.own.lock().trusted_roots();
+        self.reach_under(trusted, registry, way).await
+    }
+
+    /// Inquires at a gateway whose certificate one of `roots` has signed.
+    async fn reach_under(
+        &self,
+        mut roots: Vec<Vec<u8>>,
+        registry: &Arc<Registry>,
+        way: (&Connect, &HostPort),
+    ) -> Result<Contact, Setback> {
+        let (anonymous, known, own) = (LiveIdentity::new(), registry.clone(), self.handle.cluster().clone());
+        anonymous.set_trust(self.bundle(registry, roots.clone())?);
+        let expected = move |id: &SpiffeId| {
+            id.is_gateway() && (id.trust_domain.cluster == own || !known.is_untrusted(&id.trust_domain.cluster))
+        };
+        let mut client = self.client(way, anonymous.client_config(Arc::new(expected), &[ALPN_H2]));
+        let reply = self.inquire(&mut client, registry, Vec::new()).await?;
+        roots.retain(|root| reply.roots.contains(root));
+        Ok(Contact { client, roots })
+    }
+
+    fn bundle(&self, registry: &Registry, roots: Vec<Vec<u8>>) -> Result<TrustBundle, IdentityError> {
+        let denied = Arc::new(registry.denied_in(self.handle.cluster()));
+        Ok(TrustBundle::new(self.handle.dialer().federation().clone(), roots)?.with_denied(denied))
+    }
+
+    async fn inquire(
+        &self,
+        client: &mut ReadmissionClient<Channel>,
+        registry: &Registry,
+        readmission: Vec<u8>,
+    ) -> Result<InquiryReply, Setback> {
+        let key = self.own.lock().live.key().map(|key| key.digest().0.to_vec()).unwrap_or_default();
+        let founded_at = registry.founded_at().map(|at| at.0);
+        let reply = in_time(client.inquire(Inquiry { node: self.node, key, founded_at, readmission })).await?;
+        match serde_json::from_slice::<Refusal>(&reply.refusal) {
+            Ok(refusal) => Err(refusal.into()),
+            Err(_) => Ok(reply),
+        }
+    }
+
+    /// Gets new certificates through `contact`.
+    async fn renew_at(&self, registry: &Registry, Contact { mut client, roots, .. }: Contact) -> Result<(), Setback> {
+        let requests = self.own.lock().next_requests()?;
+        let live = self.own.lock().live.clone();
+        let (key, id) = live.key().zip(live.id()).ok_or(IdentityError::Key)?;
+        let request = sign_readmission(&key, self.node, requests.clone())?;
+        let reply = self.inquire(&mut client, registry, serde_json::to_vec(&request).unwrap_or_default()).await?;
+        let certificates: Certificates = serde_json::from_slice(&reply.certificates).map_err(|_| Setback::Unsigned)?;
+        let mut own = self.own.lock();
+        let former = own.trusted_roots();
+        let has_signed = |root: &&Vec<u8>| certificate_key_digest(root).is_ok_and(|key| key == certificates.root);
+        let root = roots.iter().chain(&former).find(has_signed).ok_or(Setback::Unsigned)?;
+        // Certificates that were issued just before the absence may have expired too. The next round signs with their key.
+        let at = clock::now().min(UNIX_EPOCH + Duration::from_millis(certificates.not_after.0));
+        check_issued(root, &own.federation, &requests, &id, &certificates, at)?;
+        let current = self.handle.registry().borrow().clone();
+        Ok(own.install(&current, &certificates)?)
+    }
+}
+
+async fn in_time<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+    let answer = timeout(ANSWER_WITHIN, call).await.map_err(|_| Status::deadline_exceeded("no answer"))?;
+    answer.map(Response::into_inner)
+}

@@ -1,0 +1,55 @@
+//! A gateway's knowledge of whether it can take part in its federation.
+
+use std::time::SystemTime;
+
+use isthmus_model::registry::outcome::Refusal;
+use isthmus_model::value::time::UnixMillis;
+
+/// The state of a gateway's certificates, and the result of its last inquiry.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Standing {
+    /// Whether the inquiry at its start is over.
+    pub is_checked: bool,
+    /// The reason why the federation does not take it back.
+    pub refusal: Option<Refusal>,
+    /// The reason why it has not got the new certificates that it needs.
+    pub obstacle: Option<String>,
+    pub(super) expires_at: Option<UnixMillis>,
+}
+
+impl Standing {
+    pub(super) fn until(not_after: SystemTime) -> Self {
+        Self { expires_at: Some(not_after.into()), ..Self::default() }
+    }
+
+    /// Whether its certificates have expired.
+    #[must_use]
+    pub fn is_expired(&self, now: UnixMillis) -> bool {
+        self.expires_at.is_some_and(|end| end <= now)
+    }
+
+    /// Whether its own cluster can use it. A cluster that has left, or is fenced, goes on working within itself.
+    #[must_use]
+    pub fn can_serve(&self, now: UnixMillis) -> bool {
+        !self.is_expired(now) && !matches!(self.refusal, Some(Refusal::NodeUnknown { .. }))
+    }
+
+    /// Says why it takes no part, and what helps.
+    #[must_use]
+    pub fn problem(&self, now: UnixMillis) -> Option<String> {
+        if let Some(refusal) = &self.refusal {
+            return Some(format!(
+                "the federation does not take this gateway back: {refusal} (docs/how-to/sites-that-are-off.md)"
+            ));
+        }
+        let cause = match &self.obstacle {
+            _ if self.is_expired(now) => "this gateway's certificate has expired, or its clock is ahead",
+            Some(_) => "the root was replaced while this gateway was away",
+            None => return None,
+        };
+        let obstacle = self.obstacle.as_deref().unwrap_or("it is asking");
+        Some(format!(
+            "{cause}. It gets a new certificate from any member that has a quorum, and has none yet: {obstacle} (docs/how-to/sites-that-are-off.md)"
+        ))
+    }
+}
