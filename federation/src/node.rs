@@ -12,6 +12,7 @@ mod instance;
 mod peering;
 mod records;
 mod repeats;
+mod succession;
 mod supervisor;
 mod takeover;
 

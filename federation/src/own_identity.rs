@@ -147,7 +147,7 @@ impl OwnIdentity {
 
     /// Saves the roots to disk, so that they are known after a restart without a quorum.
     fn keep_roots(&self, roots: &[Vec<u8>]) {
-        if let Err(error) = self.data.update_node(|file| file.with_roots(roots)) {
+        if let Err(error) = self.data.update_node(|file| file.with_roots(roots).with_successors(Vec::new())) {
             tracing::error!(%error, "the roots could not be written down");
         }
     }
@@ -218,7 +218,9 @@ impl OwnIdentity {
         let (node, standing, own) = (self.node, self.standing.clone(), Shared(Mutex::new(self)));
         let inquirer = Inquirer { own: &own, handle: &handle, node, standing, ways };
         shutdown
-            .run_until_cancelled(async { tokio::join!(own.follow_registry(&handle), Box::pin(inquirer.run())) })
+            .run_until_cancelled(async {
+                tokio::join!(Box::pin(own.follow_registry(&handle)), Box::pin(inquirer.run()))
+            })
             .await;
     }
 

@@ -26,6 +26,7 @@ pub mod keyring;
 mod request;
 pub mod sealing;
 pub mod stored;
+pub mod succession;
 pub mod takeover;
 pub mod tls;
 pub mod token;
@@ -48,6 +49,7 @@ pub use stored::StoredIdentity;
 pub use tls::{
     Certificate, ClientAuth, ClientAuthorities, Expected, ExportedSvid, FormerIdentity, IngressTls, IngressTlsOptions,
     LiveIdentity, LoadedCertificates, Peer, PublicCertificates, SelfSigned, pinned_client_config,
+    unverified_client_config,
 };
 pub use token::{BearerToken, CONTACTS_MAX, TokenParseError, TokenSecret};
 pub use verify::{CHAIN_LEN_MAX, PeerUsage, ROOTS_MAX, TrustBundle, Verified};

@@ -46,7 +46,7 @@ pub use guarded::Guarded;
 pub use ingress::{ClientAuthorities, IngressTls, IngressTlsOptions};
 pub use istio::{IstioCredentials, istio_request};
 pub use peer::Peer;
-pub use pinned::pinned_client_config;
+pub use pinned::{pinned_client_config, unverified_client_config};
 pub use public::{Certificate, LoadedCertificates, PublicCertificates};
 pub use self_signed::SelfSigned;
 pub use web::{ServerTlsError, server_name, server_tls_config, web_client_config};

@@ -297,12 +297,7 @@ impl Registry {
 
     fn apply_command(&mut self, entry: &Entry, at: UnixMillis) -> Result<Outcome, Refusal> {
         let origin = &entry.origin;
-        match &entry.command {
-            Command::Found { .. } => {}
-            // A retry after a lost response: the cluster has already left, so the membership check would fail.
-            Command::Leave { cluster } if cluster == origin && self.has_left(cluster) => {}
-            _ => self.check_member(origin)?,
-        }
+        self.check_origin(entry)?;
         match &entry.command {
             Command::Found { federation, root, founder, certificates, with_roles } => {
                 let outcome = self.found_federation(federation, root, founder, certificates, at)?;
@@ -360,6 +355,9 @@ impl Registry {
             }
             Command::DenyRetired => Ok(self.deny_retired(None, at)),
             Command::Readmit { request } => self.readmit(origin, request, at),
+            Command::SkipGuests { root, nodes, succession } => {
+                self.skip_guests(origin, root, nodes, succession.as_ref(), at)
+            }
             Command::Merge { changes } => self.merge(origin, changes, at),
             Command::Reseal { .. }
             | Command::StartRotation { .. }
@@ -369,11 +367,15 @@ impl Registry {
         }
     }
 
-    fn check_member(&self, origin: &ClusterName) -> Result<(), Refusal> {
-        if self.federation.is_none() {
-            return Err(Refusal::NotFounded);
+    fn check_origin(&self, Entry { origin, command, .. }: &Entry) -> Result<(), Refusal> {
+        match command {
+            Command::Found { .. } => Ok(()),
+            // A retry after a lost response: the cluster has already left.
+            Command::Leave { cluster } if cluster == origin && self.has_left(cluster) => Ok(()),
+            _ if self.federation.is_none() => Err(Refusal::NotFounded),
+            _ if self.is_member(origin) => Ok(()),
+            _ => Err(Refusal::NotMember { origin: origin.clone() }),
         }
-        if self.is_member(origin) { Ok(()) } else { Err(Refusal::NotMember { origin: origin.clone() }) }
     }
 
     fn is_member(&self, cluster: &ClusterName) -> bool {

@@ -58,6 +58,9 @@ pub struct NodeFile {
     /// The facts about its federation that it needs without a registry.
     #[serde(default)]
     pub origin: Origin,
+    /// The keys of the roots that have followed those of its registry, while that is behind.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub successors: Vec<Digest>,
 }
 
 /// The reason that a gateway may use relays, and its sidecars their own gateway, without a setting. Such a path leads past
@@ -375,6 +378,7 @@ impl NodeFile {
             rolled_back: false,
             indirect_paths: None,
             origin: Origin::default(),
+            successors: Vec::new(),
         }
     }
 
@@ -382,6 +386,12 @@ impl NodeFile {
     #[must_use]
     pub fn with_roots(self, roots: &[Vec<u8>]) -> Self {
         Self { roots: roots.iter().map(|root| BASE64.encode(root)).collect(), ..self }
+    }
+
+    /// Replaces the successors.
+    #[must_use]
+    pub fn with_successors(self, successors: Vec<Digest>) -> Self {
+        Self { successors, ..self }
     }
 
     /// Records the id of the gateway's registry file.

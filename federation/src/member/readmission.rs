@@ -8,8 +8,9 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::Certificates;
 use isthmus_model::registry::readmission::Readmission;
+use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::digest::Digest;
-use isthmus_wire::peer::{Inquiry, InquiryReply, readmission_server};
+use isthmus_wire::peer::{Inquiry, InquiryReply, SuccessionsReply, SuccessionsRequest, readmission_server};
 use tokio::time::timeout;
 use tonic::{Request, Response, Status};
 
@@ -46,6 +47,12 @@ impl ReadmissionService {
 
 #[tonic::async_trait]
 impl readmission_server::Readmission for ReadmissionService {
+    async fn successions(&self, _: Request<SuccessionsRequest>) -> Result<Response<SuccessionsReply>, Status> {
+        let registry = self.registry.borrow().clone();
+        let all = registry.trust().map(Trust::successions).unwrap_or_default();
+        Ok(Response::new(SuccessionsReply { successions: serde_json::to_vec(all).unwrap_or_default() }))
+    }
+
     async fn inquire(&self, request: Request<Inquiry>) -> Result<Response<InquiryReply>, Status> {
         let (Inquiry { node, key, founded_at, readmission }, registry) =
             (request.into_inner(), self.registry.borrow().clone());

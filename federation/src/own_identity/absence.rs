@@ -9,14 +9,20 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isthmus_identity::{IdentityError, LiveIdentity, TrustBundle, certificate_key_digest, check_issued, clock};
+use isthmus_identity::succession::Known;
+use isthmus_identity::{
+    IdentityError, LiveIdentity, ROOTS_MAX, TrustBundle, VerifyError, certificate_key_digest, check_issued, clock,
+    unverified_client_config,
+};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Certificates, NO_ADDRESS, Node, NodeId};
 use isthmus_model::registry::outcome::Refusal;
+use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::readmission_client::ReadmissionClient;
-use isthmus_wire::peer::{Inquiry, InquiryReply};
+use isthmus_wire::peer::{Inquiry, InquiryReply, SuccessionsRequest};
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_rustls::rustls::ClientConfig;
@@ -24,6 +30,7 @@ use tonic::transport::Channel;
 use tonic::{Response, Status};
 
 use super::{Shared, Standing};
+use crate::member::data_dir::DataDirError;
 use crate::node::Handle;
 use crate::raft::signature::sign_readmission;
 use crate::rpc::dial::{ALPN_H2, root_cause, tls_channel};
@@ -67,6 +74,8 @@ enum Setback {
     Unsigned,
     #[error(transparent)]
     Identity(#[from] IdentityError),
+    #[error(transparent)]
+    Disk(#[from] DataDirError),
 }
 
 /// A gateway that has answered.
@@ -74,6 +83,10 @@ struct Contact {
     client: ReadmissionClient<Channel>,
     /// The roots that it trusts, as far as this gateway has reason to.
     roots: Vec<Vec<u8>>,
+    /// The keys of the roots to which its successions lead.
+    successors: Vec<Digest>,
+    /// Whether a rotation has gone on without this gateway.
+    has_rotated: bool,
 }
 
 impl Inquirer<'_> {
@@ -133,7 +146,7 @@ impl Inquirer<'_> {
         let mut refusal = self.standing.borrow().refusal.clone();
         while let Some((host, reached)) = asked.next().await {
             let result = match reached {
-                Ok(contact) if self.is_expired() => {
+                Ok(contact) if self.is_expired() || contact.has_rotated => {
                     is_lapsed = true;
                     self.renew_at(&registry, contact).await
                 }
@@ -163,8 +176,29 @@ impl Inquirer<'_> {
     }
 
     async fn reach(&self, registry: &Arc<Registry>, way: (&Connect, &HostPort)) -> Result<Contact, Setback> {
-        let trusted = self.own.lock().trusted_roots();
-        self.reach_under(trusted, registry, way).await
+        let mut roots = self.own.lock().trusted_roots();
+        let unknown = match self.reach_under(roots.clone(), registry, way).await {
+            Err(Setback::Unanswered(status))
+                if matches!(VerifyError::find_in(&status), Some(VerifyError::UnknownRoot(_))) =>
+            {
+                status
+            }
+            reached => return reached,
+        };
+        let reply =
+            in_time(self.client(way, unverified_client_config(&[ALPN_H2])).successions(SuccessionsRequest {})).await?;
+        let mut signers = registry.clusters();
+        signers
+            .retain(|cluster| registry.is_administrator(cluster) || registry.role_of(cluster) == ClusterRole::Keeper);
+        let denied = Arc::new(registry.denied_in(self.handle.cluster()));
+        let (known, count) = (Known { federation: self.handle.dialer().federation(), signers, denied }, roots.len());
+        known.follow(&mut roots, &serde_json::from_slice::<Vec<_>>(&reply.successions).unwrap_or_default());
+        if roots.len() == count {
+            return Err(unknown.into());
+        }
+        let successors = roots[count..].iter().map(|root| certificate_key_digest(root)).collect::<Result<_, _>>()?;
+        let latest = roots.split_off(roots.len().saturating_sub(ROOTS_MAX));
+        Ok(Contact { successors, has_rotated: true, ..self.reach_under(latest, registry, way).await? })
     }
 
     /// Inquires at a gateway whose certificate one of `roots` has signed.
@@ -181,8 +215,11 @@ impl Inquirer<'_> {
         };
         let mut client = self.client(way, anonymous.client_config(Arc::new(expected), &[ALPN_H2]));
         let reply = self.inquire(&mut client, registry, Vec::new()).await?;
+        let is_current = roots.last().is_some_and(|newest| reply.roots.contains(newest));
         roots.retain(|root| reply.roots.contains(root));
-        Ok(Contact { client, roots })
+        let has_rotated =
+            is_current && self.bundle(registry, roots.clone())?.lacks_root_of(&self.own.lock().chain, clock::now());
+        Ok(Contact { client, roots, successors: Vec::new(), has_rotated })
     }
 
     fn bundle(&self, registry: &Registry, roots: Vec<Vec<u8>>) -> Result<TrustBundle, IdentityError> {
@@ -206,7 +243,11 @@ impl Inquirer<'_> {
     }
 
     /// Gets new certificates through `contact`.
-    async fn renew_at(&self, registry: &Registry, Contact { mut client, roots, .. }: Contact) -> Result<(), Setback> {
+    async fn renew_at(
+        &self,
+        registry: &Registry,
+        Contact { mut client, roots, successors, .. }: Contact,
+    ) -> Result<(), Setback> {
         let requests = self.own.lock().next_requests()?;
         let live = self.own.lock().live.clone();
         let (key, id) = live.key().zip(live.id()).ok_or(IdentityError::Key)?;
@@ -221,6 +262,9 @@ impl Inquirer<'_> {
         let at = clock::now().min(UNIX_EPOCH + Duration::from_millis(certificates.not_after.0));
         check_issued(root, &own.federation, &requests, &id, &certificates, at)?;
         let current = self.handle.registry().borrow().clone();
+        // After a crash from here on, the gateway finds that its own root is not among these, and asks again.
+        own.data.update_node(|file| file.with_roots(&roots).with_successors(successors))?;
+        live.set_trust(self.bundle(&current, roots)?);
         Ok(own.install(&current, &certificates)?)
     }
 }

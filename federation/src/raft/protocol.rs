@@ -141,9 +141,11 @@ impl From<Incompatible> for Status {
 /// the next protocol.
 fn introduced_in(command: &Command) -> u32 {
     match command {
-        Command::SetTerms { .. } | Command::Readmit { .. } | Command::DenyRetired | Command::RemoveGateways { .. } => {
-            TERMS
-        }
+        Command::SetTerms { .. }
+        | Command::SkipGuests { .. }
+        | Command::Readmit { .. }
+        | Command::DenyRetired
+        | Command::RemoveGateways { .. } => TERMS,
         _ if command.needs_protocol_6() => TERMS,
         Command::SetExport { export, .. } if export.steers() => STEERING,
         Command::Evacuate { .. } => STEERING,

@@ -52,6 +52,11 @@ fn kind(command: &Command) -> usize {
         | Command::SetRole { .. }
         | Command::ConfirmRole { .. }
         | Command::Merge { .. }
+        | Command::SetTerms { .. }
+        | Command::RemoveGateways { .. }
+        | Command::DenyRetired
+        | Command::Readmit { .. }
+        | Command::SkipGuests { .. }
         | Command::Declare { .. }
         | Command::Evacuate { .. }
         | Command::RequireSignatures => KINDS,

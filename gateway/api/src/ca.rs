@@ -89,6 +89,12 @@ pub struct ClusterProgress {
     pub done: bool,
     /// Whether the unfinished gateways only wait for an offline root.
     pub unsigned: bool,
+    /// Whether the unfinished gateways are those of a guest, and do not answer, so that the rotation can go on without them.
+    #[serde(default)]
+    pub skippable: bool,
+    /// Whether the rotation goes on without any of its gateways.
+    #[serde(default)]
+    pub skipped: bool,
     /// Its gateways.
     pub gateways: Vec<GatewayProgress>,
 }
@@ -197,4 +203,7 @@ pub struct RotationChanged {
     pub changed: bool,
     /// The clusters that were fenced for it.
     pub fenced: Vec<ClusterName>,
+    /// The absent guests that were skipped.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub skipped: Vec<ClusterName>,
 }

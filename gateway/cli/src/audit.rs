@@ -60,6 +60,10 @@ fn describe(event: &Event) -> String {
         Event::TermsSet { cluster, change } => format!("made {cluster} {}", describe_terms(change)),
         Event::GatewayRemoved { cluster, gateway } => format!("removed gateway {cluster}/{gateway}"),
         Event::Readmitted { cluster, gateway } => format!("took {cluster}/{gateway} back without a valid certificate"),
+        Event::GuestsSkipped { clusters } => format!(
+            "went on with the rotation without {}",
+            Vec::from_iter(clusters.iter().map(ToString::to_string)).join(", ")
+        ),
         Event::Left { cluster } => format!("took {cluster} out"),
         Event::Fenced { cluster, why } => format!("fenced {cluster}: {why}"),
         Event::Restored { taken_at, .. } => {

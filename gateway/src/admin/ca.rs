@@ -63,11 +63,14 @@ fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::Rot
 }
 
 /// Advances the rotation to its next phase. Fences the clusters that have not completed the current phase; the request
-/// must list them all.
+/// must list them all, except absent guests, which are skipped.
 async fn advance(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, Failure> {
     let api::Advance { root, from, fence } = request;
-    let (unsigned, waits_for) = state.read(SystemTime::now().into()).waited_for(&root, from);
-    if let Some(named) = unsigned.first() {
+    let missing = state.read(SystemTime::now().into()).waited_for(&root, from);
+    let (absent, missing): (Vec<_>, Vec<_>) =
+        missing.into_iter().partition(|one| one.skippable && !fence.contains(&one.name));
+    let waits_for: Vec<_> = missing.iter().map(|one| one.name.clone()).collect();
+    if let Some(api::ClusterProgress { name: named, .. }) = missing.iter().find(|one| one.unsigned) {
         let message = format!(
             "{named} waits for the root, whose key is offline: see `isthmus csr list`, sign, and `isthmus csr import`"
         );
@@ -87,13 +90,22 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
         state.proposals.propose(Command::Fence { cluster: cluster.clone(), why }).await?;
         tracing::warn!(%cluster, "fenced: it did not follow the new root");
     }
+    if let Some(replica) = state.replica.as_ref().filter(|_| !absent.is_empty()) {
+        let gateways = absent.iter().flat_map(|cluster| &cluster.gateways).filter(|gateway| !gateway.done);
+        let nodes = gateways.map(|gateway| gateway.node).collect();
+        replica.skip_guests(root, nodes).await?;
+    }
     let outcome = state.proposals.propose(Command::AdvanceRotation { root, from }).await?;
     let done = match from {
         Phase::Distribute => "the new root signs",
         Phase::Reissue => "the old root is retired",
     };
     tracing::info!(%root, done);
-    Ok(api::RotationChanged { changed: outcome == Outcome::Changed, fenced: waits_for })
+    Ok(api::RotationChanged {
+        changed: outcome == Outcome::Changed,
+        fenced: waits_for,
+        skipped: absent.into_iter().map(|cluster| cluster.name).collect(),
+    })
 }
 
 /// Aborts the rotation.
@@ -106,7 +118,7 @@ async fn abort(state: &AdminState) -> Result<api::RotationChanged, Failure> {
         }
         other => other.into(),
     })?;
-    Ok(api::RotationChanged { changed: outcome == Outcome::Changed, fenced: Vec::new() })
+    Ok(api::RotationChanged { changed: outcome == Outcome::Changed, fenced: Vec::new(), skipped: Vec::new() })
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::name::{FederationDomain, TrustDomain};
 use isthmus_model::registry::node::{Certificates, NodeId, Requests, SealingKey};
 use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
-use isthmus_model::registry::trust::{Custody, Envelope, Root};
+use isthmus_model::registry::trust::{Custody, Envelope, Root, Succession};
 use isthmus_model::value::digest::Digest;
 use rcgen::{BasicConstraints, GeneralSubtree, IsCa, KeyUsagePurpose, NameConstraints, SanType};
 use rustls::pki_types::pem::PemObject;
@@ -264,6 +264,14 @@ impl RootAuthority {
     /// [`IdentityError::KeyMismatch`] if it names another root.
     pub fn sign_takeover(&self, takeover: Takeover) -> Result<SignedTakeover, IdentityError> {
         crate::takeover::sign(&self.key, takeover)
+    }
+
+    /// Signs that the root with the certificate `next` replaces this one.
+    ///
+    /// # Errors
+    /// [`IdentityError::Crypto`].
+    pub fn sign_succession(&self, next: &[u8]) -> Result<Succession, IdentityError> {
+        crate::succession::sign(&self.federation, next, &self.certificate, &self.key)
     }
 
     fn check_domain(&self, domain: &TrustDomain) -> Result<(), IdentityError> {

@@ -31,6 +31,21 @@ pub fn pinned_client_config(
     client_config(Arc::new(PinnedServer { root, federation, expected }), own, alpn)
 }
 
+/// Returns a client configuration that accepts any server, for fetching [successions](crate::succession), which prove
+/// themselves. Nothing else may be sent or believed on such a connection.
+#[must_use]
+pub fn unverified_client_config(alpn: &[&[u8]]) -> Arc<ClientConfig> {
+    client_config(Arc::new(AnyServer), None, alpn)
+}
+
+struct AnyServer;
+
+impl JudgesServer for AnyServer {
+    fn judge(&self, _: &CertificateDer<'_>, _: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
+        Ok(())
+    }
+}
+
 struct PinnedServer {
     root: Digest,
     federation: FederationDomain,

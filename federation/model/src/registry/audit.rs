@@ -158,6 +158,11 @@ pub enum Event {
         /// Its name.
         gateway: Label,
     },
+    /// A rotation went on without absent guests. Since protocol 6.
+    GuestsSkipped {
+        /// Their clusters.
+        clusters: BTreeSet<ClusterName>,
+    },
     /// A cluster left.
     Left {
         /// The cluster.

@@ -15,7 +15,7 @@ use super::node::{Certificates, Introduction, Issued, Node, NodeId, Requests};
 use super::readmission::Readmission;
 use super::terms::{Terms, TermsChange};
 use super::token::{ClusterRole, Grant, TokenId};
-use super::trust::{Envelopes, Phase, Root};
+use super::trust::{Envelopes, Phase, Root, Succession};
 use super::vip::VipNumber;
 use crate::name::host::HostPort;
 use crate::name::locality::Locality;
@@ -278,6 +278,15 @@ pub enum Command {
     Readmit {
         /// Its request.
         request: Readmission,
+    },
+    /// Lets a rotation go on without absent gateways of guests. Since protocol 6.
+    SkipGuests {
+        /// The digest of the new root's key.
+        root: Digest,
+        /// The gateways.
+        nodes: BTreeSet<NodeId>,
+        /// The proof for their return; needed in the first phase.
+        succession: Option<Succession>,
     },
     /// Withdraws an export of the origin.
     WithdrawExport {

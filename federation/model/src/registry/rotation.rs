@@ -1,12 +1,15 @@
 //! The commands that replace a root of trust, phase by phase.
 
+use std::collections::BTreeSet;
+
 use super::Registry;
 use super::audit::Event;
 use super::command::Command;
 use super::node::{Node, NodeId};
 use super::outcome::{Outcome, Refusal};
-use super::trust::Phase;
+use super::trust::{Phase, Succession};
 use crate::name::ClusterName;
+use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
 impl Registry {
@@ -20,7 +23,8 @@ impl Registry {
         };
         let reissued = |node: &Node| node.latest().is_some_and(|issued| issued.certificates.root == root.key);
         let done = |id: &NodeId, node: &Node| {
-            rotation.done.contains(id) && (rotation.phase < Phase::Reissue || reissued(node))
+            (rotation.done.contains(id) && (rotation.phase < Phase::Reissue || reissued(node)))
+                || (rotation.skipped.contains(id) && !self.role_of(&node.cluster).may_vote())
         };
         self.members().filter(|(id, node)| !done(id, node)).map(|(id, _)| *id).collect()
     }
@@ -65,6 +69,28 @@ impl Registry {
         if let Some(event) = event {
             self.record(at, origin, event);
         }
+        Ok(Outcome::Changed)
+    }
+
+    /// Only guests are skipped: a voter without a valid certificate would be missing from the quorum that its return needs.
+    pub(super) fn skip_guests(
+        &mut self,
+        origin: &ClusterName,
+        root: &Digest,
+        ids: &BTreeSet<NodeId>,
+        succession: Option<&Succession>,
+        at: UnixMillis,
+    ) -> Result<Outcome, Refusal> {
+        self.check_administrator(origin)?;
+        let cluster_of = |id: &NodeId| {
+            let guest = self.nodes.get(id).filter(|node| !self.role_of(&node.cluster).may_vote());
+            guest.map(|node| node.cluster.clone()).ok_or(Refusal::RotationWaits { nodes: vec![*id] })
+        };
+        let clusters = ids.iter().map(cluster_of).collect::<Result<_, _>>()?;
+        if !self.federation_mut().ok_or(Refusal::NotFounded)?.trust.skip(root, ids, succession)? {
+            return Ok(Outcome::Unchanged);
+        }
+        self.record(at, origin, Event::GuestsSkipped { clusters });
         Ok(Outcome::Changed)
     }
 

@@ -45,7 +45,11 @@ impl Command {
     #[must_use]
     pub fn needs_protocol_6(&self) -> bool {
         match self {
-            Self::SetTerms { .. } | Self::Readmit { .. } | Self::DenyRetired | Self::RemoveGateways { .. } => true,
+            Self::SetTerms { .. }
+            | Self::SkipGuests { .. }
+            | Self::Readmit { .. }
+            | Self::DenyRetired
+            | Self::RemoveGateways { .. } => true,
             Self::MintToken { grant: Grant::Join(invitation), .. } => {
                 invitation.binds_region || invitation.may_be_off || invitation.role == Some(Untrusted)
             }

@@ -18,6 +18,9 @@ use crate::value::time::UnixMillis;
 /// Maximum number of envelopes of one root's key: enough for five clusters with three gateways each.
 pub const ENVELOPES_MAX: usize = 16;
 
+/// Maximum number of successions on record, and so of rotations that a guest can miss.
+pub const SUCCESSIONS_MAX: usize = 16;
+
 /// A secret, sealed to one gateway with HPKE (RFC 9180).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Envelope {
@@ -87,6 +90,20 @@ pub struct Rotation {
     pub started_at: UnixMillis,
     /// The gateways that have completed the phase, together with their sidecars.
     pub done: BTreeSet<NodeId>,
+    /// The absent gateways of guests, for which it does not wait. Since protocol 6.
+    #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
+    pub skipped: BTreeSet<NodeId>,
+}
+
+/// The proof, for a gateway that has missed a rotation, that a root is the next one.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Succession {
+    /// The new root's certificate, DER.
+    pub root: Blob,
+    /// The certificate of the old root, or of an administrator's gateway under it if its key is offline. DER.
+    pub signer: Blob,
+    /// The ECDSA signature, made with that certificate's key.
+    pub signature: Blob,
 }
 
 /// The roots of trust and the state of their rotation.
@@ -100,13 +117,16 @@ pub struct Trust {
     /// The clusters that may keep the roots' keys; `None` if their roles decide.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     keepers: Option<BTreeSet<ClusterName>>,
+    /// The rotations that guests have missed, the oldest first. Since protocol 6.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    successions: Vec<Succession>,
 }
 
 impl Trust {
     /// Trust in one root.
     #[must_use]
     pub fn new(root: Root) -> Self {
-        Self { roots: vec![root], rotation: None, retired: BTreeMap::new(), keepers: None }
+        Self { roots: vec![root], rotation: None, retired: BTreeMap::new(), keepers: None, successions: Vec::new() }
     }
 
     /// The roots, the oldest first.
@@ -192,7 +212,12 @@ impl Trust {
             return Err(Refusal::RootRetired);
         }
         self.roots.push(root.clone());
-        self.rotation = Some(Rotation { phase: Phase::Distribute, started_at: at, done: BTreeSet::new() });
+        self.rotation = Some(Rotation {
+            phase: Phase::Distribute,
+            started_at: at,
+            done: BTreeSet::new(),
+            skipped: BTreeSet::new(),
+        });
         Ok(true)
     }
 
@@ -200,9 +225,39 @@ impl Trust {
     pub(super) fn acknowledge_phase(&mut self, node: NodeId, root: &Digest, phase: Phase) -> bool {
         let newest = self.roots.last().is_some_and(|last| last.key == *root);
         match &mut self.rotation {
-            Some(rotation) if newest && rotation.phase == phase => rotation.done.insert(node),
+            Some(rotation) if newest && rotation.phase == phase => {
+                rotation.skipped.remove(&node) | rotation.done.insert(node)
+            }
             _ => false,
         }
+    }
+
+    /// The rotations that guests have missed, the oldest first.
+    #[must_use]
+    pub fn successions(&self) -> &[Succession] {
+        &self.successions
+    }
+
+    /// Stops waiting for `nodes`. Before they know the new `root`, that takes a succession.
+    pub(super) fn skip(
+        &mut self,
+        root: &Digest,
+        nodes: &BTreeSet<NodeId>,
+        succession: Option<&Succession>,
+    ) -> Result<bool, Refusal> {
+        let newest = self.roots.last().filter(|last| last.key == *root);
+        let (rotation, newest) = self.rotation.as_mut().zip(newest).ok_or(Refusal::RootUnknown)?;
+        let is_for_newest = |succession: &&Succession| succession.root == newest.certificate;
+        if nodes.is_subset(&rotation.skipped) {
+            return Ok(false);
+        }
+        if rotation.phase == Phase::Distribute && self.successions.last().filter(is_for_newest).is_none() {
+            let succession = succession.filter(is_for_newest).ok_or(Refusal::RotationUnderWay)?;
+            self.successions.drain(..self.successions.len().saturating_sub(SUCCESSIONS_MAX - 1));
+            self.successions.push(succession.clone());
+        }
+        rotation.skipped.extend(nodes);
+        Ok(true)
     }
 
     /// Advances the rotation to `root` past the phase `from`. `missing` lists the gateways that have not completed the
@@ -246,7 +301,8 @@ impl Trust {
             None => Ok(false),
             Some(_) if has_signed => Err(Refusal::RotationUnderWay),
             Some(_) => {
-                self.roots.pop();
+                let aborted = self.roots.pop().map(|root| root.certificate);
+                self.successions.retain(|known| Some(&known.root) != aborted.as_ref());
                 self.rotation = None;
                 Ok(true)
             }

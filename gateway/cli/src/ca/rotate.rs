@@ -24,9 +24,10 @@ use crate::{Asker, CliError, notify};
 
 pub(super) const EXAMPLES: &str = "\
 Makes a new root, has every gateway and sidecar trust it, lets it sign, has everything signed
-anew, and retires the old root. Each step waits for every cluster. An interrupted rotation is
-gone on with by running this again. Needs the Unix socket of a gateway that keeps the root's
-key, in a cluster that administers the federation: --admin unix:PATH.
+anew, and retires the old root. Each step waits for every cluster, but only 15 seconds for
+guests that are off, which catch up when they return. Run this again to resume an interrupted
+rotation. Needs the Unix socket of a gateway that keeps the root's key, in a cluster that
+administers the federation: --admin unix:PATH.
 
 The next root is kept as the present one is, unless --root or --root-cert say otherwise. While
 everything is signed anew by a root that is offline, `isthmus csr list` lists who waits for it.
@@ -156,7 +157,7 @@ impl Patience {
 #[derive(Debug, PartialEq, Eq)]
 enum Next {
     Done,
-    /// All clusters are done, except those that may be fenced.
+    /// All clusters are done, except those that may be fenced or skipped.
     Advance,
     Wait,
     /// These clusters did not finish in time.
@@ -180,17 +181,22 @@ fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patienc
     if missing.is_empty() {
         return Next::Advance;
     }
-    let unsigned = missing.iter().filter(|cluster| cluster.unsigned).map(|cluster| cluster.name.clone());
+    let unsigned =
+        missing.iter().filter(|cluster| cluster.unsigned && !cluster.skippable).map(|cluster| cluster.name.clone());
     let unsigned: Vec<_> = unsigned.collect();
     if !unsigned.is_empty() {
         return if waited < patience { Next::Wait } else { Next::Unsigned(unsigned) };
     }
-    let all_down = missing.iter().all(|cluster| cluster.reach == Reach::Down);
+    let all_down = missing.iter().all(|cluster| cluster.reach == Reach::Down || cluster.skippable);
     if waited < if all_down { patience.min(DOWN_PATIENCE) } else { patience } {
         return Next::Wait;
     }
-    let blocking: Vec<_> =
-        missing.iter().map(|cluster| cluster.name.clone()).filter(|name| !fence.contains(name)).collect();
+    let blocking: Vec<_> = missing
+        .iter()
+        .filter(|cluster| !cluster.skippable)
+        .map(|cluster| cluster.name.clone())
+        .filter(|name| !fence.contains(name))
+        .collect();
     if blocking.is_empty() { Next::Advance } else { Next::Blocked(blocking) }
 }
 
@@ -240,7 +246,12 @@ impl Walk<'_> {
         match self.asker.client.post("/v1/ca/rotation/advance", &request).await {
             Err(error @ CliError::Unavailable(_)) => patience.endure(error).await,
             answer => {
-                let RotationChanged { changed, fenced } = read(answer?)?;
+                let RotationChanged { changed, fenced, skipped } = read(answer?)?;
+                for cluster in skipped {
+                    notify(format_args!(
+                        "isthmus: skipped {cluster}, a guest that does not answer: it catches up when it returns"
+                    ));
+                }
                 for cluster in fenced {
                     notify(format_args!("isthmus: fenced {cluster}"));
                 }
@@ -262,6 +273,7 @@ impl Walk<'_> {
             .iter()
             .map(|cluster| {
                 let state = match (cluster.done, cluster.unsigned, cluster.reach) {
+                    (true, ..) if cluster.skipped => "skipped",
                     (true, ..) => "done",
                     (false, true, _) => "unsigned",
                     (false, false, Reach::Down) => "missing, down",

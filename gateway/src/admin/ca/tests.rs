@@ -55,13 +55,17 @@ async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_pa
     world.acknowledge("us-west", 2, root, Phase::Distribute);
     let gone_on =
         advance(&world.state, advance_request(root, Phase::Distribute, &["us-west"])).await.expect("all have");
-    assert_eq!(gone_on, api::RotationChanged { changed: true, fenced: Vec::new() }, "nobody is fenced needlessly");
+    assert_eq!(
+        gone_on,
+        api::RotationChanged { changed: true, fenced: Vec::new(), skipped: Vec::new() },
+        "nobody is fenced needlessly"
+    );
     assert_eq!(world.ca().rotation.map(|rotation| rotation.phase), Some(Phase::Reissue));
 
     // A retry after a lost response must not advance another phase.
     let again =
         advance(&world.state, advance_request(root, Phase::Distribute, &["us-west"])).await.expect("done already");
-    assert_eq!(again, api::RotationChanged { changed: false, fenced: Vec::new() });
+    assert_eq!(again, api::RotationChanged { changed: false, fenced: Vec::new(), skipped: Vec::new() });
     let requests = fixture::requests(11);
     let authority_key = requests.authority_key;
     world.apply_from("us-east", Command::RequestCertificates { node: 1, requests });
@@ -88,7 +92,10 @@ async fn a_rotation_that_signed_nothing_is_given_up_without_a_trace() {
     let world = World::sample();
     let before = world.ca();
     start(&world.state, None).await.expect("begun");
-    assert_eq!(abort(&world.state).await, Ok(api::RotationChanged { changed: true, fenced: Vec::new() }));
+    assert_eq!(
+        abort(&world.state).await,
+        Ok(api::RotationChanged { changed: true, fenced: Vec::new(), skipped: Vec::new() })
+    );
     assert_eq!(world.ca(), before);
 }
 

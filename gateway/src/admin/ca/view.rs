@@ -3,7 +3,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::{Member, TokenState, ca as api};
+use isthmus_federation::protocol::TERMS;
 use isthmus_identity::certificate_summary;
+use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::token::Token;
@@ -63,25 +65,26 @@ impl GatewaySnapshot {
             by_cluster.entry(&node.cluster).or_default().push((*id, node));
         }
         let offline = rotation.phase == Phase::Reissue && root.custody == Custody::Offline;
+        let can_skip = self.is_spoken(TERMS);
         let clusters = by_cluster.into_iter().map(|(name, nodes)| api::ClusterProgress {
             name: name.clone(),
             reach: reach(nodes.iter().map(|(id, _)| self.reach_of(*id))),
             done: nodes.iter().all(|(id, _)| !waits_for.contains(id)),
             unsigned: offline && nodes.iter().all(|(id, node)| !waits_for.contains(id) || node.pending.is_some()),
+            skippable: can_skip
+                && !self.registry.role_of(name).may_vote()
+                && nodes.iter().all(|(id, _)| !waits_for.contains(id) || self.reach_of(*id) == Reach::Down),
+            skipped: nodes.iter().any(|(id, _)| rotation.skipped.contains(id) && !waits_for.contains(id)),
             gateways: nodes.iter().map(|(id, node)| progress(*id, node, &waits_for)).collect(),
         });
         let (phase, started_at) = (rotation.phase, rotation.started_at);
         Some(api::Rotation { root: root.key, phase, started_at, clusters: clusters.collect() })
     }
 
-    /// Returns the clusters that `phase` of the rotation to `root` waits for: those that only lack the offline root's
-    /// signature, and the rest. Both lists are empty in another phase.
-    pub(super) fn waited_for(&self, root: &Digest, phase: Phase) -> (Vec<ClusterName>, Vec<ClusterName>) {
+    /// Returns the clusters that `phase` of the rotation to `root` waits for; none in another phase.
+    pub(super) fn waited_for(&self, root: &Digest, phase: Phase) -> Vec<api::ClusterProgress> {
         let rotation = self.rotation().filter(|rotation| (rotation.root, rotation.phase) == (*root, phase));
-        let missing = rotation.iter().flat_map(api::Rotation::waits_for);
-        let (unsigned, missing): (Vec<_>, Vec<_>) = missing.partition(|cluster| cluster.unsigned);
-        let names = |list: Vec<&api::ClusterProgress>| list.into_iter().map(|cluster| cluster.name.clone()).collect();
-        (names(unsigned), names(missing))
+        rotation.iter().flat_map(api::Rotation::waits_for).cloned().collect()
     }
 
     /// Counts the open tokens that pin a root other than the signing root, which gateways present or soon will.

@@ -1,0 +1,67 @@
+//! The signatures that lead a gateway from the root that it knows to the one that replaced it.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
+use isthmus_model::name::{ClusterName, FederationDomain};
+use isthmus_model::registry::trust::{SUCCESSIONS_MAX, Succession};
+use isthmus_model::value::digest::Digest;
+
+use crate::certificate::{self, Window};
+use crate::error::IdentityError;
+use crate::key::{PrivateKey, has_signed, sha256};
+use crate::verify::{PeerUsage, TrustBundle};
+
+/// The signed text, which neither a certificate nor a handshake begins like. Two federations may have the same root.
+fn text(federation: &FederationDomain, root: &[u8]) -> String {
+    format!("isthmus succession\n{federation}\n{}", sha256(root))
+}
+
+/// Signs that `root` is the next one, with the `key` of the certificate `signer`.
+///
+/// # Errors
+/// [`IdentityError::Crypto`].
+pub fn sign(
+    federation: &FederationDomain,
+    root: &[u8],
+    signer: &[u8],
+    key: &PrivateKey,
+) -> Result<Succession, IdentityError> {
+    let signature = key.sign(text(federation, root).as_bytes())?.into();
+    Ok(Succession { root: root.to_vec().into(), signer: signer.to_vec().into(), signature })
+}
+
+/// A gateway's last knowledge of its federation.
+pub struct Known<'a> {
+    /// The federation.
+    pub federation: &'a FederationDomain,
+    /// The clusters whose gateways may sign in place of a root.
+    pub signers: BTreeSet<&'a ClusterName>,
+    /// The denied keys.
+    pub denied: Arc<BTreeSet<Digest>>,
+}
+
+impl Known<'_> {
+    /// Appends to `roots` those that `successions` lead to.
+    pub fn follow(&self, roots: &mut Vec<Vec<u8>>, successions: &[Succession]) {
+        for succession in successions.iter().take(SUCCESSIONS_MAX) {
+            if !roots.contains(&succession.root.0) && roots.iter().any(|root| self.is_signed_under(root, succession)) {
+                roots.push(succession.root.0.clone());
+            }
+        }
+    }
+
+    fn is_signed_under(&self, old: &[u8], Succession { root, signer, signature }: &Succession) -> bool {
+        let Ok(parsed) = certificate::parse(&signer.0) else { return false };
+        let is_deputy = || {
+            let trust =
+                TrustBundle::new(self.federation.clone(), vec![old.to_vec()]).ok()?.with_denied(self.denied.clone());
+            // The certificate may have expired during the absence.
+            let verified =
+                trust.verify(&[signer.0.as_slice().into()], PeerUsage::Server, Window::of(&parsed).not_before).ok()?;
+            Some(self.signers.contains(&verified.id().trust_domain.cluster))
+        };
+        (signer.0 == old || is_deputy() == Some(true))
+            && has_signed(parsed.public_key().raw, text(self.federation, &root.0).as_bytes(), &signature.0)
+    }
+}

@@ -1,0 +1,39 @@
+//! Lets a rotation go on without absent guests, and leaves them a proof of the new root.
+
+use std::collections::BTreeSet;
+
+use isthmus_identity::{RootAuthority, succession};
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::registry::outcome::Outcome;
+use isthmus_model::registry::trust::{Phase, Succession};
+use isthmus_model::value::digest::Digest;
+
+use super::Handle;
+use super::context::Context;
+use crate::raft::propose::ProposeError;
+
+impl Handle {
+    /// Has the rotation to `root` skip these gateways.
+    ///
+    /// # Errors
+    /// [`ProposeError`].
+    pub async fn skip_guests(&self, root: Digest, nodes: BTreeSet<NodeId>) -> Result<Outcome, ProposeError> {
+        self.propose(Command::SkipGuests { root, nodes, succession: sign(&self.0.context) }).await
+    }
+}
+
+/// Signs with the old root's key, which every guest believes. Without that, signs with this gateway's.
+fn sign(context: &Context) -> Option<Succession> {
+    let (registry, federation) = (context.committed(), &context.name.federation);
+    let trust = registry
+        .trust()
+        .filter(|trust| trust.rotation().is_some_and(|rotation| rotation.phase == Phase::Distribute))?;
+    let next = &trust.roots().last()?.certificate.0;
+    if let Ok(root) = RootAuthority::unseal(federation, trust.issuer(), context.node, &context.opening_key) {
+        return root.sign_succession(next).ok();
+    }
+    let key = context.identity.key()?;
+    let own = registry.nodes().get(&context.node)?.issued.iter().find(|issued| issued.gateway_key == key.digest())?;
+    succession::sign(federation, next, &own.certificates.gateway.0, &key).ok()
+}
