@@ -4,13 +4,16 @@
 //! readers of the view, and report readiness last.
 
 mod detours;
+mod enroll;
 mod inputs;
 
+use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use anyhow::Context;
 use detours::Detours;
-use inputs::{Watched, bind_east_west, data_plane, enroll, options, places, services, view_inputs, ways};
+use enroll::{enroll, join_again};
+use inputs::{Watched, bind_east_west, data_plane, options, places, services, view_inputs, ways};
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::own_identity::OwnIdentity;
@@ -61,10 +64,22 @@ const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
 /// # Errors
 /// The reason why the gateway did not start.
 pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
-    isthmus_proxy::app::workers().enable_all().build()?.block_on(serve_until_signal(config, join, pod))
+    let config = Arc::new(config);
+    // Each membership has a runtime of its own, so that no task of the last one is left.
+    loop {
+        let serving = serve_membership(config.clone(), join.clone(), pod.clone());
+        if isthmus_proxy::app::workers().enable_all().build()?.block_on(serving)?.is_break() {
+            return Ok(());
+        }
+    }
 }
 
-async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
+/// Serves until a signal, or until the gateway has joined again and continues as that member.
+async fn serve_membership(
+    config: Arc<GatewayConfig>,
+    join: Option<BearerToken>,
+    pod: Option<Pod>,
+) -> anyhow::Result<ControlFlow<()>> {
     isthmus_proxy::net::accept::raise_file_limit();
     isthmus_proxy::net::copy::keep_freed_memory();
     let in_pod = pod.is_some();
@@ -73,23 +88,28 @@ async fn serve_until_signal(config: GatewayConfig, join: Option<BearerToken>, po
     tasks.spawn(process::cancel_on_signal(stop.clone()));
     tokio::spawn(isthmus_identity::clock::watch());
     let started = tokio::select! {
-        started = Box::pin(Gateway::start(Arc::new(config), join, pod, shutdown.clone())) => started,
-        () = stop.cancelled() => return Ok(()),
+        started = Box::pin(Gateway::start(config, join.clone(), pod, shutdown.clone())) => started,
+        () = stop.cancelled() => return Ok(ControlFlow::Break(())),
     };
     let gateway = started.inspect_err(|_| stop.cancel())?;
-    stop.cancelled().await;
+    if stop.run_until_cancelled(Box::pin(join_again(&gateway.state, join))).await.is_some() {
+        tracing::warn!("this gateway has joined again with new keys, and restarts");
+        shutdown.cancel();
+        gateway.finish().await;
+        return Ok(if stop.is_cancelled() { ControlFlow::Break(()) } else { ControlFlow::Continue(()) });
+    }
     tracing::info!("stopping");
     let leave_at = tokio::time::Instant::now() + kube::LEAVE_AFTER;
     gateway.hand_over().await;
     if in_pod {
         tokio::time::sleep_until(leave_at).await;
     } else {
-        wait_for_successor(gateway.replica.handle(), &gateway.context.view, &gateway.peers).await;
+        wait_for_successor(gateway.replica.handle(), &gateway.context.view, &gateway.state.peers).await;
     }
     gateway.outbound.withdraw().await;
     shutdown.cancel();
     gateway.finish().await;
-    Ok(())
+    Ok(ControlFlow::Break(()))
 }
 
 /// Starts to watch the other gateways, and to keep the registry in step with `config` and `catalog`. Returns the quotas and the health that
@@ -120,7 +140,7 @@ fn take_part(
 struct Gateway {
     replica: Replica,
     context: GatewayContext,
-    peers: watch::Receiver<Arc<PeerTable>>,
+    state: AdminState,
     outbound: Outbound,
     /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
@@ -221,9 +241,9 @@ impl Gateway {
         }
         context.serve_sidecars(control, control_socket, outbound.clone(), rotation, &state);
         context.serve_clients(vips, &mut metrics, state.fetched.programs.clone()).await?;
-        context.serve_operators(admin, state, metrics).await?;
+        context.serve_operators(admin, state.clone(), metrics).await?;
         context.announce();
-        Ok(Self { replica, context, peers, outbound, leaving, _source: source })
+        Ok(Self { replica, context, state, outbound, leaving, _source: source })
     }
 
     /// Hands the Raft leadership, the vote and the writing of Kubernetes objects to other gateways. Serving continues.

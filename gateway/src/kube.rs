@@ -33,7 +33,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 pub use dns::look_up;
-pub(crate) use enroll::EARLY_PAUSE;
+pub(crate) use enroll::{EARLY_PAUSE, Means};
 pub use ingress::UnusableSecrets;
 pub use invite::CreateToken;
 use isthmus_config::{GatewayConfig, Pod};

@@ -3,6 +3,8 @@
 //! `node.json` is written last when a gateway founds or joins. With it, the directory belongs to a member; without it,
 //! the founding or join resumes where it stopped, with the same key.
 
+mod replace;
+
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
@@ -12,7 +14,6 @@ use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
-use isthmus_model::value::time::UnixMillis;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -296,26 +297,6 @@ impl DataDir {
         };
         let damaged = |error: serde_json::Error| DataDirError::Damaged { path: shown, reason: error.to_string() };
         serde_json::from_slice(&text).map(Some).map_err(damaged)
-    }
-
-    /// Moves the registry, the keys and `node.json` into a subdirectory `lost-<time>`. `node.json` is moved last, so that the
-    /// operation can be repeated after a crash.
-    ///
-    /// # Errors
-    /// [`DataDirError::Io`].
-    pub fn put_membership_aside(&self, now: UnixMillis) -> Result<(), DataDirError> {
-        let aside = self.path.join(format!("lost-{}", now.0));
-        let io = |path: &Path, source| DataDirError::Io { path: path.display().to_string(), source };
-        std::fs::create_dir(&aside).and_then(|()| restrict_permissions(&aside)).map_err(|source| io(&aside, source))?;
-        for path in
-            [self.registry_path(), self.identity_path(), self.next_identity(), self.sealing_key(), self.node_file()]
-        {
-            match std::fs::rename(&path, aside.join(path.file_name().unwrap_or_default())) {
-                Err(source) if source.kind() != std::io::ErrorKind::NotFound => return Err(io(&path, source)),
-                _ => {}
-            }
-        }
-        Ok(())
     }
 
     /// Removes a document, if it is there.

@@ -1,15 +1,13 @@
-//! The inputs of a gateway's parts, from its configuration: membership, options of the replica, services and the data plane.
+//! The inputs of a gateway's parts, from its configuration: options of the replica, services and the data plane.
 
-use std::net::SocketAddr;
 use std::sync::Arc;
 
-use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
-use isthmus_federation::data_dir::{DataDir, DataDirError};
-use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
+use isthmus_federation::data_dir::DataDirError;
+use isthmus_federation::member::Member;
 use isthmus_federation::own_identity::Ways;
 use isthmus_federation::{Handle, Options, Timing, Voting, publish};
-use isthmus_identity::{BearerToken, LiveIdentity};
+use isthmus_identity::LiveIdentity;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{LocalHealth, PeerTable};
 use isthmus_model::view::View;
@@ -26,9 +24,8 @@ use tokio_util::task::TaskTracker;
 use crate::east_west::{Connector, EastWestListener};
 use crate::fetch::Servers;
 use crate::fetch::problems::FetchProblems;
-use crate::kube::{EARLY_PAUSE, InPod};
+use crate::kube::InPod;
 use crate::paths::PathState;
-use crate::paths::advertise::first_address;
 use crate::state::Fetched;
 use crate::vips::Places;
 use crate::{plugins, probe, token_keys};
@@ -41,68 +38,6 @@ pub(super) fn bind_east_west(config: &GatewayConfig, is_in_pod: bool) -> Result<
     let load_balancers = LoadBalancers::new(&config.proxy_protocol.east_west, "proxy_protocol.east_west");
     let listener = EastWestListener::bind(config.listen.east_west, load_balancers)?;
     Ok(if config.has_no_address() && !is_in_pod { listener.closed() } else { listener })
-}
-
-/// Resumes the membership in the data directory, or founds or joins a federation.
-pub(super) async fn enroll(
-    config: &GatewayConfig,
-    east_west: SocketAddr,
-    join: Option<BearerToken>,
-    pod: Option<&InPod>,
-    connector: &Connector,
-) -> anyhow::Result<Member> {
-    let data = DataDir::open(&config.data_dir)?;
-    let mut name = config.gateway_name(east_west);
-    if let Some(member) = member::resume(&name, &data)? {
-        if join.is_some() {
-            tracing::info!("this gateway is a member already; the token is not needed");
-        }
-        return Ok(member);
-    }
-    let first = first_address(&config.advertised(east_west), None, connector.allows_loopback).await;
-    name.east_west = first.unwrap_or(name.east_west);
-    let directory = config.data_dir.display();
-    match (join, pod) {
-        (Some(token), _) => {
-            let joined = join_with(token, (&name, &data), config, connector).await;
-            joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
-        }
-        (None, Some(pod)) => Ok(pod.enroll(&name, &data, config, connector).await?),
-        (None, None) if config.found => {
-            let peer =
-                member::find_peer(&name, &config.join.peers, config.join.patience(), &connector.for_join()).await;
-            if let Some(peer) = peer {
-                anyhow::bail!("the federation answers at {peer}, and is not founded again: join with --join @FILE");
-            }
-            member::found(&name, &data).context("cannot found the federation")
-        }
-        (None, None) if data.founding_request().exists() => anyhow::bail!(
-            "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`"
-        ),
-        (None, None) => anyhow::bail!(
-            "{directory} is empty: join with --join @TOKEN_FILE (from `isthmus token create --cluster {}` at a member), \
-             or start a new federation with `isthmus init` or `found: true`",
-            config.cluster
-        ),
-    }
-}
-
-/// Joins with a token. A credential, which has no contacts of its own, waits for as long as it is too early.
-async fn join_with(
-    token: BearerToken,
-    (name, data): (&GatewayName, &DataDir),
-    config: &GatewayConfig,
-    connector: &Connector,
-) -> Result<Member, EnrollError> {
-    let is_credential = token.contacts.is_empty() && !config.join.peers.is_empty();
-    let token = config.join.with_peers(token);
-    loop {
-        match member::join(name, data, &token, config.join.patience(), &connector.for_join()).await {
-            Err(error) if is_credential && error.is_early() => tracing::warn!("the credential waits: {error}"),
-            joined => return joined,
-        }
-        tokio::time::sleep(EARLY_PAUSE).await;
-    }
 }
 
 pub(super) fn options(

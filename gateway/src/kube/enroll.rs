@@ -40,6 +40,15 @@ pub(super) const TOKEN_TTL: Duration = Duration::from_secs(600);
 /// The time after which an unanswered request is recreated: the other gateways had no quorum when they saw it.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
+/// The means by which a gateway may become a member.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Means {
+    /// A founding too.
+    Any,
+    TokenOrCredential,
+    Token,
+}
+
 /// The next step of enrollment.
 pub(super) enum Step {
     /// Found under this root, or under a new one.
@@ -70,14 +79,14 @@ impl InPod {
     /// When the data directory cannot be used.
     pub(crate) async fn enroll(
         &self,
-        name: &GatewayName,
-        data: &DataDir,
+        (name, data): (&GatewayName, &DataDir),
         config: &GatewayConfig,
         connector: &Connector,
+        means: Means,
     ) -> Result<Member, EnrollError> {
         let (mut last, mut failed) = (LastFailure::default(), None::<Failed>);
         loop {
-            let (reason, pause) = match self.next_step((name, data), config, connector, failed.as_ref()).await {
+            let (reason, pause) = match self.next_step((name, data), config, connector, means, failed.as_ref()).await {
                 Ok(Step::Found(None)) => return member::found(name, data),
                 Ok(Step::Found(Some(root))) => return member::found_under(name, data, || Ok(*root)),
                 Ok(Step::Join(..)) if config.east_west.relayed == Some(false) && self.outside.borrow().is_none() => (
@@ -123,18 +132,20 @@ impl InPod {
         gateway: (&GatewayName, &DataDir),
         config: &GatewayConfig,
         connector: &Connector,
+        means: Means,
         failed: Option<&Failed>,
     ) -> Result<Step, StepError> {
         let mut waiting = "waiting for a token from another gateway of this cluster".to_owned();
         if self.pod.name.as_str().ends_with("-0") {
             if config.found
+                && means == Means::Any
                 && let Some(step) = self.founding_step(gateway, config, connector).await?
             {
                 return Ok(step);
             }
             // A credential would replace the whole cluster, and is refused while a sibling runs.
-            let is_alone = self.ready_siblings.borrow().is_empty();
-            for name in [JOIN_SECRET].into_iter().chain(is_alone.then_some(CREDENTIAL_SECRET)) {
+            let may_replace = means != Means::Token && self.ready_siblings.borrow().is_empty();
+            for name in [JOIN_SECRET].into_iter().chain(may_replace.then_some(CREDENTIAL_SECRET)) {
                 match self.secrets().get_opt(name).await?.map(|secret| with_token(name.to_owned(), &secret)) {
                     Some(Step::Join(_, token)) if failed.is_some_and(|failed| failed.holds_back(&token)) => {}
                     Some(step) => return Ok(step),

@@ -1,0 +1,76 @@
+//! Replaces the membership in a data directory.
+//!
+//! A gateway that joins again does so in a subdirectory, and gives nothing up until that has worked. `node.json` always moves
+//! last, so that each step can be repeated after a crash.
+
+use std::fs;
+use std::io::ErrorKind;
+use std::path::Path;
+
+use isthmus_model::value::time::UnixMillis;
+
+use super::{DataDir, DataDirError};
+
+const NEXT: &str = "membership.next";
+const REPLACED: &str = "membership.old";
+
+/// Accepts the failure of an operation on a `path` that does not exist.
+fn unless_missing(path: &Path, result: std::io::Result<()>) -> Result<(), DataDirError> {
+    match result {
+        Err(source) if source.kind() != ErrorKind::NotFound => {
+            Err(DataDirError::Io { path: path.display().to_string(), source })
+        }
+        _ => Ok(()),
+    }
+}
+
+impl DataDir {
+    /// Moves the registry, the keys and `node.json` into a subdirectory `lost-<time>`.
+    ///
+    /// # Errors
+    /// [`DataDirError::Io`].
+    pub fn put_membership_aside(&self, now: UnixMillis) -> Result<(), DataDirError> {
+        self.move_membership(&self.path.join(format!("lost-{}", now.0)))
+    }
+
+    /// The directory in which a member joins again.
+    ///
+    /// # Errors
+    /// [`DataDirError::Io`].
+    pub fn next_membership(&self) -> Result<Self, DataDirError> {
+        Self::open(&self.path.join(NEXT))
+    }
+
+    /// Puts the next membership in place, if its join is complete. Keeps the one that it replaces, and no earlier one.
+    ///
+    /// # Errors
+    /// [`DataDirError::Io`].
+    pub fn adopt_next_membership(&self) -> Result<(), DataDirError> {
+        let (next, replaced) = (Self { path: self.path.join(NEXT) }, self.path.join(REPLACED));
+        if !next.node_file().exists() {
+            return Ok(());
+        }
+        if self.node_file().exists() {
+            unless_missing(&replaced, fs::remove_dir_all(&replaced))?;
+            self.move_membership(&replaced)?;
+        }
+        next.move_membership(&self.path)?;
+        unless_missing(&next.path, fs::remove_dir_all(&next.path))
+    }
+
+    fn move_membership(&self, to: &Path) -> Result<(), DataDirError> {
+        Self::open(to)?;
+        for path in [
+            self.registry_path(),
+            self.identity_path(),
+            self.next_identity(),
+            self.sealing_key(),
+            self.seeds_path(),
+            self.protocols_path(),
+            self.node_file(),
+        ] {
+            unless_missing(&path, fs::rename(&path, to.join(path.file_name().unwrap_or_default())))?;
+        }
+        unless_missing(to, fs::File::open(to).and_then(|directory| directory.sync_all()))
+    }
+}

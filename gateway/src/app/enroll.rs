@@ -1,0 +1,126 @@
+//! A gateway's ways into its federation: at its start, and again when the federation does not take it back.
+
+use std::net::SocketAddr;
+use std::time::Duration;
+
+use anyhow::Context;
+use isthmus_config::GatewayConfig;
+use isthmus_federation::data_dir::DataDir;
+use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
+use isthmus_federation::own_identity::Standing;
+use isthmus_identity::BearerToken;
+use isthmus_model::registry::outcome::Refusal;
+
+use crate::east_west::Connector;
+use crate::kube::{EARLY_PAUSE, InPod, Means};
+use crate::paths::advertise::first_address;
+use crate::state::AdminState;
+
+/// The pause after a member has failed to join again.
+const AGAIN_PAUSE: Duration = Duration::from_secs(15);
+
+/// Resumes the membership in the data directory, or founds or joins a federation.
+pub(super) async fn enroll(
+    config: &GatewayConfig,
+    east_west: SocketAddr,
+    join: Option<BearerToken>,
+    pod: Option<&InPod>,
+    connector: &Connector,
+) -> anyhow::Result<Member> {
+    let data = DataDir::open(&config.data_dir)?;
+    data.adopt_next_membership()?;
+    if let Some(member) = member::resume(&config.gateway_name(east_west), &data)? {
+        if join.is_some() {
+            tracing::info!(
+                "this gateway is a member already; the token is not needed, unless the federation refuses it"
+            );
+        }
+        return Ok(member);
+    }
+    let name = newcomer_name(config, east_west, connector).await;
+    let directory = config.data_dir.display();
+    match (join, pod) {
+        (Some(token), _) => {
+            let joined = join_with(token, (&name, &data), config, connector).await;
+            joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
+        }
+        (None, Some(pod)) => Ok(pod.enroll((&name, &data), config, connector, Means::Any).await?),
+        (None, None) if config.found => {
+            let peer =
+                member::find_peer(&name, &config.join.peers, config.join.patience(), &connector.for_join()).await;
+            if let Some(peer) = peer {
+                anyhow::bail!("the federation answers at {peer}, and is not founded again: join with --join @FILE");
+            }
+            member::found(&name, &data).context("cannot found the federation")
+        }
+        (None, None) if data.founding_request().exists() => anyhow::bail!(
+            "the founding waits for its root, whose key is offline: go on with `isthmus init --signed FILE`"
+        ),
+        (None, None) => anyhow::bail!(
+            "{directory} is empty: join with --join @TOKEN_FILE (from `isthmus token create --cluster {}` at a member), \
+             or start a new federation with `isthmus init` or `found: true`",
+            config.cluster
+        ),
+    }
+}
+
+/// Joins with a token. A credential, which has no contacts of its own, waits for as long as it is too early.
+async fn join_with(
+    token: BearerToken,
+    (name, data): (&GatewayName, &DataDir),
+    config: &GatewayConfig,
+    connector: &Connector,
+) -> Result<Member, EnrollError> {
+    let is_credential = token.contacts.is_empty() && !config.join.peers.is_empty();
+    let token = config.join.with_peers(token);
+    loop {
+        match member::join(name, data, &token, config.join.patience(), &connector.for_join()).await {
+            Err(error) if is_credential && error.is_early() => tracing::warn!("the credential waits: {error}"),
+            joined => return joined,
+        }
+        tokio::time::sleep(EARLY_PAUSE).await;
+    }
+}
+
+/// Joins again whenever this gateway cannot return by itself, with `token` or with one from its pod's Secrets. Completes
+/// when the data directory has the next membership.
+pub(super) async fn join_again(state: &AdminState, mut token: Option<BearerToken>) {
+    let (mut standing, is_out) =
+        (state.standing.clone(), |now: &Standing| now.refusal.is_some() || now.obstacle.is_some());
+    while (token.is_some() || state.pod.is_some()) && standing.wait_for(is_out).await.is_ok() {
+        let refusal = standing.borrow().refusal.clone();
+        // A credential must not undo an operator's removal, nor take the place back from a rebuilt cluster.
+        let means = if refusal == Some(Refusal::ReturnsTooLate) { Means::TokenOrCredential } else { Means::Token };
+        let joined = tokio::select! {
+            joined = join_next(state, token.as_ref(), means) => joined,
+            _ = standing.wait_for(|now| !is_out(now) || now.refusal != refusal) => continue,
+        };
+        let Err(error) = joined else { return };
+        tracing::warn!(%error, "this gateway cannot join again");
+        token.take_if(|_| error.is_final());
+        tokio::time::sleep(AGAIN_PAUSE).await;
+    }
+    std::future::pending().await
+}
+
+async fn join_next(state: &AdminState, token: Option<&BearerToken>, means: Means) -> Result<Member, EnrollError> {
+    let (config, registry, own) = (&state.config, state.registry.borrow().clone(), state.status.borrow().node);
+    // The token with which it joined is no operator's wish that it joins again.
+    let is_meant = |token: &&BearerToken| match token.contacts.is_empty() {
+        true => means == Means::TokenOrCredential,
+        false => !registry.token(&token.id).is_ok_and(|known| known.redemptions.iter().any(|used| used.node == own)),
+    };
+    let (connector, data) = (Connector::new(config), || DataDir::open(&config.data_dir)?.next_membership());
+    let name = newcomer_name(config, config.listen.east_west, &connector).await;
+    match (token.filter(is_meant), &state.pod) {
+        (Some(token), _) => join_with(token.clone(), (&name, &data()?), config, &connector).await,
+        (None, Some(pod)) => pod.enroll((&name, &data()?), config, &connector, means).await,
+        (None, None) => std::future::pending().await,
+    }
+}
+
+async fn newcomer_name(config: &GatewayConfig, east_west: SocketAddr, connector: &Connector) -> GatewayName {
+    let (name, advertised) = (config.gateway_name(east_west), config.advertised(east_west));
+    let first = first_address(&advertised, None, connector.allows_loopback).await;
+    GatewayName { east_west: first.unwrap_or(name.east_west), ..name }
+}
