@@ -1,7 +1,8 @@
 //! Gives up this gateway's registry for one that was taken over. `peering` is the other side.
 //!
 //! The new leader's Raft messages show that there is such a registry. The gateway asks the members for the signed
-//! takeovers, and then deals only with the cluster that took over: any member could repeat the signatures.
+//! takeovers, which any member could repeat. So it takes the registry from the cluster that took over. If that is gone,
+//! a keeper will do, and for a guest any cluster that could have become its leader.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -10,7 +11,9 @@ use isthmus_identity::takeover;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::merge::Consent;
-use isthmus_model::registry::takeover::{FORKS_MAX, Takeover};
+use isthmus_model::registry::takeover::{FORKS_MAX, Objection, Takeover};
+use isthmus_model::registry::token::ClusterRole;
+use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::peering_client::PeeringClient;
 use isthmus_wire::peer::{Choice, RejoinRequest, ReplicaState};
 use tokio::time::{sleep, timeout};
@@ -94,38 +97,56 @@ async fn rivals(context: &Context, is_meant: impl Fn(&ClusterName) -> bool) -> V
     greeted.into_iter().filter_map(rival).collect()
 }
 
+/// Returns the cluster that took over, if this gateway yields to it.
+fn judge<'a>(context: &Context, registry: &Registry, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, Objection> {
+    if registry.role_of(&context.name.cluster).may_vote() || context.status.borrow().stale_since.is_none() {
+        return registry.yields_to(takeovers);
+    }
+    registry.yields_after_absence(takeovers, &successors(context))
+}
+
+fn successors(context: &Context) -> Vec<Digest> {
+    context.data.read_node().ok().flatten().map(|file| file.successors).unwrap_or_default()
+}
+
 async fn examine_rivals(supervisor: &Supervisor) {
     let (context, mut conflict) = (&supervisor.context, None);
-    let own = &context.name.cluster;
-    for (peer, state) in rivals(context, |_| true).await {
-        let (registry, takeovers) = (context.committed(), verified_takeovers(&state));
+    let (own, known) = (&context.name.cluster, context.committed());
+    let rivals = rivals(context, |cluster| cluster == own || !known.is_untrusted(cluster)).await;
+    for (peer, state) in &rivals {
+        let (registry, takeovers) = (context.committed(), verified_takeovers(state));
         let choice =
             state.choice.as_ref().filter(|choice| peer.cluster == *own && choice.lineage == lineage_mark(&registry).0);
         let Some(last) = takeovers.last().filter(|_| !has_replaced(&registry, &state.lineage)) else { continue };
         // Any member can sign with a key of its own making.
-        let is_genuine = registry.trust().is_some_and(|trust| trust.roots().iter().any(|root| root.key == last.root));
-        let followed = match (choice.and_then(|choice| choice.cluster.parse().ok()), registry.yields_to(&takeovers)) {
-            (Some(chosen), _) => follow_chosen(supervisor, &chosen).await,
-            (None, Ok(taker)) if *taker == peer.cluster => {
-                follow(supervisor, &registry, &peer, &state, Consent::Automatic).await
-            }
-            (None, Ok(taker)) => {
-                conflict.get_or_insert((taker.clone(), "none of its gateways answers".to_owned()));
-                continue;
-            }
-            (None, Err(objection)) if is_genuine => Err(FollowError::Conflict(objection.to_string())),
-            (None, Err(_)) => continue,
-        };
+        let is_genuine = registry.trust().is_some_and(|trust| trust.roots().iter().any(|root| root.key == last.root))
+            || successors(context).contains(&last.root);
+        let (role, taker_answers) =
+            (registry.role_of(&peer.cluster), rivals.iter().any(|(one, _)| one.cluster == last.cluster));
+        let can_stand_in = role == ClusterRole::Keeper || (role.may_vote() && !registry.role_of(own).may_vote());
+        let followed =
+            match (choice.and_then(|choice| choice.cluster.parse().ok()), judge(context, &registry, &takeovers)) {
+                (Some(chosen), _) => follow_chosen(supervisor, &chosen).await,
+                (None, Ok(taker)) if *taker == peer.cluster || (can_stand_in && !taker_answers) => {
+                    follow(supervisor, &registry, peer, state, Consent::Automatic).await
+                }
+                (None, Ok(_)) if taker_answers || conflict.is_some() => continue,
+                (None, Ok(_)) => Err(FollowError::Conflict("none of its gateways answers".to_owned())),
+                (None, Err(objection)) if is_genuine => Err(FollowError::Conflict(objection.to_string())),
+                (None, Err(_)) => continue,
+            };
+        let source = if taker_answers { &last.cluster } else { &peer.cluster };
         match followed {
             Ok(()) => return,
-            Err(FollowError::Conflict(why)) => conflict = Some((last.cluster.clone(), why)),
+            Err(FollowError::Conflict(why)) => conflict = Some((last.cluster.clone(), source.clone(), why)),
             Err(error) => return tracing::warn!(%error, "this gateway has not followed the takeover yet"),
         }
     }
-    if let (Some((taker, why)), Some(instance)) = (conflict, supervisor.running()) {
+    if let (Some((taker, source, why)), Some(instance)) = (conflict, supervisor.running()) {
+        let place = if source == *own { format!("at gateway {}", context.own_name()) } else { format!("in {own}") };
         instance.lineage().record_conflict(format!(
-            "{} does not follow the takeover by {taker}: {why}. Choose one registry: `isthmus registry follow {taker}` in \
-             {own} gives up the one there (docs/how-to/lost-cluster.md)",
+            "{} does not follow the takeover by {taker}: {why}. Choose one registry: `isthmus registry follow {source}` \
+             {place} gives up the one there (docs/how-to/lost-cluster.md)",
             context.own_name()
         ));
     }

@@ -99,7 +99,9 @@ impl PeeringService {
         }
         repeats.record(request.node, Instant::now());
         let mut before = 0;
-        for changes in in_batches(changes) {
+        // Only a keeper can record a return. The caller of another cluster has nothing to add, and starts from the last snapshot.
+        let is_keeper = context.committed().keeper_clusters().contains(&context.name.cluster);
+        for changes in if is_keeper { in_batches(changes) } else { Vec::new() } {
             before = context.committed().revision();
             self.supervisor.propose(Command::Merge { changes }).await.map_err(|error| match error {
                 ProposeError::Refused(refusal) => conflict(&refusal),

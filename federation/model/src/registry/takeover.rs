@@ -154,16 +154,44 @@ impl Registry {
     /// # Errors
     /// The [`Objection`].
     pub fn yields_to<'a>(&self, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, Objection> {
+        self.follow_chain(takeovers, None)
+    }
+
+    /// Like [`yields_to`](Self::yields_to), for a guest that hears no quorum. Keepers and roots may have changed between this
+    /// state and a takeover. `successors` are the keys of the later roots.
+    ///
+    /// # Errors
+    /// The [`Objection`].
+    pub fn yields_after_absence<'a>(
+        &self,
+        takeovers: &'a [Takeover],
+        successors: &[Digest],
+    ) -> Result<&'a ClusterName, Objection> {
+        self.follow_chain(takeovers, Some(successors))
+    }
+
+    fn follow_chain<'a>(
+        &self,
+        takeovers: &'a [Takeover],
+        successors: Option<&[Digest]>,
+    ) -> Result<&'a ClusterName, Objection> {
         let federation = self.federation().ok_or(Objection::Diverged)?;
         let (mut lineage, mut taker) = (federation.lineage, None);
         for takeover in takeovers.iter().skip_while(|takeover| takeover.replaces != federation.lineage) {
             if takeover.replaces != lineage {
                 return Err(Objection::Diverged);
             }
-            if takeover.root != federation.trust.issuer().key || takeover.federation != federation.domain {
+            let missed = successors.filter(|_| taker.is_some() || takeover.revision > self.revision);
+            let is_next = federation.trust.roots().last().is_some_and(|next| next.key == takeover.root);
+            let is_later_root = missed.is_some_and(|later| is_next || later.contains(&takeover.root));
+            if !(takeover.root == federation.trust.issuer().key || is_later_root)
+                || takeover.federation != federation.domain
+            {
                 return Err(Objection::OtherRoot);
             }
-            if !self.keeper_clusters().contains(&takeover.cluster) {
+            let may_be_promoted =
+                missed.is_some() && !self.was_fenced(&takeover.cluster) && !self.is_untrusted(&takeover.cluster);
+            if !self.keeper_clusters().contains(&takeover.cluster) && !may_be_promoted {
                 return Err(Objection::NotKeeper(takeover.cluster.clone()));
             }
             (lineage, taker) = (Some(takeover.lineage), Some(&takeover.cluster));

@@ -42,6 +42,9 @@ pub enum Conflict {
     /// The former registry restricted the cluster that took over.
     #[error("this side has taken rights from cluster {0}")]
     TakerRestricted(ClusterName),
+    /// The asked cluster could not commit the changes.
+    #[error("this side has changes that only an administrator which is a keeper can take, and cluster {0} is none")]
+    NotEntitled(ClusterName),
     /// The gateway's cluster is not trusted to report on others.
     #[error(
         "this side has {0} restrictions that the other lacks, and only a keeper or an administrator can bring them there: wait for one, or promote this cluster there if it was one"
@@ -50,13 +53,13 @@ pub enum Conflict {
 }
 
 impl Registry {
-    /// The changes with which `taker` lets gateway `node` of `cluster` return with `report`.
+    /// The changes with which `host` lets gateway `node` of `cluster` return with `report`.
     ///
     /// # Errors
     /// The [`Conflict`].
     pub fn plan_return(
         &self,
-        taker: &ClusterName,
+        host: &ClusterName,
         (cluster, node): (&ClusterName, NodeId),
         report: &Report,
         consent: Consent,
@@ -76,7 +79,9 @@ impl Registry {
         let is_parent = report.ancestry.first() == Some(&fork.signed.takeover.replaces);
         let all = if is_parent && report.revision <= fork.merged { Vec::new() } else { sides.differences() };
         let is_trusted = sides.is_trusted(cluster);
-        let (against, all): (Vec<_>, Vec<_>) = all.into_iter().partition(|change| sides.restricts(change, taker));
+        let taker = self.forks().last().map_or(host, |last| &last.signed.takeover.cluster);
+        let (against, all): (Vec<_>, Vec<_>) =
+            all.into_iter().partition(|change| sides.restricts(change, taker) || sides.restricts(change, host));
         let (mut changes, dropped): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|change| is_trusted || sides.is_own_affair(change, cluster));
         let is_carried = changes.iter().any(|change| matches!(change, Carried::Gateway(id, ..) if *id == node));
@@ -86,10 +91,14 @@ impl Registry {
         }
         let lost = dropped.iter().filter(|change| sides.must_be_carried(change)).count();
         match consent {
-            Consent::Automatic if sides.have_roots_diverged() => return Err(Conflict::RootChanged),
+            Consent::Automatic if sides.have_roots_diverged(cluster) => return Err(Conflict::RootChanged),
             Consent::Automatic if !against.is_empty() => return Err(Conflict::TakerRestricted(taker.clone())),
             Consent::Automatic if lost > 0 => return Err(Conflict::Unconfirmed(lost)),
             Consent::Automatic | Consent::Operator => {}
+        }
+        let may_merge = self.is_administrator(host) && self.role_of(host) == ClusterRole::Keeper;
+        if !changes.is_empty() && !may_merge {
+            return Err(Conflict::NotEntitled(host.clone()));
         }
         let merged = (is_parent && is_trusted).then_some((fork.signed.takeover.lineage, report.committed));
         changes.push(Carried::Return { node, merged, is_later: report.restored_at >= self.epoch().restored_at });
@@ -108,7 +117,7 @@ struct Sides<'a> {
 
 impl Sides<'_> {
     /// Whether the replaced registry may have changed the roots in a way that the new one lacks.
-    fn have_roots_diverged(&self) -> bool {
+    fn have_roots_diverged(&self, cluster: &ClusterName) -> bool {
         let (ours, theirs, takeover) = (self.ours, self.theirs, &self.fork.signed.takeover);
         // `Fork::merged` would also cover a rotation that an operator has dropped.
         let is_only_behind =
@@ -120,7 +129,9 @@ impl Sides<'_> {
         let lacks_only_new_root = ours.trust().is_some_and(|trust| {
             trust.rotation().is_some_and(is_new) && theirs.roots == BTreeSet::from([trust.issuer().key])
         });
-        theirs.roots != ours.root_keys() && !is_only_behind && !lacks_only_new_root
+        // Rotations here have skipped such a guest.
+        let was_skipped = !ours.role_of(cluster).may_vote() && theirs.roots == BTreeSet::from([takeover.root]);
+        theirs.roots != ours.root_keys() && !is_only_behind && !was_skipped && !lacks_only_new_root
     }
 
     /// Whether a cluster is believed about others: it could act on them at the takeover, and still can.
