@@ -13,6 +13,7 @@ use std::sync::Arc;
 use anyhow::Context;
 use detours::Detours;
 use enroll::{enroll, join_again};
+use futures_util::future::OptionFuture;
 use inputs::{Watched, bind_east_west, data_plane, options, places, services, view_inputs, ways};
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_dns::{DnsConfig, DnsServer};
@@ -130,9 +131,8 @@ fn take_part(
     tasks.spawn(watcher.run(shutdown.clone()));
     tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
     tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
-    if let Some(declare) = config.declare.clone() {
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().keep_declared(declare.0)));
-    }
+    let declared = config.declare.clone().map(|declare| declare.0);
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().keep_declared(declared)));
     (quotas, peers)
 }
 
@@ -171,10 +171,7 @@ impl Gateway {
         pod: Option<Pod>,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Self> {
-        let pod = match pod {
-            Some(pod) => Some(InPod::watch(pod, &config, &shutdown).await?),
-            None => None,
-        };
+        let pod = OptionFuture::from(pod.map(|pod| InPod::watch(pod, &config, &shutdown))).await.transpose()?;
         let east_west = retry_while_in_use(async || bind_east_west(&config, pod.is_some())).await?;
         let control = retry_while_in_use(async || ControlListener::bind(config.listen.control)).await?;
         let (connector, paths) = (Connector::new(&config), PathState::default());

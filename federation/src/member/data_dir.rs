@@ -210,6 +210,11 @@ impl DataDir {
         self.path.join("protocols.json")
     }
 
+    /// The history of the section `declare`.
+    pub(crate) fn declaration_path(&self) -> PathBuf {
+        self.path.join("declaration.json")
+    }
+
     fn node_file(&self) -> PathBuf {
         self.path.join("node.json")
     }

@@ -3,10 +3,11 @@
 use std::time::Duration;
 
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::declaration::Declaration;
+use isthmus_model::registry::declaration::{Declaration, History};
 use tokio::time::sleep;
 
 use super::Handle;
+use super::context::Context;
 
 /// How often the registry is compared with the declaration.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
@@ -14,28 +15,44 @@ const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 
 impl Handle {
-    /// Applies `declaration` once in each lineage, and then whenever the registry departs from it. Leaves another gateway's later
-    /// declaration alone: the gateways of a rollout would undo each other's. Never returns.
-    pub async fn keep_declared(self, declaration: Declaration) {
-        let (name, mut declared_in) = (&self.0.context.name, None);
+    /// Applies `configured` unless it may be older than the declaration in force, and again whenever the registry departs
+    /// from it. Returns only if there is none.
+    pub async fn keep_declared(self, configured: Option<Declaration>) {
+        let context = &self.0.context;
+        let stored = context.data.read_json(&context.data.declaration_path()).ok().flatten();
+        let mut history = History::at_start(stored, configured.clone());
+        store(context, &history);
+        let Some(declaration) = configured else { return };
         loop {
-            let registry = self.0.context.committed();
-            let lineage = Some(registry.lineage().copied());
-            let has_drifted = || {
-                registry.declaration() == Some(&declaration)
-                    && registry.differs_from((&name.cluster, &name.gateway), &declaration) == Ok(true)
-            };
-            if registry.is_administrator(&name.cluster) && (declared_in != lineage || has_drifted()) {
-                let command = Command::Declare { declaration: declaration.clone(), gateway: name.gateway.clone() };
-                match self.propose(command).await {
-                    Ok(_) => declared_in = lineage,
-                    Err(error) => {
+            let known = context.committed();
+            let has_work = history.is_due(&known, context.node) || history.seen_in(&known).is_some();
+            if has_work && self.catch_up().await {
+                if history.is_due(&context.committed(), context.node) {
+                    let command =
+                        Command::Declare { declaration: declaration.clone(), gateway: context.name.gateway.clone() };
+                    if let Err(error) = self.propose(command).await {
                         tracing::warn!(%error, "the section `declare` is not applied yet");
                         sleep(RETRY_PAUSE).await;
                     }
                 }
+                if let Some(next) = history.seen_in(&context.committed()) {
+                    history = next;
+                    store(context, &history);
+                }
             }
             sleep(LOOK_INTERVAL).await;
         }
+    }
+
+    /// Whether the replica has all that was committed before this call. One that was away passes through old declarations.
+    async fn catch_up(&self) -> bool {
+        let Some(instance) = self.0.running() else { return false };
+        instance.stop.run_until_cancelled(instance.proposer.read_barrier()).await == Some(true)
+    }
+}
+
+fn store(context: &Context, history: &History) {
+    if let Err(error) = context.data.write_json(&context.data.declaration_path(), history) {
+        tracing::error!(%error, "the section `declare` could not be written down");
     }
 }

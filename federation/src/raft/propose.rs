@@ -119,6 +119,14 @@ impl Proposer {
         }
     }
 
+    /// Commits an entry without effect, and returns whether the local replica has applied it.
+    pub(crate) async fn read_barrier(&self) -> bool {
+        // It changes nothing for an administrator, and is refused for others. Leaders of all versions know it.
+        let command = Command::SetAdministrator { cluster: self.cluster.clone(), administrator: true };
+        let attempt = tokio::time::timeout(PROPOSE_TIMEOUT, self.try_propose(&command, &[])).await;
+        matches!(attempt, Ok(Attempt::Settled(_, index @ 1..)) if self.catch_up(index).await)
+    }
+
     async fn try_propose(&self, command: &Command, token_secret: &[u8]) -> Attempt {
         let signature = self.signer.sign(command);
         match self.local.write(self.cluster.clone(), command.clone(), signature.clone()).await {
@@ -135,12 +143,10 @@ impl Proposer {
 
     /// Waits for the local replica to apply the entry at `index`. A timeout is not an error, because the entry is
     /// committed.
-    async fn catch_up(&self, index: u64) {
+    async fn catch_up(&self, index: u64) -> bool {
         let applied =
             self.local.raft.wait(Some(CATCH_UP_MAX)).applied_index_at_least(Some(index), "the own write").await;
-        if let Err(error) = applied {
-            tracing::debug!(index, %error, "a write is agreed and not here yet");
-        }
+        applied.inspect_err(|error| tracing::debug!(index, %error, "a write is agreed and not here yet")).is_ok()
     }
 
     async fn forward(

@@ -2,6 +2,8 @@
 //!
 //! Applying one again brings the registry back to it, and gives clusters that have joined meanwhile their rights.
 
+mod history;
+
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
@@ -14,6 +16,8 @@ use super::outcome::{Outcome, Refusal};
 use super::token::ClusterRole;
 use crate::name::{ClusterName, Label};
 use crate::value::time::UnixMillis;
+
+pub use history::History;
 
 /// Complete lists. Commands decide about a list that is `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -15,7 +15,7 @@ impl GatewaySnapshot {
         let reasons = match registry.differs_from((own, &self.config.gateway), &declared.0) {
             Err(refusal) => vec![format!("the registry refuses it: {refusal}")],
             Ok(_) if registry.declaration() != Some(&declared.0) => vec![
-                "it is not in force. The gateway that started last decides: give all administrators the same, and see this one's log"
+                "it is not in force. The declaration that was changed last decides: give all administrators the same. To apply this one, change it, or start this gateway once without it"
                     .to_owned(),
             ],
             Ok(_) => self.withheld_rights(&declared.0).chain(self.unusable_credentials(&declared.0)).collect(),
