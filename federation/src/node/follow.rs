@@ -182,6 +182,7 @@ async fn follow(
             node: context.node,
             report,
             chosen: consent == Consent::Operator,
+            ended_maintenance: serde_json::to_vec(&registry.ended_maintenance()).map_err(failed)?,
             dry_run,
         })
     };

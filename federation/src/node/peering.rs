@@ -98,6 +98,12 @@ impl PeeringService {
             return Ok(None);
         }
         repeats.record(request.node, Instant::now());
+        let ended: Vec<_> = serde_json::from_slice(&request.ended_maintenance).unwrap_or_default();
+        for command in context.committed().ended_elsewhere(caller.cluster(), &ended) {
+            if let Err(error) = self.supervisor.propose(command).await {
+                tracing::warn!(%error, "a drain or evacuation that the returning side has ended goes on");
+            }
+        }
         let mut before = 0;
         // Only a keeper can record a return. The caller of another cluster has nothing to add, and starts from the last snapshot.
         let is_keeper = context.committed().keeper_clusters().contains(&context.name.cluster);

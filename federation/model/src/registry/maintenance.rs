@@ -2,8 +2,10 @@
 
 use imbl::OrdMap;
 
-use super::audit::Event;
+use super::audit::{Event, RECORDS_MAX, Record};
+use super::command::Command;
 use super::outcome::{Outcome, Refusal};
+use super::token::ClusterRole;
 use super::{Registry, limit_reached};
 use crate::name::ClusterName;
 use crate::value::time::UnixMillis;
@@ -27,6 +29,45 @@ impl Registry {
     #[must_use]
     pub fn evacuated(&self) -> &OrdMap<ClusterName, u8> {
         &self.evacuated
+    }
+
+    /// The latest record about each cluster's drain, and about its evacuation, by the command that would end that.
+    fn maintenance_records(&self) -> Vec<(Command, &Record)> {
+        let mut latest: Vec<(Command, &Record)> = Vec::new();
+        for record in self.audit.iter().rev() {
+            let end = ending(&record.event).filter(|end| latest.iter().all(|(known, _)| known != end));
+            latest.extend(end.map(|end| (end, record)));
+        }
+        latest
+    }
+
+    /// The records of drains and evacuations that have ended, for the registry that replaces this one.
+    #[must_use]
+    pub fn ended_maintenance(&self) -> Vec<&Record> {
+        self.maintenance_records()
+            .into_iter()
+            .map(|(_, record)| record)
+            .filter(|record| is_end(&record.event))
+            .collect()
+    }
+
+    /// The commands that end here what a returning gateway of `reporter` has seen end later than it began here. Beginnings
+    /// are not carried over: they could take the calls from the only side that is left.
+    #[must_use]
+    pub fn ended_elsewhere(&self, reporter: &ClusterName, theirs: &[Record]) -> Vec<Command> {
+        let is_believed = |command: &Command| {
+            matches!(command, Command::Drain { cluster, .. } | Command::Evacuate { cluster, .. } if cluster == reporter)
+                || self.is_administrator(reporter)
+                || self.role_of(reporter) == ClusterRole::Keeper
+        };
+        let has_ended = |(end, ours): &(Command, &Record)| {
+            !is_end(&ours.event)
+                && theirs
+                    .iter()
+                    .take(RECORDS_MAX)
+                    .any(|one| one.at > ours.at && ending(&one.event).as_ref() == Some(end))
+        };
+        self.maintenance_records().into_iter().filter(has_ended).map(|(end, _)| end).filter(is_believed).collect()
     }
 
     pub(super) fn drain(
@@ -73,4 +114,17 @@ impl Registry {
         self.record(at, origin, Event::Evacuated { cluster: cluster.clone(), percent });
         Ok(Outcome::Changed)
     }
+}
+
+/// The command that ends the drain or evacuation that `event` is about.
+fn ending(event: &Event) -> Option<Command> {
+    match event {
+        Event::Drained { cluster, .. } => Some(Command::Drain { cluster: cluster.clone(), draining: false }),
+        Event::Evacuated { cluster, .. } => Some(Command::Evacuate { cluster: cluster.clone(), percent: 0 }),
+        _ => None,
+    }
+}
+
+fn is_end(event: &Event) -> bool {
+    matches!(event, Event::Drained { draining: false, .. } | Event::Evacuated { percent: 0, .. })
 }
