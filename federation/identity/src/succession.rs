@@ -65,3 +65,42 @@ impl Known<'_> {
             && has_signed(parsed.public_key().raw, text(self.federation, &root.0).as_bytes(), &signature.0)
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use std::time::{Duration, SystemTime};
+
+    use isthmus_model::name::spiffe::SpiffeId;
+
+    use super::*;
+    use crate::RootAuthority;
+
+    #[test]
+    fn only_a_known_root_or_its_administrators_lead_to_the_next() {
+        let (federation, long_ago) =
+            (&"acme.mesh".parse().expect("valid"), SystemTime::now() - Duration::from_secs(9_999));
+        let [first, second, third, foreign] =
+            [(); 4].map(|()| RootAuthority::create(federation, long_ago).expect("a root"));
+        let (key, east) = (PrivateKey::generate().expect("a key"), "us-east".parse().expect("valid"));
+        let by_gateway = |root: &RootAuthority, cluster: &str| {
+            let id: SpiffeId = format!("spiffe://{cluster}.acme.mesh/gateway/gw-1").parse().expect("valid");
+            let expired =
+                root.sign_gateway(&key.csr().expect("signed"), &id, Duration::from_secs(1), long_ago).expect("signed");
+            sign(federation, third.certificate(), &expired, &key).expect("signed")
+        };
+        let genuine = first.sign_succession(second.certificate()).expect("signed");
+        let reaches_third = |last: Succession, denied: Option<Digest>| {
+            let mut roots = vec![first.certificate().to_vec()];
+            Known { federation, signers: [&east].into(), denied: Arc::new(denied.into_iter().collect()) }
+                .follow(&mut roots, &[genuine.clone(), last]);
+            roots.len() == 3
+        };
+        assert!(reaches_third(by_gateway(&second, "us-east"), None));
+        assert!(!reaches_third(by_gateway(&second, "us-east"), Some(key.digest())));
+        assert!(
+            !reaches_third(by_gateway(&second, "shop"), None) && !reaches_third(by_gateway(&foreign, "us-east"), None)
+        );
+        assert!(!reaches_third(foreign.sign_succession(third.certificate()).expect("signed"), None));
+        assert!(!reaches_third(Succession { root: third.certificate().to_vec().into(), ..genuine.clone() }, None));
+    }
+}

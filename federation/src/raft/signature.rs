@@ -116,3 +116,29 @@ pub(crate) fn to_wire(Signature { node, number, key, bytes }: Signature) -> Comm
 pub(crate) fn from_wire(CommandSignature { node, number, key, bytes }: CommandSignature) -> Signature {
     Signature { node, number, key: Blob(key), bytes: Blob(bytes) }
 }
+
+#[cfg(test)]
+mod tests {
+    use isthmus_model::fixture::requests;
+
+    use super::*;
+
+    #[test]
+    fn a_readmission_counts_only_as_its_gateway_has_signed_it() {
+        let signed = || sign_readmission(&PrivateKey::generate().expect("a key"), 2, requests(1)).expect("signed");
+        let verify = |request| {
+            verify_signature(
+                &Registry::default(),
+                &Entry::new("eu".parse().expect("valid"), Default::default(), Command::Readmit { request }),
+            )
+        };
+        assert_eq!(verify(signed()), Ok(()));
+        for forged in [
+            Readmission { node: 3, ..signed() },
+            Readmission { requests: requests(2), ..signed() },
+            Readmission { key: signed().key, ..signed() },
+        ] {
+            assert_eq!(verify(forged), Err(Refusal::KeyOutdated));
+        }
+    }
+}

@@ -3,7 +3,7 @@
 use super::takeovers::{administer, fence};
 use super::*;
 use crate::registry::credential::{Credential, Fingerprint};
-use crate::registry::declaration::{Declaration, Right, Withheld};
+use crate::registry::declaration::{Declaration, History, Right, Withheld};
 use crate::registry::merge::Consent;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper};
 use crate::registry::token::Lasting;
@@ -199,4 +199,34 @@ fn lists_follow_the_members_within_the_rights_of_their_credentials() {
     assert_eq!(Some(federation.administrators.clone()), names(&["us-east", "us-west", "eu"]));
     assert_eq!(federation.trust.keepers().cloned(), names(&["us-west", "eu"]));
     assert_eq!(fed.registry.withheld(&cluster("shop"), Right::Administrator), Some(Withheld::Credential));
+}
+
+/// Starts gateway `node` with `declaration`. Returns whether it has applied that.
+fn starts(fed: &mut Federated, node: NodeId, stored: &mut Option<History>, declaration: &Declaration) -> bool {
+    fed.now += 1;
+    let history = History::at_start(stored.take(), Some(declaration.clone()));
+    let is_due = history.is_due(&fed.registry, node);
+    if is_due {
+        fed.changes(&fed.registry.nodes()[&node].cluster.to_string(), declare(declaration));
+    }
+    *stored = Some(history.seen_in(&fed.registry).unwrap_or(history));
+    is_due
+}
+
+#[test]
+fn only_a_declaration_that_is_newer_replaces_another() {
+    let (older, newer) = (with([credential(9, "shop", Guest, false)]), with([]));
+    let (mut old, mut east, mut west) = (Federated::of_keepers(), None, None);
+    assert!(starts(&mut old, 1, &mut east, &older) && !starts(&mut old, 2, &mut west, &older));
+
+    let mut new = old.taken_over(2);
+    assert!(starts(&mut new, 2, &mut west, &newer));
+    assert!(!starts(&mut new, 1, &mut east.clone(), &older), "a return");
+    assert!(!starts(&mut new, 1, &mut None, &older) && !starts(&mut new, 2, &mut None, &older), "a lost disk");
+    assert!(starts(&mut new, 2, &mut west, &older), "a revert");
+
+    let mut new = old.taken_over(2);
+    assert!(starts(&mut old, 1, &mut east, &newer));
+    assert!(starts(&mut new, 1, &mut east, &newer), "the takeover had lost it");
+    assert!(!starts(&mut new, 2, &mut west, &older), "a restart");
 }
