@@ -40,11 +40,11 @@ demo *ARGS:
 
 # The registry's simulation from one seed, with its events
 sim SEED:
-    SIM_SEED={{SEED}} SIM_ALOUD=1 cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture
+    SIM_SEED={{SEED}} SIM_ALOUD=1 cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture --include-ignored
 
 # Many seeds
 sim-nightly SEEDS="500":
-    SIM_SEEDS={{SEEDS}} cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture
+    SIM_SEEDS={{SEEDS}} cargo test --release -p isthmus-federation --test simulation no_seed -- --nocapture --include-ignored
 
 # The simulation of calls from one seed, with its events
 sim-calls SEED:

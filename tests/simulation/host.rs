@@ -9,17 +9,19 @@ use std::time::Duration;
 use isthmus_federation::clocks::Clocks;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::member::{self, EnrollError, GatewayName, Member, Patience};
+use isthmus_federation::own_identity::{OwnIdentity, Standing, Ways};
 use isthmus_federation::publish::{self, Inputs};
 use isthmus_federation::route::Connect;
 use isthmus_federation::serve::PeerStream;
 use isthmus_federation::simulation::SimulatedDisk;
 use isthmus_federation::store::Disk;
 use isthmus_federation::{Handle, Options, RegistryStatus, Replica, Timing, Voting, exports, serve};
-use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
+use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, RootAuthority};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
 use isthmus_model::health::{DialTargets, LocalHealth, PeerTable};
 use isthmus_model::name::FederationDomain;
+use isthmus_model::registry::declaration::Declaration;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
@@ -61,6 +63,9 @@ pub(crate) struct Host {
     pub(crate) seen: Arc<Mutex<Vec<u64>>>,
     /// Its cluster's catalog, in runs that test exports. It is synced to the registry and published as a view.
     pub(crate) catalog: Option<watch::Sender<Arc<LocalCatalog>>>,
+    /// The section `declare` of its configuration.
+    pub(crate) declaration: Option<Declaration>,
+    pub(crate) standing: watch::Receiver<Standing>,
     /// Peer health, which is exchanged without a quorum. It stays empty, because these runs do not test it.
     peers: watch::Sender<Arc<PeerTable>>,
     health: watch::Sender<Arc<LocalHealth>>,
@@ -129,6 +134,8 @@ impl Host {
             dies_after: None,
             door: GatedListener::default(),
             catalog: None,
+            declaration: None,
+            standing: watch::Sender::default().subscribe(),
             peers: watch::Sender::default(),
             health: watch::Sender::default(),
             targets: watch::Sender::default(),
@@ -146,6 +153,21 @@ impl Host {
         let mut member = member::found(&self.name, &self.data()).expect("founds");
         fixture::without_roles(&mut member.founding);
         self.run(member).await;
+    }
+
+    /// Founds a federation under the root whose key `keeper` has, and runs.
+    pub(crate) async fn found_under(&mut self, keeper: &Self) {
+        let member = member::resume(&keeper.name, &keeper.data()).expect("reads").expect("a member");
+        let registry = keeper.handle().expect("it runs").registry().borrow().clone();
+        let root = || {
+            RootAuthority::unseal(
+                &federation(),
+                registry.trust().expect("founded").issuer(),
+                member.node,
+                &member.opening_key,
+            )
+        };
+        self.run(member::found_under(&self.name, &self.data(), root).expect("founds")).await;
     }
 
     /// Joins with a token, without starting the replica.
@@ -177,9 +199,8 @@ impl Host {
 
     async fn run(&mut self, mut member: Member) {
         let identity = LiveIdentity::new();
-        let credentials = &member.credentials;
-        identity.set_credentials(credentials.chain(), credentials.key().clone()).expect("fits");
-        identity.set_trust(TrustBundle::new(member.name.federation.clone(), member.roots.clone()).expect("one root"));
+        let (own_identity, _) = OwnIdentity::start(&member, identity.clone()).expect("usable");
+        self.standing = own_identity.standing();
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let disk = match self.dies_after.take() {
             Some(syncs) => SimulatedDisk::dying(syncs),
@@ -209,6 +230,11 @@ impl Host {
             listeners(&replica, &tasks, &stop),
         )));
         let handle = replica.handle();
+        if self.setting.follows_trust {
+            let ways = Ways { connectors: vec![connect(&self.setting.wan, self.machine)], peers: Vec::new() };
+            tasks.spawn(own_identity.run(handle.clone(), ways, stop.clone()));
+            tasks.spawn(stop.clone().run_until_cancelled_owned(handle.clone().keep_declared(self.declaration.clone())));
+        }
         let catalog = self.catalog.as_ref().map(watch::Sender::subscribe);
         let view = catalog.map(|catalog| self.publish(handle, member.node, catalog, &tasks, &stop));
         tasks.spawn(stop.clone().run_until_cancelled_owned(log_status(

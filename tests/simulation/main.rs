@@ -9,6 +9,7 @@ mod clients;
 mod faults;
 mod host;
 mod hour;
+mod members;
 mod models;
 mod ordeal;
 mod runs;

@@ -4,6 +4,7 @@ use std::num::NonZeroU64;
 use std::sync::{Arc, Mutex};
 use std::time::SystemTime;
 
+use isthmus_identity::clock;
 use isthmus_tests::wan::VirtualWan;
 use tokio::time::Instant;
 
@@ -22,7 +23,7 @@ impl Noon {
 
     /// The time on a correct clock.
     pub(crate) fn time(&self) -> SystemTime {
-        self.is + self.at.elapsed()
+        self.is + self.at.elapsed() + clock::SKIPPED.get()
     }
 
     /// Milliseconds of virtual time since the start.
@@ -67,6 +68,8 @@ pub(crate) struct Setting {
     pub(crate) events: EventLog,
     /// Entries after which registries' logs are compacted.
     pub(crate) entries_per_snapshot: NonZeroU64,
+    /// Whether gateways renew their certificates, and follow the roots and denials of their registry.
+    pub(crate) follows_trust: bool,
 }
 
 /// So few that a gateway which was away for some seconds needs a snapshot.
@@ -76,6 +79,12 @@ impl Setting {
     /// Creates an environment whose clock starts at the current time.
     pub(crate) fn new(wan: VirtualWan) -> Self {
         let noon = Noon::now();
-        Self { wan, noon, events: EventLog::begin(noon), entries_per_snapshot: ENTRIES_PER_SNAPSHOT }
+        Self {
+            wan,
+            noon,
+            events: EventLog::begin(noon),
+            entries_per_snapshot: ENTRIES_PER_SNAPSHOT,
+            follows_trust: false,
+        }
     }
 }

@@ -109,14 +109,14 @@ impl World {
         Promise::Fenced(cluster, keys)
     }
 
-    async fn take_over_alone(&self, host: usize) {
+    pub(crate) async fn take_over_alone(&self, host: usize) {
         self.block(&[host], Lane::Blackhole, true);
         sleep(A_WHILE).await;
         self.handle(host).take_over(None, false).await.expect("no majority answers");
         self.setting.events.record(format!("c{host} took over"));
     }
 
-    async fn follows(&self, host: usize, taker: usize) {
+    pub(crate) async fn follows(&self, host: usize, taker: usize) {
         let lineage = self.handle(taker).registry().borrow().lineage().copied();
         self.see(host, "the taker's registry", |registry| registry.lineage().copied() == lineage).await;
     }

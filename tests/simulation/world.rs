@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use isthmus_federation::Handle;
 use isthmus_federation::simulation::seed_this_thread;
-use isthmus_identity::BearerToken;
+use isthmus_identity::{BearerToken, clock};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
@@ -32,6 +32,7 @@ pub(crate) struct World {
 /// Runs `life` in a new world, in which all randomness derives from `seed`.
 pub(crate) fn simulate<T>(seed: u64, life: impl AsyncFnOnce(&mut World) -> T) -> T {
     seed_this_thread(seed);
+    clock::SKIPPED.set(Duration::ZERO);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)
