@@ -46,14 +46,14 @@ impl Federation {
         let [east, west] = clusters;
         Self { east, west }
     }
+}
 
-    /// Sets the clock to this distance from the real one, such as `+30h`. Returns when every process can have read it.
-    async fn set_clock(&self, offset: &str) {
-        fs::write(self.east.path("offset.new"), offset).expect("written");
-        fs::rename(self.east.path("offset.new"), self.east.path("offset")).expect("renamed");
-        // The library reads the file once a second, and shows nowhere that it has.
-        tokio::time::sleep(Duration::from_secs(2)).await;
-    }
+/// Sets the clock in the file `offset` of `cluster` to this distance from the real one, such as `+30h`. Returns when every process can have read it.
+pub(crate) async fn set_clock(cluster: &Cluster, offset: &str) {
+    fs::write(cluster.path("offset.new"), offset).expect("written");
+    fs::rename(cluster.path("offset.new"), cluster.path("offset")).expect("renamed");
+    // The library reads the file once a second, and shows nowhere that it has.
+    tokio::time::sleep(Duration::from_secs(2)).await;
 }
 
 /// Waits until calls succeed, and requires that they go on.
@@ -74,7 +74,7 @@ async fn the_certificates_of_workloads_follow_the_clock_both_ways() {
     let client = Client::run(&federation.east, "client", 11).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     for (certificates, offset) in [(2, "+30h"), (3, "+0")] {
-        federation.set_clock(offset).await;
+        set_clock(&federation.east, offset).await;
         recovers(&client, &federation.east, offset).await;
         let is_renewed = async || client.log().matches("certified").count() >= certificates;
         wait_until("a new certificate", is_renewed).await;
@@ -89,7 +89,7 @@ async fn gateways_renew_their_certificates_when_the_clock_says_so() {
     let client = Client::run(&federation.east, "client", 11).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     let most_of_life = isthmus_identity::INTERMEDIATE_LIFETIME * 3 / 4;
-    federation.set_clock(&format!("+{}", most_of_life.as_secs())).await;
+    set_clock(&federation.east, &format!("+{}", most_of_life.as_secs())).await;
     for cluster in [&mut federation.east, &mut federation.west] {
         let gateway = &*cluster.process();
         wait_until("a renewal", async || gateway.stderr().contains("this gateway has new certificates")).await;
@@ -108,7 +108,7 @@ async fn tokens_expire_and_revocations_outlast_a_sleep() {
     let banned = Client::by_token(east, &text(&revoked["token"]), "revoked", 12);
     wait_until("a certificate", async || banned.is_ready().await).await;
     east.ask(["token", "delete", &text(&revoked["id"])]).await;
-    federation.set_clock("+30h").await;
+    set_clock(&federation.east, "+30h").await;
 
     let late = Client::by_token(east, &text(&short["token"]), "short", 13);
     let in_time = Client::by_token(east, &text(&long["token"]), "long", 14);

@@ -258,6 +258,13 @@ impl Cluster {
         .await;
     }
 
+    /// Has `other` join with a token that has these options.
+    pub(crate) async fn admit(&self, other: &mut Self, options: &[&str]) {
+        let token = self.ask([&["token", "create"], options].concat()).await;
+        other.start(Some(&text(&token["token"])));
+        other.ready().await;
+    }
+
     /// Starts a further gateway of this cluster.
     pub(crate) async fn add_gateway(&self, name: &str) -> Self {
         let mut sibling = Self::replica(self, name);

@@ -2,6 +2,7 @@
 //!
 //! Each test has its own clusters on loopback, and waits for conditions only. It kills processes as a crash, a freeze or an operator does.
 
+mod absence;
 mod backup;
 mod calls;
 mod catalog;
@@ -46,6 +47,7 @@ mod rows;
 mod sidecars;
 mod steering;
 mod takeover;
+mod untrusted;
 mod vault;
 mod virtual_services;
 mod workload;

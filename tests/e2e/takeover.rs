@@ -24,7 +24,7 @@ pub(crate) async fn keepers(cluster: &Cluster, count: usize) {
     wait_until("the key to be sealed", has_all).await;
 }
 
-async fn take_over(cluster: &Cluster) {
+pub(crate) async fn take_over(cluster: &Cluster) {
     reports(cluster, "isthmus registry takeover").await;
     cluster.ask(TAKE_OVER).await;
 }
@@ -150,7 +150,7 @@ async fn a_cluster_that_the_taker_fenced_returns_when_the_fence_is_lifted() {
     export(&east, "details");
     east.start(None);
     east.vip("details").await;
-    reports(&east, "whether that cluster has fenced this one").await;
+    reports(&east, "cluster us-east is fenced: lift the fence").await;
 
     west.ask(["cluster", "fence", "us-east", "--undo"]).await;
     west.ask(["cluster", "set-role", "us-east", "keeper"]).await;

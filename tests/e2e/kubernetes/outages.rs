@@ -3,7 +3,8 @@
 use std::net::SocketAddr;
 
 use isthmus_proxy::config::METRICS_PORT;
-use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::harness::{http, wait_for, wait_until};
+use serde_json::Value;
 use tokio::process::Command;
 
 use super::{Clusters, Scope};
@@ -99,4 +100,46 @@ async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
     gateways(&["scale", "statefulset/isthmus", "--replicas=2"]).await;
     gateways(&["rollout", "status", "statefulset/isthmus"]).await;
     east.call("mesh", "http://reviews:9080/").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, five minutes: `just nightly` runs it"]
+async fn gateways_that_are_scaled_away_leave_and_join_again_with_new_keys() {
+    let clusters = Clusters::joined(Scope::Exclusive).await;
+    let (name, address) = clusters.with_reviews().await;
+    let Clusters { east, west, .. } = clusters;
+    let scale = async |replicas: usize| {
+        east.kubectl(["-n", "isthmus-system", "scale", "statefulset/isthmus", &format!("--replicas={replicas}")], "")
+            .await
+    };
+    // Returns the node ids, once exactly that many gateways are members, and up.
+    let scaled = async |replicas: usize| {
+        scale(replicas).await;
+        wait_for(&format!("{replicas} gateways"), async || {
+            let listed: Value = serde_json::from_str(&west.isthmus(["cluster", "list", "-o", "json"]).await).ok()?;
+            let gateways = listed["clusters"][0]["gateways"].as_array().filter(|all| all.len() == replicas)?;
+            gateways.iter().map(|one| one["node"].as_u64().filter(|_| one["reach"] == "up")).collect::<Option<Vec<_>>>()
+        })
+        .await
+    };
+    let first = scaled(3).await;
+    east.start_calls("mesh", "http://reviews:9080/").await;
+    west.start_calls("books", &format!("--resolve {name}:9080:{address} http://{name}:9080/")).await;
+    assert_eq!(scaled(1).await, first[..1]);
+    let second = scaled(3).await;
+    assert!(second[0] == first[0] && second[1] > first[2], "{first:?}, then {second:?}");
+    let kept = scaled(2).await;
+    for calls in [east.end_calls("mesh").await, west.end_calls("books").await] {
+        let failed: Vec<&String> = calls.iter().filter(|call| *call != "200").collect();
+        assert!(failed.is_empty(), "{} of {}: {failed:?}", failed.len(), calls.len());
+    }
+    scale(0).await;
+    east.kubectl(
+        ["-n", "isthmus-system", "wait", "--for=delete", "pod/isthmus-0", "pod/isthmus-1", "--timeout=5m"],
+        "",
+    )
+    .await;
+    assert_eq!(scaled(2).await, kept);
+    east.has_all_gateways().await;
+    east.isthmus(["token", "create", "--cluster", "us-east"]).await;
 }

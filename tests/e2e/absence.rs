@@ -1,0 +1,161 @@
+//! Gateways that are removed, switched off for months, or rebuilt.
+
+use std::fs;
+
+use isthmus_tests::harness::wait_until;
+
+use crate::clock::{environment, library, set_clock};
+use crate::federation::{Cluster, federate, is_ok, metric, port, start};
+use crate::recovery::reports;
+use crate::takeover::{keepers, take_over};
+use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call};
+
+/// A running founder, and another cluster. The founder's file `offset` is the clock of both.
+async fn with_clock(offset: &str, extra: &str) -> [Cluster; 2] {
+    let mut clusters = [Cluster::new("us-east", &format!("found: true\n{extra}")), Cluster::new("shop", "")];
+    let file = clusters[0].path("offset");
+    fs::write(&file, offset).expect("written");
+    clusters.iter_mut().for_each(|cluster| cluster.environment = environment(&library(), &file));
+    federate(&mut clusters[..1]).await;
+    clusters
+}
+
+/// Waits until `cluster` can write to the registry that `other` has.
+async fn takes_part(cluster: &Cluster, other: &Cluster) {
+    wait_until(&format!("{} to take part", cluster.name), async || {
+        let Some(status) = cluster.admin("/v1/status").await else { return false };
+        status["registry"]["revision"] == other.revision().await && status["registry"]["stale_since"].is_null()
+    })
+    .await;
+    cluster.join_token(cluster.name).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
+async fn a_site_returns_by_itself_after_its_certificate_expired_and_later_with_a_token() {
+    let [east, mut shop] = with_clock("+0", "join: {return_within: 10d}").await;
+    east.admit(&mut shop, &["--cluster", "shop", "--may-be-off"]).await;
+    let _reviews = Workload::run(&east, "reviews", 10, Mesh::None, Offer::Exported).await;
+    set_clock(&east, "+59d").await;
+    let mut client = Client::run(&shop, "client", 11).await;
+    client.stop().await;
+    shop.crash().await;
+    let down = async || metric(east.at(port::METRICS), "isthmus_peers_down", "").await;
+    wait_until("the site to be off", async || east.status().await["clusters"]["down"] == 1).await;
+    assert_eq!((down().await, &east.status().await["problems"]), (Some(0.0), &0.into()));
+    east.ask(["cluster", "may-be-off", "shop", "--undo"]).await;
+    assert_eq!(down().await, Some(1.0));
+
+    set_clock(&east, "+91d").await;
+    shop.start(None);
+    client.start(&shop);
+    takes_part(&shop, &east).await;
+    answers_from(client.outbound(), "reviews", "us-east").await;
+
+    shop.crash().await;
+    set_clock(&east, "+195d").await;
+    shop.start(None);
+    reports(&shop, "join.return_within").await;
+    assert!(!is_ok(shop.at(port::READINESS)).await);
+    shop.crash().await;
+    east.admit(&mut shop, &["--cluster", "shop"]).await;
+    answers_from(shop.at(port::EGRESS), "reviews", "us-east").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs faketime"]
+async fn a_cluster_joins_after_the_founders_clock_was_corrected() {
+    let [east, mut shop] = with_clock("+2h", "").await;
+    set_clock(&east, "+0").await;
+    reports(&east, "set all by NTP").await;
+    east.admit(&mut shop, &["--cluster", "shop"]).await;
+    takes_part(&shop, &east).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_guest_follows_the_takeover_fence_and_rotation_that_it_has_missed() {
+    let ([mut east, west], mut shop) = (start(["us-east", "us-west"]).await, Cluster::new("shop", "advertise: []"));
+    keepers(&west, 2).await;
+    east.admit(&mut shop, &["--cluster", "shop", "--role", "guest"]).await;
+    let _reviews = Workload::run(&west, "reviews", 10, Mesh::None, Offer::Exported).await;
+    let mut client = Client::run(&shop, "client", 11).await;
+    answers_from(client.outbound(), "reviews", "us-west").await;
+    wait_until("all to be heard", async || west.status().await["clusters"]["up"] == 3).await;
+    client.stop().await;
+    shop.crash().await;
+    east.crash().await;
+    take_over(&west).await;
+    west.ask(["cluster", "fence", "us-east", "--reason", "lost"]).await;
+    let rotated = west.cli(["ca", "rotate"]).await;
+    let said = String::from_utf8_lossy(&rotated.stderr);
+    assert!(rotated.status.success() && said.contains("skipped shop"), "{said}");
+
+    shop.start(None);
+    client.start(&shop);
+    takes_part(&shop, &west).await;
+    answers_from(client.outbound(), "reviews", "us-west").await;
+    east.start(None);
+    reports(&east, "does not take this gateway back").await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_removed_gateway_takes_no_calls_along_and_joins_again_with_a_token() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let mut second = east.add_gateway("gw-2").await;
+    let _reviews = Workload::exported(&west, "reviews", 10).await;
+    let client = Client::apart(&second, &[&second, &east], "client", "").await;
+    answers_from(client.outbound(), "reviews", "us-west").await;
+    let remove = ["cluster", "remove-gateway", "us-east/gw-2"];
+    east.refuses(remove, "stop it first").await;
+    second.crash().await;
+    reports(&east, &remove.join(" ")).await;
+    west.refuses(remove, "may do this only to itself").await;
+    east.ask(remove).await;
+    keepers(&east, 2).await;
+    let removed = east.revision().await;
+    wait_until("its intermediate to be denied", async || {
+        call(client.outbound(), "reviews").await.expect("the sidecar has a new certificate in time");
+        west.revision().await > removed
+    })
+    .await;
+    client.send_many("reviews", 0..50).await;
+
+    second.start(None);
+    reports(&second, "it was removed").await;
+    second.crash().await;
+    second.start(Some(&east.join_token("us-east").await));
+    keepers(&east, 3).await;
+    takes_part(&second, &east).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn calls_avoid_a_founder_that_has_founded_again() {
+    let mut clusters = [Cluster::new("us-east", ""), Cluster::new("us-west", ""), Cluster::new("eu", "")];
+    let run = async |cluster: &Cluster, line: &str| {
+        let mut process = cluster.spawn("command", line.split(' '));
+        assert!(process.wait().await.success(), "{}", process.stderr());
+    };
+    let init = "init --config gateway.yaml --root-cert root/root.crt --root-key root/root.key";
+    run(&clusters[0], "ca create --federation acme.mesh --out root").await;
+    run(&clusters[0], init).await;
+    federate(&mut clusters).await;
+    let [mut east, west, eu] = clusters;
+    let _near = Workload::run(&east, "reviews", 10, Mesh::None, Offer::Exported).await;
+    let _far = Workload::run(&west, "reviews", 10, Mesh::None, Offer::Exported).await;
+    for cluster in ["us-east", "us-west"] {
+        eu.sees("reviews", cluster, 1).await;
+    }
+    east.crash().await;
+    fs::remove_dir_all(east.path("data")).expect("removed");
+    run(&east, init).await;
+    east.start(None);
+    for cluster in [&east, &west, &eu] {
+        reports(cluster, "us-east/gw-1 has founded the federation again").await;
+    }
+    for _ in 0..60 {
+        assert_eq!(call(eu.at(port::EGRESS), "reviews").await.expect("an answer")["cluster"], "us-west");
+    }
+}

@@ -1,0 +1,108 @@
+//! Members and teams get only what they were given.
+
+use std::fs;
+use std::net::SocketAddr;
+
+use isthmus_tests::harness::dns::RecordType;
+use isthmus_tests::harness::wait_until;
+
+use crate::federation::{Cluster, host, port, start, text};
+use crate::recovery::reports;
+use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, service_export};
+
+fn export_to(cluster: &Cluster, service: &str, list: &str) {
+    let annotated = format!("shop, annotations: {{isthmus.dev/export-to: \"{list}\"}}");
+    cluster.write(&format!("{service}-export.yaml"), &service_export(service).replace("shop", &annotated));
+}
+
+async fn is_refused(proxy: SocketAddr, service: &str, why: &str) {
+    wait_until(why, async || call(proxy, service).await.is_err_and(|error| error.contains(why))).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn an_untrusted_cluster_calls_and_exports_only_what_names_it() {
+    let ([east], mut laptop) = (start(["us-east"]).await, Cluster::new("laptop", ""));
+    east.admit(&mut laptop, &["--cluster", "laptop", "--role", "untrusted"]).await;
+    let _reviews = Workload::run(&east, "reviews", 10, Mesh::Sidecar, Offer::Private).await;
+    let _details = Workload::run(&east, "details", 11, Mesh::None, Offer::Private).await;
+    let client = Client::run(&laptop, "client", 12).await;
+    export_to(&east, "details", "*, laptop?");
+    reports(&east, "admits no cluster").await;
+    east.vip("details").await;
+    export_to(&east, "reviews", "eu, lap*");
+    answers_from(client.outbound(), "reviews", "us-east").await;
+    assert!(laptop.dig(&host("details"), RecordType::A).await.addresses().is_empty());
+    export_to(&east, "details", "laptop");
+    answers_from(laptop.at(port::EGRESS), "details", "us-east").await;
+
+    let allow = |source: &str| {
+        let head = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: a, namespace: shop}";
+        east.write("policy.yaml", &format!("{head}\nspec: {{rules: [{{from: [{{source: {{{source}}}}}]}}]}}\n"));
+    };
+    for source in ["namespaces: [shop]", "serviceAccounts: [shop/client]"] {
+        allow(source);
+        for service in ["reviews", "details"] {
+            is_refused(client.outbound(), service, "no authorization policy").await;
+        }
+        allow(&format!("{source}, trustDomains: [laptop.acme.mesh]"));
+        for service in ["reviews", "details"] {
+            answers_from(client.outbound(), service, "us-east").await;
+        }
+    }
+
+    let _own = Workload::run(&laptop, "ratings", 10, Mesh::None, Offer::Exported).await;
+    reports(&laptop, "only if an export rule names").await;
+    east.ask(["export-rule", "create", "shop/ratings", "laptop"]).await;
+    answers_from(east.at(port::EGRESS), "ratings", "laptop").await;
+    east.refuses(["cluster", "promote", "laptop"], "is untrusted").await;
+
+    // Without its gateway, the sidecar keeps the names, so only the called side can refuse it.
+    laptop.crash().await;
+    for service in ["reviews", "details"] {
+        export_to(&east, service, "eu");
+        is_refused(client.outbound(), service, "is not exported").await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_token_for_a_region_gives_neither_the_founders_name_nor_another_region() {
+    let [east] = start(["us-east"]).await;
+    let mut thief = Cluster::replica(&east, "gw-2");
+    thief.start(Some(&text(&east.token("--region", "us-east-1", "10m").await["token"])));
+    assert!(!thief.process().wait().await.success() && thief.process().stderr().contains("is a member already"));
+
+    let mut shop = Cluster::new("shop", "");
+    east.admit(&mut shop, &["--region", "shop-1"]).await;
+    let config = fs::read_to_string(shop.path("gateway.yaml")).expect("readable");
+    fs::write(shop.path("gateway.yaml"), config.replace("shop-1/a", "eu/b")).expect("written");
+    shop.restart().await;
+    reports(&shop, "isthmus cluster set-region shop eu").await;
+    let is_in = async |locality: &str| east.ask(["cluster", "list"]).await["clusters"][0]["locality"] == locality;
+    wait_until("only the zone to change", async || is_in("shop-1/b").await).await;
+    east.ask(["cluster", "set-region", "shop", "eu"]).await;
+    assert!(is_in("eu/b").await);
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn a_sidecar_object_without_a_policy_keeps_that_of_the_operator() {
+    let [east] = start(["us-east"]).await;
+    let _reviews = Workload::run(&east, "reviews", 10, Mesh::None, Offer::Exported).await;
+    let _details = Workload::run(&east, "details", 11, Mesh::None, Offer::Exported).await;
+    let client = Client::run(&east, "client", 12).await;
+    for (namespace, policy, listed, other) in [
+        ("istio-system", "outboundTrafficPolicy: {mode: REGISTRY_ONLY}", "details", "reviews"),
+        ("shop", "", "reviews", "details"),
+    ] {
+        let head =
+            format!("apiVersion: networking.istio.io/v1\nkind: Sidecar\nmetadata: {{name: a, namespace: {namespace}}}");
+        east.write(
+            &format!("{namespace}.yaml"),
+            &format!("{head}\nspec: {{egress: [{{hosts: [shop/{}]}}], {policy}}}\n", host(listed)),
+        );
+        answers_from(client.outbound(), listed, "us-east").await;
+        is_refused(client.outbound(), other, "does not list").await;
+    }
+}
