@@ -296,7 +296,7 @@ raft:
 #     - cluster: us-west
 #       # Required. The credential's fingerprint.
 #       fingerprint: "…"
-#       # The cluster's role: keeper, voter, witness or guest. Default: guest.
+#       # The cluster's role: keeper, voter, witness, guest or untrusted. Default: guest.
 #       role: keeper
 #       # Make the cluster an administrator. Default: false.
 #       administrator: true
