@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
+use std::time::SystemTime;
 
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::trust::{SUCCESSIONS_MAX, Succession};
@@ -39,6 +40,8 @@ pub struct Known<'a> {
     pub signers: BTreeSet<&'a ClusterName>,
     /// The denied keys.
     pub denied: Arc<BTreeSet<Digest>>,
+    /// The time of this knowledge. Certificates that had expired by then sign nothing: their keys are on no deny list.
+    pub at: SystemTime,
 }
 
 impl Known<'_> {
@@ -59,7 +62,7 @@ impl Known<'_> {
             // The certificate may have expired during the absence.
             let verified =
                 trust.verify(&[signer.0.as_slice().into()], PeerUsage::Server, Window::of(&parsed).not_before).ok()?;
-            Some(self.signers.contains(&verified.id().trust_domain.cluster))
+            Some(verified.not_after() > self.at && self.signers.contains(&verified.id().trust_domain.cluster))
         };
         (signer.0 == old || is_deputy() == Some(true))
             && has_signed(parsed.public_key().raw, text(self.federation, &root.0).as_bytes(), &signature.0)
@@ -68,7 +71,7 @@ impl Known<'_> {
 
 #[cfg(test)]
 mod tests {
-    use std::time::{Duration, SystemTime};
+    use std::time::Duration;
 
     use isthmus_model::name::spiffe::SpiffeId;
 
@@ -89,12 +92,14 @@ mod tests {
             sign(federation, third.certificate(), &expired, &key).expect("signed")
         };
         let genuine = first.sign_succession(second.certificate()).expect("signed");
-        let reaches_third = |last: Succession, denied: Option<Digest>| {
+        let reaches_third_at = |last: Succession, denied: Option<Digest>, at| {
             let mut roots = vec![first.certificate().to_vec()];
-            Known { federation, signers: [&east].into(), denied: Arc::new(denied.into_iter().collect()) }
+            Known { federation, at, signers: [&east].into(), denied: Arc::new(denied.into_iter().collect()) }
                 .follow(&mut roots, &[genuine.clone(), last]);
             roots.len() == 3
         };
+        let reaches_third = |last, denied| reaches_third_at(last, denied, long_ago);
+        assert!(!reaches_third_at(by_gateway(&second, "us-east"), None, SystemTime::now()));
         assert!(reaches_third(by_gateway(&second, "us-east"), None));
         assert!(!reaches_third(by_gateway(&second, "us-east"), Some(key.digest())));
         assert!(

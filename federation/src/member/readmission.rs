@@ -2,16 +2,18 @@
 //!
 //! The callers are not authenticated. The answers are public, and only a request that a member has signed costs a write.
 
+use std::collections::BTreeMap;
+use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::Certificates;
+use isthmus_model::registry::node::{Certificates, NodeId};
 use isthmus_model::registry::readmission::Readmission;
 use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::{Inquiry, InquiryReply, SuccessionsReply, SuccessionsRequest, readmission_server};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
 use super::admission::SIGNED_WITHIN;
@@ -22,17 +24,28 @@ use crate::raft::status::{QuorumAck, RegistryWatch};
 /// The oldest contact with a quorum with which a gateway still says who is a member: a few elections.
 const FRESH_FOR: Duration = Duration::from_secs(15);
 
+/// The pause between two writes for one gateway, which count against this cluster's quota.
+const WRITE_PAUSE: Duration = Duration::from_secs(1);
+
 pub(crate) struct ReadmissionService {
     pub(crate) proposer: Proposer,
     pub(crate) registry: RegistryWatch,
     pub(crate) quorum: QuorumAck,
+    /// The times of the writes whose pause lasts.
+    pub(crate) written: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl ReadmissionService {
+    fn may_write(&self, node: NodeId) -> bool {
+        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        written.retain(|_, at| at.elapsed() < WRITE_PAUSE);
+        !written.contains_key(&node) && written.insert(node, Instant::now()).is_none()
+    }
+
     /// Has the request recorded, and returns its certificates if they are issued in time.
     async fn readmit(&self, registry: &Registry, request: Readmission) -> Result<Option<Certificates>, ProposeError> {
         verify_readmission(&request)?;
-        if registry.check_readmission(&request)?.is_some() {
+        if registry.check_readmission(&request)?.is_some() && self.may_write(request.node) {
             self.proposer.propose(Command::Readmit { request: request.clone() }).await?;
             tracing::info!(node = request.node, "readmitted a gateway that has no valid certificate");
         }

@@ -1,7 +1,7 @@
 //! One run of Raft on the registry's file, with its tasks and gRPC services.
 
 use std::collections::BTreeMap;
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 
 use isthmus_identity::INTERMEDIATE_LIFETIME;
 use isthmus_model::registry::Registry;
@@ -223,8 +223,12 @@ fn services(
     indirect_paths: Option<IndirectPaths>,
 ) -> Routes {
     let elections = ElectionService::new(raft.election.clone(), raft.leadership.clone());
-    let readmissions =
-        ReadmissionService { proposer: proposer.clone(), registry: registry.clone(), quorum: raft.quorum.clone() };
+    let readmissions = ReadmissionService {
+        proposer: proposer.clone(),
+        registry: registry.clone(),
+        quorum: raft.quorum.clone(),
+        written: Mutex::default(),
+    };
     let joins =
         JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry, status, indirect_paths);
     let raft =

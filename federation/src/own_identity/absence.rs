@@ -3,7 +3,7 @@
 //! The other gateways refuse an expired or denied certificate in the handshake, which says nothing of the cause. So a gateway
 //! asks where newcomers do: at its start, and while it hears no quorum.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
@@ -14,10 +14,11 @@ use isthmus_identity::{
     IdentityError, LiveIdentity, ROOTS_MAX, TrustBundle, VerifyError, certificate_key_digest, check_issued, clock,
     unverified_client_config,
 };
+use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{Certificates, NO_ADDRESS, Node, NodeId};
+use isthmus_model::registry::node::{self, Certificates, NO_ADDRESS, Node, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::digest::Digest;
@@ -70,7 +71,9 @@ enum Setback {
     Refused(#[from] Refusal),
     #[error("{}", root_cause(.0))]
     Unanswered(#[from] Status),
-    #[error("its request waits for the root's signature: see `isthmus csr list` at an administrator")]
+    #[error(
+        "its request waits for the root's signature: see `isthmus csr list` at an administrator. If no other gateway has the root's key, run `isthmus registry takeover` here"
+    )]
     Unsigned,
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -92,7 +95,8 @@ struct Contact {
 impl Inquirer<'_> {
     pub(super) async fn run(self) {
         let (mut status, mut pause) = (self.handle.status(), PAUSE_MIN);
-        let _ = self.handle.registry().wait_for(|registry| !registry.predates(self.node)).await;
+        // A gateway that stopped right after its join may never get a registry.
+        let _ = timeout(ANSWER_WITHIN, self.handle.registry().wait_for(|registry| !registry.predates(self.node))).await;
         for round in 0.. {
             let (refusal, obstacle) = self.ask_around(round).await;
             let before = self.standing.borrow().clone();
@@ -127,7 +131,10 @@ impl Inquirer<'_> {
             false => Vec::new(),
         };
         let known = registry.members().filter(|(id, _)| **id != self.node).flat_map(|(_, node)| of(node));
-        known.chain(self.ways.peers.clone()).filter(|host| host.address() != Some(NO_ADDRESS)).collect()
+        let data = registry.predates(self.node).then(|| self.own.lock().data.clone());
+        let seeds = data.and_then(|data| data.read_json::<BTreeMap<NodeId, node::Contact>>(&data.seeds_path()).ok()?);
+        let seeds = seeds.into_iter().flatten().filter(|(id, _)| *id != self.node).flat_map(|(_, seed)| seed.hosts);
+        known.chain(seeds).chain(self.ways.peers.clone()).filter(|host| host.address() != Some(NO_ADDRESS)).collect()
     }
 
     /// Returns a refusal, or the obstacle to certificates that are needed. A confirmation does not end the round: it may
@@ -171,6 +178,10 @@ impl Inquirer<'_> {
         self.standing.borrow().is_expired(clock::now().into())
     }
 
+    fn is_cut_off(&self, registry: &Registry) -> bool {
+        self.is_expired() || registry.predates(self.node) || self.handle.status().borrow().stale_since.is_some()
+    }
+
     fn client(&self, (connect, host): (&Connect, &HostPort), tls: Arc<ClientConfig>) -> ReadmissionClient<Channel> {
         ReadmissionClient::new(tls_channel(connect, host.clone(), self.handle.dialer().federation().join_sni(), tls))
     }
@@ -188,10 +199,11 @@ impl Inquirer<'_> {
         let reply =
             in_time(self.client(way, unverified_client_config(&[ALPN_H2])).successions(SuccessionsRequest {})).await?;
         let mut signers = registry.clusters();
-        signers
-            .retain(|cluster| registry.is_administrator(cluster) || registry.role_of(cluster) == ClusterRole::Keeper);
+        signers.retain(|cluster| self.is_cut_off(registry) && has_authority(registry, cluster));
+        let at = UNIX_EPOCH + Duration::from_millis(registry.time().0);
         let denied = Arc::new(registry.denied_in(self.handle.cluster()));
-        let (known, count) = (Known { federation: self.handle.dialer().federation(), signers, denied }, roots.len());
+        let (known, count) =
+            (Known { federation: self.handle.dialer().federation(), signers, denied, at }, roots.len());
         known.follow(&mut roots, &serde_json::from_slice::<Vec<_>>(&reply.successions).unwrap_or_default());
         if roots.len() == count {
             return Err(unknown.into());
@@ -210,8 +222,12 @@ impl Inquirer<'_> {
     ) -> Result<Contact, Setback> {
         let (anonymous, known, own) = (LiveIdentity::new(), registry.clone(), self.handle.cluster().clone());
         anonymous.set_trust(self.bundle(registry, roots.clone())?);
+        // The word of a lesser member does not count against a quorum that this gateway hears.
+        let is_cut_off = self.is_cut_off(registry);
         let expected = move |id: &SpiffeId| {
-            id.is_gateway() && (id.trust_domain.cluster == own || !known.is_untrusted(&id.trust_domain.cluster))
+            let cluster = &id.trust_domain.cluster;
+            id.is_gateway()
+                && (*cluster == own || has_authority(&known, cluster) || (is_cut_off && !known.is_untrusted(cluster)))
         };
         let mut client = self.client(way, anonymous.client_config(Arc::new(expected), &[ALPN_H2]));
         let reply = self.inquire(&mut client, registry, Vec::new()).await?;
@@ -267,6 +283,10 @@ impl Inquirer<'_> {
         live.set_trust(self.bundle(&current, roots)?);
         Ok(own.install(&current, &certificates)?)
     }
+}
+
+fn has_authority(registry: &Registry, cluster: &ClusterName) -> bool {
+    registry.is_administrator(cluster) || registry.role_of(cluster) == ClusterRole::Keeper
 }
 
 async fn in_time<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {

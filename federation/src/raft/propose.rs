@@ -206,6 +206,12 @@ impl Local {
             return Attempt::Elsewhere(metrics.current_leader.filter(|leader| *leader != metrics.id));
         }
         let replicas = metrics.membership_config.membership();
+        if let Command::Readmit { request } = &command
+            && signature::verify_readmission(request).is_ok()
+            && matches!(self.protocols.registry().check_readmission(request), Ok(Some(_)))
+        {
+            self.protocols.record_readmission(request.node);
+        }
         if let Err(why) = self.protocols.check_command(&command, metrics.id, replicas) {
             return Attempt::Failed(why.to_string());
         }

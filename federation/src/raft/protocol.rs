@@ -308,6 +308,12 @@ impl Protocols {
         self.lock_ranges().remove(&replica);
     }
 
+    /// Records that a replica has asked for its readmission. Without a certificate, it cannot show its version otherwise.
+    pub(crate) fn record_readmission(&self, replica: NodeId) {
+        self.forget_range(replica);
+        self.last.record(replica, self.last.of(replica).max(TERMS));
+    }
+
     /// The protocol to use with a replica.
     pub(crate) fn protocol_for(&self, replica: NodeId) -> u32 {
         self.lock_ranges()
@@ -336,12 +342,8 @@ impl Protocols {
         if needed > EARLIEST && needed <= in_use(&registry) {
             return Ok(());
         }
-        // A gateway that is removed need not read that, and one that asks for its readmission knows the protocol.
-        let is_subject = |id| match command {
-            Command::RemoveGateways { nodes, .. } => nodes.contains(&id),
-            Command::Readmit { request } => request.node == id,
-            _ => false,
-        };
+        // A gateway that is removed need not read that.
+        let is_subject = |id| matches!(command, Command::RemoveGateways { nodes, .. } if nodes.contains(&id));
         self.check_replicas(needed, |id| id == own || is_subject(id), replicas)
     }
 

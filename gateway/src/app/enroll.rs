@@ -85,15 +85,27 @@ async fn join_with(
 /// Joins again whenever this gateway cannot return by itself, with `token` or with one from its pod's Secrets. Completes
 /// when the data directory has the next membership.
 pub(super) async fn join_again(state: &AdminState, mut token: Option<BearerToken>) {
-    let (mut standing, is_out) =
-        (state.standing.clone(), |now: &Standing| now.refusal.is_some() || now.obstacle.is_some());
+    let mut standing = state.standing.clone();
+    // New keys could not open the root's key.
+    let is_last_holder = || {
+        let own = state.status.borrow().node;
+        state.registry.borrow().loses_key_without(&[own].into())
+    };
+    let is_out = |now: &Standing| match now.refusal {
+        None => now.obstacle.is_some() && !is_last_holder(),
+        Some(_) => true,
+    };
     while (token.is_some() || state.pod.is_some()) && standing.wait_for(is_out).await.is_ok() {
         let refusal = standing.borrow().refusal.clone();
         // A credential must not undo an operator's removal, nor take the place back from a rebuilt cluster.
         let means = if refusal == Some(Refusal::ReturnsTooLate) { Means::TokenOrCredential } else { Means::Token };
+        // The join itself replaces this gateway.
+        let has_changed = |now: &Standing| {
+            !is_out(now) || (now.refusal != refusal && !matches!(now.refusal, Some(Refusal::NodeUnknown { .. })))
+        };
         let joined = tokio::select! {
             joined = join_next(state, token.as_ref(), means) => joined,
-            _ = standing.wait_for(|now| !is_out(now) || now.refusal != refusal) => continue,
+            _ = standing.wait_for(has_changed) => continue,
         };
         let Err(error) = joined else { return };
         tracing::warn!(%error, "this gateway cannot join again");

@@ -161,7 +161,7 @@ impl Registry {
             }
             self.admit_in_role(&newcomer.cluster, invitation.role, invitation.if_dialed)?;
             if !self.is_member(&newcomer.cluster) {
-                self.record_terms(&newcomer.cluster, Some(invitation.terms()));
+                self.record_terms(&newcomer.cluster, invitation.terms());
             }
         }
         let node = self.admit_gateway(newcomer, at);

@@ -176,7 +176,7 @@ impl Registry {
         self.remove_gateways(cluster, at);
         self.revoke_joins(at, |token| token.credential().is_none() && token.is_of(cluster));
         self.assign_role(cluster, role);
-        self.record_terms(cluster, Some(Terms { is_named: true, ..self.terms_of(cluster) }));
+        self.record_terms(cluster, Terms { is_named: true, ..self.terms_of(cluster) });
         if self.is_administrator(cluster) != administrator {
             self.record_administrator(origin, cluster, administrator, at);
         }

@@ -107,7 +107,7 @@ impl Registry {
             Carried::Demotion(cluster, role) => _ = self.set_role(origin, cluster, *role, at)?,
             Carried::Terms(cluster, terms) => {
                 self.begin_terms();
-                self.record_terms(cluster, Some(terms.clone()));
+                self.record_terms(cluster, terms.clone());
             }
             Carried::Exporters(scope, clusters) => {
                 self.export_rules.insert(scope.clone(), clusters.clone());

@@ -44,18 +44,29 @@ impl Registry {
         self.retiring.values().map(|key| key.due).min()
     }
 
+    /// Whether only these gateways hold the key of a root.
+    #[must_use]
+    pub fn loses_key_without(&self, ids: &BTreeSet<NodeId>) -> bool {
+        let is_lost = |root: &Root| match &root.custody {
+            Custody::Sealed { envelopes } => {
+                !envelopes.0.is_empty() && envelopes.0.keys().all(|holder| ids.contains(holder))
+            }
+            Custody::Offline => false,
+        };
+        self.trust().is_some_and(|trust| trust.roots().iter().any(is_lost))
+    }
+
     /// Checks that each cluster keeps a gateway without these, and each root a holder of its key.
     ///
     /// # Errors
     /// [`Refusal::LastGateway`] or [`Refusal::LastKeeper`].
     pub fn check_removal(&self, ids: &BTreeSet<NodeId>) -> Result<(), Refusal> {
-        for (id, node) in self.nodes.iter().filter(|(id, _)| ids.contains(id)) {
+        for node in ids.iter().filter_map(|id| self.nodes.get(id)) {
             let cluster = node.cluster.clone();
             if !self.members().any(|(id, other)| other.cluster == cluster && !ids.contains(id)) {
                 return Err(Refusal::LastGateway { cluster });
             }
-            let loses_key = |root: &Root| matches!(&root.custody, Custody::Sealed { envelopes } if envelopes.0.contains_key(id) && envelopes.0.keys().all(|holder| ids.contains(holder)));
-            if self.trust().is_some_and(|trust| trust.roots().iter().any(loses_key)) {
+            if self.loses_key_without(ids) {
                 return Err(Refusal::LastKeeper { cluster });
             }
         }

@@ -132,7 +132,7 @@ impl Registry {
     /// Records a role, if the registry has roles, or removes it with the terms.
     pub(super) fn record_role(&mut self, cluster: &ClusterName, role: Option<ClusterRole>) {
         if role.is_none() {
-            self.record_terms(cluster, None);
+            self.forget_terms(cluster);
         }
         let Some(Federation { roles: Some(roles), promised_roles, .. }) = self.federation_mut() else { return };
         promised_roles.remove(cluster);

@@ -27,7 +27,7 @@ pub struct Terms {
     pub is_named: bool,
 }
 
-/// The terms of each member, and of each fenced cluster.
+/// The terms of each member, and of each cluster that can come back without a token.
 pub type TermsByCluster = BTreeMap<ClusterName, Terms>;
 
 /// An administrator's change of a cluster's terms.
@@ -115,16 +115,25 @@ impl Registry {
         }
     }
 
-    /// Records or removes the terms of a cluster, if the registry has terms, and moves its gateways into their region.
-    pub(super) fn record_terms(&mut self, cluster: &ClusterName, terms: Option<Terms>) {
+    /// Records the terms of a cluster, if the registry has terms, and moves its gateways into their region.
+    pub(super) fn record_terms(&mut self, cluster: &ClusterName, terms: Terms) {
         let Some(all) = self.federation_mut().and_then(|federation| federation.terms.as_mut()) else { return };
-        match terms {
-            Some(terms) => all.insert(cluster.clone(), terms),
-            None => all.remove(cluster),
-        };
+        all.insert(cluster.clone(), terms);
         for (id, mut node) in self.nodes.clone().into_iter().filter(|(_, node)| node.cluster == *cluster) {
             node.locality = self.bound_locality(cluster, &node.locality);
             self.nodes.insert(id, node);
+        }
+    }
+
+    /// Removes the terms of a cluster that is `gone`, and of earlier ones. They stay while a credential can bring it back.
+    pub(super) fn forget_terms(&mut self, gone: &ClusterName) {
+        let Some(mut all) = self.terms().cloned() else { return };
+        all.retain(|cluster, _| {
+            (cluster != gone && (self.is_member(cluster) || self.was_fenced(cluster)))
+                || !self.credentials_of(cluster).is_empty()
+        });
+        if let Some(federation) = self.federation_mut() {
+            federation.terms = Some(all);
         }
     }
 
@@ -145,7 +154,7 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         }
         self.begin_terms();
-        self.record_terms(cluster, Some(changed(self.terms_of(cluster))));
+        self.record_terms(cluster, changed(self.terms_of(cluster)));
         self.record(at, origin, Event::TermsSet { cluster: cluster.clone(), change: change.clone() });
         Ok(Outcome::Changed)
     }

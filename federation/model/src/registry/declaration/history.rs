@@ -29,6 +29,8 @@ enum Fate {
     Changed,
     /// It was in force in this lineage, from this time on.
     Applied(Option<Lineage>, UnixMillis),
+    /// A later one has replaced it.
+    Replaced,
 }
 
 impl History {
@@ -42,17 +44,26 @@ impl History {
         }
     }
 
-    /// The next history, if `registry` shows that the declaration has come into force.
+    /// The next history, if `registry` shows that the declaration has come into force, or was replaced.
     #[must_use]
     pub fn seen_in(&self, registry: &Registry) -> Option<Self> {
-        let lineage = registry.lineage().copied();
-        let since = match (last_declared(registry), self.fate) {
-            (Some(record), _) => record.at,
-            (None, Fate::Applied(_, since)) => since,
-            (None, _) => UnixMillis::default(),
+        let before = if let Fate::Applied(_, since) = self.fate { Some(since) } else { None };
+        let fate = if registry.declaration()? == self.configured.as_ref()? {
+            let since = last_declared(registry).map(|record| record.at).or(before);
+            Fate::Applied(registry.lineage().copied(), since.unwrap_or_default())
+        } else if before.is_some() && !self.was_lost_by(registry) {
+            Fate::Replaced
+        } else {
+            self.fate
         };
-        let fate = Fate::Applied(lineage, since);
-        (fate != self.fate && registry.declaration() == self.configured.as_ref()).then(|| Self { fate, ..self.clone() })
+        (fate != self.fate).then(|| Self { fate, ..self.clone() })
+    }
+
+    /// Whether a takeover or a restore has gone back to an earlier declaration. The audit trail forgets records, so
+    /// the lack of one proves nothing.
+    fn was_lost_by(&self, registry: &Registry) -> bool {
+        matches!(self.fate, Fate::Applied(lineage, since)
+            if lineage != registry.lineage().copied() && last_declared(registry).is_some_and(|record| record.at < since))
     }
 
     /// Whether gateway `own` has to apply its declaration to `registry`, which must be up to date.
@@ -64,23 +75,15 @@ impl History {
         if in_force == configured {
             return registry.differs_from((&node.cluster, &node.gateway), configured) == Ok(true);
         }
-        let sets_course = |record: &&Record| {
-            matches!(record.event, Event::Declared | Event::TakenOver { .. } | Event::Restored { .. })
-        };
-        let last = registry.audit().iter().rfind(sets_course);
         match self.fate {
             Fate::Changed => true,
-            // A takeover or a restore may have gone back to an earlier one.
-            Fate::Applied(lineage, since) => {
-                lineage != registry.lineage().copied()
-                    && last.is_some()
-                    && last_declared(registry).map(|record| record.at).unwrap_or_default() < since
-            }
-            // The cluster was rebuilt or upgraded with it, or has kept it for a takeover.
+            Fate::Replaced => false,
+            Fate::Applied(..) => self.was_lost_by(registry),
+            // The cluster that declared last was rebuilt or upgraded with it.
             Fate::Brought => {
                 let is_oldest = registry.nodes().range(..own).all(|(_, older)| older.cluster != node.cluster);
                 is_oldest
-                    && last.is_some_and(|last| last.origin == node.cluster)
+                    && last_declared(registry).is_some_and(|last| last.origin == node.cluster)
                     && !revives_credential(configured, registry)
             }
         }

@@ -227,6 +227,7 @@ fn only_a_declaration_that_is_newer_replaces_another() {
 
     let mut new = old.taken_over(2);
     assert!(starts(&mut old, 1, &mut east, &newer));
+    assert!(!starts(&mut old.taken_over(2), 2, &mut None, &older), "a takeover alone");
     assert!(starts(&mut new, 1, &mut east, &newer), "the takeover had lost it");
     assert!(!starts(&mut new, 2, &mut west, &older), "a restart");
 }
