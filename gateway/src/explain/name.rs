@@ -33,6 +33,15 @@ impl Facts<'_> {
             return Bad(text, format!("in {own}: `kubectl create namespace {}`", to.namespace));
         }
         let Some(service) = self.called() else {
+            if let Some(offers) =
+                self.now.registry.exports().get(to).filter(|_| self.now.registry.offers_to(own, to).is_none())
+            {
+                let remedy = format!(
+                    "in {}, add {own} to the export's isthmus.dev/export-to",
+                    listed(offers.iter().map(|(cluster, _)| cluster))
+                );
+                return Bad(format!("{to} is exported, but not to {own}"), remedy);
+            }
             return Bad(format!("no cluster exports {to}, and {own} does not have it"), export());
         };
         let ports: Vec<u16> = match called_instance(service, self.asked) {

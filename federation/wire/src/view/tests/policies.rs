@@ -11,6 +11,8 @@ use isthmus_model::rules::http::Field;
 use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
 use isthmus_model::rules::pattern::{Pattern, PatternError};
 use isthmus_model::rules::selector::Selector;
+use isthmus_model::service::ClusterTrust::{SelfNamed, Trusted, Untrusted};
+use isthmus_model::service::ExportTo;
 
 use super::*;
 
@@ -187,6 +189,30 @@ fn policies_come_with_the_services_that_they_are_about_or_nobody_is_let_in() {
     let (to, update) = difference(&from, &open, &asked(FORM));
     assert_eq!(apply(&from, update.expect("news")), Ok(to.clone()));
     assert!(to.authorizations.is_empty());
+}
+
+#[test]
+fn an_old_sidecar_refuses_unlisted_and_untrusted_clusters_by_a_policy() {
+    for (list, trust, denials) in
+        [(Some("*"), Trusted, 0), (Some("other"), Trusted, 1), (None, Untrusted, 1), (None, SelfNamed, 1)]
+    {
+        let mut full = View { authorizations: OrdMap::new(), ..guarded() };
+        let any = RemoteCluster::clone(full.clusters.values().next().expect("one"));
+        let laptop = RemoteCluster { name: "laptop".parse().expect("valid"), trust, ..any };
+        full.clusters.insert(laptop.name.clone(), laptop.into());
+        let export_to = list.map(|one| ExportTo([one.parse().expect("valid")].into()).into());
+        full.insert(Arc::new(Service {
+            exported_here: true,
+            export_to,
+            ..Service::clone(&full.services[&service_name(1)])
+        }));
+        for (rules_form, expected) in [(FORM, 0), (6, denials)] {
+            let asked = Asked { own_address: Some(OWN_ADDRESS.into()), rules_form, ..asking(&[1]) };
+            let (to, update) = difference(&start(), &full, &asked);
+            assert_eq!(to.authorizations.len(), expected, "{list:?}, {trust:?}");
+            assert_eq!(apply(&start(), update.expect("news")), Ok(to));
+        }
+    }
 }
 
 #[test]
