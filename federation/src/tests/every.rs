@@ -6,9 +6,11 @@ use isthmus_model::fixture;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Carried, Command, Entry, Signature};
+use isthmus_model::registry::readmission::Readmission;
 use isthmus_model::registry::takeover::SignedTakeover;
+use isthmus_model::registry::terms::{Terms, TermsChange};
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, TokenId};
-use isthmus_model::registry::trust::Phase;
+use isthmus_model::registry::trust::{Phase, Succession};
 use isthmus_model::registry::vip::VipTable;
 use isthmus_model::service::{AppProtocol, Export, OtherPort, ServicePort, ServiceSettings, Transport};
 use isthmus_model::value::blob::Blob;
@@ -238,6 +240,32 @@ pub(super) fn roles_and_returns() -> LogEntry {
         Carried::Return { node: 2, merged: Some((Digest([4; 32]), 5)), is_later: true },
     ];
     let commands = [Command::SetRole { cluster: west(), role: ClusterRole::Witness }, Command::Merge { changes }];
+    let batch = commands.map(|command| Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
+    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch.into())) }
+}
+
+/// An entry with the commands of protocol 6.
+pub(super) fn members() -> LogEntry {
+    let (west, blob) = (|| valid::<ClusterName>("us-west"), || Blob(vec![0xab; 3]));
+    let terms = Terms { region: Some(valid("eu")), may_be_off: true, is_named: true };
+    let request = Readmission {
+        node: 2,
+        requests: fixture::requests(2),
+        key: Digest([2; 32]),
+        public_key: blob(),
+        signature: blob(),
+    };
+    let succession = Some(Succession { root: blob(), signer: blob(), signature: blob() });
+    let commands = [
+        Command::SetRole { cluster: west(), role: ClusterRole::Untrusted },
+        Command::SetTerms { cluster: west(), change: TermsChange::Region(terms.region.clone()) },
+        Command::SetTerms { cluster: west(), change: TermsChange::MayBeOff(true) },
+        Command::RemoveGateways { nodes: [2].into(), grace_secs: 30 },
+        Command::DenyRetired,
+        Command::Readmit { request },
+        Command::SkipGuests { root: Digest([7; 32]), nodes: [2].into(), succession },
+        Command::Merge { changes: vec![Carried::Terms(west(), terms), Carried::Removal(2)] },
+    ];
     let batch = commands.map(|command| Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch.into())) }
 }

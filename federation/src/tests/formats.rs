@@ -34,6 +34,7 @@ fn path(name: &str) -> PathBuf {
     let protocol = match name {
         "settings.json" | "keepers.json" | "exporters.json" | "releases.json" | "signed.json" => "protocol-4",
         "returns.json" | "taken-over.json" | "report.json" => "protocol-5",
+        "members.json" => "protocol-6",
         _ => "protocol-3",
     };
     Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/fixtures").join(protocol).join(name)
@@ -139,7 +140,7 @@ fn the_format_of_entries_of_protocol_4_is_unchanged() {
 }
 
 #[test]
-fn the_formats_of_protocol_5_are_unchanged() {
+fn the_formats_of_protocols_5_and_6_are_unchanged() {
     fn check<T: Serialize + DeserializeOwned + PartialEq + Debug>(name: &str, record: &T) {
         assert_fixture(name, &serde_json::to_vec(record).expect("serializable"));
         assert_eq!(codec::read::<T>(&fixture(name)).expect("understood"), *record);
@@ -147,6 +148,7 @@ fn the_formats_of_protocol_5_are_unchanged() {
     check("returns.json", &every::roles_and_returns());
     check("taken-over.json", &every::taken_over());
     check("report.json", &every::taken_over().report(7));
+    check("members.json", &every::members());
 }
 
 #[test]
