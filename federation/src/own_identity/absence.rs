@@ -71,9 +71,7 @@ enum Setback {
     Refused(#[from] Refusal),
     #[error("{}", root_cause(.0))]
     Unanswered(#[from] Status),
-    #[error(
-        "its request waits for the root's signature: see `isthmus csr list` at an administrator. If no other gateway has the root's key, run `isthmus registry takeover` here"
-    )]
+    #[error("its request waits for the root's signature: see `isthmus csr list` at an administrator")]
     Unsigned,
     #[error(transparent)]
     Identity(#[from] IdentityError),
@@ -167,6 +165,12 @@ impl Inquirer<'_> {
             match result {
                 Ok(()) => return (None, None),
                 Err(Setback::Refused(refusal)) => return (Some(refusal), None),
+                Err(Setback::Unsigned) if registry.loses_key_without(&[self.node].into()) => {
+                    return (
+                        None,
+                        Some("no other gateway has the root's key: run `isthmus registry takeover` here".to_owned()),
+                    );
+                }
                 Err(unsigned @ Setback::Unsigned) => return (None, Some(unsigned.to_string())),
                 Err(setback) => drop(failures.insert(format!("{host} ({setback})"))),
             }

@@ -54,7 +54,11 @@ impl Registry {
         let redeemed =
             self.tokens.iter().flat_map(|(id, token)| token.redemptions.iter().map(|used| (used.node, id.clone())));
         let until = self.now.saturating_add(PENDING_DENIED);
-        let retiring = self.retiring.iter().map(|(key, one)| (*key, Denied { cluster: one.cluster.clone(), until }));
+        let retiring = self
+            .retiring
+            .iter()
+            .filter(|(_, one)| one.is_removed)
+            .map(|(key, one)| (*key, Denied { cluster: one.cluster.clone(), until }));
         Report {
             ancestry: [self.lineage().copied()].into_iter().chain(replaced).collect(),
             restored_at: self.epoch().restored_at,

@@ -9,7 +9,7 @@ use super::Registry;
 use super::audit::Event;
 use super::node::{Node, NodeId, Requests};
 use super::outcome::{Outcome, Refusal};
-use super::removal::GRACE_MAX;
+use super::removal::{GRACE_MAX, Retiring};
 use crate::name::ClusterName;
 use crate::value::blob::Blob;
 use crate::value::digest::Digest;
@@ -73,7 +73,8 @@ impl Registry {
         // The new certificates push these off the record, and the site's sidecars need them for their own return.
         let expired =
             issued.iter().filter(|issued| issued.certificates.not_after <= at).map(|issued| issued.authority_key);
-        self.retire_keys(expired.collect(), &cluster, at.saturating_add(GRACE_MAX));
+        let retiring = Retiring { cluster: cluster.clone(), due: at.saturating_add(GRACE_MAX), is_removed: false };
+        self.retiring.extend(expired.map(|key| (key, retiring.clone())));
         self.record(at, origin, Event::Readmitted { cluster, gateway });
         Ok(Outcome::Changed)
     }

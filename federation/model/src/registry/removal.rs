@@ -28,7 +28,9 @@ pub const GRACE_OF_LOST: Duration = Duration::from_secs(30);
 pub(super) struct Retiring {
     pub(super) cluster: ClusterName,
     /// The end of the grace period.
-    due: UnixMillis,
+    pub(super) due: UnixMillis,
+    /// Whether its gateway was removed. Otherwise it has only expired, which a takeover need not carry over.
+    pub(super) is_removed: bool,
 }
 
 impl Registry {
@@ -93,15 +95,16 @@ impl Registry {
             for key in node.keys().filter(|key| !signers.contains(key)) {
                 self.deny_key(key, &node.cluster, at.saturating_add(PENDING_DENIED), at);
             }
-            self.retire_keys(signers, &node.cluster, at.saturating_add(grace.min(GRACE_MAX)));
+            let retiring = Retiring {
+                cluster: node.cluster.clone(),
+                due: at.saturating_add(grace.min(GRACE_MAX)),
+                is_removed: true,
+            };
+            self.retiring.extend(signers.into_iter().map(|key| (key, retiring.clone())));
             self.record(at, origin, Event::GatewayRemoved { cluster: node.cluster, gateway: node.gateway });
             outcome = Outcome::Changed;
         }
         Ok(outcome)
-    }
-
-    pub(super) fn retire_keys(&mut self, keys: BTreeSet<Digest>, cluster: &ClusterName, due: UnixMillis) {
-        self.retiring.extend(keys.into_iter().map(|key| (key, Retiring { cluster: cluster.clone(), due })));
     }
 
     /// Denies the keys whose grace period is over, and all retiring keys of a cluster that has `departed`.
