@@ -214,7 +214,9 @@ impl Peer {
                     tokio::time::sleep(REOPENING_PAUSE).await;
                     continue;
                 }
-                Some(Err(status)) => self.mark_down_as(status.code() == Code::FailedPrecondition, status.message()),
+                Some(Err(status)) => {
+                    self.mark_down_as(status.code() == Code::FailedPrecondition && self.is_believed(), status.message())
+                }
                 None => {}
             }
             lenient = 0;

@@ -255,7 +255,7 @@ impl GatewaySnapshot {
 
     /// Returns the clusters whose gateway's clock is skewed, with the milliseconds that it is ahead.
     pub(crate) fn clocks_apart(&self) -> BTreeMap<&ClusterName, i64> {
-        let apart = self.peers.iter().filter_map(|(id, peer)| {
+        let apart = self.peers.iter().filter(|(id, _)| !self.is_off(**id)).filter_map(|(id, peer)| {
             let ahead =
                 peer.clock_ahead.filter(|ahead| u128::from(ahead.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis())?;
             Some((&self.registry.nodes().get(id)?.cluster, ahead))

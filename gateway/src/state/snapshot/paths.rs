@@ -69,7 +69,10 @@ impl GatewaySnapshot {
             if hosts.is_empty() { "any address".to_owned() } else { listed(hosts.iter().map(ToString::to_string)) };
         let remedy = format!("check the load balancer, firewalls and `advertise`. {}", self.attachments());
         let why = format!("its gateways answer this one, and cannot connect to it at {own}: {remedy}");
-        let unreaching = self.unreaching.iter().map(|name| Problem::about(format!("cluster {name}"), "error", &why));
+        let unreaching = self.unreaching.iter().map(|name| {
+            let is_minor = self.registry.is_untrusted(name) || self.registry.terms_of(name).may_be_off;
+            Problem::about(format!("cluster {name}"), if is_minor { "warning" } else { "error" }, &why)
+        });
         let stranded = self.paths.is_stranded.then(|| {
             let tried = self.attempts_at(&Vec::from_iter(self.paths.peers.keys().copied()));
             let why = format!("this gateway has joined, but the leader has not reached it at {own}: {remedy}{tried}");
