@@ -4,7 +4,7 @@
 
 use isthmus_config::kube::CONTROLLER;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
-use isthmus_model::registry::Registry;
+use isthmus_model::registry::exports::Exports;
 use isthmus_model::rules::http::{Backend, Parent, Rule};
 use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_sources::{Cause, Detached, ObjectKey, Severity, SourceState, detached, of_set};
@@ -25,10 +25,11 @@ impl InPod {
             StatusWatch::start(&self.client, GROUP, &["v1", "v1beta1", "v1alpha3", "v1alpha2"], kind.text()).await;
         while routes.is_due(&mut inputs).await {
             let (registry, source) = (inputs.registry.borrow().clone(), inputs.source.borrow().clone());
+            let exports = registry.exports_to(&inputs.cluster);
             let mut result = Ok(());
             for (name, known) in &routes.objects {
                 let route = RouteName { kind, name: name.clone() };
-                let Some(parents) = parents(&route, known, &registry, &source, inputs.ingress.as_deref()) else {
+                let Some(parents) = parents(&route, known, &exports, &source, inputs.ingress.as_deref()) else {
                     continue;
                 };
                 // A failed write does not block the others.
@@ -43,7 +44,7 @@ impl InPod {
 fn parents(
     name: &RouteName,
     known: &WatchedObject,
-    registry: &Registry,
+    exports: &Exports,
     source: &SourceState,
     ingress: Option<&str>,
 ) -> Option<Vec<Value>> {
@@ -51,7 +52,7 @@ fn parents(
     let references = known.data["spec"]["parentRefs"].as_array().into_iter().flatten();
     let mut references: Vec<&Value> =
         references.filter(|parent| concerns_us(parent, &name.name.namespace, source, ingress)).collect();
-    let conditions = if references.is_empty() { None } else { Some(conditions(name, registry, source)?) };
+    let conditions = if references.is_empty() { None } else { Some(conditions(name, exports, source)?) };
     let parents = source.catalog.routes.get(name).map(|route| route.parents.as_slice()).unwrap_or_default();
     // The reason a Gateway does not accept the route.
     let refused = |reference: &Value| match ingress {
@@ -131,7 +132,7 @@ fn concerns_us(parent: &Value, own: &Label, source: &SourceState, ingress: Optio
 }
 
 /// Returns the conditions `Accepted` and `ResolvedRefs`. `None` if the catalog has not read the route yet.
-fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Option<[Condition; 2]> {
+fn conditions(name: &RouteName, exports: &Exports, source: &SourceState) -> Option<[Condition; 2]> {
     let ObjectKey { kind, .. } = ObjectKey::of_route(name);
     let refused = problems(source, kind, &name.name, Severity::Error).next();
     let route = source.catalog.routes.get(name);
@@ -139,9 +140,8 @@ fn conditions(name: &RouteName, registry: &Registry, source: &SourceState) -> Op
         return None;
     }
     let missing = route.and_then(|route| {
-        let exists = |service: &ServiceName| {
-            source.catalog.services.contains_key(service) || registry.exports().contains_key(service)
-        };
+        let exists =
+            |service: &ServiceName| source.catalog.services.contains_key(service) || exports.contains_key(service);
         route.rules.iter().flat_map(Rule::backends).find(|backend| !exists(&backend.service))
     });
     let missing = missing.map(|backend| {
@@ -195,7 +195,7 @@ mod tests {
         let references = json!([{ "group": "", "kind": "Service", "name": "reviews" }, { "name": "public" }]);
         let next = |present: &[Value], source: &SourceState| {
             let data = json!({ "spec": { "parentRefs": references }, "status": { "parents": present } });
-            parents(&name, &WatchedObject { generation: 2, version: None, data }, &Registry::default(), source, None)
+            parents(&name, &WatchedObject { generation: 2, version: None, data }, &Exports::default(), source, None)
         };
         let other = json!({ "parentRef": { "name": "public" }, "controllerName": "example.com/gateway" });
         let first = next(std::slice::from_ref(&other), &source).expect("news");

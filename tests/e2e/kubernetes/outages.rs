@@ -143,3 +143,21 @@ async fn gateways_that_are_scaled_away_leave_and_join_again_with_new_keys() {
     east.has_all_gateways().await;
     east.isthmus(["token", "create", "--cluster", "us-east"]).await;
 }
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs Kubernetes, five minutes: `just nightly` runs it"]
+async fn only_a_cluster_in_export_to_gets_an_import() {
+    let clusters = Clusters::joined(Scope::Exclusive).await;
+    clusters.with_reviews().await;
+    let Clusters { east, west, .. } = clusters;
+    let annotate = async |change: &str| {
+        east.kubectl(["-n", "books", "annotate", "--overwrite", "serviceexport/reviews", change], "").await
+    };
+    west.kubectl(["-n", "books", "delete", "serviceexport/reviews"], "").await;
+    annotate("isthmus.dev/export-to=shop-*").await;
+    west.kubectl(["-n", "books", "wait", "--for=delete", "serviceimport/reviews", "--timeout=5m"], "").await;
+    east.imported().await;
+    annotate("isthmus.dev/export-to=shop-*, us-*").await;
+    west.imported().await;
+    annotate("isthmus.dev/export-to-").await;
+}

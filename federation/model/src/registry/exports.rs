@@ -4,7 +4,7 @@
 //! needs a full scan. Both indexes are persistent maps: cloning the registry is cheap, and comparing two states costs
 //! only as much as their difference.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::Index;
 use std::sync::Arc;
 
@@ -266,6 +266,23 @@ impl Registry {
             for cluster in offers.closed_to(caller, trust) {
                 open.remove(cluster, service);
             }
+        }
+        open
+    }
+
+    /// The exporters of a service that admit all `callers` that the export of `cluster` admits.
+    #[must_use]
+    pub fn substitutes(
+        &self,
+        cluster: &ClusterName,
+        service: &ServiceName,
+        callers: &BTreeSet<&ClusterName>,
+    ) -> Vec<&ClusterName> {
+        let Some(offers) = self.exports.get(service) else { return Vec::new() };
+        let mut open: Vec<&ClusterName> = offers.iter().map(|(other, _)| other).collect();
+        for caller in callers {
+            let closed: Vec<&ClusterName> = offers.closed_to(caller, self.trust_in(caller)).collect();
+            open.retain(|other| closed.contains(&cluster) || !closed.contains(other));
         }
         open
     }

@@ -15,8 +15,9 @@ impl GatewaySnapshot {
     pub(crate) fn evacuation_plan(&self, cluster: &ClusterName) -> Option<api::EvacuationPlan> {
         let evacuated = |cluster: &ClusterName| self.registry.evacuated().get(cluster).copied().unwrap_or(0);
         let takes_calls = |other: &&ClusterName| *other != cluster && evacuated(other) < 100;
+        let members = self.registry.clusters();
         let service = |name: &ServiceName| {
-            let others = self.registry.exports()[name].iter().map(|(other, _)| other).filter(takes_calls);
+            let others = self.registry.substitutes(cluster, name, &members).into_iter().filter(takes_calls);
             let ready_elsewhere = others.map(|other| self.ready_in(other, name)).fold(0, u32::saturating_add);
             api::EvacuatedService { service: name.clone(), ready: self.ready_in(cluster, name), ready_elsewhere }
         };

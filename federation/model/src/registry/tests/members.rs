@@ -9,7 +9,7 @@ use crate::registry::terms::TermsChange;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper, Untrusted};
 use crate::registry::token::Invitation;
 use crate::registry::trust::Succession;
-use crate::service::ClusterTrust;
+use crate::service::{ClusterTrust, ServiceSettings};
 
 fn of_region(role: ClusterRole) -> Grant {
     Grant::Join(Invitation {
@@ -164,4 +164,14 @@ fn removals_terms_distrust_and_ended_drains_outlast_a_takeover() {
     assert_eq!(new.registry.ended_elsewhere(&shop, &ended), []);
     [false, true].into_iter().for_each(|draining| new.changes("us-west", drain(draining)));
     assert_eq!(new.registry.ended_elsewhere(&cluster("us-east"), &ended), [], "a later drain stays");
+}
+
+#[test]
+fn an_export_is_no_substitute_for_one_that_admits_more_callers() {
+    let mut fed = Federated::of_keepers();
+    let settings = ServiceSettings { export_to: Some(Default::default()), ..Default::default() };
+    fed.changes("us-east", set("shop/web", export([80])));
+    fed.changes("us-west", set("shop/web", Export { settings: Some(settings.into()), ..export([80]) }));
+    let count = |name| fed.registry.substitutes(&cluster(name), &service("shop/web"), &fed.registry.clusters()).len();
+    assert_eq!(["us-east", "us-west"].map(count), [1, 2]);
 }
