@@ -41,10 +41,10 @@ use tokio_util::task::TaskTracker;
 
 use crate::admin::{AdminServer, invite_sibling};
 use crate::control::{self, ControlListener, ControlService};
-use crate::east_west::{Connector, DialedBack, EastWestListener, Relay, RelayService, Targets};
+use crate::east_west::{EastWestListener, Targets};
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
-use crate::paths::{Outbound, PathState};
+use crate::paths::{Connector, DialedBack, Outbound, PathState, Relay, RelayService};
 use crate::peers::{
     HealthService, LinkService, OtherGateways, PeerWatcher, TrafficService, Watchers, wait_for_successor,
 };

@@ -9,18 +9,10 @@
 //! If the load balancer sends a PROXY header, that is read first, and the connection is attributed to the client that
 //! it names.
 //!
-//! A gateway that cannot be dialed attaches itself to others (`attach`), and opens its connections from the inside. Those
-//! others pass a connection on to it if the server name is of its cluster (`relay`).
+//! A connection for a cluster that has attached itself to this gateway goes to the relay in [`crate::paths`].
 
-mod attach;
-mod connect;
-mod http_proxy;
 mod listener;
 mod load;
-mod relay;
 mod sni;
 
-pub(crate) use attach::{Attacher, DialedBack};
-pub(crate) use connect::{Connector, resolve};
 pub(crate) use listener::{EastWestListener, Targets};
-pub(crate) use relay::{Relay, RelayService};

@@ -7,11 +7,15 @@
 //! sidecars on, `advertise` finds this gateway's own addresses, and `roles` confirms clusters that can be dialed.
 
 pub(crate) mod advertise;
+mod attach;
 mod attachments;
+mod connect;
 mod finder;
+mod http_proxy;
 mod outbound;
 mod peer;
 mod probe;
+mod relay;
 mod resolver;
 pub(crate) mod roles;
 mod task;
@@ -19,6 +23,8 @@ mod task;
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 
+pub(crate) use attach::{Attacher, DialedBack};
+pub(crate) use connect::Connector;
 pub(crate) use finder::{Finder, Settings};
 use isthmus_federation::Addresses;
 use isthmus_model::decision::paths::{Hop, Path, Paths};
@@ -28,6 +34,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::{Contact, NodeId};
 pub(crate) use outbound::Outbound;
 pub(crate) use probe::ping;
+pub(crate) use relay::{Next, Relay, RelayService};
 use tokio::sync::{Notify, watch};
 
 /// The results of the search for paths, and the operator's input to it. Clones share them.

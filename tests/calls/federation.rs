@@ -35,8 +35,9 @@ use tonic::service::Routes;
 
 use super::applications::Mood;
 use super::network::{Network, Pid};
-use crate::east_west::{DialedBack, EastWestListener, Relay, Targets};
+use crate::east_west::{EastWestListener, Targets};
 use crate::live::{ComparisonPool, Reporter};
+use crate::paths::{DialedBack, Relay};
 use crate::peers::{HealthService, LinkService, PeerWatcher};
 use crate::probe;
 use crate::quotas::Quotas;

@@ -9,10 +9,9 @@ use tokio::sync::watch;
 
 use super::GatewayContext;
 use super::inputs::Watched;
-use crate::east_west::{Attacher, Connector, DialedBack, Relay};
 use crate::kube::InPod;
 use crate::paths::advertise::{self, Advertised};
-use crate::paths::{Finder, Outbound, Settings, roles};
+use crate::paths::{Attacher, Connector, DialedBack, Finder, Outbound, Relay, Settings, roles};
 
 /// The parts that the listeners need.
 pub(super) struct Detours {

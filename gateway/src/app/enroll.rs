@@ -11,8 +11,8 @@ use isthmus_federation::own_identity::Standing;
 use isthmus_identity::BearerToken;
 use isthmus_model::registry::outcome::Refusal;
 
-use crate::east_west::Connector;
 use crate::kube::{EARLY_PAUSE, InPod, Means};
+use crate::paths::Connector;
 use crate::paths::advertise::first_address;
 use crate::state::AdminState;
 

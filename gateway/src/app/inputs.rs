@@ -21,11 +21,11 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::east_west::{Connector, EastWestListener};
+use crate::east_west::EastWestListener;
 use crate::fetch::Servers;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::InPod;
-use crate::paths::PathState;
+use crate::paths::{Connector, PathState};
 use crate::state::Fetched;
 use crate::vips::Places;
 use crate::{plugins, probe, token_keys};

@@ -35,9 +35,8 @@ use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
 use super::load::{Landing, Load};
-use super::relay::Next;
 use super::sni::SniTarget;
-use super::{DialedBack, Relay};
+use crate::paths::{DialedBack, Next, Relay};
 
 /// The timeout for the PROXY header and the ClientHello together. They are a few TCP segments, even on a slow WAN.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);

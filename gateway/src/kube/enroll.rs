@@ -21,7 +21,7 @@ use kube::{Api, Error};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::{InPod, LastFailure};
-use crate::east_west::Connector;
+use crate::paths::Connector;
 use crate::paths::advertise::first_address;
 
 /// The label of Secrets with which gateways ask for a token.

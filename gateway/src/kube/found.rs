@@ -17,7 +17,7 @@ use kube::api::{ObjectMeta, PostParams};
 
 use super::InPod;
 use super::enroll::{Step, StepError};
-use crate::east_west::Connector;
+use crate::paths::Connector;
 
 const FOUNDER_KEY: &str = "founder-key";
 

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::PathState;
-use crate::east_west::resolve;
+use super::connect::resolve;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 /// The interval at which names are resolved for gateways of version 0.2.0, and that while none has an address.

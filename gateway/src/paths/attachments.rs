@@ -7,9 +7,8 @@ use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::registry::node::NodeId;
 use tokio::time::Instant;
 
-use super::PathState;
 use super::task::Task;
-use crate::east_west::Attacher;
+use super::{Attacher, PathState};
 
 /// How long this gateway is missed before it attaches. Others need that long to find a gateway that has just started, or to
 /// notice that one is dead.

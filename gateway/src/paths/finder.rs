@@ -20,8 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::attachments::Attachments;
 use super::peer::{Peer, Prober, Way};
 use super::resolver::Resolver;
-use super::{PathState, PeerPaths, Report, publish};
-use crate::east_west::{Attacher, Connector, Relay};
+use super::{Attacher, Connector, PathState, PeerPaths, Relay, Report, publish};
 use crate::sidecars::SidecarSources;
 
 /// The least pause between two rounds, so that a burst of changes costs one, and the further time after which round trips,

@@ -26,8 +26,7 @@ use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{PathState, Settings};
-use crate::east_west::{Connector, Relay};
+use super::{Connector, PathState, Relay, Settings};
 use crate::sidecars::SidecarSources;
 
 /// How long a session waits for a sibling's report that its sidecar has attached there: more than two heartbeats.

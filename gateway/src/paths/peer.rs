@@ -15,10 +15,10 @@ use isthmus_model::registry::node::{Contact, NO_ADDRESS, NodeId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
+use super::Connector;
 use super::probe::{self, NO_ANSWER};
 use super::resolver::Resolver;
 use super::task::Task;
-use crate::east_west::Connector;
 
 /// How long paths stay in use when none works any more. A full link fails them all for a moment.
 const KEPT_FOR: Duration = Duration::from_secs(10);

@@ -8,8 +8,8 @@ use std::sync::Arc;
 use isthmus_model::name::host::HostPort;
 use tokio::sync::Notify;
 
+use super::connect::resolve;
 use super::task::{Outlet, Task};
-use crate::east_west::resolve;
 
 /// The addresses of a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]

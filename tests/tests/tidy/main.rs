@@ -135,9 +135,9 @@ const FLOORS: [(&str, &[&str]); 6] = [
         "gateway/src",
         &[
             "fetch http_server process quotas sidecars warnings",
-            "east_west ingress probe vips",
+            "ingress probe vips",
             "live paths plugins rotation token_keys",
-            "control peers",
+            "control east_west peers",
             "kube",
             "state",
             "backups dashboard explain own_telemetry telemetry",

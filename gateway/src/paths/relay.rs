@@ -61,7 +61,7 @@ struct RelayState {
 }
 
 /// The next step of a connection for another cluster.
-pub(super) enum Next {
+pub(crate) enum Next {
     Attached(Arc<Attachment>),
     /// The target is attached to this other gateway of the own cluster, which may share a load balancer with this one.
     Sibling(Label),
@@ -124,13 +124,13 @@ impl Relay {
     }
 
     /// Takes the connection that an attached gateway has opened with `ticket`. Returns whether the ticket was valid.
-    pub(super) fn accept_dial_back(&self, ticket: &Label, stream: TcpStream, permit: ConnectionPermit) -> bool {
+    pub(crate) fn accept_dial_back(&self, ticket: &Label, stream: TcpStream, permit: ConnectionPermit) -> bool {
         let attachment = attachment::node_of(ticket).and_then(|node| self.0.attachments.borrow().get(&node).cloned());
         attachment.is_some_and(|attachment| attachment.redeem(ticket, stream, permit))
     }
 
     /// Finds the way from a gateway of `own` to `cluster`, or to one `gateway` of it.
-    pub(super) fn next(&self, own: &ClusterName, cluster: &ClusterName, gateway: Option<&Label>) -> Option<Next> {
+    pub(crate) fn next(&self, own: &ClusterName, cluster: &ClusterName, gateway: Option<&Label>) -> Option<Next> {
         let (registry, peers) = (self.0.registry.borrow().clone(), self.0.peers.borrow().clone());
         let targets = registry.members().filter(|(_, node)| {
             self.0.is_open
@@ -155,14 +155,14 @@ impl Relay {
     }
 
     /// Counts a connection from `source` to `target` against the relay's limits.
-    pub(super) fn admit(&self, target: &ClusterName, source: IpAddr) -> Result<ConnectionPermit, Reason> {
+    pub(crate) fn admit(&self, target: &ClusterName, source: IpAddr) -> Result<ConnectionPermit, Reason> {
         let shares =
             [(target.as_str().into(), OF_TARGET), (format!("{source} to {target}").into(), OF_SOURCE_AT_TARGET)];
         self.0.limit.with_shares(shares).try_admit(source)
     }
 
     /// Joins `client`, of which `read` was read, to a connection of the attached gateway.
-    pub(super) async fn pass_on(
+    pub(crate) async fn pass_on(
         &self,
         attachment: Arc<Attachment>,
         (client, peer, permit): (TcpStream, SocketAddr, ConnectionPermit),

@@ -27,14 +27,14 @@ const SPARES: usize = 4;
 /// The age at which one is replaced. Load balancers and proxies close connections that are idle for a minute.
 const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
 /// The most tickets that are not redeemed yet.
-pub(in crate::east_west) const TICKETS_MAX: usize = 128;
+pub(super) const TICKETS_MAX: usize = 128;
 /// The random bytes of a ticket.
 const SECRET_LEN: usize = 16;
 
 pub(super) type Orders = mpsc::Sender<Result<DialBack, Status>>;
 
 /// An attached gateway.
-pub(in crate::east_west) struct Attachment {
+pub(crate) struct Attachment {
     pub(super) node: NodeId,
     pub(super) cluster: ClusterName,
     /// Cancelled when the gateway is no member any more.
