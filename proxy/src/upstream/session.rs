@@ -206,11 +206,16 @@ impl Pool {
     /// session can be opened.
     pub(crate) async fn is_alive(&self, callee: Callee<'_>, since: Option<Instant>, suspicion: &Suspicion) -> bool {
         loop {
-            let has_answered = |lease: Lease| since.is_none_or(|since| lease.has_answered_since(since));
-            match self.lease(callee, false, suspicion).await.map(has_answered) {
-                Ok(false) => sleep(ANSWERED_EVERY).await,
+            match self.lease(callee, false, suspicion).await {
+                Ok(lease)
+                    if since.is_some_and(|since| !lease.has_answered_since(since))
+                        || lease.pulse().is_unconfirmed() =>
+                {
+                    lease.pulse().ask()
+                }
                 ended => return ended.is_ok(),
             }
+            sleep(ANSWERED_EVERY).await;
         }
     }
 
@@ -394,6 +399,10 @@ impl PoolState {
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let (path, last_long) = (slots.path(key), slots.last_long(service));
+        path.record_use();
+        if key.cluster().is_some() {
+            self.metrics.pairs.dialed_remote.notify_one();
+        }
         let (key, needs_fallback) = (unnamed.unwrap_or_else(|| key.clone()), self.needs_fallback.clone());
         let (destination, service, site) = (destination.clone(), service.clone(), site.clone());
         Dial { destination, key, service, site, path, last_long, needs_fallback, progress: Default::default() }

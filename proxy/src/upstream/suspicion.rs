@@ -13,12 +13,17 @@ use std::task::Poll;
 use std::time::Duration;
 
 use isthmus_model::value::round_trip::RoundTrip;
-use tokio::time::Instant;
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep};
 
 /// The multiple of the patience after which a doubt is grave: TCP has repeated a lost packet twice by then.
 const GRAVE_AFTER: u32 = 3;
 /// The least patience within a cluster. A slow peer there is more often busy than gone, and the next way may be far.
 const LOCAL_PATIENCE_MIN: Duration = Duration::from_millis(750);
+
+/// The pause between two pings of a path's idle sessions, and the time after a request for which they go on.
+pub(super) const TURN: Duration = Duration::from_millis(250);
+const WARM_FOR: Duration = Duration::from_secs(5);
 
 /// An answer that is overdue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -43,10 +48,17 @@ impl Doubt {
 pub(super) struct Path {
     pub(super) patience_min: Duration,
     state: Mutex<PathState>,
+    /// The queue of sessions for the next ping.
+    turns: tokio::sync::Mutex<()>,
+    used: Notify,
+    /// Has all sessions ping at once.
+    pub(super) doubted: Notify,
 }
 
 #[derive(Default)]
 struct PathState {
+    /// The time of the last request or dial.
+    used_at: Option<Instant>,
     /// The address has answered at this time or later.
     heard_at: Option<Instant>,
     /// The beginning of a silence that nothing has ended.
@@ -59,11 +71,26 @@ struct PathState {
 
 impl Path {
     pub(super) fn new(is_remote: bool) -> Self {
-        Self { patience_min: if is_remote { Duration::ZERO } else { LOCAL_PATIENCE_MIN }, state: Mutex::default() }
+        let (state, turns, used, doubted) = Default::default();
+        Self { patience_min: if is_remote { Duration::ZERO } else { LOCAL_PATIENCE_MIN }, state, turns, used, doubted }
     }
 
     fn lock(&self) -> MutexGuard<'_, PathState> {
         self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    pub(super) fn record_use(&self) {
+        self.lock().used_at = Some(Instant::now());
+        self.used.notify_one();
+    }
+
+    /// Waits for a session's turn to ping. Sessions take turns while the path is in use, so that many cost as much as one.
+    pub(super) async fn wait_for_turn(&self) {
+        let _turn = self.turns.lock().await;
+        sleep(TURN).await;
+        while self.lock().used_at.is_none_or(|at| at.elapsed() >= WARM_FOR) {
+            self.used.notified().await;
+        }
     }
 
     /// The patience on this path for answers that took `measured`.
@@ -101,6 +128,7 @@ impl Path {
         if state.heard_at < Some(since) {
             state.silent_since.get_or_insert(since);
         }
+        self.doubted.notify_waiters();
     }
 
     pub(super) fn silent_since(&self) -> Option<Instant> {

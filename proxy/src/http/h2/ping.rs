@@ -96,6 +96,12 @@ impl Pinger {
         Some(round_trip)
     }
 
+    /// Returns a reader of the connection's counts: of its writes, and of its peer's signs of life.
+    pub(crate) fn counts(&self) -> impl Fn() -> (u64, u64) + use<> {
+        let signs = self.signs.clone();
+        move || (signs.writes(), signs.count())
+    }
+
     /// Waits for `usual`, or less if the windows need the next sample sooner.
     pub(crate) async fn pause(&mut self, usual: impl Future<Output = ()>) {
         let Some(tuning) = &mut self.tuning else { return usual.await };

@@ -24,6 +24,7 @@ const READ_AHEAD_PIECE: usize = 16 * 1024;
 #[derive(Default)]
 pub(super) struct Signs {
     count: AtomicU64,
+    writes: AtomicU64,
     is_given_up: AtomicBool,
 }
 
@@ -31,6 +32,15 @@ impl Signs {
     /// A number that changes when the peer sends bytes, or takes some after writes were blocked.
     pub(super) fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
+    }
+
+    /// The number of writes so far.
+    pub(super) fn writes(&self) -> u64 {
+        self.writes.load(Ordering::Relaxed)
+    }
+
+    fn note_write(&self) {
+        self.writes.store(self.writes().wrapping_add(1), Ordering::Relaxed);
     }
 
     /// Fails the stream's next wait, so that all requests on it learn the cause.
@@ -150,6 +160,7 @@ impl AsyncRead for Transport {
 
 impl AsyncWrite for Transport {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
+        self.signs.note_write();
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
         self.after_write(cx, written)
     }
@@ -159,6 +170,7 @@ impl AsyncWrite for Transport {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
+        self.signs.note_write();
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.after_write(cx, written)
     }

@@ -23,7 +23,7 @@ use crate::pipeline::authorize::DirectCall;
 use crate::pipeline::context::{Error, ServiceDestination, is_dry_run};
 use crate::upstream::application::{AppError, Pool, Pooling};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{AttemptFailure, Delivery};
+use crate::upstream::balance::attempts::{AttemptFailure, Delivery, Safety};
 use crate::upstream::balance::circuit_breaker::Kind;
 use crate::upstream::session::{Callee, Lease};
 use crate::upstream::suspicion::Suspicion;
@@ -142,6 +142,12 @@ impl Attempt<'_> {
             if lease.may_have_grown() {
                 body.expect_grown_window();
             }
+        }
+        if (outgoing.safety() != Safety::Safe || outgoing.needs_settings()) && lease.pulse().is_unconfirmed() {
+            // A client's login belongs to its private session, so its requests take no other way.
+            Box::pin(lease.confirm(outgoing.private.is_none().then_some(suspicion)))
+                .await
+                .map_err(|error| failed(error, pick))?;
         }
         drop(pending);
         waiting.record_sent(&lease);

@@ -6,12 +6,12 @@ use std::sync::Arc;
 use http::{HeaderValue, Request, Response};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 
 use super::super::dial::Word;
 use super::super::streams::Stream;
 use super::super::suspicion::Suspicion;
-use super::{Pulse, Session};
+use super::{ANSWERED_EVERY, Pulse, Session};
 use crate::http::Body;
 use crate::http::h2::client::NoResponse;
 use crate::observe::Observer;
@@ -24,12 +24,14 @@ impl Lease {
     /// Takes a slot, even above the limit: the request then waits on the session.
     pub(super) fn new(session: Arc<Session>) -> Self {
         let stream = session.streams.add_stream();
+        session.pulse.record_use();
         Self(session, stream)
     }
 
     /// Takes a slot if the session has fewer than `most` streams.
     pub(super) fn within(session: Arc<Session>, most: usize) -> Option<Self> {
         let stream = session.streams.try_add_stream(most)?;
+        session.pulse.record_use();
         Some(Self(session, stream))
     }
 
@@ -97,6 +99,24 @@ impl Lease {
         }
     }
 
+    /// Waits for the answer to a ping, so that a request is not lost in a session that died while it was idle.
+    ///
+    /// # Errors
+    /// [`SendError::NotSent`], if the session ends first.
+    pub(crate) async fn confirm(&self, suspicion: Option<&Suspicion>) -> Result<(), SendError> {
+        let ended = async {
+            while self.0.is_open() {
+                sleep(ANSWERED_EVERY).await;
+            }
+        };
+        tokio::select! {
+            biased;
+            () = self.0.pulse.confirm() => Ok(()),
+            () = ended => Err(SendError::NotSent("the session ended while it was idle".into())),
+            Some(never) = async { Some(self.0.pulse.report(suspicion?.of_step(false)).await) } => match never {},
+        }
+    }
+
     /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings) has
     /// succeeded. A silence of the peer before its response is reported to `suspicion`.
     ///
@@ -111,7 +131,6 @@ impl Lease {
         // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
         async move {
-            let _waiting = self.0.pulse.count_waiting();
             let answered = match sent {
                 Ok(ref mut exchange) => match suspicion {
                     Some(suspicion) => tokio::select! {

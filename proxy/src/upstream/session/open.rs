@@ -75,7 +75,7 @@ impl Session {
             idle_since: AtomicU64::new(0),
             last_pair: SessionPair::default(),
         });
-        let (pinger, word) = (connection.pinger(), heard.clone());
+        let (pinger, word, streams) = (connection.pinger(), heard.clone(), session.streams.clone());
         let (own, moved) = (Arc::downgrade(&session), pool.metrics.sessions_moved.clone());
         let watching = OnWake::new(async move {
             let on_move = || {
@@ -87,7 +87,7 @@ impl Session {
             let moving =
                 async { if let Some(moves) = moves { OnWake::new(moves.run(on_move)).await } else { pending().await } };
             tokio::select! {
-                () = pulse.watch(pinger, round_trip, word) => {}
+                () = pulse.watch(pinger, round_trip, word, &streams) => {}
                 never = moving => match never {},
             }
         });

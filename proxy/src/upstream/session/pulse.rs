@@ -1,9 +1,17 @@
 //! Watches whether the peer of a session still answers.
+//!
+//! | the session | is pinged |
+//! | --- | --- |
+//! | has sent something on a stream that is still open | after 125 ms |
+//! | has open streams that send nothing | ever more rarely, and at least every 3 s |
+//! | is on a path that had a request in the last 5 s | in turn with the path's other sessions |
+//! | is on a path where another one is overdue | at once |
+//! | is none of these | before it gets a request that cannot be repeated |
 
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::pin::pin;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -15,11 +23,18 @@ use tokio::time::{Instant, sleep};
 use crate::http::h2::ping::{Pinger, Silence};
 use crate::http::server::SESSION_SILENCE_MAX;
 use crate::upstream::dial::Word;
-use crate::upstream::suspicion::{Doubt, Path, Step};
+use crate::upstream::streams::Streams;
+use crate::upstream::suspicion::{Doubt, Path, Step, TURN};
 
-/// The pause between pings while requests wait for responses. With the least patience, a frozen gateway costs them less
-/// than half a second. Otherwise the pause is twice as long, so that a dead session is found before it gets a request.
+/// The least pause between pings. With the least patience, a frozen gateway costs a request less than half a second.
 const PING_PAUSE: Duration = Duration::from_millis(125);
+
+/// The longest pause while streams are open. Some NATs forget a flow after seconds.
+const OPEN_PAUSE_MAX: Duration = Duration::from_secs(3);
+
+/// How long a session's answer counts while others answer on its path: a round of turns among twenty.
+const ANSWER_COUNTS_FOR: Duration = TURN.saturating_mul(20);
+
 /// The unit in which silence is counted.
 const SILENCE_STEP: Duration = Duration::from_millis(50);
 
@@ -30,8 +45,12 @@ pub(crate) struct Pulse {
     state: Mutex<State>,
     /// Notified when the doubt begins or ends.
     changed: Notify,
-    /// The requests that wait for a response.
-    waiting: AtomicUsize,
+    /// Whether a request has begun since the last look, and its notification.
+    is_used: AtomicBool,
+    used: Notify,
+    /// Asks for a ping at once, and reports each answer.
+    asked: Notify,
+    answered: Notify,
 }
 
 struct State {
@@ -39,23 +58,17 @@ struct State {
     /// The peer has answered at this time or later. The handshake does not count: it may say nothing afterwards.
     heard_at: Option<Instant>,
     doubt: Option<Doubt>,
-}
-
-/// Counts a request that waits for its response, until it is dropped.
-pub(super) struct Waiting<'a>(&'a Pulse);
-
-impl Drop for Waiting<'_> {
-    fn drop(&mut self) {
-        self.0.waiting.fetch_sub(1, Ordering::Relaxed);
-    }
+    /// The time that the answer to a ping may take.
+    patience: Duration,
 }
 
 impl Pulse {
     /// The pulse of a peer that has just answered a handshake.
     pub(super) fn new(path: Arc<Path>) -> Self {
         path.record_answer(Instant::now());
-        let state = Mutex::new(State { path, heard_at: None, doubt: None });
-        Self { is_silent: AtomicBool::new(false), state, changed: Notify::new(), waiting: AtomicUsize::new(0) }
+        let state = Mutex::new(State { path, heard_at: None, doubt: None, patience: Duration::ZERO });
+        let (is_silent, changed, is_used, used, asked, answered) = Default::default();
+        Self { is_silent, state, changed, is_used, used, asked, answered }
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
@@ -85,9 +98,28 @@ impl Pulse {
         !self.is_silent() && self.has_answered_since(sent)
     }
 
-    pub(super) fn count_waiting(&self) -> Waiting<'_> {
-        self.waiting.fetch_add(1, Ordering::Relaxed);
-        Waiting(self)
+    pub(super) fn record_use(&self) {
+        if !self.is_used.load(Ordering::Relaxed) && !self.is_used.swap(true, Ordering::Relaxed) {
+            self.used.notify_one();
+        }
+    }
+
+    pub(super) fn ask(&self) {
+        self.asked.notify_one();
+    }
+
+    /// Whether the last answers are too old to send a request that cannot be repeated.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        let State { path, heard_at: Some(heard_at), patience, .. } = &*self.lock() else { return false };
+        let Some(lately) = Instant::now().checked_sub(2 * TURN + *patience) else { return false };
+        *heard_at < lately && (*heard_at + ANSWER_COUNTS_FOR < lately || !path.has_answered_since(lately))
+    }
+
+    /// Pings the peer, and waits for its answer.
+    pub(super) async fn confirm(&self) {
+        let answered = self.answered.notified();
+        self.ask();
+        answered.await;
     }
 
     /// Reports the doubt to `step` whenever it changes.
@@ -110,8 +142,17 @@ impl Pulse {
     }
 
     /// Pings the peer until it counts as dead, and then fails the connection. `measured` has the handshake's round trip.
-    pub(super) async fn watch(&self, mut pinger: Pinger, mut measured: RoundTrip, word: watch::Receiver<Word>) {
+    pub(super) async fn watch(
+        &self,
+        mut pinger: Pinger,
+        mut measured: RoundTrip,
+        word: watch::Receiver<Word>,
+        streams: &Streams,
+    ) {
+        let (mut used_at, counts) = (Instant::now(), pinger.counts());
         loop {
+            // The ping is one write.
+            let written = counts().0 + 1;
             let (sent, patience) = (Instant::now(), self.lock().path.patience(measured));
             let mut looked = sent;
             let look = |silence: Silence| {
@@ -128,13 +169,45 @@ impl Pulse {
             let Some(round_trip) = pinger.ping(SILENCE_STEP, look).await else { return };
             self.record_answer(sent);
             measured.record(round_trip);
-            let usual = async {
-                sleep(PING_PAUSE).await;
-                if self.waiting.load(Ordering::Relaxed) == 0 {
-                    sleep(PING_PAUSE).await;
+            let path = self.lock().path.clone();
+            self.lock().patience = path.patience(measured);
+            let due = async {
+                tokio::select! {
+                    () = self.wait_for_need(&path, streams, (&counts, written), &mut used_at) => {}
+                    () = path.wait_for_turn() => {}
+                    () = path.doubted.notified() => {}
+                    () = self.asked.notified() => {}
                 }
             };
-            pinger.pause(usual).await;
+            pinger.pause(due).await;
+        }
+    }
+
+    /// Waits until an open stream needs a ping. Responses count as answers meanwhile.
+    async fn wait_for_need(
+        &self,
+        path: &Path,
+        streams: &Streams,
+        (counts, written): (impl Fn() -> (u64, u64), u64),
+        used_at: &mut Instant,
+    ) {
+        let due_at = Instant::now() + (used_at.elapsed() / 4).min(OPEN_PAUSE_MAX);
+        loop {
+            if streams.count() == 0 {
+                self.used.notified().await;
+            }
+            if self.is_used.swap(false, Ordering::Relaxed) {
+                path.record_use();
+                *used_at = Instant::now();
+            }
+            let (looked, (_, signs)) = (Instant::now(), counts());
+            sleep(PING_PAUSE).await;
+            if counts().1 != signs {
+                self.record_answer(looked);
+            }
+            if streams.count() > 0 && (counts().0 > written || due_at <= Instant::now()) {
+                return;
+            }
         }
     }
 
@@ -142,6 +215,7 @@ impl Pulse {
         let mut state = self.lock();
         state.path.record_answer(at);
         state.heard_at = state.heard_at.max(Some(at));
+        self.answered.notify_waiters();
         if let Some(doubt) = state.doubt.take() {
             // The answer to an old ping ends this silence too.
             state.heard_at = state.heard_at.max(Some(doubt.since));
@@ -188,7 +262,9 @@ mod tests {
         });
         let pinger = connection.pinger();
         tokio::spawn(connection.run());
-        let mut watching = pin!(pulse.watch(pinger, RoundTrip::default(), watch::channel(word).1));
+        let streams = Streams::default();
+        pulse.record_use();
+        let mut watching = pin!(pulse.watch(pinger, RoundTrip::default(), watch::channel(word).1, &streams));
         let mut events = Vec::new();
         loop {
             let is_dead = tokio::select! {
@@ -207,6 +283,43 @@ mod tests {
         let events = watch(Word::Settings, |second| second == 0 || second == 2).await;
         // After the slow answer at 1,990 ms, patience is twice its round trip of 990 ms.
         assert_eq!(events, [1_300, 1_990, 4_990, 62_990]);
+    }
+
+    /// Opens a session on `path`, to a peer that answers.
+    async fn answering(path: &Arc<Path>) -> Arc<Pulse> {
+        let ((near, far), pulse) = (duplex(1 << 16), Arc::new(Pulse::new(path.clone())));
+        let (sender, mut connection) = Sender::open(Box::new(near), Server::Near, |_| {}).await.expect("open");
+        let (pinger, watched) = (connection.pinger(), pulse.clone());
+        tokio::spawn(connection.run());
+        tokio::spawn(async move { h2::server::handshake(far).await.expect("open").accept().await.map(|_| sender) });
+        tokio::spawn(async move {
+            watched.watch(pinger, RoundTrip::default(), watch::channel(Word::Settings).1, &Streams::default()).await
+        });
+        pulse
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn sessions_share_the_pings_of_their_path_and_need_one_after_a_rest() {
+        let (path, second) = (Arc::new(Path::new(true)), Duration::from_secs(1));
+        let pulses = futures_util::future::join_all((0..16).map(|_| answering(&path))).await;
+        let pinged_within = async |time| {
+            let began = Instant::now();
+            sleep(time).await;
+            pulses.iter().filter(|pulse| pulse.has_answered_since(began)).count()
+        };
+        sleep(TURN / 2).await;
+        for _ in 0..20 {
+            pulses[0].record_use();
+            assert!(
+                (3..=5).contains(&pinged_within(second).await) && !pulses.iter().any(|pulse| pulse.is_unconfirmed())
+            );
+        }
+        sleep(6 * second).await;
+        assert!(pinged_within(50 * second).await == 0 && pulses.iter().all(|pulse| pulse.is_unconfirmed()));
+        pulses[3].confirm().await;
+        assert!(!pulses[3].is_unconfirmed() && pulses[4].is_unconfirmed());
+        path.record_silence(Instant::now());
+        assert_eq!(pinged_within(SILENCE_STEP).await, 16);
     }
 
     #[tokio::test(start_paused = true)]
