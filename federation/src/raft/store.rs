@@ -1,9 +1,10 @@
 //! The replica's storage: one redb file with the log, the vote and the last snapshot.
 //!
-//! The registry itself lives in memory. It is rebuilt from the last snapshot and the log after it, which the Raft
+//! The registry itself lives in memory. It is rebuilt from the last snapshot or checkpoint and the log after it, which the Raft
 //! library replays on start; so an acknowledged write is on disk exactly once, in the log, and is synced before it is
 //! acknowledged. Records are JSON, and the file has a format number by which other versions recognize the layout.
 
+mod checkpoint;
 mod file;
 mod log;
 mod machine;
@@ -29,6 +30,7 @@ use file::{Failure, File, ID, LOG, META};
 use log::{last_committed, read_range};
 use snapshot::{PIECES, Writing};
 
+pub(crate) use checkpoint::Checkpoint;
 pub use file::Disk;
 pub use log::LogStore;
 pub use machine::StateMachine;
@@ -138,8 +140,10 @@ impl OpenError {
 pub fn open(path: &Path, disk: &Disk) -> Result<(LogStore, StateMachine), OpenError> {
     let file = open_file(path, disk)?;
     let machine = StateMachine::load(file.clone()).map_err(|failure| OpenError::from_read(path, failure))?;
+    let has_checkpoint = machine.last() > machine.due().borrow().meta.last_log_id;
+    let unchecked = machine.last().filter(|_| has_checkpoint).map_or(0, |last| last.index + 1);
     // Fail at start on an entry that this version does not understand, and not when the entry is applied.
-    log::read_range(&file, ..).map_err(|failure| OpenError::from_read(path, failure))?;
+    log::read_range(&file, unchecked..).map_err(|failure| OpenError::from_read(path, failure))?;
     Ok((LogStore::new(file), machine))
 }
 

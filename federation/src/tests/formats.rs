@@ -101,6 +101,7 @@ fn head(image: &Encoded) -> Head {
 fn message() -> RaftMessage {
     RaftMessage {
         founded_at: None,
+        quiet_for_ms: 0,
         format: 3,
         body: serde_json::to_vec(&every::vote_request()).expect("serializable"),
         quorum_age_ms: Some(12),

@@ -1,12 +1,18 @@
 //! The replicated log on disk.
 
+use std::collections::HashMap;
 use std::fmt::Debug;
 use std::ops::{Range, RangeBounds};
+use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::time::Duration;
 
+use futures_util::FutureExt;
 use isthmus_model::value::digest::Digest;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{ErrorSubject, ErrorVerb, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, Vote};
 use redb::{ReadableDatabase, ReadableTable, WriteTransaction};
+use tokio::sync::OnceCell;
+use tokio::time::sleep;
 
 use super::file::{Failure, File, ID, LOG, META, off_thread};
 use super::snapshot;
@@ -20,15 +26,41 @@ const PURGED: &str = "purged";
 /// response arrives before the next heartbeat.
 const BATCH_LEN_MAX: usize = 256 << 10;
 
+/// The most batches that are cached, and the time for which one of several entries is.
+const CACHED_MAX: usize = 32;
+const CACHED_FOR: Duration = Duration::from_secs(2);
+
+type Batch = OnceCell<Vec<LogEntry>>;
+
 /// The log, the vote and the commit mark of one replica.
 #[derive(Clone)]
 pub struct LogStore {
     file: File,
+    /// The batches that were read lately, by range. A leader reads the same ones for each learner.
+    batches: Arc<Mutex<HashMap<Range<u64>, Weak<Batch>>>>,
 }
 
 impl LogStore {
     pub(super) fn new(file: File) -> Self {
-        Self { file }
+        Self { file, batches: Arc::default() }
+    }
+
+    /// Returns the cell that all readers of `range` share.
+    fn cached(&self, range: Range<u64>) -> Arc<Batch> {
+        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
+        batches.retain(|_, batch| batch.strong_count() > 0);
+        if let Some(batch) = batches.get(&range).and_then(Weak::upgrade) {
+            return batch;
+        }
+        let batch = Arc::default();
+        if batches.len() < CACHED_MAX {
+            batches.insert(range.clone(), Arc::downgrade(&batch));
+            if range.start + 1 < range.end {
+                let kept = Arc::clone(&batch);
+                tokio::spawn(sleep(CACHED_FOR).map(|()| drop(kept)));
+            }
+        }
+        batch
     }
 
     #[cfg(test)]
@@ -154,7 +186,9 @@ impl RaftLogReader<RegistryRaft> for LogStore {
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
         let file = self.file.clone();
-        off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Read, move || read_batch(&file, start..end)).await
+        let read =
+            off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Read, move || read_batch(&file, start..end));
+        self.cached(start..end).get_or_try_init(|| read).await.cloned()
     }
 }
 
@@ -230,7 +264,9 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
                 Ok(())
             })
         })
-        .await
+        .await?;
+        self.batches.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        Ok(())
     }
 
     async fn purge(&mut self, log_id: LogId) -> Result<(), StorageError> {

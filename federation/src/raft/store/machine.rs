@@ -9,6 +9,7 @@ use openraft::storage::{RaftStateMachine, Snapshot};
 use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshotBuilder, SnapshotMeta};
 use tokio::sync::watch;
 
+use super::checkpoint::{self, AppliedState, Checkpoint};
 use super::file::{Failure, File, off_thread};
 use super::snapshot::{Digests, SnapshotFile, Stored};
 use crate::raft::signature;
@@ -18,8 +19,7 @@ use crate::rpc::peer::Peer;
 /// The committed registry in memory, published to its watchers.
 pub struct StateMachine {
     snapshots: SnapshotFile,
-    last_applied: Option<LogId>,
-    membership: StoredMembership,
+    applied: watch::Sender<AppliedState>,
     registry: watch::Sender<Arc<Registry>>,
     /// The channel that the rest of the gateway reads, which outlives this state machine.
     mirror: watch::Sender<Arc<Registry>>,
@@ -30,14 +30,13 @@ pub struct StateMachine {
 }
 
 impl StateMachine {
-    /// Starts from the last snapshot, or empty. The log after it is replayed by the Raft library.
+    /// Starts from the checkpoint or the last snapshot, or empty. The log after it is replayed by the Raft library.
     pub(super) fn load(file: File) -> Result<Self, Failure> {
-        let snapshots = SnapshotFile::new(file);
+        let snapshots = SnapshotFile::new(file.clone());
         let image = snapshots.read_image()?;
         let mut machine = Self {
             snapshots,
-            last_applied: None,
-            membership: StoredMembership::default(),
+            applied: watch::Sender::default(),
             registry: watch::Sender::new(Arc::default()),
             mirror: watch::Sender::default(),
             interval: NonZeroU64::MIN,
@@ -46,7 +45,15 @@ impl StateMachine {
         if let Some(image) = image {
             machine.install_image(image);
         }
+        if let Some(image) = checkpoint::read(&file, machine.last()) {
+            machine.adopt(image);
+        }
         Ok(machine)
+    }
+
+    /// The writer of its checkpoint.
+    pub(crate) fn checkpoint(&self) -> Checkpoint {
+        Checkpoint { file: self.snapshots.file.clone(), applied: self.applied.subscribe(), due: self.due() }
     }
 
     /// Watches the registry. Every published state is committed.
@@ -93,17 +100,17 @@ impl StateMachine {
 
     /// Applies a batch and publishes it as one state.
     pub(super) fn apply_batch(&mut self, entries: impl IntoIterator<Item = LogEntry>) -> Vec<Applied> {
-        let mut registry = self.registry.borrow().clone();
+        let AppliedState { mut last, mut membership, mut registry } = self.applied.borrow().clone();
         let before = registry.revision();
         let mut results = Vec::new();
         for entry in entries {
             let (index, was_signed) = (entry.log_id.index, registry.requires_signatures());
-            self.last_applied = Some(entry.log_id);
+            last = Some(entry.log_id);
             let mut is_return = false;
             results.push(match entry.payload {
                 EntryPayload::Blank => Applied::Nothing,
-                EntryPayload::Membership(membership) => {
-                    self.membership = StoredMembership::new(Some(entry.log_id), membership);
+                EntryPayload::Membership(members) => {
+                    membership = Arc::new(StoredMembership::new(last, members));
                     Applied::Nothing
                 }
                 EntryPayload::Normal(batch) => {
@@ -120,9 +127,12 @@ impl StateMachine {
             });
             // Before commands were signed, replicas may have built their snapshots of different states.
             if index % self.interval == 0 || registry.requires_signatures() != was_signed || is_return {
-                self.due.send_replace(self.to_image(registry.clone()));
+                self.due.send_replace(
+                    AppliedState { last, membership: membership.clone(), registry: registry.clone() }.to_image(),
+                );
             }
         }
+        self.applied.send_replace(AppliedState { last, membership, registry: registry.clone() });
         let changed = registry.revision() != before;
         self.registry.send_if_modified(|current| {
             *current = registry;
@@ -134,28 +144,26 @@ impl StateMachine {
 
     /// The last applied entry.
     pub(super) fn last(&self) -> Option<LogId> {
-        self.last_applied
+        self.applied.borrow().last
     }
 
     /// The current voters.
     pub(super) fn voters(&self) -> BTreeSet<u64> {
-        self.membership.membership().voter_ids().collect()
-    }
-
-    fn to_image(&self, registry: Arc<Registry>) -> Image {
-        let meta = SnapshotMeta {
-            last_log_id: self.last_applied,
-            last_membership: self.membership.clone(),
-            snapshot_id: snapshot_id(self.last_applied),
-        };
-        Image { meta, registry }
+        self.applied.borrow().membership.voter_ids().collect()
     }
 
     fn install_image(&mut self, image: Image) {
         self.due.send_replace(image.clone());
-        self.last_applied = image.meta.last_log_id;
-        self.membership = image.meta.last_membership;
-        self.registry.send_replace(image.registry);
+        self.adopt(image);
+    }
+
+    fn adopt(&mut self, Image { meta, registry }: Image) {
+        self.applied.send_replace(AppliedState {
+            last: meta.last_log_id,
+            membership: Arc::new(meta.last_membership),
+            registry: registry.clone(),
+        });
+        self.registry.send_replace(registry);
         self.update_mirror();
     }
 }
@@ -164,10 +172,6 @@ impl StateMachine {
 pub struct SnapshotBuilder {
     snapshots: SnapshotFile,
     image: Image,
-}
-
-fn snapshot_id(last: Option<LogId>) -> String {
-    last.map_or_else(|| "empty".to_owned(), |last| format!("{}-{}", last.leader_id, last.index))
 }
 
 fn as_snapshot((meta, encoded): Stored) -> Snapshot<RegistryRaft> {
@@ -190,7 +194,8 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
     type SnapshotBuilder = SnapshotBuilder;
 
     async fn applied_state(&mut self) -> Result<(Option<LogId>, StoredMembership), StorageError> {
-        Ok((self.last_applied, self.membership.clone()))
+        let AppliedState { last, membership, .. } = self.applied.borrow().clone();
+        Ok((last, (*membership).clone()))
     }
 
     async fn apply<I>(&mut self, entries: I) -> Result<Vec<Applied>, StorageError>

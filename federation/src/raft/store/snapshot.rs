@@ -65,7 +65,7 @@ impl Digests {
 /// Reads and writes the snapshot. Clones share it.
 #[derive(Clone)]
 pub(super) struct SnapshotFile {
-    file: File,
+    pub(super) file: File,
     pub(super) digests: Digests,
     /// The last snapshot's bytes, for as long as a transfer holds them.
     shared: Arc<Mutex<SnapshotCache>>,

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use isthmus_model::fixture;
 use isthmus_model::registry::command::Entry;
 use isthmus_model::value::time::UnixMillis;
-use openraft::storage::{RaftLogStorage, RaftStateMachine};
+use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite};
-use openraft::{CommittedLeaderId, EntryPayload, RaftSnapshotBuilder};
+use openraft::{CommittedLeaderId, EntryPayload, RaftLogReader, RaftSnapshotBuilder};
 use redb::ReadableDatabase;
 use tempfile::TempDir;
 
@@ -65,6 +65,40 @@ async fn a_snapshot_survives_a_restart() {
     assert_eq!(*machine.watch().borrow(), registry);
     let (last_applied, _) = machine.applied_state().await.expect("reads");
     assert_eq!(last_applied.map(|id| id.index), Some(1));
+}
+
+#[tokio::test]
+async fn a_checkpoint_spares_the_replay_unless_a_snapshot_needs_it() {
+    for (interval, resumed) in [(100, Some(1)), (1, None)] {
+        let dir = tempfile::tempdir().expect("a temporary directory");
+        let path = dir.path().join("registry.redb");
+        let (mut log, machine) = open(&path, &Disk::Real).expect("opens");
+        let mut machine = machine.with_interval(NonZeroU64::new(interval).expect("not zero"));
+        log.blocking_append([founding(1)]).await.expect("appends");
+        machine.apply([founding(1)]).await.expect("applies");
+        machine.checkpoint().write().await;
+        drop((log, machine));
+        let (_, machine) = open(&path, &Disk::Real).expect("opens again");
+        assert_eq!(
+            (machine.last().map(|last| last.index), machine.watch().borrow().federation().is_some()),
+            (resumed, resumed.is_some())
+        );
+        assert_eq!(machine.due().borrow().meta.last_log_id, None, "it is no snapshot");
+    }
+}
+
+#[tokio::test]
+async fn a_cached_batch_does_not_outlive_its_entries() {
+    let (_dir, mut log, _) = FreshStore.build().await.expect("opens");
+    for term in [1, 2] {
+        let entries = [1, 2].map(|index| LogEntry {
+            log_id: LogId::new(CommittedLeaderId::new(term, 1), index),
+            payload: EntryPayload::Blank,
+        });
+        log.blocking_append(entries.clone()).await.expect("appends");
+        assert_eq!(log.limited_get_log_entries(1, 3).await.expect("reads"), entries);
+        log.truncate(entries[0].log_id).await.expect("truncates");
+    }
 }
 
 #[tokio::test]

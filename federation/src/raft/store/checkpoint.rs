@@ -1,0 +1,78 @@
+//! The applied state at a replica's last orderly stop, so that its next start replays no log.
+//!
+//! A replay verifies every signature again, and each join has left the whole membership in the log. A snapshot cannot take
+//! this role, because all replicas must build theirs at the same positions. A checkpoint is only a cache: the log stays, and
+//! other versions ignore it.
+
+use std::sync::Arc;
+
+use isthmus_model::registry::Registry;
+use openraft::SnapshotMeta;
+use redb::{ReadableDatabase, TableDefinition};
+use tokio::sync::watch;
+
+use super::file::{Failure, File};
+use super::log::read_range;
+use super::snapshot::last_covered;
+use crate::raft::codec;
+use crate::raft::protocol::LATEST;
+use crate::raft::types::{Image, LogId, StoredMembership};
+
+/// The protocol of the version that wrote it → the checkpoint. That version has understood all entries up to it.
+const CHECKPOINT: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("checkpoint");
+
+/// The state after the last applied entry. Cheap to clone.
+#[derive(Clone, Default)]
+pub(super) struct AppliedState {
+    pub(super) last: Option<LogId>,
+    pub(super) membership: Arc<StoredMembership>,
+    pub(super) registry: Arc<Registry>,
+}
+
+impl AppliedState {
+    pub(super) fn to_image(&self) -> Image {
+        let snapshot_id =
+            self.last.map_or_else(|| "empty".to_owned(), |last| format!("{}-{}", last.leader_id, last.index));
+        let meta = SnapshotMeta { last_log_id: self.last, last_membership: (*self.membership).clone(), snapshot_id };
+        Image { meta, registry: self.registry.clone() }
+    }
+}
+
+/// Writes the checkpoint of a state machine that the Raft library owns.
+pub(crate) struct Checkpoint {
+    pub(super) file: File,
+    pub(super) applied: watch::Receiver<AppliedState>,
+    pub(super) due: watch::Receiver<Image>,
+}
+
+impl Checkpoint {
+    pub(crate) async fn write(&self) {
+        // In this order: a snapshot is due before its entry counts as applied.
+        let (file, image) = (self.file.clone(), self.applied.borrow().to_image());
+        let due = self.due.borrow().meta.last_log_id;
+        let write = move || -> Result<(), Failure> {
+            // Only a replay brings back the state of a snapshot that is not built yet.
+            let snapshot = last_covered(&file)?;
+            if snapshot < due || snapshot >= image.meta.last_log_id {
+                return Ok(());
+            }
+            let bytes = serde_json::to_vec(&image)?;
+            file.write(|transaction| {
+                transaction.delete_table(CHECKPOINT)?;
+                transaction.open_table(CHECKPOINT)?.insert(LATEST, bytes.as_slice())?;
+                Ok(())
+            })
+        };
+        if let Ok(Err(error)) = self.file.disk.run(write).await {
+            tracing::debug!(%error, "the next start replays the registry's log");
+        }
+    }
+}
+
+/// Returns the checkpoint, if it is later than the `snapshot` and the log has its last entry.
+pub(super) fn read(file: &File, snapshot: Option<LogId>) -> Option<Image> {
+    let table = file.database.begin_read().ok()?.open_table(CHECKPOINT).ok()?;
+    let image: Image = codec::read(table.get(LATEST).ok()??.value()).ok()?;
+    let last = image.meta.last_log_id.filter(|last| Some(*last) > snapshot)?;
+    (read_range(file, last.index..=last.index).ok()?.first()?.log_id == last).then_some(image)
+}
