@@ -142,11 +142,15 @@ pub async fn start(
     (checked, health)
 }
 
-async fn run_probes(catalog: watch::Receiver<Arc<LocalCatalog>>, publish: watch::Sender<Arc<LocalHealth>>) {
+async fn run_probes(mut catalog: watch::Receiver<Arc<LocalCatalog>>, publish: watch::Sender<Arc<LocalHealth>>) {
     let mut misses = Misses::default();
+    let mut addresses = BTreeMap::new();
+    catalog.mark_changed();
     loop {
-        let current = catalog.borrow().clone();
-        let addresses = probe_targets(&current);
+        if catalog.borrow().has_changed() {
+            let current = catalog.borrow_and_update().clone();
+            addresses = probe_targets(&current);
+        }
         let probes = futures_util::stream::iter(addresses.keys().copied()).map(probe).buffer_unordered(AT_ONCE);
         let answers: Vec<_> = probes.collect().await;
         let found = misses.record_round(&addresses, answers);

@@ -127,7 +127,7 @@ pub(crate) fn add_rules<'a>(
             Object::WasmPlugin(record) => policies.plugins.push((key, record)),
             Object::Service(record) => workloads.services.extend(service_of(key, object).map(|name| (name, record))),
             Object::Namespace(labels) => drop(workloads.namespaces.insert(&key.namespace, labels)),
-            Object::DestinationRule(record) => destinations.push((key, record)),
+            Object::DestinationRule(record) => destinations.push((key, &**record)),
             Object::BackendTrafficPolicy(record) => limits.push((key, record)),
             Object::ExtensionPolicy(record) => processors.push((key, record)),
             Object::EndpointSlice(slice) | Object::WorkloadEntry(slice) => {

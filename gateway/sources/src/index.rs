@@ -174,6 +174,8 @@ impl Index {
         for (key, _) in new.iter().filter(|(key, held)| old.get(*key) != Some(*held)) {
             let files = &mut self.merged.entry(key.clone()).or_default().files;
             if let Err(place) = files.binary_search(file) {
+                // Nearly every object is in one file.
+                files.reserve_exact(1);
                 files.insert(place, file.clone());
             }
             self.touched.insert(key.clone());

@@ -230,7 +230,8 @@ pub(crate) enum Object {
     Namespace(Labels),
     /// A route of any kind.
     HttpRoute(HttpRoute),
-    DestinationRule(DestinationRecord),
+    /// Boxed, because every object takes the room of the largest kind.
+    DestinationRule(Box<DestinationRecord>),
     IstioGateway(IngressGateway),
     BackendTrafficPolicy(LimitRecord),
     ExtensionPolicy(ProcessorRecord),
@@ -345,9 +346,9 @@ pub(crate) fn check(
         Kind::VirtualService => {
             virtual_service::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute)
         }
-        Kind::DestinationRule => {
-            destination_rule::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::DestinationRule)
-        }
+        Kind::DestinationRule => destination_rule::convert(typed(manifest, warnings)?, own, rules, warnings)
+            .map(Box::new)
+            .map(Object::DestinationRule),
         Kind::IstioGateway => {
             istio_gateway::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::IstioGateway)
         }

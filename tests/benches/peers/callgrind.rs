@@ -15,6 +15,8 @@ use super::load::crowd;
 const WARM_UP: usize = 300;
 /// Requests that count.
 const REQUESTS: usize = 2_000;
+/// The least count of so many is taken, because periodic work of the process falls into some of them.
+const ROUNDS: usize = 3;
 
 /// Returns the path of the counts of a process started by [`spawn`].
 fn file(directory: &Path, name: &str) -> PathBuf {
@@ -53,12 +55,16 @@ pub(crate) async fn instructions(
     ask(WARM_UP).await?;
     control("--instr=on").await?;
     ask(WARM_UP).await?;
-    control("--zero").await?;
-    ask(REQUESTS).await?;
-    control("--dump").await?;
-    let dump = fs::read_to_string(file(directory, name).with_extension("callgrind.1"))?;
-    let total = dump.lines().find_map(|line| line.strip_prefix("summary: ").or(line.strip_prefix("totals: ")));
-    let total: f64 = total.and_then(|total| total.trim().parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
+    let mut least = f64::INFINITY;
+    for round in 1..=ROUNDS {
+        control("--zero").await?;
+        ask(REQUESTS).await?;
+        control("--dump").await?;
+        let dump = fs::read_to_string(file(directory, name).with_extension(format!("callgrind.{round}")))?;
+        let total = dump.lines().find_map(|line| line.strip_prefix("summary: ").or(line.strip_prefix("totals: ")));
+        let total: f64 = total.and_then(|total| total.trim().parse().ok()).ok_or(io::ErrorKind::InvalidData)?;
+        least = least.min(total);
+    }
     #[expect(clippy::cast_precision_loss, reason = "a few thousand")]
-    Ok(total / REQUESTS as f64)
+    Ok(least / REQUESTS as f64)
 }

@@ -58,7 +58,9 @@ pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Op
         Kind::ExtensionPolicy => {
             ProcessorRecord::closed(manifest, &key.namespace, options).map(Object::ExtensionPolicy)
         }
-        Kind::DestinationRule => DestinationRecord::closed(manifest, &key.namespace).map(Object::DestinationRule),
+        Kind::DestinationRule => {
+            DestinationRecord::closed(manifest, &key.namespace).map(Box::new).map(Object::DestinationRule)
+        }
         Kind::Sidecar => {
             SidecarRecord::closed(manifest, target().pods.unwrap_or_default().match_labels).map(Object::Sidecar)
         }
