@@ -41,4 +41,4 @@ pub use raft::lineage::{Origin, second_founding};
 pub use raft::propose::ProposeError;
 pub use raft::status::RegistryStatus;
 pub use raft::{clocks, protocol, replicas, snapshot, status, store};
-pub use rpc::{caller, dial, route, serve};
+pub use rpc::{caller, dial, link, route, serve};

@@ -21,6 +21,7 @@ use hyper_util::rt::TokioIo;
 use isthmus_identity::tls::Guarded;
 use isthmus_identity::tls::dial::{Progress, dial};
 use isthmus_identity::{Expected, LiveIdentity, VerifyError};
+use isthmus_model::decision::affinity::score;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
@@ -33,18 +34,13 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Uri};
 
+use super::link::{Link, Monitor, PING_AFTER, Watched};
 use super::peer::PeerAddress;
 use super::route::{Connect, Route, Wire};
 use super::serve::GATEWAY_WINDOW;
-use super::silence::Watched;
 
-/// The silence after which an HTTP/2 ping is sent, and that on a quiet path: longer than its heartbeats are apart.
-const PING_AFTER: Duration = Duration::from_secs(1);
-const QUIET_PING_AFTER: Duration = Duration::from_secs(15);
-/// How long the answer may take while other bytes arrive. A silent connection ends much sooner ([`Watched`]).
+/// How long the answer to a ping may take while other bytes arrive. A silent connection ends much sooner ([`Watched`]).
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The round trips that a call may need: TCP, TLS, the call itself, and a lost packet.
-const ROUND_TRIPS_PER_CALL: u32 = 4;
 /// The maximum of cached channels: twice the gateways that a federation may have, to allow for changed addresses.
 const CHANNELS_MAX: usize = 2 * isthmus_model::registry::NODES_MAX;
 
@@ -83,57 +79,30 @@ impl Addresses {
     }
 }
 
-/// The measured round trips to one gateway. Clones share them.
-#[derive(Clone, Default)]
-pub struct Path {
-    round_trips: Arc<Mutex<RoundTrip>>,
-    is_quiet: bool,
+const ORIGIN: &str = "http://gateway";
+
+/// The settings for the channel of one caller.
+fn pinging_endpoint() -> Endpoint {
+    Endpoint::from_static(ORIGIN)
+        .http2_keep_alive_interval(PING_AFTER)
+        .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
+        .keep_alive_while_idle(true)
 }
 
-impl Path {
-    /// Whether a relay watches the gateway, so that little is sent only to show that it lives.
-    #[must_use]
-    pub fn is_quiet(&self) -> bool {
-        self.is_quiet
-    }
-
-    pub(super) fn ping_after(&self) -> Duration {
-        if self.is_quiet { QUIET_PING_AFTER } else { PING_AFTER }
-    }
-
-    fn endpoint(&self) -> Endpoint {
-        Endpoint::from_static("http://gateway")
-            .http2_keep_alive_interval(self.ping_after())
-            .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
-            .keep_alive_while_idle(true)
-    }
-
-    /// Adds a measurement.
-    pub fn record(&self, round_trip: Duration) {
-        self.round_trips.lock().unwrap_or_else(PoisonError::into_inner).record(round_trip);
-    }
-
-    /// The latest measurements.
-    #[must_use]
-    pub fn round_trip(&self) -> RoundTrip {
-        *self.round_trips.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    /// The timeout of a call that may take `near` on a fast network.
-    #[must_use]
-    pub fn allow(&self, near: Duration) -> Duration {
-        near + self.round_trip().usual().unwrap_or_default() * ROUND_TRIPS_PER_CALL
-    }
+/// The means to open channels.
+#[derive(Clone)]
+struct Connector {
+    federation: FederationDomain,
+    identity: LiveIdentity,
+    connect: Connect,
+    addresses: Addresses,
 }
 
 /// Opens and keeps channels to gateways.
 #[derive(Clone)]
 pub struct Dialer {
-    federation: FederationDomain,
-    identity: LiveIdentity,
-    connect: Connect,
-    channels: Arc<Mutex<HashMap<PeerAddress, (Channel, Path)>>>,
-    addresses: Addresses,
+    connector: Connector,
+    links: Arc<Mutex<HashMap<PeerAddress, Link>>>,
     routes: Arc<Mutex<HashMap<GatewayKey, watch::Sender<Option<Route>>>>>,
 }
 
@@ -141,32 +110,26 @@ impl Dialer {
     /// A dialer that presents `identity` to peers in `federation`.
     #[must_use]
     pub fn new(federation: FederationDomain, identity: LiveIdentity, connect: Connect) -> Self {
-        Self {
-            federation,
-            identity,
-            connect,
-            channels: Arc::default(),
-            addresses: Addresses::default(),
-            routes: Arc::default(),
-        }
+        let connector = Connector { federation, identity, connect, addresses: Addresses::default() };
+        Self { connector, links: Arc::default(), routes: Arc::default() }
     }
 
     /// Dials gateways of the local `cluster` at the addresses in `siblings`, if there are any.
     #[must_use]
-    pub fn with_siblings(self, cluster: ClusterName, siblings: Option<Siblings>) -> Self {
-        let siblings = siblings.map(|siblings| (cluster, siblings));
-        Self { addresses: Addresses { siblings, ..self.addresses }, ..self }
+    pub fn with_siblings(mut self, cluster: ClusterName, siblings: Option<Siblings>) -> Self {
+        self.connector.addresses.siblings = siblings.map(|siblings| (cluster, siblings));
+        self
     }
 
     /// The federation that the peers are in.
     #[must_use]
     pub fn federation(&self) -> &FederationDomain {
-        &self.federation
+        &self.connector.federation
     }
 
     /// Dials a member at the address in `peer` for a while, whatever the registry says.
     pub(crate) fn record_move(&self, peer: PeerAddress) {
-        let mut all = self.addresses.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.connector.addresses.announced.lock().unwrap_or_else(PoisonError::into_inner);
         all.retain(|_, known| known.at.elapsed() < ANNOUNCED_FOR);
         all.insert((peer.cluster, peer.gateway), Announcement { address: peer.east_west, at: Instant::now() });
     }
@@ -174,66 +137,56 @@ impl Dialer {
     /// The address that is dialed while no route is set: a sibling's internal one, an announced one, or that in `peer`.
     #[must_use]
     pub fn usual_address(&self, peer: &PeerAddress) -> SocketAddr {
-        self.addresses.of(peer)
+        self.connector.addresses.of(peer)
     }
 
     /// Moves the channels to a gateway to `route`, or back to its usual address. Their open calls fail.
     pub fn set_route(&self, peer: &PeerAddress, route: Option<Route>) {
-        // A channel's pings are set when it is made.
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        if channels.get(peer).is_some_and(|(_, path)| path.is_quiet != route.as_ref().is_some_and(|it| it.is_quiet)) {
-            channels.remove(peer);
+        if self.route_of(peer).send_if_modified(|known| std::mem::replace(known, route).is_some() || known.is_some()) {
+            self.link(peer).wake();
         }
-        self.route_of(peer).send_if_modified(|known| std::mem::replace(known, route).is_some() || known.is_some());
     }
 
     /// Whether the channels to a gateway take a connection that it has opened, to this gateway or a relay.
-    pub(crate) fn is_relayed(&self, peer: &PeerAddress) -> bool {
+    #[must_use]
+    pub fn is_relayed(&self, peer: &PeerAddress) -> bool {
         self.route_of(peer).borrow().as_ref().is_some_and(|route| route.is_relayed)
     }
 
-    /// A channel to a gateway that keeps to `route`, and its round trips.
+    /// A further link to a gateway, which keeps to `route`.
     #[must_use]
-    pub fn channel_by(&self, peer: &PeerAddress, route: Route) -> (Channel, Path) {
-        let path = Path::default();
-        (self.open(&path.endpoint(), peer, path.clone(), watch::channel(Some(route)).1), path)
+    pub fn link_by(&self, peer: &PeerAddress, route: Route) -> Link {
+        self.new_link(peer, watch::channel(Some(route)).1)
     }
 
-    /// The channel to a gateway.
+    /// The channel for one call to a gateway.
     #[must_use]
     pub fn channel(&self, peer: &PeerAddress) -> Channel {
-        self.with_entry(peer, |channel, _| channel.clone())
+        self.link(peer).channel()
     }
 
-    /// The round trips to a gateway. Its channel records those of its connects, and callers may add theirs.
+    /// The link to a gateway. It connects when its channel is used.
     #[must_use]
-    pub fn path(&self, peer: &PeerAddress) -> Path {
-        self.with_entry(peer, |_, path| path.clone())
+    pub fn link(&self, peer: &PeerAddress) -> Link {
+        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        if links.len() >= CHANNELS_MAX {
+            links.retain(|_, link| link.is_held());
+        }
+        links.entry(peer.clone()).or_insert_with(|| self.new_link(peer, self.route_of(peer).subscribe())).clone()
     }
 
     /// A channel to a gateway that no other caller shares, with windows for bulk data.
     #[must_use]
     pub fn own_channel(&self, peer: &PeerAddress) -> Channel {
-        let path = self.path(peer);
-        let endpoint = path.endpoint().initial_stream_window_size(GATEWAY_WINDOW);
+        let endpoint = pinging_endpoint().initial_stream_window_size(GATEWAY_WINDOW);
         let endpoint = endpoint.initial_connection_window_size(GATEWAY_WINDOW);
-        self.open(&endpoint, peer, path, self.route_of(peer).subscribe())
+        let monitor = Monitor::of_one_caller(self.link(peer).round_trip());
+        self.connector.open(&endpoint, peer, monitor, self.route_of(peer).subscribe())
     }
 
-    fn with_entry<T>(&self, peer: &PeerAddress, read: impl Fn(&Channel, &Path) -> T) -> T {
-        let mut channels = self.channels.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((channel, path)) = channels.get(peer) {
-            return read(channel, path);
-        }
-        if channels.len() >= CHANNELS_MAX {
-            channels.clear();
-        }
-        let route = self.route_of(peer).subscribe();
-        let is_quiet = route.borrow().as_ref().is_some_and(|route| route.is_quiet);
-        let path = Path { is_quiet, ..Path::default() };
-        let channel = self.open(&path.endpoint(), peer, path.clone(), route);
-        let (channel, path) = channels.entry(peer.clone()).or_insert((channel, path));
-        read(channel, path)
+    fn new_link(&self, peer: &PeerAddress, route: watch::Receiver<Option<Route>>) -> Link {
+        let (seed, connector, peer) = (score(self.connector.identity.id(), peer), self.connector.clone(), peer.clone());
+        Link::new(seed, move |monitor| connector.open(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone()))
     }
 
     /// The route to a gateway, once one is [set](Self::set_route).
@@ -244,12 +197,14 @@ impl Dialer {
         }
         routes.entry((peer.cluster.clone(), peer.gateway.clone())).or_default().clone()
     }
+}
 
+impl Connector {
     fn open(
         &self,
         endpoint: &Endpoint,
         peer: &PeerAddress,
-        path: Path,
+        monitor: Monitor,
         route: watch::Receiver<Option<Route>>,
     ) -> Channel {
         let domain = self.federation.trust_domain(&peer.cluster);
@@ -259,7 +214,7 @@ impl Dialer {
         let (shared, named) = (domain.gateway_sni(), domain.gateway_sni_of(&peer.gateway));
         let (peer, addresses, connect) = (peer.clone(), self.addresses.clone(), self.connect.clone());
         let usual = Box::new(move || Route::new(connect.clone(), addresses.of(&peer)));
-        let opener = Arc::new(Opener { usual, route, relayed_sni: Some(named.clone()), tls, path });
+        let opener = Arc::new(Opener { usual, route, relayed_sni: Some(named.clone()), tls, monitor });
         let shares_address = Arc::new(AtomicBool::new(false));
         lazy_channel(endpoint, move || {
             let (opener, shares_address) = (opener.clone(), shares_address.clone());
@@ -289,9 +244,9 @@ pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tl
         route,
         relayed_sni: None,
         tls,
-        path: Path::default(),
+        monitor: Monitor::of_one_caller(RoundTrip::default()),
     });
-    lazy_channel(&opener.path.endpoint(), move || {
+    lazy_channel(&pinging_endpoint(), move || {
         let (opener, sni) = (opener.clone(), sni.clone());
         async move { opener.open(sni).await }
     })
@@ -307,7 +262,7 @@ struct Opener {
     /// route, instead of working for as long as the gateway is attached there.
     relayed_sni: Option<String>,
     tls: Arc<ClientConfig>,
-    path: Path,
+    monitor: Monitor,
 }
 
 impl Opener {
@@ -327,7 +282,8 @@ impl Opener {
                 biased;
                 () = &mut rerouted => {}
                 opened = self.open_by(route.as_ref(), &server) => {
-                    return Ok(Watched::new(Box::new(Guarded::new(opened?, rerouted)), self.path.clone()));
+                    let wire = opened.inspect_err(|_| self.monitor.record_failure())?;
+                    return Ok(self.monitor.watch(Box::new(Guarded::new(wire, rerouted))));
                 }
             }
         }
@@ -345,11 +301,15 @@ impl Opener {
             let began = Instant::now();
             let wire = route.open(host, segments).await?;
             if !route.is_relayed {
-                self.path.record(began.elapsed());
+                self.monitor.record_connect(began.elapsed());
             }
             Ok(wire)
         };
-        let handshake = |wire| TlsConnector::from(self.tls.clone()).connect(server.clone(), wire);
+        let handshake = |wire| async move {
+            let began = Instant::now();
+            let tls = TlsConnector::from(self.tls.clone()).connect(server.clone(), wire).await;
+            tls.inspect(|_| self.monitor.record_handshake(began.elapsed()))
+        };
         Ok(dial(ways, connect, handshake, &Progress::new()).await?.0)
     }
 }

@@ -25,7 +25,7 @@ pub(crate) enum Answer {
 
 pub(crate) async fn greet(dialer: &Dialer, peer: &PeerAddress, greeting: Greeting) -> Answer {
     let mut client = PeeringClient::new(dialer.channel(peer)).max_decoding_message_size(ANSWER_LEN_MAX);
-    match timeout(dialer.path(peer).allow(ANSWER_WITHIN), client.greet(greeting)).await {
+    match timeout(dialer.link(peer).allow(ANSWER_WITHIN), client.greet(greeting)).await {
         Ok(Ok(state)) => Answer::State(state.into_inner()),
         Ok(Err(status)) if status.code() == Code::Unimplemented => Answer::Outdated,
         Ok(Err(_)) | Err(_) => Answer::Silence,

@@ -71,26 +71,19 @@ pub struct Route {
     pub(super) host: HostPort,
     /// Whether the time to connect says nothing about the round trip.
     pub(super) is_relayed: bool,
-    pub(super) is_quiet: bool,
 }
 
 impl Route {
     /// A route to the gateway at `host`.
     #[must_use]
     pub fn new(connect: Connect, host: impl Into<HostPort>) -> Self {
-        Self { connect, host: host.into(), is_relayed: false, is_quiet: false }
+        Self { connect, host: host.into(), is_relayed: false }
     }
 
     /// A route on which the relay at `host` passes connections on.
     #[must_use]
     pub fn relayed(connect: Connect, host: impl Into<HostPort>) -> Self {
         Self { is_relayed: true, ..Self::new(connect, host) }
-    }
-
-    /// Returns this route, which is [quiet](super::dial::Path::is_quiet) or not.
-    #[must_use]
-    pub fn quiet(self, is_quiet: bool) -> Self {
-        Self { is_quiet, ..self }
     }
 
     /// Returns the addresses of the route's name. `None` if it has an address, or its connector takes names.

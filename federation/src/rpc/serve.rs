@@ -59,7 +59,7 @@ impl Limits {
     pub const GATEWAYS: Self = Self {
         calls: 64,
         window: Some(GATEWAY_WINDOW),
-        ping_after: Duration::from_secs(20),
+        ping_after: Duration::from_secs(60),
         pong_within: Duration::from_secs(20),
     };
     /// For gateways that join.
