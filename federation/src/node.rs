@@ -148,6 +148,11 @@ impl Handle {
         self.0.check_founding(theirs, caller)
     }
 
+    /// Stops taking the leader's silence for a sign that all is well, because it does not answer.
+    pub fn doubt_leader(&self) {
+        self.0.running().inspect(|instance| instance.quorum.end_pause());
+    }
+
     /// The replicas' progress.
     #[must_use]
     pub fn replicas(&self) -> Replicas {
@@ -193,6 +198,9 @@ impl Replica {
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(supervisor.clone().resume_after_errors()));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(follow::follow_takeovers(supervisor.clone())));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(records::keep_protocols(supervisor.context.clone())));
+        tasks.spawn(
+            shutdown.clone().run_until_cancelled_owned(announce::ask_for_heartbeats(supervisor.context.clone())),
+        );
         tasks.spawn(shutdown.run_until_cancelled_owned(announce::repeat(supervisor.context.clone())));
         Ok(Self { handle: Handle(supervisor), tasks })
     }

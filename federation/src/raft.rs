@@ -16,6 +16,7 @@ pub mod codec;
 pub mod config;
 pub mod election;
 pub mod leadership;
+mod learner;
 pub mod lineage;
 pub mod membership;
 pub mod message;

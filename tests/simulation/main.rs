@@ -9,6 +9,7 @@ mod clients;
 mod faults;
 mod host;
 mod hour;
+mod learners;
 mod members;
 mod models;
 mod ordeal;

@@ -1,11 +1,11 @@
-//! A gateway's announcements outside the registry: that it has a new address, and that it stops.
+//! A gateway's announcements outside the registry: that it has a new address, that it hears no leader, and that it stops.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isthmus_model::registry::trust::Custody;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::context::Context;
 use crate::raft::resignations::Resignation;
@@ -13,6 +13,9 @@ use crate::raft::status::{RegistryStatus, Role};
 
 /// The pause between two announcements.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
+/// The longest pause between two announcements that have no effect.
+const PAUSE_MAX: Duration = Duration::from_secs(20);
+
 /// The heartbeats in which the leader changes the voters, if it is going to.
 const BEGINS_WITHIN: u32 = 3;
 /// The time for the rest of a handover: an election, and a keeper's standby before it seals the key.
@@ -20,9 +23,37 @@ const ENDS_WITHIN: Duration = Duration::from_secs(6);
 
 /// Repeats the announcements for as long as they hold.
 pub(super) async fn repeat(context: Arc<Context>) {
+    let mut unchanged = (None, Instant::now());
+    let mut due_at = Instant::now();
     loop {
-        announce(&context).await;
+        if context.moved_to() != unchanged.0 {
+            (unchanged, due_at) = ((context.moved_to(), Instant::now()), Instant::now());
+        }
+        if due_at <= Instant::now() || context.is_stopping.load(Ordering::Relaxed) {
+            announce(&context).await;
+            due_at = Instant::now() + pause_after(unchanged.1);
+        }
         sleep(REPEAT_EVERY).await;
+    }
+}
+
+fn pause_after(first: Instant) -> Duration {
+    (first.elapsed() / 4).clamp(REPEAT_EVERY, PAUSE_MAX)
+}
+
+/// Greets the voters while this learner hears no leader. The leader may have backed off, or not know of a restart.
+pub(super) async fn ask_for_heartbeats(context: Arc<Context>) {
+    let is_left_out = |status: &RegistryStatus| status.role == Role::Learner && status.stale_since.is_some();
+    let mut status = context.status.subscribe();
+    while status.wait_for(is_left_out).await.is_ok() {
+        let began = Instant::now();
+        loop {
+            let voters = status.borrow().voters.clone();
+            context.greet(|id, _| voters.contains(&id)).await;
+            if timeout(pause_after(began), status.wait_for(|status| !is_left_out(status))).await.is_ok() {
+                break;
+            }
+        }
     }
 }
 

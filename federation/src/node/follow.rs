@@ -212,6 +212,7 @@ async fn rejoin(context: &Context, peer: &PeerAddress, request: RejoinRequest) -
     let mut pieces = timeout(ANSWER_WITHIN, client.rejoin(request)).await.map_err(failed)??.into_inner();
     let mut bytes = Vec::new();
     while let Some(piece) = timeout(ANSWER_WITHIN, pieces.message()).await.map_err(failed)?? {
+        context.dialer.link(peer).keep_open();
         bytes.extend(piece.data);
         if bytes.len() as u64 > SNAPSHOT_LEN_MAX {
             return Err(failed(format_args!("it has more than {SNAPSHOT_LEN_MAX} bytes")));

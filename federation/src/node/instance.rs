@@ -37,7 +37,7 @@ use crate::raft::service::RaftService;
 use crate::raft::signature::Signer;
 use crate::raft::snapshot::{self, Agreement, Receiver, Sending};
 use crate::raft::status::{self, QuorumAck, RegistryStatus};
-use crate::raft::store::LogStore;
+use crate::raft::store::{Checkpoint, LogStore};
 use crate::raft::types::{Image, Raft};
 use crate::raft::writer::{Suspension, Writer};
 use crate::raft::{clocks, membership};
@@ -50,6 +50,7 @@ pub(super) const COMMAND_LEN_MAX: usize = 64 << 10;
 pub(super) struct Instance {
     pub(super) proposer: Proposer,
     pub(super) election: Election,
+    pub(super) quorum: QuorumAck,
     pub(super) replicating: Replicating,
     /// The state of the latest snapshot.
     pub(super) snapshot: watch::Receiver<Image>,
@@ -57,6 +58,7 @@ pub(super) struct Instance {
     /// Cancelled when it stops.
     pub(super) stop: CancellationToken,
     tasks: TaskTracker,
+    checkpoint: Checkpoint,
 }
 
 impl Instance {
@@ -64,12 +66,14 @@ impl Instance {
     pub(super) async fn start(context: &Arc<Context>, founding: Option<Command>) -> Result<Self, StartError> {
         let Options { timing, voting, clocks, disk, entries_per_snapshot, return_within, .. } = context.options.clone();
         let (log, machine) = file::open(context).await?;
-        let (registry, due, digests) = (machine.watch(), machine.due(), machine.digests());
+        let (registry, due, digests, checkpoint) =
+            (machine.watch(), machine.due(), machine.digests(), machine.checkpoint());
         let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
         let network = network(context, registry.clone(), log.clone(), rolled_back.clone(), founding.is_some())?;
         let Network { dialer, quorum, lineage, protocols, problems, pace, .. } = network.clone();
         let config = Arc::new(raft_config(&context.name.federation, timing, entries_per_snapshot)?);
         let raft = Raft::new(context.node, config, network.clone(), log.clone(), machine).await.map_err(start_error)?;
+        network.state.get_or_init(|| raft.server_metrics());
         if founding.is_some() {
             initialize(&raft, context).await?;
         }
@@ -97,10 +101,19 @@ impl Instance {
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
         let indirect_paths = context.data.read_node()?.and_then(|file| file.indirect_paths);
         let services = services(service, &proposer, registry, context.status.subscribe(), indirect_paths);
-        let instance =
-            Self { proposer, election, replicating, snapshot: due, services, stop, tasks: TaskTracker::new() };
+        let instance = Self {
+            proposer,
+            election,
+            quorum,
+            replicating,
+            snapshot: due,
+            services,
+            stop,
+            tasks: TaskTracker::new(),
+            checkpoint,
+        };
         instance.spawn(writing);
-        instance.start_raft_tasks(context, quorum, pace);
+        instance.start_raft_tasks(context, pace);
         instance.start_member_tasks(context, rolled_back, founding);
         Ok(instance)
     }
@@ -117,12 +130,19 @@ impl Instance {
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task));
     }
 
-    fn start_raft_tasks(&self, context: &Context, quorum: QuorumAck, pace: Pace) {
+    fn start_raft_tasks(&self, context: &Context, pace: Pace) {
         let (local, stop) = (self.proposer.local.clone(), || self.stop.clone());
         let Replicating { raft, clocks, growth, lately, .. } = self.replicating.clone();
         self.spawn(clocks::monitor_clock(raft.clone(), clocks.clone(), stop()));
         self.spawn(snapshot::build(raft.clone(), self.snapshot.clone(), stop()));
-        let sources = status::StatusSources { raft, quorum, growth, clocks, lineage: local.lineage.clone(), pace };
+        let sources = status::StatusSources {
+            raft,
+            quorum: self.quorum.clone(),
+            growth,
+            clocks,
+            lineage: local.lineage.clone(),
+            pace,
+        };
         self.spawn(status::publish_status(sources, context.status.clone(), stop()));
         self.spawn(membership::reconcile_membership(
             self.proposer.clone(),
@@ -166,6 +186,7 @@ impl Instance {
         if let Err(error) = self.raft().shutdown().await {
             tracing::warn!(%error, "the registry's replica did not stop cleanly");
         }
+        self.checkpoint.write().await;
     }
 }
 
@@ -201,6 +222,7 @@ fn network(
         rest: Suspension::default(),
         problems,
         peer_states: PeerStates::default(),
+        state: Arc::default(),
         log,
     })
 }

@@ -55,6 +55,7 @@ impl PeeringService {
         let (context, registry) = (&self.supervisor.context, self.supervisor.context.committed());
         let Principal::Gateway(name) = &caller.id().principal else { return };
         let Some((id, node)) = registry.member(caller.cluster(), name) else { return };
+        context.dialer.link(&node.into()).wake();
         if greeting.stopping {
             context.resignations.record(Resignation::Stopping, id);
         }

@@ -76,7 +76,10 @@ pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Resul
     let voters: BTreeSet<NodeId> = status.voters.into_iter().collect();
     let (mut answering, mut silent, mut ahead) =
         (Vec::from_iter(takes_part.then_some(context.node)), Vec::new(), Vec::new());
-    let mut has_quorum = takes_part && status.stale_since.is_none();
+    // A learner hears its leader rarely, and may not have missed it yet.
+    let misses_leader = !voters.contains(&context.node)
+        && greeted.iter().any(|one| Some(one.node) == status.leader && matches!(one.answer, Answer::Silence));
+    let mut has_quorum = takes_part && status.stale_since.is_none() && !misses_leader;
     for Greeted { node, peer, answer } in greeted {
         match answer {
             Answer::Silence => silent.push(node),

@@ -45,6 +45,8 @@ pub struct Clocks {
 struct ClockSample {
     clock: UnixMillis,
     at: Instant,
+    /// The last time that the replica answered, or was spared a heartbeat.
+    excused_at: Instant,
     /// The round-trip time of the last request that the replica answered.
     round_trip: Option<Duration>,
 }
@@ -159,12 +161,30 @@ impl Clocks {
             }
         }
         let round_trip = round_trip.or_else(|| others.get(&replica)?.round_trip);
-        others.insert(replica, ClockSample { clock, at: now, round_trip });
+        others.insert(replica, ClockSample { clock, at: now, excused_at: now, round_trip });
     }
 
     /// How long ago a replica was heard, if ever.
     pub(crate) fn last_heard(&self, replica: NodeId) -> Option<Duration> {
         self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).map(|sample| sample.at.elapsed())
+    }
+
+    /// Records that a learner was spared a heartbeat, so that its silence means nothing.
+    pub(crate) fn excuse(&self, replica: NodeId) {
+        self.others
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .entry(replica)
+            .and_modify(|sample| sample.excused_at = Instant::now());
+    }
+
+    /// How long a replica has left heartbeats unanswered; `None` if it was never heard.
+    pub(crate) fn unanswered_for(&self, replica: NodeId) -> Option<Duration> {
+        self.others
+            .lock()
+            .unwrap_or_else(PoisonError::into_inner)
+            .get(&replica)
+            .map(|sample| sample.excused_at.elapsed())
     }
 
     /// Records whether this replica leads.
@@ -177,7 +197,7 @@ impl Clocks {
     pub(crate) fn silence_of(&self, replica: NodeId) -> Duration {
         let since = *self.leading_since.lock().unwrap_or_else(PoisonError::into_inner);
         let led_for = since.map(|since| since.elapsed()).unwrap_or_default();
-        self.last_heard(replica).unwrap_or(led_for).min(led_for)
+        self.unanswered_for(replica).unwrap_or(led_for).min(led_for)
     }
 
     /// The last round-trip time to a replica, if it ever answered.
@@ -312,7 +332,7 @@ mod tests {
     #[test]
     fn samples_go_on_by_the_stopwatch_until_they_are_too_old_and_are_bounded() {
         let at = Instant::now();
-        let sample = ClockSample { clock: UnixMillis(NOW), at, round_trip: None };
+        let sample = ClockSample { clock: UnixMillis(NOW), at, excused_at: at, round_trip: None };
         assert_eq!(sample.carried_to(at + Duration::from_secs(7)), Some(UnixMillis(NOW + 7_000)));
         assert_eq!(sample.carried_to(at + FRESH + Duration::from_secs(1)), None);
         let clocks = Clocks::new(SystemTime::now);

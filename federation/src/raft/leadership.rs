@@ -183,7 +183,7 @@ impl Leadership {
     async fn ask_witness(&self, witness: &PeerAddress, claim: Claim) -> Option<bool> {
         let mut client = ElectionClient::new(self.dialer.channel(witness));
         let answer =
-            timeout(self.dialer.path(witness).allow(ANSWER_WITHIN), client.confirm(Request::new(claim))).await.ok()?;
+            timeout(self.dialer.link(witness).allow(ANSWER_WITHIN), client.confirm(Request::new(claim))).await.ok()?;
         answer.ok().map(|answer| answer.into_inner().votes)
     }
 }

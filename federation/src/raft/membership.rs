@@ -23,6 +23,7 @@ use super::propose::{Local, Proposer};
 use super::protocol::{Protocols, ROLES};
 use super::resignations::Resignation;
 use super::types::Raft;
+use crate::rpc::dial::Dialer;
 use crate::rpc::peer::Peer;
 
 /// How far behind the log's end a learner may be to become a voter. A voter further behind would hold up
@@ -103,7 +104,7 @@ impl View {
             joint: membership.get_joint_config().len() > 1,
             silent: ids().filter(silent).collect(),
             answering: ids()
-                .filter(|id| *id == metrics.id || clocks.last_heard(*id).is_some_and(|ago| ago <= patience.lately))
+                .filter(|id| *id == metrics.id || clocks.unanswered_for(*id).is_some_and(|ago| ago <= patience.lately))
                 .collect(),
             distance: ids().filter_map(|id| Some((id, clocks.round_trip(id)?))).collect(),
             nodes: membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
@@ -278,6 +279,24 @@ async fn apply_step(raft: &Raft, step: Step) -> Result<(), RaftError<NodeId, Cli
     raft.change_membership(change, true).await.map(drop)
 }
 
+/// Whether all learners that `step` promotes have answered `lately`. The others were spared heartbeats, and get one.
+async fn is_ready_for(step: &Step, local: &Local, dialer: &Dialer, lately: Duration) -> bool {
+    let Step::SetVoters(wanted) = step else { return true };
+    let (members, mut is_ready) = (local.raft.metrics().borrow().membership_config.clone(), true);
+    let is_recent = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= lately);
+    for (id, Peer(address)) in members.nodes().filter(|(id, _)| wanted.contains(id)) {
+        if is_recent(local.clocks.unanswered_for(*id)) && !is_recent(local.clocks.last_heard(*id)) {
+            address.iter().for_each(|address| dialer.link(address).wake());
+            is_ready = false;
+        }
+    }
+    if !is_ready {
+        // Fails only when the replica has stopped, which its status reports.
+        let _ = local.raft.trigger().heartbeat().await;
+    }
+    is_ready
+}
+
 /// Reconciles the Raft membership until shutdown.
 pub(crate) async fn reconcile_membership(
     Proposer { local, dialer, .. }: Proposer,
@@ -308,7 +327,9 @@ pub(crate) async fn reconcile_membership(
                 next_step(&members(), &Electorate::of(&registry, &view, &local.protocols, voting.voters_max), &view)
             })
         };
-        if let Some(step) = step {
+        if let Some(step) = step
+            && is_ready_for(&step, &local, &dialer, lately).await
+        {
             let about = format!("{step:?}");
             let failure = match tokio::time::timeout(STEP_TIMEOUT, apply_step(&local.raft, step)).await {
                 Ok(Ok(())) => {

@@ -1,24 +1,28 @@
 //! Sends the Raft library's messages to other replicas over gRPC. [`crate::raft::service`] handles incoming ones.
 
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{Acknowledged, RaftMessage, SnapshotPiece};
 use openraft::error::{Fatal, NetworkError, RPCError, RaftError, ReplicationClosed, StreamingError, Unreachable};
+use openraft::metrics::RaftServerMetrics;
 use openraft::network::RPCOption;
 use openraft::raft::{AppendEntriesRequest, AppendEntriesResponse, SnapshotResponse, VoteRequest, VoteResponse};
 use openraft::storage::Snapshot;
 use openraft::{OptionalSend, RaftNetwork, RaftNetworkFactory, Vote};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
+use tokio::sync::watch;
 use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::batch_limit::BatchLimit;
 use super::clocks::Clocks;
+use super::learner::{Thinning, Turn};
 use super::lineage::LineageCheck;
 use super::message::{Answer, Head, LACKS_COMMITTED, Voted, check_term};
 use super::pace::Pace;
@@ -28,9 +32,10 @@ use super::protocol::{Protocols, Spoken};
 use super::snapshot::{Sending, Transfer};
 use super::status::QuorumAck;
 use super::store::LogStore;
-use super::types::{Encoded, RegistryRaft};
+use super::types::{Encoded, LogId, RegistryRaft};
 use super::writer::Suspension;
 use crate::rpc::dial::Dialer;
+use crate::rpc::link::QUIET_HEARTBEAT;
 use crate::rpc::peer::{Peer, peer_name};
 
 /// The largest Raft message in either direction: a batch of entries, which the store limits to fit, or a snapshot
@@ -38,6 +43,9 @@ use crate::rpc::peer::{Peer, peer_name};
 pub const MESSAGE_LEN_MAX: usize = 8 << 20;
 /// Backoff for an unreachable replica. Short, so that a returning replica catches up soon.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
+/// The longest backoff for a learner. The library reads the missing entries for each attempt, also for one that is deferred.
+const LEARNER_PAUSE_MAX: Duration = Duration::from_secs(1);
+
 /// The longest pause between messages to a replica that refuses them.
 const REFUSED_PAUSE_MAX: Duration = Duration::from_secs(5);
 /// The timeout for a snapshot chunk, which takes 2 s on a link of 1 Mbit/s.
@@ -63,17 +71,30 @@ pub struct Network {
     pub(crate) peer_states: PeerStates,
     pub(crate) log: LogStore,
     pub(crate) pace: Pace,
+    /// The library's state, once it runs.
+    pub(crate) state: Arc<OnceLock<watch::Receiver<RaftServerMetrics<NodeId, Peer>>>>,
+}
+
+impl Network {
+    /// Whether a replica is a member, and in no set of voters, also of a joint configuration.
+    fn is_learner(&self, replica: NodeId) -> bool {
+        let Some(state) = self.state.get() else { return false };
+        let members = state.borrow().membership_config.clone();
+        members.membership().get_node(&replica).is_some() && members.voter_ids().all(|voter| voter != replica)
+    }
 }
 
 /// The client for one other replica.
 pub struct Replica {
     id: NodeId,
     peer: Peer,
-    channel: Option<Channel>,
+    thinning: Option<Thinning>,
     network: Network,
     /// Whether its last request timed out, which is logged only once.
     late: AtomicBool,
     batch: BatchLimit,
+    /// The index before which it may have all entries, from an earlier leader. `None` once it has lacked one.
+    may_have_before: Option<u64>,
     peer_state: PeerState,
 }
 
@@ -81,15 +102,16 @@ impl RaftNetworkFactory<RegistryRaft> for Network {
     type Network = Replica;
 
     async fn new_client(&mut self, target: NodeId, node: &Peer) -> Replica {
-        let channel = node.0.as_ref().map(|address| self.dialer.channel(address));
+        let thinning = node.0.as_ref().map(|address| Thinning::new(self.dialer.link(address)));
         let (late, peer_state) = (AtomicBool::default(), self.peer_states.get(target));
         Replica {
             id: target,
             peer: node.clone(),
-            channel,
+            thinning,
             network: self.clone(),
             late,
             batch: BatchLimit::default(),
+            may_have_before: self.log.last_index(),
             peer_state,
         }
     }
@@ -101,7 +123,7 @@ type TransferError = StreamingError<RegistryRaft, Fatal<NodeId>>;
 /// The kind of RPC.
 #[derive(Clone, Copy)]
 enum Call<'a> {
-    Append,
+    Append { quiet_for_ms: u32 },
     Vote,
     Snapshot { offset: u64, data: &'a [u8] },
 }
@@ -139,13 +161,13 @@ impl From<Failure> for TransferError {
 }
 
 impl Replica {
-    async fn call<Q, A>(&self, call: Call<'_>, rpc: &Q, patience: Duration) -> Result<A, Failure>
+    /// Returns the answer, and whether the replica accepts a pause of the heartbeats.
+    async fn call<Q, A>(&self, call: Call<'_>, rpc: &Q, patience: Duration) -> Result<(A, bool), Failure>
     where
         Q: Serialize + Voted,
         A: DeserializeOwned + Voted,
     {
-        let channel = self.channel.clone();
-        let channel = channel.ok_or(Failure::NoAddress)?;
+        let channel = self.network.dialer.channel(self.peer.0.as_ref().ok_or(Failure::NoAddress)?);
         let unreadable = |error: serde_json::Error| Failure::Answer(error.to_string());
         let leader = rpc.vote().map(|vote| vote.leader_id);
         let acknowledged = leader.and_then(|leader| self.peer_state.acknowledged_index(&leader));
@@ -173,7 +195,26 @@ impl Replica {
                 return Err(Failure::Answer("an untrusted gateway reports a later leader".to_owned()));
             }
         }
-        Ok(answer)
+        Ok((answer, reply.quiet_for_ms > 0))
+    }
+
+    /// Asks whether the replica has the older entries of `rpc` already, and returns the last of them if so. A new leader searches
+    /// for the end of each log with whole batches, and would send every learner up to half of its own.
+    async fn last_known_entry(
+        &mut self,
+        rpc: &AppendEntriesRequest<RegistryRaft>,
+        patience: Duration,
+    ) -> Result<Option<LogId>, Failure> {
+        let older =
+            rpc.entries.iter().skip(1).map(|entry| entry.log_id).rfind(|id| Some(id.index) < self.may_have_before);
+        if older.is_none() {
+            return Ok(None);
+        }
+        let question = AppendEntriesRequest::<RegistryRaft> { prev_log_id: older, entries: Vec::new(), ..*rpc };
+        let (answer, _) = self.call(Call::Append { quiet_for_ms: 0 }, &question, patience).await?;
+        let has_them = matches!(answer, AppendEntriesResponse::<NodeId>::Success);
+        self.may_have_before.take_if(|_| !has_them);
+        Ok(older.filter(|_| has_them))
     }
 
     fn is_untrusted(&self) -> bool {
@@ -181,7 +222,7 @@ impl Replica {
     }
 
     fn round_trip(&self) -> Duration {
-        let usual = |address| self.network.dialer.path(address).round_trip().usual();
+        let usual = |address| self.network.dialer.link(address).round_trip().usual();
         self.peer.0.as_ref().and_then(usual).unwrap_or_default()
     }
 
@@ -197,6 +238,7 @@ impl Replica {
             acknowledged,
             last_log: log.last_index(),
             founded_at: lineage.founded_at(),
+            quiet_for_ms: 0,
         }
     }
 
@@ -238,7 +280,7 @@ impl Replica {
             // An empty probe can also be the last request, if all bytes arrived and only the response was lost.
             let patience = if piece.end == head.len || data.is_empty() { INSTALL_TIMEOUT } else { PIECE_TIMEOUT };
             let call = Call::Snapshot { offset: piece.start, data };
-            match self.call(call, &head, patience).await {
+            match self.call(call, &head, patience).await.map(|(answer, _)| answer) {
                 Ok(Answer::Settled(vote)) => {
                     let took = started.elapsed();
                     tracing::info!(%peer, len = head.len, sent, ?took, "a snapshot of the registry went to a gateway");
@@ -270,7 +312,9 @@ async fn send_message(
     let mut client =
         RaftClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX);
     let reply = match call {
-        Call::Append => client.append(with_timeout(message, patience)).await,
+        Call::Append { quiet_for_ms } => {
+            client.append(with_timeout(RaftMessage { quiet_for_ms, ..message }, patience)).await
+        }
         Call::Vote => client.vote(with_timeout(message, patience)).await,
         Call::Snapshot { offset, data } => {
             let piece = SnapshotPiece { message: Some(message), offset, data: data.to_vec() };
@@ -326,15 +370,35 @@ impl RaftNetwork<RegistryRaft> for Replica {
         if self.network.rest.is_set() {
             return Err(Unreachable::new(&std::io::Error::other("this leader has suspended its heartbeats")).into());
         }
+        let is_learner = self.network.is_learner(self.id);
+        let has_quorum = self.network.quorum.age().is_some_and(|age| age <= self.network.pace.timing().election_min);
+        match self.thinning.as_mut().filter(|_| is_learner).map_or(Turn::Send, |learner| learner.turn(&rpc, has_quorum))
+        {
+            Turn::Send => {}
+            Turn::Redundant => {
+                self.network.clocks.excuse(self.id);
+                return Ok(AppendEntriesResponse::Success);
+            }
+            Turn::Deferred => return Err(Unreachable::new(&std::io::Error::other("the learner is away")).into()),
+        }
+        if is_learner && let Some(last) = self.last_known_entry(&rpc, option.hard_ttl()).await? {
+            return Ok(AppendEntriesResponse::PartialSuccess(Some(last)));
+        }
+        let quiet_for_ms = if is_learner && has_quorum { QUIET_HEARTBEAT.as_millis() as u32 } else { 0 };
         let is_cut = rpc.entries.len() > self.batch.len_max();
         rpc.entries.truncate(self.batch.len_max());
         self.batch.begin(rpc.entries.len());
         let (sent, in_time) = (Instant::now(), self.network.pace.configured().heartbeat + self.round_trip());
-        let answer = self.call(Call::Append, &rpc, option.hard_ttl()).await;
+        let answer = self.call(Call::Append { quiet_for_ms }, &rpc, option.hard_ttl()).await;
         if sent.elapsed() <= in_time {
             self.batch.end_in_time();
         }
-        let answer = match answer? {
+        let (answer, is_quiet) = answer?;
+        if let Some(thinning) = &mut self.thinning {
+            thinning
+                .record_answer(&rpc, is_quiet && quiet_for_ms > 0 && matches!(answer, AppendEntriesResponse::Success));
+        }
+        let answer = match answer {
             AppendEntriesResponse::Success if is_cut => {
                 AppendEntriesResponse::PartialSuccess(rpc.entries.last().map(|entry| entry.log_id))
             }
@@ -352,7 +416,7 @@ impl RaftNetwork<RegistryRaft> for Replica {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<NodeId>, option: RPCOption) -> Result<VoteResponse<NodeId>, CallError> {
-        Ok(self.call(Call::Vote, &rpc, option.hard_ttl()).await?)
+        Ok(self.call(Call::Vote, &rpc, option.hard_ttl()).await?.0)
     }
 
     async fn full_snapshot(
@@ -370,9 +434,14 @@ impl RaftNetwork<RegistryRaft> for Replica {
 
     fn backoff(&self) -> openraft::network::Backoff {
         let peer_state = self.peer_state.clone();
+        let most = if self.network.is_learner(self.id) { LEARNER_PAUSE_MAX } else { UNREACHABLE_PAUSE };
         // The library takes one iterator at the first failure, and uses it until a message succeeds.
         let next = move |pause: &Duration| {
-            Some(if peer_state.is_refusing() { (*pause * 2).min(REFUSED_PAUSE_MAX) } else { UNREACHABLE_PAUSE })
+            Some(if peer_state.is_refusing() {
+                (*pause * 2).min(REFUSED_PAUSE_MAX)
+            } else {
+                (*pause * 9 / 8).min(most)
+            })
         };
         openraft::network::Backoff::new(std::iter::successors(Some(UNREACHABLE_PAUSE), next))
     }

@@ -165,7 +165,7 @@ impl Proposer {
         };
         let signature = signature.map(signature::to_wire);
         let mut request = Request::new(ProposeRequest { command, token_secret: token_secret.to_vec(), signature });
-        let within = self.dialer.path(&peer).allow(FORWARD_TIMEOUT);
+        let within = self.dialer.link(&peer).allow(FORWARD_TIMEOUT);
         let mut client = RegistryClient::new(self.dialer.channel(&peer));
         // The header ends the leader's work, and starts only once there is a connection.
         request.set_timeout(within);

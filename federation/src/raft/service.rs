@@ -69,8 +69,18 @@ impl RaftService {
     where
         T: Serialize + DeserializeOwned + Voted,
     {
-        let RaftMessage { format, body, quorum_age_ms, lineage, clock_ms, spoken, acknowledged, last_log, founded_at } =
-            message;
+        let RaftMessage {
+            format,
+            body,
+            quorum_age_ms,
+            lineage,
+            clock_ms,
+            spoken,
+            acknowledged,
+            last_log,
+            founded_at,
+            ..
+        } = message;
         let spoken = Spoken::from_wire(spoken);
         let protocol = self.negotiate_protocol(&spoken, format, caller)?;
         self.lineage.check_founding(founded_at, caller)?;
@@ -156,14 +166,17 @@ impl RaftService {
 impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let caller = caller::calling_gateway(&request)?;
+        let (quiet_for_ms, connection) = (request.get_ref().quiet_for_ms, caller::connection_proof(&request));
         let received: Received<Append> = self.decode_checked(&caller, request.into_inner())?;
         self.check_rollback(&caller, &received).await?;
         let answer = self.raft.append_entries(received.message).await;
         if matches!(answer, Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_))) {
             self.election.record_contact();
             self.record_quorum_age(received.quorum_age_ms);
+            let age = received.quorum_age_ms.map(Duration::from_millis);
+            self.quorum.begin_pause(Duration::from_millis(quiet_for_ms.into()), connection, age);
         }
-        self.encode(&answer, received.protocol)
+        Ok(self.encode(&answer, received.protocol)?.map(|answer| RaftMessage { quiet_for_ms, ..answer }))
     }
 
     async fn vote(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {

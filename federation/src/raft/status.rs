@@ -4,8 +4,8 @@
 //! quorum still sends heartbeats, so heartbeats alone do not prove that a follower's state is fresh. Ages use the
 //! monotonic clock, so a jump of the system clock does not affect them.
 
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use isthmus_model::health::Agreement;
@@ -23,6 +23,8 @@ use super::lineage::LineageCheck;
 use super::pace::Pace;
 use super::replicas::Growth;
 use super::types::Raft;
+use crate::rpc::caller::Proof;
+use crate::rpc::link::QUIET_HEARTBEAT;
 use crate::rpc::peer::Peer;
 
 /// How often the status is sampled. Staleness grows with time, not with events.
@@ -149,6 +151,8 @@ pub(crate) async fn publish_status(
             growth.record_last_index(metrics.last_log_index.unwrap_or(0));
             if let Some(millis) = metrics.millis_since_quorum_ack.filter(|_| metrics.state.is_leader()) {
                 quorum.record_age(Duration::from_millis(millis));
+            } else if quorum.is_paused() {
+                quorum.record_age(Duration::ZERO);
             }
             status(
                 &metrics,
@@ -180,19 +184,44 @@ struct Inner {
     started: Instant,
     /// The last acknowledgement, in milliseconds after `started`; 0 before the first.
     last: AtomicU64,
+    /// The end of the pause that the leader has announced to this learner, and the connection on which it did.
+    pause: Mutex<Option<(Instant, Proof)>>,
 }
 
 impl Default for QuorumAck {
     fn default() -> Self {
-        Self(Arc::new(Inner { started: Instant::now(), last: AtomicU64::new(0) }))
+        Self(Arc::new(Inner { started: Instant::now(), last: AtomicU64::new(0), pause: Mutex::default() }))
     }
 }
 
 impl QuorumAck {
     /// Records an acknowledgement that is `age` old, unless a newer one is known.
     pub(crate) fn record_age(&self, age: Duration) {
-        let at = self.0.started.elapsed().saturating_sub(age);
-        self.0.last.fetch_max(u64::try_from(at.as_millis()).unwrap_or(u64::MAX), Ordering::Relaxed);
+        self.0.last.fetch_max(self.millis_before(age), Ordering::Relaxed);
+    }
+
+    fn millis_before(&self, age: Duration) -> u64 {
+        u64::try_from(self.0.started.elapsed().saturating_sub(age).as_millis()).unwrap_or(u64::MAX)
+    }
+
+    /// Records that the leader is silent for `pause`, unless it loses its quorum. The `age` that it reports replaces the one that
+    /// was assumed during the last pause.
+    pub(crate) fn begin_pause(&self, pause: Duration, connection: Proof, age: Option<Duration>) {
+        let next = (!pause.is_zero()).then(|| (Instant::now() + pause.min(QUIET_HEARTBEAT), connection));
+        let last = std::mem::replace(&mut *self.0.pause.lock().unwrap_or_else(PoisonError::into_inner), next);
+        if let Some(age) = last.and(age) {
+            self.0.last.store(self.millis_before(age), Ordering::Relaxed);
+        }
+    }
+
+    /// Ends the pause early, because the leader may be gone.
+    pub(crate) fn end_pause(&self) {
+        *self.0.pause.lock().unwrap_or_else(PoisonError::into_inner) = None;
+    }
+
+    fn is_paused(&self) -> bool {
+        let pause = self.0.pause.lock().unwrap_or_else(PoisonError::into_inner);
+        pause.as_ref().is_some_and(|(end, connection)| Instant::now() < *end && !connection.has_closed())
     }
 
     /// The age of the last acknowledgement; `None` if there was none since this process started.

@@ -88,7 +88,7 @@ impl Election {
             Ok(opinion) => {
                 let opinion = opinion.into_inner();
                 // A leader's appends would not do, because they wait for disks.
-                self.dialer.path(address).record(asked.elapsed());
+                self.dialer.link(address).record(asked.elapsed());
                 self.clocks.record_sample(voter, opinion.clock_ms, Some(asked.elapsed()));
                 if let Some(micros) = opinion.distance_us {
                     self.note_distance(voter, Duration::from_micros(micros));

@@ -111,7 +111,7 @@ impl Election {
     /// The usual round trip to each other voter; `None` where none is measured.
     pub(super) fn round_trips(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Option<Duration>> {
         let members = self.raft.metrics().borrow().membership_config.clone();
-        let usual = |voter| self.dialer.path(members.membership().get_node(voter)?.0.as_ref()?).round_trip().usual();
+        let usual = |voter| self.dialer.link(members.membership().get_node(voter)?.0.as_ref()?).round_trip().usual();
         voters.iter().filter(|voter| **voter != own).map(usual).collect()
     }
 

@@ -166,7 +166,7 @@ impl Agreement {
         let position = LogPosition { term, leader, index, lineage: self.lineage.local_mark() };
         let mut client = RaftClient::new(self.dialer.channel(witness));
         let answer =
-            timeout(self.dialer.path(witness).allow(ANSWER_WITHIN), client.digest(position)).await.ok()?.ok()?;
+            timeout(self.dialer.link(witness).allow(ANSWER_WITHIN), client.digest(position)).await.ok()?.ok()?;
         let SnapshotDigest { sha256, last_applied } = answer.into_inner();
         Some(match sha256.as_slice() {
             [] if last_applied < index => Answer::Behind,

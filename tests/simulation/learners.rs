@@ -1,0 +1,75 @@
+//! Learners get entries at once and heartbeats rarely, and know all the same whether there is a quorum.
+
+use std::time::Duration;
+
+use isthmus_federation::link::QUIET_HEARTBEAT;
+use isthmus_model::registry::command::Command;
+use isthmus_model::registry::token::ClusterRole;
+use isthmus_tests::wan::Fault;
+use tokio::time::{sleep, timeout};
+
+use crate::world::{World, simulate};
+
+const STEP: Duration = Duration::from_millis(250);
+
+/// An election timeout, with a few round trips.
+const PROMPTLY: Duration = Duration::from_secs(5);
+
+/// Founds three voters, of which host 0 leads, and returns the host of one learner.
+async fn with_learner(world: &mut World) -> usize {
+    world.found(4).await;
+    sleep(PROMPTLY).await;
+    let status = world.handle(0).status().borrow().clone();
+    assert_eq!((status.leader, status.learners.len()), (Some(1), 1));
+    status.learners[0] as usize - 1
+}
+
+async fn becomes_stale(world: &World, host: usize, is_stale: bool, within: Duration) -> bool {
+    timeout(within, world.handle(host).status().wait_for(|status| status.stale_since.is_some() == is_stale))
+        .await
+        .is_ok()
+}
+
+#[test]
+fn only_learners_are_spared_heartbeats_and_none_seems_stale() {
+    simulate(1, async |world| {
+        let (learner, mut heard) = (with_learner(world).await, [0; 4]);
+        for _ in 0..120 {
+            assert!(!becomes_stale(world, learner, true, STEP).await);
+            for (count, replica) in heard.iter_mut().zip(world.handle(0).replicas().replicas) {
+                *count += u32::from(replica.heard_ms_ago.is_some_and(|ago| u128::from(ago) < STEP.as_millis()));
+            }
+        }
+        assert!(
+            (1..4).all(|host| if host == learner { (2..=3).contains(&heard[host]) } else { heard[host] >= 38 }),
+            "{heard:?}"
+        );
+        assert!(world.write_everywhere("news").await < Duration::from_secs(1));
+
+        // The leader says that it has lost its quorum.
+        for voter in (1..4).filter(|host| *host != learner) {
+            world.hosts[voter].crash(usize::MAX).await;
+        }
+        assert!(becomes_stale(world, learner, true, PROMPTLY).await);
+    });
+}
+
+#[test]
+fn a_learner_that_was_lost_in_a_pause_gets_no_vote_and_catches_up_when_it_returns() {
+    simulate(2, async |world| {
+        let learner = with_learner(world).await;
+        let voter = if learner == 1 { 2 } else { 1 };
+        world.setting.wan.fault(0, learner, Fault::Blackhole);
+        let demotion = Command::SetRole { cluster: world.hosts[voter].name.cluster.clone(), role: ClusterRole::Guest };
+        world.handle(0).propose(demotion).await.expect("agreed");
+        assert!(becomes_stale(world, learner, true, QUIET_HEARTBEAT + PROMPTLY).await);
+        assert!(!world.handle(0).status().borrow().voters.contains(&(learner as u64 + 1)));
+
+        world.hosts[learner].crash(usize::MAX).await;
+        world.setting.wan.heal();
+        sleep(Duration::from_secs(120)).await;
+        world.hosts[learner].start().await;
+        sleep(PROMPTLY).await;
+        assert!(becomes_stale(world, learner, false, STEP).await);
+    });
+}
