@@ -1,6 +1,6 @@
 //! The state that gateways exchange outside Raft: liveness, capacity, and the paths between them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -19,10 +19,10 @@ use crate::value::time::UnixMillis;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reach {
-    /// Not heard from since this gateway started; assumed to be reachable until proven otherwise.
+    /// Neither watched nor heard by a hub so far; assumed to be reachable until proven otherwise.
     #[default]
     Unknown,
-    /// Its health stream is live.
+    /// Its health stream is live, to this gateway or to a hub.
     Up,
     /// Its health stream broke or fell silent, and it has not answered since.
     Down,
@@ -74,6 +74,56 @@ pub struct PeerHealth {
     /// The source addresses of its sidecars, if it is a gateway of the local cluster.
     #[serde(skip)]
     pub sidecar_sources: Arc<BTreeSet<IpAddr>>,
+    /// The reasons that others have to contact it; `None` before version 0.4.0.
+    #[serde(skip)]
+    pub activity: Option<Activity>,
+    /// Its latest summary.
+    #[serde(skip)]
+    pub summary: Option<SignedSummary>,
+    /// The hub that hears it, while this gateway does not watch it.
+    #[serde(skip)]
+    pub heard_through: Option<NodeId>,
+}
+
+impl PeerHealth {
+    /// Whether its health stream to this gateway is live.
+    #[must_use]
+    pub fn is_heard(&self) -> bool {
+        self.reach == Reach::Up && self.heard_through.is_none()
+    }
+
+    /// Whether it has a version that watches all gateways, and knows no hubs.
+    #[must_use]
+    pub fn is_outdated(&self) -> bool {
+        self.heard_at.is_some() && self.activity.is_none()
+    }
+}
+
+/// A gateway's encoded report with its signature, which hubs pass on unread.
+pub type SignedSummary = Arc<[u8]>;
+
+/// The reasons to contact a gateway that one does not call.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Activity {
+    /// It is the first hub of some member, so that all members have to know it.
+    pub is_rendezvous: bool,
+    /// It has calls to show.
+    pub has_calls: bool,
+    /// It counts requests against a rate limit of the whole federation.
+    pub uses_limits: bool,
+}
+
+/// The terms on which one gateway watches another.
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
+pub struct Watch {
+    /// Whether heartbeats are frequent.
+    pub is_close: bool,
+    /// Whether the watcher's cluster calls the other, or would next.
+    pub is_calling: bool,
+    /// Whether the other is to watch back, and to pass summaries on.
+    pub is_hub: bool,
+    /// Whether it is the first hub that the watcher can use.
+    pub is_first_hub: bool,
 }
 
 /// A gateway's report on the other gateways, from which they find relays and learn that they need one.
@@ -81,20 +131,40 @@ pub struct PeerHealth {
 pub struct Links {
     /// Whether it passes connections on to the gateways that attach to it.
     pub relays: bool,
-    /// The gateways to which it does that, with its round trip to each.
-    pub attached: BTreeMap<NodeId, Duration>,
+    /// The gateways whose health streams to it are live.
+    pub heard: OrdMap<NodeId, Heard>,
     /// The members that it cannot dial.
     pub undialed: BTreeSet<NodeId>,
-    /// The members that it does not hear on any path.
+    /// The members that are not up there. Only its siblings and earlier versions get these.
     pub absent: BTreeSet<NodeId>,
 }
 
+/// A gateway, as another one hears it.
+#[derive(Clone, Debug, Default, PartialEq, Eq)]
+pub struct Heard {
+    /// The round trip to it, if the reporter passes connections on to it.
+    pub attached: Option<Duration>,
+    /// Whether the reporter dials it.
+    pub is_dialed: bool,
+    /// Whether the reporter is its hub.
+    pub is_client: bool,
+    /// Whether one of the two has a version without summaries.
+    pub is_outdated: bool,
+    /// The summary of a client.
+    pub summary: Option<SignedSummary>,
+}
+
 impl Links {
-    /// The part of an untrusted gateway's report that is believed: the gateways that it cannot dial. It relays to none of
-    /// the `members`, and hears none.
+    /// The round trip to a gateway to which it passes connections on.
     #[must_use]
-    pub fn about_itself(&self, members: BTreeSet<NodeId>) -> Self {
-        Self { relays: false, attached: BTreeMap::new(), undialed: self.undialed.clone(), absent: members }
+    pub fn attached(&self, id: NodeId) -> Option<Duration> {
+        self.heard.get(&id)?.attached
+    }
+
+    /// The part of an untrusted gateway's report that is believed: the gateways that it cannot dial.
+    #[must_use]
+    pub fn about_itself(&self) -> Self {
+        Self { undialed: self.undialed.clone(), ..Self::default() }
     }
 }
 
@@ -105,7 +175,7 @@ pub struct DialTargets {
     pub addresses: Vec<SocketAddr>,
     /// The addresses to try if one of those does not accept a connection.
     pub fallbacks: Vec<SocketAddr>,
-    /// Whether `addresses` are those of relays or of the local cluster's gateways.
+    /// Whether `addresses` are those of relays or of the local cluster's gateways, or are untried and may need those.
     pub is_indirect: bool,
 }
 

@@ -11,13 +11,13 @@ use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::health::{DialTargets, Links, PeerTable, Reach};
+use crate::health::{DialTargets, Heard, Links, PeerHealth, PeerTable, Reach, Watch};
 use crate::name::ClusterName;
 use crate::name::host::HostPort;
 use crate::registry::node::{Contact, NodeId};
 
 /// The most gateways that one attaches itself to. Each costs a few idle connections on both sides.
-const ATTACHMENTS_MAX: usize = 16;
+pub(super) const ATTACHMENTS_MAX: usize = 16;
 /// The most paths to one gateway that share its sessions.
 const PREFERRED_MAX: usize = 8;
 /// The most further paths that are kept ready, and the most fallbacks of a data plane.
@@ -108,6 +108,15 @@ pub struct Paths {
 }
 
 impl Paths {
+    /// Adds an `address` that was not probed to these paths through relays: before them if it `is_likely` to work.
+    #[must_use]
+    pub fn assuming(self, address: SocketAddr, is_likely: bool) -> Self {
+        let (Self { preferred, standby }, direct) = (self, vec![Path::Dial(Hop::Direct(address))]);
+        let (preferred, next) =
+            if is_likely || preferred.is_empty() { (direct, preferred) } else { (preferred, direct) };
+        Self { preferred, standby: next.into_iter().chain(standby).take(STANDBY_MAX).collect() }
+    }
+
     /// The hop by which the gateway itself is dialed, if there is one.
     #[must_use]
     pub fn hop(&self) -> Option<&Hop> {
@@ -137,7 +146,7 @@ pub struct Observations<'a> {
     pub members: &'a BTreeMap<NodeId, Contact>,
     /// Their reports.
     pub peers: &'a PeerTable,
-    /// The probes of each.
+    /// The probes of each one that is watched.
     pub probes: &'a BTreeMap<NodeId, Vec<Probe>>,
     /// The gateways that have attached themselves to this one.
     pub attached: &'a BTreeSet<NodeId>,
@@ -169,7 +178,7 @@ impl Observations<'_> {
 
     /// The reports of the gateways that are up.
     fn live_links(&self) -> impl Iterator<Item = (NodeId, &Links)> {
-        let up = self.peers.iter().filter(|(_, peer)| peer.reach == Reach::Up);
+        let up = self.probes.keys().filter_map(|id| self.peers.get_key_value(id)).filter(|(_, peer)| peer.is_heard());
         up.filter_map(|(id, peer)| Some((*id, peer.links.as_deref()?)))
     }
 
@@ -183,7 +192,8 @@ impl Observations<'_> {
     /// Returns the paths to every other gateway. `last` is the previous result.
     #[must_use]
     pub fn choose<'l>(&self, last: impl Fn(NodeId) -> Option<&'l Paths>) -> BTreeMap<NodeId, Paths> {
-        let relays: Vec<_> = self.live_links().filter(|(_, links)| !links.attached.is_empty()).collect();
+        let relays: Vec<_> =
+            self.live_links().filter(|(_, links)| links.heard.values().any(|heard| heard.attached.is_some())).collect();
         self.members.keys().map(|id| (*id, self.paths_to(*id, &relays, last(*id)))).collect()
     }
 
@@ -193,9 +203,9 @@ impl Observations<'_> {
             return Paths { preferred: dialed, standby: Vec::new() };
         }
         let mut relayed: Vec<(Duration, Path)> = Vec::new();
-        for (relay, links) in relays.iter().filter(|(_, links)| !links.absent.contains(&id)) {
-            let Some(beyond) = links.attached.get(&id) else { continue };
-            let round_trip = self.round_trip(*relay) + *beyond;
+        for (relay, links) in relays {
+            let Some(beyond) = links.attached(id) else { continue };
+            let round_trip = self.round_trip(*relay) + beyond;
             relayed.extend(self.hops(*relay).map(|hop| (round_trip, Path::Relay(*relay, hop.clone()))));
         }
         let is_avoided = |path: &Path| path.relay(self.own).is_some_and(|relay| self.avoided.contains(&(id, relay)));
@@ -217,55 +227,107 @@ impl Observations<'_> {
 
     /// Returns this gateway's report. A round trip stays as in `last` while it is similar, so that reports rarely change.
     #[must_use]
-    pub fn links(&self, relays: bool, last: &Links) -> Links {
-        let round_trip = |id: &NodeId| {
-            let now = self.round_trip(*id);
-            let kept = last.attached.get(id).filter(|last| is_similar(now, **last) && is_similar(**last, now));
-            (*id, kept.copied().unwrap_or(now))
+    pub fn links(&self, relays: bool, is_client: impl Fn(NodeId) -> bool, last: &Links) -> Links {
+        let round_trip = |id: NodeId| {
+            let now = self.round_trip(id);
+            last.attached(id).filter(|last| is_similar(now, *last) && is_similar(*last, now)).unwrap_or(now)
         };
-        let has_failed = |id: &NodeId| {
-            self.probes.get(id).into_iter().flatten().all(|probe| matches!(probe.verdict, Verdict::Failed(_)))
-        };
-        Links {
-            relays,
-            attached: self.attached.iter().filter(|_| relays).map(round_trip).collect(),
-            undialed: self.members.keys().copied().filter(has_failed).collect(),
-            absent: self.members.keys().copied().filter(|id| !self.is_up(*id)).collect(),
+        // Unchanged entries stay shared with `last`, so that each stream finds the difference at once.
+        let mut heard = last.heard.clone();
+        for id in last.heard.keys().chain(self.probes.keys()).copied() {
+            let next = self.peers.get(&id).filter(|peer| peer.is_heard()).map(|peer| Heard {
+                attached: (relays && self.attached.contains(&id)).then(|| round_trip(id)),
+                is_dialed: self.hops(id).next().is_some(),
+                is_client: is_client(id),
+                is_outdated: peer.is_outdated(),
+                summary: peer.summary.clone().filter(|_| is_client(id)),
+            });
+            match next {
+                _ if heard.get(&id) == next.as_ref() => {}
+                Some(next) => drop(heard.insert(id, next)),
+                None => drop(heard.remove(&id)),
+            }
         }
+        let undialed = self.probes.keys().copied().filter(|id| self.is_undialed(*id)).collect();
+        Links { relays, heard, undialed, absent: self.members.keys().copied().filter(|id| !self.is_up(*id)).collect() }
+    }
+
+    /// Whether a gateway is probed, and answers at none of its addresses.
+    #[must_use]
+    pub fn is_undialed(&self, id: NodeId) -> bool {
+        self.probes
+            .get(&id)
+            .is_some_and(|probes| probes.iter().all(|probe| matches!(probe.verdict, Verdict::Failed(_))))
     }
 
     /// Whether a live gateway of another cluster cannot dial this one: it says so, or only others hear it. While this one
     /// `is_attached`, reports of gateways that are down count too, so that their restart changes nothing.
     #[must_use]
     pub fn is_missed(&self, is_attached: bool) -> bool {
-        let mut others = self.members.iter().filter(|(_, member)| member.cluster != *self.cluster);
-        others.any(|(id, _)| {
+        let witnesses = self.witnesses();
+        self.probed_elsewhere().any(|id| {
             let says_so = self.last_links(*id).is_some_and(|links| links.undialed.contains(&self.own));
             match self.is_up(*id) {
                 true => says_so,
-                false => (says_so && is_attached) || self.heard_by(*id).is_some(),
+                false => (says_so && is_attached) || (self.is_undialed(*id) && witnesses.contains_key(id)),
             }
         })
     }
 
-    /// A gateway that hears the one with this id.
-    #[must_use]
-    pub fn heard_by(&self, id: NodeId) -> Option<NodeId> {
-        self.live_links().find(|(_, links)| !links.absent.contains(&id)).map(|(other, _)| other)
+    fn probed_elsewhere(&self) -> impl Iterator<Item = &NodeId> {
+        self.probes.keys().filter(|id| self.members.get(id).is_some_and(|member| member.cluster != *self.cluster))
     }
 
-    /// Returns the gateways that this one attaches itself to if it is missed: the oldest of other clusters that it can
-    /// dial. One that does not relay is useful only for its own calls.
+    /// The gateways that are attached to a relay which this one dials.
     #[must_use]
-    pub fn attachments<'p>(&self, paths: impl Fn(NodeId) -> Option<&'p Paths>) -> BTreeSet<NodeId> {
-        let is_useful = |id: &NodeId| match self.last_links(*id) {
-            Some(links) => links.relays || links.undialed.contains(&self.own),
-            // Version 0.2.0 reports no links.
-            None => !self.is_up(*id),
+    pub fn relayed(&self) -> BTreeSet<NodeId> {
+        let dialed = self.live_links().filter(|(relay, _)| self.hops(*relay).next().is_some());
+        dialed.flat_map(|(_, links)| &links.heard).filter_map(|(id, heard)| heard.attached.map(|_| *id)).collect()
+    }
+
+    /// The gateways that others hear, each with the oldest that does.
+    #[must_use]
+    pub fn witnesses(&self) -> BTreeMap<NodeId, NodeId> {
+        let mut all = BTreeMap::new();
+        for (witness, links) in self.live_links() {
+            for id in links.heard.keys() {
+                all.entry(*id).or_insert(witness);
+            }
+        }
+        all
+    }
+
+    /// Returns the gateways of other clusters that this one attaches itself to, hubs first. One that does not relay is useful
+    /// only for its own calls.
+    ///
+    /// A member that is not watched cannot say that it misses this gateway, and its first call has to arrive. So the hubs
+    /// are also wanted as soon as there is such a member.
+    #[must_use]
+    pub fn attachments<'p>(
+        &self,
+        is_missed: bool,
+        watched: &BTreeMap<NodeId, Watch>,
+        paths: impl Fn(NodeId) -> Option<&'p Paths>,
+    ) -> BTreeSet<NodeId> {
+        let is_hub = |id: &NodeId| watched.get(id).is_some_and(|watch| watch.is_hub);
+        let is_mutual = |id: &NodeId| self.last_links(*id).is_some_and(|links| links.heard.contains_key(&self.own));
+        let dials_this = |id: &NodeId| {
+            self.last_links(*id).and_then(|links| links.heard.get(&self.own)).is_some_and(|own| own.is_dialed)
         };
-        let others = self.members.iter().filter(|(_, member)| member.cluster != *self.cluster).map(|(id, _)| *id);
-        let dialed = others.filter(|id| paths(*id).is_some_and(|paths| paths.hop().is_some()));
-        dialed.filter(is_useful).take(ATTACHMENTS_MAX).collect()
+        let has_strangers = self
+            .members
+            .keys()
+            .any(|id| !is_hub(id) && !dials_this(id) && !self.peers.get(id).is_some_and(PeerHealth::is_outdated));
+        let is_useful = |id: &NodeId| match self.last_links(*id) {
+            Some(links) if is_missed => (links.relays && is_hub(id)) || links.undialed.contains(&self.own),
+            Some(links) => has_strangers && links.relays && is_hub(id) && is_mutual(id),
+            // Version 0.2.0 reports no links.
+            None => is_missed && is_hub(id) && !self.is_up(*id),
+        };
+        let dialed =
+            self.probed_elsewhere().copied().filter(|id| paths(*id).is_some_and(|paths| paths.hop().is_some()));
+        let (hubs, others): (Vec<_>, Vec<_>) = dialed.filter(is_useful).partition(is_hub);
+        hubs.into_iter().chain(others).take(ATTACHMENTS_MAX).collect()
     }
 
     /// Returns the addresses at which the cluster's data planes reach gateway `id`. `controls` are the control ports of the

@@ -19,7 +19,7 @@ pub struct Gateway {
     pub name: Label,
     /// Its east-west address, or that of a gateway which passes sessions on to it.
     pub east_west: SocketAddr,
-    /// Whether sessions are passed on.
+    /// Whether sessions are passed on, or may have to be.
     pub is_indirect: bool,
     /// The addresses of gateways that pass a session on if `east_west` does not accept it.
     pub fallbacks: Vec<SocketAddr>,

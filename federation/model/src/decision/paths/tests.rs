@@ -2,7 +2,7 @@ use std::sync::Arc;
 
 use super::*;
 use crate::fixture;
-use crate::health::PeerHealth;
+use crate::value::map::OrdMap;
 
 const OWN: NodeId = 1;
 const TARGET: NodeId = 9;
@@ -14,6 +14,10 @@ const fn address(host: u8) -> SocketAddr {
 
 fn direct(host: u8) -> Hop {
     Hop::Direct(address(host))
+}
+
+fn hears_target(attached: Option<Duration>) -> Links {
+    Links { relays: true, heard: OrdMap::unit(TARGET, Heard { attached, ..Heard::default() }), ..Links::default() }
 }
 
 /// Gateway 1 of the cluster `c1`, and its knowledge.
@@ -46,8 +50,7 @@ impl World {
 
     /// Adds a relay of the target, with the milliseconds to it and beyond.
     fn relay(&mut self, id: u8, to: u64, beyond: u64) -> &mut Self {
-        let attached = BTreeMap::from([(TARGET, Duration::from_millis(beyond))]);
-        let links = Links { relays: true, attached, ..Links::default() };
+        let links = hears_target(Some(Duration::from_millis(beyond)));
         self.member(id.into(), &[(0, direct(id), true)]).reports(id.into(), to, links)
     }
 
@@ -100,8 +103,8 @@ fn a_relay_counts_only_if_it_is_dialed_and_hears_the_target() {
     let mut world = unreachable_target();
     world.relay(2, 1, 1).member(2, &[(0, direct(2), false)]).attached.insert(2);
     assert_eq!(world.paths(None), Paths::default(), "no second relay");
-    let attached = BTreeMap::from([(TARGET, Duration::ZERO)]);
-    world.relay(2, 1, 1).reports(2, 1, Links { attached, absent: [TARGET].into(), ..Links::default() });
+
+    world.relay(2, 1, 1).reports(2, 1, hears_target(None));
     assert_eq!(world.paths(None), Paths::default());
 }
 
@@ -121,7 +124,7 @@ fn a_gateway_attaches_for_a_live_member_and_not_for_a_dead_one() {
     let mut world = unreachable_target();
     world.member(2, &[]).reports(2, 1, Links { absent: [TARGET].into(), ..Links::default() });
     assert!(!world.read(|seen| seen.is_missed(false)));
-    world.reports(2, 1, Links::default());
+    world.reports(2, 1, hears_target(None));
     assert!(world.read(|seen| seen.is_missed(false)), "only gateway 2 hears it");
 
     world.reports(2, 1, Links { absent: [TARGET].into(), undialed: [OWN].into(), ..Links::default() });
@@ -133,9 +136,9 @@ fn a_gateway_attaches_for_a_live_member_and_not_for_a_dead_one() {
 #[test]
 fn a_gateway_that_does_not_relay_reports_no_attachment() {
     let mut world = unreachable_target();
-    world.attached.insert(TARGET);
-    let links = |relays| world.read(|seen| seen.links(relays, &Links::default()));
-    assert_eq!((links(true).attached.len(), links(false).attached.len()), (1, 0));
+    world.reports(TARGET, 0, Links::default()).attached.insert(TARGET);
+    let links = |relays| world.read(|seen| seen.links(relays, |_| true, &Links::default()));
+    assert_eq!((links(true).attached(TARGET), links(false).attached(TARGET)), (Some(Duration::ZERO), None));
     assert_eq!(links(false).undialed, [TARGET].into());
 }
 
