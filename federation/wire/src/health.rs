@@ -5,9 +5,11 @@
 //! sequence numbers: HTTP/2 is reliable, so a message is only lost together with its stream.
 
 mod stream;
+pub mod summary;
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use isthmus_model::health::{Activity, PeerHealth, Reach};
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::EXPORTS_PER_CLUSTER_MAX;
 use isthmus_model::service::headless::{INSTANCES_PER_CLUSTER_MAX, Instances};
@@ -17,6 +19,7 @@ use isthmus_model::service::selection::{
 };
 use isthmus_model::service::{Capacity, ENDPOINTS_PER_SERVICE_MAX};
 use isthmus_model::value::map::{DiffItem, OrdMap};
+use isthmus_model::value::time::UnixMillis;
 
 pub use stream::{Updates, watch};
 
@@ -110,6 +113,41 @@ pub fn apply(offered: &mut Offered, update: &HealthUpdate) -> Result<(), WireErr
     apply_capacities(&mut offered.services, update)?;
     (offered.instances, offered.variants, offered.sidecars) = (instances, variants, sidecars);
     Ok(())
+}
+
+/// Returns the state of a gateway after a message that was `heard_at` that time. Links and the summary stay as they are `known`.
+///
+/// # Errors
+/// When the message is invalid.
+pub fn advance(known: PeerHealth, update: &HealthUpdate, heard_at: UnixMillis) -> Result<PeerHealth, WireError> {
+    let mut offered = Offered {
+        services: known.services,
+        instances: known.instances,
+        variants: known.variants,
+        sidecars: known.sidecars,
+    };
+    apply(&mut offered, update)?;
+    let Offered { services, instances, variants, sidecars } = offered;
+    let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, activity, .. } = *update;
+    let activity = activity.map(|peer::Activity { is_rendezvous, has_calls, uses_limits }| Activity {
+        is_rendezvous,
+        has_calls,
+        uses_limits,
+    });
+    Ok(PeerHealth {
+        reach: Reach::Up,
+        heard_at: Some(heard_at),
+        stale,
+        services,
+        instances,
+        variants,
+        sidecars,
+        keeps_clients,
+        knows_sidecars,
+        protocol,
+        activity,
+        ..known
+    })
 }
 
 fn apply_sidecars(

@@ -27,7 +27,7 @@ use crate::quota::LIMITS_PER_GATEWAY_MAX;
 struct Repeated(&'static str, &'static [u32], usize);
 
 /// A message can withdraw all entries of some services, and name as many others.
-const REPEATED: [Repeated; 16] = [
+const REPEATED: [Repeated; 18] = [
     Repeated("health.services", &[1], EXPORTS_PER_CLUSTER_MAX),
     Repeated("health.removed", &[2], EXPORTS_PER_CLUSTER_MAX),
     Repeated("health.instances.service", &[4], 2 * INSTANCES_PER_CLUSTER_MAX),
@@ -45,6 +45,8 @@ const REPEATED: [Repeated; 16] = [
     Repeated("health.links.attached", &[12, 2], NODES_MAX),
     Repeated("health.links.undialed", &[12, 3], NODES_MAX),
     Repeated("health.links.absent", &[12, 4], NODES_MAX),
+    Repeated("health.links.heard", &[12, 5], NODES_MAX),
+    Repeated("health.links.lost", &[12, 6], NODES_MAX),
 ];
 
 /// The messages of a health stream, or the reason why one is refused.
@@ -87,7 +89,7 @@ impl Decoder for Counting {
     }
 }
 
-fn decode(message: &[u8]) -> Result<HealthUpdate, WireError> {
+pub(super) fn decode(message: &[u8]) -> Result<HealthUpdate, WireError> {
     count(message, &[], &mut [0; REPEATED.len()])?;
     HealthUpdate::decode(message).map_err(|_| MALFORMED)
 }
@@ -162,7 +164,7 @@ mod tests {
         };
         let mut counts = [0; REPEATED.len()];
         count(&update.encode_to_vec(), &[], &mut counts).expect("within the limits");
-        assert_eq!(counts, [0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1]);
+        assert_eq!(counts, [0, 0, 1, 3, 6, 0, 0, 0, 0, 1, 1, 1, 1, 2, 0, 1, 0, 0]);
         assert_eq!(decode(&update.encode_to_vec()), Ok(update));
     }
 

@@ -1,0 +1,131 @@
+//! Summaries: the health reports that hubs pass on. Their origin signs them, so a hub can withhold one, but not change it.
+
+use isthmus_model::decision::plan::OVERPROVISIONING_PERMILLE;
+use isthmus_model::health::{PeerHealth, SignedSummary};
+use isthmus_model::service::Capacity;
+use isthmus_model::service::selection::{Variant, Variants};
+use isthmus_model::value::map::DiffItem;
+use isthmus_model::value::time::UnixMillis;
+use prost::Message;
+
+use super::{Offered, advance, stream};
+use crate::peer::{self, HealthUpdate};
+
+/// The largest summary, in bytes: a few hundred services. Every change sends all of it, so a larger report is cheaper on a stream.
+pub const SUMMARY_BYTES_MAX: usize = 16 << 10;
+
+/// Begins every signed text, and no other that a gateway's key signs.
+const CONTEXT: &[u8] = b"isthmus health summary\0";
+
+/// The steps in which the share of calls that a cluster can take is told at once.
+const SHARE_STEPS: u64 = 4;
+
+/// A summary whose signature is valid.
+#[derive(Debug, PartialEq, Eq)]
+pub struct Summary {
+    /// The gateway's state. `heard_at` is the time of the signature.
+    pub health: PeerHealth,
+    /// The end of its validity.
+    pub expires_at: UnixMillis,
+}
+
+fn signed_bytes(update: &[u8], expires_at: u64) -> Vec<u8> {
+    [CONTEXT, &expires_at.to_be_bytes(), update].concat()
+}
+
+/// Encodes a summary, unless it is too large. `sign` signs with the private part of `key`.
+pub fn seal(
+    update: &HealthUpdate,
+    UnixMillis(expires_at): UnixMillis,
+    key: Vec<u8>,
+    sign: impl FnOnce(&[u8]) -> Option<Vec<u8>>,
+) -> Option<SignedSummary> {
+    let update = update.encode_to_vec();
+    let signature = sign(&signed_bytes(&update, expires_at))?;
+    let signed = peer::SignedSummary { update, expires_at, key, signature }.encode_to_vec();
+    (signed.len() <= SUMMARY_BYTES_MAX).then(|| signed.into())
+}
+
+/// Decodes a summary, if `is_genuine` accepts its key, its text and its signature.
+pub fn open(signed: &SignedSummary, is_genuine: impl FnOnce(&[u8], &[u8], &[u8]) -> bool) -> Option<Summary> {
+    let peer::SignedSummary { update, expires_at, key, signature } = Message::decode(&**signed).ok()?;
+    is_genuine(&key, &signed_bytes(&update, expires_at), &signature).then_some(())?;
+    let (update, empty) =
+        (stream::decode(&update).ok()?, PeerHealth { summary: Some(signed.clone()), ..PeerHealth::default() });
+    Some(Summary {
+        health: advance(empty, &update, UnixMillis(update.clock)).ok()?,
+        expires_at: UnixMillis(expires_at),
+    })
+}
+
+/// Returns the summary after a message's `field`. One that is too large counts as none.
+#[must_use]
+pub fn after(known: Option<&SignedSummary>, field: Option<&[u8]>) -> Option<SignedSummary> {
+    field.map_or_else(|| known.cloned(), |bytes| (1..=SUMMARY_BYTES_MAX).contains(&bytes.len()).then(|| bytes.into()))
+}
+
+/// Returns the field that turns one summary into another.
+#[must_use]
+pub fn change(from: Option<&SignedSummary>, to: Option<&SignedSummary>) -> Option<Vec<u8>> {
+    (from != to).then(|| to.map(|bytes| bytes.to_vec()).unwrap_or_default())
+}
+
+/// Whether a caller that still knows `old` would choose the wrong cluster, or get a wrong answer from DNS. Within the
+/// cluster, the gateway corrects an outdated choice.
+#[must_use]
+pub fn misleads(old: &Offered, new: &Offered) -> bool {
+    let share = |of: &Capacity| {
+        let steps =
+            SHARE_STEPS * OVERPROVISIONING_PERMILLE * u64::from(of.ready) / (1_000 * u64::from(of.total.max(1)));
+        (of.ready > 0).then_some(steps.min(SHARE_STEPS))
+    };
+    let shares = |all: &Variants| {
+        all.iter().map(|Variant { labels, capacity }| (labels.clone(), share(capacity))).collect::<Vec<_>>()
+    };
+    old.instances != new.instances
+        || old
+            .services
+            .diff(&new.services)
+            .any(|item| !matches!(item, DiffItem::Update { old, new } if share(old.1) == share(new.1)))
+        || old
+            .variants
+            .diff(&new.variants)
+            .any(|item| !matches!(item, DiffItem::Update { old, new } if shares(old.1) == shares(new.1)))
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_model::value::map::OrdMap;
+
+    use super::*;
+    use crate::health::whole;
+
+    fn offered((ready, total): (u32, u32)) -> Offered {
+        Offered {
+            services: OrdMap::unit("shop/till".parse().expect("valid"), Capacity { ready, total }),
+            ..Offered::default()
+        }
+    }
+
+    #[test]
+    fn only_a_change_of_the_share_that_a_cluster_takes_is_urgent() {
+        for (old, new, is_urgent) in
+            [((2, 2), (9, 10), false), ((0, 1), (0, 2), false), ((1, 99), (0, 99), true), ((7, 10), (8, 10), true)]
+        {
+            assert_eq!(misleads(&offered(old), &offered(new)), is_urgent, "{old:?} to {new:?}");
+        }
+        assert!(misleads(&Offered::default(), &offered((1, 1))));
+    }
+
+    #[test]
+    fn the_signature_covers_the_report_and_its_expiry() {
+        let sealed =
+            seal(&whole(&offered((1, 2))), UnixMillis(7), Vec::new(), |text| Some(text.to_vec())).expect("small");
+        let read =
+            |signed: &peer::SignedSummary| open(&signed.encode_to_vec().into(), |_, text, signature| text == signature);
+        let genuine = peer::SignedSummary::decode(&*sealed).expect("valid");
+        assert_eq!(read(&genuine).map(|summary| summary.health.services), Some(offered((1, 2)).services));
+        assert_eq!(read(&peer::SignedSummary { expires_at: 8, ..genuine.clone() }), None);
+        assert_eq!(read(&peer::SignedSummary { update: whole(&offered((2, 2))).encode_to_vec(), ..genuine }), None);
+    }
+}
