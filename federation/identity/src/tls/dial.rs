@@ -39,6 +39,9 @@ const NEXT_AFTER_MIN: Duration = Duration::from_millis(100);
 pub const OPEN_WITHIN: Duration = Duration::from_secs(8);
 /// The least patience for a handshake that a gateway passes on. The connect to that gateway does not measure the path.
 pub const RELAYED_PATIENCE_MIN: Duration = Duration::from_secs(1);
+/// The round trips to a relay that a connection through it may take, up to twice [`OPEN_WITHIN`]. It takes seven if the peer is
+/// as far from the relay, and has to dial back.
+const RELAYED_ROUND_TRIPS: u32 = 10;
 /// The payload of a small segment, in bytes. With all headers it fits the least MTU of IPv6, 1,280 (RFC 8200 §5).
 pub const SMALL_SEGMENT: u32 = 1_200;
 /// The time after which a TCP connect is overdue: its SYN has been repeated once (RFC 6298 §2.1). Further attempts begin
@@ -169,6 +172,13 @@ fn next_attempt<A: PartialEq, C, H>(
     ways.into_iter().filter_map(|way| Some((schedule(&way, all, began)?, way))).min_by_key(|((at, _), _)| *at)
 }
 
+/// Returns the time after which a dial with these attempts has failed.
+fn time_for<A, C, H>(all: &[Attempt<A, C, H>]) -> Duration {
+    let relayed = all.iter().filter(|attempt| attempt.way.patience_min >= RELAYED_PATIENCE_MIN);
+    let round_trip = relayed.filter_map(|attempt| attempt.connected_in).max().unwrap_or_default();
+    (round_trip * RELAYED_ROUND_TRIPS).clamp(OPEN_WITHIN, 2 * OPEN_WITHIN)
+}
+
 /// Returns the first connection whose handshake succeeds, with its address. `ways` returns the ways, best first. It is
 /// asked again and again, because they may change during the dial.
 ///
@@ -187,8 +197,8 @@ where
     H: Future<Output = io::Result<T>>,
 {
     let (began, mut attempts) = (Instant::now(), Vec::<Attempt<A, C, H>>::new());
-    while began.elapsed() < OPEN_WITHIN {
-        let now = Instant::now();
+    while began.elapsed() < time_for(&attempts) {
+        let (now, deadline) = (Instant::now(), began + time_for(&attempts));
         let look_at = match next_attempt(ways(), &attempts, began) {
             Some(((at, segments), way)) if at <= now => {
                 let stage = Stage::Connecting(Box::pin(connect(way.address.clone(), segments)));
@@ -200,7 +210,7 @@ where
             None => return Err(best_error(attempts)),
         };
         let advancing = poll_fn(|cx| advance(&mut attempts, cx, &handshake, progress));
-        if let Ok(Some(opened)) = timeout_at(look_at.min(began + OPEN_WITHIN), advancing).await {
+        if let Ok(Some(opened)) = timeout_at(look_at.min(deadline), advancing).await {
             return Ok(opened);
         }
     }
@@ -310,7 +320,7 @@ mod tests {
     ///
     /// A capital letter is a load balancer, and `x` and `y` are detours; `z` becomes known after 6 s. A fate is the
     /// milliseconds of the connect and of the handshake, where `-` never ends, `!` fails, and `?` is an unreachable host. The
-    /// last fate repeats. `s` marks small segments.
+    /// last fate repeats. `s` marks small segments. `r` is a relay.
     const TABLE: &str = "
         a   | 800/800         | a0                                            | a
         a   | 1080/80         | a0                                            | a
@@ -324,6 +334,8 @@ mod tests {
         A   | - 1? 10/10      | A0 A250 A350                                  | A
         A   | 400/400         | A0 A250 A350                                  | A
         A   | - 1!            | A0 A250                                       | connect 1
+        r   | 1200/7200       | r0 r3600s r7200s                              | r
+        r   | 10/9000         | r0 r1010s r3020s r5030s r7040s                | timeout
         abc | - 10! 10/10     | a0 b250 c260                                  | c
         ab  | 1/1! 1!         | a0 b2                                         | handshake 0
         axy | 200/200         | a0                                            | a
@@ -353,6 +365,7 @@ mod tests {
             };
             let way = |name: char| Way {
                 detour_after: (name.to_ascii_lowercase() >= 'x').then_some(2 * NEXT_AFTER),
+                patience_min: if name == 'r' { RELAYED_PATIENCE_MIN } else { Duration::ZERO },
                 ..Way::new(name, name.is_uppercase())
             };
             let ways = || ways.chars().filter(|name| *name != 'z' || start.elapsed().as_secs() >= 6).map(way).collect();
