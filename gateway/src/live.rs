@@ -1,6 +1,7 @@
 //! Live traffic: the last 15 minutes of calls that this cluster's data planes report to this gateway, and recent
 //! events.
 
+mod called;
 mod comparisons;
 mod events;
 mod first_seen;
@@ -11,6 +12,7 @@ pub mod prometheus;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use called::{Called, Destination};
 pub(crate) use comparisons::{ComparisonPool, Reporter};
 pub use events::Events;
 use first_seen::FirstSeen;
@@ -35,6 +37,7 @@ const FIRST_REPORTS_WITHIN: Duration = Duration::from_millis(400);
 #[derive(Clone)]
 pub struct Live {
     history: Arc<Mutex<History>>,
+    called: Arc<Mutex<Called>>,
     began: Instant,
     /// The time of the last query.
     viewed: watch::Sender<Option<Instant>>,
@@ -48,6 +51,7 @@ impl Default for Live {
     fn default() -> Self {
         Self {
             history: Arc::default(),
+            called: Arc::default(),
             began: Instant::now(),
             viewed: watch::Sender::default(),
             events: Events::default(),
@@ -79,7 +83,24 @@ impl Live {
     pub fn record(&self, reporter: &str, covers: Duration, calls: impl IntoIterator<Item = (Edge, Tally)>) {
         let now = self.began.elapsed();
         let mut history = self.history();
-        calls.into_iter().for_each(|(edge, tally)| history.add(reporter, now, covers, edge, &tally));
+        for (edge, tally) in calls {
+            self.called().record(&edge);
+            history.add(reporter, now, covers, edge, &tally);
+        }
+    }
+
+    fn called(&self) -> MutexGuard<'_, Called> {
+        self.called.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the destinations of the calls within `time`, and forgets earlier ones.
+    pub(crate) fn called_within(&self, time: Duration) -> Vec<Destination> {
+        self.called().within(time)
+    }
+
+    /// Whether the history has calls.
+    pub(crate) fn has_calls(&self) -> bool {
+        self.called().last_at.is_some_and(|at| at.elapsed() < STEP * STEPS as u32)
     }
 
     /// Returns the calls that `is_wanted` selects. A query shortens the report interval, and the first one waits for

@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 use isthmus_federation::raft::status::RegistryStatus;
 use isthmus_model::decision::quota::{Division, QuotaShare, Usage, data_plane_share, divide_limit};
 use isthmus_model::registry::node::NodeId;
+use isthmus_model::value::time::UnixMillis;
 use isthmus_proxy::DataPlane;
 use isthmus_wire::quota::LIMITS_PER_GATEWAY_MAX;
 use tokio::sync::watch;
@@ -40,6 +41,9 @@ pub struct PlaneId(u64);
 struct Table {
     limits: HashMap<u64, Limit>,
     gateways: HashMap<NodeId, Heard>,
+    /// The last time that a local data plane had a demand, and the end of the last period in which one has counted.
+    wanted_at: Option<Instant>,
+    counts_until: UnixMillis,
 }
 
 /// The last report of another gateway.
@@ -91,7 +95,10 @@ impl Quotas {
     pub fn record_usage(&self, plane: PlaneId, usages: Vec<(u64, Usage)>) -> Vec<(u64, QuotaShare)> {
         let now = Instant::now();
         let has_quorum = self.0.status.borrow().stale_since.is_none();
-        let Table { limits, gateways } = &mut *self.lock_table();
+        let Table { limits, gateways, wanted_at, counts_until } = &mut *self.lock_table();
+        for (_, usage) in usages.iter().filter(|(_, usage)| usage.wanted > 0) {
+            (*wanted_at, *counts_until) = (Some(now), period_end(usage).max(*counts_until));
+        }
         if limits.len() + usages.len() > LIMITS_PER_GATEWAY_MAX {
             limits.retain(|_, limit| limit.planes.values().any(|(_, at)| now - *at < SIDECAR_COUNTS_FOR));
         }
@@ -111,13 +118,24 @@ impl Quotas {
         shares.collect()
     }
 
-    /// Returns the local data planes' total usage, for other gateways.
+    /// Returns the local data planes' total usage, for other gateways. A `new_watcher` also gets the limits without a
+    /// present demand, whose period goes on.
     #[must_use]
-    pub fn local_usage(&self) -> Vec<(u64, Usage)> {
+    pub fn local_usage(&self, new_watcher: bool) -> Vec<(u64, Usage)> {
         let now = Instant::now();
         let table = self.lock_table();
         let sums = table.limits.iter().filter_map(|(id, limit)| Some((*id, limit.total_usage(now)?)));
-        sums.filter(|(_, usage)| usage.wanted > 0).collect()
+        sums.filter(|(_, usage)| usage.wanted > 0 || (new_watcher && usage.used > 0 && !is_over(usage))).collect()
+    }
+
+    /// Whether a local data plane has had a demand within `time`.
+    pub(crate) fn has_demand_within(&self, time: Duration) -> bool {
+        self.lock_table().wanted_at.is_some_and(|at| at.elapsed() < time)
+    }
+
+    /// Whether a period in which one has counted goes on, or has ended within `time`.
+    pub(crate) fn has_counted_within(&self, time: Duration) -> bool {
+        UnixMillis::from(SystemTime::now()).since(self.lock_table().counts_until) < time
     }
 
     /// Records the usage of another gateway and its sidecars.
@@ -130,10 +148,7 @@ impl Quotas {
         let mut now: HashMap<u64, Usage> = usages.into_iter().collect();
         // Usage counts until its period ends, even if the demand is gone.
         for (id, usage) in before {
-            let is_over = SystemTime::now()
-                .duration_since(SystemTime::UNIX_EPOCH)
-                .is_ok_and(|since| since.as_millis() / u128::from(usage.quota.period) > u128::from(usage.index));
-            if !is_over && now.len() < LIMITS_PER_GATEWAY_MAX {
+            if !is_over(&usage) && now.len() < LIMITS_PER_GATEWAY_MAX {
                 now.entry(id).or_insert(Usage { wanted: 0, ..usage });
             }
         }
@@ -143,6 +158,14 @@ impl Quotas {
     fn lock_table(&self) -> MutexGuard<'_, Table> {
         self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
+}
+
+fn period_end(usage: &Usage) -> UnixMillis {
+    UnixMillis(usage.index.saturating_add(1).saturating_mul(usage.quota.period))
+}
+
+fn is_over(usage: &Usage) -> bool {
+    period_end(usage) <= SystemTime::now().into()
 }
 
 impl Limit {
@@ -185,7 +208,6 @@ impl Limit {
 #[cfg(test)]
 mod tests {
     use isthmus_model::decision::quota::Quota;
-    use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
@@ -216,7 +238,7 @@ mod tests {
         quotas.record_peer_usage(2, wants(200));
         assert_eq!(share_of(&quotas, first, 200), 50);
         assert_eq!([share_of(&quotas, second, 10), share_of(&quotas, first, 200)], [10, 40]);
-        assert_eq!(quotas.local_usage()[0].1.wanted, 210_000_000);
+        assert_eq!(quotas.local_usage(false)[0].1.wanted, 210_000_000);
         quotas.record_peer_usage(2, Vec::new());
         assert_eq!(share_of(&quotas, first, 200), 90);
     }

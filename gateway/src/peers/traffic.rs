@@ -15,6 +15,7 @@ use isthmus_api::Proxy;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::{Handle, caller};
 use isthmus_model::decision::comparison::Moved;
+use isthmus_model::health::PeerTable;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::Registry;
@@ -43,6 +44,9 @@ const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
 const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// The most entries that are kept of all answers together.
 const CALLS_MAX: usize = 50_000;
+
+/// The most gateways that are all asked for their calls. Among more, only those are that say they have some, which can take ten seconds.
+const ALL_ASKED_MAX: usize = 16;
 
 /// Answers other gateways' queries about calls and sidecars.
 pub struct TrafficService {
@@ -164,29 +168,30 @@ pub struct OtherGateways {
     handle: Handle,
     own: NodeId,
     cluster: ClusterName,
+    peers: watch::Receiver<Arc<PeerTable>>,
 }
 
 impl OtherGateways {
     /// Creates a client for all gateways except `own`, which belongs to `cluster`.
     #[must_use]
-    pub fn new(handle: Handle, own: NodeId, cluster: ClusterName) -> Self {
-        Self { handle, own, cluster }
+    pub fn new(handle: Handle, own: NodeId, cluster: ClusterName, peers: watch::Receiver<Arc<PeerTable>>) -> Self {
+        Self { handle, own, cluster, peers }
     }
 
-    /// Queries all other gateways of the clusters that `is_asked` selects, concurrently.
+    /// Queries the other gateways that `is_asked` selects, concurrently.
     async fn query_gateways<T, F: Future<Output = Option<Vec<T>>> + Send>(
         &self,
-        is_asked: impl Fn(&ClusterName) -> bool,
+        is_asked: impl Fn(NodeId, &ClusterName) -> bool,
         question: impl Fn(TrafficClient<Channel>, ClusterName) -> F,
     ) -> Answers<T> {
         let registry = self.handle.registry().borrow().clone();
-        let others = registry.members().filter(|(id, node)| **id != self.own && is_asked(&node.cluster));
+        let others = registry.members().filter(|(id, node)| **id != self.own && is_asked(**id, &node.cluster));
         let answers: Vec<_> = others
             .map(|(_, node)| {
                 let address = PeerAddress::from(node);
                 let client = TrafficClient::new(self.handle.dialer().channel(&address));
                 let asking = question(client.max_decoding_message_size(ANSWER_BYTES_MAX), address.cluster.clone());
-                let within = self.handle.dialer().path(&address).allow(ANSWER_WITHIN);
+                let within = self.handle.dialer().link(&address).allow(ANSWER_WITHIN);
                 async move {
                     let answer = timeout(within, asking).await.ok().flatten();
                     answer.ok_or_else(|| format!("{}/{}", address.cluster, address.gateway))
@@ -212,8 +217,15 @@ impl OtherGateways {
             Some(history.filter_map(|history| read(history, cluster.as_str())).collect())
         };
         let registry = self.handle.registry().borrow().clone();
-        let mut collected =
-            self.query_gateways(|cluster| *cluster == self.cluster || !registry.is_untrusted(cluster), question).await;
+        let peers = self.peers.borrow().clone();
+        let has_calls = |id| {
+            peers.get(&id).is_some_and(|peer| peer.is_outdated() || peer.activity.is_some_and(|its| its.has_calls))
+        };
+        let is_asked = |id, cluster: &_| {
+            *cluster == self.cluster
+                || (!registry.is_untrusted(cluster) && (peers.len() <= ALL_ASKED_MAX || has_calls(id)))
+        };
+        let mut collected = self.query_gateways(is_asked, question).await;
         collected.entries.truncate(CALLS_MAX);
         collected
     }
@@ -224,7 +236,7 @@ impl OtherGateways {
             let answer = client.sidecars(SidecarsRequest {}).await.ok()?.into_inner();
             serde_json::from_slice(&answer.proxies).ok()
         };
-        self.query_gateways(|cluster| *cluster == self.cluster, question).await
+        self.query_gateways(|_, cluster| *cluster == self.cluster, question).await
     }
 
     /// Returns the calls to a port that the data planes of this cluster's other gateways move, or the sidecar at `caller`.
@@ -236,7 +248,7 @@ impl OtherGateways {
                 client.moves(request).await.ok()?.into_inner().moves.iter().map(|one| decode_move(one).ok()).collect()
             }
         };
-        self.query_gateways(|cluster| *cluster == self.cluster, question).await
+        self.query_gateways(|_, cluster| *cluster == self.cluster, question).await
     }
 
     /// Starts or continues a tap at the other gateways of this cluster.
@@ -245,7 +257,7 @@ impl OtherGateways {
             let request = WatchRequest { service: service.to_string(), tap: Some(tap.clone()) };
             async move { client.watch(request).await.ok().map(|answer| vec![answer.into_inner()]) }
         };
-        self.query_gateways(|cluster| *cluster == self.cluster, question).await
+        self.query_gateways(|_, cluster| *cluster == self.cluster, question).await
     }
 
     /// Sets a temporary log filter at the other gateways of this cluster.
@@ -255,7 +267,7 @@ impl OtherGateways {
             let request = LogRequest { service: service.to_string(), filter: filter.to_string(), lasts };
             async move { client.log(request).await.ok().map(|answer| vec![answer.into_inner()]) }
         };
-        self.query_gateways(|cluster| *cluster == self.cluster, question).await
+        self.query_gateways(|_, cluster| *cluster == self.cluster, question).await
     }
 
     /// Requests a dry run from a sidecar that is attached to another gateway of this cluster.

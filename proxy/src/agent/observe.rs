@@ -110,6 +110,8 @@ async fn send_reports(
             // `changed` cannot fail, because `metrics` owns the sender.
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
             () = comparisons.wait_for_news(), if !has_news => has_news = true,
+            // The call is counted when it ends, so the report waits a little.
+            () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => (has_news, reported) = (true, Instant::now()),
             () = sleep_until(reported + pause) => {
                 has_news = false;
                 let (covers, calls) = metrics.pairs.take_calls();

@@ -15,6 +15,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{DURATION_BOUNDS, PASSTHROUGH, Tally};
 use prometheus_client::metrics::counter::Counter;
+use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::peer::WorkloadNames;
@@ -339,6 +340,8 @@ pub(crate) struct Pairs {
     pub(crate) unlisted: Counter,
     /// The time of the last report to the gateway.
     pub(crate) last_report: Mutex<Instant>,
+    /// Notified for each session to another cluster. The gateway watches the clusters that the next report names.
+    pub(crate) dialed_remote: Notify,
 }
 
 #[derive(Debug, Default)]
@@ -352,7 +355,13 @@ struct Table {
 
 impl Pairs {
     pub(crate) fn new(max: usize) -> Self {
-        Self { max, table: RwLock::default(), unlisted: Counter::default(), last_report: Mutex::new(Instant::now()) }
+        Self {
+            max,
+            table: RwLock::default(),
+            unlisted: Counter::default(),
+            dialed_remote: Notify::new(),
+            last_report: Mutex::new(Instant::now()),
+        }
     }
 
     /// Returns the pair for `key`, creating it if necessary, or the overflow pair if the table has no room.

@@ -1,0 +1,38 @@
+//! The destinations of the latest calls.
+
+use std::collections::BTreeMap;
+use std::time::Duration;
+
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::rules::telemetry::Edge;
+use tokio::time::Instant;
+
+/// The most destinations that are kept. Calls to further ones go by the summaries of hubs.
+const DESTINATIONS_MAX: usize = 16_384;
+
+/// A service, and the cluster that has answered.
+pub(super) type Destination = (ServiceName, Option<ClusterName>);
+
+#[derive(Default)]
+pub(super) struct Called {
+    destinations: BTreeMap<Destination, Instant>,
+    /// The time of the last report of any call.
+    pub(super) last_at: Option<Instant>,
+}
+
+impl Called {
+    pub(super) fn record(&mut self, edge: &Edge) {
+        let now = *self.last_at.insert(Instant::now());
+        let Ok(service) = edge.service.parse() else { return };
+        let destination = (service, edge.cluster.parse().ok());
+        if self.destinations.len() < DESTINATIONS_MAX || self.destinations.contains_key(&destination) {
+            self.destinations.insert(destination, now);
+        }
+    }
+
+    pub(super) fn within(&mut self, time: Duration) -> Vec<Destination> {
+        let now = Instant::now();
+        self.destinations.retain(|_, at| now - *at < time);
+        self.destinations.keys().cloned().collect()
+    }
+}

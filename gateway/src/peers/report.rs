@@ -1,0 +1,202 @@
+//! This gateway's health report, which is made once for all streams, and its summary for hubs.
+
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use isthmus_federation::raft::protocol::LATEST;
+use isthmus_identity::{CLOCK_SKEW, LiveIdentity};
+use isthmus_model::decision::drain;
+use isthmus_model::health::SignedSummary;
+use isthmus_model::name::ServiceName;
+use isthmus_model::rules::tenancy::SharedLimit;
+use isthmus_model::service::Capacity;
+use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
+use isthmus_model::service::selection::{
+    SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_CLUSTER_MAX, Variant, Variants,
+};
+use isthmus_model::value::map::OrdMap;
+use isthmus_model::value::time::UnixMillis;
+use isthmus_model::view::View;
+use isthmus_wire::health::{self, Offered, summary};
+use isthmus_wire::peer::{Activity, HealthUpdate};
+use tokio::sync::watch;
+use tokio::time::{Instant, timeout};
+
+use super::HEARTBEAT;
+use crate::live::Live;
+use crate::paths::Watchers;
+use crate::quotas::Quotas;
+
+/// The mean pause between summaries that only correct numbers, for each cluster, and the time that may be spent in advance.
+/// Every gateway gets every summary, so their rate in the whole federation is constant.
+const CORRECTION_PAUSE_PER_CLUSTER: Duration = Duration::from_secs(5);
+const CORRECTION_CREDIT: Duration = Duration::from_secs(120);
+
+/// The age at which a summary is signed again, for each cluster, and at most. It expires at twice that age.
+const RENEW_AFTER_PER_CLUSTER: Duration = Duration::from_secs(300);
+const RENEW_AFTER_MAX: Duration = Duration::from_secs(12 * 3600);
+
+/// The most services for which a summary is tried.
+const SUMMARIZED_MAX: usize = summary::SUMMARY_BYTES_MAX / 16;
+
+/// How long others are told that this gateway uses rate limits, after the last period in which it did.
+const USES_LIMITS_FOR: Duration = Duration::from_secs(600);
+
+/// The part of a health report that all watchers get.
+#[derive(Clone, Default, PartialEq)]
+pub(crate) struct OwnReport {
+    pub(super) offered: Offered,
+    pub(super) stale: bool,
+    pub(super) activity: Activity,
+    pub(super) summary: Option<SignedSummary>,
+}
+
+/// Adds the fields that every update has.
+pub(super) fn stamped(change: HealthUpdate, activity: Activity) -> HealthUpdate {
+    let clock = UnixMillis::from(SystemTime::now()).0;
+    HealthUpdate {
+        protocol: LATEST,
+        keeps_clients: true,
+        knows_sidecars: true,
+        clock,
+        activity: Some(activity),
+        ..change
+    }
+}
+
+/// The sources of the report.
+pub(crate) struct Reporter {
+    pub(crate) view: watch::Receiver<Arc<View>>,
+    pub(crate) identity: LiveIdentity,
+    pub(crate) quotas: Quotas,
+    pub(crate) live: Live,
+    pub(crate) watchers: Watchers,
+}
+
+/// The last summary, and the state from which it was made.
+struct Summarized {
+    report: OwnReport,
+    at: UnixMillis,
+    renew_after: Duration,
+    renewals: u64,
+    /// The time until which corrections have used their budget.
+    spent_until: Instant,
+}
+
+impl Reporter {
+    /// Keeps the report up to date, for as long as there are views and readers.
+    pub(crate) fn start(mut self) -> watch::Receiver<Arc<OwnReport>> {
+        let mut last = Summarized {
+            report: OwnReport::default(),
+            at: UnixMillis(0),
+            renew_after: Duration::ZERO,
+            renewals: 0,
+            spent_until: Instant::now(),
+        };
+        let (publish, report) = watch::channel(Arc::new(self.next(None, &mut last)));
+        tokio::spawn(async move {
+            // Activity and a drain change without a new view.
+            while let waited @ (Ok(Ok(())) | Err(_)) = timeout(HEARTBEAT, self.view.changed()).await
+                && !publish.is_closed()
+            {
+                let known = publish.borrow().clone();
+                let next = self.next(waited.is_err().then_some(&known.offered), &mut last);
+                if next != *known {
+                    publish.send_replace(Arc::new(next));
+                }
+            }
+        });
+        report
+    }
+
+    fn next(&self, unchanged: Option<&Offered>, last: &mut Summarized) -> OwnReport {
+        let (view, now) = (self.view.borrow().clone(), UnixMillis::from(SystemTime::now()));
+        let offered =
+            unchanged.filter(|_| view.draining.is_none()).cloned().unwrap_or_else(|| offered_services(&view, now));
+        let activity = Activity {
+            is_rendezvous: self.watchers.is_rendezvous(),
+            has_calls: self.live.has_calls(),
+            uses_limits: self.quotas.has_counted_within(USES_LIMITS_FOR),
+        };
+        let (clusters, renewals) = (view.clusters.len() as u32 + 1, self.identity.renewals());
+        let is_urgent = activity != last.report.activity
+            || renewals != last.renewals
+            || now.since(last.at).max(last.at.since(now)) >= last.renew_after
+            || summary::misleads(&last.report.offered, &offered);
+        let is_corrected =
+            !is_urgent && last.spent_until <= Instant::now() + CORRECTION_CREDIT && offered != last.report.offered;
+        if is_corrected {
+            last.spent_until = last.spent_until.max(Instant::now()) + CORRECTION_PAUSE_PER_CLUSTER * clusters;
+        }
+        let mut report = OwnReport {
+            offered,
+            stale: view.agreement.stale_since.is_some(),
+            activity,
+            summary: last.report.summary.clone(),
+        };
+        if is_urgent || is_corrected {
+            let renew_after = (RENEW_AFTER_PER_CLUSTER * clusters).min(RENEW_AFTER_MAX);
+            report.summary = self.sign(&report, now.saturating_add(2 * renew_after + CLOCK_SKEW));
+            *last = Summarized { report: report.clone(), at: now, renew_after, renewals, ..*last };
+        }
+        report
+    }
+
+    fn sign(&self, report: &OwnReport, expires_at: UnixMillis) -> Option<SignedSummary> {
+        let key = self.identity.key().filter(|_| report.offered.services.len() <= SUMMARIZED_MAX)?;
+        summary::seal(&stamped(health::whole(&report.offered), report.activity), expires_at, key.public(), |text| {
+            key.sign(text).ok()
+        })
+    }
+}
+
+/// Returns the services and instances that this cluster offers. Their capacity shrinks gradually during a drain.
+pub(super) fn offered_services(view: &View, now: UnixMillis) -> Offered {
+    let remaining = |since, capacity: &Capacity| Capacity {
+        ready: drain::advertised_instances(capacity.ready, since, now),
+        ..*capacity
+    };
+    let variants = within_limit(&view.offered_variants, VARIANTS_PER_CLUSTER_MAX, |all| all.len());
+    let instances = within_limit(&view.offered_instances, INSTANCES_PER_CLUSTER_MAX, |all| all.len());
+    let count = |sidecars: &Sidecars| sidecars.iter().map(|group| group.ids.len()).sum();
+    let sidecars = within_limit(&view.offered_sidecars, SIDECARS_PER_CLUSTER_MAX, count);
+    let Some(since) = view.draining else {
+        return Offered { services: view.offered.clone(), instances, variants, sidecars };
+    };
+    let drained =
+        |variant: &Variant| Variant { capacity: remaining(since, &variant.capacity), labels: variant.labels.clone() };
+    let services = view.offered.iter().map(|(name, capacity)| (name.clone(), remaining(since, capacity)));
+    let variants =
+        variants.iter().map(|(name, variants)| (name.clone(), variants.iter().map(drained).collect::<Variants>()));
+    let few = |sidecars: &Sidecars| -> Sidecars {
+        let all = u32::try_from(count(sidecars)).unwrap_or(u32::MAX);
+        let mut left = drain::advertised_instances(all, since, now) as usize;
+        let some = |group: &SidecarGroup| {
+            let ids: Vec<SidecarId> = group.ids.iter().take(left).copied().collect();
+            left -= ids.len();
+            SidecarGroup { variant: group.variant, ids }
+        };
+        sidecars.iter().map(some).collect()
+    };
+    let sidecars = sidecars.iter().map(|(name, sidecars)| (name.clone(), few(sidecars)));
+    Offered {
+        services: services.collect(),
+        instances,
+        variants: variants.collect(),
+        sidecars: sidecars.filter(|(_, sidecars)| count(sidecars) > 0).collect(),
+    }
+}
+
+/// Selects services whose `count` sums to at most `limit`, with a fair share for each namespace.
+fn within_limit<T>(
+    all: &OrdMap<ServiceName, Arc<[T]>>,
+    limit: usize,
+    count: impl Fn(&Arc<[T]>) -> usize,
+) -> OrdMap<ServiceName, Arc<[T]>> {
+    if all.values().map(&count).sum::<usize>() <= limit {
+        return all.clone();
+    }
+    let wanted = all.iter().map(|(name, part)| (&name.namespace, name, count(part)));
+    let admitted = SharedLimit { limit, unit: "instances" }.admit(wanted);
+    all.iter().filter(|(name, _)| admitted.contains(name)).map(|(name, part)| (name.clone(), part.clone())).collect()
+}
