@@ -1,4 +1,4 @@
-//! Measures the link to another gateway: its round trip all the time, and its throughput when an operator asks.
+//! Measures the throughput of the link to another gateway when an operator asks, and answers pings.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -8,20 +8,15 @@ use futures_util::{Stream, StreamExt, stream};
 use isthmus_api::LinkTest;
 use isthmus_federation::caller;
 use isthmus_federation::dial::Dialer;
+use isthmus_federation::link::ping;
 use isthmus_federation::raft::types::PeerAddress;
-use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_wire::peer::link_client::LinkClient;
 use isthmus_wire::peer::{Filler, Throughput, link_server};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore};
-use tokio::time::{Instant, sleep, timeout, timeout_at};
+use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 
-use crate::paths::ping;
-
-/// The pause between two measurements of the round trip, and that on a quiet path that works.
-const PING_PAUSE: Duration = Duration::from_secs(1);
-const QUIET_PING_PAUSE: Duration = Duration::from_secs(60);
 /// How long a test sends in each direction. Only the second half counts, after TCP's slow start.
 const TRANSFER_FOR: Duration = Duration::from_secs(4);
 /// How long a gateway sends to a peer that does not end the download itself.
@@ -32,21 +27,6 @@ const PIECE: usize = 16 * 1024;
 const TRANSFERS_MAX: usize = 4;
 /// The pings of a test, and the time after which it sends no further one.
 const TEST_PINGS: (usize, Duration) = (7, Duration::from_secs(1));
-
-/// Measures the round trip to `peer` for ever. The health stream and Raft derive their timeouts from it.
-pub(super) async fn measure_round_trips(dialer: &Dialer, peer: &PeerAddress) {
-    // The first ping of a connection waits for its handshake.
-    let mut was_open = false;
-    loop {
-        let pinged = timeout(OPEN_WITHIN, ping(dialer.channel(peer))).await.ok().and_then(Result::ok);
-        if let Some(took) = pinged.filter(|_| was_open) {
-            dialer.path(peer).record(took);
-        }
-        if std::mem::replace(&mut was_open, pinged.is_some()) || !was_open {
-            sleep(if was_open && dialer.path(peer).is_quiet() { QUIET_PING_PAUSE } else { PING_PAUSE }).await;
-        }
-    }
-}
 
 /// Measures the link to `peer`. Each direction gets a connection of its own, so that Raft does not wait behind it.
 ///

@@ -13,7 +13,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::HEARTBEAT;
-use super::serve::offered_services;
+use super::report::offered_services;
 
 /// The longest wait: a directory without notifications is read once a second, and a round of probes takes up to a second.
 const CATCH_UP_WITHIN: Duration = Duration::from_secs(2);

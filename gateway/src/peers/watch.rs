@@ -1,36 +1,29 @@
 //! The receiving side of the health stream.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::convert::Infallible;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::dial::Dialer;
-use isthmus_federation::protocol::LastSpoken;
+use isthmus_federation::link::{Link, QUIET_HEARTBEAT};
 use isthmus_federation::raft::types::PeerAddress;
-use isthmus_model::health::{PeerHealth, PeerTable, Reach};
-use isthmus_model::name::ClusterName;
-use isthmus_model::registry::Registry;
+use isthmus_identity::tls::dial::OPEN_WITHIN;
+use isthmus_model::health::{Links, PeerHealth, Reach, Watch};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_wire::WireError;
-use isthmus_wire::health::{self, Offered, Updates};
-use isthmus_wire::links;
-use isthmus_wire::peer::{HealthRequest, HealthUpdate};
+use isthmus_wire::health::{self, Updates, summary};
+use isthmus_wire::peer::health_client::HealthClient;
+use isthmus_wire::peer::{HealthRequest, HealthUpdate, Interest};
 use isthmus_wire::quota::{self, LIMITS_PER_GATEWAY_MAX};
+use isthmus_wire::{WireError, links};
 use tokio::sync::watch;
-use tokio::time::{Instant, timeout, timeout_at};
-use tokio_util::sync::CancellationToken;
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tonic::Code;
 
-use super::link::measure_round_trips;
-use super::{QUIET_HEARTBEAT, SILENCE_MIN};
-use crate::quotas::Quotas;
+use super::{PeerWatcher, QUIET_HEARTBEAT_MIN, SILENCE_MIN};
 
 /// The silence after which a stream is given up although its connection lives. A large update on a slow link takes long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// The pause between attempts to reconnect to a gateway that is down.
-const RECONNECT_PAUSE: Duration = Duration::from_millis(250);
 /// The further pause after an invalid update. The next stream is likely to begin with the same, of up to 32 MiB.
 const INVALID_PAUSE: Duration = Duration::from_secs(2);
 
@@ -40,106 +33,31 @@ const REOPENINGS: u32 = 2;
 /// The pause between those retries.
 const REOPENING_PAUSE: Duration = Duration::from_millis(20);
 
-/// Watches every other gateway of the registry.
-pub struct PeerWatcher {
-    registry: watch::Receiver<Arc<Registry>>,
-    dialer: Dialer,
-    cluster: ClusterName,
-    last_spoken: LastSpoken,
-    own: NodeId,
-    table: watch::Sender<Arc<PeerTable>>,
-    quotas: Quotas,
-}
+/// The pause between two measurements of the round trip: under a close watch, and otherwise.
+const PING_PAUSE: Duration = Duration::from_secs(1);
+const QUIET_PING_PAUSE: Duration = Duration::from_secs(300);
 
-impl PeerWatcher {
-    /// Creates a watcher for the gateway `own` of `cluster`. `quotas` receives the other gateways' usage of limits.
-    #[must_use]
-    pub fn new(
-        registry: watch::Receiver<Arc<Registry>>,
-        dialer: Dialer,
-        cluster: ClusterName,
-        own: NodeId,
-        quotas: Quotas,
-    ) -> Self {
-        Self {
-            registry,
-            dialer,
-            cluster,
-            last_spoken: LastSpoken::default(),
-            own,
-            table: watch::Sender::default(),
-            quotas,
-        }
-    }
+/// The measurements in a row that have to confirm the usual round trip before the long pause, and the most that try to.
+const CONFIRMATIONS: u32 = 3;
+const BURST_MAX: u32 = 20;
 
-    /// Shares the other gateways' protocols with a replica.
-    #[must_use]
-    pub fn with_protocols(self, last_spoken: LastSpoken) -> Self {
-        Self { last_spoken, ..self }
-    }
+/// The deviation that confirms any round trip, as a quarter of it does.
+const NOISE: Duration = Duration::from_millis(2);
 
-    /// Returns the other gateways' health. A mere heartbeat is stored but not signalled.
-    #[must_use]
-    pub fn table(&self) -> watch::Receiver<Arc<PeerTable>> {
-        self.table.subscribe()
-    }
+/// The streams in a row that end in their first pause before the heartbeat gets quicker.
+const FORGOTTEN_MAX: u32 = 2;
 
-    /// Watches until `shutdown`.
-    pub async fn run(self, shutdown: CancellationToken) {
-        let mut registry = self.registry.clone();
-        let mut watched: BTreeMap<NodeId, (PeerAddress, CancellationToken)> = BTreeMap::new();
-        let relayed = watch::Sender::default();
-        loop {
-            let wanted: BTreeMap<NodeId, PeerAddress> = {
-                let registry = registry.borrow_and_update().clone();
-                let others = registry.members().filter(|(id, _)| **id != self.own);
-                others.map(|(id, node)| (*id, PeerAddress::from(node))).collect()
-            };
-            watched.retain(|id, (address, stop)| {
-                let keep = wanted.get(id) == Some(address);
-                if !keep {
-                    stop.cancel();
-                }
-                keep
-            });
-            for (id, address) in &wanted {
-                watched.entry(*id).or_insert_with(|| {
-                    let stop = shutdown.child_token();
-                    let peer = Peer {
-                        own: self.own,
-                        id: *id,
-                        address: address.clone(),
-                        is_sibling: address.cluster == self.cluster,
-                        registry: registry.clone(),
-                        last_spoken: self.last_spoken.clone(),
-                        dialer: self.dialer.clone(),
-                        table: self.table.clone(),
-                        relayed: relayed.clone(),
-                        quotas: self.quotas.clone(),
-                    };
-                    let watching = async move {
-                        tokio::join!(peer.watch_peer(), measure_round_trips(&peer.dialer, &peer.address))
-                    };
-                    tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
-                    (address.clone(), stop)
-                });
-            }
-            self.table.send_if_modified(|table| {
-                let gone: Vec<NodeId> = table.keys().filter(|id| !wanted.contains_key(id)).copied().collect();
-                for id in &gone {
-                    Arc::make_mut(table).remove(id);
-                }
-                !gone.is_empty()
-            });
-            tokio::select! {
-                () = shutdown.cancelled() => return,
-                changed = registry.changed() => if changed.is_err() { return },
-            }
-        }
-    }
-}
+/// The rate at which one gateway's summaries are passed on, 50 bytes a second, and the time that may be spent in advance.
+const TIME_PER_SUMMARY_BYTE: Duration = Duration::from_millis(20);
+const SUMMARY_CREDIT: Duration = Duration::from_secs(1_800);
 
-/// How a health stream ended.
+/// How long a summary beyond that has to stay the latest before it is passed on.
+const WITHHELD_FOR: Duration = Duration::from_secs(300);
+
+/// The round trip that is assumed of a relayed path before its first measurement, if a hub hears the gateway.
+const UNMEASURED_ROUND_TRIP: Duration = Duration::from_secs(3);
+
+/// The end of a health stream.
 enum Ended {
     /// The connection broke; `after_update` is whether an update had arrived.
     Broken { why: String, after_update: bool },
@@ -149,31 +67,128 @@ enum Ended {
     Invalid(WireError),
 }
 
-/// One other gateway.
-struct Peer {
-    own: NodeId,
+/// One watched gateway.
+pub(super) struct Peer {
+    watcher: Arc<PeerWatcher>,
     id: NodeId,
     address: PeerAddress,
-    /// Whether it is of this gateway's cluster.
-    is_sibling: bool,
-    last_spoken: LastSpoken,
-    registry: watch::Receiver<Arc<Registry>>,
-    dialer: Dialer,
-    table: watch::Sender<Arc<PeerTable>>,
-    /// The gateways that a live relay hears.
-    relayed: watch::Sender<BTreeSet<NodeId>>,
-    quotas: Quotas,
+    link: Link,
+}
+
+/// The state that outlasts a stream.
+struct Pace {
+    terms: watch::Receiver<Watch>,
+    quiet_heartbeat: Duration,
+    /// The streams in a row that have not outlived a pause. A NAT on the way may forget idle flows.
+    forgotten: u32,
+    /// The time until which summaries have used their rate.
+    spent_until: Instant,
+    /// The latest summary beyond the rate, and its time.
+    withheld: Option<(Vec<u8>, Instant)>,
 }
 
 impl Peer {
-    /// Waits for `answer`, which takes `round_trips`, and marks the gateway down if it is overdue. `None` if it does not
-    /// come.
-    async fn wait_for<T>(&self, answer: impl Future<Output = T>, round_trips: u32, why: &str) -> Option<T> {
+    pub(super) fn new(watcher: Arc<PeerWatcher>, id: NodeId, address: PeerAddress) -> Self {
+        Self { link: watcher.dialer.link(&address), watcher, id, address }
+    }
+
+    /// Watches for ever.
+    pub(super) async fn watch(self, terms: watch::Receiver<Watch>) {
+        let mut pace = Pace {
+            terms,
+            quiet_heartbeat: self.link.jitter(QUIET_HEARTBEAT),
+            forgotten: 0,
+            spent_until: Instant::now(),
+            withheld: None,
+        };
+        // `lenient` counts the attempts to open the stream that may fail before the gateway counts as down.
+        let (mut lenient, mut backoff) = (0, self.link.backoff());
+        loop {
+            let request = self.request(&mut pace);
+            match self
+                .wait_for(health::watch(self.link.channel(), request), (Duration::ZERO, 4), "it does not answer")
+                .await
+            {
+                Some(Ok(stream)) => {
+                    let ended = tokio::select! {
+                        ended = self.read_stream(stream, request, &mut pace) => ended,
+                        never = self.measure_round_trips() => match never {},
+                    };
+                    match ended {
+                        // A gateway closes connections with a certificate of a retired root, but accepts new ones.
+                        Ended::Broken { after_update: true, .. } => {
+                            lenient = REOPENINGS;
+                            continue;
+                        }
+                        Ended::Broken { why, .. } | Ended::Over(why) => self.mark_down(false, &why),
+                        Ended::Invalid(error) => {
+                            self.mark_down(false, &format!("its health report is invalid: {error}"));
+                            sleep(INVALID_PAUSE).await;
+                        }
+                    }
+                }
+                Some(Err(_)) if lenient > 0 => {
+                    lenient -= 1;
+                    sleep(REOPENING_PAUSE).await;
+                    continue;
+                }
+                Some(Err(status)) => {
+                    self.mark_down(status.code() == Code::FailedPrecondition && self.is_believed(), status.message())
+                }
+                None => {}
+            }
+            lenient = 0;
+            backoff.after_failure().await;
+        }
+    }
+
+    fn request(&self, pace: &mut Pace) -> HealthRequest {
+        let Watch { is_close, is_calling, is_hub, is_first_hub } = *pace.terms.borrow_and_update();
+        if pace.forgotten >= FORGOTTEN_MAX {
+            pace.quiet_heartbeat = QUIET_HEARTBEAT_MIN;
+        }
+        let interest =
+            Interest { quiet_heartbeat_ms: pace.quiet_heartbeat.as_millis() as u32, is_calling, is_hub, is_first_hub };
+        let founded_at = self.watcher.registry.borrow().founded_at().map(|at| at.0);
+        HealthRequest { node: self.watcher.own, is_quiet: !is_close, founded_at, interest: Some(interest) }
+    }
+
+    /// Measures for ever. The health stream and Raft derive their timeouts from the round trip.
+    async fn measure_round_trips(&self) -> Infallible {
+        let mut backoff = self.link.backoff();
+        loop {
+            let mut confirmed = 0;
+            for _ in 0..BURST_MAX {
+                let took = timeout(OPEN_WITHIN, self.link.measure()).await.ok().and_then(Result::ok);
+                let round_trip = self.link.round_trip().usual();
+                self.publish(PeerHealth { round_trip, ..self.known() }, false);
+                let agrees =
+                    took.zip(round_trip).is_some_and(|(took, usual)| took.abs_diff(usual) <= usual / 4 + NOISE);
+                confirmed = if agrees { confirmed + 1 } else { 0 };
+                if confirmed == CONFIRMATIONS {
+                    break;
+                }
+                sleep(PING_PAUSE).await;
+            }
+            backoff.pause(if self.link.is_urgent() { PING_PAUSE } else { self.link.jitter(QUIET_PING_PAUSE) }).await;
+        }
+    }
+
+    /// Waits for `answer`, which takes a pause and some round trips, and marks the gateway down if it is overdue. `None` if it
+    /// does not come.
+    async fn wait_for<T>(
+        &self,
+        answer: impl Future<Output = T>,
+        (pause, round_trips): (Duration, u32),
+        why: &str,
+    ) -> Option<T> {
         let (mut answer, began) = (pin!(answer), Instant::now());
-        // The first connect measures the path meanwhile.
+        // The first connect measures a direct path meanwhile.
         let overdue_at = || {
-            let path = self.dialer.path(&self.address).round_trip();
-            began + SILENCE_MIN + path.patience() + path.usual().unwrap_or_default() * round_trips
+            let path = self.link.round_trip();
+            let is_far = || self.known().heard_through.is_some() && self.watcher.dialer.is_relayed(&self.address);
+            let usual = path.usual().or_else(|| is_far().then_some(UNMEASURED_ROUND_TRIP)).unwrap_or_default();
+            began + pause + SILENCE_MIN + path.patience() + usual * round_trips
         };
         loop {
             match timeout_at(overdue_at(), &mut answer).await {
@@ -182,176 +197,138 @@ impl Peer {
                 Err(_) => {}
             }
         }
-        self.mark_down(why);
+        self.mark_down(false, why);
         timeout_at(began + SILENCE_MAX, answer).await.ok()
     }
 
-    async fn watch_peer(&self) {
-        // The remaining attempts to open the stream that may fail before the gateway counts as down.
-        let mut lenient = 0;
-        loop {
-            let is_quiet = || self.dialer.path(&self.address).is_quiet();
-            let founded_at = self.registry.borrow().founded_at().map(|at| at.0);
-            let request = HealthRequest { node: self.own, is_quiet: is_quiet(), founded_at };
-            let opening = health::watch(self.dialer.channel(&self.address), request);
-            match self.wait_for(opening, 3, "it does not answer").await {
-                // The path was found while the stream opened.
-                Some(Ok(_)) if request.is_quiet != is_quiet() => continue,
-                Some(Ok(stream)) => match self.read_stream(stream, request.is_quiet).await {
-                    // A gateway closes connections with a certificate of a retired root, but accepts new ones.
-                    Ended::Broken { after_update: true, .. } => {
-                        lenient = REOPENINGS;
-                        continue;
-                    }
-                    Ended::Broken { why, .. } | Ended::Over(why) => self.mark_down(&why),
-                    Ended::Invalid(error) => {
-                        self.mark_down(&format!("its health report is invalid: {error}"));
-                        tokio::time::sleep(INVALID_PAUSE).await;
-                    }
-                },
-                Some(Err(_)) if lenient > 0 => {
-                    lenient -= 1;
-                    tokio::time::sleep(REOPENING_PAUSE).await;
-                    continue;
-                }
-                Some(Err(status)) => {
-                    self.mark_down_as(status.code() == Code::FailedPrecondition && self.is_believed(), status.message())
-                }
-                None => {}
-            }
-            lenient = 0;
-            tokio::time::sleep(RECONNECT_PAUSE).await;
-        }
-    }
-
-    /// Waits for the next message on a quiet path. Meanwhile the gateway is up while a relay hears it.
-    async fn wait_quietly<T>(&self, message: impl Future<Output = T>) -> Option<T> {
-        let (mut relayed, mut is_heard) = (self.relayed.subscribe(), true);
-        let follow_relays = async {
-            while relayed.wait_for(|all| all.contains(&self.id) != is_heard).await.is_ok() {
-                is_heard = !is_heard;
-                let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
-                match is_heard {
-                    true => self.publish_health(PeerHealth { reach: Reach::Up, ..known }, true),
-                    false => self.mark_down("its relays do not hear it"),
-                }
-            }
-        };
-        tokio::select! {
-            message = timeout(3 * QUIET_HEARTBEAT, message) => message.ok(),
-            () = follow_relays => None,
-        }
-    }
-
     /// Reads a stream to its end, and returns how it ended.
-    async fn read_stream(&self, mut stream: Updates, is_quiet: bool) -> Ended {
+    async fn read_stream(&self, mut stream: Updates, mut request: HealthRequest, pace: &mut Pace) -> Ended {
         const STOPPED: &str = "its health reports stopped";
+        let reopen = || Ended::Broken { why: String::new(), after_update: true };
         let (mut first, is_believed) = (true, self.is_believed());
         loop {
-            let message = match is_quiet && !first {
-                true => self.wait_quietly(stream.message()).await,
-                false => self.wait_for(stream.message(), 0, STOPPED).await,
+            let quiet = if self.known().is_outdated() { QUIET_HEARTBEAT } else { pace.quiet_heartbeat };
+            let (pause, began) =
+                (if request.is_quiet && !first { quiet + SILENCE_MIN } else { Duration::ZERO }, Instant::now());
+            let message = tokio::select! {
+                biased;
+                Ok(()) = pace.terms.changed(), if !first => None,
+                message = self.wait_for(stream.message(), (pause, 0), STOPPED) => Some(message),
             };
+            let Some(message) = message else {
+                request = self.request(pace);
+                match self
+                    .wait_for(HealthClient::new(self.link.channel()).tune(request), (Duration::ZERO, 1), STOPPED)
+                    .await
+                {
+                    Some(Ok(_)) => continue,
+                    _ => return reopen(),
+                }
+            };
+            match &message {
+                Some(Ok(_)) if began.elapsed() >= quiet * 3 / 4 => pace.forgotten = 0,
+                Some(Err(_)) if request.is_quiet && began.elapsed() > QUIET_HEARTBEAT_MIN => pace.forgotten += 1,
+                _ => {}
+            }
             match message {
                 // The next stream begins with the whole report.
-                Some(Ok(Some(_))) if self.is_believed() != is_believed => {
-                    return Ended::Broken { why: "its role has changed".to_owned(), after_update: true };
-                }
+                Some(Ok(Some(_))) if self.is_believed() != is_believed => return reopen(),
                 Some(Ok(Some(update))) => {
-                    if let Err(error) = update.and_then(|update| self.apply_update(update, first, is_believed)) {
+                    if let Err(error) =
+                        update.and_then(|update| self.apply_update(&pace.ration(update), first, is_believed))
+                    {
                         return Ended::Invalid(error);
                     }
                     first = false;
                 }
                 Some(Ok(None)) => return Ended::Over("it ended its health stream".to_owned()),
-                Some(Err(status)) => {
-                    return Ended::Broken { why: status.message().to_owned(), after_update: !first };
-                }
+                Some(Err(status)) => return Ended::Broken { why: status.message().to_owned(), after_update: !first },
                 None => return Ended::Over(STOPPED.to_owned()),
             }
         }
     }
 
-    /// Whether the gateway is believed about others.
-    fn is_believed(&self) -> bool {
-        self.is_sibling || !self.registry.borrow().is_untrusted(&self.address.cluster)
+    fn is_sibling(&self) -> bool {
+        self.address.cluster == self.watcher.cluster
     }
 
-    fn apply_update(&self, update: HealthUpdate, first: bool, is_believed: bool) -> Result<(), WireError> {
-        let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
-        let mut offered = Offered::default();
-        if !first {
-            let PeerHealth { services, instances, variants, sidecars, .. } = known.clone();
-            offered = Offered { services, instances, variants, sidecars };
-        }
-        health::apply(&mut offered, &update)?;
-        let registry = self.registry.borrow().clone();
+    /// Whether the gateway is believed about others.
+    fn is_believed(&self) -> bool {
+        self.is_sibling() || !self.watcher.registry.borrow().is_untrusted(&self.address.cluster)
+    }
+
+    fn known(&self) -> PeerHealth {
+        self.watcher.table.borrow().get(&self.id).cloned().unwrap_or_default()
+    }
+
+    fn apply_update(&self, update: &HealthUpdate, first: bool, is_believed: bool) -> Result<(), WireError> {
+        let (known, now) = (self.known(), UnixMillis::from(SystemTime::now()));
+        let mut health = health::advance(if first { PeerHealth::default() } else { known.clone() }, update, now)?;
         // Its usage would come out of the others' shares.
         let limits = if is_believed { &update.limits[..] } else { &[] };
-        self.quotas.record_peer_usage(self.id, quota::decode(limits, LIMITS_PER_GATEWAY_MAX)?);
-        let Offered { services, instances, variants, sidecars } = offered;
-        let links = update.links.as_ref().map(links::decode).transpose()?.map(Arc::new);
-        let links = links.or_else(|| known.links.clone().filter(|_| !first));
-        let links = links.map(|links| {
-            if is_believed { links } else { links.about_itself(registry.nodes().keys().copied().collect()).into() }
-        });
-        let sources =
-            update.sidecar_sources.as_ref().filter(|_| self.is_sibling).map(links::decode_sources).transpose()?;
-        let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, clock, .. } = update;
-        let now = UnixMillis::from(SystemTime::now());
-        let health = PeerHealth {
-            reach: Reach::Up,
-            heard_at: Some(now),
-            stale,
-            is_foreign: false,
-            services,
-            instances,
-            variants,
-            sidecars,
-            keeps_clients,
-            knows_sidecars,
-            protocol,
-            links,
-            sidecar_sources: sources.map_or_else(|| known.sidecar_sources.clone(), Arc::new),
-            round_trip: self.dialer.path(&self.address).round_trip().usual(),
-            clock_ahead: (clock > 0).then(|| clock.cast_signed().saturating_sub(now.0.cast_signed())),
-        };
+        self.watcher.quotas.record_peer_usage(self.id, quota::decode(limits, LIMITS_PER_GATEWAY_MAX)?);
+        if let Some(message) = &update.links {
+            let registry = self.watcher.registry.borrow().clone();
+            let links = match health.is_outdated() {
+                true => links::decode_lists(message, registry.members().map(|(id, _)| *id))?,
+                false => links::apply(health.links.as_deref().unwrap_or(&Links::default()), message)?,
+            };
+            health.links = Some(Arc::new(if is_believed { links } else { links.about_itself() }));
+        }
+        if let Some(sources) = update.sidecar_sources.as_ref().filter(|_| self.is_sibling()) {
+            health.sidecar_sources = Arc::new(links::decode_sources(sources)?);
+        }
+        health.summary = summary::after(health.summary.as_ref(), update.summary.as_deref());
+        health.round_trip = self.link.round_trip().usual();
+        health.clock_ahead = (update.clock > 0).then(|| update.clock.cast_signed().saturating_sub(now.0.cast_signed()));
         if first {
-            self.last_spoken.record(self.id, protocol);
+            self.watcher.last_spoken.record(self.id, update.protocol);
         }
         if known.reach != Reach::Up {
             tracing::info!(cluster = %self.address.cluster, gateway = %self.address.gateway, "a gateway is up");
+            self.link.wake();
         }
+        self.link.keep_open();
         let PeerHealth { heard_at, clock_ahead, round_trip, .. } = health;
-        let news = PeerHealth { heard_at, clock_ahead, round_trip, ..known } != health;
-        self.publish_health(health, news);
+        let is_news = PeerHealth { heard_at, clock_ahead, round_trip, ..known } != health;
+        self.publish(health, is_news);
         Ok(())
     }
 
-    fn mark_down(&self, why: &str) {
-        self.mark_down_as(false, why);
-    }
-
-    fn mark_down_as(&self, is_foreign: bool, why: &str) {
-        let known = self.table.borrow().get(&self.id).cloned().unwrap_or_default();
+    fn mark_down(&self, is_foreign: bool, why: &str) {
+        let known = self.known();
         if known.reach != Reach::Down || known.is_foreign != is_foreign {
             tracing::warn!(cluster = %self.address.cluster, gateway = %self.address.gateway, why, "a gateway is down");
-            let protocol = self.last_spoken.of(self.id);
-            self.publish_health(PeerHealth { reach: Reach::Down, is_foreign, protocol, ..known }, true);
+            let protocol = self.watcher.last_spoken.of(self.id);
+            self.publish(PeerHealth { reach: Reach::Down, heard_through: None, is_foreign, protocol, ..known }, true);
+            self.link.wake();
         }
     }
 
-    fn publish_health(&self, health: PeerHealth, news: bool) {
-        let is_relay = |peer: &PeerHealth| peer.links.as_ref().is_some_and(|links| !links.attached.is_empty());
-        self.table.send_if_modified(|table| {
-            let is_one = is_relay(&health);
-            let was_one = Arc::make_mut(table).insert(self.id, health).as_ref().is_some_and(is_relay);
-            if news && (is_one || was_one) {
-                let live = table.values().filter(|peer| peer.reach == Reach::Up).filter_map(|peer| peer.links.as_ref());
-                let heard = live.flat_map(|links| links.attached.keys().filter(|id| !links.absent.contains(id)));
-                self.relayed.send_replace(heard.copied().collect());
-            }
-            news
+    fn publish(&self, health: PeerHealth, is_news: bool) {
+        self.watcher.table.send_if_modified(|table| {
+            Arc::make_mut(table).insert(self.id, health);
+            is_news
         });
+    }
+}
+
+impl Pace {
+    /// Withholds the summary of a gateway that sends too many. The others then get the differences on streams of their own.
+    fn ration(&mut self, mut update: HealthUpdate) -> HealthUpdate {
+        let now = Instant::now();
+        match &mut update.summary {
+            Some(summary) if self.withheld.is_some() || self.spent_until > now + SUMMARY_CREDIT => {
+                self.withheld = Some((std::mem::take(summary), now))
+            }
+            Some(summary) => {
+                self.spent_until = self.spent_until.max(now)
+                    + TIME_PER_SUMMARY_BYTE * summary.len().min(summary::SUMMARY_BYTES_MAX) as u32
+            }
+            None => {
+                update.summary = self.withheld.take_if(|(_, at)| now - *at >= WITHHELD_FOR).map(|(summary, _)| summary)
+            }
+        }
+        update
     }
 }

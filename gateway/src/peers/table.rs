@@ -1,0 +1,127 @@
+//! The table of all other gateways' health, from streams and from the summaries of hubs.
+
+use std::collections::BTreeMap;
+use std::sync::Arc;
+
+use isthmus_federation::Handle;
+use isthmus_federation::dial::Dialer;
+use isthmus_federation::protocol::LastSpoken;
+use isthmus_federation::raft::types::PeerAddress;
+use isthmus_model::health::{PeerHealth, PeerTable, Reach, Watch};
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::node::NodeId;
+use tokio::sync::watch;
+use tokio_util::task::AbortOnDropHandle;
+
+use super::watch::Peer;
+use crate::paths::Source;
+use crate::quotas::Quotas;
+
+/// Fills the table for gateway `own` of `cluster`.
+pub(crate) struct PeerWatcher {
+    pub(crate) own: NodeId,
+    pub(crate) cluster: ClusterName,
+    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) dialer: Dialer,
+    pub(crate) last_spoken: LastSpoken,
+    /// Receives the other gateways' usage of limits.
+    pub(crate) quotas: Quotas,
+    /// A mere heartbeat is stored but not signalled.
+    pub(crate) table: watch::Sender<Arc<PeerTable>>,
+}
+
+struct Stream {
+    address: PeerAddress,
+    terms: watch::Sender<Watch>,
+    task: AbortOnDropHandle<()>,
+}
+
+impl PeerWatcher {
+    /// Follows `sources` until dropped.
+    pub(crate) async fn run(self, mut sources: watch::Receiver<Arc<BTreeMap<NodeId, Source>>>) {
+        let (mut registry, watcher) = (self.registry.clone(), Arc::new(self));
+        let (mut streams, mut before) = (BTreeMap::<NodeId, Stream>::new(), Arc::<BTreeMap<_, _>>::default());
+        loop {
+            let (members, now) = (registry.borrow_and_update().nodes().clone(), sources.borrow_and_update().clone());
+            let wanted = |id: &NodeId| match now.get(id)? {
+                Source::Stream(watch) => Some((PeerAddress::from(members.get(id)?), *watch)),
+                Source::Hub(..) | Source::None => None,
+            };
+            let ended =
+                streams.extract_if(.., |id, stream| wanted(id).is_none_or(|(address, _)| address != stream.address));
+            for (_, Stream { task, address, .. }) in Vec::from_iter(ended) {
+                // It must not write to the table afterwards.
+                task.abort();
+                let _ = task.await;
+                watcher.dialer.link(&address).release();
+            }
+            for (id, (address, watch)) in now.keys().filter_map(|id| Some((*id, wanted(id)?))) {
+                let stream = streams.entry(id).or_insert_with(|| {
+                    let (terms, wanted) = watch::channel(watch);
+                    let task = AbortOnDropHandle::new(tokio::spawn(
+                        Peer::new(watcher.clone(), id, address.clone()).watch(wanted),
+                    ));
+                    Stream { address, terms, task }
+                });
+                stream.terms.send_if_modified(|known| std::mem::replace(known, watch) != watch);
+            }
+            watcher.table.send_if_modified(|table| watcher.take_hearsay(table, &before, &now));
+            before = now;
+            tokio::select! {
+                changed = sources.changed() => if changed.is_err() { return },
+                changed = registry.changed() => if changed.is_err() { return },
+            }
+        }
+    }
+
+    /// Updates the gateways that are not watched, and returns whether there were any. Their last reports stay.
+    fn take_hearsay(
+        &self,
+        table: &mut Arc<PeerTable>,
+        before: &BTreeMap<NodeId, Source>,
+        now: &BTreeMap<NodeId, Source>,
+    ) -> bool {
+        let mut is_news = false;
+        for gone in before.keys().filter(|id| !now.contains_key(id)) {
+            is_news |= Arc::make_mut(table).remove(gone).is_some();
+        }
+        for (id, source) in now.iter().filter(|(id, source)| before.get(id) != Some(source)) {
+            let known = PeerHealth {
+                links: None,
+                clock_ahead: None,
+                round_trip: None,
+                ..table.get(id).cloned().unwrap_or_default()
+            };
+            let next = match source {
+                Source::Stream(_) => continue,
+                Source::Hub(hub, summary) => {
+                    self.last_spoken.record(*id, summary.health.protocol);
+                    // A stream may have brought changes since that summary.
+                    let latest = if known.summary == summary.health.summary { known } else { summary.health.clone() };
+                    PeerHealth { reach: Reach::Up, heard_through: Some(*hub), is_foreign: false, ..latest }
+                }
+                // Only the own attempt shows that a gateway is down: this one may have a path that hubs lack.
+                Source::None => {
+                    let reach = if known.reach == Reach::Down { Reach::Down } else { Reach::Unknown };
+                    PeerHealth { reach, heard_through: None, protocol: self.last_spoken.of(*id), ..known }
+                }
+            };
+            Arc::make_mut(table).insert(*id, next);
+            is_news = true;
+        }
+        is_news
+    }
+}
+
+/// Tells a learner when its leader is down. It would otherwise wait for the next of its rare heartbeats.
+pub(crate) async fn doubt_lost_leader(handle: Handle, mut peers: watch::Receiver<Arc<PeerTable>>) {
+    let mut doubted = None;
+    while peers.changed().await.is_ok() {
+        let leader = handle.status().borrow().leader;
+        let lost = leader.filter(|leader| peers.borrow().get(leader).is_some_and(|peer| peer.reach == Reach::Down));
+        if std::mem::replace(&mut doubted, lost) != lost && lost.is_some() {
+            handle.doubt_leader();
+        }
+    }
+}
