@@ -46,7 +46,8 @@ use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
 use crate::paths::{Connector, DialedBack, Outbound, PathState, Relay, RelayService};
 use crate::peers::{
-    HealthService, LinkService, OtherGateways, PeerWatcher, TrafficService, Watchers, wait_for_successor,
+    HealthService, LinkService, OtherGateways, PeerWatcher, Reporter, TrafficService, doubt_lost_leader, follow_demand,
+    wait_for_successor,
 };
 use crate::plugins::Programs;
 use crate::quotas::Quotas;
@@ -118,17 +119,24 @@ async fn serve_membership(
 fn take_part(
     handle: &Handle,
     own: NodeId,
-    (config, catalog): (&GatewayConfig, &Watched<LocalCatalog>),
+    (config, catalog, paths): (&GatewayConfig, &Watched<LocalCatalog>, &PathState),
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> (Quotas, Watched<PeerTable>) {
     let quotas = Quotas::new(handle.status());
-    let watcher =
-        PeerWatcher::new(handle.registry(), handle.dialer().clone(), config.cluster.clone(), own, quotas.clone())
-            .with_protocols(handle.last_spoken().clone());
-    let peers = watcher.table();
+    let (table, peers) = watch::channel(Arc::default());
+    let watcher = PeerWatcher {
+        own,
+        cluster: config.cluster.clone(),
+        registry: handle.registry(),
+        dialer: handle.dialer().clone(),
+        last_spoken: handle.last_spoken().clone(),
+        quotas: quotas.clone(),
+        table,
+    };
     tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
-    tasks.spawn(watcher.run(shutdown.clone()));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(paths.sources())));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(doubt_lost_leader(handle.clone(), peers.clone())));
     tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
     tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
     let declared = config.declare.clone().map(|declare| declare.0);
@@ -189,7 +197,7 @@ impl Gateway {
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
         let (source, catalog, health, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
-        let (quotas, peers) = take_part(&handle, member.node, (&config, &catalog), &tasks, &shutdown);
+        let (quotas, peers) = take_part(&handle, member.node, (&config, &catalog, &paths), &tasks, &shutdown);
         let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health)?;
         let view = publish::start(inputs, shutdown.clone());
 
@@ -201,8 +209,6 @@ impl Gateway {
         let bound = [east_west.local_addr(), control.local_addr()];
         let Detours { relay, dialed, outbound } =
             context.find_paths((&member, &handle), &peers, connector, bound, pod.as_ref())?;
-        let (watchers, unreaching) =
-            Watchers::start(&config.cluster, handle.registry(), peers.clone(), &context.shutdown);
         let replicating = handle.clone();
         let state = AdminState {
             config: config.clone(),
@@ -219,11 +225,10 @@ impl Gateway {
             empty_services: context.plane.empty_services().clone(),
             attached: rotation.attached().clone(),
             live: Live::default(),
-            others: Some(OtherGateways::new(handle.clone(), member.node, config.cluster.clone())),
+            others: Some(OtherGateways::new(handle.clone(), member.node, config.cluster.clone(), peers.clone())),
             plaintext: PlaintextCalls::default(),
             fetched,
             plugins: context.plane.plugins().states(),
-            unreaching,
             paths: context.paths.clone(),
             istiod: context.plane.istiod().cloned(),
             proposals: handle.clone().into(),
@@ -231,7 +236,7 @@ impl Gateway {
             pod: pod.clone(),
         };
         own_telemetry::start(&state, &context.plane, &context.tasks, &context.shutdown);
-        context.serve_gateways(east_west, (relay, dialed), watchers, &replica, &state);
+        context.serve_gateways(east_west, (relay, dialed), &replica, &state);
         let leaving = context.shutdown.child_token();
         if let Some(pod) = pod {
             context.serve_kubernetes(pod, &state, &handle, &leaving).await?;
@@ -280,17 +285,19 @@ impl GatewayContext {
         &self,
         listener: EastWestListener,
         (relay, dialed): (Relay, DialedBack),
-        watchers: Watchers,
         replica: &Replica,
         state: &AdminState,
     ) {
+        let (view, quotas, live) = (self.view.clone(), self.quotas.clone(), state.live.clone());
+        self.spawn(follow_demand(live.clone(), quotas.clone(), view.clone(), self.paths.clone()));
+        let (identity, watchers) = (self.plane.identity().clone(), self.paths.watchers().clone());
         let health = HealthServer::new(HealthService {
             replica: Some(replica.handle().clone()),
-            view: self.view.clone(),
+            cluster: self.config.cluster.clone(),
+            report: Reporter { view, identity, quotas, live, watchers }.start(),
             quotas: self.quotas.clone(),
             paths: self.paths.clone(),
             sources: self.sources.clone(),
-            watchers,
             shutdown: self.shutdown.clone(),
         });
         let relays = RelayServer::new(RelayService { relay: relay.clone(), shutdown: self.shutdown.clone() });

@@ -3,7 +3,10 @@
 //!
 //! `finder` gathers what `probe` and `resolver` observe and what other gateways report, and
 //! [`isthmus_model::decision::paths`] chooses. The result moves this gateway's channels, and gives data planes their addresses.
-//! `attachments` keeps this gateway attached to relays while a member cannot dial it. `outbound` passes the sessions of
+//! The finder also chooses the gateways to watch ([`isthmus_model::decision::watches`]), because hubs are relays too. `watchers`
+//! has those that watch this one, and `hearsay` the word of hubs about all others.
+//!
+//! `attachments` keeps this gateway attached (`attach`) to the `relay` of others. `outbound` passes the sessions of
 //! sidecars on, `advertise` finds this gateway's own addresses, and `roles` confirms clusters that can be dialed.
 
 pub(crate) mod advertise;
@@ -11,6 +14,7 @@ mod attach;
 mod attachments;
 mod connect;
 mod finder;
+mod hearsay;
 mod http_proxy;
 mod outbound;
 mod peer;
@@ -18,24 +22,29 @@ mod probe;
 mod relay;
 mod resolver;
 pub(crate) mod roles;
+mod settings;
 mod task;
+mod watchers;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, PoisonError};
 
 pub(crate) use attach::{Attacher, DialedBack};
 pub(crate) use connect::Connector;
-pub(crate) use finder::{Finder, Settings};
+pub(crate) use finder::{Finder, Inputs};
 use isthmus_federation::Addresses;
 use isthmus_model::decision::paths::{Hop, Path, Paths};
-use isthmus_model::health::{DialTargets, Links};
+use isthmus_model::decision::watches::Demand;
+use isthmus_model::health::{DialTargets, Links, Watch};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::{Contact, NodeId};
+use isthmus_wire::health::summary::Summary;
 pub(crate) use outbound::Outbound;
-pub(crate) use probe::ping;
 pub(crate) use relay::{Next, Relay, RelayService};
+pub(crate) use settings::Settings;
 use tokio::sync::{Notify, watch};
+pub(crate) use watchers::Watchers;
 
 /// The results of the search for paths, and the operator's input to it. Clones share them.
 #[derive(Clone, Default)]
@@ -46,6 +55,9 @@ struct Shared {
     report: watch::Sender<Arc<Report>>,
     targets: watch::Sender<Arc<BTreeMap<NodeId, DialTargets>>>,
     links: watch::Sender<Arc<Links>>,
+    sources: watch::Sender<Arc<BTreeMap<NodeId, Source>>>,
+    demand: watch::Sender<Arc<Demand>>,
+    watchers: Watchers,
     addresses: watch::Sender<Option<Addresses>>,
     /// Addresses that an operator has named, until the finder takes them.
     hints: Mutex<BTreeMap<ClusterName, Vec<HostPort>>>,
@@ -53,6 +65,14 @@ struct Shared {
     is_withdrawn: watch::Sender<bool>,
     /// Wakes the finder.
     news: Arc<Notify>,
+}
+
+/// The source of the knowledge about one gateway.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub(crate) enum Source {
+    Stream(Watch),
+    Hub(NodeId, Arc<Summary>),
+    None,
 }
 
 /// The paths to all other gateways, and this one's attachments.
@@ -65,6 +85,8 @@ pub(crate) struct Report {
     pub(crate) is_relayed: bool,
     /// Whether it has joined, and has waited for the registry for long.
     pub(crate) is_stranded: bool,
+    /// The clusters that answer this gateway, and cannot connect to it.
+    pub(crate) unreaching: BTreeSet<ClusterName>,
 }
 
 /// The paths to one gateway.
@@ -102,9 +124,22 @@ impl PathState {
         self.0.report.borrow().clone()
     }
 
-    /// This gateway's report to the others.
-    pub(crate) fn links(&self) -> Arc<Links> {
-        self.0.links.borrow().clone()
+    /// Watches this gateway's report to the others.
+    pub(crate) fn links(&self) -> watch::Receiver<Arc<Links>> {
+        self.0.links.subscribe()
+    }
+
+    /// Watches the source for each other gateway.
+    pub(crate) fn sources(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, Source>>> {
+        self.0.sources.subscribe()
+    }
+
+    pub(crate) fn watchers(&self) -> &Watchers {
+        &self.0.watchers
+    }
+
+    pub(crate) fn set_demand(&self, demand: Demand) {
+        publish(&self.0.demand, demand);
     }
 
     /// Watches the addresses at which data planes reach other gateways.

@@ -4,7 +4,7 @@
 pub mod fixture;
 mod snapshot;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::pin::Pin;
 use std::sync::Arc;
 
@@ -14,7 +14,7 @@ use isthmus_federation::replicas::Replicas;
 use isthmus_federation::{Handle, ProposeError, RegistryStatus};
 use isthmus_identity::OpeningKey;
 use isthmus_model::health::PeerTable;
-use isthmus_model::name::{ClusterName, NamespacedName};
+use isthmus_model::name::NamespacedName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
@@ -83,8 +83,6 @@ pub struct AdminState {
     pub(crate) fetched: Fetched,
     /// The plug-ins that this gateway runs.
     pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
-    /// The clusters that answer this gateway but cannot connect to it.
-    pub unreaching: watch::Receiver<BTreeSet<ClusterName>>,
     /// The paths to the other gateways.
     pub paths: PathState,
     /// This gateway's certificate from istiod, if the cluster also runs Istio.

@@ -11,10 +11,11 @@ use isthmus_federation::{publish, serve};
 use isthmus_identity::{BearerToken, ClusterAuthority, LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
+use isthmus_model::health::Watch;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry};
-use isthmus_model::registry::node::Introduction;
+use isthmus_model::registry::node::{Introduction, NodeId};
 use isthmus_model::rules::telemetry::{LogFilter, PerSide, Settings};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
@@ -37,8 +38,8 @@ use super::applications::Mood;
 use super::network::{Network, Pid};
 use crate::east_west::{EastWestListener, Targets};
 use crate::live::{ComparisonPool, Reporter};
-use crate::paths::{DialedBack, Relay};
-use crate::peers::{HealthService, LinkService, PeerWatcher};
+use crate::paths::{DialedBack, PathState, Relay, Source};
+use crate::peers::{self, HealthService, LinkService, PeerWatcher};
 use crate::probe;
 use crate::quotas::Quotas;
 
@@ -105,10 +106,40 @@ pub(super) struct Federation {
 }
 
 /// A channel whose value never changes.
-fn fixed<T: Send + Sync + 'static>(value: T) -> watch::Receiver<T> {
+pub(super) fn fixed<T: Send + Sync + 'static>(value: T) -> watch::Receiver<T> {
     let (sender, receiver) = watch::channel(value);
     tokio::spawn(async move { sender.closed().await });
     receiver
+}
+
+/// All clusters are called all the time.
+fn watch_closely(registry: &Registry, own: NodeId, dialer: &Dialer) -> BTreeMap<NodeId, Source> {
+    let others = registry
+        .members()
+        .filter(|(id, _)| **id != own)
+        .inspect(|(_, node)| dialer.link(&(*node).into()).set_urgent(true));
+    others.map(|(id, _)| (*id, Source::Stream(Watch { is_close: true, ..Watch::default() }))).collect()
+}
+
+/// The services of a gateway that concern health.
+pub(super) fn health_routes(
+    plane: &DataPlane,
+    quotas: Quotas,
+    paths: PathState,
+    shutdown: CancellationToken,
+) -> Routes {
+    let (view, identity, watchers) = (plane.watch_view(), plane.identity().clone(), paths.watchers().clone());
+    let report = peers::Reporter { view, identity, quotas: quotas.clone(), live: Default::default(), watchers }.start();
+    let health = HealthService {
+        replica: None,
+        cluster: plane.view().site.cluster.clone(),
+        report,
+        quotas,
+        paths,
+        sources: Default::default(),
+        shutdown,
+    };
+    Routes::new(HealthServer::new(health)).add_service(LinkServer::new(LinkService::default()))
 }
 
 impl Federation {
@@ -219,9 +250,20 @@ impl Federation {
             .with_siblings(site.cluster.clone(), siblings.clone());
         let status = fixed(Default::default());
         let quotas = Quotas::new(status.clone());
-        let watcher = PeerWatcher::new(registry.clone(), dialer, site.cluster.clone(), node, quotas.clone());
-        let (peers, targets) = (watcher.table(), fixed(Arc::default()));
-        tokio::spawn(watcher.run(shutdown.clone()));
+        let ((table, peers), targets, cluster) =
+            (watch::channel(Arc::default()), fixed(Arc::default()), site.cluster.clone());
+        let members = registry.borrow().clone();
+        let sources = watch_closely(&members, node, &dialer);
+        let watcher = PeerWatcher {
+            own: node,
+            cluster,
+            registry: registry.clone(),
+            dialer,
+            last_spoken: Default::default(),
+            quotas: quotas.clone(),
+            table,
+        };
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(fixed(Arc::new(sources)))));
         let (vip_range, ingress, pod_networks, has_flat_network, forwarders) = Default::default();
         let inputs = publish::Inputs {
             site,
@@ -241,14 +283,11 @@ impl Federation {
         };
         let view = publish::start(inputs, shutdown.clone());
         self.running().gateways.insert(host, (view.clone(), shutdown.clone()));
-        let plane = self.data_plane(host, view.clone(), identity);
+        let plane = self.data_plane(host, view, identity);
         let forward_proxy =
             BoundListener::bind(host.at(OUTBOUND_PORT), plane.clone(), Role::ForwardProxy { sources: Arc::default() });
         tokio::spawn(forward_proxy.expect("bound").serve(shutdown.clone()));
-        let (paths, sources, watchers) = Default::default();
-        let health =
-            HealthService { replica: None, view, quotas, paths, sources, watchers, shutdown: shutdown.clone() };
-        let routes = Routes::new(HealthServer::new(health)).add_service(LinkServer::new(LinkService::default()));
+        let routes = health_routes(&plane, quotas, PathState::default(), shutdown.clone());
         let gateway_server = serve::start(routes, serve::Limits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
         let relay = Relay::new(false, fixed(Default::default()), fixed(Default::default()), plane.metrics());
         let targets = Targets { gateway, siblings, gateway_server, newcomer_server: mpsc::channel(1).0, relay };

@@ -11,7 +11,7 @@ use super::GatewayContext;
 use super::inputs::Watched;
 use crate::kube::InPod;
 use crate::paths::advertise::{self, Advertised};
-use crate::paths::{Attacher, Connector, DialedBack, Finder, Outbound, Relay, Settings, roles};
+use crate::paths::{Attacher, Connector, DialedBack, Finder, Inputs, Outbound, Relay, Settings, roles};
 
 /// The parts that the listeners need.
 pub(super) struct Detours {
@@ -31,7 +31,7 @@ impl GatewayContext {
         pod: Option<&InPod>,
     ) -> anyhow::Result<Detours> {
         let (config, paths, metrics) = (&self.config, &self.paths, self.plane.metrics());
-        let settings = Settings::new(config, &member.data, control)?;
+        let settings = Settings::new(config, member.data.is_new_installation()?, control);
         let connector = if settings.is_new { connector } else { connector.without_environment() };
         let relay = Relay::new(config.east_west.relay, handle.registry(), peers.clone(), metrics);
         let (attacher, dialed) =
@@ -42,9 +42,17 @@ impl GatewayContext {
             allows_loopback: connector.allows_loopback,
         };
         let parts = (connector.clone(), relay.clone(), attacher);
-        self.spawn(
-            Finder::new((member, handle), settings, (peers.clone(), self.sources.clone()), parts, paths.clone()).run(),
-        );
+        let inputs = Inputs {
+            own: member.node,
+            cluster: member.name.cluster.clone(),
+            data: member.data.clone(),
+            dialer: handle.dialer().clone(),
+            registry: handle.registry(),
+            status: handle.status(),
+            health: peers.clone(),
+            sources: self.sources.clone(),
+        };
+        self.spawn(Finder::new(inputs, settings, parts, paths.clone()).run());
         self.spawn(advertise::follow(advertised, (handle.clone(), member.node), peers.clone(), paths.clone()));
         self.spawn(roles::confirm(handle.clone(), peers.clone(), paths.clone()));
         self.spawn(relay.clone().expel_former_members());

@@ -65,7 +65,7 @@ impl InPod {
                 let probes = down.into_iter().map(|sibling| own.if_lost(sibling, has_witness));
                 let mut silent: BTreeMap<_, _> = join_all(probes).await.into_iter().flatten().collect();
                 // A gateway is more likely cut off itself if it misses most of its cluster, or every other gateway of several.
-                let is_alone = peers.len() > 1 && peers.values().all(|peer| peer.reach == Reach::Down);
+                let is_alone = peers.len() > 1 && !peers.values().any(|peer| peer.is_heard());
                 if is_alone || 2 * silent.len() > siblings.len() + 1 {
                     silent.clear();
                 }

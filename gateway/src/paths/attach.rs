@@ -7,6 +7,7 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
+use isthmus_federation::link::Backoff;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::route::Segments;
 use isthmus_identity::LiveIdentity;
@@ -21,18 +22,18 @@ use isthmus_wire::peer::relay_client::RelayClient;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
 use super::Connector;
+use super::task::Outlet;
 
-/// The interval of heartbeats to the relay.
-const HEARTBEAT: Duration = Duration::from_secs(1);
-/// The pause before the next attempt to attach.
-const RETRY_PAUSE: Duration = Duration::from_millis(250);
+/// The interval of heartbeats to a relay on which calls depend, or that has an earlier version.
+pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
+
 /// The probes on a waiting connection. Some NATs forget a flow after seconds.
 const KEEP_ALIVE: Keepalive = Keepalive { time_secs: 3, interval_secs: 3, probes: 3 };
 /// The most unused connections to one relay: twice its tickets.
@@ -84,22 +85,23 @@ impl Attacher {
         self.lock_epochs().retain(|cluster, _| is_member(cluster));
     }
 
-    /// Stays attached to `relay`, which `hop` leads to. `report` gets the reason of each failure, and `None` on success.
-    pub(crate) async fn stay_attached(
+    /// Stays attached to `relay`, which `hop` leads to. `outlet` gets the reason of each failure, and `None` on success.
+    pub(super) async fn stay_attached(
         self,
         relay: PeerAddress,
         hop: impl Fn() -> Option<Hop>,
-        report: impl Fn(Option<String>),
+        outlet: Outlet<Option<String>>,
     ) {
+        let mut backoff = self.dialer.link(&relay).backoff();
         loop {
-            match self.attach(&relay, &hop, &report).await {
+            match self.attach(&relay, &hop, &outlet, &mut backoff).await {
                 Ok(()) => {}
                 Err(status) if status.code() == Code::Unimplemented => {
-                    report(Some("it has an earlier version".to_owned()))
+                    outlet.report(Some("it has an earlier version".to_owned()))
                 }
-                Err(status) => report(Some(root_cause(&status))),
+                Err(status) => outlet.report(Some(root_cause(&status))),
             }
-            sleep(RETRY_PAUSE).await;
+            backoff.after_failure().await;
         }
     }
 
@@ -107,16 +109,25 @@ impl Attacher {
         &self,
         relay: &PeerAddress,
         hop: &impl Fn() -> Option<Hop>,
-        report: &impl Fn(Option<String>),
+        outlet: &Outlet<Option<String>>,
+        backoff: &mut Backoff,
     ) -> Result<(), Status> {
         // Ends the heartbeats, which the channel would otherwise go on sending.
         let attached = CancellationToken::new();
         let _detach = attached.clone().drop_guard();
-        let heartbeats = stream::repeat(()).then(|()| sleep(HEARTBEAT)).map(|()| Heartbeat {});
-        let mut client = RelayClient::new(self.dialer.channel(relay));
+        let heartbeats = stream::unfold((outlet.pauses(), Duration::ZERO), |(mut pauses, last)| async move {
+            let _ = timeout(last, pauses.changed()).await;
+            let next = *pauses.borrow_and_update();
+            let quiet_for_ms = if next > HEARTBEAT { next.as_millis() as u32 } else { 0 };
+            Some((Heartbeat { quiet_for_ms }, (pauses, next)))
+        });
+        let link = self.dialer.link(relay);
+        let mut client = RelayClient::new(link.channel());
+        let heartbeats = heartbeats.inspect(move |_| link.keep_open());
         let mut orders = client.attach(heartbeats.take_until(attached.cancelled_owned())).await?.into_inner();
         tracing::info!(cluster = %relay.cluster, gateway = %relay.gateway, "attached to a gateway, which reaches this one that way");
-        report(None);
+        outlet.report(None);
+        backoff.reset();
         let mut waiting = JoinSet::new();
         while let Some(order) = orders.message().await? {
             let Ok(ticket) = order.ticket.parse::<Label>() else {

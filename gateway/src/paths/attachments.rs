@@ -1,12 +1,14 @@
-//! Keeps this gateway attached to relays while a member cannot dial it.
+//! Keeps this gateway attached to relays while a member may be unable to dial it.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use isthmus_federation::link::QUIET_HEARTBEAT;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::registry::node::NodeId;
 use tokio::time::Instant;
 
+use super::attach::HEARTBEAT;
 use super::task::Task;
 use super::{Attacher, PathState};
 
@@ -22,20 +24,25 @@ pub(super) struct Attachments {
     tasks: BTreeMap<NodeId, (PeerAddress, Task<Option<String>>)>,
     /// Whether this gateway is missed, and since when that is so.
     missed: (bool, Instant),
-    is_attached: bool,
+    counts_as_missed: bool,
 }
 
 impl Attachments {
     pub(super) fn new(attacher: Attacher) -> Self {
-        Self { attacher, tasks: BTreeMap::new(), missed: (false, Instant::now()), is_attached: false }
+        Self { attacher, tasks: BTreeMap::new(), missed: (false, Instant::now()), counts_as_missed: false }
     }
 
     pub(super) fn attacher(&self) -> &Attacher {
         &self.attacher
     }
 
-    pub(super) fn is_attached(&self) -> bool {
-        self.is_attached
+    /// Whether the next [`note`](Self::note) may come to another result only because time has passed.
+    pub(super) fn is_pending(&self) -> bool {
+        self.missed.0 && !self.counts_as_missed
+    }
+
+    pub(super) fn counts_as_missed(&self) -> bool {
+        self.counts_as_missed
     }
 
     /// Notes whether this gateway is missed. One without an address is `certain` to be.
@@ -44,22 +51,29 @@ impl Attachments {
             self.missed = (is_missed, Instant::now());
         }
         if is_certain || self.missed.1.elapsed() >= if is_missed { ATTACH_AFTER } else { DETACH_AFTER } {
-            self.is_attached = is_certain || is_missed;
+            self.counts_as_missed = is_certain || is_missed;
         }
     }
 
-    /// Attaches to those of `relays` that are new, if this gateway is to be attached, and detaches from all others.
-    pub(super) fn keep(&mut self, mut relays: BTreeMap<NodeId, PeerAddress>, state: &PathState) {
-        relays.retain(|_, _| self.is_attached);
+    /// Attaches to those of `relays` that are new, and detaches from all others.
+    pub(super) fn keep(
+        &mut self,
+        relays: BTreeMap<NodeId, PeerAddress>,
+        is_quiet: impl Fn(NodeId) -> bool,
+        state: &PathState,
+    ) {
         self.tasks.retain(|id, (address, _)| relays.get(id) == Some(address));
         let known: BTreeSet<NodeId> = self.tasks.keys().copied().collect();
         for (id, relay) in relays.into_iter().filter(|(id, _)| !known.contains(id)) {
             let (attacher, paths, address) = (self.attacher.clone(), state.clone(), relay.clone());
             let hop = move || paths.report().peers.get(&id)?.paths.hop().cloned();
             let task = Task::start(Some("no answer".to_owned()), &state.0.news, |outlet| {
-                attacher.stay_attached(address, hop, move |failure| outlet.report(failure))
+                attacher.stay_attached(address, hop, outlet)
             });
             self.tasks.insert(id, (relay, task));
+        }
+        for (id, (_, task)) in &self.tasks {
+            task.set_pause(if is_quiet(*id) { QUIET_HEARTBEAT } else { HEARTBEAT });
         }
     }
 

@@ -1,187 +1,361 @@
-//! The task that finds the paths to all other gateways, and puts them to use.
+//! The task that chooses the gateways to watch, finds the paths to all, and puts them to use.
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
-use isthmus_config::GatewayConfig;
-use isthmus_federation::Handle;
-use isthmus_federation::data_dir::{DataDir, DataDirError};
-use isthmus_federation::member::Member;
+use isthmus_federation::RegistryStatus;
+use isthmus_federation::data_dir::DataDir;
+use isthmus_federation::dial::Dialer;
 use isthmus_federation::route::{Connect, Route};
-use isthmus_model::decision::paths::{Observations, Path, Probe, SidecarPath};
-use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::decision::paths::{Hop, Observations, Path, Probe, SidecarPath};
+use isthmus_model::decision::watches::{Hearsay, Member, Situation};
+use isthmus_model::health::{Heard, PeerHealth, PeerTable, Reach, Watch};
+use isthmus_model::name::ClusterName;
+use isthmus_model::name::locality::Proximity;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Contact, NodeId};
+use isthmus_model::value::time::UnixMillis;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::attachments::Attachments;
 use super::peer::{Peer, Prober, Way};
 use super::resolver::Resolver;
-use super::{Attacher, Connector, PathState, PeerPaths, Relay, Report, publish};
+use super::watchers::{Streams, Unreaching, watch_of};
+use super::{Attacher, Connector, PathState, PeerPaths, Relay, Report, Settings, Source, hearsay, publish};
 use crate::sidecars::SidecarSources;
 
-/// The least pause between two rounds, so that a burst of changes costs one, and the further time after which round trips,
-/// announced addresses and timers are read, which have no event of their own.
-const PAUSES: [Duration; 2] = [Duration::from_millis(10), Duration::from_millis(250)];
-/// The pauses in a large federation, where a round costs more.
-const LARGE_PAUSES: [Duration; 2] = [Duration::from_millis(200), Duration::from_secs(1)];
-/// The most gateways of a federation whose paths through relays are not quiet. Their heartbeats grow with the square of their
-/// number, and all pass the relays.
-const QUIET_ABOVE: usize = 12;
+/// The least pause between two rounds, so that a burst of changes costs one. A round costs more with each member.
+const PAUSE_MIN: Duration = Duration::from_millis(10);
+const PAUSE_PER_MEMBER: Duration = Duration::from_micros(250);
+
+/// The pauses after which round trips, announced addresses and timers are read, which have no event of their own.
+const LOOK_AFTER_PAUSES: u32 = 25;
+
+/// The longest time until then while a timer runs.
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+
+/// How long the loss of a sibling makes all watches close.
+const ALERT_FOR: Duration = Duration::from_secs(10);
+
 /// How long a gateway that has joined waits for the registry before that is a problem.
 const STRANDED_AFTER: Duration = Duration::from_secs(8);
 
-/// The settings for indirect paths, with their defaults filled in.
-#[derive(Clone, Copy)]
-pub(crate) struct Settings {
-    relays: bool,
-    is_relayed: bool,
-    has_no_address: bool,
-    pub(super) sidecars: SidecarPath,
-    /// Whether the cluster has joined with version 0.3.0 or later. An upgrade opens no way past a firewall.
-    pub(crate) is_new: bool,
-    /// The address at which the cluster's data planes reach the control port. Unspecified if only their connections tell.
-    control: SocketAddr,
-}
+/// The round trip that is assumed of a dial-back before it has worked.
+const UNMEASURED_DIAL_BACK: Duration = Duration::from_millis(1_500);
 
-impl Settings {
-    /// `control` is the bound address of the control port.
-    pub(crate) fn new(config: &GatewayConfig, data: &DataDir, control: SocketAddr) -> Result<Self, DataDirError> {
-        let is_new = data.is_new_installation()?;
-        Ok(Self {
-            relays: config.east_west.relay,
-            is_relayed: config.east_west.relayed.unwrap_or(is_new),
-            has_no_address: config.has_no_address(),
-            sidecars: config.east_west.sidecars.unwrap_or(if is_new { SidecarPath::Auto } else { SidecarPath::Direct }),
-            is_new,
-            control: config.control_contact().unwrap_or(control),
-        })
-    }
+/// The gateway that a finder works for.
+pub(crate) struct Inputs {
+    pub(crate) own: NodeId,
+    pub(crate) cluster: ClusterName,
+    pub(crate) data: DataDir,
+    pub(crate) dialer: Dialer,
+    pub(crate) registry: watch::Receiver<Arc<Registry>>,
+    pub(crate) status: watch::Receiver<RegistryStatus>,
+    pub(crate) health: watch::Receiver<Arc<PeerTable>>,
+    pub(crate) sources: SidecarSources,
 }
 
 pub(crate) struct Finder {
-    own: NodeId,
+    inputs: Inputs,
     settings: Settings,
-    data: DataDir,
-    registry: watch::Receiver<Arc<Registry>>,
-    health: watch::Receiver<Arc<PeerTable>>,
-    sources: SidecarSources,
     relay: Relay,
     prober: Prober,
     attachments: Attachments,
+    unreaching: Unreaching,
     state: PathState,
     started_at: Instant,
     /// The other gateways, and the registry that they were read from.
-    members: BTreeMap<NodeId, Contact>,
+    members: Arc<BTreeMap<NodeId, Contact>>,
     read_from: Option<Arc<Registry>>,
     /// The seeds in the data directory.
     seeds: BTreeMap<NodeId, Contact>,
     peers: BTreeMap<NodeId, Peer>,
+    watched: BTreeMap<NodeId, Watch>,
+    /// The streams of other gateways at the last round.
+    streams: Streams,
 }
 
 impl Finder {
     pub(crate) fn new(
-        (member, handle): (&Member, &Handle),
+        inputs: Inputs,
         settings: Settings,
-        (health, sources): (watch::Receiver<Arc<PeerTable>>, SidecarSources),
         (connector, relay, attacher): (Connector, Relay, Attacher),
         state: PathState,
     ) -> Self {
-        let seeds = member.data.read_json(&member.data.seeds_path()).unwrap_or_else(|error| {
+        let seeds = inputs.data.read_json(&inputs.data.seeds_path()).unwrap_or_else(|error| {
             tracing::warn!(%error, "the file is left out, and written again from the registry");
             None
         });
-        let (cluster, news) = (member.name.cluster.clone(), state.0.news.clone());
+        let (cluster, news) = (inputs.cluster.clone(), state.0.news.clone());
         let resolver = Resolver::new(connector.allows_loopback, news.clone());
+        let prober = Prober { cluster, dialer: inputs.dialer.clone(), connector, resolver, news };
+        let (unreaching, members, read_from, peers, watched, streams) = Default::default();
         Self {
-            own: member.node,
+            inputs,
             settings,
-            data: member.data.clone(),
-            registry: handle.registry(),
-            health,
-            sources,
             relay,
-            prober: Prober { cluster, dialer: handle.dialer().clone(), connector, resolver, news },
+            prober,
             attachments: Attachments::new(attacher),
+            unreaching,
             state,
             started_at: Instant::now(),
-            members: BTreeMap::new(),
-            read_from: None,
+            members,
+            read_from,
             seeds: seeds.unwrap_or_default(),
-            peers: BTreeMap::new(),
+            peers,
+            watched,
+            streams,
         }
     }
 
     /// Runs for ever.
     pub(crate) async fn run(mut self) {
+        let (mut attached, mut demand, mut watchers) =
+            (self.relay.changes(), self.state.0.demand.subscribe(), self.state.watchers().0.subscribe());
         loop {
-            self.round();
-            let [pause, interval] = if self.is_large() { LARGE_PAUSES } else { PAUSES };
+            let RegistryStatus { leader, voters, .. } = self.inputs.status.borrow().clone();
+            self.inputs.registry.mark_unchanged();
+            watchers.mark_unchanged();
+            self.round(leader, &voters);
+            let pause = (PAUSE_PER_MEMBER * self.members.len() as u32).max(PAUSE_MIN);
+            let has_timer = self.attachments.is_pending()
+                || self.peers.values().any(|peer| peer.testimony.is_awaited() || peer.link.is_urgent());
+            let interval = (pause * LOOK_AFTER_PAUSES).min(if has_timer { LOOK_INTERVAL_MAX } else { Duration::MAX });
             sleep(pause).await;
+            let Inputs { registry, health, status, .. } = &mut self.inputs;
             tokio::select! {
-                Ok(()) = self.registry.changed() => {}
-                Ok(()) = self.health.changed() => {}
+                Ok(()) = registry.changed() => {}
+                Ok(()) = health.changed() => {}
+                Ok(_) = status.wait_for(|status| status.leader != leader || status.voters != voters) => {}
+                Ok(()) = attached.changed() => {}
+                Ok(()) = demand.changed() => {}
+                Ok(()) = watchers.changed() => {}
                 () = self.state.0.news.notified() => {}
                 () = sleep(interval) => {}
             }
         }
     }
 
-    fn is_large(&self) -> bool {
-        self.members.len() >= QUIET_ABOVE
+    fn round(&mut self, leader: Option<NodeId>, voters: &[NodeId]) {
+        let (registry, health) =
+            (self.inputs.registry.borrow().clone(), self.inputs.health.borrow_and_update().clone());
+        let (own, attached) = (self.inputs.own, &self.relay.attached());
+        let has_registry = !registry.predates(own);
+        self.follow_members(&registry);
+        self.follow_hearsay(&registry, &health);
+        let watchers = self.follow_watchers();
+        let probes = &self.probe(&health, |id| !has_registry || attached.contains(&id));
+        let (cluster, members, avoided) =
+            (&self.inputs.cluster.clone(), &*self.members.clone(), &self.avoided_relays(&health));
+        let seen = Observations { own, cluster, members, peers: &health, probes, attached, avoided };
+        let moves = self.adopt_paths(&seen);
+        let is_missed = !has_registry || seen.is_missed(self.attachments.counts_as_missed());
+        self.attachments.note(self.settings.is_relayed && is_missed, self.settings.has_no_address);
+        let (watched, depends_on_relays) =
+            self.choose_watches(&seen, &registry, (leader, voters), &watchers).unwrap_or_else(|| {
+                (
+                    members
+                        .keys()
+                        .map(|id| (*id, Watch { is_close: true, is_hub: true, ..Watch::default() }))
+                        .collect(),
+                    false,
+                )
+            });
+        if std::mem::replace(&mut self.watched, watched) != self.watched {
+            // The next round starts and ends their probes.
+            self.state.0.news.notify_one();
+        }
+        let owes_stream = |(id, watch): (&NodeId, &Watch)| {
+            let peer = health.get(id).filter(|peer| peer.is_heard())?;
+            let tries = watch.is_hub || peer.is_outdated() || peer.links.as_ref()?.undialed.contains(&own);
+            members.get(id).map(|member| &member.cluster).filter(|other| tries && *other != cluster)
+        };
+        self.unreaching.follow(self.watched.iter().filter_map(owes_stream).collect(), &self.streams);
+        // Before the channels move and attach: both read the report.
+        self.publish(&seen, &registry, &watchers);
+        let may_attach = self.settings.is_relayed || self.settings.has_no_address;
+        let relays = seen
+            .attachments(self.attachments.counts_as_missed(), &self.watched, |id| Some(&self.peers.get(&id)?.paths));
+        let relays =
+            relays.into_iter().filter(|_| may_attach).filter_map(|id| Some((id, self.peers.get(&id)?.address())));
+        let is_quiet =
+            |id| !depends_on_relays && health.get(&id).is_some_and(|peer| peer.is_heard() && !peer.is_outdated());
+        self.attachments.keep(relays.collect(), is_quiet, &self.state);
+        moves.into_iter().for_each(|(id, way)| self.move_channel(id, &way));
+        self.publish_sources(has_registry);
     }
 
-    fn round(&mut self) {
-        let (registry, health) = (self.registry.borrow_and_update().clone(), self.health.borrow_and_update().clone());
-        let (attached, has_registry) = (self.relay.attached(), !registry.predates(self.own));
-        self.follow_members(&registry);
-        let reach = |id: &NodeId| health.get(id).map(|peer| peer.reach).unwrap_or_default();
-        let is_doubted = |id: &NodeId| {
-            let mut links = health.values().filter_map(|peer| peer.links.as_ref());
-            !has_registry || attached.contains(id) || links.any(|links| links.attached.contains_key(id))
+    fn follow_hearsay(&mut self, registry: &Registry, health: &PeerTable) {
+        let (mut reports, now) = (Vec::<(NodeId, (NodeId, &Heard))>::new(), SystemTime::now().into());
+        for (witness, peer) in self
+            .watched
+            .iter()
+            .filter(|(_, watch)| watch.is_hub)
+            .filter_map(|(id, _)| health.get_key_value(id))
+            .filter(|(_, peer)| peer.is_heard())
+        {
+            reports
+                .extend(peer.links.iter().flat_map(|links| &links.heard).map(|(id, heard)| (*id, (*witness, heard))));
+        }
+        reports.sort_by_key(|(id, _)| *id);
+        let (ids, reports): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
+        for (id, peer) in &mut self.peers {
+            let own = ids.partition_point(|other| other < id)..ids.partition_point(|other| other <= id);
+            if peer.testimony.follow(*id, &reports[own], registry, now) {
+                peer.link.wake();
+            }
+        }
+    }
+
+    /// Returns the watches of other gateways. One that opens a stream may have restarted, or got its network back.
+    fn follow_watchers(&mut self) -> BTreeMap<NodeId, Watch> {
+        let before = std::mem::replace(&mut self.streams, self.state.watchers().0.borrow().clone());
+        let watch = |(id, peer): (&NodeId, &Peer)| {
+            let name = (peer.contact.cluster.clone(), peer.contact.gateway.clone());
+            let terms = self.streams.get(&name)?;
+            if before.get(&name).is_none_or(|known| !known.same_channel(terms)) {
+                peer.link.wake();
+            }
+            Some((*id, watch_of(terms)))
         };
-        let probe = |(id, peer): (&NodeId, &mut Peer)| {
-            (*id, peer.probe(&mut self.prober, reach(id), reach(id) == Reach::Unknown && is_doubted(id)))
-        };
-        let probes: BTreeMap<NodeId, Vec<Probe>> = self.peers.iter_mut().map(probe).collect();
+        self.peers.iter().filter_map(watch).collect()
+    }
+
+    /// Probes the watched gateways. Without a word of others, `is_doubted` says whether one may be behind NAT.
+    fn probe(&mut self, health: &PeerTable, is_doubted: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Vec<Probe>> {
+        let mut probes = BTreeMap::new();
+        for (id, peer) in &mut self.peers {
+            if !self.watched.contains_key(id) {
+                peer.rest(&self.prober.dialer);
+                continue;
+            }
+            let reach = health
+                .get(id)
+                .filter(|known| known.heard_through.is_none())
+                .map(|known| known.reach)
+                .unwrap_or_default();
+            let is_doubted = peer.testimony.is_dialed.map_or_else(|| is_doubted(*id), |is_dialed| !is_dialed);
+            probes.insert(*id, peer.probe(&mut self.prober, reach, is_doubted));
+        }
         self.prober.resolver.sweep();
-        let (own, cluster, members) = (self.own, &self.prober.cluster, &self.members);
-        let peers = self.peers.iter_mut();
-        let avoided = peers.flat_map(|(id, peer)| peer.avoided_relays(own, reach(id)).map(|relay| (*id, relay)));
-        let (probes, attached, avoided) = (&probes, &attached, &avoided.collect());
-        let seen = Observations { own, cluster, members, peers: &health, probes, attached, avoided };
-        let chosen = seen.choose(|id| Some(&self.peers.get(&id)?.paths));
-        let is_large = self.is_large();
-        let moves =
-            chosen.into_iter().filter_map(|(id, paths)| Some((id, self.peers.get_mut(&id)?.adopt(paths, is_large)?)));
-        let moves: Vec<_> = moves.collect();
-        let is_missed = !has_registry || seen.is_missed(self.attachments.is_attached());
-        self.attachments.note(self.settings.is_relayed && is_missed, self.settings.has_no_address);
-        // Before the channels move and attach: both read the report.
-        self.publish(&seen, &registry);
-        let relays = seen.attachments(|id| Some(&self.peers.get(&id)?.paths));
-        let relays = relays.into_iter().filter_map(|id| Some((id, self.peers.get(&id)?.address())));
-        self.attachments.keep(relays.collect(), &self.state);
-        moves.into_iter().for_each(|(id, way)| self.move_channel(id, &way));
+        probes
+    }
+
+    fn avoided_relays(&mut self, health: &PeerTable) -> BTreeSet<(NodeId, NodeId)> {
+        let (own, mut avoided) = (self.inputs.own, BTreeSet::new());
+        for (id, peer) in &mut self.peers {
+            let last = peer.link.round_trip().usual().unwrap_or(UNMEASURED_DIAL_BACK);
+            let beyond = |relay: &PeerHealth| relay.links.as_ref()?.attached(*id);
+            let through = |relay| {
+                health.get(&relay).map_or(last, |relay| relay.round_trip.into_iter().chain(beyond(relay)).sum())
+            };
+            let is_awaited = self.watched.contains_key(id) && !health.get(id).is_some_and(PeerHealth::is_heard);
+            avoided.extend(peer.avoided_relays(own, is_awaited, &through).map(|relay| (*id, relay)));
+        }
+        avoided
+    }
+
+    /// Gives each gateway its paths, and returns the channels that have to move.
+    fn adopt_paths(&mut self, seen: &Observations<'_>) -> Vec<(NodeId, Way)> {
+        // The way out tries one path at a time, so it must not begin with a guess.
+        let dials_freely = self.settings.sidecars != SidecarPath::Gateway
+            && !self.peers.values().any(|peer| matches!(peer.paths.hop(), Some(Hop::Proxy(_))));
+        let (chosen, relayed) = (seen.choose(|id| Some(&self.peers.get(&id)?.paths)), seen.relayed());
+        let adopt = |(id, paths)| {
+            let (peer, is_probed) = (self.peers.get_mut(&id)?, seen.probes.contains_key(&id));
+            let is_heard = is_probed && seen.peers.get(&id).is_some_and(PeerHealth::is_heard);
+            peer.note_reach(is_heard.then(|| seen.is_undialed(id)));
+            let is_direct = dials_freely && peer.is_plain();
+            peer.needs_no_probe = is_direct || relayed.contains(&id);
+            Some((id, peer.adopt(if is_probed { paths } else { peer.assume(paths, is_direct) })?))
+        };
+        chosen.into_iter().filter_map(adopt).collect()
+    }
+
+    /// Returns the gateways to watch, and whether calls arrive through relays. `None` without a registry.
+    fn choose_watches(
+        &mut self,
+        seen: &Observations<'_>,
+        registry: &Registry,
+        (leader, voters): (Option<NodeId>, &[NodeId]),
+        watchers: &BTreeMap<NodeId, Watch>,
+    ) -> Option<(BTreeMap<NodeId, Watch>, bool)> {
+        let locality =
+            (!registry.predates(seen.own)).then(|| registry.nodes().get(&seen.own).map(|node| &node.locality))?;
+        let (unknown, grace) = (PeerHealth::default(), hearsay::grace(self.peers.len(), self.started_at.elapsed()));
+        let member = |id, cluster, proximity| Member {
+            id,
+            cluster,
+            proximity,
+            role: registry.role_of(cluster),
+            votes: voters.contains(&id),
+            health: seen.peers.get(&id).unwrap_or(&unknown),
+            hearsay: Hearsay::Sufficient,
+            is_dialable: None,
+            is_undialed: seen.is_undialed(id),
+            watcher: watchers.get(&id).copied(),
+            is_attached: seen.attached.contains(&id),
+            was_watched: seen.probes.contains_key(&id),
+        };
+        let other = |(id, peer): (&NodeId, &mut Peer)| {
+            let node = registry.nodes().get(id)?;
+            let known = member(
+                *id,
+                &node.cluster,
+                locality.map_or(Proximity::OtherRegion, |own| own.proximity(&node.locality)),
+            );
+            let hearsay = peer.testimony.judge(peer.needs_no_probe, known.was_watched, || peer.link.jitter(grace));
+            Some(Member {
+                hearsay: if peer.hints.is_empty() { hearsay } else { Hearsay::Insufficient },
+                is_dialable: peer.is_dialable,
+                ..known
+            })
+        };
+        let (others, now) =
+            (&Vec::from_iter(self.peers.iter_mut().filter_map(other)), UnixMillis::from(SystemTime::now()));
+        let is_lost = |health: &PeerHealth| {
+            health.reach == Reach::Down && health.heard_at.is_some_and(|at| now.since(at) < ALERT_FOR)
+        };
+        let demand = self.state.0.demand.borrow().clone();
+        let situation = Situation {
+            own: &member(seen.own, seen.cluster, Proximity::SameCluster),
+            others,
+            leader,
+            demand: &demand,
+            is_missed: self.attachments.counts_as_missed(),
+            has_lost_sibling: others.iter().any(|other| other.cluster == seen.cluster && is_lost(other.health)),
+        };
+        Some((situation.watches(), situation.depends_on_relays()))
+    }
+
+    fn publish_sources(&self, has_registry: bool) {
+        let source = |(id, peer): (&NodeId, &Peer)| {
+            let watch = self.watched.get(id).copied();
+            peer.link.set_urgent(watch.is_some_and(|watch| watch.is_close));
+            let hub = || peer.testimony.latest.clone().map_or(Source::None, |(hub, summary)| Source::Hub(hub, summary));
+            has_registry.then(|| (*id, watch.map_or_else(hub, Source::Stream)))
+        };
+        publish(&self.state.0.sources, self.peers.iter().filter_map(source).collect());
     }
 
     /// Takes the members from the registry, or from the seeds until there is one, and an operator's hints.
     fn follow_members(&mut self, registry: &Arc<Registry>) {
         let last = self.read_from.replace(registry.clone());
         if last.is_none_or(|last| !last.nodes().ptr_eq(registry.nodes())) {
-            self.members = match registry.predates(self.own) {
+            let mut members = match registry.predates(self.inputs.own) {
                 true => self.seeds.clone(),
                 false => registry.members().map(|(id, node)| (*id, node.contact())).collect(),
             };
-            self.members.remove(&self.own);
+            members.remove(&self.inputs.own);
+            self.members = Arc::new(members);
             self.peers.retain(|id, _| self.members.contains_key(id));
-            for (id, contact) in &self.members {
-                let peer = self.peers.entry(*id).or_insert_with(|| Peer::new(Arc::new(contact.clone())));
+            for (id, contact) in &*self.members {
+                let peer =
+                    self.peers.entry(*id).or_insert_with(|| Peer::new(Arc::new(contact.clone()), &self.inputs.dialer));
                 if *peer.contact != *contact {
-                    (peer.contact, peer.hints) = (Arc::new(contact.clone()), Vec::new());
+                    peer.readdress(contact.clone(), &self.inputs.dialer);
                 }
             }
             let is_member = |cluster: &_| self.members.values().any(|member| member.cluster == *cluster);
@@ -196,49 +370,61 @@ impl Finder {
 
     /// Writes the seeds down, for a start after `isthmus registry discard`.
     fn keep_seeds(&mut self, registry: &Registry) {
-        let seeds = registry.seeds(self.own);
-        if !registry.predates(self.own) && seeds != self.seeds {
-            if let Err(error) = self.data.write_json(&self.data.seeds_path(), &seeds) {
+        let seeds = registry.seeds(self.inputs.own);
+        if !registry.predates(self.inputs.own) && seeds != self.seeds {
+            if let Err(error) = self.inputs.data.write_json(&self.inputs.data.seeds_path(), &seeds) {
                 tracing::warn!(%error, "the other gateways' addresses could not be written down");
             }
             self.seeds = seeds;
         }
     }
 
-    fn publish(&self, seen: &Observations<'_>, registry: &Registry) {
+    fn publish(&self, seen: &Observations<'_>, registry: &Registry, watchers: &BTreeMap<NodeId, Watch>) {
         let Settings { relays, is_relayed, sidecars, mut control, .. } = self.settings;
         if control.ip().is_unspecified() {
-            control.set_ip(self.sources.own_address());
+            control.set_ip(self.inputs.sources.own_address());
         }
         let is_up = |id: &NodeId| seen.peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
+        let witnesses = seen.witnesses();
         let peers = self.peers.iter().map(|(id, peer)| {
             let (contact, paths, failures) = (peer.contact.clone(), peer.paths.clone(), peer.failures.clone());
-            let heard_by = if is_up(id) { None } else { seen.heard_by(*id) };
+            let heard_by = if is_up(id) { None } else { witnesses.get(id).copied() };
             (
                 *id,
                 PeerPaths { contact, paths, current: peer.current(), is_dialed: peer.is_dialed(), failures, heard_by },
             )
         });
-        let is_stranded = registry.predates(self.own) && self.started_at.elapsed() >= STRANDED_AFTER;
+        let is_stranded = registry.predates(self.inputs.own) && self.started_at.elapsed() >= STRANDED_AFTER;
         if is_stranded && !self.state.report().is_stranded {
             tracing::warn!("the registry has not reached this gateway: `isthmus problem list` says why");
         }
-        let report = Report { peers: peers.collect(), attachments: self.attachments.report(), is_relayed, is_stranded };
+        let report = Report {
+            peers: peers.collect(),
+            attachments: self.attachments.report(),
+            is_relayed,
+            is_stranded,
+            unreaching: self.unreaching.overdue.clone(),
+        };
         publish(&self.state.0.report, report);
-        publish(&self.state.0.links, seen.links(relays && !registry.is_untrusted(seen.cluster), &self.state.links()));
+        let (is_client, last) =
+            (|id| watchers.get(&id).is_some_and(|watch| watch.is_hub), self.state.0.links.borrow().clone());
+        publish(&self.state.0.links, seen.links(relays && !registry.is_untrusted(seen.cluster), is_client, &last));
 
-        let own = (!*self.state.0.is_withdrawn.borrow()).then_some((self.own, control));
-        let siblings = registry.members().filter(|(id, node)| **id != self.own && node.cluster == *seen.cluster);
+        let own = (!*self.state.0.is_withdrawn.borrow()).then_some((self.inputs.own, control));
+        let siblings = registry.members().filter(|(id, node)| **id != self.inputs.own && node.cluster == *seen.cluster);
         let controls: Vec<_> =
             own.into_iter().chain(siblings.filter_map(|(id, node)| Some((*id, node.control?)))).collect();
         let targets = self.peers.iter().filter(|(_, peer)| peer.contact.cluster != *seen.cluster).map(|(id, peer)| {
             // Without a path, requests still try the one that the channel tries.
-            (*id, seen.dial_targets(*id, &peer.paths_or_current(), sidecars, &controls))
+            let mut targets = seen.dial_targets(*id, &peer.paths_or_current(), sidecars, &controls);
+            // A direct path that nobody has tried may turn out to need its relay.
+            targets.is_indirect |= !seen.probes.contains_key(id) && !peer.paths.standby.is_empty();
+            (*id, targets)
         });
         publish(&self.state.0.targets, targets.filter(|(_, targets)| !targets.addresses.is_empty()).collect());
     }
 
-    fn move_channel(&self, id: NodeId, Way { path, is_usual, is_quiet }: &Way) {
+    fn move_channel(&self, id: NodeId, Way { path, is_usual }: &Way) {
         let Some(peer) = self.peers.get(&id) else { return };
         let route = match path {
             Path::Dial(_) if *is_usual => None,
@@ -248,7 +434,7 @@ impl Finder {
             }
             Path::Relay(_, hop) => {
                 let (connect, host) = self.prober.connector.of_hop(hop);
-                Some(Route::relayed(connect, host).quiet(*is_quiet))
+                Some(Route::relayed(connect, host))
             }
             Path::DialBack => {
                 let relay = self.relay.clone();
@@ -259,7 +445,7 @@ impl Finder {
                 Some(Route::relayed(connect, self.settings.control))
             }
         };
-        if route.is_some() {
+        if route.is_some() && self.watched.contains_key(&id) {
             let (Contact { cluster, gateway, .. }, path) = (&*peer.contact, self.state.report().describe(path));
             tracing::info!(%cluster, %gateway, path, "the path to a gateway has changed");
         }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::dial::Dialer;
+use isthmus_federation::link::Link;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::decision::paths::{Hop, Path, Paths, Probe, Verdict};
 use isthmus_model::health::Reach;
@@ -16,9 +17,10 @@ use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use super::Connector;
+use super::hearsay::Testimony;
 use super::probe::{self, NO_ANSWER};
 use super::resolver::Resolver;
-use super::task::Task;
+use super::task::{Task, URGENT_PAUSE, USUAL_PAUSE};
 
 /// How long paths stay in use when none works any more. A full link fails them all for a moment.
 const KEPT_FOR: Duration = Duration::from_secs(10);
@@ -26,6 +28,12 @@ const KEPT_FOR: Duration = Duration::from_secs(10);
 /// only show that a relay answers, not that it passes connections on.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
+
+/// The round trips that come on top of [`STUCK_AFTER`]: for a dial-back, the handshake and the first report, and one to spare.
+const STUCK_ROUND_TRIPS: u32 = 6;
+
+/// The longest pause between two lookups of a name on which no call depends.
+const IDLE_LOOKUP_PAUSE: Duration = Duration::from_secs(60);
 
 /// The means to probe.
 pub(super) struct Prober {
@@ -53,6 +61,14 @@ pub(super) struct Peer {
     unstuck_at: Instant,
     /// The relays on which it was stuck, and when.
     avoided: BTreeMap<NodeId, Instant>,
+    pub(super) link: Link,
+    pub(super) testimony: Testimony,
+    /// Whether any gateway could dial it when it was last heard.
+    pub(super) is_dialable: Option<bool>,
+    /// Whether this gateway has failed to dial it, although it was heard.
+    is_blocked: bool,
+    /// Whether a path is likely to work without probes.
+    pub(super) needs_no_probe: bool,
 }
 
 /// The path of a channel.
@@ -61,18 +77,41 @@ pub(super) struct Way {
     pub(super) path: Path,
     /// Whether the channel takes it without a route.
     pub(super) is_usual: bool,
-    /// Whether its relay watches the gateway in place of frequent heartbeats.
-    pub(super) is_quiet: bool,
 }
 
 /// Hops with their ranks, which are probed together.
 type Tier = Vec<(usize, Hop)>;
 
 impl Peer {
-    pub(super) fn new(contact: Arc<Contact>) -> Self {
+    pub(super) fn new(contact: Arc<Contact>, dialer: &Dialer) -> Self {
+        let link = dialer.link(&PeerAddress::from(&*contact));
+        let (testimony, is_dialable, is_blocked, needs_no_probe) = Default::default();
         let (hints, probes, failures, paths, has_path, current, avoided) = Default::default();
         let (usual, worked_at, unstuck_at) = (contact.east_west, Instant::now(), Instant::now());
-        Self { contact, hints, usual, probes, failures, paths, worked_at, has_path, current, unstuck_at, avoided }
+        Self {
+            contact,
+            hints,
+            usual,
+            probes,
+            failures,
+            paths,
+            worked_at,
+            has_path,
+            current,
+            unstuck_at,
+            avoided,
+            link,
+            testimony,
+            is_dialable,
+            is_blocked,
+            needs_no_probe,
+        }
+    }
+
+    /// Takes a changed record of the registry.
+    pub(super) fn readdress(&mut self, contact: Contact, dialer: &Dialer) {
+        (self.link, self.is_blocked) = (dialer.link(&PeerAddress::from(&contact)), false);
+        (self.contact, self.hints, self.probes) = (Arc::new(contact), Vec::new(), BTreeMap::new());
     }
 
     pub(super) fn address(&self) -> PeerAddress {
@@ -95,7 +134,7 @@ impl Peer {
         let (direct_from, proxied_from) = if prefers_proxy { (hosts.len(), 0) } else { (0, hosts.len()) };
         self.failures = Vec::from_iter(hosts.is_empty().then(|| "it advertises no address".to_owned()));
         for (rank, host) in hosts.into_iter().enumerate() {
-            let resolved = prober.resolver.addresses(&host, !self.has_path);
+            let resolved = prober.resolver.addresses(&host, self.lookup_pause());
             self.failures.extend(resolved.error.map(|error| format!("{host} ({error})")));
             direct.extend(resolved.addresses.into_iter().map(|address| (direct_from + rank, Hop::Direct(address))));
             if self.contact.cluster != prober.cluster && !resolved.is_refused && prober.connector.has_proxy_for(&host) {
@@ -103,6 +142,39 @@ impl Peer {
             }
         }
         if prefers_proxy && !proxied.is_empty() { [proxied, direct] } else { [direct, proxied] }
+    }
+
+    fn lookup_pause(&self) -> Duration {
+        let most = if self.link.is_urgent() { USUAL_PAUSE } else { IDLE_LOOKUP_PAUSE };
+        if self.has_path { most } else { (self.worked_at.elapsed() / 8).clamp(URGENT_PAUSE, most) }
+    }
+
+    /// Ends the probes of a gateway that is not watched.
+    pub(super) fn rest(&mut self, dialer: &Dialer) {
+        self.usual = dialer.usual_address(&self.address());
+        self.probes.clear();
+    }
+
+    /// Notes whether the gateway can be dialed. `is_undialed` is the result of its probes, while it is heard.
+    pub(super) fn note_reach(&mut self, is_undialed: Option<bool>) {
+        let (has_failed, by_others) = (self.link.take_failure(), self.testimony.is_dialed);
+        self.is_blocked = is_undialed.unwrap_or(by_others.is_some() && (self.is_blocked || has_failed));
+        let by_this = is_undialed.map(|_| self.is_dialed());
+        self.is_dialable =
+            if self.contact.hosts.is_empty() { Some(false) } else { by_this.max(by_others).or(self.is_dialable) };
+    }
+
+    /// Whether its one address is likely to work. Names and lists need probes.
+    pub(super) fn is_plain(&self) -> bool {
+        !self.is_blocked
+            && self.testimony.is_dialed == Some(true)
+            && matches!(self.contact.hosts[..], [HostPort::Address(_)])
+    }
+
+    /// Returns the paths to a gateway that is not probed, from those through relays.
+    pub(super) fn assume(&self, relayed: Paths, is_direct: bool) -> Paths {
+        let may_answer = self.usual != NO_ADDRESS && self.testimony.is_dialed == Some(true);
+        if may_answer { relayed.assuming(self.usual, is_direct) } else { relayed }
     }
 
     /// Starts and ends probes, and returns their results. A gateway with one address needs none while its health stream
@@ -134,21 +206,27 @@ impl Peer {
         let (address, has_failed) = (self.address(), reach == Reach::Down);
         let run = |(rank, hop): (usize, Hop)| {
             let task = self.probes.entry(hop.clone()).or_insert_with(|| {
-                let channel = prober.dialer.channel_by(&address, prober.connector.for_probe(&hop));
+                let probed = prober.dialer.link_by(&address, prober.connector.for_probe(&hop));
                 let first = if has_failed { Verdict::Failed(NO_ANSWER.to_owned()) } else { Verdict::Pending };
-                Task::start(first, &prober.news, |outlet| probe::run(channel, has_failed, outlet))
+                Task::start(first, &prober.news, |outlet| probe::run(probed, self.link.clone(), has_failed, outlet))
             });
-            task.set_urgent(!self.has_path);
+            task.set_pause(if self.has_path { USUAL_PAUSE } else { URGENT_PAUSE });
             Probe { hop, rank, verdict: task.latest() }
         };
         tier.into_iter().map(run).collect()
     }
 
-    /// Returns the relays to avoid, with that of the channel if it is stuck. `own` is the id of this gateway.
-    pub(super) fn avoided_relays(&mut self, own: NodeId, reach: Reach) -> impl Iterator<Item = NodeId> + use<'_> {
+    /// Returns the relays to avoid, with that of the channel if it is stuck. `own` is the id of this gateway, and `through`
+    /// returns the round trip through a relay.
+    pub(super) fn avoided_relays(
+        &mut self,
+        own: NodeId,
+        is_awaited: bool,
+        through: &dyn Fn(NodeId) -> Duration,
+    ) -> impl Iterator<Item = NodeId> + use<'_> {
         self.avoided.retain(|_, since| since.elapsed() < AVOIDED_FOR);
-        match self.current().relay(own).filter(|_| self.has_path && reach != Reach::Up) {
-            Some(_) if self.unstuck_at.elapsed() < STUCK_AFTER => {}
+        match self.current().relay(own).filter(|_| self.has_path && is_awaited) {
+            Some(relay) if self.unstuck_at.elapsed() < STUCK_AFTER + through(relay) * STUCK_ROUND_TRIPS => {}
             stuck => {
                 self.unstuck_at = Instant::now();
                 // An avoided relay is in use only if all are avoided. The others then get another turn.
@@ -161,9 +239,11 @@ impl Peer {
         self.avoided.keys().copied()
     }
 
-    /// Takes the chosen paths. Returns the channel's path if it has to change. `is_large` describes the federation.
-    pub(super) fn adopt(&mut self, paths: Paths, is_large: bool) -> Option<Way> {
-        self.has_path = !paths.preferred.is_empty();
+    /// Takes the chosen paths. Returns the channel's path if it has to change.
+    pub(super) fn adopt(&mut self, paths: Paths) -> Option<Way> {
+        if !std::mem::replace(&mut self.has_path, !paths.preferred.is_empty()) && self.has_path {
+            self.link.wake();
+        }
         if self.has_path {
             self.worked_at = Instant::now();
         }
@@ -173,8 +253,8 @@ impl Peer {
         let (preferred, usual) = (&self.paths.preferred, Path::Dial(Hop::Direct(self.usual)));
         let kept = self.current.as_ref().map(|way| &way.path).filter(|path| preferred.contains(path));
         let path = kept.or(preferred.first()).unwrap_or(&usual);
-        let is_quiet = is_large && matches!(path, Path::Relay(..));
-        let next = Some(Way { path: path.clone(), is_usual: *path == usual, is_quiet });
+
+        let next = Some(Way { path: path.clone(), is_usual: *path == usual });
         if self.current == next {
             return None;
         }

@@ -33,8 +33,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// The relayed connections, which do not count against the limits of the gateway's own cluster. The gateways of 100 clusters
-/// behind NAT need 9,900 among themselves.
+/// The relayed connections, which do not count against the limits of the gateway's own cluster.
 const LIMITS: Limits = Limits { total: 32_768, ..Limits::PUBLIC };
 /// The share of one target cluster, and that of one source address at one target.
 const OF_TARGET: ElasticLimit = ElasticLimit { each: 16_384, all: LIMITS.total };
@@ -96,6 +95,11 @@ impl Relay {
         self.0.attachments.borrow().keys().copied().collect()
     }
 
+    /// Changes when a gateway attaches itself, or is gone.
+    pub(super) fn changes(&self) -> watch::Receiver<BTreeMap<NodeId, Arc<Attachment>>> {
+        self.0.attachments.subscribe()
+    }
+
     /// Returns a connection to an attached gateway, for this gateway or a sidecar of its cluster.
     pub(crate) async fn open(&self, node: NodeId) -> io::Result<TcpStream> {
         let attachment = self.0.attachments.borrow().get(&node).cloned();
@@ -148,7 +152,7 @@ impl Relay {
         }
         let has_target = |id: &NodeId| {
             let links = peers.get(id).and_then(|peer| peer.links.as_ref());
-            links.is_some_and(|links| targets.iter().any(|target| links.attached.contains_key(target)))
+            links.is_some_and(|links| targets.iter().any(|target| links.attached(*target).is_some()))
         };
         let sibling = registry.members().find(|(id, node)| node.cluster == *own && is_up(id) && has_target(id));
         sibling.map(|(_, node)| Next::Sibling(node.gateway.clone()))

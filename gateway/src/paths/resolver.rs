@@ -4,6 +4,7 @@ use std::collections::HashMap;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::time::Duration;
 
 use isthmus_model::name::host::HostPort;
 use tokio::sync::Notify;
@@ -24,8 +25,8 @@ pub(super) struct Resolved {
 
 /// The names that are in use. Gateways behind one load balancer share one.
 pub(super) struct Resolver {
-    /// With each, whether it was asked for since the last sweep, and whether urgently.
-    names: HashMap<HostPort, (Task<Resolved>, Option<bool>)>,
+    /// With each, the shortest pause that was asked for since the last sweep.
+    names: HashMap<HostPort, (Task<Resolved>, Option<Duration>)>,
     allows_loopback: bool,
     news: Arc<Notify>,
 }
@@ -36,20 +37,20 @@ impl Resolver {
     }
 
     /// Returns the latest addresses of `host`, which are none before the first lookup has ended.
-    pub(super) fn addresses(&mut self, host: &HostPort, is_urgent: bool) -> Resolved {
+    pub(super) fn addresses(&mut self, host: &HostPort, pause: Duration) -> Resolved {
         if let HostPort::Address(address) = host {
             return Resolved { addresses: vec![*address], ..Resolved::default() };
         }
         let look_up = |outlet| look_up(host.clone(), self.allows_loopback, outlet);
         let start = || (Task::start(Resolved::default(), &self.news, look_up), None);
         let (task, asked) = self.names.entry(host.clone()).or_insert_with(start);
-        *asked = (*asked).max(Some(is_urgent));
+        *asked = Some(asked.unwrap_or(pause).min(pause));
         task.latest()
     }
 
     /// Forgets the names that were not asked for since the last call.
     pub(super) fn sweep(&mut self) {
-        self.names.retain(|_, (task, asked)| asked.take().inspect(|is_urgent| task.set_urgent(*is_urgent)).is_some());
+        self.names.retain(|_, (task, asked)| asked.take().inspect(|pause| task.set_pause(*pause)).is_some());
     }
 }
 

@@ -7,7 +7,7 @@ use std::time::Duration;
 use isthmus_federation::Handle;
 use isthmus_federation::status::Role;
 use isthmus_model::decision::paths::Path;
-use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::health::{PeerHealth, PeerTable};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
 use tokio::sync::watch;
@@ -27,7 +27,7 @@ pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerT
         let is_due = |(id, peer): &(&NodeId, &PeerPaths)| {
             registry.promised_role(&peer.contact.cluster).is_some()
                 && matches!(peer.current, Path::Dial(_))
-                && health.get(*id).is_some_and(|health| health.reach == Reach::Up)
+                && health.get(*id).is_some_and(PeerHealth::is_heard)
         };
         match report.peers.iter().filter(|_| leads).find(is_due) {
             Some((_, peer)) => {

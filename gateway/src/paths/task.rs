@@ -4,13 +4,13 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use tokio::sync::{Notify, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
 
 /// The pause before a failed probe or lookup is repeated, while its gateway has no path.
-const URGENT_PAUSE: Duration = Duration::from_secs(1);
-/// The pause otherwise. A direct path that returns is found within this time.
-const USUAL_PAUSE: Duration = Duration::from_secs(10);
+pub(super) const URGENT_PAUSE: Duration = Duration::from_secs(1);
+/// The pause otherwise. A direct path that calls need is found within this time.
+pub(super) const USUAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// A task that ends when this is dropped.
 pub(super) struct Task<T> {
@@ -23,7 +23,7 @@ pub(super) struct Outlet<T>(Arc<State<T>>);
 
 struct State<T> {
     latest: Mutex<T>,
-    is_urgent: watch::Sender<bool>,
+    pause: watch::Sender<Duration>,
     news: Arc<Notify>,
 }
 
@@ -34,7 +34,7 @@ impl<T: Clone + PartialEq> Task<T> {
         F: Future<Output = ()> + Send + 'static,
     {
         let state =
-            Arc::new(State { latest: Mutex::new(first), is_urgent: watch::Sender::new(true), news: news.clone() });
+            Arc::new(State { latest: Mutex::new(first), pause: watch::Sender::new(URGENT_PAUSE), news: news.clone() });
         Self { _running: AbortOnDropHandle::new(tokio::spawn(run(Outlet(state.clone())))), outlet: Outlet(state) }
     }
 
@@ -42,8 +42,8 @@ impl<T: Clone + PartialEq> Task<T> {
         self.outlet.0.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
     }
 
-    pub(super) fn set_urgent(&self, is_urgent: bool) {
-        self.outlet.0.is_urgent.send_if_modified(|known| std::mem::replace(known, is_urgent) != is_urgent);
+    pub(super) fn set_pause(&self, pause: Duration) {
+        self.outlet.0.pause.send_if_modified(|known| std::mem::replace(known, pause) != pause);
     }
 }
 
@@ -58,8 +58,17 @@ impl<T: PartialEq> Outlet<T> {
 
     /// Waits before the next attempt.
     pub(super) async fn pause(&self) {
-        sleep(URGENT_PAUSE).await;
-        let _ =
-            timeout(USUAL_PAUSE - URGENT_PAUSE, self.0.is_urgent.subscribe().wait_for(|is_urgent| *is_urgent)).await;
+        let (began, mut pause) = (Instant::now(), self.pauses());
+        loop {
+            let length = *pause.borrow_and_update();
+            if timeout_at(began + length, pause.changed()).await.is_err() {
+                return;
+            }
+        }
+    }
+
+    /// Watches the pause that the finder asks for.
+    pub(super) fn pauses(&self) -> watch::Receiver<Duration> {
+        self.0.pause.subscribe()
     }
 }

@@ -238,7 +238,6 @@ impl World {
             fetched: Fetched::default(),
             plugins: watch::Sender::default().subscribe(),
             istiod: None,
-            unreaching: watch::Sender::default().subscribe(),
             paths: Default::default(),
             replicas: Arc::new(replicas),
             opening_key: OpeningKey::generate().expect("made"),

@@ -12,7 +12,7 @@ mod replicas;
 mod services;
 mod steering;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -61,8 +61,6 @@ pub(crate) struct GatewaySnapshot {
     refused: BTreeMap<IpAddr, String>,
     /// Services that were called and have no instance.
     empty_services: Vec<ServiceName>,
-    /// Clusters that answer this gateway but cannot connect to it.
-    unreaching: BTreeSet<ClusterName>,
     paths: Arc<Report>,
     /// Why the last request to istiod failed.
     istiod: Option<String>,
@@ -92,7 +90,6 @@ impl AdminState {
             vips: self.vips.borrow().clone(),
             now,
             refused: self.refused.reasons(),
-            unreaching: self.unreaching.borrow().clone(),
             paths: self.paths.report(),
             istiod: self.istiod.as_ref().and_then(Istiod::failure),
             plaintext: self.plaintext.recent_clients(),

@@ -3,10 +3,8 @@
 use std::fs;
 use std::time::Duration;
 
-use futures_util::future::join_all;
 use isthmus_tests::harness::{HANG_GUARD, http, wait_until};
 use isthmus_tests::wan::RoutedWan;
-use serde_json::Value;
 use tokio::io::AsyncReadExt;
 use tokio::time::{sleep, timeout};
 
@@ -175,26 +173,4 @@ async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
     for load in loads {
         assert_eq!(load.stop().await.failed, Vec::<String>::new());
     }
-}
-
-#[tokio::test]
-#[ignore = "needs more time"]
-async fn in_a_large_federation_the_relay_watches_in_place_of_heartbeats() {
-    let mut east = Cluster::new("us-east", "found: true");
-    east.start(None);
-    east.ready().await;
-    let names = ["a", "b", "c", "d", "e", "f", "g", "h", "i", "j", "k", "l"];
-    let shops = join_all(names.map(|name| join(Cluster::new(name, "advertise: []"), &east))).await;
-    let b_at_a = async || listed(&shops[0], "b").await["gateways"][0].clone();
-    let is_quiet = |b: Value| b["reach"] == "up" && b["heard_ago_ms"].as_u64() > Some(2_000);
-    wait_until("b to be up without heartbeats", async || is_quiet(b_at_a().await)).await;
-
-    let b = shops[1].gateway.as_ref().expect("it runs");
-    b.pause().expect("paused");
-    wait_until("b to be down", async || b_at_a().await["reach"] == "down").await;
-    shops[0].gateway.as_ref().expect("it runs").wait_for_output("its relays do not hear it").await;
-    b.resume().expect("resumed");
-    wait_until("b to be up", async || b_at_a().await["reach"] == "up").await;
-    let _press = Workload::exported(&shops[1], "press", 20).await;
-    answers_from(shops[0].at(port::EGRESS), "press", "b").await;
 }

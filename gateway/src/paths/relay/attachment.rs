@@ -22,7 +22,7 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// The connections that wait in advance, so that a few callers at once need no further round trip.
+/// The connections that wait while the gateway is called, so that a few callers at once need no further round trip.
 const SPARES: usize = 4;
 /// The age at which one is replaced. Load balancers and proxies close connections that are idle for a minute.
 const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
@@ -46,6 +46,8 @@ pub(crate) struct Attachment {
 struct Pool {
     orders: Orders,
     tickets: HashMap<Label, Instant>,
+    /// The number of spares to keep.
+    stock: usize,
     /// The oldest first.
     spares: VecDeque<Spare>,
     /// Callers that found no spare. The limits of their listeners bound them.
@@ -86,7 +88,8 @@ fn proxy_header(source: Option<SocketAddr>) -> String {
 
 impl Attachment {
     pub(super) fn new(node: NodeId, cluster: ClusterName, expelled: CancellationToken, orders: Orders) -> Self {
-        let pool = Pool { orders, tickets: HashMap::new(), spares: VecDeque::new(), waiting: VecDeque::new() };
+        let pool =
+            Pool { orders, stock: 0, tickets: HashMap::new(), spares: VecDeque::new(), waiting: VecDeque::new() };
         Self { node, cluster, expelled, pool: Mutex::new(Some(pool)) }
     }
 
@@ -100,13 +103,15 @@ impl Attachment {
     }
 
     /// Replaces spares that are closed, and the oldest if it is due. Returns whether the attachment still lasts.
-    pub(super) fn maintain(&self) -> bool {
+    pub(super) fn maintain(&self, is_called: bool) -> bool {
         let mut pool = self.lock();
         let Some(pool) = pool.as_mut() else { return false };
         pool.spares.retain(Spare::is_open);
         pool.spares.pop_front_if(|oldest| oldest.since.elapsed() >= SPARE_AGE_MAX);
-        pool.tickets.retain(|_, ordered| ordered.elapsed() < OPEN_WITHIN);
-        pool.waiting.retain(|caller| !caller.is_closed());
+        pool.stock = if is_called { SPARES } else { 0 };
+        if !is_called {
+            pool.spares.clear();
+        }
         pool.order(self.node);
         true
     }
@@ -156,7 +161,9 @@ impl Attachment {
 impl Pool {
     /// Asks for as many connections as the callers and the stock of spares lack.
     fn order(&mut self, node: NodeId) {
-        let lacking = (SPARES + self.waiting.len()).saturating_sub(self.spares.len()).min(TICKETS_MAX);
+        self.tickets.retain(|_, ordered| ordered.elapsed() < OPEN_WITHIN);
+        self.waiting.retain(|caller| !caller.is_closed());
+        let lacking = (self.stock + self.waiting.len()).saturating_sub(self.spares.len()).min(TICKETS_MAX);
         while self.tickets.len() < lacking
             && let Some(ticket) = new_ticket(node)
             && self.orders.try_send(Ok(DialBack { ticket: ticket.to_string() })).is_ok()
@@ -181,7 +188,7 @@ mod tests {
         async fn new() -> Self {
             let (orders, ordered) = mpsc::channel(TICKETS_MAX);
             let attachment = Attachment::new(7, "shop".parse().expect("valid"), CancellationToken::new(), orders);
-            assert!(attachment.maintain());
+            assert!(attachment.maintain(true));
             Self(attachment, ordered, TcpListener::bind("127.0.0.1:0").await.expect("bound"))
         }
 
@@ -223,7 +230,7 @@ mod tests {
             tokio::time::sleep(Duration::from_millis(50)).await;
             attached.0.close();
         });
-        assert!(taken.iter().all(Result::is_err) && !attached.0.maintain());
+        assert!(taken.iter().all(Result::is_err) && !attached.0.maintain(true));
         assert_eq!(attached.tickets().len(), TICKETS_MAX);
     }
 }

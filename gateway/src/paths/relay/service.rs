@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::caller;
+use isthmus_federation::link::QUIET_HEARTBEAT;
 use isthmus_model::name::spiffe::Principal;
 use isthmus_wire::peer::{DialBack, Heartbeat, relay_server};
 use tokio::sync::mpsc;
@@ -15,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Relay;
 use super::attachment::{Attachment, Orders, TICKETS_MAX};
 
-/// The silence that ends an attachment. The gateway sends a heartbeat every second.
+/// The silence that ends an attachment, besides the pause that the gateway has announced.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct RelayService {
@@ -33,7 +34,12 @@ impl Relay {
         shutdown: CancellationToken,
     ) {
         let lasts = async {
-            while attachment.maintain() && matches!(timeout(SILENCE_MAX, heartbeats.message()).await, Ok(Ok(Some(_)))) {
+            let mut pause = Duration::ZERO;
+            while let Ok(Ok(Some(Heartbeat { quiet_for_ms }))) =
+                timeout(pause + SILENCE_MAX, heartbeats.message()).await
+                && attachment.maintain(quiet_for_ms == 0)
+            {
+                pause = Duration::from_millis(quiet_for_ms.into()).min(QUIET_HEARTBEAT);
             }
         };
         if shutdown.run_until_cancelled(lasts).await.is_none() {

@@ -49,7 +49,8 @@ impl GatewaySnapshot {
 
     fn gateway(&self, id: NodeId, node: &Node) -> api::Gateway {
         let heard = self.peers.get(&id);
-        let heard_at = heard.and_then(|heard| heard.heard_at);
+        let heard_at =
+            heard.and_then(|heard| heard.heard_through.map_or(Some(heard), |hub| self.peers.get(&hub))?.heard_at);
         let round_trip = heard.filter(|heard| heard.reach == Reach::Up).and_then(|heard| heard.round_trip);
         api::Gateway {
             node: id,

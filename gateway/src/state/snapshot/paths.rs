@@ -58,7 +58,7 @@ impl GatewaySnapshot {
 
     /// The problems of this gateway not being reached: by the registry's leader after its join, or by whole clusters.
     pub(super) fn unreached(&self) -> Vec<Problem> {
-        if !self.paths.is_stranded && self.unreaching.is_empty() {
+        if !self.paths.is_stranded && self.paths.unreaching.is_empty() {
             return Vec::new();
         }
         let hosts = match self.registry.nodes().get(&self.status.node) {
@@ -69,7 +69,7 @@ impl GatewaySnapshot {
             if hosts.is_empty() { "any address".to_owned() } else { listed(hosts.iter().map(ToString::to_string)) };
         let remedy = format!("check the load balancer, firewalls and `advertise`. {}", self.attachments());
         let why = format!("its gateways answer this one, and cannot connect to it at {own}: {remedy}");
-        let unreaching = self.unreaching.iter().map(|name| {
+        let unreaching = self.paths.unreaching.iter().map(|name| {
             let is_minor = self.registry.is_untrusted(name) || self.registry.terms_of(name).may_be_off;
             Problem::about(format!("cluster {name}"), if is_minor { "warning" } else { "error" }, &why)
         });

@@ -1,0 +1,132 @@
+//! The word of other gateways about one that this gateway may not watch.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_identity::{has_signed, sha256};
+use isthmus_model::decision::watches::Hearsay;
+use isthmus_model::health::{Heard, SignedSummary};
+use isthmus_model::registry::Registry;
+use isthmus_model::registry::node::NodeId;
+use isthmus_model::value::time::UnixMillis;
+use isthmus_wire::health::summary::{self, Summary};
+use tokio::time::Instant;
+
+/// The time that hubs get to report on a gateway before it is asked itself: for each member, because all would ask, and at most.
+const GRACE_PER_MEMBER: Duration = Duration::from_millis(100);
+const GRACE_MAX: Duration = Duration::from_secs(30);
+
+/// The most grace after a start.
+const GRACE_AT_START: Duration = Duration::from_secs(1);
+
+#[derive(Default)]
+pub(super) struct Testimony {
+    /// The summaries that hubs offer. `None` for one that is forged.
+    checked: Vec<(SignedSummary, Option<Arc<Summary>>)>,
+    /// The latest valid one, with its hub.
+    pub(super) latest: Option<(NodeId, Arc<Summary>)>,
+    /// Whether any gateway that hears it dials it.
+    pub(super) is_dialed: Option<bool>,
+    has_hub: bool,
+    /// Whether its hubs have no summary to wait for.
+    lacks_summary: bool,
+    /// The time at which the gateway is asked, if the word of hubs does not suffice.
+    ask_at: Option<Instant>,
+}
+
+/// Returns `None` for a key that the registry may not have yet, and otherwise the summary if gateway `id` has signed it.
+fn check(signed: &SignedSummary, id: NodeId, registry: &Registry) -> Option<(SignedSummary, Option<Arc<Summary>>)> {
+    let (node, mut is_known) = (registry.nodes().get(&id)?, true);
+    let opened = summary::open(signed, |key, text, signature| {
+        let digest = sha256(key);
+        is_known = node.issued.iter().any(|issued| issued.gateway_key == digest);
+        is_known && !registry.denied().contains_key(&digest) && has_signed(key, text, signature)
+    });
+    is_known.then(|| (signed.clone(), opened.map(Arc::new)))
+}
+
+impl Testimony {
+    /// Takes the `reports` of the gateways that hear gateway `id`. Returns whether they show that it has returned.
+    pub(super) fn follow(
+        &mut self,
+        id: NodeId,
+        reports: &[(NodeId, &Heard)],
+        registry: &Registry,
+        now: UnixMillis,
+    ) -> bool {
+        let offered = || reports.iter().filter_map(|(hub, heard)| Some((*hub, heard.summary.as_ref()?)));
+        self.checked.retain(|(known, _)| offered().any(|(_, signed)| signed == known));
+        let open = |(hub, signed): (NodeId, &SignedSummary)| {
+            if self.checked.iter().all(|(known, _)| known != signed) {
+                self.checked.extend(check(signed, id, registry));
+            }
+            Some((hub, self.checked.iter().find(|(known, _)| known == signed)?.1.clone()?))
+        };
+        let valid = offered().rev().filter_map(open).filter(|(_, summary)| now < summary.expires_at);
+        self.latest = valid.max_by_key(|(_, summary)| summary.health.heard_at);
+        self.has_hub = reports.iter().any(|(_, heard)| heard.is_client);
+        self.lacks_summary = self.has_hub && offered().next().is_none();
+        // Earlier versions only say whether it is attached to them.
+        let best = reports.iter().map(|(_, heard)| (!heard.is_outdated, heard.is_dialed)).max();
+        let before = std::mem::replace(&mut self.is_dialed, best.map(|(_, is_dialed)| is_dialed));
+        before < self.is_dialed
+    }
+
+    /// Judges the word of hubs. A gateway that `is_watched` stays so until that suffices.
+    pub(super) fn judge(&mut self, has_path: bool, is_watched: bool, grace: impl FnOnce() -> Duration) -> Hearsay {
+        if self.latest.is_some() && has_path {
+            self.ask_at = None;
+            return Hearsay::Sufficient;
+        }
+        let ask_at = *self.ask_at.get_or_insert_with(|| Instant::now() + grace());
+        match is_watched || self.lacks_summary || ask_at <= Instant::now() {
+            false => Hearsay::Sufficient,
+            true if self.has_hub => Hearsay::Insufficient,
+            true => Hearsay::Missing,
+        }
+    }
+
+    /// Whether the grace runs.
+    pub(super) fn is_awaited(&self) -> bool {
+        self.ask_at.is_some_and(|at| Instant::now() < at)
+    }
+}
+
+/// The grace among so many `members`. A gateway with a short `uptime` has no earlier report to go by.
+pub(super) fn grace(members: usize, uptime: Duration) -> Duration {
+    GRACE_PER_MEMBER
+        .saturating_mul(u32::try_from(members).unwrap_or(u32::MAX))
+        .min(uptime.clamp(GRACE_AT_START, GRACE_MAX))
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_identity::PrivateKey;
+    use isthmus_model::fixture::{self, FOUNDER};
+    use isthmus_model::registry::command::Entry;
+    use isthmus_wire::peer::HealthUpdate;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn a_hub_can_neither_forge_a_summary_nor_outdo_a_later_one_nor_keep_one_alive() {
+        let [key, of_hub] = [(); 2].map(|()| PrivateKey::generate().expect("a key"));
+        let (mut registry, mut founder) = (Registry::default(), fixture::introduction("shop", "gw-1", "r1", 1));
+        founder.requests.gateway_key = key.digest();
+        let (cluster, found) = (founder.cluster.clone(), fixture::found("acme.mesh".parse().expect("valid"), founder));
+        registry.apply(&Entry::new(cluster, UnixMillis(0), found)).expect("founded");
+        let reports = [(1, &key, &key), (2, &key, &key), (3, &key, &of_hub), (4, &of_hub, &of_hub)].map(
+            |(clock, named, signer)| {
+                let update = HealthUpdate { clock, ..HealthUpdate::default() };
+                let summary = summary::seal(&update, UnixMillis(100), named.public(), |text| signer.sign(text).ok());
+                Heard { is_client: true, summary, ..Heard::default() }
+            },
+        );
+        let (reports, mut testimony) = (Vec::from_iter((11..).zip(&reports)), Testimony::default());
+        for (now, hub, hearsay) in [(99, Some(12), Hearsay::Sufficient), (100, None, Hearsay::Insufficient)] {
+            testimony.follow(FOUNDER, &reports, &registry, UnixMillis(now));
+            assert_eq!(testimony.latest.as_ref().map(|(hub, _)| *hub), hub);
+            assert_eq!(testimony.judge(true, false, || Duration::ZERO), hearsay);
+        }
+    }
+}
