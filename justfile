@@ -62,6 +62,10 @@ sim-brownout SCENARIO SEED:
 sim-brownout-nightly SEEDS="20":
     SIM_SEEDS={{SEEDS}} cargo test --workspace --lib simulation::brownout -- --ignored --nocapture
 
+# The messages of 1,000 idle gateways
+sim-fleet:
+    cargo test --release -p isthmus-gateway --lib simulation::fleet -- --ignored --nocapture
+
 # 200 clusters of 50 exports for an hour of virtual time
 sim-hour:
     cargo test --release -p isthmus-federation --test simulation two_hundred -- --ignored --nocapture

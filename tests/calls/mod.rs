@@ -9,6 +9,7 @@ mod brownout;
 mod clients;
 mod faults;
 mod federation;
+mod fleet;
 mod ledger;
 mod network;
 mod world;

@@ -32,6 +32,8 @@ struct Process {
     /// Until then it reads and sends nothing, while its kernel accepts connections. Its timers go on.
     frozen_until: Instant,
     killed: CancellationToken,
+    /// The writes that it has sent and received.
+    messages: usize,
 }
 
 /// One direction between two hosts that delivers nothing for a while.
@@ -134,7 +136,7 @@ impl Network {
         main: impl FnOnce(CancellationToken) -> F,
     ) -> Pid {
         let (killed, pid) = (CancellationToken::new(), self.lock().processes.len());
-        self.lock().processes.push(Process { host, frozen_until: Instant::now(), killed: killed.clone() });
+        self.lock().processes.push(Process { host, frozen_until: Instant::now(), killed: killed.clone(), messages: 0 });
         self.lock().starting = Some(pid);
         tokio::spawn(killed.clone().run_until_cancelled_owned(Box::pin(main(killed))));
         pid
@@ -178,6 +180,12 @@ impl Network {
     /// Makes `address` a load balancer's, which leaves out only backends that do not listen.
     pub(super) fn balance(&self, address: SocketAddr, backends: Vec<SocketAddr>) {
         self.lock().balancers.insert(address, backends);
+    }
+
+    /// The writes that a process has sent and received, and its open connections.
+    pub(super) fn traffic_of(&self, pid: Pid) -> (usize, usize) {
+        let state = self.lock();
+        (state.processes[pid].messages, state.ends.values().filter(|end| end.process == pid).count())
     }
 
     /// The most sockets to gateways that one task had at once. Each dial has a task of its own.
@@ -260,6 +268,9 @@ impl State {
     }
 
     fn send(&mut self, from: u64, segment: Segment) {
+        for end in [from, from ^ 1].iter().filter_map(|end| self.ends.get(end)) {
+            self.processes[end.process].messages += 1;
+        }
         let process = |end| self.ends.get(&end).map(|end| &self.processes[end.process]);
         let (Some(sender), Some(receiver)) = (process(from), process(from ^ 1)) else {
             return self.deliver(from, (Instant::now(), Segment::Reset, false));

@@ -4,6 +4,7 @@
 
 mod addresses;
 mod connections;
+mod hubs;
 mod proxy;
 mod relays;
 mod way_out;

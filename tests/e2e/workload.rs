@@ -234,7 +234,7 @@ pub(crate) fn service_export(service: &str) -> String {
     )
 }
 
-async fn application(cluster: &Cluster, service: &str, ip: Ipv4Addr) -> Process {
+pub(crate) async fn application(cluster: &Cluster, service: &str, ip: Ipv4Addr) -> Process {
     let (http, tcp) = (format!("{ip}:{HTTP}"), format!("{ip}:{TCP}"));
     let args = ["sample-app", "--service", service, "--cluster", cluster.name, "--listen", &http, "--tcp-echo", &tcp];
     cluster.spawn(&format!("{service}.app"), args)

@@ -11,6 +11,6 @@ mod samples;
 
 pub use demo::{ClusterPart, Demo, Document, WorkloadPart, signal};
 pub use load::{Load, Request};
-pub use report::{Quantity, Report, run};
+pub use report::{Quantity, Report, run, run_on_network};
 pub use rustix::process::Signal;
 pub use samples::Samples;

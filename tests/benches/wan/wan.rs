@@ -1,16 +1,13 @@
 //! Throughput and fairness between two clusters, beside plain TCP and a pair of Envoys on the same line. Needs root.
 //!
-//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay, and row 11 a relay of 100 gateways.
+//! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay.
 
 #[path = "../peers/config.rs"]
 mod config;
-mod crowd;
 mod envoy;
 #[path = "../peers/installed.rs"]
 #[expect(dead_code, reason = "only Envoy is needed")]
 mod installed;
-#[path = "../peers/processor.rs"]
-mod processor;
 mod relayed;
 #[path = "../peers/trust.rs"]
 #[expect(dead_code, reason = "only Envoy's certificates are needed")]
@@ -23,7 +20,7 @@ use std::time::Duration;
 
 use envoy::Envoys;
 use installed::Programs;
-use isthmus_tests::bench::{Quantity, Report, Samples, run};
+use isthmus_tests::bench::{Quantity, Report, Samples, run_on_network};
 use isthmus_tests::wan::{Conditions, Pair, Route, Transfer, Way};
 use tokio::task::{block_in_place, spawn_blocking};
 
@@ -77,10 +74,8 @@ const ROWS: [Row; 9] = [
 fn main() -> ExitCode {
     let binary = Path::new(isthmus_tests::harness::isthmus(env!("CARGO_BIN_EXE_isthmus")));
     let codes = [
-        (1..=ROWS.len()).any(is_chosen).then(|| on_network("wan", Pair::enter(binary), wan)),
-        is_chosen(10).then(|| on_network("wan, relayed", Pair::enter_with_relay(binary), relayed::measure)),
-        is_chosen(11)
-            .then(|| on_network("wan, crowd", crowd::network(), async |wan| crowd::measure(&wan, binary).await)),
+        (1..=ROWS.len()).any(is_chosen).then(|| run_on_network("wan", Pair::enter(binary), wan)),
+        is_chosen(10).then(|| run_on_network("wan, relayed", Pair::enter_with_relay(binary), relayed::measure)),
     ];
     codes.into_iter().flatten().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS)
 }
@@ -89,17 +84,6 @@ fn main() -> ExitCode {
 fn is_chosen(row: usize) -> bool {
     let chosen: Vec<usize> = std::env::args().filter_map(|word| word.parse().ok()).collect();
     chosen.is_empty() || chosen.contains(&row)
-}
-
-/// The network is entered before the runtime starts, so that the runtime's threads are in it too.
-fn on_network<N>(name: &str, network: Result<N, String>, bench: impl AsyncFnOnce(N) -> io::Result<Report>) -> ExitCode {
-    match network {
-        Ok(network) => run(name, Box::pin(bench(network))),
-        Err(why) => {
-            println!("{name} is left out, because it needs root, ip, iptables and /dev/net/tun: {why}");
-            ExitCode::SUCCESS
-        }
-    }
 }
 
 async fn wan(mut pair: Pair) -> io::Result<Report> {

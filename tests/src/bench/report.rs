@@ -171,6 +171,21 @@ pub fn run(name: &str, bench: impl Future<Output = std::io::Result<Report>>) -> 
     }
 }
 
+/// Like [`run`]. The network is entered before the runtime starts, so that the runtime's threads are in it too.
+pub fn run_on_network<N>(
+    name: &str,
+    network: Result<N, String>,
+    bench: impl AsyncFnOnce(N) -> std::io::Result<Report>,
+) -> ExitCode {
+    match network {
+        Ok(network) => run(name, Box::pin(bench(network))),
+        Err(why) => {
+            println!("{name} is left out, because it needs root, ip, iptables and /dev/net/tun: {why}");
+            ExitCode::SUCCESS
+        }
+    }
+}
+
 /// Resolves on SIGINT or SIGTERM.
 async fn stopped() -> std::io::Result<()> {
     let (mut interrupt, mut terminate) = (signal(SignalKind::interrupt())?, signal(SignalKind::terminate())?);

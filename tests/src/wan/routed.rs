@@ -5,6 +5,7 @@
 //! and packets are lost, so TCP itself has to detect a fault. Delay and loss need a [`Line`], because netem is not
 //! available everywhere. Requires root, `ip` and `iptables`.
 
+use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
 use super::Line;
@@ -14,6 +15,8 @@ use crate::harness::Netns;
 const SITES: [u8; 2] = [10, 78];
 /// The links between the router and the sites: 10.79.SITE.0/30.
 const LINKS: [u8; 2] = [10, 79];
+
+const ETHERNET_HEADER: u64 = 14;
 
 /// The network, which is removed on drop.
 #[derive(Debug)]
@@ -136,6 +139,35 @@ impl RoutedWan {
         let at_site = format!("ip addr add {far}/64 dev wan nodad; ip -6 route add default via {near}");
         self.site(site).run("sh", &["-ec", &at_site]).expect("IPv6");
         far.parse().expect("an address")
+    }
+
+    /// The bytes of the IP packets that a site without a line has sent and received.
+    ///
+    /// # Errors
+    /// When its counters cannot be read.
+    pub fn bytes_of(&self, site: u8) -> io::Result<u64> {
+        let table = self.site(site).within(|| std::fs::read_to_string("/proc/thread-self/net/dev"))??;
+        let row = table.lines().find_map(|line| line.trim_start().strip_prefix("wan:")).unwrap_or_default();
+        match Vec::from_iter(row.split_whitespace().filter_map(|count| count.parse::<u64>().ok()))[..] {
+            [received, packets_in, _, _, _, _, _, _, sent, packets_out, ..] => {
+                Ok(received + sent - ETHERNET_HEADER * (packets_in + packets_out))
+            }
+            _ => Err(io::ErrorKind::InvalidData.into()),
+        }
+    }
+
+    /// The established connections that leave a site.
+    ///
+    /// # Panics
+    /// When `ss` fails.
+    #[must_use]
+    pub fn connections_of(&self, site: u8) -> usize {
+        let own = format!("{}/24", self.network(site));
+        self.site(site)
+            .run("ss", &["-Htn", "state", "established", "not", "dst", &own])
+            .expect("a list")
+            .lines()
+            .count()
     }
 
     /// Lets all packets pass again.

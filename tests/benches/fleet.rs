@@ -1,0 +1,301 @@
+//! Measures what a site costs as the federation grows, with real gateways in network namespaces.
+//!
+//! | part | load |
+//! | --- | --- |
+//! | `idle` | two hubs and up to 100 guests; one hub is killed, and then all restart |
+//! | `calls` | one call a second to another cluster with 1 and with 16 sidecars |
+//! | `loss` | exports of a guest that is called, and its loss |
+//! | `far` | the first call between two guests on long links |
+
+#[path = "../e2e/federation.rs"]
+#[allow(dead_code, clippy::panic, reason = "shared with the end-to-end tests, which use all of it")]
+mod federation;
+#[path = "peers/processor.rs"]
+mod processor;
+#[path = "../e2e/workload.rs"]
+#[allow(dead_code, clippy::panic, reason = "shared with the end-to-end tests, which use all of it")]
+mod workload;
+
+use std::io;
+use std::process::ExitCode;
+use std::time::{Duration, Instant};
+
+use federation::{Cluster, host, port, resident};
+use futures_util::future::join_all;
+use isthmus_tests::bench::Quantity::{Bytes, Count, Time, Times};
+use isthmus_tests::bench::{Load, Report, Samples, run_on_network};
+use isthmus_tests::harness::wait_until;
+use isthmus_tests::wan::{Conditions, RoutedWan};
+use processor::{Used, memory};
+use tokio::time::sleep;
+use workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, application, call, manifests, sidecar};
+
+/// The hubs are at the first sites.
+const HUBS: u8 = 2;
+
+/// The numbers of guests. All are behind NAT, but for one.
+const GUESTS: [u8; 4] = [1, 3, 10, 100];
+const OPEN_SITE: u8 = HUBS + 2;
+
+/// The guests that join at once.
+const AT_ONCE: usize = 4;
+
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+const MEASURED_SECS: u32 = 60;
+const MONTH_SECS: u64 = 30 * 24 * 3600;
+
+/// The round trip of a long link.
+const FAR: Conditions = Conditions::millis(1_200);
+
+/// Lets the benchmark call a sidecar from the router.
+const FROM_ROUTER: &str = "outbound_sources: [10.79.0.0/16]\n";
+
+fn main() -> ExitCode {
+    let parts: Vec<String> = std::env::args().skip(1).filter(|word| !word.starts_with('-')).collect();
+    let is_chosen = |name: &str| parts.is_empty() || parts.iter().any(|part| part == name);
+    let codes = [
+        is_chosen("idle").then(|| run_on_network("fleet, idle", RoutedWan::enter(HUBS + GUESTS[3]), idle)),
+        is_chosen("calls").then(|| run_on_network("fleet, calls", RoutedWan::enter(HUBS), calls)),
+        is_chosen("loss").then(|| run_on_network("fleet, loss", RoutedWan::enter(HUBS + 3), loss)),
+        is_chosen("far").then(|| run_on_network("fleet, far", RoutedWan::enter_with_lines(HUBS + 2, &[2, 3]), far)),
+    ];
+    codes.into_iter().flatten().find(|code| *code != ExitCode::SUCCESS).unwrap_or(ExitCode::SUCCESS)
+}
+
+/// A cluster with three exports, and Raft's default timing.
+fn site(wan: &RoutedWan, site: u8) -> Cluster {
+    let cluster = Cluster::at_site(format!("s{site}").leak(), wan, site, &format!("raft: {{}}\nfound: {}", site == 0));
+    for name in ["till", "stock", "door"] {
+        cluster.write(
+            &format!("{name}.yaml"),
+            &format!("{{service: shop/{name}-{site}, ports: {{tcp: 7000}}, instances: [{}]}}", cluster.host(9)),
+        );
+    }
+    cluster
+}
+
+/// Starts the hubs and as many guests as `fleet` lacks.
+async fn grow(mut fleet: Vec<Cluster>, wan: &RoutedWan, guests: u8) -> Vec<Cluster> {
+    if fleet.is_empty() {
+        let [mut first, mut second] = [0, 1].map(|number| site(wan, number));
+        first.start(None);
+        first.ready().await;
+        first.admit(&mut second, &["--cluster", "s1"]).await;
+        fleet = vec![first, second];
+    }
+    for numbers in Vec::from_iter(fleet.len() as u8..HUBS + guests).chunks(AT_ONCE) {
+        let join = async |number: &u8| {
+            if *number != OPEN_SITE {
+                wan.hide(*number);
+            }
+            let mut guest = site(wan, *number);
+            let options = ["--cluster", guest.name, "--role", "guest"];
+            fleet[0].admit(&mut guest, &options).await;
+            guest
+        };
+        let joined = join_all(numbers.iter().map(join)).await;
+        fleet.extend(joined);
+    }
+    until_whole(&fleet, true).await;
+    fleet
+}
+
+/// Waits until each gateway takes exactly these for up.
+async fn until_whole(fleet: &[Cluster], has_quorum: bool) {
+    for cluster in fleet {
+        wait_until(&format!("{} to know all others", cluster.name), async || {
+            let status = cluster.admin("/v1/status").await.unwrap_or_default();
+            status["clusters"]["up"] == fleet.len() && (!has_quorum || !status["registry"]["leader"].is_null())
+        })
+        .await;
+    }
+}
+
+fn pid(cluster: &Cluster) -> u32 {
+    cluster.gateway.as_ref().and_then(|gateway| gateway.pid()).expect("it runs")
+}
+
+/// The cost of one idle site.
+struct Cost {
+    bytes_a_month: u64,
+    connections: usize,
+    cpu_a_second: Duration,
+}
+
+async fn costs(fleet: &[Cluster], wan: &RoutedWan) -> io::Result<Vec<Cost>> {
+    let count = || {
+        (0..)
+            .zip(fleet)
+            .map(|(site, cluster)| Ok((wan.bytes_of(site)?, Used::by([pid(cluster)])?)))
+            .collect::<io::Result<Vec<_>>>()
+    };
+    sleep(SETTLED_AFTER).await;
+    let before = count()?;
+    sleep(Duration::from_secs(MEASURED_SECS.into())).await;
+    let costs = (0..).zip(count()?).zip(before).map(|((site, after), before)| Cost {
+        bytes_a_month: (after.0 - before.0) * MONTH_SECS / u64::from(MEASURED_SECS),
+        connections: wan.connections_of(site),
+        cpu_a_second: after.1.since(&before.1) / MEASURED_SECS,
+    });
+    Ok(costs.collect())
+}
+
+async fn idle(wan: RoutedWan) -> io::Result<Report> {
+    let (mut report, mut fleet, mut first) = (Report::default(), Vec::new(), None);
+    for guests in GUESTS {
+        fleet = grow(fleet, &wan, guests).await;
+        let (costs, label) = (costs(&fleet, &wan).await?, |what: &str| format!("{guests} guests: {what}"));
+        let mut sorted = Vec::from_iter(&costs[HUBS.into()..]);
+        sorted.sort_by_key(|cost| cost.bytes_a_month);
+        let (median, most) =
+            (sorted[sorted.len() / 2], sorted.iter().map(|cost| cost.connections).max().unwrap_or_default());
+        let (bytes, connections) = *first.get_or_insert((median.bytes_a_month, most));
+        report.at_most(label("a guest's link in a month, median"), Bytes(median.bytes_a_month), Bytes(1_000_000_000));
+        report.at_most(
+            label("that, for the only guest's"),
+            Times(median.bytes_a_month as f64 / bytes as f64),
+            Times(1.25),
+        );
+        if let Some(open) = costs.get(usize::from(OPEN_SITE)) {
+            report.at_most(
+                label("the link of a guest with an open port"),
+                Bytes(open.bytes_a_month),
+                Bytes(1_000_000_000),
+            );
+        }
+        report.at_most(label("a guest's connections, at most"), Count(most), Count(connections));
+        report.at_most(label("a hub's connections"), Count(costs[0].connections), Count(8 * usize::from(guests)));
+        for (who, cost, cluster) in [("guest", median, &fleet[usize::from(HUBS)]), ("hub", &costs[0], &fleet[0])] {
+            report.figure(label(&format!("a {who}'s CPU time, each second")), Time(cost.cpu_a_second));
+            report.figure(label(&format!("a {who}'s memory")), Bytes(resident(pid(cluster))));
+        }
+        println!("  {guests} guests are measured");
+    }
+    let last = fleet[fleet.len() - 1].name;
+    let _press = Workload::run(&fleet[fleet.len() - 1], "press", 20, Mesh::None, Offer::Exported).await;
+    fleet[2].sees("press", last, 1).await;
+    fleet[0].crash().await;
+    let killed = Instant::now();
+    call(fleet[2].at(port::EGRESS), "press").await.map_err(io::Error::other)?;
+    report.figure("a hub is killed: the first call between two guests", Time(killed.elapsed()));
+    until_whole(&fleet[1..], false).await;
+    report.figure("a hub is killed: all know it, and each other", Time(killed.elapsed()));
+    join_all(fleet[1..].iter_mut().map(Cluster::crash)).await;
+    let restarted = Instant::now();
+    fleet.iter_mut().for_each(|cluster| cluster.start(None));
+    until_whole(&fleet, true).await;
+    report.figure("all restart: all know each other, and the leader", Time(restarted.elapsed()));
+    report.figure("all restart: a hub's most memory", Bytes(memory("VmHWM:", [pid(&fleet[0])])?));
+    Ok(report)
+}
+
+fn url(service: &str) -> String {
+    format!("http://{}:{HTTP}/", host(service))
+}
+
+async fn calls(wan: RoutedWan) -> io::Result<Report> {
+    let (fleet, mut report, mut first) = (grow(Vec::new(), &wan, 0).await, Report::default(), None);
+    let (client, called, mut instances) =
+        (Client::run_with(&fleet[0], "client", 10, FROM_ROUTER).await, &fleet[1], Vec::new());
+    for sidecars in [1, 16] {
+        let addresses = Vec::from_iter((0..sidecars).map(|number| called.host(20 + number)));
+        called.write("press.yaml", &manifests("press", &addresses, Mesh::Sidecar, Offer::Exported));
+        for address in &addresses[instances.len()..] {
+            instances
+                .push((application(called, "press", *address).await, sidecar(called, "press", *address, "").await));
+        }
+        fleet[0].sees("press", called.name, sidecars.into()).await;
+        let mut bytes = 0;
+        // The first load opens a session to each sidecar.
+        for (rate, seconds) in [(50, 5), (1, MEASURED_SECS / 2)] {
+            let (before, load) = (wan.bytes_of(1)?, Load::start(client.outbound(), &url("press"), rate));
+            sleep(Duration::from_secs(seconds.into())).await;
+            load.finish()
+                .await
+                .into_iter()
+                .try_for_each(|request| request.outcome.map(drop))
+                .map_err(io::Error::other)?;
+            bytes = (wan.bytes_of(1)? - before) / u64::from(seconds);
+        }
+        report.figure(format!("{sidecars} sidecars: connections"), Count(wan.connections_of(1)));
+        report.figure(format!("{sidecars} sidecars: all bytes on the link, for each call"), Count(bytes as usize));
+        report.at_most(
+            format!("{sidecars} sidecars: that, for one's"),
+            Times(bytes as f64 / *first.get_or_insert(bytes) as f64),
+            Times(2.0),
+        );
+    }
+    Ok(report)
+}
+
+/// The loads of the benchmarks `propagation` and `region_loss`, between guests.
+async fn loss(wan: RoutedWan) -> io::Result<Report> {
+    let (mut fleet, mut report, mut exports) = (grow(Vec::new(), &wan, 3).await, Report::default(), Vec::new());
+    let [_, _, caller, lost, other] = &mut fleet[..] else { return Err(io::ErrorKind::NotFound.into()) };
+    let (client, ..) = &tokio::join!(
+        Client::run_with(caller, "client", 10, FROM_ROUTER),
+        Workload::exported(lost, "press", 20),
+        Workload::exported(other, "press", 20)
+    );
+    answers_from(client.outbound(), "press", lost.name).await;
+    for name in (0..200).map(|number| format!("new-{number}")) {
+        let began = Instant::now();
+        lost.write("new.yaml", &manifests(&name, &[lost.host(20)], Mesh::None, Offer::Exported));
+        while call(client.outbound(), &name).await.is_err() && began.elapsed() < SETTLED_AFTER {
+            sleep(Duration::from_millis(1)).await;
+        }
+        exports.push(began.elapsed());
+    }
+    let exports = Samples::from_iter(exports);
+    report.figure("an export, until a call succeeds: p50", Time(exports.percentile(50)));
+    report.below(
+        "an export, until a call succeeds: p99",
+        Time(exports.percentile(99)),
+        Time(Duration::from_millis(100)),
+    );
+    for (how, is_killed) in [("frozen", false), ("killed", true)] {
+        answers_from(client.outbound(), "press", lost.name).await;
+        let load = Load::start(client.outbound(), &url("press"), 200);
+        sleep(SETTLED_AFTER / 2).await;
+        if is_killed {
+            lost.crash().await
+        } else {
+            lost.process().pause()?
+        }
+        sleep(SETTLED_AFTER / 2).await;
+        let requests = load.finish().await;
+        report.exactly(
+            format!("its gateway is {how}: failed"),
+            Count(requests.iter().filter(|one| one.outcome.is_err()).count()),
+            Count(0),
+        );
+        report.below(
+            format!("its gateway is {how}: slowest"),
+            Time(Samples::from_iter(&requests).max()),
+            Time(Duration::from_millis(500)),
+        );
+        if !is_killed {
+            lost.process().resume()?;
+        }
+    }
+    Ok(report)
+}
+
+async fn far(wan: RoutedWan) -> io::Result<Report> {
+    [2, 3].into_iter().for_each(|site| wan.line(site).set(FAR));
+    let (began, mut report) = (Instant::now(), Report::default());
+    let fleet = grow(Vec::new(), &wan, 2).await;
+    report.figure("both have joined, and know each other", Time(began.elapsed()));
+    let _press = Workload::run(&fleet[3], "press", 20, Mesh::None, Offer::Exported).await;
+    fleet[2].sees("press", fleet[3].name, 1).await;
+    for which in ["first", "second"] {
+        sleep(2 * SETTLED_AFTER).await;
+        let began = Instant::now();
+        call(fleet[2].at(port::EGRESS), "press").await.map_err(io::Error::other)?;
+        report.figure(
+            format!("the {which} call, in round trips between the two"),
+            Times(began.elapsed().div_duration_f64(2 * FAR.round_trip)),
+        );
+    }
+    Ok(report)
+}

@@ -1,0 +1,108 @@
+//! Guests that do not call each other know each other only through their hubs.
+
+use isthmus_tests::harness::{http, wait_until};
+use isthmus_tests::wan::{Conditions, RoutedWan};
+
+use super::{found, has_path, join, listed, network};
+use crate::federation::{Cluster, host, port};
+use crate::workload::{HTTP, Mesh, Offer, Workload, answers_from, call};
+
+async fn guest(name: &'static str, wan: &RoutedWan, site: u8, via: &Cluster) -> Cluster {
+    let mut guest = Cluster::at_site(name, wan, site, "");
+    via.admit(&mut guest, &["--cluster", name, "--role", "guest"]).await;
+    guest
+}
+
+/// Waits until `other` is up at `cluster`, by a stream of its own or not. Only a stream has a round trip.
+async fn knows(cluster: &Cluster, other: &Cluster, is_watched: bool) {
+    wait_until(&format!("{} to know {}, watched: {is_watched}", cluster.name, other.name), async || {
+        let gateway = &listed(cluster, other.name).await["gateways"][0];
+        gateway["reach"] == "up" && gateway["round_trip_us"].is_u64() == is_watched
+    })
+    .await;
+}
+
+async fn with_priority(cluster: &Cluster, priority: u8) -> Workload {
+    let workload = Workload::run(cluster, "press", 20, Mesh::None, Offer::Private).await;
+    let rest = format!("instances: [{}], priority: {priority}", cluster.host(20));
+    cluster.write("press.yaml", &format!("{{service: shop/press, ports: {{http: {HTTP}}}, {rest}}}"));
+    workload
+}
+
+/// Sends one write, and returns the cluster that has answered.
+async fn write_once(from: &Cluster) -> String {
+    let authority = format!("{}:{HTTP}", host("press"));
+    let response = http::request(from.at(port::EGRESS), "POST", &format!("http://{authority}/"), &authority, "1")
+        .await
+        .expect("a response");
+    assert_eq!(response.status, 200, "{}", response.body);
+    crate::federation::text(&response.json().expect("JSON")["cluster"])
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip, iptables"]
+async fn idle_guests_connect_only_to_hubs_and_their_first_call_follows_health_and_priority() {
+    let wan = network(5);
+    let mut east = found(&wan, "").await;
+    let _west = join(Cluster::at_site("us-west", &wan, 1, ""), &east).await;
+    (2..5).for_each(|site| wan.hide(site));
+    let (shop, plant, depot) =
+        tokio::join!(guest("shop", &wan, 2, &east), guest("plant", &wan, 3, &east), guest("depot", &wan, 4, &east));
+    let (mut active, _standby) = tokio::join!(with_priority(&plant, 1), with_priority(&depot, 2));
+    tokio::join!(
+        shop.sees("press", "plant", 1),
+        shop.sees("press", "depot", 1),
+        knows(&shop, &plant, false),
+        knows(&shop, &depot, false)
+    );
+    wait_until("two connections to each hub", async || wan.connections_of(2) == 4).await;
+
+    // Health needs neither the first hub nor a quorum.
+    east.crash().await;
+    active.app.kill9().await.expect("it ran");
+    tokio::join!(shop.sees("press", "plant", 0), has_path(&shop, "depot", "through us-west"));
+    assert_eq!(write_once(&shop).await, "depot");
+    tokio::join!(knows(&shop, &depot, true), knows(&shop, &plant, true));
+    active.revive_app(&plant).await;
+    answers_from(shop.at(port::EGRESS), "press", "plant").await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip, iptables"]
+async fn the_first_call_passes_a_firewall_that_nobody_knew_and_failover_needs_no_hub() {
+    let wan = network(4);
+    let mut east = found(&wan, "").await;
+    let (shop, plant, depot) =
+        tokio::join!(guest("shop", &wan, 1, &east), guest("plant", &wan, 2, &east), guest("depot", &wan, 3, &east));
+    let (mut active, _standby) = tokio::join!(with_priority(&plant, 1), with_priority(&depot, 2));
+    plant.gateway.as_ref().expect("it runs").wait_for_output("attached to a gateway").await;
+    tokio::join!(shop.sees("press", "plant", 1), shop.sees("press", "depot", 1), knows(&shop, &plant, false));
+    wan.part(&[1], &[2]);
+    assert_eq!(write_once(&shop).await, "plant");
+    has_path(&shop, "plant", "through us-east").await;
+
+    east.crash().await;
+    answers_from(shop.at(port::EGRESS), "press", "depot").await;
+    // `depot` has never called `plant`.
+    knows(&depot, &plant, true).await;
+    active.app.kill9().await.expect("it ran");
+    depot.sees("press", "plant", 0).await;
+    assert_eq!(write_once(&depot).await, "depot");
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip, iptables, a full run"]
+async fn guests_on_long_links_meet_through_one_of_two_relays() {
+    let wan = RoutedWan::enter_with_lines(4, &[2, 3]).expect("network namespaces");
+    let east = found(&wan, "").await;
+    let _west = join(Cluster::at_site("us-west", &wan, 1, ""), &east).await;
+    for site in [2, 3] {
+        wan.hide(site);
+        wan.line(site).set(Conditions::millis(1_200));
+    }
+    let (shop, plant) = tokio::join!(guest("shop", &wan, 2, &east), guest("plant", &wan, 3, &east));
+    let _press = Workload::run(&plant, "press", 20, Mesh::None, Offer::Exported).await;
+    tokio::join!(shop.sees("press", "plant", 1), knows(&shop, &plant, false));
+    call(shop.at(port::EGRESS), "press").await.expect("the first call");
+    knows(&shop, &plant, true).await;
+}
