@@ -266,7 +266,7 @@ tracing:
 
 # The timing and the voters of Raft (docs/explanation/registry.md#voters). The examples are the defaults.
 raft:
-  # The time within which a voter should answer. The leader sends a heartbeat every 1.5 times this.
+  # The time within which a voter should answer. The leader sends voters a heartbeat every 1.5 times this.
   heartbeat: 500ms
   # The shortest silence of the leader after which a voter starts an election: at least three heartbeats.
   election_min: 1500ms
