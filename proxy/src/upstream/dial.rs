@@ -126,6 +126,8 @@ pub(super) struct Dial {
     pub(super) service: ServiceName,
     pub(super) site: Arc<Site>,
     pub(super) path: Arc<Path>,
+    /// The time that a handshake with this cluster has taken through a relay.
+    pub(super) relayed_handshake: Option<Duration>,
     pub(super) last_long: Arc<LastLong>,
     /// Whether the last session needed a fallback. The next one then tries them at once.
     pub(super) needs_fallback: Arc<AtomicBool>,
@@ -246,7 +248,9 @@ impl Dial {
                 took
             }
         };
-        patience = took + RoundTrip::of(took).patience().max(self.handshake_patience_min());
+        // A dial-back can make a handshake three times as long as the last one.
+        let measured = self.relayed_handshake.map_or(Duration::MAX, |last| last * 4);
+        patience = took + RoundTrip::of(took).patience().max(self.handshake_patience_min().min(measured));
         sleep_until(began + patience).await;
         self.path.record_silence(began);
         on_doubt(Some(Doubt::new(began, patience)));
@@ -353,6 +357,7 @@ impl Dial {
         let expected = Arc::new(move |id: &SpiffeId| may_answer(&destination, &site, id));
         let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni(), tcp).await?;
         let took = began.elapsed();
+        self.path.record_handshake(took);
         // In TLS 1.3 the client finishes first. The server may have given up, and requests would count as delivered.
         if took > HANDSHAKE_WITHIN / 2 && tls.fill_buf().await?.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());

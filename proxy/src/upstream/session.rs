@@ -399,13 +399,24 @@ impl PoolState {
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let (path, last_long) = (slots.path(key), slots.last_long(service));
+        let relayed_handshake = slots.relayed_handshake(destination, key);
         path.record_use();
         if key.cluster().is_some() {
             self.metrics.pairs.dialed_remote.notify_one();
         }
         let (key, needs_fallback) = (unnamed.unwrap_or_else(|| key.clone()), self.needs_fallback.clone());
         let (destination, service, site) = (destination.clone(), service.clone(), site.clone());
-        Dial { destination, key, service, site, path, last_long, needs_fallback, progress: Default::default() }
+        Dial {
+            destination,
+            key,
+            service,
+            site,
+            path,
+            relayed_handshake,
+            last_long,
+            needs_fallback,
+            progress: Default::default(),
+        }
     }
 
     /// Whether requests should avoid a session: its gateway, the `fallback` that it passes, or the sidecar is gone.

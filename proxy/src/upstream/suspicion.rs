@@ -67,6 +67,8 @@ struct PathState {
     connected_at: Option<Instant>,
     /// Of TCP connects. Pings may wait behind a session's own data.
     round_trip: RoundTrip,
+    /// The duration of the last handshake.
+    handshake: Option<Duration>,
 }
 
 impl Path {
@@ -104,6 +106,14 @@ impl Path {
 
     pub(super) fn record_connect(&self, took: Duration) {
         self.lock().round_trip.record(took);
+    }
+
+    pub(super) fn handshake(&self) -> Option<Duration> {
+        self.lock().handshake
+    }
+
+    pub(super) fn record_handshake(&self, took: Duration) {
+        self.lock().handshake = Some(took);
     }
 
     pub(super) fn record_accepted(&self) {

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use isthmus_model::decision::plan::{PathKey, UpstreamKey};
+use isthmus_model::decision::plan::{PathKey, Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use tokio::sync::watch;
 
@@ -117,6 +117,16 @@ impl Slots {
     /// The path to `destination`, if it is in use.
     pub(super) fn known_path(&self, destination: &UpstreamKey) -> Option<Arc<Path>> {
         self.paths.get(&destination.path())?.upgrade()
+    }
+
+    /// The slowest of the last handshakes through the relays of a destination's cluster.
+    pub(super) fn relayed_handshake(&self, destination: &Upstream, key: &UpstreamKey) -> Option<Duration> {
+        let (Upstream::Remote { backend, .. }, UpstreamKey::Remote(cluster, _, selection)) = (destination, key) else {
+            return None;
+        };
+        let relays = backend.cluster.gateways.values().filter(|gateway| gateway.is_indirect);
+        let keys = relays.map(|relay| UpstreamKey::Remote(cluster.clone(), relay.east_west, selection.clone()));
+        keys.filter_map(|key| self.known_path(&key)?.handshake()).max()
     }
 
     pub(super) fn path(&mut self, destination: &UpstreamKey) -> Arc<Path> {
