@@ -284,7 +284,7 @@ impl Finder {
     ) -> Option<(BTreeMap<NodeId, Watch>, bool)> {
         let locality =
             (!registry.predates(seen.own)).then(|| registry.nodes().get(&seen.own).map(|node| &node.locality))?;
-        let (unknown, grace) = (PeerHealth::default(), hearsay::grace(self.peers.len(), self.started_at.elapsed()));
+        let (unknown, size, uptime) = (PeerHealth::default(), self.peers.len(), self.started_at.elapsed());
         let member = |id, cluster, proximity| Member {
             id,
             cluster,
@@ -306,6 +306,7 @@ impl Finder {
                 &node.cluster,
                 locality.map_or(Proximity::OtherRegion, |own| own.proximity(&node.locality)),
             );
+            let grace = hearsay::grace(size, uptime, known.health.heard_at.is_none());
             let hearsay = peer.testimony.judge(peer.needs_no_probe, known.was_watched, || peer.link.jitter(grace));
             Some(Member {
                 hearsay: if peer.hints.is_empty() { hearsay } else { Hearsay::Insufficient },

@@ -16,6 +16,10 @@ use tokio::time::Instant;
 const GRACE_PER_MEMBER: Duration = Duration::from_millis(100);
 const GRACE_MAX: Duration = Duration::from_secs(30);
 
+/// The multiple of both for a gateway that was never heard, among more members than that. It takes some round trips to reach
+/// its hubs, and a handshake with every member would slow it down further.
+const NEWCOMER_GRACES: u32 = 10;
+
 /// The most grace after a start.
 const GRACE_AT_START: Duration = Duration::from_secs(1);
 
@@ -93,10 +97,10 @@ impl Testimony {
 }
 
 /// The grace among so many `members`. A gateway with a short `uptime` has no earlier report to go by.
-pub(super) fn grace(members: usize, uptime: Duration) -> Duration {
-    GRACE_PER_MEMBER
-        .saturating_mul(u32::try_from(members).unwrap_or(u32::MAX))
-        .min(uptime.clamp(GRACE_AT_START, GRACE_MAX))
+pub(super) fn grace(members: usize, uptime: Duration, is_newcomer: bool) -> Duration {
+    let members = u32::try_from(members).unwrap_or(u32::MAX);
+    let times = if is_newcomer && members > NEWCOMER_GRACES { NEWCOMER_GRACES } else { 1 };
+    (GRACE_PER_MEMBER * times).saturating_mul(members).min(uptime.clamp(GRACE_AT_START, GRACE_MAX * times))
 }
 
 #[cfg(test)]
@@ -107,6 +111,14 @@ mod tests {
     use isthmus_wire::peer::HealthUpdate;
 
     use super::*;
+
+    #[test]
+    fn a_large_federation_leaves_a_newcomer_time_to_reach_its_hubs() {
+        let cases = [(5, 900, true), (60, 900, false), (60, 900, true), (60, 0, true), (999, 900, true)];
+        let graces =
+            cases.map(|(members, uptime, is_new)| grace(members, Duration::from_secs(uptime), is_new).as_millis());
+        assert_eq!(graces, [500, 6_000, 60_000, 1_000, 300_000]);
+    }
 
     #[tokio::test(start_paused = true)]
     async fn a_hub_can_neither_forge_a_summary_nor_outdo_a_later_one_nor_keep_one_alive() {
