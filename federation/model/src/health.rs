@@ -175,7 +175,7 @@ pub struct DialTargets {
     pub addresses: Vec<SocketAddr>,
     /// The addresses to try if one of those does not accept a connection.
     pub fallbacks: Vec<SocketAddr>,
-    /// Whether `addresses` are those of relays or of the local cluster's gateways, or are untried and may need those.
+    /// Whether sessions may pass a relay or a local gateway. True also for an untried direct address with such a fallback.
     pub is_indirect: bool,
 }
 

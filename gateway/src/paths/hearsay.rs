@@ -12,12 +12,12 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::health::summary::{self, Summary};
 use tokio::time::Instant;
 
-/// The time that hubs get to report on a gateway before it is asked itself: for each member, because all would ask, and at most.
+/// The wait for a hub's report before a gateway is watched directly. It grows with the members, because all would connect.
 const GRACE_PER_MEMBER: Duration = Duration::from_millis(100);
 const GRACE_MAX: Duration = Duration::from_secs(30);
 
-/// The multiple of both for a gateway that was never heard, among more members than that. It takes some round trips to reach
-/// its hubs, and a handshake with every member would slow it down further.
+/// The factor on the grace of a gateway that was never heard, and the number of members above which it applies. A newcomer
+/// needs some round trips to reach its hubs, and a handshake with every member would slow it down.
 const NEWCOMER_GRACES: u32 = 10;
 
 /// The most grace after a start.
@@ -34,7 +34,7 @@ pub(super) struct Testimony {
     has_hub: bool,
     /// Whether its hubs have no summary to wait for.
     lacks_summary: bool,
-    /// The time at which the gateway is asked, if the word of hubs does not suffice.
+    /// The time at which a direct watch begins, unless a hub supplies a summary and a path.
     ask_at: Option<Instant>,
 }
 

@@ -17,7 +17,7 @@ pub const SUMMARY_BYTES_MAX: usize = 16 << 10;
 /// Begins every signed text, and no other that a gateway's key signs.
 const CONTEXT: &[u8] = b"isthmus health summary\0";
 
-/// The steps in which the share of calls that a cluster can take is told at once.
+/// The number of steps in a cluster's share of calls. A change of the step renews the summary at once.
 const SHARE_STEPS: u64 = 4;
 
 /// A summary whose signature is valid.
