@@ -8,6 +8,7 @@
 const LEN_MIN: usize = 16;
 
 /// The limit for one replica. It halves with each late message, and grows with each full one that is in time.
+#[derive(Debug)]
 pub(super) struct BatchLimit {
     len_max: usize,
     /// The limit for the case that the present message is in time.

@@ -16,6 +16,7 @@ use isthmus_model::registry::trust::Trust;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use tokio::sync::watch;
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use super::config::Voting;
@@ -31,6 +32,11 @@ use crate::rpc::peer::Peer;
 const PROMOTION_LAG_MAX: u64 = 64;
 /// A step that is not committed in this time is abandoned and planned again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
+/// The longest time for which new members wait while other replicas catch up: for each replica, and in all.
+const CATCH_UP_PER_NODE: Duration = Duration::from_millis(200);
+const CATCH_UP_MAX: Duration = Duration::from_secs(30);
+/// The silence after which a replica that lags is not waited for. A few of its messages may time out.
+const CATCH_UP_SILENCE_MAX: Duration = Duration::from_secs(10);
 /// The distance of a member that never answered: greater than that of any other.
 const FAR: Duration = Duration::MAX;
 /// Polling interval while the registry does not change: replication progress has no event of its own.
@@ -39,8 +45,8 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 /// A change of the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
 enum Step {
-    /// Start replicating to a new member.
-    AddLearner(NodeId, Peer),
+    /// Start replicating to new members.
+    AddLearners(BTreeMap<NodeId, Peer>),
     /// A member has a new address.
     Readdress(NodeId, Peer),
     /// Other nodes should vote.
@@ -69,6 +75,10 @@ struct View {
     stopping: BTreeSet<NodeId>,
     /// Nodes that are about to be removed from the registry.
     departing: BTreeSet<NodeId>,
+    /// Whether a replica is catching up.
+    has_laggard: bool,
+    /// The time since this leader's last step.
+    unchanged_for: Duration,
 }
 
 /// How long a member may be unresponsive.
@@ -86,11 +96,14 @@ impl View {
         metrics: &RaftMetrics<NodeId, Peer>,
         Local { clocks, resignations, .. }: &Local,
         patience: &Patience,
+        unchanged_for: Duration,
     ) -> Self {
         let membership = metrics.membership_config.membership();
         let end = metrics.last_log_index.unwrap_or(0);
         let matched = metrics.replication.iter().flatten();
         let in_step = matched.filter(|(_, log)| log.is_some_and(|log| log.index + PROMOTION_LAG_MAX >= end));
+        let in_step: BTreeSet<NodeId> = in_step.map(|(id, _)| *id).collect();
+        let lags = |id| !in_step.contains(&id) && clocks.last_heard(id).is_some_and(|ago| ago <= CATCH_UP_SILENCE_MAX);
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let silent = |id: &NodeId| {
             let patience = if voters.contains(id) { patience.replace_after } else { patience.lately };
@@ -99,6 +112,8 @@ impl View {
         let ids = || membership.nodes().map(|(id, _)| *id);
         Self {
             own: metrics.id,
+            has_laggard: ids().any(lags),
+            unchanged_for,
             stopping: resignations.gateways(Resignation::Stopping),
             departing: resignations.gateways(Resignation::Departing),
             joint: membership.get_joint_config().len() > 1,
@@ -109,8 +124,14 @@ impl View {
             distance: ids().filter_map(|id| Some((id, clocks.round_trip(id)?))).collect(),
             nodes: membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
             voters,
-            in_step: in_step.map(|(id, _)| *id).collect(),
+            in_step,
         }
+    }
+
+    /// Whether new members wait for replicas that are catching up. Each step makes the library discard all messages in flight,
+    /// so in a wave of joins the slowest replicas would get the same entries again and again.
+    fn defers_learners(&self) -> bool {
+        self.has_laggard && self.unchanged_for < (CATCH_UP_PER_NODE * self.nodes.len() as u32).min(CATCH_UP_MAX)
     }
 
     fn voting_clusters(&self) -> BTreeSet<&ClusterName> {
@@ -180,13 +201,13 @@ fn next_step(members: &BTreeMap<NodeId, Node>, electorate: &Electorate<'_>, view
     if members.is_empty() {
         return None;
     }
-    for (id, member) in members {
-        let peer = Peer::from(member);
-        match view.nodes.get(id) {
-            None => return Some(Step::AddLearner(*id, peer)),
-            Some(known) if *known != peer => return Some(Step::Readdress(*id, peer)),
-            Some(_) => {}
-        }
+    let peers = || members.iter().map(|(id, member)| (*id, Peer::from(member)));
+    let new: BTreeMap<_, _> = peers().filter(|(id, _)| !view.nodes.contains_key(id)).collect();
+    if !new.is_empty() && !view.defers_learners() {
+        return Some(Step::AddLearners(new));
+    }
+    if let Some((id, peer)) = peers().find(|(id, peer)| view.nodes.get(id).is_some_and(|known| known != peer)) {
+        return Some(Step::Readdress(id, peer));
     }
     let candidate = |(id, member): (&NodeId, &Node)| {
         let is_voter = view.voters.contains(id);
@@ -268,9 +289,7 @@ fn trusted_voters(
 
 async fn apply_step(raft: &Raft, step: Step) -> Result<(), RaftError<NodeId, ClientWriteError<NodeId, Peer>>> {
     let change = match step {
-        Step::AddLearner(id, peer) => {
-            return raft.add_learner(id, peer, false).await.map(drop);
-        }
+        Step::AddLearners(new) => ChangeMembers::AddNodes(new),
         Step::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
         Step::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
         Step::Remove(id) => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
@@ -311,6 +330,7 @@ pub(crate) async fn reconcile_membership(
     let patience = Patience { replace_after: voting.replace_after, lately };
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
     let mut failed = None;
+    let mut changed_at = Instant::now();
     loop {
         let step = {
             let metrics = metrics.borrow().clone();
@@ -318,7 +338,7 @@ pub(crate) async fn reconcile_membership(
             let registry = registry.borrow_and_update().clone();
             let members = || registry.members().map(|(id, node)| (*id, node.clone())).collect();
             local.clocks.record_leading(leads);
-            leads.then(|| View::from_metrics(&metrics, &local, &patience)).and_then(|mut view| {
+            leads.then(|| View::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(|mut view| {
                 if registry.roles().is_none() {
                     // Only a role gives a vote to a gateway that cannot be dialed.
                     let is_relayed = |peer: &Peer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));
@@ -334,7 +354,7 @@ pub(crate) async fn reconcile_membership(
             let failure = match tokio::time::timeout(STEP_TIMEOUT, apply_step(&local.raft, step)).await {
                 Ok(Ok(())) => {
                     tracing::info!(step = about, "changed the registry's replicas");
-                    failed = None;
+                    (failed, changed_at) = (None, Instant::now());
                     continue;
                 }
                 Ok(Err(error)) => error.to_string(),

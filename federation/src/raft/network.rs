@@ -20,7 +20,6 @@ use tokio::time::Instant;
 use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
-use super::batch_limit::BatchLimit;
 use super::clocks::Clocks;
 use super::learner::{Thinning, Turn};
 use super::lineage::LineageCheck;
@@ -92,7 +91,6 @@ pub struct Replica {
     network: Network,
     /// Whether its last request timed out, which is logged only once.
     late: AtomicBool,
-    batch: BatchLimit,
     /// The index before which it may have all entries, from an earlier leader. `None` once it has lacked one.
     may_have_before: Option<u64>,
     peer_state: PeerState,
@@ -110,7 +108,6 @@ impl RaftNetworkFactory<RegistryRaft> for Network {
             thinning,
             network: self.clone(),
             late,
-            batch: BatchLimit::default(),
             may_have_before: self.log.last_index(),
             peer_state,
         }
@@ -198,23 +195,45 @@ impl Replica {
         Ok((answer, reply.quiet_for_ms > 0))
     }
 
-    /// Asks whether the replica has the older entries of `rpc` already, and returns the last of them if so. A new leader searches
-    /// for the end of each log with whole batches, and would send every learner up to half of its own.
-    async fn last_known_entry(
+    /// Returns the answer to `rpc` if an empty message shows that the replica has its older entries, or cannot take any. The library
+    /// searches for the end of each log with whole batches, after an election and for a newcomer.
+    async fn search_log(
         &mut self,
         rpc: &AppendEntriesRequest<RegistryRaft>,
         patience: Duration,
-    ) -> Result<Option<LogId>, Failure> {
+    ) -> Result<Option<AppendEntriesResponse<NodeId>>, Failure> {
         let older =
             rpc.entries.iter().skip(1).map(|entry| entry.log_id).rfind(|id| Some(id.index) < self.may_have_before);
-        if older.is_none() {
+        if older.is_some() {
+            if self.ask_for(older, rpc, patience).await?.is_success() {
+                return Ok(Some(AppendEntriesResponse::PartialSuccess(older)));
+            }
+            self.may_have_before = None;
+        }
+        let acknowledged = self.peer_state.acknowledged_index(&rpc.vote.leader_id);
+        if rpc.entries.len() < 2 || rpc.prev_log_id.map(|id| id.index) <= acknowledged {
             return Ok(None);
         }
-        let question = AppendEntriesRequest::<RegistryRaft> { prev_log_id: older, entries: Vec::new(), ..*rpc };
-        let (answer, _) = self.call(Call::Append { quiet_for_ms: 0 }, &question, patience).await?;
-        let has_them = matches!(answer, AppendEntriesResponse::<NodeId>::Success);
-        self.may_have_before.take_if(|_| !has_them);
-        Ok(older.filter(|_| has_them))
+        let answer = self.ask_for(rpc.prev_log_id, rpc, patience).await?;
+        match rpc.prev_log_id.filter(|_| answer.is_success()) {
+            Some(last) => {
+                // The question is not repeated if the library drops this call, as it may on a long link.
+                self.peer_state.record_acknowledged(rpc.vote.leader_id, last.index);
+                Ok(None)
+            }
+            None => Ok(Some(answer)),
+        }
+    }
+
+    /// Asks whether the replica has `entry`.
+    async fn ask_for(
+        &self,
+        entry: Option<LogId>,
+        rpc: &AppendEntriesRequest<RegistryRaft>,
+        patience: Duration,
+    ) -> Result<AppendEntriesResponse<NodeId>, Failure> {
+        let question = AppendEntriesRequest::<RegistryRaft> { prev_log_id: entry, entries: Vec::new(), ..*rpc };
+        Ok(self.call(Call::Append { quiet_for_ms: 0 }, &question, patience).await?.0)
     }
 
     fn is_untrusted(&self) -> bool {
@@ -381,17 +400,18 @@ impl RaftNetwork<RegistryRaft> for Replica {
             }
             Turn::Deferred => return Err(Unreachable::new(&std::io::Error::other("the learner is away")).into()),
         }
-        if is_learner && let Some(last) = self.last_known_entry(&rpc, option.hard_ttl()).await? {
-            return Ok(AppendEntriesResponse::PartialSuccess(Some(last)));
+        if is_learner && let Some(answer) = self.search_log(&rpc, option.hard_ttl()).await? {
+            return Ok(answer);
         }
         let quiet_for_ms = if is_learner && has_quorum { QUIET_HEARTBEAT.as_millis() as u32 } else { 0 };
-        let is_cut = rpc.entries.len() > self.batch.len_max();
-        rpc.entries.truncate(self.batch.len_max());
-        self.batch.begin(rpc.entries.len());
+        let len_max = self.peer_state.batch().len_max();
+        let is_cut = rpc.entries.len() > len_max;
+        rpc.entries.truncate(len_max);
+        self.peer_state.batch().begin(rpc.entries.len());
         let (sent, in_time) = (Instant::now(), self.network.pace.configured().heartbeat + self.round_trip());
         let answer = self.call(Call::Append { quiet_for_ms }, &rpc, option.hard_ttl()).await;
         if sent.elapsed() <= in_time {
-            self.batch.end_in_time();
+            self.peer_state.batch().end_in_time();
         }
         let (answer, is_quiet) = answer?;
         if let Some(thinning) = &mut self.thinning {

@@ -5,11 +5,13 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::NodeId;
 use openraft::LeaderId;
+
+use super::batch_limit::BatchLimit;
 
 /// The state of one peer. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -21,9 +23,14 @@ struct Inner {
     refuses: AtomicBool,
     /// The highest log index that it acknowledged, and the leader to which it did. A new leader may truncate its log.
     acknowledged: Mutex<Option<(LeaderId<NodeId>, u64)>>,
+    batch: Mutex<BatchLimit>,
 }
 
 impl PeerState {
+    pub(super) fn batch(&self) -> MutexGuard<'_, BatchLimit> {
+        self.0.batch.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
     pub(crate) fn is_refusing(&self) -> bool {
         self.0.refuses.load(Ordering::Relaxed)
     }

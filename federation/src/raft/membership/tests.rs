@@ -23,6 +23,8 @@ fn view(nodes: &[NodeId], voters: &[NodeId], in_step: &[NodeId]) -> View {
         joint: false,
         stopping: BTreeSet::new(),
         departing: BTreeSet::new(),
+        has_laggard: false,
+        unchanged_for: Duration::ZERO,
     }
 }
 
@@ -66,12 +68,20 @@ fn a_silent_voter_is_replaced_by_a_learner_that_is_up_to_date() {
 }
 
 #[test]
+fn newcomers_wait_briefly_for_a_learner_that_catches_up() {
+    let members: BTreeMap<NodeId, Node> = [member(1), member(2), member(3)].into();
+    let busy = |unchanged_for| View { has_laggard: true, unchanged_for, ..view(&[1, 2], &[1], &[1]) };
+    assert_eq!(next_step_of(&members, &busy(CATCH_UP_PER_NODE)), None);
+    assert!(matches!(next_step_of(&members, &busy(2 * CATCH_UP_PER_NODE)), Some(Step::AddLearners(_))));
+}
+
+#[test]
 fn a_member_becomes_learner_then_voter_once_it_is_in_step() {
     let members: BTreeMap<NodeId, Node> = [member(1), member(2), member(3)].into();
     let step = next_step_of(&members, &view(&[1], &[1], &[1]));
-    assert!(matches!(step, Some(Step::AddLearner(2, _))), "{step:?}");
+    assert!(matches!(step, Some(Step::AddLearners(ref new)) if new.keys().eq(&[2, 3])), "{step:?}");
     let step = next_step_of(&members, &view(&[1, 2], &[1], &[1]));
-    assert!(matches!(step, Some(Step::AddLearner(3, _))), "{step:?}");
+    assert!(matches!(step, Some(Step::AddLearners(ref new)) if new.keys().eq(&[3])), "{step:?}");
     assert_eq!(next_step_of(&members, &view(&[1, 2, 3], &[1], &[1, 2])), None, "two voters are worse than one");
     let step = next_step_of(&members, &view(&[1, 2, 3], &[1], &[1, 2, 3]));
     assert_eq!(step, Some(Step::SetVoters([1, 2, 3].into())));
