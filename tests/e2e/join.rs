@@ -242,6 +242,18 @@ async fn a_joiner_waits_for_a_contact_that_is_not_up_yet() {
     assert!(stderr.contains("no contact of the token answered in time"), "{stderr}");
 }
 
+#[tokio::test(flavor = "multi_thread")]
+async fn a_joiner_asks_again_if_only_a_later_contact_does_not_know_its_token() {
+    let [mut east] = start(["us-east"]).await;
+    let mut west = Cluster::new("us-west", "");
+    let BearerToken { federation, cluster, mut contacts, root, .. } = parse(&east.join_token("us-west").await);
+    contacts.insert(0, west.at(port::EAST_WEST + 1).into());
+    west.start(Some(&BearerToken::mint(federation, cluster, contacts, root).to_string()));
+    assert_eq!(west.process().wait().await.code(), Some(1));
+    assert!(west.process().stderr().contains("the token is unknown"));
+    assert!(east.process().stderr().matches("refused a join").count() > 1);
+}
+
 fn is_running(process: &Process) -> bool {
     process.pid().is_some_and(|pid| fs::exists(format!("/proc/{pid}/fd/1")).unwrap_or(false))
 }

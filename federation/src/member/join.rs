@@ -35,6 +35,8 @@ const NEXT_CONTACT_AFTER: Duration = Duration::from_secs(2);
 /// Pause before an admitted gateway polls for its certificates again. With an offline root, an operator has to sign
 /// them by hand.
 const SIGNED_PAUSE: Duration = Duration::from_secs(2);
+/// The time in which a token may still reach a contact that has not minted it, and whose registry lags.
+const TOKEN_ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 /// After this long without an answer, a progress message is logged.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
 
@@ -148,6 +150,11 @@ async fn ask_contacts(
                     wait_for_signature(token, offline);
                 }
             }
+            Ok((_, Answer::MayLag)) if started.elapsed() < TOKEN_ARRIVES_WITHIN.min(patience.deadline) => {
+                tokio::time::sleep(SIGNED_PAUSE).await;
+                continue;
+            }
+            Ok((_, Answer::MayLag)) => return Err(Refusal::TokenUnknown.into()),
             Err(EnrollError::Unreachable { last: why }) => last = why,
             Err(error) => return Err(error),
         }
@@ -179,6 +186,11 @@ async fn ask_each(
         }
         match tokio::time::timeout(NEXT_CONTACT_AFTER, asked.next()).await {
             Ok(Some((contact, Err(EnrollError::Unreachable { last })))) => errors.push(format!("{contact}: {last}")),
+            Ok(Some((contact, Err(EnrollError::Refused(Refusal::TokenUnknown)))))
+                if Some(contact) != token.contacts.first() =>
+            {
+                return Ok((contact.clone(), Answer::MayLag));
+            }
             Ok(Some((contact, answer))) => return answer.map(|answer| (contact.clone(), answer)),
             Ok(None) if errors.is_empty() => {
                 errors.push("the token names no contact, and `join.peers` is empty".to_owned())
@@ -207,7 +219,11 @@ fn wait_for_signature(token: &BearerToken, offline: bool) {
 /// A contact's reply.
 enum Answer {
     Admitted(Admission),
-    Waiting { offline: bool },
+    Waiting {
+        offline: bool,
+    },
+    /// The first contact is slow or busy, and a later one does not know the token.
+    MayLag,
 }
 
 async fn request_admission(
