@@ -30,8 +30,10 @@ use crate::sidecars::SidecarSources;
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_PER_MEMBER: Duration = Duration::from_micros(250);
 
-/// The pauses after which round trips, announced addresses and timers are read, which have no event of their own.
+/// The pauses after which round trips, announced addresses and timers are read, which have no event of their own: while a
+/// timer runs, and otherwise.
 const LOOK_AFTER_PAUSES: u32 = 25;
+const IDLE_LOOK_AFTER_PAUSES: u32 = 100;
 
 /// The longest time until then while a timer runs.
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
@@ -116,17 +118,20 @@ impl Finder {
             (self.relay.changes(), self.state.0.demand.subscribe(), self.state.watchers().0.subscribe());
         loop {
             let RegistryStatus { leader, voters, .. } = self.inputs.status.borrow().clone();
-            self.inputs.registry.mark_unchanged();
+            let known = self.inputs.registry.borrow().clone();
             watchers.mark_unchanged();
             self.round(leader, &voters);
             let pause = (PAUSE_PER_MEMBER * self.members.len() as u32).max(PAUSE_MIN);
             let has_timer = self.attachments.is_pending()
                 || self.peers.values().any(|peer| peer.testimony.is_awaited() || peer.link.is_urgent());
-            let interval = (pause * LOOK_AFTER_PAUSES).min(if has_timer { LOOK_INTERVAL_MAX } else { Duration::MAX });
+            let interval = match has_timer {
+                true => (pause * LOOK_AFTER_PAUSES).min(LOOK_INTERVAL_MAX),
+                false => pause * IDLE_LOOK_AFTER_PAUSES,
+            };
             sleep(pause).await;
             let Inputs { registry, health, status, .. } = &mut self.inputs;
             tokio::select! {
-                Ok(()) = registry.changed() => {}
+                Ok(_) = registry.wait_for(|now| !now.nodes().ptr_eq(known.nodes()) || now.roles() != known.roles()) => {}
                 Ok(()) = health.changed() => {}
                 Ok(_) = status.wait_for(|status| status.leader != leader || status.voters != voters) => {}
                 Ok(()) = attached.changed() => {}

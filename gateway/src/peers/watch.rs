@@ -33,13 +33,11 @@ const REOPENINGS: u32 = 2;
 /// The pause between those retries.
 const REOPENING_PAUSE: Duration = Duration::from_millis(20);
 
-/// The pause between two measurements of the round trip: under a close watch, and otherwise.
+/// The pause between two measurements of the round trip: under a close watch, and otherwise at most. The last is the most
+/// after one that is shorter than usual.
 const PING_PAUSE: Duration = Duration::from_secs(1);
-const QUIET_PING_PAUSE: Duration = Duration::from_secs(300);
-
-/// The measurements in a row that have to confirm the usual round trip before the long pause, and the most that try to.
-const CONFIRMATIONS: u32 = 3;
-const BURST_MAX: u32 = 20;
+const QUIET_PING_PAUSE_MAX: Duration = Duration::from_secs(300);
+const UNCONFIRMED_PING_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 /// The deviation that confirms any round trip, as a quarter of it does.
 const NOISE: Duration = Duration::from_millis(2);
@@ -155,22 +153,23 @@ impl Peer {
 
     /// Measures for ever. The health stream and Raft derive their timeouts from the round trip.
     async fn measure_round_trips(&self) -> Infallible {
-        let mut backoff = self.link.backoff();
+        let (mut backoff, mut quiet_since) = (self.link.backoff(), Instant::now());
         loop {
-            let mut confirmed = 0;
-            for _ in 0..BURST_MAX {
-                let took = timeout(OPEN_WITHIN, self.link.measure()).await.ok().and_then(Result::ok);
-                let round_trip = self.link.round_trip().usual();
-                self.publish(PeerHealth { round_trip, ..self.known() }, false);
-                let agrees =
-                    took.zip(round_trip).is_some_and(|(took, usual)| took.abs_diff(usual) <= usual / 4 + NOISE);
-                confirmed = if agrees { confirmed + 1 } else { 0 };
-                if confirmed == CONFIRMATIONS {
-                    break;
-                }
-                sleep(PING_PAUSE).await;
+            let took = timeout(OPEN_WITHIN, self.link.measure()).await.ok().and_then(Result::ok);
+            let round_trip = self.link.round_trip().usual();
+            self.publish(PeerHealth { round_trip, ..self.known() }, false);
+            if self.link.is_urgent() {
+                quiet_since = Instant::now();
             }
-            backoff.pause(if self.link.is_urgent() { PING_PAUSE } else { self.link.jitter(QUIET_PING_PAUSE) }).await;
+            // A quiet link is measured ever more rarely, however noisy it is. An early answer suggests that the usual
+            // round trip was measured under load.
+            let pause = match took.zip(round_trip) {
+                Some((took, usual)) if took + usual / 4 + NOISE < usual => {
+                    (quiet_since.elapsed() / 8).min(UNCONFIRMED_PING_PAUSE_MAX)
+                }
+                _ => (quiet_since.elapsed() * 2).min(QUIET_PING_PAUSE_MAX),
+            };
+            backoff.pause(self.link.jitter(pause).max(PING_PAUSE)).await;
         }
     }
 
