@@ -123,7 +123,7 @@ impl Finder {
             self.round(leader, &voters);
             let pause = (PAUSE_PER_MEMBER * self.members.len() as u32).max(PAUSE_MIN);
             let has_timer = self.attachments.is_pending()
-                || self.peers.values().any(|peer| peer.testimony.is_awaited() || peer.link.is_urgent());
+                || self.peers.values().any(|peer| peer.testimony.is_awaited || peer.link.is_urgent());
             let interval = match has_timer {
                 true => (pause * LOOK_AFTER_PAUSES).min(LOOK_INTERVAL_MAX),
                 false => pause * IDLE_LOOK_AFTER_PAUSES,
@@ -289,7 +289,8 @@ impl Finder {
     ) -> Option<(BTreeMap<NodeId, Watch>, bool)> {
         let locality =
             (!registry.predates(seen.own)).then(|| registry.nodes().get(&seen.own).map(|node| &node.locality))?;
-        let (unknown, size, uptime) = (PeerHealth::default(), self.peers.len(), self.started_at.elapsed());
+        let (unknown, size, started_at) = (PeerHealth::default(), self.peers.len(), self.started_at);
+        let has_hub = self.peers.values().any(|peer| peer.testimony.latest.is_some());
         let member = |id, cluster, proximity| Member {
             id,
             cluster,
@@ -311,8 +312,9 @@ impl Finder {
                 &node.cluster,
                 locality.map_or(Proximity::OtherRegion, |own| own.proximity(&node.locality)),
             );
-            let grace = hearsay::grace(size, uptime, known.health.heard_at.is_none());
-            let hearsay = peer.testimony.judge(peer.needs_no_probe, known.was_watched, || peer.link.jitter(grace));
+            let is_newcomer = has_hub && known.health.heard_at.is_none();
+            let grace = |since| peer.link.jitter(hearsay::grace(size, since - started_at, is_newcomer));
+            let hearsay = peer.testimony.judge(peer.needs_no_probe, known.was_watched, grace);
             Some(Member {
                 hearsay: if peer.hints.is_empty() { hearsay } else { Hearsay::Insufficient },
                 is_dialable: peer.is_dialable,

@@ -34,8 +34,10 @@ pub(super) struct Testimony {
     has_hub: bool,
     /// Whether its hubs have no summary to wait for.
     lacks_summary: bool,
-    /// The time at which a direct watch begins, unless a hub supplies a summary and a path.
-    ask_at: Option<Instant>,
+    /// The time since which hubs have not supplied a summary and a path.
+    lacking_since: Option<Instant>,
+    /// Whether the grace runs.
+    pub(super) is_awaited: bool,
 }
 
 /// Returns `None` for a key that the registry may not have yet, and otherwise the summary if gateway `id` has signed it.
@@ -77,30 +79,35 @@ impl Testimony {
     }
 
     /// Judges the word of hubs. A gateway that `is_watched` stays so until that suffices.
-    pub(super) fn judge(&mut self, has_path: bool, is_watched: bool, grace: impl FnOnce() -> Duration) -> Hearsay {
+    pub(super) fn judge(
+        &mut self,
+        has_path: bool,
+        is_watched: bool,
+        grace: impl FnOnce(Instant) -> Duration,
+    ) -> Hearsay {
         if self.latest.is_some() && has_path {
-            self.ask_at = None;
+            (self.lacking_since, self.is_awaited) = (None, false);
             return Hearsay::Sufficient;
         }
-        let ask_at = *self.ask_at.get_or_insert_with(|| Instant::now() + grace());
-        match is_watched || self.lacks_summary || ask_at <= Instant::now() {
+        let since = *self.lacking_since.get_or_insert_with(Instant::now);
+        self.is_awaited = since.elapsed() < grace(since);
+        match is_watched || self.lacks_summary || !self.is_awaited {
             false => Hearsay::Sufficient,
             true if self.has_hub => Hearsay::Insufficient,
             true => Hearsay::Missing,
         }
-    }
-
-    /// Whether the grace runs.
-    pub(super) fn is_awaited(&self) -> bool {
-        self.ask_at.is_some_and(|at| Instant::now() < at)
     }
 }
 
 /// The grace among so many `members`. A gateway with a short `uptime` has no earlier report to go by.
 pub(super) fn grace(members: usize, uptime: Duration, is_newcomer: bool) -> Duration {
     let members = u32::try_from(members).unwrap_or(u32::MAX);
-    let times = if is_newcomer && members > NEWCOMER_GRACES { NEWCOMER_GRACES } else { 1 };
-    (GRACE_PER_MEMBER * times).saturating_mul(members).min(uptime.clamp(GRACE_AT_START, GRACE_MAX * times))
+    let usual = GRACE_PER_MEMBER.saturating_mul(members).min(GRACE_MAX);
+    if is_newcomer && members > NEWCOMER_GRACES {
+        usual * NEWCOMER_GRACES
+    } else {
+        usual.min(uptime.max(GRACE_AT_START))
+    }
 }
 
 #[cfg(test)]
@@ -114,7 +121,7 @@ mod tests {
 
     #[test]
     fn a_large_federation_leaves_a_newcomer_time_to_reach_its_hubs() {
-        let cases = [(5, 900, true), (60, 900, false), (60, 900, true), (60, 0, true), (999, 900, true)];
+        let cases = [(5, 900, true), (60, 900, false), (60, 0, true), (60, 0, false), (999, 900, true)];
         let graces =
             cases.map(|(members, uptime, is_new)| grace(members, Duration::from_secs(uptime), is_new).as_millis());
         assert_eq!(graces, [500, 6_000, 60_000, 1_000, 300_000]);
@@ -138,7 +145,7 @@ mod tests {
         for (now, hub, hearsay) in [(99, Some(12), Hearsay::Sufficient), (100, None, Hearsay::Insufficient)] {
             testimony.follow(FOUNDER, &reports, &registry, UnixMillis(now));
             assert_eq!(testimony.latest.as_ref().map(|(hub, _)| *hub), hub);
-            assert_eq!(testimony.judge(true, false, || Duration::ZERO), hearsay);
+            assert_eq!(testimony.judge(true, false, |_| Duration::ZERO), hearsay);
         }
     }
 }
