@@ -236,11 +236,13 @@ impl Finder {
                 peer.rest(&self.prober.dialer);
                 continue;
             }
-            let reach = health
-                .get(id)
-                .filter(|known| known.heard_through.is_none())
-                .map(|known| known.reach)
-                .unwrap_or_default();
+            let reach = match (health.get(id), peer.trial()) {
+                (Some(known), _) if known.heard_through.is_none() => known.reach,
+                (Some(_), Some(Duration::ZERO)) => Reach::Down,
+                // Calls keep their fallbacks until the watch has shown that the direct path works.
+                (Some(_), Some(_)) => continue,
+                _ => Reach::Unknown,
+            };
             let is_doubted = peer.testimony.is_dialed.map_or_else(|| is_doubted(*id), |is_dialed| !is_dialed);
             probes.insert(*id, peer.probe(&mut self.prober, reach, is_doubted));
         }
@@ -303,7 +305,7 @@ impl Finder {
             is_undialed: seen.is_undialed(id),
             watcher: watchers.get(&id).copied(),
             is_attached: seen.attached.contains(&id),
-            was_watched: seen.probes.contains_key(&id),
+            was_watched: self.watched.contains_key(&id),
         };
         let other = |(id, peer): (&NodeId, &mut Peer)| {
             let node = registry.nodes().get(id)?;

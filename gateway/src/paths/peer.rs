@@ -32,6 +32,9 @@ const AVOIDED_FOR: Duration = Duration::from_secs(60);
 /// The round trips that come on top of [`STUCK_AFTER`]: for a dial-back, the handshake and the first report, and one to spare.
 const STUCK_ROUND_TRIPS: u32 = 6;
 
+/// The time in which a new watch has to succeed on a direct path that was only assumed, before it moves to a relay.
+const TRIAL_FOR: Duration = Duration::from_secs(1);
+
 /// The longest pause between two lookups of a name on which no call depends.
 const IDLE_LOOKUP_PAUSE: Duration = Duration::from_secs(60);
 
@@ -55,6 +58,8 @@ pub(super) struct Peer {
     pub(super) paths: Paths,
     /// The last time that one of `paths` worked.
     worked_at: Instant,
+    /// The last time that it was not watched.
+    rested_at: Instant,
     has_path: bool,
     current: Option<Way>,
     /// The last time that the channel worked, moved, or had no path.
@@ -96,6 +101,7 @@ impl Peer {
             failures,
             paths,
             worked_at,
+            rested_at: worked_at,
             has_path,
             current,
             unstuck_at,
@@ -152,7 +158,14 @@ impl Peer {
     /// Ends the probes of a gateway that is not watched.
     pub(super) fn rest(&mut self, dialer: &Dialer) {
         self.usual = dialer.usual_address(&self.address());
+        self.rested_at = Instant::now();
         self.probes.clear();
+    }
+
+    /// The time left for an assumed direct path that has relays as fallbacks. `None` for all other paths.
+    pub(super) fn trial(&self) -> Option<Duration> {
+        let is_assumed = self.paths.hop().is_some() && !self.paths.standby.is_empty();
+        is_assumed.then(|| self.link.allow(TRIAL_FOR).saturating_sub(self.rested_at.elapsed()))
     }
 
     /// Notes whether the gateway can be dialed. `is_undialed` is the result of its probes, while it is heard.

@@ -55,6 +55,10 @@ const WITHHELD_FOR: Duration = Duration::from_secs(300);
 /// The round trip that is assumed of a relayed path before its first measurement, if a hub hears the gateway.
 const UNMEASURED_ROUND_TRIP: Duration = Duration::from_secs(3);
 
+/// The further time for the first answer of a gateway that a hub hears. A firewall may block only the direct path, and the
+/// watch then moves to a relay.
+const DETOUR_WITHIN: Duration = Duration::from_secs(2);
+
 /// The end of a health stream.
 enum Ended {
     /// The connection broke; `after_update` is whether an update had arrived.
@@ -100,7 +104,7 @@ impl Peer {
             withheld: None,
         };
         // `lenient` counts the attempts to open the stream that may fail before the gateway counts as down.
-        let (mut lenient, mut backoff) = (0, self.link.backoff());
+        let (mut lenient, mut backoff, began) = (0, self.link.backoff(), Instant::now());
         loop {
             let request = self.request(&mut pace);
             match self
@@ -130,6 +134,7 @@ impl Peer {
                     sleep(REOPENING_PAUSE).await;
                     continue;
                 }
+                Some(Err(_)) if began.elapsed() < DETOUR_WITHIN && self.known().heard_through.is_some() => {}
                 Some(Err(status)) => {
                     self.mark_down(status.code() == Code::FailedPrecondition && self.is_believed(), status.message())
                 }
@@ -185,9 +190,11 @@ impl Peer {
         // The first connect measures a direct path meanwhile.
         let overdue_at = || {
             let path = self.link.round_trip();
-            let is_far = || self.known().heard_through.is_some() && self.watcher.dialer.is_relayed(&self.address);
+            let is_hearsay = self.known().heard_through.is_some();
+            let is_far = || is_hearsay && self.watcher.dialer.is_relayed(&self.address);
             let usual = path.usual().or_else(|| is_far().then_some(UNMEASURED_ROUND_TRIP)).unwrap_or_default();
-            began + pause + SILENCE_MIN + path.patience() + usual * round_trips
+            let detour = if is_hearsay { DETOUR_WITHIN } else { Duration::ZERO };
+            began + pause + detour + SILENCE_MIN + path.patience() + usual * round_trips
         };
         loop {
             match timeout_at(overdue_at(), &mut answer).await {

@@ -225,7 +225,7 @@ impl Dial {
         let mut patience = self.path.patience(known);
         if known.usual().is_none() && self.is_indirect() {
             // The fallbacks get their turn before the call goes to another cluster.
-            patience = patience.max(RELAYED_PATIENCE_MIN);
+            patience = patience.max(FALLBACK_AFTER + RELAYED_PATIENCE_MIN);
         }
         // The silence may be that of one other instance, so this dial gets its own time before it is blamed.
         let inherited = self.path.silent_since().map(|since| Doubt { since, grave_at: began + patience });

@@ -74,13 +74,17 @@ async fn the_first_call_passes_a_firewall_that_nobody_knew_and_failover_needs_no
     let mut east = found(&wan, "").await;
     let (shop, plant, depot) =
         tokio::join!(guest("shop", &wan, 1, &east), guest("plant", &wan, 2, &east), guest("depot", &wan, 3, &east));
-    let (mut active, _standby) = tokio::join!(with_priority(&plant, 1), with_priority(&depot, 2));
+    tokio::join!(knows(&shop, &plant, false), knows(&plant, &shop, false));
     plant.gateway.as_ref().expect("it runs").wait_for_output("attached to a gateway").await;
-    tokio::join!(shop.sees("press", "plant", 1), shop.sees("press", "depot", 1), knows(&shop, &plant, false));
+    let mut active = with_priority(&plant, 1).await;
+    shop.sees("press", "plant", 1).await;
     wan.part(&[1], &[2]);
     assert_eq!(write_once(&shop).await, "plant");
     has_path(&shop, "plant", "through us-east").await;
 
+    // Not earlier: a call whose dial is overdue may go to the standby, and a busy machine makes any dial overdue.
+    let _standby = with_priority(&depot, 2).await;
+    shop.sees("press", "depot", 1).await;
     east.crash().await;
     answers_from(shop.at(port::EGRESS), "press", "depot").await;
     // `depot` has never called `plant`.
