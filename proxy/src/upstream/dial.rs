@@ -19,7 +19,7 @@ use std::time::Duration;
 use first_word::FirstWord;
 pub(super) use first_word::Word;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::dial::{NotOpened, OPEN_WITHIN, Progress, RELAYED_PATIENCE_MIN, Way, dial};
+use isthmus_identity::tls::dial::{NotOpened, Progress, RELAYED_PATIENCE_MIN, Way, dial};
 use isthmus_identity::{Peer, VerifyError};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::health::Reach;
@@ -70,9 +70,9 @@ pub enum DialError {
     /// TLS failed: a certificate is untrusted, missing or of the wrong identity, or the peer does not speak HTTP/2.
     #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
     Tls(SocketAddr, Arc<io::Error>),
-    /// No connection opened within [`OPEN_WITHIN`]. The text says how far it got.
-    #[error("no session with {0} within {within} s: {1}", within = OPEN_WITHIN.as_secs())]
-    Silent(SocketAddr, &'static str),
+    /// No connection opened within so many seconds. The text says how far it got.
+    #[error("no session with {0} within {1} s: {2}")]
+    Silent(SocketAddr, u64, &'static str),
     /// The same, while other instances behind the same gateway respond.
     #[error("an instance behind {0} does not answer the handshake")]
     SilentInstance(SocketAddr),
@@ -318,7 +318,7 @@ impl Dial {
             NotOpened::TimedOut(_) if self.path.has_answered_since(began) && self.progress.initialized() => {
                 DialError::SilentInstance(address)
             }
-            NotOpened::TimedOut(text) => DialError::Silent(address, text),
+            NotOpened::TimedOut(text) => DialError::Silent(address, began.elapsed().as_secs(), text),
         })?;
         if self.destination.gateway().is_some_and(|gateway| !gateway.fallbacks.is_empty()) {
             self.needs_fallback.store(used != address, Ordering::Relaxed);
