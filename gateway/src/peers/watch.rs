@@ -42,8 +42,9 @@ const UNCONFIRMED_PING_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// The deviation that confirms any round trip, as a quarter of it does.
 const NOISE: Duration = Duration::from_millis(2);
 
-/// The streams in a row that end in their first pause before the heartbeat gets quicker.
-const FORGOTTEN_MAX: u32 = 2;
+/// The pauses that a stream has to outlive after one broke in a pause. Another such break before that makes the heartbeat
+/// quicker. Not every pause is too long for a forgetful NAT, because other heartbeats share the connection.
+const PROBATION_PAUSES: u32 = 20;
 
 /// The rate at which one gateway's summaries are passed on, 50 bytes a second, and the time that may be spent in advance.
 const TIME_PER_SUMMARY_BYTE: Duration = Duration::from_millis(20);
@@ -81,8 +82,8 @@ pub(super) struct Peer {
 struct Pace {
     terms: watch::Receiver<Watch>,
     quiet_heartbeat: Duration,
-    /// The streams in a row that have not outlived a pause. A NAT on the way may forget idle flows.
-    forgotten: u32,
+    /// The rest of [`PROBATION_PAUSES`].
+    probation: u32,
     /// The time until which summaries have used their rate.
     spent_until: Instant,
     /// The latest summary beyond the rate, and its time.
@@ -99,7 +100,7 @@ impl Peer {
         let mut pace = Pace {
             terms,
             quiet_heartbeat: self.link.jitter(QUIET_HEARTBEAT),
-            forgotten: 0,
+            probation: 0,
             spent_until: Instant::now(),
             withheld: None,
         };
@@ -147,9 +148,6 @@ impl Peer {
 
     fn request(&self, pace: &mut Pace) -> HealthRequest {
         let Watch { is_close, is_calling, is_hub, is_first_hub } = *pace.terms.borrow_and_update();
-        if pace.forgotten >= FORGOTTEN_MAX {
-            pace.quiet_heartbeat = QUIET_HEARTBEAT_MIN;
-        }
         let interest =
             Interest { quiet_heartbeat_ms: pace.quiet_heartbeat.as_millis() as u32, is_calling, is_hub, is_first_hub };
         let founded_at = self.watcher.registry.borrow().founded_at().map(|at| at.0);
@@ -221,6 +219,7 @@ impl Peer {
                 Ok(()) = pace.terms.changed(), if !first => None,
                 message = self.wait_for(stream.message(), (pause, 0), STOPPED) => Some(message),
             };
+            let has_paused = request.is_quiet && began.elapsed() > QUIET_HEARTBEAT_MIN;
             let Some(message) = message else {
                 request = self.request(pace);
                 match self
@@ -228,12 +227,15 @@ impl Peer {
                     .await
                 {
                     Some(Ok(_)) => continue,
-                    _ => return reopen(),
+                    // The silence of a hub changes the terms before its stream breaks.
+                    _ if has_paused => pace.record_break(),
+                    _ => {}
                 }
+                return reopen();
             };
             match &message {
-                Some(Ok(_)) if began.elapsed() >= quiet * 3 / 4 => pace.forgotten = 0,
-                Some(Err(_)) if request.is_quiet && began.elapsed() > QUIET_HEARTBEAT_MIN => pace.forgotten += 1,
+                Some(Ok(_)) if began.elapsed() >= quiet * 3 / 4 => pace.probation = pace.probation.saturating_sub(1),
+                Some(Err(_)) if has_paused => pace.record_break(),
                 _ => {}
             }
             match message {
@@ -320,6 +322,13 @@ impl Peer {
 }
 
 impl Pace {
+    /// Notes that a quiet stream broke in a pause.
+    fn record_break(&mut self) {
+        if std::mem::replace(&mut self.probation, PROBATION_PAUSES) > 0 {
+            self.quiet_heartbeat = QUIET_HEARTBEAT_MIN;
+        }
+    }
+
     /// Withholds the summary of a gateway that sends too many. The others then get the differences on streams of their own.
     fn ration(&mut self, mut update: HealthUpdate) -> HealthUpdate {
         let now = Instant::now();
