@@ -381,3 +381,51 @@ async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::
     }
     Ok(tls)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::upstream::balance::tests::{PORT, remote, service};
+
+    /// Returns the milliseconds after which a dial without an answer is doubted, if a relay may pass it on.
+    async fn doubted_after(is_connected: bool, last_handshake_ms: Option<u64>) -> u128 {
+        let mut backend = remote(1, 1);
+        let gateway = Arc::make_mut(&mut backend.cluster).gateways.get_mut(&1).expect("its only one");
+        gateway.is_indirect = true;
+        let (east_west, cluster, locality) =
+            (gateway.east_west, backend.cluster.name.clone(), backend.cluster.locality.clone());
+        let destination = Upstream::Remote {
+            backend: Arc::new(backend),
+            node: 1,
+            east_west,
+            selection: Selection::ALL,
+            instances: 1,
+        };
+        let dial = Dial {
+            key: destination.key(PORT),
+            destination,
+            service: service(0).name.clone(),
+            site: Arc::new(Site { federation: "acme.mesh".parse().expect("valid"), cluster, locality }),
+            path: Arc::new(Path::new(true)),
+            relayed_handshake: last_handshake_ms.map(Duration::from_millis),
+            last_long: Arc::default(),
+            needs_fallback: Arc::default(),
+            progress: Progress::new_with(is_connected.then_some(Duration::ZERO)),
+        };
+        let (began, mut after) = (Instant::now(), None);
+        let _ = timeout(HANDSHAKE_WITHIN, dial.report_doubt(began, &mut |_| after = Some(began.elapsed()))).await;
+        after.expect("a doubt").as_millis()
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_detour_gets_the_whole_time_of_a_relayed_handshake() {
+        assert_eq!(doubted_after(false, None).await, 1_500);
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_relayed_handshake_is_doubted_sooner_after_a_quick_one() {
+        for (last, after) in [(None, 1_000), (Some(5), 300), (Some(200), 800)] {
+            assert_eq!(doubted_after(true, last).await, after, "{last:?}");
+        }
+    }
+}

@@ -39,7 +39,7 @@ pub(crate) fn service(endpoints: u8) -> Arc<Service> {
 }
 
 /// Returns another cluster with `instances` instances behind its only gateway.
-fn remote(number: u8, instances: u32) -> RemoteBackend {
+pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
     let east_west = ([10, 1, 0, number], 15443).into();
     let gateway = Gateway {
         name: "gw-1".parse().expect("valid"),
