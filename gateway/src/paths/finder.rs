@@ -26,16 +26,15 @@ use super::watchers::{Streams, Unreaching, watch_of};
 use super::{Attacher, Connector, PathState, PeerPaths, Relay, Report, Settings, Source, hearsay, publish};
 use crate::sidecars::SidecarSources;
 
-/// The least pause between two rounds, so that a burst of changes costs one. A round costs more with each member.
+/// The pause between two rounds, so that a burst of changes costs one. A round takes about 15 µs for each member.
+const PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_PER_MEMBER: Duration = Duration::from_micros(250);
+const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The pauses after which round trips, announced addresses and timers are read, which have no event of their own: while a
-/// timer runs, and otherwise.
+/// The pauses after which round trips, announced addresses and timers are read, which have no event of their own.
 const LOOK_AFTER_PAUSES: u32 = 25;
-const IDLE_LOOK_AFTER_PAUSES: u32 = 100;
 
-/// The longest time until then while a timer runs.
+/// The longest time until then while calls, votes or an attachment depend on it.
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// How long the loss of a sibling makes all watches close.
@@ -121,13 +120,9 @@ impl Finder {
             let known = self.inputs.registry.borrow().clone();
             watchers.mark_unchanged();
             self.round(leader, &voters);
-            let pause = (PAUSE_PER_MEMBER * self.members.len() as u32).max(PAUSE_MIN);
-            let has_timer = self.attachments.is_pending()
-                || self.peers.values().any(|peer| peer.testimony.is_awaited || peer.link.is_urgent());
-            let interval = match has_timer {
-                true => (pause * LOOK_AFTER_PAUSES).min(LOOK_INTERVAL_MAX),
-                false => pause * IDLE_LOOK_AFTER_PAUSES,
-            };
+            let pause = (PAUSE_PER_MEMBER * self.members.len() as u32).clamp(PAUSE_MIN, PAUSE_MAX);
+            let is_urgent = self.attachments.is_pending() || self.peers.values().any(|peer| peer.link.is_urgent());
+            let interval = (pause * LOOK_AFTER_PAUSES).min(if is_urgent { LOOK_INTERVAL_MAX } else { Duration::MAX });
             sleep(pause).await;
             let Inputs { registry, health, status, .. } = &mut self.inputs;
             tokio::select! {

@@ -16,9 +16,11 @@ use tokio::time::Instant;
 const GRACE_PER_MEMBER: Duration = Duration::from_millis(100);
 const GRACE_MAX: Duration = Duration::from_secs(30);
 
-/// The factor on the grace of a gateway that was never heard, and the number of members above which it applies. A newcomer
-/// needs some round trips to reach its hubs, and a handshake with every member would slow it down.
-const NEWCOMER_GRACES: u32 = 10;
+/// The same for a gateway that was never heard, among more than a few members. A newcomer has to get the registry before it
+/// takes hubs, and a handshake with every member would slow it down.
+const NEWCOMER_GRACE_PER_MEMBER: Duration = Duration::from_secs(3);
+const NEWCOMER_GRACE_MAX: Duration = Duration::from_secs(300);
+const FEW_MEMBERS: u32 = 10;
 
 /// The most grace after a start.
 const GRACE_AT_START: Duration = Duration::from_secs(1);
@@ -36,8 +38,6 @@ pub(super) struct Testimony {
     lacks_summary: bool,
     /// The time since which hubs have not supplied a summary and a path.
     lacking_since: Option<Instant>,
-    /// Whether the grace runs.
-    pub(super) is_awaited: bool,
 }
 
 /// Returns `None` for a key that the registry may not have yet, and otherwise the summary if gateway `id` has signed it.
@@ -86,12 +86,11 @@ impl Testimony {
         grace: impl FnOnce(Instant) -> Duration,
     ) -> Hearsay {
         if self.latest.is_some() && has_path {
-            (self.lacking_since, self.is_awaited) = (None, false);
+            self.lacking_since = None;
             return Hearsay::Sufficient;
         }
         let since = *self.lacking_since.get_or_insert_with(Instant::now);
-        self.is_awaited = since.elapsed() < grace(since);
-        match is_watched || self.lacks_summary || !self.is_awaited {
+        match is_watched || self.lacks_summary || since.elapsed() >= grace(since) {
             false => Hearsay::Sufficient,
             true if self.has_hub => Hearsay::Insufficient,
             true => Hearsay::Missing,
@@ -102,12 +101,10 @@ impl Testimony {
 /// The grace among so many `members`. A gateway with a short `uptime` has no earlier report to go by.
 pub(super) fn grace(members: usize, uptime: Duration, is_newcomer: bool) -> Duration {
     let members = u32::try_from(members).unwrap_or(u32::MAX);
-    let usual = GRACE_PER_MEMBER.saturating_mul(members).min(GRACE_MAX);
-    if is_newcomer && members > NEWCOMER_GRACES {
-        usual * NEWCOMER_GRACES
-    } else {
-        usual.min(uptime.max(GRACE_AT_START))
+    if is_newcomer && members > FEW_MEMBERS {
+        return NEWCOMER_GRACE_PER_MEMBER.saturating_mul(members).min(NEWCOMER_GRACE_MAX);
     }
+    GRACE_PER_MEMBER.saturating_mul(members).min(uptime.clamp(GRACE_AT_START, GRACE_MAX))
 }
 
 #[cfg(test)]
@@ -124,7 +121,7 @@ mod tests {
         let cases = [(5, 900, true), (60, 900, false), (60, 0, true), (60, 0, false), (999, 900, true)];
         let graces =
             cases.map(|(members, uptime, is_new)| grace(members, Duration::from_secs(uptime), is_new).as_millis());
-        assert_eq!(graces, [500, 6_000, 60_000, 1_000, 300_000]);
+        assert_eq!(graces, [500, 6_000, 180_000, 1_000, 300_000]);
     }
 
     #[tokio::test(start_paused = true)]
