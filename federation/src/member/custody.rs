@@ -7,6 +7,7 @@
 //! Requests and certificates are committed to the registry. A certificate therefore survives the gateway that signed
 //! it, and every certified key is on record and can be denied.
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
@@ -69,12 +70,13 @@ impl Seen {
 /// Returns the tasks of `keeper`, given the current voters.
 fn keeper_tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Task> {
     let Some(trust) = registry.trust() else { return Vec::new() };
-    let keepers = registry.keepers(voters);
+    // Only for keepers, because it reads all members.
+    let keepers = LazyCell::new(|| registry.keepers(voters));
     let mut tasks = Vec::new();
     for root in trust.roots() {
         let Custody::Sealed { envelopes } = &root.custody else { continue };
         let kept = envelopes.0.contains_key(&keeper);
-        if kept && !keepers.is_empty() && !envelopes.0.keys().eq(&keepers) {
+        if kept && !keepers.is_empty() && !envelopes.0.keys().eq(&*keepers) {
             tasks.push(Task::Reseal { root: root.key, keepers: keepers.clone() });
         }
     }

@@ -30,6 +30,9 @@ const BATCH_LEN_MAX: usize = 256 << 10;
 const CACHED_MAX: usize = 32;
 const CACHED_FOR: Duration = Duration::from_secs(2);
 
+/// The entries of a batch that is read again. The library reads one for each attempt at a replica that is away.
+const REPEATED_MAX: u64 = 4;
+
 type Batch = OnceCell<Vec<LogEntry>>;
 
 /// The log, the vote and the commit mark of one replica.
@@ -38,11 +41,13 @@ pub struct LogStore {
     file: File,
     /// The batches that were read lately, by range. A leader reads the same ones for each learner.
     batches: Arc<Mutex<HashMap<Range<u64>, Weak<Batch>>>>,
+    /// The start of the last batch. Each replica's sender has a clone of its own.
+    last_start: Option<u64>,
 }
 
 impl LogStore {
     pub(super) fn new(file: File) -> Self {
-        Self { file, batches: Arc::default() }
+        Self { file, batches: Arc::default(), last_start: None }
     }
 
     /// Returns the cell that all readers of `range` share.
@@ -185,6 +190,7 @@ impl RaftLogReader<RegistryRaft> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
+        let end = if self.last_start.replace(start) == Some(start) { end.min(start + REPEATED_MAX) } else { end };
         let file = self.file.clone();
         let read =
             off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Read, move || read_batch(&file, start..end));
