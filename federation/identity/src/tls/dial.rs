@@ -42,6 +42,9 @@ pub const RELAYED_PATIENCE_MIN: Duration = Duration::from_secs(1);
 /// The round trips to a relay that a connection through it may take, up to twice [`OPEN_WITHIN`]. It takes seven if the peer is
 /// as far from the relay, and has to dial back.
 const RELAYED_ROUND_TRIPS: u32 = 10;
+/// The least time for a connection that only a gateway can pass on. Beyond a near one, the path may be long: two links of 1.2 s
+/// with a dial-back take 8.4 s.
+const RELAYED_OPEN_WITHIN: Duration = Duration::from_millis(9_500);
 /// The payload of a small segment, in bytes. With all headers it fits the least MTU of IPv6, 1,280 (RFC 8200 §5).
 pub const SMALL_SEGMENT: u32 = 1_200;
 /// The time after which a TCP connect is overdue: its SYN has been repeated once (RFC 6298 §2.1). Further attempts begin
@@ -175,8 +178,11 @@ fn next_attempt<A: PartialEq, C, H>(
 /// Returns the time after which a dial with these attempts has failed.
 fn time_for<A, C, H>(all: &[Attempt<A, C, H>]) -> Duration {
     let relayed = all.iter().filter(|attempt| attempt.way.patience_min >= RELAYED_PATIENCE_MIN);
-    let round_trip = relayed.filter_map(|attempt| attempt.connected_in).max().unwrap_or_default();
-    (round_trip * RELAYED_ROUND_TRIPS).clamp(OPEN_WITHIN, 2 * OPEN_WITHIN)
+    let time = |attempt: &Attempt<A, C, H>| {
+        let least = if attempt.way.detour_after.is_some() { OPEN_WITHIN } else { RELAYED_OPEN_WITHIN };
+        Some((attempt.connected_in? * RELAYED_ROUND_TRIPS).clamp(least, 2 * OPEN_WITHIN))
+    };
+    relayed.filter_map(time).max().unwrap_or(OPEN_WITHIN)
 }
 
 /// Returns the first connection whose handshake succeeds, with its address. `ways` returns the ways, best first. It is
@@ -335,7 +341,8 @@ mod tests {
         A   | 400/400         | A0 A250 A350                                  | A
         A   | - 1!            | A0 A250                                       | connect 1
         r   | 1200/7200       | r0 r3600s r7200s                              | r
-        r   | 10/9000         | r0 r1010s r3020s r5030s r7040s                | timeout
+        r   | 10/8400         | r0 r1010s r3020s r5030s r7040s                | r
+        r   | 10/9500         | r0 r1010s r3020s r5030s r7040s r9050s         | timeout
         abc | - 10! 10/10     | a0 b250 c260                                  | c
         ab  | 1/1! 1!         | a0 b2                                         | handshake 0
         axy | 200/200         | a0                                            | a
