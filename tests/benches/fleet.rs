@@ -129,7 +129,8 @@ async fn costs(fleet: &[Cluster], wan: &RoutedWan) -> io::Result<Vec<Cost>> {
             .map(|(site, cluster)| Ok((wan.bytes_of(site)?, Used::by([pid(cluster)])?)))
             .collect::<io::Result<Vec<_>>>()
     };
-    sleep(SETTLED_AFTER).await;
+    // The exports of the last joins have to reach all, which share this machine.
+    sleep(SETTLED_AFTER + Duration::from_millis(500) * fleet.len() as u32).await;
     let before = count()?;
     sleep(Duration::from_secs(MEASURED_SECS.into())).await;
     let costs = (0..).zip(count()?).zip(before).map(|((site, after), before)| Cost {
@@ -173,7 +174,9 @@ async fn idle(wan: RoutedWan) -> io::Result<Report> {
     }
     let last = fleet[fleet.len() - 1].name;
     let _press = Workload::run(&fleet[fleet.len() - 1], "press", 20, Mesh::None, Offer::Exported).await;
-    fleet[2].sees("press", last, 1).await;
+    for cluster in &fleet[..fleet.len() - 1] {
+        cluster.sees("press", last, 1).await;
+    }
     fleet[0].crash().await;
     let killed = Instant::now();
     call(fleet[2].at(port::EGRESS), "press").await.map_err(io::Error::other)?;

@@ -39,7 +39,7 @@ use crate::quotas::Quotas;
 const HUBS: NodeId = 2;
 
 /// The time in which all find each other, and that in which their messages are counted.
-const SETTLED_AFTER: Duration = Duration::from_secs(10);
+const SETTLED_AFTER: Duration = Duration::from_secs(30);
 const COUNTED_FOR: Duration = Duration::from_secs(60);
 
 fn address(node: NodeId) -> SocketAddr {
