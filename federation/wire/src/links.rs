@@ -74,6 +74,16 @@ pub fn changes(before: Option<(&Links, Watcher)>, links: &Links, watcher: Watche
     before.is_none_or(|(old, _)| head(old) != message).then_some(message)
 }
 
+/// Whether the links differ at most in their round trips.
+#[must_use]
+pub fn are_alike(old: &Links, new: &Links) -> bool {
+    let timeless = |links: &Links, id: &NodeId| {
+        links.heard.get(id).map(|heard| Heard { attached: heard.attached.map(|_| Duration::ZERO), ..heard.clone() })
+    };
+    (old.relays, &old.undialed, &old.absent) == (new.relays, &new.undialed, &new.absent)
+        && old.heard.diff(&new.heard).map(key).all(|id| timeless(old, id) == timeless(new, id))
+}
+
 /// Returns the links after a message.
 ///
 /// # Errors
@@ -163,6 +173,11 @@ mod tests {
             apply(&first, &changes(Some((&old, caller)), &old, client).expect("the summaries")),
             Ok(old.clone())
         );
+
+        for attached in [Some(Duration::from_millis(200)), None] {
+            let measured = Links { heard: old.heard.update(4, Heard { attached, ..entry.clone() }), ..old.clone() };
+            assert_eq!(are_alike(&old, &measured), attached.is_some());
+        }
 
         let new = Links { heard: old.heard.without(&3).update(4, Heard { is_dialed: true, ..entry }), ..old.clone() };
         let message = changes(Some((&old, client)), &new, client).expect("news");

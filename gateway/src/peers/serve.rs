@@ -75,8 +75,8 @@ impl HealthService {
         }
     }
 
-    /// Returns the next update, if there is news or a heartbeat `is_due`. Sources, and the whole lists of version 0.3.0, are no
-    /// news, so that many changes of them cost one message.
+    /// Returns the next update, if there is news or a heartbeat `is_due`. Sources, round trips, and the whole lists of version
+    /// 0.3.0 are no news, so that many changes of them cost one message.
     fn next_update(
         &mut self,
         sent: &mut Sent,
@@ -89,10 +89,11 @@ impl HealthService {
             Watcher { node: request.node, is_sibling, is_client: request.interest.is_some_and(|its| its.is_hub) };
         let before = sent.links.as_ref().map(|(links, watcher)| (&**links, *watcher));
         let changed = if is_outdated { None } else { links::changes(before, &links, watcher) };
+        let is_relinked = changed.is_some() && before.is_none_or(|(known, _)| !links::are_alike(known, &links));
         let is_tuned = sent.request != Some(request);
         let limits = if is_outdated || !request.is_quiet { self.quotas.local_usage(is_tuned) } else { Vec::new() };
         let is_news =
-            is_tuned || changed.is_some() || !Arc::ptr_eq(&report, &sent.report) || limits.is_empty() == sent.has_usage;
+            is_tuned || is_relinked || !Arc::ptr_eq(&report, &sent.report) || limits.is_empty() == sent.has_usage;
         if !is_news && !is_due {
             return None;
         }
