@@ -39,6 +39,8 @@ pub use transfer::NotHandedOver;
 
 /// How often voters measure their round trips, and a leader checks whether another voter is better placed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
+/// How often a learner adapts its timeouts to the round trips. It has no election timer.
+const LEARNER_LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a replica leads before it may transfer leadership to a better placed voter. Round-trip times have settled
 /// by then.
 const PLACEMENT_AFTER: Duration = Duration::from_secs(60);
@@ -58,7 +60,7 @@ struct Leading {
 impl Election {
     /// Runs the election loop until shutdown.
     pub(crate) async fn run(self, shutdown: CancellationToken) {
-        let metrics = self.raft.metrics();
+        let (metrics, mut state) = (self.raft.metrics(), self.raft.server_metrics());
         let mut timer = ElectionTimer::new(self.pace.timing());
         let mut leading: Option<Leading> = None;
         let mut probed = Instant::now();
@@ -87,6 +89,10 @@ impl Election {
                     self.set_heartbeats(true);
                     if voters.contains(&own) {
                         self.tick_as_follower(&mut timer, &mut probed, own, &voters).await;
+                    } else {
+                        let promoted =
+                            state.wait_for(|state| state.membership_config.voter_ids().any(|voter| voter == own));
+                        let _ = tokio::time::timeout(LEARNER_LOOK_INTERVAL, promoted).await;
                     }
                 }
                 tokio::time::sleep(LOOK_INTERVAL).await;

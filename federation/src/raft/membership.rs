@@ -324,7 +324,7 @@ pub(crate) async fn reconcile_membership(
     mut registry: watch::Receiver<Arc<Registry>>,
     shutdown: CancellationToken,
 ) {
-    let metrics = local.raft.metrics();
+    let (metrics, mut state) = (local.raft.metrics(), local.raft.server_metrics());
     // The clocks outlast a takeover, and this instance has not led yet.
     local.clocks.record_leading(false);
     let patience = Patience { replace_after: voting.replace_after, lately };
@@ -332,6 +332,11 @@ pub(crate) async fn reconcile_membership(
     let mut failed = None;
     let mut changed_at = Instant::now();
     loop {
+        if !state.borrow().state.is_leader() {
+            local.clocks.record_leading(false);
+            // Fails only when the replica has stopped, which its status reports.
+            let _ = shutdown.run_until_cancelled(state.wait_for(|state| state.state.is_leader())).await;
+        }
         let step = {
             let metrics = metrics.borrow().clone();
             let leads = metrics.current_leader == Some(metrics.id) && metrics.state.is_leader();
