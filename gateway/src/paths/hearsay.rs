@@ -16,7 +16,7 @@ use tokio::time::Instant;
 const GRACE_PER_MEMBER: Duration = Duration::from_millis(100);
 const GRACE_MAX: Duration = Duration::from_secs(30);
 
-/// The same for a gateway that was never heard, among more than a few members. A newcomer has to get the registry before it
+/// The grace of a gateway that was never heard, among more than a few members. A newcomer has to get the registry before it
 /// takes hubs, and a handshake with every member would slow it down.
 const NEWCOMER_GRACE_PER_MEMBER: Duration = Duration::from_secs(3);
 const NEWCOMER_GRACE_MAX: Duration = Duration::from_secs(300);
