@@ -83,16 +83,22 @@ struct Summarized {
     spent_until: Instant,
 }
 
-impl Reporter {
-    /// Keeps the report up to date, for as long as there are views and readers.
-    pub(crate) fn start(mut self) -> watch::Receiver<Arc<OwnReport>> {
-        let mut last = Summarized {
+impl Summarized {
+    fn never() -> Self {
+        Self {
             report: OwnReport::default(),
             at: UnixMillis(0),
             renew_after: Duration::ZERO,
             renewals: 0,
             spent_until: Instant::now(),
-        };
+        }
+    }
+}
+
+impl Reporter {
+    /// Keeps the report up to date, for as long as there are views and readers.
+    pub(crate) fn start(mut self) -> watch::Receiver<Arc<OwnReport>> {
+        let mut last = Summarized::never();
         let (publish, report) = watch::channel(Arc::new(self.next(None, &mut last)));
         tokio::spawn(async move {
             // Activity and a drain change without a new view.
@@ -119,9 +125,12 @@ impl Reporter {
             uses_limits: self.quotas.has_counted_within(USES_LIMITS_FOR),
         };
         let (clusters, renewals) = (view.clusters.len() as u32 + 1, self.identity.renewals());
+        let renew_after = (RENEW_AFTER_PER_CLUSTER * clusters).min(RENEW_AFTER_MAX);
         let is_urgent = activity != last.report.activity
             || renewals != last.renewals
             || now.since(last.at).max(last.at.since(now)) >= last.renew_after
+            // A newcomer signs its first summary before it knows the size of the federation.
+            || renew_after >= 2 * last.renew_after
             || summary::misleads(&last.report.offered, &offered);
         let is_corrected =
             !is_urgent && last.spent_until <= Instant::now() + CORRECTION_CREDIT && offered != last.report.offered;
@@ -135,7 +144,6 @@ impl Reporter {
             summary: last.report.summary.clone(),
         };
         if is_urgent || is_corrected {
-            let renew_after = (RENEW_AFTER_PER_CLUSTER * clusters).min(RENEW_AFTER_MAX);
             report.summary = self.sign(&report, now.saturating_add(2 * renew_after + CLOCK_SKEW));
             *last = Summarized { report: report.clone(), at: now, renew_after, renewals, ..*last };
         }
@@ -199,4 +207,43 @@ fn within_limit<T>(
     let wanted = all.iter().map(|(name, part)| (&name.namespace, name, count(part)));
     let admitted = SharedLimit { limit, unit: "instances" }.admit(wanted);
     all.iter().filter(|(name, _)| admitted.contains(name)).map(|(name, part)| (name.clone(), part.clone())).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::path::Path;
+
+    use isthmus_config::GatewayConfig;
+    use isthmus_model::view::{Coverage, RemoteCluster};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn a_summary_is_signed_for_longer_when_the_federation_has_doubled() {
+        let config = "federation: acme.mesh\ncluster: c1\nlocality: r1\ndata_dir: d\nmanifests: m\naddress: 127.0.0.1";
+        let site = GatewayConfig::parse(config, Path::new("")).expect("valid").site();
+        let (views, view) = watch::channel(Arc::new(View::empty(site.clone(), Coverage::Complete)));
+        let quotas = Quotas::new(watch::channel(Default::default()).1);
+        let reporter = Reporter {
+            view,
+            identity: LiveIdentity::new(),
+            quotas,
+            live: Live::default(),
+            watchers: Watchers::default(),
+        };
+        let mut last = Summarized::never();
+        for (other, signed_for) in (2..).zip([1, 2, 2, 4, 4, 4, 4, 8]) {
+            reporter.next(None, &mut last);
+            assert_eq!(last.renew_after, RENEW_AFTER_PER_CLUSTER * signed_for);
+            let cluster = RemoteCluster {
+                name: format!("c{other}").parse().expect("valid"),
+                trust: Default::default(),
+                locality: site.locality.clone(),
+                proximity: site.locality.proximity(&site.locality),
+                gateways: Default::default(),
+            };
+            views
+                .send_modify(|view| drop(Arc::make_mut(view).clusters.insert(cluster.name.clone(), Arc::new(cluster))));
+        }
+    }
 }
