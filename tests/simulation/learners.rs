@@ -73,3 +73,29 @@ fn a_learner_that_was_lost_in_a_pause_gets_no_vote_and_catches_up_when_it_return
         assert!(becomes_stale(world, learner, false, STEP).await);
     });
 }
+
+#[test]
+fn a_new_leader_finds_the_end_of_a_learners_log() {
+    simulate(3, async |world| {
+        let learner = with_learner(world).await;
+        // The search meets batches that the learner has wholly, in part, and not at all.
+        for missed in [0, 3, 80] {
+            world.hosts[learner].crash(usize::MAX).await;
+            for number in 0..missed {
+                let service = format!("ops/s{missed}-{number}").parse().expect("valid");
+                world
+                    .handle(0)
+                    .propose(Command::SetExport { service, export: Default::default() })
+                    .await
+                    .expect("agreed");
+            }
+            let leader = world.handle(0).status().borrow().leader.expect("a leader") as usize - 1;
+            world.hosts[leader].crash(usize::MAX).await;
+            sleep(PROMPTLY).await;
+            world.hosts[leader].start().await;
+            world.hosts[learner].start().await;
+            assert!(world.write_everywhere(&format!("after-{missed}")).await < PROMPTLY);
+        }
+        world.settle(0).await;
+    });
+}

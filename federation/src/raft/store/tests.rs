@@ -88,6 +88,18 @@ async fn a_checkpoint_spares_the_replay_unless_a_snapshot_needs_it() {
 }
 
 #[tokio::test]
+async fn a_batch_is_short_while_the_replica_does_not_advance() {
+    let (_dir, mut log, _) = FreshStore.build().await.expect("opens");
+    let blank =
+        |index| LogEntry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload: EntryPayload::Blank };
+    log.blocking_append((1..=20).map(blank)).await.expect("appends");
+    for (start, last) in [(1, 20), (1, 4), (1, 4), (5, 20)] {
+        let batch = log.limited_get_log_entries(start, 21).await.expect("reads");
+        assert_eq!(batch, (start..=last).map(blank).collect::<Vec<_>>());
+    }
+}
+
+#[tokio::test]
 async fn a_cached_batch_does_not_outlive_its_entries() {
     let (_dir, mut log, _) = FreshStore.build().await.expect("opens");
     for term in [1, 2] {
