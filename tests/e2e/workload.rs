@@ -237,7 +237,10 @@ pub(crate) fn service_export(service: &str) -> String {
 pub(crate) async fn application(cluster: &Cluster, service: &str, ip: Ipv4Addr) -> Process {
     let (http, tcp) = (format!("{ip}:{HTTP}"), format!("{ip}:{TCP}"));
     let args = ["sample-app", "--service", service, "--cluster", cluster.name, "--listen", &http, "--tcp-echo", &tcp];
-    cluster.spawn(&format!("{service}.app"), args)
+    let app = cluster.spawn(&format!("{service}.app"), args);
+    // An instance counts as ready until its first probe, which must not come before it listens.
+    app.wait_for_output("serving").await;
+    app
 }
 
 /// Starts a sidecar with a token of its own; `extra` goes into its configuration. Waits until it is ready.

@@ -24,8 +24,6 @@ async fn knows(cluster: &Cluster, other: &Cluster, is_watched: bool) {
 
 async fn with_priority(cluster: &Cluster, priority: u8) -> Workload {
     let workload = Workload::run(cluster, "press", 20, Mesh::None, Offer::Private).await;
-    // An instance counts as ready until its first probe, which must not come before it listens.
-    workload.app.wait_for_output("serving").await;
     let rest = format!("instances: [{}], priority: {priority}", cluster.host(20));
     cluster.write("press.yaml", &format!("{{service: shop/press, ports: {{http: {HTTP}}}, {rest}}}"));
     workload
