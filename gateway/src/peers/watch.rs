@@ -97,13 +97,7 @@ impl Peer {
 
     /// Watches for ever.
     pub(super) async fn watch(self, terms: watch::Receiver<Watch>) {
-        let mut pace = Pace {
-            terms,
-            quiet_heartbeat: self.link.jitter(QUIET_HEARTBEAT),
-            probation: 0,
-            spent_until: Instant::now(),
-            withheld: None,
-        };
+        let mut pace = Pace::new(terms, self.link.jitter(QUIET_HEARTBEAT));
         // `lenient` counts the attempts to open the stream that may fail before the gateway counts as down.
         let (mut lenient, mut backoff, began) = (0, self.link.backoff(), Instant::now());
         loop {
@@ -234,7 +228,7 @@ impl Peer {
                 return reopen();
             };
             match &message {
-                Some(Ok(_)) if began.elapsed() >= quiet * 3 / 4 => pace.probation = pace.probation.saturating_sub(1),
+                Some(Ok(_)) if began.elapsed() >= quiet * 3 / 4 => pace.record_pause(),
                 Some(Err(_)) if has_paused => pace.record_break(),
                 _ => {}
             }
@@ -322,6 +316,15 @@ impl Peer {
 }
 
 impl Pace {
+    fn new(terms: watch::Receiver<Watch>, quiet_heartbeat: Duration) -> Self {
+        Self { terms, quiet_heartbeat, probation: 0, spent_until: Instant::now(), withheld: None }
+    }
+
+    /// Notes that a quiet stream outlived a pause.
+    fn record_pause(&mut self) {
+        self.probation = self.probation.saturating_sub(1);
+    }
+
     /// Notes that a quiet stream broke in a pause.
     fn record_break(&mut self) {
         if std::mem::replace(&mut self.probation, PROBATION_PAUSES) > 0 {
@@ -345,5 +348,35 @@ impl Pace {
             }
         }
         update
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn pace() -> Pace {
+        Pace::new(watch::channel(Watch::default()).1, QUIET_HEARTBEAT)
+    }
+
+    #[test]
+    fn only_breaks_in_quick_succession_shorten_the_heartbeat() {
+        for (pauses, heartbeat) in [(PROBATION_PAUSES, QUIET_HEARTBEAT), (PROBATION_PAUSES - 1, QUIET_HEARTBEAT_MIN)] {
+            let mut pace = pace();
+            pace.record_break();
+            (0..pauses).for_each(|_| pace.record_pause());
+            pace.record_break();
+            assert_eq!(pace.quiet_heartbeat, heartbeat);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_flood_of_summaries_is_withheld_until_it_has_ended() {
+        let mut pace = pace();
+        let mut pass = |summary| pace.ration(HealthUpdate { summary, ..HealthUpdate::default() }).summary;
+        let passed = (0..20).filter(|number| pass(Some(vec![*number; 10_000])) != Some(Vec::new())).count();
+        assert_eq!((passed, pass(None)), (10, None));
+        sleep(WITHHELD_FOR).await;
+        assert_eq!((pass(None), pass(None)), (Some(vec![19; 10_000]), None));
     }
 }
