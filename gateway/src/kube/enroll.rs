@@ -15,6 +15,7 @@ use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
 use isthmus_identity::{BearerToken, RootAuthority};
 use isthmus_model::name::Label;
 use k8s_openapi::api::core::v1::Secret;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use k8s_openapi::jiff::Timestamp;
 use kube::api::{DeleteParams, ObjectMeta, PostParams};
 use kube::{Api, Error};
@@ -164,7 +165,7 @@ impl InPod {
             Some(secret) if has_token(&secret) => return Ok(with_token(own, &secret)),
             Some(_) => {}
             None => {
-                self.secrets().create(&PostParams::default(), &request(&own)).await?;
+                self.secrets().create(&PostParams::default(), &request(&own, self.owners().await?)).await?;
             }
         }
         Ok(Step::Wait(waiting))
@@ -210,9 +211,11 @@ pub(super) fn request_name(gateway: &Label) -> String {
     format!("{JOIN_SECRET}-{gateway}")
 }
 
-fn request(name: &str) -> Secret {
+/// Returns a request for a token. Nobody answers one in a cluster that has left, so it has to end with its `owners`.
+fn request(name: &str, owners: Vec<OwnerReference>) -> Secret {
     let labels = Some(BTreeMap::from([(REQUEST_LABEL.to_owned(), "true".to_owned())]));
-    let metadata = ObjectMeta { name: Some(name.to_owned()), labels, ..ObjectMeta::default() };
+    let metadata =
+        ObjectMeta { name: Some(name.to_owned()), labels, owner_references: Some(owners), ..ObjectMeta::default() };
     Secret { metadata, ..Secret::default() }
 }
 

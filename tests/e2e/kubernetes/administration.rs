@@ -1,6 +1,6 @@
 //! The manual's commands for Kubernetes, as they stand there, and with them the life of a Helm installation.
 
-use isthmus_tests::harness::wait_until;
+use isthmus_tests::harness::{wait_and_confirm, wait_until};
 
 use super::{Kubernetes, REVIEWS, Turn};
 use crate::guides::{Reader, blocks};
@@ -176,6 +176,6 @@ async fn with_helm(reader: &mut Reader, west: &Kubernetes) {
     reader.follow("us-west", "helm upgrade").await;
     reader.follow("us-west", "helm uninstall").await;
     let left = "kubectl -n isthmus-system get -o name leases,secrets,services,jobs,pods,clusterproperties,gatewayclasses 2> /dev/null";
-    wait_until("nothing to be left", async || reader.run(left).await.is_empty()).await;
+    wait_and_confirm("nothing to be left", async || reader.run(left).await, String::is_empty).await;
     assert_eq!(programmed().await, "Unknown");
 }
