@@ -52,7 +52,7 @@ impl GatewayContext {
             health: peers.clone(),
             sources: self.sources.clone(),
         };
-        self.spawn(Finder::new(inputs, settings, parts, paths.clone()).run());
+        self.spawn(Finder::new(inputs, settings.clone(), parts, paths.clone()).run());
         self.spawn(advertise::follow(advertised, (handle.clone(), member.node), peers.clone(), paths.clone()));
         self.spawn(roles::confirm(handle.clone(), peers.clone(), paths.clone()));
         self.spawn(relay.clone().expel_former_members());

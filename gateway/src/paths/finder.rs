@@ -350,7 +350,7 @@ impl Finder {
         let last = self.read_from.replace(registry.clone());
         if last.is_none_or(|last| !last.nodes().ptr_eq(registry.nodes())) {
             let mut members = match registry.predates(self.inputs.own) {
-                true => self.seeds.clone(),
+                true => self.seeds_with_join_peers(),
                 false => registry.members().map(|(id, node)| (*id, node.contact())).collect(),
             };
             members.remove(&self.inputs.own);
@@ -371,6 +371,18 @@ impl Finder {
             let meant = self.peers.values_mut().filter(|peer| peer.contact.cluster == cluster);
             meant.for_each(|peer| peer.hints.clone_from(&hosts));
         }
+    }
+
+    /// Returns the seeds, with those of `join.peers` that none of them advertises. A load balancer can pass a join on before the
+    /// gateways behind it know its address. The handshake shows which seed it leads to.
+    fn seeds_with_join_peers(&self) -> BTreeMap<NodeId, Contact> {
+        let unknown =
+            self.settings.join_peers.iter().filter(|host| self.seeds.values().all(|seed| !seed.hosts.contains(host)));
+        let mut seeds = self.seeds.clone();
+        for seed in seeds.values_mut().filter(|seed| seed.cluster != self.inputs.cluster) {
+            seed.hosts.extend(unknown.clone().cloned());
+        }
+        seeds
     }
 
     /// Writes the seeds down, for a start after `isthmus registry discard`.

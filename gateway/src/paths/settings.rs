@@ -4,9 +4,10 @@ use std::net::SocketAddr;
 
 use isthmus_config::GatewayConfig;
 use isthmus_model::decision::paths::SidecarPath;
+use isthmus_model::name::host::HostPort;
 
 /// The settings for indirect paths, with their defaults filled in.
-#[derive(Clone, Copy)]
+#[derive(Clone)]
 pub(crate) struct Settings {
     pub(super) relays: bool,
     pub(super) is_relayed: bool,
@@ -16,6 +17,8 @@ pub(crate) struct Settings {
     pub(crate) is_new: bool,
     /// The address at which the cluster's data planes reach the control port. Unspecified if only their connections tell.
     pub(super) control: SocketAddr,
+    /// The addresses of `join.peers`.
+    pub(super) join_peers: Vec<HostPort>,
 }
 
 impl Settings {
@@ -28,6 +31,7 @@ impl Settings {
             sidecars: config.east_west.sidecars.unwrap_or(if is_new { SidecarPath::Auto } else { SidecarPath::Direct }),
             is_new,
             control: config.control_contact().unwrap_or(control),
+            join_peers: config.join.peers.clone(),
         }
     }
 }

@@ -115,6 +115,21 @@ async fn a_firewall_between_two_members_is_bypassed_only_if_relay_and_target_agr
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables"]
+async fn a_newcomer_gets_the_registry_at_an_address_that_its_contact_does_not_advertise_yet() {
+    let wan = network(2);
+    wan.hide(1);
+    let mut east = Cluster::at_site("us-east", &wan, 0, "found: true");
+    let closed = east.at(port::EAST_WEST + 1);
+    reconfigure(&east, "found: true", &format!("found: true\nadvertise: [\"{closed}\"]"));
+    east.start(None);
+    east.ready().await;
+    let mut shop = Cluster::at_site("shop", &wan, 1, &format!("join: {{peers: [\"{}\"]}}", east.at(port::EAST_WEST)));
+    shop.start(Some(&east.join_token("shop").await));
+    wait_until("the registry to arrive", async || listed(&shop, "us-east").await.is_object()).await;
+}
+
+#[tokio::test]
+#[ignore = "needs root, ip, iptables"]
 async fn a_gateway_that_nobody_reaches_says_why() {
     let wan = network(2);
     wan.hide(1);
