@@ -13,14 +13,16 @@ use isthmus_federation::{RegistryStatus, serve};
 use isthmus_identity::{LiveIdentity, PrivateKey, RootAuthority, TrustBundle, sha256};
 use isthmus_model::fixture;
 use isthmus_model::health::{PeerTable, Reach};
+use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::command::{Command, Entry};
-use isthmus_model::registry::node::{Introduction, NO_ADDRESS, NodeId, SealingKey};
+use isthmus_model::registry::node::{Introduction, NO_ADDRESS, Node, NodeId, SealingKey};
 use isthmus_model::registry::token::{Grant, Invitation, TokenId};
 use isthmus_model::registry::{NODES_MAX, Registry};
 use isthmus_model::value::digest::Digest;
+use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_model::view::{Coverage, View};
+use isthmus_model::view::{Coverage, RemoteCluster, View};
 use isthmus_proxy::net::preface::LoadBalancers;
 use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_wire::peer::relay_server::RelayServer;
@@ -35,6 +37,8 @@ use crate::east_west::{EastWestListener, Targets};
 use crate::paths::{Attacher, Connector, Finder, Inputs, PathState, Relay, RelayService, Settings};
 use crate::peers::PeerWatcher;
 use crate::quotas::Quotas;
+
+type Clusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
 
 const HUBS: NodeId = 2;
 
@@ -93,9 +97,22 @@ fn found(size: usize) -> (Arc<Registry>, Vec<LiveIdentity>) {
     (Arc::new(registry), identities)
 }
 
+/// Returns the clusters for a view. Their number sets the lifetime of a summary, which passes on the real clock.
+fn clusters_of(registry: &Registry) -> Clusters {
+    let cluster = |node: &Node| RemoteCluster {
+        name: node.cluster.clone(),
+        locality: node.locality.clone(),
+        proximity: node.locality.proximity(&node.locality),
+        trust: Default::default(),
+        gateways: Default::default(),
+    };
+    registry.members().map(|(_, node)| (node.cluster.clone(), Arc::new(cluster(node)))).collect()
+}
+
 async fn gateway(
     own: NodeId,
     registry: Arc<Registry>,
+    mut clusters: Clusters,
     identity: LiveIdentity,
     table: watch::Sender<Arc<PeerTable>>,
     shutdown: CancellationToken,
@@ -108,7 +125,8 @@ async fn gateway(
         (Connector::new(&config).without_environment(), Quotas::new(status.clone()), table.subscribe());
     let dialer = Dialer::new(config.federation.clone(), identity.clone(), connector.direct());
     let (attacher, dialed) = Attacher::new(dialer.clone(), connector.clone(), &identity, shutdown.clone());
-    let view = fixed(Arc::new(View::empty(config.site(), Coverage::Complete)));
+    clusters.remove(&config.cluster);
+    let view = fixed(Arc::new(View { clusters, ..View::empty(config.site(), Coverage::Complete) }));
     let plane = DataPlane::new(view, None, identity, Arc::new(Metrics::register(&mut Default::default())));
     let relay = Relay::new(true, registry.clone(), health.clone(), plane.metrics());
     let routes = health_routes(&plane, quotas.clone(), paths.clone(), shutdown.clone());
@@ -142,12 +160,11 @@ async fn gateway(
 fn cost_among(size: usize) -> (f64, usize) {
     Network::run(1, async |network| {
         let (registry, identities) = found(size);
+        let clusters = clusters_of(&registry);
         let start = |(node, identity)| {
             let (table, peers) = watch::channel(Arc::default());
-            (
-                network.start(address(node).ip(), |killed| gateway(node, registry.clone(), identity, table, killed)),
-                peers,
-            )
+            let run = |killed| gateway(node, registry.clone(), clusters.clone(), identity, table, killed);
+            (network.start(address(node).ip(), run), peers)
         };
         let gateways: Vec<_> = (1..).zip(identities).map(start).collect();
         let traffic =
