@@ -72,7 +72,7 @@ struct Shared {
 struct State {
     round_trips: RoundTrip,
     used_at: Instant,
-    /// The time of the first call since which nothing was received.
+    /// The time of the first call since which nothing was received. On an urgent link, the health stream waits all the time.
     waiting_since: Option<Instant>,
     /// The number of the latest connection, and whether it is open.
     connection: (u64, bool),
@@ -296,7 +296,7 @@ impl Monitor {
     fn record_read(&self, connection: u64) {
         let mut state = self.shared.lock();
         if state.connection.0 == connection {
-            state.waiting_since = self.channel.is_none().then(Instant::now);
+            state.waiting_since = (state.is_urgent || self.channel.is_none()).then(Instant::now);
         }
     }
 
@@ -414,6 +414,19 @@ mod tests {
             assert_eq!(watched.read_u8().await.expect_err("silent").kind(), io::ErrorKind::TimedOut);
             assert_eq!(asked.elapsed().as_millis(), limit);
         }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn silence_on_an_urgent_link_counts_from_the_last_byte() {
+        let ((near, mut far), link) = (duplex(16), link());
+        link.set_urgent(true);
+        let mut watched = Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.watch(Box::new(near));
+        sleep(PING_AFTER / 2).await;
+        far.write_all(b".").await.expect("written");
+        watched.read_u8().await.expect("alive");
+        let heard = Instant::now();
+        watched.read_u8().await.expect_err("silent");
+        assert_eq!(heard.elapsed(), PING_AFTER + PONG_WITHIN_MIN);
     }
 
     #[tokio::test(start_paused = true)]
