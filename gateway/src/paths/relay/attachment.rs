@@ -28,6 +28,9 @@ const SPARES: usize = 4;
 const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
 /// The most tickets that are not redeemed yet.
 pub(super) const TICKETS_MAX: usize = 128;
+/// The pauses after which a waiting caller orders a further connection. The relay cannot tell that a dial-back has failed, as
+/// at a load balancer or a full port, and its ticket counts until it expires.
+const HEDGE_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 /// The random bytes of a ticket.
 const SECRET_LEN: usize = 16;
 
@@ -137,7 +140,7 @@ impl Attachment {
 
     /// Returns a connection to the gateway, which attributes it to `source`.
     pub(super) async fn take(&self, source: Option<SocketAddr>) -> io::Result<TcpStream> {
-        let (caller, connection) = oneshot::channel();
+        let (caller, mut connection) = oneshot::channel();
         if let Some(pool) = self.lock().as_mut() {
             pool.spares.retain(Spare::is_open);
             match pool.spares.pop_front() {
@@ -148,7 +151,18 @@ impl Attachment {
         } else {
             drop(caller);
         }
-        let mut stream = match timeout(OPEN_WITHIN, connection).await {
+        let hedged = async {
+            for pause in HEDGE_PAUSES {
+                if let Ok(answer) = timeout(pause, &mut connection).await {
+                    return answer;
+                }
+                if let Some(pool) = self.lock().as_mut() {
+                    pool.order_up_to(pool.tickets.len() + 1, self.node);
+                }
+            }
+            connection.await
+        };
+        let mut stream = match timeout(OPEN_WITHIN, hedged).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(_)) => return Err(io::Error::other("it is not attached any more")),
             Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "it is attached, but does not dial back")),
@@ -163,8 +177,11 @@ impl Pool {
     fn order(&mut self, node: NodeId) {
         self.tickets.retain(|_, ordered| ordered.elapsed() < OPEN_WITHIN);
         self.waiting.retain(|caller| !caller.is_closed());
-        let lacking = (self.stock + self.waiting.len()).saturating_sub(self.spares.len()).min(TICKETS_MAX);
-        while self.tickets.len() < lacking
+        self.order_up_to((self.stock + self.waiting.len()).saturating_sub(self.spares.len()), node);
+    }
+
+    fn order_up_to(&mut self, tickets: usize, node: NodeId) {
+        while self.tickets.len() < tickets.min(TICKETS_MAX)
             && let Some(ticket) = new_ticket(node)
             && self.orders.try_send(Ok(DialBack { ticket: ticket.to_string() })).is_ok()
         {
@@ -219,6 +236,16 @@ mod tests {
             let _near = attached.0.take(source).await.expect("a spare");
             assert_eq!(Preface::new(&mut far, OPEN_WITHIN).proxy_header().await.expect("a header"), source);
             assert_eq!(attached.tickets().len(), 1);
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_caller_orders_further_connections_while_dial_backs_fail() {
+        let mut attached = Attached::new().await;
+        assert_eq!((attached.tickets().len(), attached.0.maintain(false)), (SPARES, true));
+        for (waited_ms, ordered) in [(900, 0), (1_100, 1), (4_100, 2)] {
+            assert!(timeout(Duration::from_millis(waited_ms), attached.0.take(None)).await.is_err());
+            assert_eq!(attached.tickets().len(), ordered, "after {waited_ms} ms");
         }
     }
 
