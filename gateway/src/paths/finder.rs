@@ -180,8 +180,9 @@ impl Finder {
             .attachments(self.attachments.counts_as_missed(), &self.watched, |id| Some(&self.peers.get(&id)?.paths));
         let relays =
             relays.into_iter().filter(|_| may_attach).filter_map(|id| Some((id, self.peers.get(&id)?.address())));
-        let is_quiet =
-            |id| !depends_on_relays && health.get(&id).is_some_and(|peer| peer.is_heard() && !peer.is_outdated());
+        // A quick heartbeat orders spare connections, so it waits for the relay's first report. All guests may start at once.
+        let needs_haste = |relay: &PeerHealth| relay.reach == Reach::Down || relay.is_outdated();
+        let is_quiet = |id| has_registry && !depends_on_relays && !health.get(&id).is_some_and(needs_haste);
         self.attachments.keep(relays.collect(), is_quiet, &self.state);
         moves.into_iter().for_each(|(id, way)| self.move_channel(id, &way));
         self.publish_sources(has_registry);
