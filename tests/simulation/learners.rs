@@ -75,6 +75,17 @@ fn a_learner_that_was_lost_in_a_pause_gets_no_vote_and_catches_up_when_it_return
 }
 
 #[test]
+fn a_learner_that_restarts_ends_the_leaders_backoff() {
+    simulate(4, async |world| {
+        let learner = with_learner(world).await;
+        world.hosts[learner].crash(usize::MAX).await;
+        sleep(Duration::from_secs(120)).await;
+        world.hosts[learner].start().await;
+        assert!(world.write_everywhere("news").await < Duration::from_secs(2));
+    });
+}
+
+#[test]
 fn a_new_leader_finds_the_end_of_a_learners_log() {
     simulate(3, async |world| {
         let learner = with_learner(world).await;

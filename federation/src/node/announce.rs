@@ -41,10 +41,16 @@ fn pause_after(first: Instant) -> Duration {
     (first.elapsed() / 4).clamp(REPEAT_EVERY, PAUSE_MAX)
 }
 
-/// Greets the voters while this learner hears no leader. The leader may have backed off, or not know of a restart.
+/// Greets the last leader when this learner starts, and the voters while it hears no leader. The leader may have backed off.
 pub(super) async fn ask_for_heartbeats(context: Arc<Context>) {
     let is_left_out = |status: &RegistryStatus| status.role == Role::Learner && status.stale_since.is_some();
     let mut status = context.status.subscribe();
+    let RegistryStatus { role, leader, .. } = *status.borrow();
+    let greeting = context.greet(|id, _| role == Role::Learner && leader == Some(id));
+    tokio::select! {
+        _ = greeting => {}
+        _ = status.wait_for(is_left_out) => {}
+    }
     while status.wait_for(is_left_out).await.is_ok() {
         let began = Instant::now();
         loop {
