@@ -159,7 +159,8 @@ impl Gateway {
             gateway: place.name.gateway.clone(),
             root,
         };
-        assert_eq!(self.handle.propose(mint).await.expect("takes it"), Outcome::Changed);
+        // A proposal that is repeated after a timeout finds its own token.
+        assert!(matches!(self.handle.propose(mint).await.expect("takes it"), Outcome::Changed | Outcome::Unchanged));
         token
     }
 }
