@@ -159,8 +159,7 @@ impl Gateway {
             gateway: place.name.gateway.clone(),
             root,
         };
-        // A proposal that is repeated after a timeout finds its own token.
-        assert!(matches!(self.handle.propose(mint).await.expect("takes it"), Outcome::Changed | Outcome::Unchanged));
+        assert_eq!(self.handle.propose(mint).await.expect("takes it"), Outcome::Changed);
         token
     }
 }
