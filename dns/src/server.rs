@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_model::view::View;
+use isthmus_settings::limits::private_networks;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -96,16 +97,6 @@ impl Default for DnsConfig {
         let (listen, servers, upstreams) = (Vec::new(), Vec::new(), Vec::new());
         Self { listen, servers, upstreams, forward_for: private_networks(), ttl: TTL, limits: Limits::default() }
     }
-}
-
-/// Networks that the Internet does not route, so that no query from outside can come from one: loopback, private (RFC 1918,
-/// RFC 4193), shared (RFC 6598, which clouds give to pods) and link-local ones.
-#[must_use]
-pub fn private_networks() -> Vec<IpNet> {
-    const V4: [&str; 6] =
-        ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16"];
-    const V6: [&str; 3] = ["::1/128", "fc00::/7", "fe80::/10"];
-    V4.iter().chain(&V6).map(|network| network.parse().expect("a constant network is valid")).collect()
 }
 
 /// Why the server cannot start.

@@ -35,7 +35,7 @@ mod tests;
 
 pub use member::{backup, data_dir};
 pub use node::{Handle, Replica};
-pub use raft::config::{Addresses, Options, RETURN_WITHIN_DEFAULT, Timing, Voting};
+pub use raft::config::Options;
 pub use raft::election::NotHandedOver;
 pub use raft::lineage::{Origin, second_founding};
 pub use raft::propose::ProposeError;

@@ -17,7 +17,7 @@ mod restore;
 
 pub(crate) use admission::JoinService;
 pub(crate) use custody::Keeper;
-pub use enroll::{EnrollError, GatewayName, Member, Patience, resume};
+pub use enroll::{EnrollError, Member, resume};
 pub use found::{FOUNDER, ask_root, found, found_signed, found_under, founder_key};
 pub use join::{find_peer, join};
 pub(crate) use readmission::ReadmissionService;

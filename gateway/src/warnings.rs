@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::io::{self, Write};
 use std::sync::{Mutex, PoisonError};
 
-use isthmus_proxy::log::one_line;
+use isthmus_settings::log::one_line;
 
 /// The most lines that are kept.
 const LINES_MAX: usize = 500;

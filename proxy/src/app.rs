@@ -14,6 +14,7 @@ use anyhow::{Context, anyhow};
 use clap::Parser;
 use futures_util::future::join_all;
 use isthmus_model::view::View;
+use isthmus_settings::log::{Lines, has_colours};
 use isthmus_wire::plugin::MEMORY_MAX;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Runtime};
@@ -21,6 +22,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio_util::sync::CancellationToken;
 use tracing::{info, warn};
 use tracing_subscriber::filter::Targets;
+use tracing_subscriber::layer::SubscriberExt;
+use tracing_subscriber::util::SubscriberInitExt;
 
 use crate::agent::{Agent, AgentHandle};
 use crate::app_health::AppHealthChecks;
@@ -28,7 +31,6 @@ use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
 use crate::istiod::Istiod;
 use crate::listeners::{BoundListener, ClientSources, Role};
-use crate::log;
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, retry_while_in_use};
 use crate::net::socket::loopback;
@@ -148,7 +150,7 @@ async fn execute(args: Args) -> anyhow::Result<()> {
         writeln!(std::io::stdout(), "{}: valid", file.display()).context("cannot write the verdict")?;
         return Ok(());
     }
-    log::start(config.log.clone());
+    start_log(config.log.clone());
     crate::net::accept::raise_file_limit();
     crate::net::copy::keep_freed_memory();
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
@@ -174,6 +176,15 @@ async fn execute(args: Args) -> anyhow::Result<()> {
     };
     tokio::join!(Box::pin(sidecar.serve(shutdown)), signalled);
     Ok(())
+}
+
+/// Starts logging, for the rest of the process.
+fn start_log(targets: Targets) {
+    let lines = Lines { has_colours: has_colours() };
+    let stderr = tracing_subscriber::fmt::layer().with_writer(move || lines).with_ansi(lines.has_colours);
+    if tracing_subscriber::registry().with(targets).with(stderr).try_init().is_err() {
+        warn!("log output was set up before: the sidecar's own log configuration is not used");
+    }
 }
 
 /// A configured address that cannot be bound.
@@ -233,39 +244,40 @@ impl Sidecar {
             config.about,
             istiod.clone(),
         );
-        let sources = Arc::new(ClientSources::new(config.outbound_sources));
+        let sources = Arc::new(ClientSources::new(config.listen.outbound_sources));
         let is_redirected = !config.service_cidrs.is_empty();
         let role =
             Role::Outbound { sources, service_cidrs: config.service_cidrs.into(), policy: config.outbound_policy };
         let bind_outbound = |address| BoundListener::bind(address, plane.clone(), role.clone());
-        let mut outbound = vec![bind_outbound(config.outbound).map_err(failed("outbound"))?];
+        let mut outbound = vec![bind_outbound(config.listen.outbound).map_err(failed("outbound"))?];
         // A pod's rules redirect both families, and some pods reach the internet over one that Kubernetes does not list.
         // The bind fails if that family is turned off, and then the pod has no such connections.
         if config.redirect_test.is_some() {
-            let other = SocketAddr::new(loopback(config.outbound.is_ipv4()), config.outbound.port());
+            let other = SocketAddr::new(loopback(config.listen.outbound.is_ipv4()), config.listen.outbound.port());
             outbound.extend(bind_outbound(other));
         }
         let scraper = config.application_metrics.map(|metrics| Scraper::new(config.application_address, metrics));
         let status =
-            StatusListener::bind(config.metrics, metrics, registry, agent.state.clone(), istiod, health_checks);
+            StatusListener::bind(config.listen.metrics, metrics, registry, agent.state.clone(), istiod, health_checks);
         let status = match status {
             Ok(status) => Some(status.merging(scraper)),
-            Err(error) if config.metrics_optional => {
-                warn!(address = %config.metrics, %error, "/metrics and /readyz are not served, because the port is taken; set `metrics` to a free address");
+            Err(error) if config.listen.metrics_optional => {
+                warn!(address = %config.listen.metrics, %error, "/metrics and /readyz are not served, because the port is taken; set `metrics` to a free address");
                 // The port belongs to another process, perhaps to the application.
                 workload.own_ports[METRICS] = 0;
                 None
             }
-            Err(source) => return Err(failed("metrics")(BindError { address: config.metrics, source })),
+            Err(source) => return Err(failed("metrics")(BindError { address: config.listen.metrics, source })),
         };
-        let other =
-            workload.in_other_family().map(|other| (SocketAddr::new(other.address, config.inbound.port()), other));
+        let other = workload
+            .in_other_family()
+            .map(|other| (SocketAddr::new(other.address, config.listen.inbound.port()), other));
         let bind_inbound = |(address, workload)| {
             let bound = BoundListener::bind(address, plane.clone(), Role::Inbound(workload));
             bound.map(|bound| bound.while_ready(agent.watch_ready())).map_err(failed("inbound"))
         };
         let inbound =
-            [(config.inbound, workload)].into_iter().chain(other).map(bind_inbound).collect::<Result<_, _>>()?;
+            [(config.listen.inbound, workload)].into_iter().chain(other).map(bind_inbound).collect::<Result<_, _>>()?;
         let workload_api = config.workload_api.map(|config| WorkloadApi::bind(config, agent.clone())).transpose()?;
         undo.disarm();
         Ok(Self {
@@ -361,6 +373,7 @@ mod tests {
     use std::collections::BTreeMap;
 
     use isthmus_model::service::Place;
+    use isthmus_settings::sidecar::Listeners;
     use isthmus_tests::harness::HANG_GUARD;
     use tokio::sync::watch;
     use tokio::time::timeout;
@@ -386,18 +399,22 @@ mod tests {
                 external_hosts: false,
             },
             token_source: Some(TokenSource::Inline),
-            metrics_optional: false,
-            outbound: any,
-            outbound_sources: Vec::new(),
+            listen: Listeners {
+                outbound: any,
+                outbound_sources: Vec::new(),
+                inbound: any,
+                metrics: any,
+                metrics_optional: false,
+            },
             service_cidrs: Vec::new(),
             pod_cidrs: Vec::new(),
             outbound_policy: OutboundPolicy::AllowAny,
             place: Place::default(),
             about: None,
-            inbound: any,
+
             inbound_mode: Inbound::Strict,
             application_address: any.ip(),
-            metrics: any,
+
             workload_api: None,
             istio: None,
             health_checks: BTreeMap::new(),
@@ -441,9 +458,9 @@ mod tests {
         let taken = std::net::TcpListener::bind("127.0.0.1:0").expect("a port");
         let address = taken.local_addr().expect("bound");
         for (field, spoil) in [
-            ("outbound", (|config, taken| config.outbound = taken) as fn(&mut SidecarConfig, SocketAddr)),
-            ("inbound", |config, taken| config.inbound = taken),
-            ("metrics", |config, taken| config.metrics = taken),
+            ("outbound", (|config, taken| config.listen.outbound = taken) as fn(&mut SidecarConfig, SocketAddr)),
+            ("inbound", |config, taken| config.listen.inbound = taken),
+            ("metrics", |config, taken| config.listen.metrics = taken),
         ] {
             let mut config = config(&federation, address);
             spoil(&mut config, address);

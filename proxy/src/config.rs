@@ -27,15 +27,12 @@
 //! Unknown fields are errors. Nothing is read from the environment.
 
 mod introduction;
-pub mod istio;
 mod pod;
-pub mod section;
-pub mod tree;
 mod workload_api;
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -43,33 +40,28 @@ use introduction::Introduced;
 pub use introduction::TokenSource;
 use ipnet::IpNet;
 use isthmus_model::service::Place;
-use section::{ConfigError, Dialect, Section, number, read_text, text};
+use isthmus_settings::istio;
+use isthmus_settings::istio::IstioConfig;
+use isthmus_settings::limits::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
+use isthmus_settings::section::{self, ConfigError, Dialect, Section, number, read_text, text};
+use isthmus_settings::sidecar::{Listeners, network};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 pub use workload_api::WorkloadApiConfig;
 
 use crate::agent::AgentConfig;
 use crate::app_health::AppHealthCheck;
-use crate::istiod::IstioConfig;
-pub use crate::listeners::INBOUND_PORT;
 use crate::listeners::OutboundPolicy;
-use crate::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
 use crate::net::redirect_test::RedirectTest;
 use crate::observe::peer::WorkloadNames;
-use crate::pipeline::context::{Inbound, SETTING as SOURCES, Workload};
+use crate::pipeline::context::{Inbound, Workload};
 use crate::status::ApplicationMetrics;
 
-/// Default port for applications' connections.
-pub const OUTBOUND_PORT: u16 = 15_001;
-/// Default port of `/metrics` and `/readyz`. Gateways, which may share the address, use 15020 and 15021.
-pub const METRICS_PORT: u16 = 15_022;
 const STRICT: &str = "strict";
 const PERMISSIVE: &str = "permissive";
 /// `outbound_policy`: redirected connections reach any external host.
 pub const ALLOW_ANY: &str = "allow_any";
 /// `outbound_policy`: redirected connections reach only hosts that a ServiceEntry lists.
 pub const REGISTRY_ONLY: &str = "registry_only";
-/// The most networks in `outbound_sources`. Each is compared with the source of every new connection.
-const OUTBOUND_SOURCES_MAX: usize = 64;
 /// A valid configuration. `Display` writes it as YAML, without the token's secret.
 #[derive(Clone, Debug)]
 pub struct SidecarConfig {
@@ -77,10 +69,8 @@ pub struct SidecarConfig {
     pub agent: AgentConfig,
     /// The token's source, if there is one.
     pub token_source: Option<TokenSource>,
-    /// The address for applications' connections.
-    pub outbound: SocketAddr,
-    /// The networks of clients on other machines that may use the outbound listener.
-    pub outbound_sources: Vec<IpNet>,
+    /// The listeners.
+    pub listen: Listeners,
     /// The address ranges of services. If no gateway answers, connections to these ranges are closed, and connections
     /// to other addresses pass through in plaintext.
     pub service_cidrs: Vec<IpNet>,
@@ -92,16 +82,10 @@ pub struct SidecarConfig {
     pub place: Place,
     /// The workload's names in metrics.
     pub about: Option<WorkloadNames>,
-    /// The address for tunnels.
-    pub inbound: SocketAddr,
     /// Whether callers must use mutual TLS (strict) or may use plaintext (permissive).
     pub inbound_mode: Inbound,
     /// The application's address.
     pub application_address: IpAddr,
-    /// The address of `/metrics` and `/readyz`.
-    pub metrics: SocketAddr,
-    /// Whether `metrics` has its default, in which case a failure to bind it is not fatal.
-    pub metrics_optional: bool,
     /// The SPIFFE Workload API, which gives the application the workload's certificate and key.
     pub workload_api: Option<WorkloadApiConfig>,
     /// The way to istiod, if the cluster also runs Istio.
@@ -132,7 +116,7 @@ impl SidecarConfig {
     #[must_use]
     pub fn workload(&self) -> Workload {
         let (address, application) = (self.agent.workload_address, self.application_address);
-        let own_ports = [self.outbound.port(), self.inbound.port(), self.metrics.port()];
+        let own_ports = [self.listen.outbound.port(), self.listen.inbound.port(), self.listen.metrics.port()];
         Workload {
             address,
             other_address: self.agent.second_address,
@@ -158,20 +142,11 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let introduced = introduction::read(top, beside);
     let own = top.required("workload_address", str::parse::<IpAddr>);
     let second_address = top.value("workload_addresses", |all| pod::second_address(all, own)).flatten();
-    let metrics_optional = !top.has("metrics");
-    let mut listen = |field, port| {
-        let given = top.value(field, str::parse::<SocketAddr>);
-        given.or(own.map(|own| SocketAddr::new(own, port)))
-    };
-    let outbound = listen("outbound", OUTBOUND_PORT);
-    let inbound = listen("inbound", INBOUND_PORT);
-    let metrics = listen("metrics", METRICS_PORT);
-    let mut networks = |field, max| {
-        let listed = top.list(field, max, network).unwrap_or_default();
+    let listen = Listeners::read(top, own);
+    let [service_cidrs, pod_cidrs] = ["service_cidrs", "pod_cidrs"].map(|field| {
+        let listed = top.list(field, usize::MAX, network).unwrap_or_default();
         listed.into_iter().map(|network| network.value).collect()
-    };
-    let outbound_sources = networks(SOURCES, OUTBOUND_SOURCES_MAX);
-    let [service_cidrs, pod_cidrs] = ["service_cidrs", "pod_cidrs"].map(|key| networks(key, usize::MAX));
+    });
     let outbound_policy = top.value("outbound_policy", outbound_policy);
     let outbound_policy = outbound_policy.unwrap_or(OutboundPolicy::AllowAny);
     // The kubelet writes an empty string for an unknown value.
@@ -189,9 +164,9 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let redirect_test = top.optional_section("redirect_test", pod::redirect_test);
     let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_WITHIN);
     let log = top.value("log", log).unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
-    let (Introduced { trust_domain, introduction, token_source }, inbound) = (introduced?, inbound?);
+    let (Introduced { trust_domain, introduction, token_source }, listen) = (introduced?, listen?);
     // Sidecars may share the directory, so the file is named after the inbound address, which is unique on a machine.
-    let identity_file = state_dir.join(format!("{}_{}.pem", inbound.ip(), inbound.port()));
+    let identity_file = state_dir.join(format!("{}_{}.pem", listen.inbound.ip(), listen.inbound.port()));
     Some(SidecarConfig {
         agent: AgentConfig {
             trust_domain,
@@ -202,18 +177,15 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
             external_hosts: outbound_policy != OutboundPolicy::AllowAny,
         },
         token_source,
-        outbound: outbound?,
-        outbound_sources,
+        listen,
         service_cidrs,
         pod_cidrs,
         outbound_policy,
         place,
         about,
-        inbound,
         inbound_mode,
         application_address: application_address?,
-        metrics: metrics?,
-        metrics_optional,
+
         workload_api,
         istio,
         health_checks,
@@ -257,31 +229,25 @@ fn log(text: &str) -> Result<Targets, &'static str> {
     text.parse().map_err(|_| "use error, warn, info, debug, trace or off, or target=level pairs joined by commas")
 }
 
-/// Parses a network, or a single address.
-pub(crate) fn network(text: &str) -> Result<IpNet, &'static str> {
-    let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
-    network.map_err(|_| "write networks or addresses, like 172.17.0.0/16")
-}
-
 impl fmt::Display for SidecarConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let AgentConfig { trust_domain, introduction, .. } = &self.agent;
         introduction::write(f, trust_domain, introduction, self.token_source.as_ref())?;
         writeln!(f, "workload_address: {}", Quoted(&self.agent.workload_address))?;
-        writeln!(f, "outbound: {}", Quoted(&self.outbound))?;
-        let sources: Vec<_> = self.outbound_sources.iter().map(|network| Quoted(network).to_string()).collect();
-        writeln!(f, "{SOURCES}: [{}]", sources.join(", "))?;
+        writeln!(f, "outbound: {}", Quoted(&self.listen.outbound))?;
+        let sources: Vec<_> = self.listen.outbound_sources.iter().map(|network| Quoted(network).to_string()).collect();
+        writeln!(f, "outbound_sources: [{}]", sources.join(", "))?;
         let policy = if self.outbound_policy == OutboundPolicy::AllowAny { ALLOW_ANY } else { REGISTRY_ONLY };
         writeln!(f, "outbound_policy: {policy}")?;
         if let Some(about) = &self.about {
             writeln!(f, "about: {about}")?;
         }
-        writeln!(f, "inbound: {}", Quoted(&self.inbound))?;
+        writeln!(f, "inbound: {}", Quoted(&self.listen.inbound))?;
         let mode = if self.inbound_mode == Inbound::Strict { STRICT } else { PERMISSIVE };
         writeln!(f, "inbound_mode: {mode}")?;
         writeln!(f, "application_address: {}", Quoted(&self.application_address))?;
-        let prefix = if self.metrics_optional { "# optional: " } else { "" };
-        writeln!(f, "{prefix}metrics: {}", Quoted(&self.metrics))?;
+        let prefix = if self.listen.metrics_optional { "# optional: " } else { "" };
+        writeln!(f, "{prefix}metrics: {}", Quoted(&self.listen.metrics))?;
         if let Some(directory) = self.agent.identity_file.as_deref().and_then(Path::parent) {
             writeln!(f, "state_dir: {directory:?}")?;
         }

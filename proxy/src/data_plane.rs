@@ -15,6 +15,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::{Edge, Tally};
 use isthmus_model::service::Place;
 use isthmus_model::view::{Service, View};
+use isthmus_settings::limits::ClientLimits;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
@@ -22,7 +23,6 @@ use crate::agent::{ANSWER_WITHIN, AgentHandle};
 use crate::comparisons::Comparisons;
 use crate::istiod::Istiod;
 use crate::metrics::Metrics;
-use crate::net::limits::ClientLimits;
 use crate::observe::Observer;
 use crate::observe::peer::WorkloadNames;
 use crate::observe::telemetry::Telemetry;

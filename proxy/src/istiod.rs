@@ -4,7 +4,6 @@
 //! (`security/pkg/server/ca/server.go`), and stays in memory.
 
 use std::io;
-use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -12,11 +11,12 @@ use anyhow::Context;
 use isthmus_identity::tls::{IstioCredentials, istio_request, server_name, server_tls_config};
 use isthmus_identity::{PrivateKey, clock};
 use isthmus_model::rules::server_tls::ServerTls;
+use isthmus_settings::istio::{IstioConfig, ROOTS_FILE, TOKEN_FILE, TRUST_DOMAIN};
 use isthmus_wire::istio_ca::IstioCertificateRequest;
 use isthmus_wire::istio_ca::istio_certificate_service_client::IstioCertificateServiceClient;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
-use serde::{Deserialize, Serialize};
+use serde::Deserialize;
 use tokio::net::lookup_host;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
@@ -27,14 +27,6 @@ use tonic::transport::Endpoint;
 use crate::net::grpc;
 use crate::net::tcp::TcpStream;
 
-/// The default of [`IstioConfig::directory`], where pods have the volume.
-pub const DIRECTORY: &str = "/var/run/secrets/isthmus-istio";
-/// The default of [`IstioConfig::trust_domain`], as in Istio.
-pub const TRUST_DOMAIN: &str = "cluster.local";
-/// The file with the service account's token.
-pub const TOKEN_FILE: &str = "token";
-/// The file with the roots of istiod's own certificate, as the ConfigMap `istio-ca-root-cert` names it.
-pub const ROOTS_FILE: &str = "root-cert.pem";
 /// The timeout of a request, with its connection.
 const ANSWER_WITHIN: Duration = Duration::from_secs(10);
 /// The pause after the first failure. It doubles up to [`LOOK_EVERY`].
@@ -45,21 +37,6 @@ const LOOK_EVERY: Duration = Duration::from_secs(15);
 /// How long istiod must seem absent before a sidecar does without it. DNS fails now and then, and a new namespace gets its
 /// ConfigMap a moment late.
 const ABSENT_FOR: Duration = Duration::from_secs(10);
-
-/// The way to istiod.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct IstioConfig {
-    /// Its host and port. The host is the name in its certificate.
-    pub address: String,
-    /// Istio's name for this cluster, which an istiod in another cluster needs to check the token.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub cluster_id: Option<String>,
-    /// Istio's trust domain, for the name in the request; [`TRUST_DOMAIN`] if `None`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub trust_domain: Option<String>,
-    /// The directory of [`TOKEN_FILE`] and [`ROOTS_FILE`].
-    pub directory: PathBuf,
-}
 
 /// The certificate from istiod, which a task renews. Clones share it.
 #[derive(Clone)]

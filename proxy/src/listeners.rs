@@ -34,9 +34,6 @@ pub use crate::pipeline::context::{
     ChainCertificates, ClientSources, GatewayPorts, Inbound, LandingSite, OutboundPolicy, Role, Security, Workload,
 };
 
-/// The default port on which a sidecar accepts sessions.
-pub const INBOUND_PORT: u16 = 15_006;
-
 /// A bound listener.
 pub struct BoundListener {
     accepting: Accepting,

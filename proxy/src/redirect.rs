@@ -10,8 +10,8 @@ use std::process::{Command, Stdio};
 
 use clap::Parser;
 use ipnet::IpNet;
+use isthmus_settings::sidecar::{INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, network};
 
-use crate::config::{INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, network};
 use crate::net::redirect_test;
 use crate::net::source::{FIRST_BYTES, STAND_INS};
 

@@ -4,9 +4,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_proxy::config::OUTBOUND_PORT;
 use isthmus_proxy::metrics::ServiceLabels;
 use isthmus_proxy::net::tcp::TcpStream;
+use isthmus_settings::sidecar::OUTBOUND_PORT;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::time::{sleep, timeout};
 use tokio_util::task::TaskTracker;

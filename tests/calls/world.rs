@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_proxy::listeners::INBOUND_PORT;
+use isthmus_settings::sidecar::INBOUND_PORT;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 

@@ -3,13 +3,14 @@
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use isthmus_federation::member::{EnrollError, Patience};
+use isthmus_federation::member::EnrollError;
 use isthmus_identity::BearerToken;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::service::{AppProtocol, Export, ServicePort};
+use isthmus_settings::registry::Patience;
 use isthmus_tests::history::History;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};

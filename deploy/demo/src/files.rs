@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
 use isthmus_config::GatewayConfig;
-use isthmus_proxy::config::INBOUND_PORT;
+use isthmus_settings::sidecar::INBOUND_PORT;
 
 use super::layout::{Cluster, Layout, Workload};
 

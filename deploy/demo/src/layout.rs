@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use isthmus_config::GatewayConfig;
 use isthmus_model::name::ServiceName;
-use isthmus_proxy::config::{INBOUND_PORT, OUTBOUND_PORT};
+use isthmus_settings::sidecar::{INBOUND_PORT, OUTBOUND_PORT};
 
 /// The federation's domain.
 pub(super) const FEDERATION: &str = "acme.mesh";

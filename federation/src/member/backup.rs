@@ -222,8 +222,9 @@ pub(crate) mod tests {
 
     use super::*;
     use crate::member::data_dir::DataDir;
-    use crate::member::enroll::{GatewayName, Member};
+    use crate::member::enroll::Member;
     use crate::member::found;
+    use isthmus_settings::registry::GatewayName;
 
     pub(crate) fn name() -> GatewayName {
         GatewayName {

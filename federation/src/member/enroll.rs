@@ -3,48 +3,17 @@
 //! A crash at any point is harmless: keys are on disk before they are sent anywhere, and the registry admits the same
 //! key under the same node id however often it asks.
 
-use std::net::SocketAddr;
-use std::time::Duration;
-
 use isthmus_identity::keyring::{self, GatewayCredentials, GatewayKeys};
 use isthmus_identity::{IdentityError, OpeningKey};
 use isthmus_model::name::host::HostPort;
-use isthmus_model::name::locality::Locality;
-use isthmus_model::name::{ClusterName, FederationDomain, Label};
+use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Certificates, Introduction, NodeId};
 use isthmus_model::registry::outcome::Refusal;
+use isthmus_settings::registry::GatewayName;
 
 use super::data_dir::{DataDir, DataDirError, IndirectPaths, NodeFile};
 use crate::raft::lineage::Origin;
-
-/// The timeouts of a join.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
-    /// The timeout for one contact, which includes the registry's time to commit.
-    pub attempt: Duration,
-    /// How long unresponsive contacts are retried.
-    pub deadline: Duration,
-}
-
-/// A gateway's names and addresses, from its configuration.
-#[derive(Clone, Debug)]
-pub struct GatewayName {
-    /// The federation.
-    pub federation: FederationDomain,
-    /// The cluster.
-    pub cluster: ClusterName,
-    /// Its name within the cluster.
-    pub gateway: Label,
-    /// The cluster's locality.
-    pub locality: Locality,
-    /// The east-west address, for other gateways.
-    pub east_west: SocketAddr,
-    /// All names and addresses of that port; empty if `east_west` is the only one.
-    pub advertised: Vec<HostPort>,
-    /// The control address for the cluster's sidecars, if it is known.
-    pub control: Option<SocketAddr>,
-}
 
 /// A gateway with its membership.
 pub struct Member {

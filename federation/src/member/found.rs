@@ -13,10 +13,11 @@ use isthmus_model::registry::node::{Certificates, NodeId, Requests};
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
+use isthmus_settings::registry::GatewayName;
 use serde::{Deserialize, Serialize};
 
 use super::data_dir::{DataDir, IndirectPaths};
-use super::enroll::{EnrollError, GatewayName, Member, NewGateway};
+use super::enroll::{EnrollError, Member, NewGateway};
 use crate::raft::lineage::Origin;
 
 /// The node id that the first gateway gets.

@@ -15,6 +15,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::node::{Certificates, Contact, NO_ADDRESS, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::value::digest::Digest;
+use isthmus_settings::registry::{GatewayName, Patience};
 use isthmus_wire::peer::join_client::JoinClient;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
 use isthmus_wire::peer::{Admission, JoinRequest};
@@ -23,7 +24,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::{Code, Request};
 
 use super::data_dir::DataDir;
-use super::enroll::{EnrollError, GatewayName, Member, NewGateway, Patience};
+use super::enroll::{EnrollError, Member, NewGateway};
 use crate::raft::protocol::Spoken;
 use crate::rpc::dial::{self, ALPN_H2};
 use crate::rpc::route::Connect;

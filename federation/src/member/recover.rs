@@ -12,10 +12,11 @@ use std::time::SystemTime;
 
 use isthmus_identity::Recipient;
 use isthmus_model::value::time::UnixMillis;
+use isthmus_settings::registry::GatewayName;
 
 use super::backup::{self, Author, BackupError, Image, ReadError};
 use super::data_dir::{DataDir, DataDirError};
-use super::enroll::{EnrollError, GatewayName, Member, resume};
+use super::enroll::{EnrollError, Member, resume};
 use super::restore::{RestoreError, Restored, restore};
 use crate::raft::store::{self, Survey};
 

@@ -17,10 +17,11 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::restoration::{Restoration, Survivor};
+use isthmus_settings::registry::GatewayName;
 
 use super::backup::Image;
 use super::data_dir::{DataDir, DataDirError};
-use super::enroll::{EnrollError, GatewayName, Member, NewGateway, resume};
+use super::enroll::{EnrollError, Member, NewGateway, resume};
 use crate::raft::lineage::Origin;
 use crate::raft::{lineage, store};
 use crate::rpc::peer::{Peer, PeerAddress};

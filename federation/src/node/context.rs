@@ -8,13 +8,14 @@ use futures_util::StreamExt;
 use isthmus_identity::{LiveIdentity, OpeningKey};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_settings::registry::{Addresses, GatewayName};
 use isthmus_wire::peer::{Choice, Greeting};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
+use crate::member::Member;
 use crate::member::data_dir::DataDir;
-use crate::member::{GatewayName, Member};
-use crate::raft::config::{Addresses, Options};
+use crate::raft::config::Options;
 use crate::raft::protocol::LastSpoken;
 use crate::raft::resignations::Resignations;
 use crate::raft::status::RegistryStatus;

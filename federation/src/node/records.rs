@@ -6,12 +6,12 @@ use std::time::Duration;
 
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
+use isthmus_settings::registry::Addresses;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::context::Context;
 use crate::member::data_dir::{DataDir, NodeFile};
-use crate::raft::config::Addresses;
 use crate::raft::lineage::{self, LineageCheck, Origin, RolledBack};
 use crate::raft::propose::{ProposeError, Proposer};
 

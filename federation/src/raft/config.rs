@@ -1,87 +1,21 @@
 //! A replica's options: the operator's settings, and the Raft library's configuration derived from them.
 
-use std::net::SocketAddr;
 use std::num::NonZeroU64;
 use std::time::{Duration, SystemTime};
 
-use isthmus_model::decision::voters;
 use isthmus_model::name::FederationDomain;
-use isthmus_model::name::host::HostPort;
-use isthmus_model::registry::node::NO_ADDRESS;
+use isthmus_settings::registry::{Addresses, RETURN_WITHIN_DEFAULT, SNAPSHOT_RATE_DEFAULT, Timing, Voting};
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use tokio::sync::watch;
 
 use super::clocks::Clocks;
 use super::pace::ROUND_TRIP_MAX;
-use super::snapshot::RATE_DEFAULT;
 use super::store::Disk;
 use crate::rpc::dial::Siblings;
 use crate::rpc::route::Connect;
 
 /// Entries after which the log is compacted into a snapshot.
 const ENTRIES_PER_SNAPSHOT: NonZeroU64 = NonZeroU64::new(5_000).expect("not zero");
-
-/// The default time after the expiry of its certificate in which a gateway returns by itself. Sidecars have the same.
-pub const RETURN_WITHIN_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
-
-/// The operator's settings for voters.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Voting {
-    /// The maximum number of voters: 1, 3, 5 or 7.
-    pub voters_max: usize,
-    /// How long a voter may be unresponsive before it is replaced. With the new voter, the registry survives the next
-    /// loss too.
-    pub replace_after: Duration,
-}
-
-impl Default for Voting {
-    /// Ten minutes suffice for a gateway to return from an upgrade or a move.
-    fn default() -> Self {
-        Self { voters_max: voters::VOTERS_DEFAULT, replace_after: Duration::from_secs(600) }
-    }
-}
-
-/// Raft's timeouts on a fast network. They grow with round trips of more than half a heartbeat.
-#[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Timing {
-    /// The time within which a replica should respond. Heartbeats are sent every 1.5 times this duration.
-    pub heartbeat: Duration,
-    /// The minimum election timeout.
-    pub election_min: Duration,
-    /// The maximum election timeout.
-    pub election_max: Duration,
-}
-
-impl Default for Timing {
-    /// A lost leader is replaced within four seconds.
-    fn default() -> Self {
-        Self {
-            heartbeat: Duration::from_millis(500),
-            election_min: Duration::from_millis(1_500),
-            election_max: Duration::from_millis(3_000),
-        }
-    }
-}
-
-/// A gateway's addresses, as its record in the registry has them.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Addresses {
-    /// The one address that gateways of every version dial.
-    pub east_west: SocketAddr,
-    /// All names and addresses; empty if `east_west` is the only one.
-    pub advertised: Vec<HostPort>,
-}
-
-impl Addresses {
-    /// The addresses of a gateway that advertises `hosts`, among which is `east_west` unless there is none.
-    #[must_use]
-    pub fn new(east_west: Option<SocketAddr>, mut hosts: Vec<HostPort>) -> Self {
-        if matches!(hosts.as_slice(), [HostPort::Address(_)]) {
-            hosts.clear();
-        }
-        Self { east_west: east_west.unwrap_or(NO_ADDRESS), advertised: hosts }
-    }
-}
 
 /// The options of a replica.
 #[derive(Clone)]
@@ -123,7 +57,7 @@ impl Default for Options {
             siblings: None,
             outside: None,
             disk: Disk::default(),
-            snapshot_rate: RATE_DEFAULT,
+            snapshot_rate: SNAPSHOT_RATE_DEFAULT,
             entries_per_snapshot: ENTRIES_PER_SNAPSHOT,
         }
     }

@@ -24,12 +24,12 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
+use isthmus_settings::registry::Timing;
 use openraft::AsyncRuntime;
 use rand::Rng;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::raft::config::Timing;
 use crate::raft::types::Runtime;
 use state::{LOOK_INTERVAL, voters};
 

@@ -13,13 +13,13 @@ use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::registry::trust::Trust;
+use isthmus_settings::registry::Voting;
 use openraft::error::{ClientWriteError, RaftError};
 use openraft::{ChangeMembers, RaftMetrics};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use super::config::Voting;
 use super::propose::{Local, Proposer};
 use super::protocol::{Protocols, ROLES};
 use super::resignations::Resignation;

@@ -3,7 +3,7 @@
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use super::config::Timing;
+use isthmus_settings::registry::Timing;
 
 /// The most that a round trip stretches the timeouts, and the least time that the Raft library waits for the answer to
 /// entries. Its timers are fixed at its start.

@@ -17,5 +17,4 @@ mod send;
 pub(crate) use agreed::{Agreement, build};
 pub(crate) use partial::SNAPSHOT_LEN_MAX;
 pub(crate) use receive::Receiver;
-pub use send::RATE_DEFAULT;
 pub(crate) use send::{Sending, Transfer};

@@ -7,15 +7,16 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_federation::clocks::Clocks;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, GatewayName, Member, Patience};
+use isthmus_federation::member::{self, Member};
 use isthmus_federation::route::Connect;
 use isthmus_federation::serve::PeerStream;
-use isthmus_federation::{Handle, Options, RegistryStatus, Replica, Timing, Voting, serve};
+use isthmus_federation::{Handle, Options, RegistryStatus, Replica, serve};
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation};
+use isthmus_settings::registry::{GatewayName, Patience, Timing, Voting};
 use isthmus_tests::harness::HANG_GUARD;
 use tempfile::TempDir;
 use tokio::net::TcpListener;

@@ -11,7 +11,7 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use gateway::{Gateway, PATIENCE, Place, founder, joined};
-use isthmus_federation::member::{self, EnrollError, Patience};
+use isthmus_federation::member::{self, EnrollError};
 use isthmus_federation::route::Connect;
 use isthmus_federation::status::Role;
 use isthmus_federation::{ProposeError, RegistryStatus};
@@ -21,6 +21,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::Introduction;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::service::{AppProtocol, Export, ServicePort};
+use isthmus_settings::registry::Patience;
 use isthmus_tests::harness::HANG_GUARD;
 use tokio::net::TcpListener;
 

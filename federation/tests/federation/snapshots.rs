@@ -9,7 +9,6 @@ use isthmus_federation::dial::Dialer;
 use isthmus_federation::member;
 use isthmus_federation::raft::types::{Peer, PeerAddress};
 use isthmus_federation::route::Connect;
-use isthmus_federation::snapshot::RATE_DEFAULT;
 use isthmus_federation::status::Role;
 use isthmus_federation::{Handle, store};
 use isthmus_identity::{TrustBundle, random_digest, sha256};
@@ -19,6 +18,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::{Command, Entry};
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::digest::Digest;
+use isthmus_settings::registry::SNAPSHOT_RATE_DEFAULT;
 use isthmus_tests::harness::wait_until;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{RaftMessage, SnapshotPiece, Spoken};
@@ -171,7 +171,7 @@ async fn a_transfer_resumes_each_time_its_link_is_cut() {
     let (took, sent) = (started.elapsed(), link.inward.load(Ordering::Relaxed));
     println!("{len} bytes of registry through a link that was cut five times: {sent} bytes sent in {took:?}");
     assert!(sent < len + len / 3, "{sent} bytes were sent for {len}: it starts over");
-    assert!(took.as_secs_f64() > len as f64 / RATE_DEFAULT.get() as f64, "{took:?}: faster than the pace");
+    assert!(took.as_secs_f64() > len as f64 / SNAPSHOT_RATE_DEFAULT.get() as f64, "{took:?}: faster than the pace");
     west.stop().await;
     east.stop().await;
 }

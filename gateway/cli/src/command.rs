@@ -40,9 +40,6 @@ pub(crate) enum Command {
     /// Set up a gateway or a sidecar on this machine, without Kubernetes
     #[command(after_help = setup::EXAMPLES)]
     Setup(setup::Args),
-    /// Run a workload's sidecar
-    #[command(after_help = PROXY_EXAMPLES)]
-    Proxy(isthmus_proxy::app::Args),
     /// Show the status of the gateway and its federation
     #[command(after_help = status::EXAMPLES)]
     Status,
@@ -128,14 +125,6 @@ pub(crate) enum Command {
     },
 }
 
-const PROXY_EXAMPLES: &str = "\
-Examples:
-  isthmus --admin unix:PATH token create --workload shop/reviews --ttl 720h > token
-  printf 'token_file: token\\nworkload_address: 10.0.7.21\\n' > sidecar.yaml
-  isthmus proxy --config sidecar.yaml --check
-  isthmus proxy --config sidecar.yaml
-  curl -x http://10.0.7.21:15001 http://reviews.shop.svc.clusterset.local:9080/";
-
 impl Command {
     /// Whether the command works on this machine's files, so that `--context` does not apply.
     pub(crate) fn is_local(&self) -> bool {
@@ -143,7 +132,6 @@ impl Command {
             self,
             Self::Init(_)
                 | Self::Setup(_)
-                | Self::Proxy(_)
                 | Self::Backup(backup::Command::Restore(_))
                 | Self::Registry(registry::Command::Recover(_) | registry::Command::Discard(_))
                 | Self::Config(_)
@@ -189,7 +177,7 @@ impl Command {
             Self::Uninstall(args) => block_on(kube::uninstall::run(context, args)),
             Self::Init(args) => init::run(&args, output),
             Self::Setup(args) => block_on(setup::run(asker, args)),
-            Self::Proxy(args) => Ok(isthmus_proxy::app::run(args)?),
+
             Self::Status => block_on(asker.show("/v1/status", status::table)),
             Self::Top(args) => block_on(top::run(asker, &args)),
             Self::Graph(args) => block_on(graph::run(asker, &args)),

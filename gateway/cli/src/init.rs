@@ -5,9 +5,10 @@ use std::path::{Path, PathBuf};
 use isthmus_api::ca_files::{GatewayRequests, RequestsFile, Signed, SignedFile};
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
+use isthmus_federation::member::{self, EnrollError, Member};
 use isthmus_identity::{RootAuthority, RootCertificate, certificate_key_digest};
 use isthmus_model::value::digest::Digest;
+use isthmus_settings::registry::GatewayName;
 use serde_json::json;
 
 use super::root_source::{RootArgs, RootSource};

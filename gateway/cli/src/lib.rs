@@ -49,7 +49,7 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use client::{AdminAddress, AdminClient};
 use command::Command;
 use isthmus_model::name::Label;
-use isthmus_proxy::help::with_unwrapped_examples;
+use isthmus_settings::help::with_unwrapped_examples;
 pub use logging::{LogArgs, Logged};
 use namespace::Namespace;
 
@@ -80,6 +80,16 @@ pub trait Extension: Subcommand {
     /// # Errors
     /// [`CliError`].
     fn run(self) -> Result<(), CliError>;
+}
+
+/// The extension of a binary that adds no commands.
+#[derive(Debug, Subcommand)]
+pub enum NoExtension {}
+
+impl Extension for NoExtension {
+    fn run(self) -> Result<(), CliError> {
+        match self {}
+    }
 }
 
 const EXAMPLES: &str = "\
@@ -271,15 +281,6 @@ fn print(text: &str) -> Result<(), CliError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[derive(Debug, Subcommand)]
-    enum NoExtension {}
-
-    impl Extension for NoExtension {
-        fn run(self) -> Result<(), CliError> {
-            match self {}
-        }
-    }
 
     #[test]
     fn the_arguments_are_consistent() {

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use clap::ValueEnum;
-use isthmus_proxy::log::{Lines, has_colours};
+use isthmus_settings::log::{Lines, has_colours};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use isthmus_identity::Recipient;
-use isthmus_proxy::config::section::Section;
+use isthmus_settings::section::Section;
 use serde::{Serialize, Serializer};
 
 use super::display::quoted;

@@ -9,7 +9,7 @@ use isthmus_model::registry::command::ExportScope;
 use isthmus_model::registry::credential::Credential;
 use isthmus_model::registry::declaration::Declaration;
 use isthmus_model::registry::token::{ClusterRole, Lasting};
-use isthmus_proxy::config::section::Section;
+use isthmus_settings::section::Section;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 

@@ -2,7 +2,7 @@
 
 use std::fmt;
 
-use isthmus_proxy::net::limits::ClientLimits;
+use isthmus_settings::limits::ClientLimits;
 
 use super::{ApiServer, CatalogSource, GatewayConfig, Ingress, ProxyProtocol, duration, size};
 

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use isthmus_model::decision::paths::SidecarPath;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::ADVERTISED_MAX;
-use isthmus_proxy::config::section::Section;
+use isthmus_settings::section::Section;
 use serde::{Serialize, Serializer};
 
 use crate::Listen;

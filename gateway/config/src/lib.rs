@@ -29,9 +29,6 @@ use std::time::Duration;
 pub use backup::BackupSchedule;
 pub use east_west::{Advertise, EastWest, ProxyUrl};
 use ipnet::IpNet;
-use isthmus_federation::member::{GatewayName, Patience};
-use isthmus_federation::snapshot::RATE_DEFAULT;
-use isthmus_federation::{Addresses, RETURN_WITHIN_DEFAULT, Timing, Voting};
 use isthmus_identity::BearerToken;
 use isthmus_model::decision::voters::VOTERS_DEFAULT;
 use isthmus_model::name::host::HostPort;
@@ -39,11 +36,14 @@ use isthmus_model::name::locality::Locality;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, FederationDomain, Label, TrustDomain};
 use isthmus_model::view::Site;
-pub use isthmus_proxy::config::section::ConfigError;
-use isthmus_proxy::config::section::read_text;
-pub use isthmus_proxy::config::tree::Problem;
-use isthmus_proxy::istiod::IstioConfig;
-use isthmus_proxy::net::limits::ClientLimits;
+use isthmus_settings::istio::IstioConfig;
+use isthmus_settings::limits::ClientLimits;
+use isthmus_settings::registry::{
+    Addresses, GatewayName, Patience, RETURN_WITHIN_DEFAULT, SNAPSHOT_RATE_DEFAULT, Timing, Voting,
+};
+pub use isthmus_settings::section::ConfigError;
+use isthmus_settings::section::read_text;
+pub use isthmus_settings::tree::Problem;
 use isthmus_sources::{OwnListeners, ReadOptions};
 pub use objects::{FetchHost, ObjectSettings};
 pub use pod::{OutboundPolicy, Pod, RedirectBy};
@@ -299,7 +299,7 @@ impl Default for Raft {
             election_max,
             voters: VOTERS_DEFAULT,
             voter_replace_after: Voting::default().replace_after,
-            snapshot_rate: RATE_DEFAULT,
+            snapshot_rate: SNAPSHOT_RATE_DEFAULT,
         }
     }
 }

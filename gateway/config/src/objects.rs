@@ -12,7 +12,7 @@ use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::http::HostPattern;
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::rules::tenancy::{TRUSTED_MAX, Trusted, TrustedForwarders, TrustedNamespaces};
-use isthmus_proxy::config::section::Section;
+use isthmus_settings::section::Section;
 use isthmus_sources::{Aliases, IngressSharing};
 use isthmus_wire::plugin::MEMORY_MAX;
 use serde::{Serialize, Serializer};

@@ -10,7 +10,7 @@ use isthmus_model::rules::http::authorizer::{
 };
 use isthmus_model::rules::http::{Field, valid};
 use isthmus_model::rules::pattern::Pattern;
-use isthmus_proxy::config::section::Section;
+use isthmus_settings::section::Section;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 

@@ -6,19 +6,18 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use isthmus_dns::server::private_networks;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::rules::ingress::read_health_path;
 use isthmus_model::service::OPAQUE_PORTS;
-use isthmus_proxy::config::istio;
-use isthmus_proxy::config::section::{self, Dialect, Section, add_missing};
-use isthmus_proxy::config::tree::{Located, Problem, Value};
-use isthmus_proxy::http::idle::IDLE_TIMEOUT_DEFAULT;
-use isthmus_proxy::net::accept::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
-use isthmus_proxy::net::limits::{ClientLimits, Limits};
-use isthmus_proxy::net::unix::{PATH_BYTES_MAX, is_one_user};
+use isthmus_settings::istio;
+use isthmus_settings::limits::{
+    ClientLimits, DRAIN_WITHIN, DRAIN_WITHIN_MAX, IDLE_TIMEOUT_DEFAULT, PATH_BYTES_MAX, PUBLIC_CONNECTIONS_MAX,
+    is_one_user, private_networks,
+};
+use isthmus_settings::section::{self, Dialect, Section, add_missing};
+use isthmus_settings::tree::{Located, Problem, Value};
 
 use super::{
     Advertise, ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol,
@@ -305,7 +304,7 @@ fn proxy(text: &str) -> Result<IpNet, String> {
 
 /// Reads the per-client limits, which may be as high as a listener's total.
 fn client_limits(section: &mut Section<'_>) -> ClientLimits {
-    let most = Limits::PUBLIC.total;
+    let most = PUBLIC_CONNECTIONS_MAX;
     let mut number = |name, default| {
         let found = section.scalar(name, |text| match text.parse() {
             Ok(number) if (1..=most).contains(&number) => Ok(number),

@@ -4,7 +4,7 @@ use std::fmt;
 
 use http::Uri;
 use isthmus_model::rules::telemetry::{Collector, LogFilter, LogFormat, PerSide, SHARE_MAX, Settings};
-use isthmus_proxy::config::section::Section;
+use isthmus_settings::section::Section;
 use serde::{Serialize, Serializer};
 
 use super::GatewayConfig;

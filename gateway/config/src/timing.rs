@@ -6,8 +6,8 @@ use std::time::Duration;
 use isthmus_identity::{CONTACTS_MAX, ROOT_LIFETIME};
 use isthmus_model::decision::voters::VOTERS_MAX;
 use isthmus_model::name::host::HostPort;
-use isthmus_proxy::config::section::Section;
-use isthmus_proxy::config::tree::Located;
+use isthmus_settings::section::Section;
+use isthmus_settings::tree::Located;
 
 use super::east_west::EAST_WEST_PORT;
 use super::read::within;

@@ -9,7 +9,6 @@ use std::time::{Duration, SystemTime};
 use axum::http::StatusCode;
 use isthmus_api as api;
 use isthmus_config::duration;
-use isthmus_federation::Addresses;
 use isthmus_federation::protocol::TERMS;
 use isthmus_identity::{BearerToken, CLOCK_CORRECTION_MAX, CONTACTS_MAX};
 use isthmus_model::name::host::HostPort;
@@ -20,6 +19,7 @@ use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, Redemption, Token, TokenId};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
+use isthmus_settings::registry::Addresses;
 
 use super::failure::Failure;
 use crate::kube::EAST_WEST_SERVICE;

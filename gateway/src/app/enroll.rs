@@ -6,10 +6,11 @@ use std::time::Duration;
 use anyhow::Context;
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
+use isthmus_federation::member::{self, EnrollError, Member};
 use isthmus_federation::own_identity::Standing;
 use isthmus_identity::BearerToken;
 use isthmus_model::registry::outcome::Refusal;
+use isthmus_settings::registry::GatewayName;
 
 use crate::kube::{EARLY_PAUSE, InPod, Means};
 use crate::paths::Connector;

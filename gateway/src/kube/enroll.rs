@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use isthmus_config::GatewayConfig;
 use isthmus_config::kube::{CREDENTIAL_SECRET, JOIN_SECRET, NAMESPACE, TOKEN_KEY, cause, server_time};
-use isthmus_federation::Addresses;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, EnrollError, GatewayName, Member};
+use isthmus_federation::member::{self, EnrollError, Member};
 use isthmus_identity::{BearerToken, RootAuthority};
 use isthmus_model::name::Label;
+use isthmus_settings::registry::{Addresses, GatewayName};
 use k8s_openapi::api::core::v1::Secret;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::OwnerReference;
 use k8s_openapi::jiff::Timestamp;

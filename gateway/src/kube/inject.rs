@@ -19,12 +19,13 @@ use isthmus_config::{OutboundPolicy, RedirectBy};
 use isthmus_model::name::TrustDomain;
 use isthmus_model::value::digest::Digest;
 use isthmus_proxy::app_health::{AppHealthCheck, PATH};
-use isthmus_proxy::config::{ALLOW_ANY, INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, REGISTRY_ONLY};
-use isthmus_proxy::istiod::{self, IstioConfig};
+use isthmus_proxy::config::{ALLOW_ANY, REGISTRY_ONLY};
 use isthmus_proxy::net::redirect_test::RedirectTest;
 use isthmus_proxy::net::socket::loopback;
 use isthmus_proxy::observe::peer::WorkloadNames;
 use isthmus_proxy::status::ApplicationMetrics;
+use isthmus_settings::istio::{IstioConfig, TOKEN_FILE};
+use isthmus_settings::sidecar::{INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT};
 use isthmus_sources::{ISTIO_TLS_LABEL, SIDECAR_LABEL};
 use resources::Constraints;
 use serde_json::{Value, json};
@@ -283,8 +284,7 @@ impl Sidecars {
             json!({ "name": STATE_VOLUME, "emptyDir": { "medium": "Memory", "sizeLimit": "1Mi" } }),
         ];
         if self.istio.is_some() {
-            let token =
-                json!({ "path": istiod::TOKEN_FILE, "expirationSeconds": TOKEN_SECONDS, "audience": "istio-ca" });
+            let token = json!({ "path": TOKEN_FILE, "expirationSeconds": TOKEN_SECONDS, "audience": "istio-ca" });
             // Optional, so that pods still start after Istio is removed.
             let roots = json!({ "name": "istio-ca-root-cert", "optional": true });
             let sources = json!([{ "serviceAccountToken": token }, { "configMap": roots }]);

@@ -4,11 +4,12 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use isthmus_federation::Handle;
 use isthmus_federation::protocol::{ADDRESS_LISTS, in_use, is_spoken};
-use isthmus_federation::{Addresses, Handle};
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::NodeId;
+use isthmus_settings::registry::Addresses;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 

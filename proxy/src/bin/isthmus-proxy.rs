@@ -4,7 +4,7 @@ use std::process::ExitCode;
 
 use clap::{CommandFactory, FromArgMatches};
 use isthmus_proxy::app::{Args, run};
-use isthmus_proxy::help::with_unwrapped_examples;
+use isthmus_settings::help::with_unwrapped_examples;
 
 fn main() -> ExitCode {
     let matches = with_unwrapped_examples(Args::command()).get_matches();

@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use isthmus_identity::BearerToken;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::value::digest::Digest;
+use isthmus_settings::limits::PATH_BYTES_MAX;
+use isthmus_settings::section::{Section, read_text, text};
+use isthmus_settings::tree::Located;
 
 use super::Quoted;
-use super::section::{Section, read_text, text};
-use super::tree::Located;
 use crate::agent::Introduction;
-use crate::net::unix::PATH_BYTES_MAX;
 
 /// The most gateways allowed.
 const GATEWAYS_MAX: usize = 16;

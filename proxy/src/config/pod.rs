@@ -2,7 +2,8 @@
 
 use std::net::{AddrParseError, IpAddr};
 
-use super::section::{Section, number, text};
+use isthmus_settings::section::{Section, number, text};
+
 use crate::app_health::AppHealthCheck;
 use crate::net::redirect_test::RedirectTest;
 use crate::status::ApplicationMetrics;

@@ -34,9 +34,9 @@ fn the_smallest_file_gets_the_usual_ports() {
     assert_eq!(config.workload(), workload);
     let Introduction::Token { gateways, .. } = config.agent.introduction else { panic!("by token") };
     assert_eq!(gateways, Vec::from_iter(token.addresses()));
-    assert_eq!(config.outbound, ([10, 0, 7, 21], 15001).into());
-    assert_eq!(config.inbound, ([10, 0, 7, 21], 15006).into());
-    assert_eq!((config.metrics, config.drain), (([10, 0, 7, 21], 15022).into(), DRAIN_WITHIN));
+    assert_eq!(config.listen.outbound, ([10, 0, 7, 21], 15001).into());
+    assert_eq!(config.listen.inbound, ([10, 0, 7, 21], 15006).into());
+    assert_eq!((config.listen.metrics, config.drain), (([10, 0, 7, 21], 15022).into(), DRAIN_WITHIN));
     assert_eq!(config.agent.identity_file.as_deref(), Some(Path::new("sidecar.state/10.0.7.21_15006.pem")));
 }
 
@@ -57,12 +57,12 @@ fn the_effective_configuration_reads_back_and_hides_the_secret() {
     assert_eq!(again.to_string(), printed);
     assert_eq!(again.workload(), config.workload());
     assert_eq!(
-        again.outbound_sources.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        again.listen.outbound_sources.iter().map(ToString::to_string).collect::<Vec<_>>(),
         ["172.17.0.0/16", "fd00::7/128"]
     );
     assert_eq!(
-        (again.metrics, again.agent.identity_file, again.log),
-        (config.metrics, config.agent.identity_file, config.log)
+        (again.listen.metrics, again.agent.identity_file, again.log),
+        (config.listen.metrics, config.agent.identity_file, config.log)
     );
     assert!(again.istio.is_some() && again.istio == config.istio);
     assert_eq!(again.workload_api, config.workload_api);

@@ -3,9 +3,11 @@
 use std::fmt;
 use std::path::PathBuf;
 
+use isthmus_settings::limits::is_one_user;
+use isthmus_settings::section::{Section, number};
+
 use super::introduction::absolute;
-use super::section::{Section, number};
-use crate::net::unix::{Callers, is_one_user};
+use crate::net::unix::Callers;
 
 /// The most user ids allowed: enough for a workload with privilege separation, which has one per process.
 const UIDS_MAX: usize = 64;

@@ -17,9 +17,6 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use super::body::BodyError;
 
-/// How long a stream from outside may be idle, in its request and its response, unless the operator configures another
-/// bound: Envoy's `stream_idle_timeout`.
-pub const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 /// How long an expired stream may take to send its response: a line of text that fits the socket's buffer, unless the client
 /// does not read at all.
 const RESPOND_WITHIN: Duration = Duration::from_secs(1);

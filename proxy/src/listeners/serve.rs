@@ -9,11 +9,12 @@ use isthmus_model::decision::membership::services_at;
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
+use isthmus_settings::sidecar::INBOUND_PORT;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt};
 use tokio_rustls::server::TlsStream;
 use tokio_util::sync::CancellationToken;
 
-use super::{INBOUND_PORT, istio};
+use super::istio;
 use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
 use crate::http::h2::signals::{MOVE_ALPN, Signals};

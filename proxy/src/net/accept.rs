@@ -25,11 +25,6 @@ use crate::on_wake::OnWake;
 /// Pause after an accept that failed for lack of resources (file descriptors, memory), so that the loop
 /// does not spin until some are freed.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(50);
-/// Default drain time for open connections on shutdown: together with the time in which a gateway hands over its
-/// leadership, below the 30 s that Kubernetes grants.
-pub const DRAIN_WITHIN: Duration = Duration::from_secs(20);
-/// The longest drain time allowed. A draining gateway does not follow the registry, so it misses revocations meanwhile.
-pub const DRAIN_WITHIN_MAX: Duration = Duration::from_secs(600);
 
 /// How long a process that was just killed may hold its addresses: the kernel closes its sockets only after it has freed
 /// its memory.

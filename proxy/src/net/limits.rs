@@ -19,7 +19,7 @@ use futures_util::FutureExt;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::tenancy::ElasticLimit;
 use prometheus_client::metrics::gauge::Gauge;
-pub use sizes::{ClientLimits, Limits};
+pub use sizes::Limits;
 use sizes::{OF_GATEWAY, OF_NAMESPACE};
 use tokio::sync::Notify;
 use tokio::task::yield_now;

@@ -21,6 +21,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use isthmus_settings::limits::PATH_BYTES_MAX;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
@@ -29,10 +30,6 @@ use tower::{BoxError, Service};
 use tracing::{debug, warn};
 
 use super::accept::accept_each;
-
-/// The longest path that [`bind`] takes, in bytes. The system's own limit is 107; the rest is for the
-/// temporary name that a socket has before it is renamed.
-pub const PATH_BYTES_MAX: usize = 100;
 
 /// Binds a Unix socket with exactly `mode`: in a directory of its own, then renamed into place. That also replaces the
 /// socket of a dead process; call [`answers`] before, so that it is not a live one's. Must be called within a Tokio
@@ -96,15 +93,6 @@ const HEADER_LIST_BYTES_MAX: u32 = 16 * 1024;
 const RESETS_PENDING_MAX: usize = 16;
 /// How long clients may take to read the end of their streams on shutdown.
 const END_WITHIN: Duration = Duration::from_secs(1);
-/// The uid that Linux reports for a user without a mapping in our user namespace, and for `nobody`.
-const OVERFLOW_UID: u32 = 65_534;
-
-/// Whether a uid identifies one user: the kernel reports [`OVERFLOW_UID`] for all users without a mapping, and no
-/// user has −1.
-#[must_use]
-pub fn is_one_user(uid: u32) -> bool {
-    uid != OVERFLOW_UID && uid != u32::MAX
-}
 
 /// Served users.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -425,11 +413,5 @@ mod tests {
         drop((ones, other, again, strangers));
         let taken = slots.taken.lock().expect("no panic");
         assert!(taken.by_user.is_empty() && taken.strangers == 0);
-    }
-
-    #[test]
-    fn ids_that_stand_for_nobody_or_many_are_no_user() {
-        assert!(is_one_user(0) && is_one_user(1000));
-        assert!(!is_one_user(65_534) && !is_one_user(u32::MAX));
     }
 }

@@ -22,7 +22,7 @@ pub use ingress_port::{ChainCertificates, GatewayPorts, Security};
 pub(crate) use listener::{Listener, UNREAD_PEER_MAX};
 pub use listener::{OutboundPolicy, Role};
 pub use peer::ClientSources;
-pub(crate) use peer::{Peer, PeerSession, SETTING};
+pub(crate) use peer::{Peer, PeerSession};
 pub(crate) use record::{OtherEnd, Record};
 pub(crate) use workload::ApplicationPort;
 pub use workload::{Inbound, LandingSite, Workload};

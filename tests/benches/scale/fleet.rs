@@ -4,8 +4,9 @@
 use std::io;
 use std::time::{Duration, Instant};
 
-use isthmus_federation::{Timing, member};
+use isthmus_federation::member;
 use isthmus_model::registry::command::Command;
+use isthmus_settings::registry::Timing;
 use isthmus_tests::bench::{Quantity, Report, Samples};
 use tokio::net::TcpListener;
 

@@ -8,8 +8,9 @@ use std::io;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use isthmus_federation::{Handle, Timing, member};
+use isthmus_federation::{Handle, member};
 use isthmus_model::registry::command::Command;
+use isthmus_settings::registry::Timing;
 use isthmus_tests::bench::{Quantity, Report, Samples};
 use tokio::task::JoinSet;
 

@@ -2,7 +2,7 @@
 
 use std::net::SocketAddr;
 
-use isthmus_proxy::config::METRICS_PORT;
+use isthmus_settings::sidecar::METRICS_PORT;
 use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::Value;
 use tokio::process::Command;

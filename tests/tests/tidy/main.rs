@@ -18,69 +18,24 @@ const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager",
 /// Words that stand in for the noun with which a comment should begin.
 const PRONOUNS: [&str; 5] = ["What", "Who", "Whoever", "Whom", "Those"];
 /// Which of our crates may depend on which.
-const ALLOWED: [(&str, &[&str]); 16] = [
-    ("isthmus-model", &[]),
-    ("isthmus-wire", &["isthmus-model"]),
-    ("isthmus-identity", &["isthmus-model"]),
-    ("isthmus-sources", &["isthmus-model"]),
-    ("isthmus-dns", &["isthmus-model"]),
-    ("isthmus-proxy", &["isthmus-model", "isthmus-wire", "isthmus-identity"]),
-    ("isthmus-wasm", &["isthmus-wire"]),
-    ("isthmus-federation", &["isthmus-model", "isthmus-wire", "isthmus-identity"]),
-    ("isthmus-api", &["isthmus-model", "isthmus-identity"]),
-    (
-        "isthmus-config",
-        &[
-            "isthmus-model",
-            "isthmus-wire",
-            "isthmus-identity",
-            "isthmus-sources",
-            "isthmus-dns",
-            "isthmus-proxy",
-            "isthmus-federation",
-        ],
-    ),
-    (
-        "isthmus-cli",
-        &[
-            "isthmus-api",
-            "isthmus-config",
-            "isthmus-model",
-            "isthmus-identity",
-            "isthmus-sources",
-            "isthmus-proxy",
-            "isthmus-federation",
-        ],
-    ),
-    (
-        "isthmus-gateway",
-        &[
-            "isthmus-api",
-            "isthmus-config",
-            "isthmus-model",
-            "isthmus-wire",
-            "isthmus-identity",
-            "isthmus-sources",
-            "isthmus-dns",
-            "isthmus-proxy",
-            "isthmus-federation",
-        ],
-    ),
-    (
-        "isthmus-demo",
-        &[
-            "isthmus-api",
-            "isthmus-cli",
-            "isthmus-config",
-            "isthmus-identity",
-            "isthmus-model",
-            "isthmus-proxy",
-            "isthmus-sources",
-        ],
-    ),
-    ("isthmus", &["isthmus-cli", "isthmus-gateway", "isthmus-demo"]),
-    ("isthmus-tests", &[]),
-    ("isthmus-test-features", &["isthmus-model"]),
+const ALLOWED: [(&str, &str); 17] = [
+    ("isthmus-model", ""),
+    ("isthmus-wire", "model"),
+    ("isthmus-identity", "model"),
+    ("isthmus-settings", "model"),
+    ("isthmus-sources", "model"),
+    ("isthmus-dns", "model settings"),
+    ("isthmus-proxy", "model wire identity settings"),
+    ("isthmus-wasm", "wire"),
+    ("isthmus-federation", "model wire identity settings"),
+    ("isthmus-api", "model identity"),
+    ("isthmus-config", "model wire identity settings sources"),
+    ("isthmus-cli", "api config model identity settings sources federation"),
+    ("isthmus-gateway", "api config model wire identity settings sources dns proxy federation"),
+    ("isthmus-demo", "api cli config identity model proxy settings sources"),
+    ("isthmus", "cli gateway proxy demo"),
+    ("isthmus-tests", ""),
+    ("isthmus-test-features", "model"),
 ];
 /// The floors of the large crates, the model's rules and the pipeline, by directory, from the bottom up. A module uses only modules of
 /// lower floors. ARCHITECTURE.md shows the same rows.
@@ -103,7 +58,7 @@ const FLOORS: [(&str, &[&str]); 6] = [
     (
         "proxy/src",
         &[
-            "fair_queue help log on_wake rate_limit",
+            "fair_queue on_wake rate_limit",
             "comparisons observe plugins",
             "metrics",
             "net",
@@ -316,7 +271,7 @@ fn dependencies_point_one_way() {
             // tests and of the data plane's tests may use all.
             let may_use = ["isthmus-tests", name].contains(&to) || ["isthmus", "isthmus-tests"].contains(&name);
             let for_tests = dependency["kind"] == "dev" && may_use;
-            if allowed_table_has(to) && !allowed.contains(&to) && !for_tests {
+            if allowed_table_has(to) && !allowed.split(' ').any(|one| to == format!("isthmus-{one}")) && !for_tests {
                 offenders.push(format!("{name} -> {to}"));
             }
         }

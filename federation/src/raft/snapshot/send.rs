@@ -15,8 +15,6 @@ const SETBACKS_MAX: u32 = 10;
 /// Snapshot bytes per message; one message is in flight at a time. A chunk takes 0.2 s on a link of 10 Mbit/s, so a
 /// heartbeat queued behind it is still answered before the next one. A round trip of 100 ms allows 2.5 MB/s.
 pub(super) const PIECE_LEN: usize = 256 << 10;
-/// Bytes per second: two thirds of a link of 100 Mbit/s. A registry of 50,000 exports takes a few seconds.
-pub const RATE_DEFAULT: NonZeroU64 = NonZeroU64::new(8 << 20).expect("not zero");
 /// Concurrent transfers. More would only slow each down; a waiting replica still gets heartbeats and entries.
 const TRANSFERS_MAX: usize = 4;
 

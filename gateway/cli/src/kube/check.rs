@@ -18,7 +18,7 @@ use std::time::SystemTime;
 use isthmus_api::{NameLookup, Status};
 use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, WEBHOOK};
 use isthmus_model::decision::voters::VOTERS_MIN;
-use isthmus_proxy::config::INBOUND_PORT;
+use isthmus_settings::sidecar::INBOUND_PORT;
 use isthmus_sources::{Problem, ReadOptions, SIDECAR_LABEL, Severity};
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::StatefulSet;

@@ -4,8 +4,9 @@ use std::path::PathBuf;
 
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, GatewayName, Remains, Restored};
+use isthmus_federation::member::{self, Remains, Restored};
 use isthmus_model::registry::Registry;
+use isthmus_settings::registry::GatewayName;
 use serde_json::json;
 
 use crate::{CliError, Output, notify, print};

@@ -10,7 +10,7 @@ use isthmus_api::{Grant, TokenCreated, TokenRequest};
 use isthmus_config::machine::SIDECARS;
 use isthmus_identity::BearerToken;
 use isthmus_model::name::spiffe::WorkloadName;
-use isthmus_proxy::config::{METRICS_PORT, OUTBOUND_PORT};
+use isthmus_settings::sidecar::{METRICS_PORT, OUTBOUND_PORT};
 
 use super::resolver::{self, Resolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
@@ -194,15 +194,10 @@ mod tests {
             "{text}"
         );
         assert_eq!(unit("reviews"), "isthmus-sidecar@reviews.service");
-        let token = BearerToken::mint(
-            "acme.mesh".parse().expect("valid"),
-            Some("us-east".parse().expect("valid")),
-            vec!["10.0.0.5:15012".parse().expect("valid")],
-            isthmus_model::value::digest::Digest([7; 32]),
-        );
-        let written = config(&"shop/reviews".parse().expect("valid"), [10, 0, 7, 21].into(), vip_range)
-            .replace("token_file: reviews.token", &format!("token: {token}"));
-        let config = isthmus_proxy::config::SidecarConfig::parse(Path::new("reviews.yaml"), &written).expect("valid");
-        assert_eq!((config.outbound, config.service_cidrs), (([127, 0, 0, 1], 15001).into(), vec![vip_range]));
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        fs::write(&file, config(&"shop/reviews".parse().expect("valid"), [10, 0, 7, 21].into(), vip_range))
+            .expect("written");
+        let listeners = isthmus_settings::sidecar::Listeners::load(file.path()).expect("valid");
+        assert_eq!(listeners.outbound, ([127, 0, 0, 1], 15001).into());
     }
 }

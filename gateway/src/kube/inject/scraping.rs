@@ -1,7 +1,7 @@
 //! Prometheus's annotations of a pod with a sidecar. Pure.
 
-use isthmus_proxy::config::METRICS_PORT;
 use isthmus_proxy::status::{ApplicationMetrics, MERGED_PATH};
+use isthmus_settings::sidecar::METRICS_PORT;
 use serde_json::Value;
 
 const PREFIX: &str = "prometheus.io/";

@@ -1,7 +1,7 @@
 //! The sizes of the limits, for each kind of listener.
 
 use isthmus_model::rules::tenancy::ElasticLimit;
-use serde::Serialize;
+use isthmus_settings::limits::{ClientLimits, PUBLIC_CONNECTIONS_MAX};
 
 use crate::metrics::Direction;
 
@@ -27,7 +27,8 @@ pub struct Limits {
 impl Limits {
     /// One source can take half of the pending connections. That suffices for a whole cluster's sidecars that reconnect through one
     /// translated address: a handshake takes two round trips.
-    pub const PUBLIC: Self = Self { total: 16_384, per_source: 12_288, pending: 1_024, pending_per_source: 512 };
+    pub const PUBLIC: Self =
+        Self { total: PUBLIC_CONNECTIONS_MAX, per_source: 12_288, pending: 1_024, pending_per_source: 512 };
     /// A sidecar's only source is the workload beside it, which may open thousands of connections before it sends on the
     /// first. Silent ones evict each other only when they leave little room for others.
     const OF_WORKLOAD: Self = {
@@ -76,19 +77,4 @@ impl Limits {
             Direction::Outbound => Self::OF_WORKLOAD,
         }
     }
-}
-
-/// Limits for one client address of a gateway.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct ClientLimits {
-    /// Connections at the ingress, and TCP connections to each service.
-    pub connections: usize,
-    /// Concurrent requests at the ingress.
-    pub requests: usize,
-}
-
-impl ClientLimits {
-    /// An office behind one translated address, or an HTTP load balancer with its pools, needs some thousands. Four clients at their
-    /// limit can fill a listener.
-    pub const DEFAULT: Self = Self { connections: 4_096, requests: 4_096 };
 }

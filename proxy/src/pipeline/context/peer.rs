@@ -26,9 +26,6 @@ use crate::net::tcp::TcpStream;
 use crate::observe::pairs::{Called, End, Pair, Protocol};
 use crate::observe::peer::SessionPair;
 
-/// The sidecar's field that lists further clients.
-pub(crate) const SETTING: &str = "outbound_sources";
-
 /// The minimum lifetime of a session whose peer's certificate is about to expire, so that slight clock skew does not
 /// close every session at once.
 const LIFETIME_MIN: Duration = Duration::from_secs(1);
@@ -70,7 +67,7 @@ impl ClientSources {
             tracing::warn!(
                 %peer,
                 "refused a connection to the outbound port: requests from there would carry this workload's identity; \
-                 if that client may have it, list its network in `{SETTING}`"
+                 if that client may have it, list its network in `outbound_sources`"
             );
         }
         admitted

@@ -13,11 +13,12 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use isthmus_model::rules::traffic::{CircuitBreaker, RetryBudget};
+use isthmus_settings::limits::ClientLimits;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
 use crate::metrics::Reason;
-use crate::net::limits::{self as listener, ClientLimits, ConnectionLimit, ConnectionPermit};
+use crate::net::limits::{self as listener, ConnectionLimit, ConnectionPermit};
 
 /// One unit of a limit, released on drop.
 #[derive(Debug)]

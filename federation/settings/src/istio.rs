@@ -1,12 +1,36 @@
 //! The section `istio`, which sidecars and gateways have.
 
 use std::fmt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use http::uri::Authority;
+use serde::Serialize;
 
 use super::section::{Section, text};
-use crate::istiod::{DIRECTORY, IstioConfig};
+
+/// The default of [`IstioConfig::directory`], where pods have the volume.
+pub const DIRECTORY: &str = "/var/run/secrets/isthmus-istio";
+/// The default of [`IstioConfig::trust_domain`], as in Istio.
+pub const TRUST_DOMAIN: &str = "cluster.local";
+/// The file with the service account's token.
+pub const TOKEN_FILE: &str = "token";
+/// The file with the roots of istiod's own certificate, as the ConfigMap `istio-ca-root-cert` names it.
+pub const ROOTS_FILE: &str = "root-cert.pem";
+
+/// The way to istiod.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
+pub struct IstioConfig {
+    /// Its host and port. The host is the name in its certificate.
+    pub address: String,
+    /// Istio's name for this cluster, which an istiod in another cluster needs to check the token.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster_id: Option<String>,
+    /// Istio's trust domain, for the name in the request; [`TRUST_DOMAIN`] if `None`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub trust_domain: Option<String>,
+    /// The directory of [`TOKEN_FILE`] and [`ROOTS_FILE`].
+    pub directory: PathBuf,
+}
 
 /// Reads the section of a file in the directory `base`.
 pub fn read(section: &mut Section<'_>, base: &Path) -> Option<IstioConfig> {

@@ -2,23 +2,10 @@
 
 use std::io::{self, IsTerminal, Write};
 
-use tracing_subscriber::filter::Targets;
-use tracing_subscriber::layer::SubscriberExt;
-use tracing_subscriber::util::SubscriberInitExt;
-
 /// Whether the log has colours: on a terminal, unless the user wants none (no-color.org).
 #[must_use]
 pub fn has_colours() -> bool {
     io::stderr().is_terminal() && std::env::var_os("NO_COLOR").is_none_or(|set| set.is_empty())
-}
-
-/// Starts logging, for the rest of the process.
-pub(crate) fn start(targets: Targets) {
-    let lines = Lines { has_colours: has_colours() };
-    let stderr = tracing_subscriber::fmt::layer().with_writer(move || lines).with_ansi(lines.has_colours);
-    if tracing_subscriber::registry().with(targets).with(stderr).try_init().is_err() {
-        tracing::warn!("log output was set up before: the sidecar's own log configuration is not used");
-    }
 }
 
 /// Writes each event as one line. Many events contain text from clients, plug-ins and objects, which must not be able

@@ -1,0 +1,65 @@
+//! The defaults and bounds of settings for listeners and their clients.
+
+use std::time::Duration;
+
+use ipnet::IpNet;
+use serde::Serialize;
+
+/// The most connections at a listener that anyone can reach.
+pub const PUBLIC_CONNECTIONS_MAX: usize = 16_384;
+/// Default drain time for open connections on shutdown: together with the time in which a gateway hands over its
+/// leadership, below the 30 s that Kubernetes grants.
+pub const DRAIN_WITHIN: Duration = Duration::from_secs(20);
+/// The longest drain time allowed. A draining gateway does not follow the registry, so it misses revocations meanwhile.
+pub const DRAIN_WITHIN_MAX: Duration = Duration::from_secs(600);
+/// How long a stream from outside may be idle, in its request and its response, unless the operator configures another
+/// bound: Envoy's `stream_idle_timeout`.
+pub const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
+/// The longest path of a Unix socket, in bytes. The system's own limit is 107; the rest is for the
+/// temporary name that a socket has before it is renamed.
+pub const PATH_BYTES_MAX: usize = 100;
+/// The uid that Linux reports for a user without a mapping in our user namespace, and for `nobody`.
+const OVERFLOW_UID: u32 = 65_534;
+
+/// Limits for one client address of a gateway.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+pub struct ClientLimits {
+    /// Connections at the ingress, and TCP connections to each service.
+    pub connections: usize,
+    /// Concurrent requests at the ingress.
+    pub requests: usize,
+}
+
+impl ClientLimits {
+    /// An office behind one translated address, or an HTTP load balancer with its pools, needs some thousands. Four clients at their
+    /// limit can fill a listener.
+    pub const DEFAULT: Self = Self { connections: 4_096, requests: 4_096 };
+}
+
+/// Whether a uid identifies one user: the kernel reports [`OVERFLOW_UID`] for all users without a mapping, and no
+/// user has −1.
+#[must_use]
+pub fn is_one_user(uid: u32) -> bool {
+    uid != OVERFLOW_UID && uid != u32::MAX
+}
+
+/// Networks that the Internet does not route, so that no query from outside can come from one: loopback, private (RFC 1918,
+/// RFC 4193), shared (RFC 6598, which clouds give to pods) and link-local ones.
+#[must_use]
+pub fn private_networks() -> Vec<IpNet> {
+    const V4: [&str; 6] =
+        ["127.0.0.0/8", "10.0.0.0/8", "172.16.0.0/12", "192.168.0.0/16", "100.64.0.0/10", "169.254.0.0/16"];
+    const V6: [&str; 3] = ["::1/128", "fc00::/7", "fe80::/10"];
+    V4.iter().chain(&V6).map(|network| network.parse().expect("a constant network is valid")).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn ids_that_stand_for_nobody_or_many_are_no_user() {
+        assert!(is_one_user(0) && is_one_user(1000));
+        assert!(!is_one_user(65_534) && !is_one_user(u32::MAX));
+    }
+}

@@ -1,0 +1,77 @@
+//! A sidecar's listeners, which commands read from its configuration too.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::Path;
+
+use ipnet::IpNet;
+
+use crate::section::{self, ConfigError, Dialect, Section, read_text};
+use crate::tree::Problem;
+
+/// Default port for applications' connections.
+pub const OUTBOUND_PORT: u16 = 15_001;
+/// The default port on which a sidecar accepts sessions.
+pub const INBOUND_PORT: u16 = 15_006;
+/// Default port of `/metrics` and `/readyz`. Gateways, which may share the address, use 15020 and 15021.
+pub const METRICS_PORT: u16 = 15_022;
+/// The most networks in `outbound_sources`. Each is compared with the source of every new connection.
+const OUTBOUND_SOURCES_MAX: usize = 64;
+
+/// The addresses at which a sidecar listens, and the clients of its outbound listener.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct Listeners {
+    /// The address for applications' connections.
+    pub outbound: SocketAddr,
+    /// The networks of containers and other machines that may use the outbound listener.
+    pub outbound_sources: Vec<IpNet>,
+    /// The address for tunnels.
+    pub inbound: SocketAddr,
+    /// The address of `/metrics` and `/readyz`.
+    pub metrics: SocketAddr,
+    /// Whether `metrics` has its default, in which case a failure to bind it is not fatal.
+    pub metrics_optional: bool,
+}
+
+impl Listeners {
+    /// Reads the fields from the top section of a sidecar whose `workload_address` is `own`.
+    pub fn read(top: &mut Section<'_>, own: Option<IpAddr>) -> Option<Self> {
+        let metrics_optional = !top.has("metrics");
+        let mut listen = |field, port| {
+            let given = top.value(field, str::parse::<SocketAddr>);
+            given.or(own.map(|own| SocketAddr::new(own, port)))
+        };
+        let outbound = listen("outbound", OUTBOUND_PORT);
+        let inbound = listen("inbound", INBOUND_PORT);
+        let metrics = listen("metrics", METRICS_PORT);
+        let sources = top.list("outbound_sources", OUTBOUND_SOURCES_MAX, network).unwrap_or_default();
+        let outbound_sources = sources.into_iter().map(|network| network.value).collect();
+        Some(Self { outbound: outbound?, outbound_sources, inbound: inbound?, metrics: metrics?, metrics_optional })
+    }
+
+    /// Reads only these fields of a configuration. The token is not needed, and other fields may be invalid.
+    ///
+    /// # Errors
+    /// When the file is no YAML, or has no valid `workload_address`.
+    pub fn load(file: &Path) -> Result<Self, ConfigError> {
+        let fail = |problem| ConfigError { file: file.to_owned(), problems: vec![problem] };
+        let (text, mut found) = (read_text(file).map_err(fail)?, None);
+        let read = |top: &mut Section<'_>| {
+            let own = top.required("workload_address", str::parse);
+            found = Self::read(top, own);
+            Some(())
+        };
+        // The result reports all other fields as unknown.
+        let _ = section::read(Dialect::Sidecar, &text, |_| {}, read);
+        let message = "the sidecar's addresses are not valid: `isthmus-proxy --check --config FILE` says why";
+        found.ok_or_else(|| fail(Problem { line: 1, message: message.to_owned() }))
+    }
+}
+
+/// Parses a network, or a single address.
+///
+/// # Errors
+/// The form to write.
+pub fn network(text: &str) -> Result<IpNet, &'static str> {
+    let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
+    network.map_err(|_| "write networks or addresses, like 172.17.0.0/16")
+}
