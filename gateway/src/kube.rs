@@ -38,9 +38,10 @@ pub use ingress::UnusableSecrets;
 pub use invite::CreateToken;
 use isthmus_config::{GatewayConfig, Pod};
 use isthmus_federation::dial::Siblings;
+use isthmus_kubeconfig::Cluster;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::name::host::HostPort;
-use kube::{Client, Config};
+use kube::Client;
 pub use leader::LeaderInputs;
 use leader::{Backoff, GATHER};
 pub use outside::SERVICE as EAST_WEST_SERVICE;
@@ -89,11 +90,9 @@ impl LastFailure {
 
 /// A client with the pod's service account.
 async fn client() -> anyhow::Result<Client> {
-    let mut access = Config::infer().await.context("cannot find the Kubernetes API: has the pod a service account?")?;
-    access.read_timeout = Some(READ_WITHIN);
-    // Every caller retries by itself, and reports failures. The client would do so in silence, for minutes.
-    access.default_retry = false;
-    Client::try_from(access).context("cannot use the Kubernetes API")
+    let cluster = Cluster::for_controller(READ_WITHIN)
+        .context("cannot find the Kubernetes API: has the pod a service account?")?;
+    cluster.client().await.context("cannot use the Kubernetes API")
 }
 
 impl InPod {

@@ -16,7 +16,7 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::{TcpStream, UnixStream};
 
-use super::kube::open_tunnel;
+use super::kube::{self, open_tunnel};
 use super::{CliError, notify};
 
 /// The connect timeout, to the same machine or through a Kubernetes API.
@@ -46,10 +46,14 @@ impl AdminAddress {
         match self {
             Self::Socket(_) | Self::Port(_) => {
                 "Check that it runs on this machine, that --admin or ISTHMUS_ADMIN names admin.sock in its data_dir\n\
-                 (unix:PATH) or its admin port (http://HOST:PORT), and that you may open the socket."
+                 (unix:PATH) or its admin port (http://HOST:PORT), and that you may open the socket.\n\
+                 For a gateway in Kubernetes, add --context NAME."
             }
             Self::Context(..) if error.kind() == io::ErrorKind::HostUnreachable => {
                 "Check the nodes: `kubectl get nodes`."
+            }
+            Self::Context(..) if error.kind() == io::ErrorKind::InvalidInput => {
+                "Check the context's name (`kubectl config get-contexts`), and that kubectl works with it."
             }
             Self::Context(..) => {
                 "Check the context's name (`kubectl config get-contexts`), that Isthmus is installed there\n\
@@ -142,6 +146,7 @@ impl AdminClient {
 
     /// Sends a POST request without a body, whose response is expected to take seconds.
     pub(super) async fn post_slow(&self, path: &str) -> Result<Value, CliError> {
+        self.log_in().await?;
         let answer = self.exchange_in_time(Method::POST, path, Bytes::new()).await?;
         serde_json::from_slice(&answer).map_err(|error| unreadable(&error))
     }
@@ -160,12 +165,20 @@ impl AdminClient {
         self.call(Method::DELETE, path, Bytes::new()).await
     }
 
+    /// Logs in to the cluster, if the address is a context. That may wait for a person, so it precedes every deadline.
+    async fn log_in(&self) -> Result<(), CliError> {
+        let AdminAddress::Context(context, _) = &self.address else { return Ok(()) };
+        let failed = |reason| self.unreachable(io::Error::new(io::ErrorKind::InvalidInput, reason));
+        kube::client(Some(context)).await.map(drop).map_err(failed)
+    }
+
     async fn call(&self, method: Method, path: &str, body: Bytes) -> Result<Value, CliError> {
         let answer = self.answer(method, path, body).await?;
         serde_json::from_slice(&answer).map_err(|error| unreadable(&error))
     }
 
     async fn answer(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
+        self.log_in().await?;
         let mut answer = std::pin::pin!(self.exchange_in_time(method, path, body));
         tokio::select! {
             answered = answer.as_mut() => answered,

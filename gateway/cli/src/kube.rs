@@ -15,33 +15,35 @@ mod progress;
 mod settings;
 mod tunnel;
 
-use std::error::Error;
+use std::collections::BTreeMap;
+use std::collections::btree_map::Entry;
 use std::fmt::Debug;
+use std::sync::Arc;
 
 use isthmus_config::kube::NAMESPACE;
+use isthmus_kubeconfig::{Cluster, current_context};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
-use kube::config::KubeConfigOptions;
-use kube::{Api, Client, Config, ResourceExt};
+use kube::{Api, Client, ResourceExt};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
+use tokio::sync::Mutex;
 pub(super) use tunnel::{open as open_tunnel, relay as relay_admin};
 
-use super::CliError;
+use super::{CliError, causes};
 
 const OBJECTS_PER_PAGE: u32 = 500;
 
-/// A client of the cluster of `context` in the kubeconfig, or of its current context.
-async fn client(context: Option<&str>) -> Result<Client, String> {
-    let options = KubeConfigOptions { context: context.map(str::to_owned), ..KubeConfigOptions::default() };
-    let config = Config::from_kubeconfig(&options).await.map_err(|error| causes(&error))?;
-    Client::try_from(config).map_err(|error| causes(&error))
-}
-
-/// Formats an error with its causes, which the Kubernetes client's messages omit.
-fn causes(error: &dyn Error) -> String {
-    let causes = std::iter::successors(error.source(), |error| (*error).source()).map(ToString::to_string);
-    causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
+/// Logs in to the cluster of `context`, or of the current context. All clients of a context share one login.
+pub(super) async fn client(context: Option<&str>) -> Result<Client, String> {
+    static CLUSTERS: Mutex<BTreeMap<Option<String>, Arc<Cluster>>> = Mutex::const_new(BTreeMap::new());
+    // The name is empty in a pod without a kubeconfig.
+    let context = context.filter(|name| !name.is_empty()).map(str::to_owned).or_else(current_context);
+    let cluster = match CLUSTERS.lock().await.entry(context.clone()) {
+        Entry::Occupied(known) => known.get().clone(),
+        Entry::Vacant(new) => new.insert(Cluster::find(context.as_deref()).map_err(|error| causes(&*error))?).clone(),
+    };
+    cluster.client().await.map_err(|error| causes(&*error))
 }
 
 /// Selects pods that have not terminated, which excludes those of finished Jobs.
@@ -98,9 +100,4 @@ async fn check_owner(client: &Client, instead: impl Fn(&str) -> String) -> Resul
     let Some(release) = release else { return Ok(()) };
     let instead = instead(&release);
     Err(CliError::Failed(format!("Helm manages this installation; use `{instead} --namespace {NAMESPACE}`")))
-}
-
-/// Returns the kubeconfig's current context.
-fn current_context() -> Option<String> {
-    kube::config::Kubeconfig::read().ok()?.current_context
 }

@@ -40,11 +40,14 @@ mod tap;
 mod token;
 mod top;
 
+use std::error::Error;
 use std::fmt::Display;
 use std::io::{self, Write};
+use std::path::Path;
 use std::process::ExitCode;
 
 use asker::Asker;
+use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use client::{AdminAddress, AdminClient};
 use command::Command;
@@ -145,6 +148,8 @@ enum Output {
 const USAGE: u8 = 2;
 /// The exit code when standard output is closed: the one that a shell reports for a process killed by SIGPIPE.
 const UNREAD: u8 = 141;
+/// The data directory of a gateway on a machine.
+const GATEWAY_DATA: &str = "/var/lib/isthmus";
 /// The prefix of every token.
 const TOKEN_PREFIX: &str = "isthmus1.";
 
@@ -175,7 +180,7 @@ pub enum CliError {
     #[error("{0}; is standard output open, and are there file descriptors left?")]
     System(#[from] io::Error),
     /// A long-running command ended.
-    #[error("{}", causes(.0))]
+    #[error("{}", causes(.0.as_ref()))]
     Run(#[from] anyhow::Error),
 }
 
@@ -190,12 +195,9 @@ impl CliError {
 }
 
 /// Formats an error and its causes, each once: some errors already include their cause in their text.
-fn causes(error: &anyhow::Error) -> String {
-    error.chain().map(ToString::to_string).fold(String::new(), |joined, cause| match joined {
-        joined if joined.contains(&cause) => joined,
-        joined if joined.is_empty() => cause,
-        joined => format!("{joined}: {cause}"),
-    })
+fn causes(error: &dyn Error) -> String {
+    let causes = std::iter::successors(error.source(), |error| (*error).source()).map(ToString::to_string);
+    causes.fold(error.to_string(), |text, cause| if text.contains(&cause) { text } else { format!("{text}: {cause}") })
 }
 
 /// Runs the process's command line, which has the commands of `E` too.
@@ -230,7 +232,14 @@ fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     let arguments = spelling::modernize(std::env::args_os().collect());
     let mut command = with_unwrapped_examples(Cli::<E>::command());
     let mut matches = command.try_get_matches_from_mut(arguments)?;
-    Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))
+    let names_gateway = matches.value_source("admin") != Some(ValueSource::DefaultValue);
+    let is_status = matches.subcommand_name() == Some("status");
+    let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))?;
+    // On a laptop, `status` asks kubectl's cluster. Its output names the cluster, and it changes nothing there.
+    if is_status && !names_gateway && !Path::new(GATEWAY_DATA).exists() {
+        cli.global.context = cli.global.context.or_else(isthmus_kubeconfig::current_context);
+    }
+    Ok(cli)
 }
 
 fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {

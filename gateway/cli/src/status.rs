@@ -7,6 +7,8 @@ use isthmus_api::{Issuance, Member, RegistryState, Role, Status, UnboundVip, Vip
 use super::table::printable;
 
 pub(super) const EXAMPLES: &str = "\
+On a machine without a gateway, the default is the kubeconfig's current context.
+
 Examples:
   isthmus status
   isthmus --admin http://127.0.0.1:15000 status

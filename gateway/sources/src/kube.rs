@@ -30,11 +30,12 @@ pub use imports::{
     ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, GATEWAY_NAMESPACE, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,
 };
 use index::{Change, Index, Watched};
+use isthmus_kubeconfig::Cluster;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::ingress::{Authority, IngressGateway};
 use isthmus_model::rules::traffic::TrafficPolicy;
-use kube::{Client, Config};
+use kube::Client;
 use saved::Saved;
 pub use survey::{Remark, Survey};
 use tokio::sync::{mpsc, watch as channel};
@@ -65,13 +66,10 @@ impl Source {
     /// # Errors
     /// [`SourceError::Cluster`] if there is no usable cluster configuration.
     pub async fn kubernetes(options: ReadOptions, file: PathBuf) -> Result<Self, SourceError> {
-        let cluster = |error: &dyn std::error::Error| SourceError::Cluster(error.to_string());
-        let mut config = Config::infer().await.map_err(|error| cluster(&error))?;
-        config.read_timeout = Some(READ_WITHIN);
-        // The client would repeat a refused request 15 times in silence, with pauses of up to four minutes.
-        config.default_retry = false;
-        tracing::info!(server = %config.cluster_url, "reading services from the Kubernetes API");
-        let client = Client::try_from(config).map_err(|error| cluster(&error))?;
+        let unusable = |error| SourceError::Cluster(format!("{error:#}"));
+        let cluster = Cluster::for_controller(READ_WITHIN).map_err(unusable)?;
+        tracing::info!(server = %cluster.url(), "reading services from the Kubernetes API");
+        let client = cluster.client().await.map_err(unusable)?;
         let (stop, saved) = (CancellationToken::new(), Saved::new(file));
         // Also stops the watches if this future is dropped while it waits.
         let guard = stop.clone().drop_guard();

@@ -92,7 +92,6 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliError> {
-    let deadline = Instant::now() + args.timeout;
     let via = args.join_via.clone().map(|context| AdminClient::new(AdminAddress::Context(context, None)));
     let given = settings(&args)?;
     // Complete values need no cluster, as in a pipeline that renders them for git.
@@ -101,6 +100,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
         return print(&rendered(&given.checked()?, true)?);
     }
     let client = client(context).await.map_err(CliError::Failed)?;
+
     if !args.dry_run {
         check_owner(&client, chart::helm_upgrade).await?;
     }
@@ -108,6 +108,8 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     let mut settings = with_installed(given, &applier).await?;
     let federation = complete(&mut settings, via.as_ref(), &client).await?;
     args.check_root(&federation)?;
+    // The logins are done, which may have waited for a person.
+    let deadline = Instant::now() + args.timeout;
     // Istio may be installed later, so its absence is checked each time and not stored.
     let to_keep = settings.to_json();
     match settings.get(ISTIO_LABEL).and_then(Value::as_bool) {
@@ -187,7 +189,8 @@ async fn with_installed(given: Settings, applier: &Applier) -> Result<Settings, 
 
 /// Whether the current context's cluster answers, and has the installation that `given` describes.
 async fn is_installed_here(given: &Settings) -> bool {
-    let stored = async { Applier::new(client(None).await.ok()?).settings().await.ok() };
+    let Ok(client) = client(None).await else { return false };
+    let stored = async { Applier::new(client).settings().await.ok() };
     let stored = tokio::time::timeout(LOOK_WITHIN, stored).await.ok().flatten();
     stored.is_some_and(|stored| ["federation", "cluster"].iter().all(|name| stored.config(name) == given.config(name)))
 }

@@ -58,11 +58,10 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliError> {
-    if args.written {
-        let own = Client::try_default().await;
-        return take_back(&own.map_err(|error| failed("cannot find the Kubernetes API", &error))?, args.keep_dns).await;
-    }
     let client = client(context).await.map_err(CliError::Failed)?;
+    if args.written {
+        return take_back(&client, args.keep_dns).await;
+    }
     check_owner(&client, |release| format!("helm uninstall {release}")).await?;
     check_sidecars(&client, args.force).await?;
     let has_left = match leave(context).await {

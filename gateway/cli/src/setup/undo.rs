@@ -6,9 +6,8 @@ use std::path::{Path, PathBuf};
 use isthmus_config::machine::SIDECARS;
 
 use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, resolver, sidecar};
-use crate::{CliError, notify};
+use crate::{CliError, GATEWAY_DATA, notify};
 
-const GATEWAY_DATA: &str = "/var/lib/isthmus";
 /// The parent of the sidecars' state directories.
 const SIDECAR_DATA: &str = "/var/lib/isthmus-sidecar";
 

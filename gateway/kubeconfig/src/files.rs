@@ -1,0 +1,75 @@
+//! Finds and merges the files of the kubeconfig.
+
+use std::collections::HashMap;
+use std::env;
+use std::path::PathBuf;
+
+use anyhow::{Context, ensure};
+use kube::Config;
+use kube::config::Kubeconfig;
+
+use crate::proxy;
+
+/// The files that `KUBECONFIG` names, or else the default one.
+fn named() -> Vec<PathBuf> {
+    match env::var_os("KUBECONFIG").filter(|paths| !paths.is_empty()) {
+        Some(paths) => env::split_paths(&paths).filter(|path| !path.as_os_str().is_empty()).collect(),
+        None => env::home_dir().map(|home| home.join(".kube/config")).into_iter().collect(),
+    }
+}
+
+/// Reads the files that exist, in order of precedence.
+fn each() -> impl Iterator<Item = anyhow::Result<(PathBuf, Kubeconfig)>> {
+    named().into_iter().filter(|path| path.exists()).map(|path| {
+        let mut file = Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
+        // kubectl writes an empty name for none, and a later file may have one.
+        file.current_context.take_if(|name| name.is_empty());
+        Ok((path, file))
+    })
+}
+
+fn merged() -> anyhow::Result<Kubeconfig> {
+    each().try_fold(Kubeconfig::default(), |all, file| Ok(all.merge(file?.1)?))
+}
+
+/// Returns the kubeconfig's current context.
+#[must_use]
+pub fn current_context() -> Option<String> {
+    merged().ok()?.current_context
+}
+
+/// Names the files for an error.
+fn describe() -> String {
+    let one = |path: &PathBuf| format!("{}{}", path.display(), if path.exists() { "" } else { " (missing)" });
+    named().iter().map(one).collect::<Vec<_>>().join(", ")
+}
+
+/// Returns the settings of `context`, with the proxy that applies, and its user's name.
+/// A pod's own API server is dialed directly.
+pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> {
+    let mut all = merged()?;
+    let Some(name) = context.map(str::to_owned).or(all.current_context.take()) else {
+        ensure!(env::var_os("KUBERNETES_SERVICE_HOST").is_some(), "there is no current context in {}", describe());
+        return Ok((Config::incluster().context("cannot use the pod's service account")?, String::new()));
+    };
+    let context = all.contexts.iter().find(|known| known.name == name).and_then(|known| known.context.as_ref());
+    let context = context.with_context(|| format!("there is no context {name:?} in {}", describe()))?;
+    let user = context.user.clone().unwrap_or_default();
+    let cluster = all.clusters.iter().find(|known| known.name == context.cluster);
+    let own_proxy = cluster.and_then(|known| known.cluster.as_ref()?.proxy_url.as_ref());
+    let has_own_proxy = own_proxy.is_some_and(|url| !url.is_empty());
+    let mut config = Config::try_from(Kubeconfig { current_context: Some(name), ..all })?;
+    // `proxy-url` applies whatever the environment says.
+    if !has_own_proxy {
+        config.proxy_url = proxy::from_environment(&config.cluster_url)?;
+    }
+    Ok((config, user))
+}
+
+/// Returns the file that defines `user`, and the settings of its `auth-provider`.
+pub(crate) fn provider_of(user: &str) -> Option<(PathBuf, HashMap<String, String>)> {
+    each().flatten().find_map(|(path, file)| {
+        let user = file.auth_infos.into_iter().find(|known| known.name == user)?;
+        Some((path, user.auth_info?.auth_provider?.config))
+    })
+}

@@ -1,0 +1,108 @@
+//! Connects to a Kubernetes API as kubectl does.
+//!
+//! The library `kube` parses kubeconfigs and speaks the API. Its own way to connect differs from kubectl's where companies
+//! notice it, so these modules replace that part:
+//!
+//! | module | difference of `kube` 5.3 |
+//! | --- | --- |
+//! | `files` | It fails if a file of `KUBECONFIG` is missing. |
+//! | `proxy` | It sends loopback through the proxy, reads `NO_PROXY` by other rules, and sends no password to SOCKS5. |
+//! | `login` | It runs a plug-in three times for each client, and never renews a certificate. |
+//! | `oidc` | It ignores the proxy and the provider's CA, and does not save a rotated refresh token. |
+
+mod files;
+mod login;
+mod oidc;
+mod proxy;
+mod transport;
+
+use std::sync::Arc;
+use std::time::Duration;
+
+pub use files::current_context;
+use http::{Request, Response, StatusCode, Uri};
+use k8s_openapi::jiff::Timestamp;
+use kube::client::Body;
+use kube::{Client, Config};
+use tokio::sync::Mutex;
+use tower::{BoxError, service_fn};
+
+/// A cluster's API server, and the user's login there.
+pub struct Cluster {
+    config: Config,
+    /// The user's name in the kubeconfig.
+    user: String,
+    /// The lock is held during a login, so that concurrent requests share it.
+    session: Mutex<Option<Arc<Session>>>,
+}
+
+/// The connections that use one credential.
+struct Session {
+    client: Client,
+    expires_at: Option<Timestamp>,
+}
+
+impl Cluster {
+    /// Finds the cluster of `context`. The default is the kubeconfig's current context, and then the cluster of this pod.
+    ///
+    /// # Errors
+    /// When the kubeconfig is invalid, or has no such context.
+    pub fn find(context: Option<&str>) -> anyhow::Result<Arc<Self>> {
+        files::config(context).map(Self::new)
+    }
+
+    /// Finds the default cluster, for a controller. Refused requests are not repeated: `kube` would do that in silence, for
+    /// minutes, while a controller retries by itself and reports its failures.
+    ///
+    /// # Errors
+    /// As for [`find`](Self::find).
+    pub fn for_controller(read_timeout: Duration) -> anyhow::Result<Arc<Self>> {
+        let (mut config, user) = files::config(None)?;
+        (config.read_timeout, config.default_retry) = (Some(read_timeout), false);
+        Ok(Self::new((config, user)))
+    }
+
+    fn new((config, user): (Config, String)) -> Arc<Self> {
+        Arc::new(Self { config, user, session: Mutex::default() })
+    }
+
+    /// The API server's URL.
+    #[must_use]
+    pub fn url(&self) -> &Uri {
+        &self.config.cluster_url
+    }
+
+    /// Logs in, unless the last credential is still valid, and returns a client that renews it. There is no timeout,
+    /// because a person may have to use a browser.
+    ///
+    /// # Errors
+    /// When the login fails.
+    pub async fn client(self: Arc<Self>) -> anyhow::Result<Client> {
+        self.session().await?;
+        let namespace = self.config.default_namespace.clone();
+        Ok(Client::new(service_fn(move |request| self.clone().send(request)), namespace))
+    }
+
+    async fn session(&self) -> anyhow::Result<Arc<Session>> {
+        let mut session = self.session.lock().await;
+        if let Some(valid) = session.as_ref().filter(|last| last.expires_at.is_none_or(|end| Timestamp::now() < end)) {
+            return Ok(valid.clone());
+        }
+        let mut config = self.config.clone();
+        let expires_at = Box::pin(login::resolve(&self.user, &mut config.auth_info)).await?;
+        Ok(session.insert(Arc::new(Session { client: transport::client(&config)?, expires_at })).clone())
+    }
+
+    /// Sends a request. A credential can be revoked, or expire on its way, so a 401 causes one more login and attempt.
+    async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, BoxError> {
+        let (head, body) = request.into_parts();
+        let (body, used) = (body.collect_bytes().await?, self.session().await?);
+        let request = || Request::from_parts(head.clone(), Body::from(body.clone()));
+        let response = used.client.send(request()).await?;
+        if response.status() != StatusCode::UNAUTHORIZED || !login::is_renewable(&self.config.auth_info) {
+            return Ok(response);
+        }
+        self.session.lock().await.take_if(|session| Arc::ptr_eq(session, &used));
+        Ok(self.session().await?.client.send(request()).await?)
+    }
+}
