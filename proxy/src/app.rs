@@ -33,6 +33,7 @@ use crate::istiod::Istiod;
 use crate::listeners::{BoundListener, ClientSources, Role};
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, retry_while_in_use};
+use crate::net::redirect_test::watch_rules;
 use crate::net::socket::loopback;
 use crate::net::unix;
 use crate::redirect::{self, RedirectArgs};
@@ -230,31 +231,25 @@ impl Sidecar {
         let metrics = Arc::new(Metrics::register(&mut registry));
         let mut workload = config.workload();
         let health_checks =
-            AppHealthChecks { application: Some(config.application_address), by_name: config.health_checks };
+            AppHealthChecks { application: Some(config.application_address), by_name: config.health_checks.clone() };
         let agent_shutdown = CancellationToken::new();
-        let agent = Agent::start(config.agent, metrics.clone(), agent_shutdown.clone());
+        let agent = Agent::start(config.agent.clone(), metrics.clone(), agent_shutdown.clone());
         // The agent has not run yet. This guard stops it if an address cannot be bound.
         let undo = agent_shutdown.clone().drop_guard();
-        let istiod = config.istio.map(|istio| Istiod::start(istio, &mut registry, &agent_shutdown));
+        let istiod = config.istio.clone().map(|istio| Istiod::start(istio, &mut registry, &agent_shutdown));
         let plane = DataPlane::of_sidecar(
             &agent,
             metrics.clone(),
-            config.place,
-            config.pod_cidrs,
-            config.about,
+            config.place.clone(),
+            config.pod_cidrs.clone(),
+            config.about.clone(),
             istiod.clone(),
         );
-        let sources = Arc::new(ClientSources::new(config.listen.outbound_sources));
-        let is_redirected = !config.service_cidrs.is_empty();
-        let role =
-            Role::Outbound { sources, service_cidrs: config.service_cidrs.into(), policy: config.outbound_policy };
-        let bind_outbound = |address| BoundListener::bind(address, plane.clone(), role.clone());
-        let mut outbound = vec![bind_outbound(config.listen.outbound).map_err(failed("outbound"))?];
-        // A pod's rules redirect both families, and some pods reach the internet over one that Kubernetes does not list.
-        // The bind fails if that family is turned off, and then the pod has no such connections.
-        if config.redirect_test.is_some() {
-            let other = SocketAddr::new(loopback(config.listen.outbound.is_ipv4()), config.listen.outbound.port());
-            outbound.extend(bind_outbound(other));
+        let outbound = bind_outbound(&config, &plane).map_err(failed("outbound"))?;
+        if config.redirect_test.is_none() {
+            tokio::spawn(
+                agent_shutdown.clone().run_until_cancelled_owned(watch_rules(metrics.redirection_lost.clone())),
+            );
         }
         let scraper = config.application_metrics.map(|metrics| Scraper::new(config.application_address, metrics));
         let status =
@@ -288,7 +283,7 @@ impl Sidecar {
             inbound,
             status,
             workload_api,
-            is_redirected,
+            is_redirected: !config.service_cidrs.is_empty(),
             drain: config.drain,
         })
     }
@@ -362,6 +357,28 @@ impl Sidecar {
         tokio::join!(Box::pin(listeners), status, Box::pin(workload_api), exporting, probing, extending);
         plane.telemetry().finish();
     }
+}
+
+/// Binds the configured outbound address, and the others at which redirected connections arrive.
+fn bind_outbound(config: &SidecarConfig, plane: &DataPlane) -> Result<Vec<BoundListener>, BindError> {
+    let (configured, sources) = (config.listen.outbound, ClientSources::new(config.listen.outbound_sources.clone()));
+    let role = Role::Outbound {
+        sources: Arc::new(sources),
+        service_cidrs: config.service_cidrs.as_slice().into(),
+        policy: config.outbound_policy,
+    };
+    let bind = |address| BoundListener::bind(address, plane.clone(), role.clone());
+    let mut listeners = vec![bind(configured)?];
+    // A pod's rules redirect both families, and some pods reach the internet over one that Kubernetes does not list.
+    // The bind fails if that family is turned off, and then the pod has no such connections.
+    if config.redirect_test.is_some() {
+        listeners.extend(bind(SocketAddr::new(loopback(configured.is_ipv4()), configured.port())));
+    }
+    // Another sidecar of the machine may have this port.
+    if let Some(address) = config.listen.for_sources().filter(|address| *address != configured) {
+        listeners.extend(bind(address).inspect_err(|error| warn!(%error, "`outbound_sources` are not served")));
+    }
+    Ok(listeners)
 }
 
 async fn serve_all(listeners: Vec<BoundListener>, shutdown: &CancellationToken) {

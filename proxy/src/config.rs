@@ -116,7 +116,13 @@ impl SidecarConfig {
     #[must_use]
     pub fn workload(&self) -> Workload {
         let (address, application) = (self.agent.workload_address, self.application_address);
-        let own_ports = [self.listen.outbound.port(), self.listen.inbound.port(), self.listen.metrics.port()];
+        let Listeners { outbound, inbound, metrics, .. } = self.listen;
+        let own_ports = [
+            outbound.port(),
+            inbound.port(),
+            metrics.port(),
+            self.listen.for_sources().map_or(0, |address| address.port()),
+        ];
         Workload {
             address,
             other_address: self.agent.second_address,

@@ -205,6 +205,8 @@ pub struct Metrics {
     dry_run_denials: Family<PolicyLabels, Counter>,
     /// Open tunnel sessions to other proxies.
     pub tunnels: Gauge,
+    /// 1 if the rules that redirected a machine's ports to the sidecar are gone.
+    pub redirection_lost: Gauge,
     /// Sessions to other clusters that have moved to another gateway.
     pub sessions_moved: Counter,
     /// Handshakes that failed, in either direction.
@@ -227,7 +229,10 @@ impl Metrics {
     /// Registers a sidecar's metrics.
     #[must_use]
     pub fn register(registry: &mut Registry) -> Self {
-        Self::with(registry, Pairs::new(PAIRS_OF_SIDECAR))
+        let metrics = Self::with(registry, Pairs::new(PAIRS_OF_SIDECAR));
+        let help = "Whether the rules that redirected the application's ports are gone";
+        registry.register("isthmus_redirection_lost", help, metrics.redirection_lost.clone());
+        metrics
     }
 
     /// Registers a gateway's metrics, which have room for more pairs.
@@ -249,6 +254,7 @@ impl Metrics {
             ejections: Family::default(),
             dry_run_denials: Family::default(),
             tunnels: Gauge::default(),
+            redirection_lost: Gauge::default(),
             sessions_moved: Counter::default(),
             handshakes_failed: Family::default(),
             refused: Family::default(),

@@ -10,6 +10,8 @@ use crate::tree::Problem;
 
 /// Default port for applications' connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
+/// The port for `outbound_sources`, if the outbound listener is on loopback. A gateway on the machine has 15001.
+const SOURCES_PORT: u16 = 15_004;
 /// The default port on which a sidecar accepts sessions.
 pub const INBOUND_PORT: u16 = 15_006;
 /// Default port of `/metrics` and `/readyz`. Gateways, which may share the address, use 15020 and 15021.
@@ -46,6 +48,14 @@ impl Listeners {
         let sources = top.list("outbound_sources", OUTBOUND_SOURCES_MAX, network).unwrap_or_default();
         let outbound_sources = sources.into_iter().map(|network| network.value).collect();
         Some(Self { outbound: outbound?, outbound_sources, inbound: inbound?, metrics: metrics?, metrics_optional })
+    }
+
+    /// The address at which `outbound_sources` reach the sidecar, if there are any.
+    #[must_use]
+    pub fn for_sources(&self) -> Option<SocketAddr> {
+        let is_hidden = self.outbound.ip().is_loopback() && !self.inbound.ip().is_loopback();
+        let address = if is_hidden { SocketAddr::new(self.inbound.ip(), SOURCES_PORT) } else { self.outbound };
+        (!self.outbound_sources.is_empty()).then_some(address)
     }
 
     /// Reads only these fields of a configuration. The token is not needed, and other fields may be invalid.

@@ -120,7 +120,8 @@ async fn send_reports(
                 reported = Instant::now();
                 let plugins = plugins.borrow().clone().into_iter().map(|(name, state)| encode_plugin(name, state)).collect();
                 let comparisons = encode_reports(&comparisons.take_reports());
-                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, ..Report::default() };
+                let redirection_lost = metrics.redirection_lost.get() == 1;
+                let report = Report { calls, covers, clock: unix_millis(), tapped: taps.take(), plugins, comparisons, redirection_lost, ..Report::default() };
                 if outbox.send(report).await.is_err() {
                     return Ok(());
                 }

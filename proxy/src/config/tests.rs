@@ -30,7 +30,7 @@ fn refused(text: &str) -> String {
 fn the_smallest_file_gets_the_usual_ports() {
     let token = token();
     let config = parse(&format!("token: {token}\nworkload_address: 10.0.7.21\n")).expect("valid");
-    let workload = Workload { own_ports: [15001, 15006, 15022], ..Workload::at_address([10, 0, 7, 21].into()) };
+    let workload = Workload { own_ports: [15001, 15006, 15022, 0], ..Workload::at_address([10, 0, 7, 21].into()) };
     assert_eq!(config.workload(), workload);
     let Introduction::Token { gateways, .. } = config.agent.introduction else { panic!("by token") };
     assert_eq!(gateways, Vec::from_iter(token.addresses()));

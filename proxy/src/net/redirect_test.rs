@@ -1,17 +1,18 @@
-//! The test, at a sidecar's start, that its pod's connections are redirected.
+//! Tests, without privileges, that connections are redirected: in a pod at its start, and on a machine all the time.
 //!
-//! The sidecar's own connections are exempt from the redirection. One rule stands before that exemption: it redirects
-//! those with a hop limit of 1 to [`PORT`]. All rules are installed in one transaction, so a test connection that comes
-//! back proves them all. Without the rules, it ends at the first router.
+//! The sidecar's own connections are exempt from the redirection. One rule stands before that exemption in a pod:
+//! it redirects those with a hop limit of 1 to [`PORT`]. All rules are installed in one transaction, so a test
+//! connection that comes back proves them all. Without the rules, it ends at the first router.
 
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use isthmus_model::rules::traffic::Keepalive;
+use prometheus_client::metrics::gauge::Gauge;
 use serde::Serialize;
 use socket2::SockRef;
-use tokio::net::{TcpListener, lookup_host};
+use tokio::net::{TcpListener, TcpStream, lookup_host};
 use tokio::time::{Instant, sleep, timeout};
 
 use super::socket::{loopback, new_socket, original_destination};
@@ -24,6 +25,8 @@ const RETURNS_WITHIN: Duration = Duration::from_millis(100);
 const PAUSE: Duration = Duration::from_millis(100);
 /// How long the sidecar waits in silence: the agent usually needs a fraction of it.
 const QUIET_FOR: Duration = Duration::from_secs(2);
+/// The pause between two tests on a machine.
+const WATCH_EVERY: Duration = Duration::from_secs(1);
 
 /// The test's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -82,9 +85,42 @@ async fn attempt(service: SocketAddr) -> io::Result<()> {
 
 /// Connects to `service`, waits for the connection at `listener`, and returns the destination that the rules saw.
 async fn returned(listener: &TcpListener, service: SocketAddr) -> io::Result<Option<SocketAddr>> {
+    let _sent = connect_one_hop(service).await?;
+    Ok(original_destination(&listener.accept().await?.0.into()))
+}
+
+/// Connects with a hop limit of 1.
+pub(super) async fn connect_one_hop(service: SocketAddr) -> io::Result<TcpStream> {
     let socket = new_socket(service, Keepalive::DEFAULT)?;
     let options = SockRef::from(&socket);
     if service.is_ipv4() { options.set_ttl_v4(1) } else { options.set_unicast_hops_v6(1) }?;
-    let _sent = socket.connect(service).await?;
-    Ok(original_destination(&listener.accept().await?.0.into()))
+    socket.connect(service).await
+}
+
+/// Sets `lost` while a machine lacks the rules for the application's ports, once it has had them. Many sidecars run
+/// without any.
+pub(crate) async fn watch_rules(lost: Gauge) {
+    let mut had_rules = false;
+    loop {
+        match has_port_rules() {
+            Ok(true) if lost.set(0) == 1 => tracing::info!("the application's ports are redirected again"),
+            Ok(true) => had_rules = true,
+            Ok(false) if had_rules && lost.set(1) == 0 => tracing::error!(
+                "the redirection's rules are gone, so clients bypass this sidecar and its policies; was the firewall \
+                 reloaded? Run `isthmus setup sidecar` again, or `isthmus-proxy redirect` with --hold"
+            ),
+            Ok(false) | Err(_) => {}
+        }
+        sleep(WATCH_EVERY).await;
+    }
+}
+
+/// One of those rules drops empty datagrams on loopback with a hop limit of 1, which Linux reports to their sender.
+fn has_port_rules() -> io::Result<bool> {
+    let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
+    socket.set_ttl(1)?;
+    match socket.send_to(&[], socket.local_addr()?) {
+        Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Ok(true),
+        sent => sent.map(|_| false),
+    }
 }

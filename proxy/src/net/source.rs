@@ -10,11 +10,12 @@ use std::pin::pin;
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use futures_util::FutureExt;
 use isthmus_model::rules::traffic::Keepalive;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpBindAddressNoPort;
 use socket2::SockRef;
-use tokio::net::UdpSocket;
+use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{Instant, timeout};
 
 use super::socket::{connect_probed, new_socket, reset_on_close};
@@ -83,7 +84,7 @@ impl CallerAddresses {
         connect_probed(application, keepalive, within).await
     }
 
-    /// `None` if the rule is not in force.
+    /// `None` if the rule is not in force, or the port leads to a container.
     async fn connect_as(
         &self,
         stand_in: StandIn,
@@ -100,7 +101,9 @@ impl CallerAddresses {
         // Otherwise each connection would take a port from the whole pod, until a minute after its end.
         setsockopt(&socket, IpBindAddressNoPort, &true)?;
         socket.bind((stand_in.address, 0).into())?;
-        let stream = timeout(within, socket.connect(application)).await??.into();
+        let Some(stream) = timeout(within, connect_unless_dropped(socket, application)).await?? else {
+            return Ok(None);
+        };
         if self.test(stand_in, application.ip()).await {
             return Ok(Some(stream));
         }
@@ -122,6 +125,22 @@ impl CallerAddresses {
         }
         is_in_force
     }
+}
+
+/// Returns `None` if the kernel drops the first packet. It does so when a container engine has published the port, because
+/// a loopback address cannot leave the machine. Connection tracking then has no entry, which it has for a full backlog.
+async fn connect_unless_dropped(socket: TcpSocket, application: SocketAddr) -> io::Result<Option<TcpStream>> {
+    let same = SockRef::from(&socket).try_clone()?;
+    let mut connecting = pin!(socket.connect(application));
+    let connected = match connecting.as_mut().now_or_never() {
+        Some(connected) => connected,
+        None if same.original_dst_v4().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) => {
+            // A refusal removes the entry too.
+            return same.take_error()?.map_or(Ok(None), Err);
+        }
+        None => connecting.await,
+    };
+    Ok(Some(connected?.into()))
 }
 
 #[cfg(test)]

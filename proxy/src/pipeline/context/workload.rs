@@ -29,14 +29,14 @@ pub struct Workload {
     /// Which callers it admits.
     pub inbound: Inbound,
     /// The sidecar's own ports, which cannot be reached through the sidecar.
-    pub own_ports: [u16; 3],
+    pub own_ports: [u16; 4],
 }
 
 impl Workload {
     /// A workload that is known by `address`, listens there, and admits only peers of the federation.
     #[must_use]
     pub fn at_address(address: IpAddr) -> Self {
-        Self { address, other_address: None, application: address, inbound: Inbound::Strict, own_ports: [0; 3] }
+        Self { address, other_address: None, application: address, inbound: Inbound::Strict, own_ports: [0; 4] }
     }
 
     /// Returns this workload with its two addresses swapped, for the listener of the other family.

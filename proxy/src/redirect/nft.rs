@@ -1,0 +1,108 @@
+//! Installs a table with the program `nft`.
+
+use std::io::{self, BufRead, BufReader, PipeReader, Write};
+use std::process::{Child, Command, Stdio};
+
+use anyhow::{anyhow, ensure};
+
+/// A command without effect, and the beginning of its output, which marks the end of an earlier command's errors.
+const MARKER: (&str, &str) = ("describe ip ttl", "payload expression");
+
+/// Returns the script that deletes `table`, if it exists.
+pub(super) fn deletion(table: &str) -> String {
+    format!("table {table}\ndelete table {table}\n")
+}
+
+/// Returns the script that replaces `table` in one transaction.
+pub(super) fn replacement(table: &str, chains: &str) -> String {
+    format!("{}table {table} {{\n{chains}}}\n", deletion(table))
+}
+
+/// Runs a script.
+pub(super) fn run(script: &str) -> anyhow::Result<()> {
+    let (mut nft, output) = start(&["-f", "-"])?;
+    // If nft ends early, its output says why.
+    let _ = nft.stdin.take().map(|mut input| input.write_all(script.as_bytes()));
+    let said = io::read_to_string(output)?;
+    ensure!(nft.wait()?.success(), refusal(&said));
+    Ok(())
+}
+
+fn start(arguments: &[&str]) -> anyhow::Result<(Child, PipeReader)> {
+    let (output, writer) = io::pipe()?;
+    let mut nft = Command::new("nft");
+    // Errors are recognized by their English text, and an interactive nft would write its history into the home.
+    nft.args(arguments).env("LC_ALL", "C").env("HOME", "/nonexistent");
+    let nft = nft.stdin(Stdio::piped()).stdout(writer.try_clone()?).stderr(writer).spawn();
+    Ok((nft.map_err(|error| anyhow!("cannot run nft: {error}; install the package nftables"))?, output))
+}
+
+/// Adds the likely cause to the error of nft.
+fn refusal(said: &str) -> String {
+    let lacks_module = ["not supported", "No such file or directory", "Invalid argument"];
+    let cause = if said.contains("not permitted") {
+        "are you root, with the capability NET_ADMIN? Does `redirect --hold` have the table?"
+    } else if lacks_module.iter().any(|sign| said.contains(sign)) {
+        "the kernel needs the modules nf_tables (with NF_TABLES_INET), nft_chain_nat, nft_nat, nft_redir and \
+         nft_fib_inet: see docs/how-to/platforms.md."
+    } else {
+        "check the arguments."
+    };
+    format!("nft refused the rules; {cause} {}", said.trim())
+}
+
+/// A running `nft` that owns a table. No other program can change that table, `nft flush ruleset` skips it, and the kernel
+/// deletes it when its owner ends. Needs Linux 5.12 and nft 0.9.9.
+pub(super) struct Owner {
+    nft: Child,
+    output: BufReader<PipeReader>,
+    has_table: bool,
+}
+
+impl Owner {
+    /// Starts the process, which ends with this one because its input closes.
+    pub(super) fn start() -> anyhow::Result<Self> {
+        let (nft, output) = start(&["--interactive"])?;
+        Ok(Self { nft, output: BufReader::new(output), has_table: false })
+    }
+
+    /// Replaces `table` in one transaction.
+    pub(super) fn replace(&mut self, table: &str, chains: &str) -> anyhow::Result<()> {
+        // The kernel refuses to add a table with other flags than it has.
+        let deletion = if self.has_table { format!("delete table {table}\n") } else { deletion(table) };
+        // Each line is a transaction.
+        let line = format!("{deletion}table {table} {{ flags owner\n{chains}}}").replace('\n', ";");
+        let _ = self.nft.stdin.as_mut().map(|input| writeln!(input, "{line}\n{}", MARKER.0));
+        let mut said = String::new();
+        while self.output.read_line(&mut said)? > 0 && !said.contains(MARKER.1) {}
+        // Further lines of an error repeat the whole table.
+        let error = said.lines().find(|line| line.contains("Error"));
+        ensure!(error.is_none() && said.contains(MARKER.1), refusal(error.unwrap_or(&said)));
+        self.has_table = true;
+        Ok(())
+    }
+
+    /// Fails if the process has ended.
+    pub(super) fn check(&mut self) -> anyhow::Result<()> {
+        ensure!(self.nft.try_wait()?.is_none(), "nft has ended, and its rules are gone; run this command again");
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_kernel_without_nftables_is_not_mistaken_for_missing_rights() {
+        for (said, expected) in [
+            ("Error: Could not process rule: Operation not supported", "nf_tables"),
+            ("Unable to initialize Netlink socket: Protocol not supported", "nf_tables"),
+            ("Error: Could not process rule: No such file or directory", "nft_redir"),
+            ("netlink: Error: cache initialization failed: Operation not permitted", "are you root"),
+            ("Error: User does not exist", "the arguments"),
+        ] {
+            assert!(refusal(said).contains(expected), "{said}");
+        }
+    }
+}

@@ -1,0 +1,182 @@
+//! The text of the rules.
+
+use std::net::{IpAddr, SocketAddr};
+use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
+use isthmus_settings::sidecar::{INBOUND_PORT, Listeners, METRICS_PORT, OUTBOUND_PORT};
+
+use super::RedirectArgs;
+use crate::net::redirect_test;
+use crate::net::source::{FIRST_BYTES, STAND_INS};
+
+/// Destinations that `--all` leaves out: link-local ones, which have the metadata and identity services of clouds and
+/// node-local DNS, and the addresses of those services in the IPv6 networks of AWS and Google Cloud.
+const NODE_LOCAL: [&str; 4] = ["169.254.0.0/16", "fe80::/10", "fd00:ec2::/112", "fd20:ce::254/128"];
+/// The usual priority of destination NAT, at which container engines publish ports. The first translation of a connection
+/// wins, and among equal priorities the newest chain is first.
+const DSTNAT: i32 = -100;
+const GATEWAY_PRIORITY: i32 = DSTNAT - 5;
+/// A sidecar on a gateway's machine takes the machine's own calls.
+const MACHINE_PRIORITY: i32 = DSTNAT - 10;
+/// Before the usual 100, at which container engines masquerade loopback addresses.
+const SOURCE_PRIORITY: i32 = 90;
+
+fn chain(hook: &str, priority: i32, rules: &[String]) -> String {
+    let rules: String = rules.iter().map(|rule| format!("    {rule}\n")).collect();
+    format!("  chain {hook} {{\n    type nat hook {hook} priority {priority}; policy accept;\n{rules}  }}\n")
+}
+
+/// Returns the chains that lead every port of `networks`, which are local, to the gateway's `port`.
+pub(super) fn of_gateway(networks: &[IpNet], port: u16) -> String {
+    let rules = to_networks(networks, &format!("meta l4proto tcp dnat to :{port}"));
+    chain("output", GATEWAY_PRIORITY, &rules) + &chain("prerouting", GATEWAY_PRIORITY, &rules)
+}
+
+/// Returns the chains of a pod.
+pub(super) fn of_pod(args: &RedirectArgs) -> String {
+    let (users, back) = (args.uid.join(", "), redirect_test::PORT);
+    let test = |hop_limit| format!("meta skuid {{ {users} }} {hop_limit} 1 meta l4proto tcp redirect to :{back}");
+    let mut out = Vec::from(["ip ttl", "ip6 hoplimit"].map(test));
+    out.extend(exempt(&args.uid));
+    out.push("oifname \"lo\" return".to_owned());
+    let skipped = NODE_LOCAL.iter().map(|network| network.parse().expect("a network")).chain(args.skip_to.clone());
+    out.extend(to_networks(&skipped.collect::<Vec<IpNet>>(), "return"));
+    out.extend(to_ports(&args.skip_to_port, "return"));
+    let outbound = format!("meta l4proto tcp redirect to :{OUTBOUND_PORT}");
+    out.extend(if args.to.is_empty() { vec![outbound] } else { to_networks(&args.to, &outbound) });
+    let own = [OUTBOUND_PORT, INBOUND_PORT, METRICS_PORT].map(|port| port..=port);
+    let mut into = Vec::from_iter(to_ports(&[&own[..], &args.skip_port].concat(), "return"));
+    into.push(format!("meta l4proto tcp redirect to :{INBOUND_PORT}"));
+    chain("output", DSTNAT, &out) + &chain("prerouting", DSTNAT, &into)
+}
+
+/// Returns the chains of a machine. `sidecar` is known if the command has its configuration.
+pub(super) fn of_machine(args: &RedirectArgs, sidecar: Option<&Listeners>) -> String {
+    let (outbound, inbound) =
+        sidecar.map_or((OUTBOUND_PORT, INBOUND_PORT), |own| (own.outbound.port(), own.inbound.port()));
+    let ports: Vec<_> = args.port.iter().map(|port| *port..=*port).collect();
+    // The sidecar notices the loss of the table by this rule (`redirect_test`).
+    let test = "oifname \"lo\" ip ttl 1 udp length 8 drop".to_owned();
+    let mut out = Vec::from_iter((!ports.is_empty()).then_some(test));
+    out.extend(exempt(&args.uid));
+    out.extend(to_networks(&args.to, &format!("meta l4proto tcp redirect to :{outbound}")));
+    let mut into = Vec::from_iter(sidecar.and_then(|sidecar| from_containers(&args.to, sidecar)));
+    // On a gateway's machine, the addresses of services are local, too.
+    into.extend(to_networks(&args.to, "return"));
+    // `redirect` leads to the address of the client's interface, such as a bridge, where the sidecar does not listen.
+    if let Some(own) = sidecar.map(|sidecar| sidecar.inbound).filter(|own| !own.ip().is_unspecified()) {
+        into.extend(
+            to_ports(&ports, &lead_to(own)).into_iter().flat_map(|rule| to_networks(&[own.ip().into()], &rule)),
+        );
+    }
+    // Addresses that are not local belong to containers and virtual machines on this machine.
+    into.extend(
+        to_ports(&ports, &format!("redirect to :{inbound}")).map(|rule| format!("fib daddr type local {rule}")),
+    );
+    chain("output", MACHINE_PRIORITY, &out) + &chain("prerouting", MACHINE_PRIORITY, &into)
+}
+
+/// Returns the rule for the calls of `outbound_sources` to `networks`. A translation cannot change the family.
+fn from_containers(networks: &[IpNet], sidecar: &Listeners) -> Option<String> {
+    let listener = sidecar.for_sources()?;
+    let family = family(listener.ip());
+    let (from, to) = (set_of(family, &sidecar.outbound_sources)?, set_of(family, networks)?);
+    Some(format!("{family} saddr {from} {family} daddr {to} meta l4proto tcp {}", lead_to(listener)))
+}
+
+/// Returns the chain that gives the connections of `users` to the application their caller's address ([`crate::net::source`]).
+pub(super) fn of_sources(users: &[String]) -> String {
+    let ([first, last], users) = (STAND_INS, users.join(", "));
+    let stand_ins = format!("meta skuid {{ {users} }} ip saddr {first}-{last} ip daddr != 127.0.0.0/8");
+    let restore =
+        |byte| format!("oifname \"lo\" {stand_ins} ip ttl {byte} snat ip to ip saddr & 0.255.255.255 | {byte}.0.0.0");
+    let mut rules = Vec::from(FIRST_BYTES.map(restore));
+    // With `route_localnet`, which Podman sets, the packet would reach a container that cannot answer it.
+    rules.push(format!("oifname != \"lo\" {stand_ins} drop"));
+    chain("postrouting", SOURCE_PRIORITY, &rules)
+}
+
+fn exempt(users: &[String]) -> impl Iterator<Item = String> {
+    users.iter().map(|user| format!("meta skuid {user} return"))
+}
+
+fn lead_to(listener: SocketAddr) -> String {
+    match listener.ip() {
+        any if any.is_unspecified() => format!("redirect to :{}", listener.port()),
+        own => format!("dnat {} to {listener}", family(own)),
+    }
+}
+
+fn family(address: IpAddr) -> &'static str {
+    if address.is_ipv4() { "ip" } else { "ip6" }
+}
+
+/// Returns the set of the networks of one family, unless there are none.
+fn set_of(wanted: &str, networks: &[IpNet]) -> Option<String> {
+    let own: Vec<_> = networks.iter().filter(|one| family(one.addr()) == wanted).map(ToString::to_string).collect();
+    (!own.is_empty()).then(|| format!("{{ {} }}", own.join(", ")))
+}
+
+fn to_networks(networks: &[IpNet], verdict: &str) -> Vec<String> {
+    let rule = |family| Some(format!("{family} daddr {} {verdict}", set_of(family, networks)?));
+    ["ip", "ip6"].into_iter().filter_map(rule).collect()
+}
+
+fn to_ports(ports: &[RangeInclusive<u16>], verdict: &str) -> Option<String> {
+    let text = |range: &RangeInclusive<u16>| match range.clone().into_inner() {
+        (first, last) if first == last => first.to_string(),
+        (first, last) => format!("{first}-{last}"),
+    };
+    let ports: Vec<String> = ports.iter().map(text).collect();
+    (!ports.is_empty()).then(|| format!("tcp dport {{ {} }} {verdict}", ports.join(", ")))
+}
+
+#[cfg(test)]
+mod tests {
+    use clap::Parser;
+
+    use super::*;
+
+    fn written(args: &[&str]) -> String {
+        let args = RedirectArgs::parse_from([&["redirect"], args].concat());
+        if args.all { of_pod(&args) } else { of_machine(&args, None) }
+    }
+
+    #[test]
+    fn on_a_machine_only_what_is_named_is_redirected() {
+        let rules =
+            written(&["--to", "10.11.0.0/16,fd00::/64,10.12.0.1", "--port", "9080", "--uid", "7,isthmus-sidecar"]);
+        let expected = "  chain output {
+    type nat hook output priority -110; policy accept;
+    oifname \"lo\" ip ttl 1 udp length 8 drop
+    meta skuid 7 return
+    meta skuid isthmus-sidecar return
+    ip daddr { 10.11.0.0/16, 10.12.0.1/32 } meta l4proto tcp redirect to :15001
+    ip6 daddr { fd00::/64 } meta l4proto tcp redirect to :15001
+  }
+  chain prerouting {
+    type nat hook prerouting priority -110; policy accept;
+    ip daddr { 10.11.0.0/16, 10.12.0.1/32 } return
+    ip6 daddr { fd00::/64 } return
+    fib daddr type local tcp dport { 9080 } redirect to :15006
+  }
+";
+        assert_eq!(rules, expected);
+    }
+
+    #[test]
+    fn in_a_pod_everything_is_but_the_sidecars_own_ports() {
+        let rules = written(&["--all", "--skip-port", "22", "--skip-to-port", "5432"]);
+        for line in [
+            "ip daddr { 169.254.0.0/16 } return",
+            "ip6 daddr { fe80::/10, fd00:ec2::/112, fd20:ce::254/128 } return",
+            "tcp dport { 5432 } return",
+            "meta l4proto tcp redirect to :15001",
+            "tcp dport { 15001, 15006, 15022, 22 } return",
+            "meta l4proto tcp redirect to :15006",
+        ] {
+            assert!(rules.contains(line), "{line}: {rules}");
+        }
+    }
+}
