@@ -202,7 +202,7 @@ impl Gateway {
         let view = publish::start(inputs, shutdown.clone());
 
         let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);
-        let vips = Vips::new(plane.clone(), places(&config, &catalog), config.trusted_proxies.clone());
+        let vips = Vips::new(plane.clone(), places(&config, &catalog, &shutdown)?, config.trusted_proxies.clone());
         let sources = SidecarSources::default();
         let context = GatewayContext { config: config.clone(), view, plane, quotas, paths, sources, tasks, shutdown };
         context.spawn(context.quotas.clone().report_own_usage(context.plane.clone()));

@@ -24,6 +24,7 @@ use isthmus_model::view::{Extent, Service, View};
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::listeners::{BoundListener, Role};
 use isthmus_proxy::metrics::Direction;
+use isthmus_proxy::net::accept::RedirectedPort;
 use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
 use isthmus_settings::limits::DRAIN_WITHIN;
 use tokio::sync::watch;
@@ -35,7 +36,7 @@ use tokio_util::task::TaskTracker;
 const LISTENERS_MAX: usize = 8_192;
 /// The time that a cancelled listener takes to close its socket.
 const CLOSED_AFTER: Duration = Duration::from_millis(50);
-/// The pause before addresses that could not be bound are retried.
+/// The pause before addresses that could not be bound are retried, and between two tests of the rules.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Consecutive bind failures that end a round of retries. A range that is not routed fails at every address alike.
 const RETRIES_MAX: usize = 64;
@@ -49,12 +50,16 @@ pub struct BoundListeners {
     pub bound: usize,
     /// The addresses without a listener, with the reason.
     pub unbound: BTreeMap<SocketAddr, String>,
+    /// Whether the machine lacks the rules that lead to `vip_port`.
+    pub lacks_rules: bool,
 }
 
 /// The addresses at which services have their listeners.
 pub enum Places {
     /// The services' virtual addresses, which are routed to this machine.
     Virtual,
+    /// The same addresses, whose connections arrive at one port. They take no other port from the machine.
+    Redirected(Arc<RedirectedPort>),
     /// This address of the gateway, with the ports that were assigned to the services in Kubernetes.
     Assigned(IpAddr, watch::Receiver<Arc<LocalCatalog>>),
 }
@@ -63,7 +68,7 @@ impl Places {
     /// Waits until the desired listeners may have changed. Returns false once they cannot change any more.
     async fn wait_for_change(&mut self, view: &mut watch::Receiver<Arc<View>>) -> bool {
         match self {
-            Self::Virtual => view.changed().await.is_ok(),
+            Self::Virtual | Self::Redirected(_) => view.changed().await.is_ok(),
             Self::Assigned(_, catalog) => catalog.changed().await.is_ok(),
         }
     }
@@ -219,6 +224,9 @@ impl Vips {
 
     /// Maintains the listeners until `shutdown`, then drains their connections.
     pub async fn run(mut self, shutdown: CancellationToken) {
+        if let Places::Redirected(port) = &self.places {
+            tokio::spawn(shutdown.clone().run_until_cancelled_owned(watch_rules(port.clone(), self.served.clone())));
+        }
         let mut view = self.plane.watch_view();
         let mut wanted = DesiredListeners::default();
         let mut retries = interval(RETRY_PAUSE);
@@ -226,7 +234,7 @@ impl Vips {
         loop {
             let current = view.borrow_and_update().clone();
             let change = match &mut self.places {
-                Places::Virtual => wanted.diff_listeners(&current),
+                Places::Virtual | Places::Redirected(_) => wanted.diff_listeners(&current),
                 Places::Assigned(ip, catalog) => {
                     let catalog = catalog.borrow_and_update().clone();
                     wanted.follow_imports(*ip, &catalog)
@@ -307,6 +315,9 @@ impl Vips {
                 return None;
             }
             stop.cancel();
+            if let Places::Redirected(port) = &self.places {
+                port.close(address);
+            }
             self.has_replaced |= wanted.is_some();
         }
         let (name, port, extent) = wanted?.clone();
@@ -314,7 +325,11 @@ impl Vips {
             return Some(format!("a gateway listens on {LISTENERS_MAX} virtual addresses and ports at most"));
         }
         let role = Role::Service { name: name.clone(), port, extent };
-        let listener = match BoundListener::bind(address, self.plane.clone(), role) {
+        let listener = match &self.places {
+            Places::Redirected(port) => Ok(BoundListener::new(port.open(address), self.plane.clone(), role)),
+            Places::Virtual | Places::Assigned(..) => BoundListener::bind(address, self.plane.clone(), role),
+        };
+        let listener = match listener {
             Ok(listener) => {
                 listener.with_shared_limit(self.gate.clone()).with_trusted_proxies(self.trusted_proxies.clone())
             }
@@ -357,6 +372,20 @@ impl Vips {
             }
             true
         });
+    }
+}
+
+/// Publishes whether connections reach `port`.
+async fn watch_rules(port: Arc<RedirectedPort>, served: watch::Sender<Arc<BoundListeners>>) {
+    loop {
+        let lacks_rules = !port.has_rules().await;
+        if served.borrow().lacks_rules != lacks_rules {
+            served.send_modify(|known| Arc::make_mut(known).lacks_rules = lacks_rules);
+            if lacks_rules {
+                tracing::error!("no rules lead `vip_range` to `vip_port`: see `isthmus problem list`");
+            }
+        }
+        tokio::time::sleep(RETRY_PAUSE).await;
     }
 }
 
@@ -499,7 +528,7 @@ mod tests {
         let routed = wanted([a, b, c]).added;
         vips.wanted = routed.iter().map(|(address, target)| (*address, vec![target.clone()])).collect();
         let unbound = vips.wanted.keys().map(|address| (*address, "not routed".to_owned())).collect();
-        vips.served.send_replace(Arc::new(BoundListeners { bound: 0, unbound }));
+        vips.served.send_replace(Arc::new(BoundListeners { unbound, ..BoundListeners::default() }));
         vips.retry_unbound(&shutdown);
         assert!(vips.served.borrow().unbound.is_empty() && vips.open.len() == 200);
         shutdown.cancel();

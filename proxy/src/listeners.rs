@@ -54,9 +54,14 @@ impl BoundListener {
     pub fn bind(address: SocketAddr, plane: DataPlane, role: Role) -> Result<Self, BindError> {
         // A service's address is virtual: it is routed to the machine, and no interface has it.
         let owner = if matches!(role, Role::Service { .. }) { Owner::RoutedRange } else { Owner::Machine };
-        let accepting = Accepting::bind_owned(address, owner, role.direction())?;
+        Ok(Self::new(Accepting::bind_owned(address, owner, role.direction())?, plane, role))
+    }
+
+    /// Serves the connections of `accepting`.
+    #[must_use]
+    pub fn new(accepting: Accepting, plane: DataPlane, role: Role) -> Self {
         let port = accepting.local_addr().port();
-        Ok(Self { accepting, plane, role, trusted_proxies: Vec::new(), port, ready: None })
+        Self { accepting, plane, role, trusted_proxies: Vec::new(), port, ready: None }
     }
 
     /// Counts this listener's connections against `limit`, which other listeners share.

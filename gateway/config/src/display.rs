@@ -40,6 +40,7 @@ impl fmt::Display for GatewayConfig {
         if let Some(range) = self.vip_range {
             writeln!(f, "vip_range: {}", quoted(&range.to_string()))?;
         }
+        self.vip_port.iter().try_for_each(|port| writeln!(f, "vip_port: {port}"))?;
         let opaque: Vec<String> = self.opaque_ports.iter().map(u16::to_string).collect();
         writeln!(f, "opaque_ports: [{}]", opaque.join(", "))?;
         if let Some(ingress) = &self.ingress {

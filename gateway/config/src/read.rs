@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -50,14 +51,12 @@ pub(super) fn read(text: &str, base: &Path, pod: Option<&Pod>) -> Result<Gateway
 }
 
 fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
-    let federation = top.required("federation", str::parse);
-    let cluster = top.required("cluster", str::parse);
+    let (federation, cluster) = (top.required("federation", str::parse), top.required("cluster", str::parse));
     let gateway = top.scalar("gateway", str::parse).map(|name| name.value).or_else(|| "gw-1".parse().ok());
     let locality = top.required("locality", str::parse);
     let found = top.scalar("found", boolean).is_some_and(|found| found.value);
     let path = |text: &str| if text.is_empty() { Err("the path is empty") } else { Ok(base.join(text)) };
-    let data_dir = top.required("data_dir", path);
-    let source = source(top, path);
+    let (data_dir, source) = (top.required("data_dir", path), source(top, path));
     let objects = objects::read(top, base, source.as_ref());
     let listen = listen(top);
     // In Kubernetes, the listeners of Gateways are an ingress too.
@@ -67,6 +66,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let advertise = east_west::advertise(top, listen.as_ref());
     let east_west = top.section("east_west", |section| east_west::read(section, base, advertise.as_ref()));
     let vip_range = vip_range(top, source.as_ref(), &own_addresses(listen.as_ref(), advertise.as_ref()));
+    let vip_port = vip_port(top, vip_range, listen.as_ref());
     let opaque_ports = opaque_ports(top);
     let ingress = top.optional_section("ingress", |section| ingress(section, base, listen.as_ref()));
     let client_limits = top.section("client_limits", client_limits);
@@ -80,10 +80,10 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let (dashboard, access_log) = (top.scalar("dashboard", boolean), top.section("access_log", telemetry::read));
     let (tracing, prometheus) = (telemetry::read_tracing(top), telemetry::read_prometheus(top));
     let backup = top.optional_section("backup", |section| backup::read(section, base, data_dir.as_ref()));
-    let ttl = top.scalar("workload_certificate_ttl", within(CERTIFICATE_TTL_MIN, CERTIFICATE_TTL_MAX));
+    let ttl = top.value("workload_certificate_ttl", within(CERTIFICATE_TTL_MIN, CERTIFICATE_TTL_MAX));
     let (raft, join) = (top.section("raft", timing::raft), top.section("join", timing::join));
     let declare = top.optional_section("declare", declare::read);
-    let drain = top.scalar("drain", within(Duration::ZERO, DRAIN_WITHIN_MAX));
+    let drain = top.value("drain", within(Duration::ZERO, DRAIN_WITHIN_MAX));
     Some(GatewayConfig {
         federation: federation?,
         cluster: cluster?,
@@ -99,6 +99,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         advertise,
         east_west,
         vip_range,
+        vip_port,
         opaque_ports,
         ingress,
         client_limits,
@@ -115,11 +116,11 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         tracing,
         prometheus,
         backup,
-        workload_certificate_ttl: ttl.map_or(CERTIFICATE_TTL_DEFAULT, |ttl| ttl.value),
+        workload_certificate_ttl: ttl.unwrap_or(CERTIFICATE_TTL_DEFAULT),
         raft,
         join,
         declare,
-        drain: drain.map_or(DRAIN_WITHIN, |drain| drain.value),
+        drain: drain.unwrap_or(DRAIN_WITHIN),
     })
 }
 
@@ -343,6 +344,15 @@ fn vip_range(top: &mut Section<'_>, source: Option<&CatalogSource>, own: &[IpAdd
         Ok(range)
     });
     found.map(|found| found.value)
+}
+
+fn vip_port(top: &mut Section<'_>, range: Option<IpNet>, listen: Option<&Listen>) -> Option<u16> {
+    top.value("vip_port", |text| {
+        let port = text.parse::<NonZeroU16>().map_err(|_| "write a port, such as 15003")?.get();
+        range.ok_or("it needs a `vip_range`")?;
+        let taken = listen.into_iter().flat_map(Listen::all).find(|(_, other)| other.port() == port);
+        taken.map_or(Ok(port), |(other, _)| Err(format!("{port} is already taken by `listen.{other}`")))
+    })
 }
 
 /// Reads `ingress`. It needs addresses of its own, because the gateway's other listeners are not public.

@@ -159,7 +159,7 @@ fn every_problem_is_reported_with_its_line() {
             (2, "`cluster`"),
             (
                 4,
-                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, address, listen, proxy_protocol, control_socket, advertise, east_west, vip_range, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, flat_network, brownout_failover, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, declare, drain"
+                "`surprise` is not a field; there are federation, cluster, gateway, locality, found, data_dir, manifests, source, plugins, plugin_memory, trusted_namespaces, trusted_clusters, trustDomainAliases, ingress_labels, ingress_namespaces, ingress_services, ingress_team_fields, fetch_hosts, address, listen, proxy_protocol, control_socket, advertise, east_west, vip_range, vip_port, opaque_ports, ingress, client_limits, trusted_proxies, egress_sources, pod_networks, flat_network, brownout_failover, istio, dns, extensionProviders, dashboard, access_log, tracing, prometheus, backup, workload_certificate_ttl, raft, join, declare, drain"
             ),
             (8, "`dns.upstreams`"),
         ]
@@ -209,6 +209,8 @@ fn each_value_is_checked() {
         ("proxy_protocol: {dns: [10.0.0.7]}\n", "6: `proxy_protocol.dns` is not a field; there are east_west, ingress"),
         ("proxy_protocol: {ingress: [10.0.0.7]}\n", "6: `proxy_protocol.ingress`: there is no `ingress`"),
         ("vip_range: 10.11.0.1/16\n", "6: `vip_range`: 10.11.0.1/16 has bits behind its prefix: write 10.11.0.0/16"),
+        ("vip_port: 15003\n", "6: `vip_port`: it needs a `vip_range`"),
+        ("vip_port: 15001\nvip_range: 10.11.0.0/16\n", "6: `vip_port`: 15001 is already taken by `listen.egress`"),
         ("vip_range: 10.11.0.0/31\n", "6: `vip_range`: 10.11.0.0/31 has no room"),
         ("vip_range: 127.0.0.0/8\n", "6: `vip_range`: 127.0.0.0/8 has the gateway's own address 127.0.0.1 in it"),
         (

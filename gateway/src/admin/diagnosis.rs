@@ -13,7 +13,7 @@ use crate::warnings;
 const PART_BYTES_MAX: usize = 2 << 20;
 
 /// The configuration keys that are included. `extensionProviders` is not, because it can contain credentials.
-const CONFIGURATION: [&str; 18] = [
+const CONFIGURATION: [&str; 19] = [
     "federation",
     "cluster",
     "gateway",
@@ -25,6 +25,7 @@ const CONFIGURATION: [&str; 18] = [
     "advertise",
     "east_west",
     "vip_range",
+    "vip_port",
     "ingress",
     "client_limits",
     "dns",

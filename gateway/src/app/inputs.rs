@@ -2,6 +2,7 @@
 
 use std::sync::Arc;
 
+use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::DataDirError;
 use isthmus_federation::member::Member;
@@ -13,6 +14,7 @@ use isthmus_model::health::{LocalHealth, PeerTable};
 use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::net::accept::BindError;
+use isthmus_proxy::net::accept::RedirectedPort;
 use isthmus_proxy::net::preface::LoadBalancers;
 use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_settings::registry::{Timing, Voting};
@@ -97,11 +99,18 @@ pub(super) fn view_inputs(
 }
 
 /// Returns where services listen for clients without a sidecar: in `vip_range`, or on ports assigned in Kubernetes.
-pub(super) fn places(config: &GatewayConfig, catalog: &watch::Receiver<Arc<LocalCatalog>>) -> Places {
-    match &config.source {
-        CatalogSource::Manifests(_) => Places::Virtual,
-        CatalogSource::Api(_) => Places::Assigned(config.listen.east_west.ip(), catalog.clone()),
-    }
+pub(super) fn places(
+    config: &GatewayConfig,
+    catalog: &watch::Receiver<Arc<LocalCatalog>>,
+    shutdown: &CancellationToken,
+) -> anyhow::Result<Places> {
+    Ok(match (&config.source, config.vip_range.zip(config.vip_port)) {
+        (CatalogSource::Api(_), _) => Places::Assigned(config.listen.east_west.ip(), catalog.clone()),
+        (_, Some((range, port))) => {
+            Places::Redirected(RedirectedPort::start(range, port, shutdown.clone()).context("vip_port")?)
+        }
+        (_, None) => Places::Virtual,
+    })
 }
 
 /// Starts the source of the cluster's services. Also returns their catalog, the health of their instances, and the

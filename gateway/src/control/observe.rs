@@ -104,7 +104,7 @@ async fn serve_stream(
                 if report.plugins.len() > PLUGINS_MAX {
                     return Err(Status::invalid_argument(format!("a sidecar has at most {PLUGINS_MAX} plug-ins")));
                 }
-                watched.has_plugins(std::mem::take(&mut report.plugins));
+                watched.record_state(std::mem::take(&mut report.plugins), report.redirection_lost);
                 record_report(inputs, &watched.identity, &report)?;
                 let pooled = exchange_results(inputs, &current, watched, &report.comparisons)?;
                 if !pooled.is_empty() {

@@ -130,6 +130,7 @@ struct Sidecar {
     heard: Option<Instant>,
     clock_ahead: Option<i64>,
     plugins: Vec<PluginState>,
+    redirection_lost: bool,
     /// The channel for dry runs, once it has an `Observe` stream.
     dry_runs: Option<mpsc::Sender<Question>>,
     detach: CancellationToken,
@@ -198,6 +199,7 @@ impl Attached {
             heard: None,
             clock_ahead: None,
             plugins: Vec::new(),
+            redirection_lost: false,
             dry_runs: None,
             detach: detach.clone(),
         };
@@ -229,6 +231,16 @@ impl Attached {
     pub fn without_landlock(&self) -> usize {
         let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
         self.lock_table().by_number.values().filter(lacks).count()
+    }
+
+    /// Returns the workloads whose machines have lost the rules of their redirection.
+    pub(crate) fn bypassed(&self) -> Vec<IpAddr> {
+        self.lock_table()
+            .by_number
+            .values()
+            .filter(|sidecar| sidecar.redirection_lost)
+            .map(|sidecar| sidecar.address)
+            .collect()
     }
 
     /// Whether a sidecar has this ticket.
@@ -396,10 +408,10 @@ impl Watched {
         }
     }
 
-    /// Records the reported state of the sidecar's plug-ins.
-    pub(crate) fn has_plugins(&self, plugins: Vec<PluginState>) {
+    /// Records the reported state of the sidecar's plug-ins and redirection.
+    pub(crate) fn record_state(&self, plugins: Vec<PluginState>, redirection_lost: bool) {
         if let Some(sidecar) = self.attached.lock_table().by_number.get_mut(&self.number) {
-            sidecar.plugins = plugins;
+            (sidecar.plugins, sidecar.redirection_lost) = (plugins, redirection_lost);
         }
     }
 

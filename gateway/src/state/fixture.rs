@@ -183,7 +183,7 @@ fn peers() -> PeerTable {
 /// Returns listeners whose only virtual address is unbound, because it is not routed to the machine.
 fn served() -> BoundListeners {
     let address = ([10, 11, 0, 1], 80).into();
-    BoundListeners { bound: 0, unbound: BTreeMap::from([(address, "not available".to_owned())]) }
+    BoundListeners { bound: 0, lacks_rules: false, unbound: BTreeMap::from([(address, "not available".to_owned())]) }
 }
 
 impl World {

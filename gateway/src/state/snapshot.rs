@@ -6,6 +6,7 @@ mod declaration;
 mod exports;
 mod instances;
 mod issuance;
+mod machines;
 mod membership;
 mod paths;
 mod replicas;
@@ -71,6 +72,8 @@ pub(crate) struct GatewaySnapshot {
     plugins: BTreeMap<NamespacedName, PluginState>,
     /// The number of attached sidecars that run plug-ins without Landlock.
     sidecars_without_landlock: usize,
+    /// The workloads whose sidecars have lost their redirection.
+    bypassed: Vec<IpAddr>,
     replicas: ReplicasReader,
 }
 
@@ -96,6 +99,7 @@ impl AdminState {
             unfetched: self.fetched.problems.all(),
             plugins: self.plugins.borrow().clone(),
             sidecars_without_landlock: self.attached.without_landlock(),
+            bypassed: self.attached.bypassed(),
             replicas: self.replicas.clone(),
         }
     }
@@ -143,7 +147,7 @@ impl GatewaySnapshot {
     }
 
     fn vips(&self) -> api::Vips {
-        let BoundListeners { bound, unbound } = &*self.vips;
+        let BoundListeners { bound, unbound, .. } = &*self.vips;
         let first = unbound.first_key_value();
         api::Vips {
             bound: *bound,
@@ -210,6 +214,7 @@ impl GatewaySnapshot {
             .chain(clocks)
             .chain(self.clock_correction())
             .chain(refused)
+            .chain(self.machine_problems())
             .chain(empty)
             .chain(self.of_objects());
         let istiod = self.istiod.iter().map(|why| {

@@ -1,6 +1,8 @@
 //! Accepting connections: binding, limits and graceful shutdown. Every listener does this before it reads a byte, except DNS, which has
 //! no data plane.
 
+mod redirected;
+
 use std::future::Future;
 use std::io;
 use std::net::SocketAddr;
@@ -8,6 +10,7 @@ use std::pin::Pin;
 use std::time::Duration;
 
 use isthmus_model::rules::traffic::Keepalive;
+pub use redirected::RedirectedPort;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit};
 use socket2::{Domain, Protocol, Socket, Type};
 use tokio::net::{TcpListener, UnixListener, UnixStream, unix};
@@ -296,24 +299,22 @@ pub(super) struct GatedListener {
     local: SocketAddr,
     owner: Owner,
     listener: Option<TcpListener>,
-    /// The connections of a simulated network, which replace the socket.
-    simulated: Option<mpsc::Receiver<TcpStream>>,
+    /// The connections of a [`RedirectedPort`] or of a simulated network, which replace the socket.
+    queue: Option<mpsc::Receiver<TcpStream>>,
     open: Option<watch::Receiver<bool>>,
 }
 
 impl GatedListener {
     pub(super) fn bind(address: SocketAddr, owner: Owner) -> io::Result<Self> {
         if let Some(network) = simulated() {
-            return Ok(Self {
-                local: address,
-                owner,
-                listener: None,
-                simulated: Some(network.listen(address)),
-                open: None,
-            });
+            return Ok(Self::with_queue(address, network.listen(address)));
         }
         let listener = listen(address, owner)?;
-        Ok(Self { local: listener.local_addr()?, owner, listener: Some(listener), simulated: None, open: None })
+        Ok(Self { local: listener.local_addr()?, owner, listener: Some(listener), queue: None, open: None })
+    }
+
+    fn with_queue(local: SocketAddr, queue: mpsc::Receiver<TcpStream>) -> Self {
+        Self { local, owner: Owner::RoutedRange, listener: None, queue: Some(queue), open: None }
     }
 
     pub(super) fn only_while(mut self, open: watch::Receiver<bool>) -> Self {
@@ -333,9 +334,10 @@ impl Listener for GatedListener {
     type Peer = SocketAddr;
 
     async fn accept(&mut self) -> io::Result<(TcpStream, SocketAddr)> {
-        if let Some(simulated) = &mut self.simulated {
-            let stream = simulated.recv().await.ok_or(io::ErrorKind::NotConnected)?;
-            return stream.peer_addr().map(|peer| (stream, peer));
+        if let Some(queue) = &mut self.queue {
+            let Some(stream) = queue.recv().await else { return std::future::pending().await };
+            let peer = stream.peer_addr().map_err(|_| io::ErrorKind::ConnectionAborted)?;
+            return Ok((stream, peer));
         }
         loop {
             let open = self.open.as_mut().is_none_or(|open| *open.borrow_and_update());

@@ -1,0 +1,89 @@
+//! One port that serves many addresses, whose connections nftables leads to it.
+//!
+//! Linux refuses a listener on `0.0.0.0:22` beside one on any other address with that port. With a socket for each virtual
+//! address, an export of another cluster could therefore keep a server of this machine from starting.
+
+use std::collections::HashMap;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use ipnet::IpNet;
+use tokio::sync::mpsc;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use super::{Accepting, BACKLOG, BindError, GatedListener, Listener, Owner, accept_each, listen};
+use crate::metrics::Direction;
+use crate::net::redirect_test;
+use crate::net::socket::{original_destination, reset_on_close};
+use crate::net::tcp::TcpStream;
+
+/// The timeout of the connection that tests the rules, and does not leave the machine if they are there.
+const RETURNS_WITHIN: Duration = Duration::from_secs(1);
+
+/// The port, with a queue of connections for each address that it serves.
+pub struct RedirectedPort {
+    range: IpNet,
+    queues: Mutex<HashMap<SocketAddr, mpsc::Sender<TcpStream>>>,
+}
+
+impl RedirectedPort {
+    /// Accepts the connections to `range` at `port`, until `shutdown`.
+    ///
+    /// # Errors
+    /// [`BindError`].
+    pub fn start(range: IpNet, port: u16, shutdown: CancellationToken) -> Result<Arc<Self>, BindError> {
+        // The rules change only the port, so connections arrive at all addresses of the range.
+        let any: IpAddr =
+            if range.addr().is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+        let address = SocketAddr::new(any, port);
+        let mut listener = listen(address, Owner::Machine).map_err(|source| BindError { address, source })?;
+        let port = Arc::new(Self { range, queues: Mutex::default() });
+        let shared = port.clone();
+        tokio::spawn(async move { accept_each(&mut listener, &shutdown, |stream, _| shared.dispatch(stream)).await });
+        Ok(port)
+    }
+
+    fn queues(&self) -> MutexGuard<'_, HashMap<SocketAddr, mpsc::Sender<TcpStream>>> {
+        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Passes a connection to the listener of its destination, or resets it.
+    async fn dispatch(&self, stream: TcpStream) {
+        // A service may have this port itself.
+        let destination = original_destination(&stream).or_else(|| stream.local_addr().ok());
+        let queue = destination.and_then(|to| self.queues().get(&SocketAddr::new(to.ip(), to.port())).cloned());
+        let unserved = match queue {
+            Some(queue) => queue.send(stream).await.err().map(|closed| closed.0),
+            None => Some(stream),
+        };
+        reset_on_close(unserved.as_ref());
+    }
+
+    /// Returns the listener for `address`, which replaces an earlier one.
+    #[must_use]
+    pub fn open(&self, address: SocketAddr) -> Accepting {
+        let (sender, queue) = mpsc::channel(BACKLOG as usize);
+        self.queues().insert(address, sender);
+        Accepting { listener: GatedListener::with_queue(address, queue), direction: Direction::Outbound, gate: None }
+    }
+
+    /// Stops serving `address`.
+    pub fn close(&self, address: SocketAddr) {
+        self.queues().remove(&address);
+    }
+
+    /// Whether a connection to the range arrives here. No service has the range's first address.
+    pub async fn has_rules(&self) -> bool {
+        let address = SocketAddr::new(self.range.network(), redirect_test::PORT);
+        let mut own = self.open(address).listener;
+        let returned = async {
+            let _sent = redirect_test::connect_one_hop(address).await?;
+            own.accept().await
+        };
+        let returned = timeout(RETURNS_WITHIN, returned).await;
+        self.close(address);
+        matches!(returned, Ok(Ok(_)))
+    }
+}
