@@ -4,21 +4,28 @@
 //! location of its own, so that `undo` can remove it.
 
 mod gateway;
+mod network;
 mod plan;
+mod redirection;
 mod resolver;
 mod sidecar;
 mod undo;
 mod units;
 
 use std::io::{Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream, UdpSocket};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::Command as Process;
 use std::time::{Duration, Instant};
 
 use clap::Subcommand;
 use ipnet::IpNet;
+use isthmus_identity::BearerToken;
+use network::Network;
 use plan::Plan;
+use resolver::Resolver;
+use serde::de::DeserializeOwned;
+use serde_json::Value;
 
 use super::{Asker, CliError, notify};
 
@@ -43,8 +50,6 @@ const DIRECTORY: &str = "/etc/isthmus";
 const UNITS: &str = "/etc/systemd/system";
 /// The drop-in file that extends a packaged unit.
 const DROP_IN: &str = "setup.conf";
-/// The default range of virtual addresses. All machines of a cluster must use the same range.
-const VIP_RANGE: &str = "10.11.0.0/16";
 /// The timeout for a first start: a join, or a sidecar's first certificate.
 const READY_WITHIN: Duration = Duration::from_secs(90);
 const LOOK_EVERY: Duration = Duration::from_millis(200);
@@ -82,9 +87,10 @@ struct Common {
     /// This machine's address, for other machines
     #[arg(long, value_name = "IP")]
     address: Option<IpAddr>,
-    /// The addresses of services, which must be free in your network. The same for all machines of a cluster
-    #[arg(long, value_name = "NETWORK", default_value = VIP_RANGE)]
-    vip_range: IpNet,
+    /// The addresses of services, which must be free in your network. The same for all machines of a cluster.
+    /// By default 10.11.0.0/16, or fd69:7374:686d::/112 for IPv6
+    #[arg(long, value_name = "NETWORK")]
+    vip_range: Option<IpNet>,
     /// Leave this machine's DNS alone
     #[arg(long)]
     no_dns: bool,
@@ -93,32 +99,46 @@ struct Common {
     dry_run: bool,
 }
 
+/// This machine's address, and the range of virtual addresses.
+#[derive(Clone, Copy)]
+struct Addresses {
+    own: IpAddr,
+    vip_range: IpNet,
+}
+
 impl Common {
-    /// This machine's address.
-    fn address(&self) -> Result<IpAddr, CliError> {
-        let address = match self.address {
-            Some(address) => address,
-            None => own_address().ok_or_else(|| {
-                CliError::Usage(
-                    "this machine has no route to other networks: give its address with --address".to_owned(),
-                )
-            })?,
-        };
-        if self.vip_range.contains(&address) {
-            let text =
-                format!("{address} is in {}: give another --vip-range, on all machines of the cluster", self.vip_range);
-            return Err(CliError::Usage(text));
-        }
-        Ok(address)
+    /// Takes the addresses from the arguments, then from an `earlier` setup, and then finds them. `token` names gateways.
+    fn addresses(&self, earlier: Option<Addresses>, token: Option<&BearerToken>) -> Result<Addresses, CliError> {
+        let gateways: Vec<IpAddr> =
+            token.iter().flat_map(|token| token.addresses()).map(|contact| contact.ip()).collect();
+        let prefers_ipv6 = !gateways.is_empty() && gateways.iter().all(IpAddr::is_ipv6);
+        // The machine may have got another address since.
+        let kept = earlier.map(|earlier| earlier.own).filter(|own| UdpSocket::bind((*own, 0)).is_ok());
+        let own = self.address.or(kept).or_else(|| network::own_address(prefers_ipv6)).ok_or_else(|| {
+            CliError::Usage("this machine has no route to other networks: give its address with --address".to_owned())
+        })?;
+        let network = Network::read(own, Resolver::find().upstreams(own), gateways);
+        let vip_range = network.vip_range(self.vip_range.or(earlier.map(|earlier| earlier.vip_range)));
+        Ok(Addresses { own, vip_range: vip_range.map_err(CliError::Usage)? })
     }
 }
 
-/// Returns the source address of the default route. Connecting a UDP socket sends no packet.
-fn own_address() -> Option<IpAddr> {
-    let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0)).ok()?;
-    // An address for documentation (RFC 5737), to which only the default route leads.
-    socket.connect((Ipv4Addr::new(192, 0, 2, 1), 9)).ok()?;
-    socket.local_addr().ok().map(|address| address.ip())
+/// Returns the value of a top-level `key` in YAML, or the first of its list.
+fn value_of<T: DeserializeOwned>(config: &str, key: &str) -> Option<T> {
+    let config: Value = serde_saphyr::from_str(config).ok()?;
+    T::deserialize(config[key].get(0).unwrap_or(&config[key])).ok()
+}
+
+/// Sets a top-level `key`, and keeps the rest of `config` as the operator has written it.
+fn with_value(config: &str, key: &str, value: &str) -> String {
+    let mut is_replaced = false;
+    let others = config.lines().filter(|line| {
+        if line.starts_with(char::is_alphabetic) {
+            is_replaced = line.starts_with(&format!("{key}:"));
+        }
+        !is_replaced || line.starts_with('#')
+    });
+    others.map(|line| format!("{line}\n")).collect::<String>() + &format!("{key}: {value}\n")
 }
 
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
@@ -167,7 +187,9 @@ fn show_start(unit: &str) -> Result<(), CliError> {
 /// Enables and restarts a unit, and waits until `/readyz` at `address` answers 200.
 fn start(unit: &str, address: SocketAddr) -> Result<(), CliError> {
     let failed = |why: &str| {
-        let log = Process::new("journalctl").args(["-u", unit, "-n", LOG_LINES, "--no-pager", "-o", "cat"]).output();
+        let log = Process::new("journalctl")
+            .args(["-u", unit, "-u", "isthmus-*-redirect.service", "-n", LOG_LINES, "--no-pager", "-o", "cat"])
+            .output();
         let log = log.map(|output| String::from_utf8_lossy(&output.stdout).into_owned()).unwrap_or_default();
         CliError::Failed(format!("{unit} {why}; its log ends with:\n{}", log.trim_end()))
     };

@@ -1,17 +1,23 @@
 //! `isthmus setup gateway`.
 
+use std::fs;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::path::Path;
 
 use ipnet::IpNet;
+use isthmus_config::GatewayConfig;
 use isthmus_identity::BearerToken;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain};
+use serde::de::DeserializeOwned;
 
 use super::resolver::{self, Resolver};
 use super::units::{GATEWAY, GATEWAY_USER};
-use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, show_start, start};
+use super::{
+    Addresses, Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, redirection, show_start, start,
+    value_of, with_value,
+};
 use crate::gateway::TokenArgument;
 use crate::{CliError, notify};
 
@@ -22,20 +28,24 @@ Examples:
   # One that joins, with a token that a member creates:
   # isthmus token create --cluster us-west > join.token
   isthmus setup gateway --join @join.token
-  isthmus setup gateway --federation acme.mesh --cluster us-east --dry-run";
+  isthmus setup gateway --federation acme.mesh --cluster us-east --dry-run
+  # Again, after an upgrade
+  isthmus setup gateway";
 
 pub(super) const UNIT: &str = "isthmus-gateway.service";
 pub(super) const CONFIG: &str = "gateway.yaml";
 pub(super) const TOKEN: &str = "join.token";
 const READINESS: u16 = 15_021;
+/// The port for all connections to virtual addresses.
+const VIP_PORT: u16 = 15_003;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The new federation's domain, for its first gateway
-    #[arg(long, value_name = "DOMAIN", required_unless_present = "join")]
+    #[arg(long, value_name = "DOMAIN")]
     federation: Option<FederationDomain>,
     /// The name of this machine's cluster
-    #[arg(long, value_name = "NAME", required_unless_present = "join")]
+    #[arg(long, value_name = "NAME")]
     cluster: Option<ClusterName>,
     /// Join a federation with this token, or with @FILE
     #[arg(long, value_name = "TOKEN", conflicts_with = "federation")]
@@ -56,6 +66,8 @@ struct Gateway {
     locality: Locality,
     address: IpAddr,
     vip_range: IpNet,
+    /// Whether nftables leads that range to the gateway.
+    is_redirected: bool,
     founds: bool,
     dns: SocketAddr,
     /// The DNS servers for names outside the federation.
@@ -67,6 +79,7 @@ impl Gateway {
         let Self { federation, cluster, locality, address, vip_range, founds, dns, upstreams, .. } = self;
         // The name must be unique among the cluster's gateways.
         let name = format!("gw-{address}").replace(['.', ':'], "-");
+        let name = name.trim_end_matches('-');
         let found = if *founds { "found: true\n" } else { "" };
         let upstreams = upstreams.iter().map(|server| format!("\"{server}\"")).collect::<Vec<_>>().join(", ");
         format!(
@@ -78,44 +91,88 @@ impl Gateway {
         )
     }
 
+    /// Plans the users, the units, and the configuration in `file`, in which the operator's changes stay.
+    fn plan(&self, file: &Path) -> Result<Plan, CliError> {
+        let mut plan = Plan::default();
+        let program = GATEWAY.prepare(&mut plan)?;
+        plan.create_directory(file.with_file_name("manifests"));
+        let mut config = fs::read_to_string(file).ok().filter(|_| is_marked(file)).unwrap_or_else(|| self.config());
+        if value_of(&config, "vip_range") != Some(self.vip_range) {
+            config = with_value(&config, "vip_range", &self.vip_range.to_string());
+        }
+        if self.is_redirected {
+            let port = value_of(&config, "vip_port").unwrap_or(VIP_PORT);
+            config = with_value(&config, "vip_port", &port.to_string());
+            let redirect = format!("{} proxy redirect --gateway-port {port}", program.display());
+            redirection::plan_unit(
+                &mut plan,
+                redirection::GATEWAY_UNIT,
+                &redirect,
+                &format!("--to {}", self.vip_range),
+            );
+        } else {
+            notify(
+                "nftables does not work here, so services take their ports from this machine's servers: install it, and run this again",
+            );
+        }
+        plan.write(file, config);
+        Ok(plan)
+    }
+
     /// Returns the unit's drop-in, which makes the machine accept service addresses while the gateway runs.
     fn drop_in(&self) -> String {
         let family = if self.vip_range.addr().is_ipv6() { "-6 " } else { "" };
         let route = |verb: &str| format!("ip {family}route {verb} local {} dev lo", self.vip_range);
         let join =
             if !self.joins { String::new() } else { format!("Environment=\"JOIN=--join @{DIRECTORY}/{TOKEN}\"\n") };
-        format!("{MARK}[Service]\nExecStartPre=+{}\nExecStopPost=-+{}\n{join}", route("replace"), route("delete"))
+        let rules = redirection::GATEWAY_UNIT;
+        let needs = if self.is_redirected { format!("[Unit]\nWants={rules}\nAfter={rules}\n") } else { String::new() };
+        format!(
+            "{MARK}{needs}[Service]\nExecStartPre=+{}\nExecStopPost=-+{}\n{join}",
+            route("replace"),
+            route("delete")
+        )
     }
 }
 
+/// Reads a top-level value of the configuration of this machine's gateway.
+fn setting<T: DeserializeOwned>(key: &str) -> Option<T> {
+    value_of(&fs::read_to_string(Path::new(DIRECTORY).join(CONFIG)).ok()?, key)
+}
+
+/// Returns the addresses of this machine's gateway.
+pub(super) fn configured() -> Option<Addresses> {
+    Some(Addresses { own: setting("address")?, vip_range: setting("vip_range")? })
+}
+
 pub(super) fn run(args: Args) -> Result<(), CliError> {
-    let (directory, address) = (Path::new(DIRECTORY), args.common.address()?);
+    let directory = Path::new(DIRECTORY);
     let config = directory.join(CONFIG);
     if config.exists() && !is_marked(&config) && !args.common.dry_run {
         let text = format!("{} is not from `isthmus setup`: this machine has a gateway already", config.display());
         return Err(CliError::Failed(text));
     }
     let token = args.join.as_ref().map(|token| token.read("--join")).transpose()?;
+    let Addresses { own: address, vip_range } = args.common.addresses(configured(), token.as_ref())?;
     let (federation, cluster) = membership(&args, token.as_ref())?;
     let locality = match args.locality {
         Some(locality) => locality,
         None => cluster.as_str().parse().map_err(|error| CliError::Usage(format!("--locality is missing: {error}")))?,
     };
     let resolver = Resolver::find();
-    let port = if is_free(address, resolver::PORT) { resolver::PORT } else { resolver::GATEWAY_PORT };
-    let dns = SocketAddr::new(address, port);
+    let free = || if is_free(address, resolver::PORT) { resolver::PORT } else { resolver::GATEWAY_PORT };
+    // A gateway that runs has the port itself.
+    let dns = SocketAddr::new(
+        address,
+        GatewayConfig::load(&config).map_or_else(|_| free(), |earlier| earlier.listen.dns.port()),
+    );
     let upstreams = resolver.upstreams(address);
-    let vip_range = args.common.vip_range;
-    let (founds, joins) = (token.is_none(), token.is_some());
-    let mut gateway = Gateway { joins, federation, cluster, locality, address, vip_range, founds, dns, upstreams };
 
-    let mut plan = Plan::default();
-    GATEWAY.prepare(&mut plan)?;
-    plan.create_directory(directory.join("manifests"));
-    // After a failed setup, the operator may have corrected the file.
-    if !config.exists() || args.common.dry_run {
-        plan.write(&config, gateway.config());
-    }
+    let (founds, joins, is_redirected) = (token.is_none(), token.is_some(), redirection::is_possible());
+    let mut gateway =
+        Gateway { joins, federation, cluster, locality, address, vip_range, is_redirected, founds, dns, upstreams };
+
+    let mut plan = gateway.plan(&config)?;
     if let Some(token) = &token {
         plan.write_secret(directory.join(TOKEN), format!("{token}\n"), GATEWAY_USER);
     }
@@ -144,11 +201,16 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Returns the federation and the cluster, from the arguments or the token.
+/// Returns the federation and the cluster, from the arguments, the token, or an earlier setup.
 fn membership(args: &Args, token: Option<&BearerToken>) -> Result<(FederationDomain, ClusterName), CliError> {
-    let federation = token.map(|token| token.federation.clone()).or_else(|| args.federation.clone());
-    let cluster = args.cluster.clone().or_else(|| token.and_then(|token| token.cluster.clone()));
-    let missing = |flag: &str| CliError::Usage(format!("{flag} is missing: the token does not say it"));
+    let federation = token
+        .map(|token| token.federation.clone())
+        .or_else(|| args.federation.clone())
+        .or_else(|| setting("federation"));
+    let cluster =
+        args.cluster.clone().or_else(|| token.and_then(|token| token.cluster.clone())).or_else(|| setting("cluster"));
+    let missing =
+        |flag: &str| CliError::Usage(format!("{flag} is missing: give it, or --join with a token that names it"));
     Ok((federation.ok_or_else(|| missing("--federation"))?, cluster.ok_or_else(|| missing("--cluster"))?))
 }
 
@@ -159,8 +221,6 @@ fn is_free(address: IpAddr, port: u16) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_config::GatewayConfig;
-
     use super::*;
 
     #[test]
@@ -170,6 +230,7 @@ mod tests {
             let address: IpAddr = address.parse().expect(valid);
             let gateway = Gateway {
                 joins: !founds,
+                is_redirected: true,
                 federation: "acme.mesh".parse().expect(valid),
                 cluster: "us-east".parse().expect(valid),
                 locality: "us-east".parse().expect(valid),

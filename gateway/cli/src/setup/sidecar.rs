@@ -10,11 +10,15 @@ use isthmus_api::{Grant, TokenCreated, TokenRequest};
 use isthmus_config::machine::SIDECARS;
 use isthmus_identity::BearerToken;
 use isthmus_model::name::spiffe::WorkloadName;
-use isthmus_settings::sidecar::{METRICS_PORT, OUTBOUND_PORT};
+use isthmus_settings::sidecar::{METRICS_PORT, OUTBOUND_PORT, network};
+use serde_json::json;
 
 use super::resolver::{self, Resolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
-use super::{Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, show_start, start};
+use super::{
+    Addresses, Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, gateway, is_marked, redirection, show_start,
+    start, value_of, with_value,
+};
 use crate::gateway::TokenArgument;
 use crate::{Asker, CliError, client, notify};
 
@@ -45,6 +49,9 @@ pub(crate) struct Args {
     /// A token for the workload, or @FILE with one; not needed with a gateway on this machine
     #[arg(long, value_name = "TOKEN")]
     token: Option<TokenArgument>,
+    /// The networks of containers that call services as this workload, such as 172.17.0.0/16 of Docker
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = network)]
+    outbound_sources: Vec<IpNet>,
     #[command(flatten)]
     common: Common,
 }
@@ -54,17 +61,25 @@ pub(super) fn unit(name: &str) -> String {
     UNIT.replace('@', &format!("@{name}"))
 }
 
-/// Returns the sidecar's configuration. Redirected connections arrive on loopback. Inbound mode is permissive, so
+/// Returns the sidecar's configuration. In an `earlier` one, the operator's changes stay. A new one is permissive, so that
 /// existing plaintext clients keep working.
-fn config(workload: &WorkloadName, address: IpAddr, vip_range: IpNet) -> String {
-    let name = &workload.service_account;
+fn config(earlier: Option<String>, workload: &WorkloadName, addresses: Addresses, sources: &[IpNet]) -> String {
+    let (name, title, Addresses { own, vip_range }) = (&workload.service_account, title(workload), addresses);
+    let config = earlier.unwrap_or_else(|| {
+        format!(
+            "{MARK}{title}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
+         token_file: {name}.token\nstate_dir: /var/lib/isthmus-sidecar/{name}\ninbound_mode: permissive\n"
+        )
+    });
+    // Redirected connections arrive on loopback.
     let loopback = if vip_range.addr().is_ipv6() { "[::1]" } else { "127.0.0.1" };
-    format!(
-        "{}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
-         token_file: {name}.token\nworkload_address: \"{address}\"\nstate_dir: /var/lib/isthmus-sidecar/{name}\n\
-         outbound: \"{loopback}:{OUTBOUND_PORT}\"\ninbound_mode: permissive\nservice_cidrs: [\"{vip_range}\"]\n",
-        MARK.to_owned() + &title(workload)
-    )
+    let values = [
+        ("workload_address", json!(own)),
+        ("outbound", json!(format!("{loopback}:{OUTBOUND_PORT}"))),
+        ("service_cidrs", json!([vip_range])),
+    ];
+    let sources = (!sources.is_empty()).then(|| ("outbound_sources", json!(sources)));
+    values.into_iter().chain(sources).fold(config, |config, (key, value)| with_value(&config, key, &value.to_string()))
 }
 
 /// Returns the first line of a sidecar's configuration.
@@ -72,18 +87,9 @@ fn title(workload: &WorkloadName) -> String {
     format!("# The sidecar of {workload}.\n")
 }
 
-/// Returns the unit's drop-in, which adds the redirection rules and removes them when the sidecar stops or crashes.
-fn drop_in(program: &Path, ports: &[u16], vip_range: IpNet) -> String {
-    let (program, ports) = (program.display(), ports.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
-    format!(
-        "{MARK}[Service]\nExecStartPost=+{program} redirect --to {vip_range} --port {ports} --uid {GATEWAY_USER},{SIDECAR_USER}\n\
-         ExecStopPost=+{program} redirect --undo\n"
-    )
-}
-
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let workload: WorkloadName = asker.namespace.qualify(&args.workload)?;
-    let (name, address) = (workload.service_account.as_str(), args.common.address()?);
+    let name = workload.service_account.as_str();
     let directory = Path::new(DIRECTORY).join(SIDECARS);
     if let Some(other) = other_sidecar(&directory, name) {
         let text = format!(
@@ -96,9 +102,14 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         let text = format!("{} is for another workload, or not from `isthmus setup`: remove it first", file.display());
         return Err(CliError::Failed(text));
     }
-    let mut plan = plan(&args, &workload, address)?;
-    let token = match &args.token {
-        Some(token) => token.read("--token")?,
+    let token = args.token.as_ref().map(|token| token.read("--token")).transpose()?;
+    let earlier = fs::read_to_string(&file).ok().and_then(|config| {
+        Some(Addresses { own: value_of(&config, "workload_address")?, vip_range: value_of(&config, "service_cidrs")? })
+    });
+    let addresses = args.common.addresses(earlier.or_else(gateway::configured), token.as_ref())?;
+    let (mut plan, address) = (plan(&args, &workload, &file, addresses)?, addresses.own);
+    let token = match token {
+        Some(token) => token,
         None if args.common.dry_run => return carry_out(&plan, true).and_then(|_| show_start(&unit(name))),
         // Keep the existing token: with another one, the sidecar would not recognize its stored certificate.
         None if token_file.exists() => TokenArgument::of_file(&token_file).read("--token")?,
@@ -127,13 +138,16 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
 }
 
 /// Plans the changes that do not need the token.
-fn plan(args: &Args, workload: &WorkloadName, address: IpAddr) -> Result<Plan, CliError> {
-    let name = workload.service_account.as_str();
-    let (mut plan, vip_range) = (Plan::default(), args.common.vip_range);
-    let program = SIDECAR.prepare(&mut plan)?;
-    plan.write(Path::new(DIRECTORY).join(SIDECARS).join(format!("{name}.yaml")), config(workload, address, vip_range));
-    let drop_in = drop_in(&program, &args.port, vip_range);
-    plan.write(Path::new(UNITS).join(format!("{}.d/{DROP_IN}", unit(name))), drop_in);
+fn plan(args: &Args, workload: &WorkloadName, file: &Path, addresses: Addresses) -> Result<Plan, CliError> {
+    let (mut plan, rules) = (Plan::default(), redirection::SIDECAR_UNIT);
+    let redirect = format!("{} redirect", SIDECAR.prepare(&mut plan)?.display());
+    plan.write(file, config(fs::read_to_string(file).ok(), workload, addresses, &args.outbound_sources));
+    let (range, ports) = (addresses.vip_range, args.port.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
+    let arguments =
+        format!("--to {range} --port {ports} --uid {GATEWAY_USER},{SIDECAR_USER} --config {}", file.display());
+    redirection::plan_unit(&mut plan, rules, &redirect, &arguments);
+    let drop_in = Path::new(UNITS).join(format!("{}.d/{DROP_IN}", unit(workload.service_account.as_str())));
+    plan.write(drop_in, format!("{MARK}[Unit]\nRequires={rules}\nAfter={rules}\n"));
     Ok(plan)
 }
 
@@ -185,19 +199,16 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_unit_has_the_rules_as_long_as_the_sidecar_runs() {
-        let vip_range = "10.11.0.0/16".parse().expect("valid");
-        let text = drop_in(Path::new("/usr/bin/isthmus-proxy"), &[9080, 9090], vip_range);
-        let rules = "redirect --to 10.11.0.0/16 --port 9080,9090 --uid isthmus,isthmus-sidecar\n";
-        assert!(
-            text.contains(rules) && text.contains("ExecStopPost=+/usr/bin/isthmus-proxy redirect --undo\n"),
-            "{text}"
-        );
-        assert_eq!(unit("reviews"), "isthmus-sidecar@reviews.service");
-        let file = tempfile::NamedTempFile::new().expect("a file");
-        fs::write(&file, config(&"shop/reviews".parse().expect("valid"), [10, 0, 7, 21].into(), vip_range))
-            .expect("written");
-        let listeners = isthmus_settings::sidecar::Listeners::load(file.path()).expect("valid");
-        assert_eq!(listeners.outbound, ([127, 0, 0, 1], 15001).into());
+    fn another_setup_keeps_a_strict_sidecar_strict() {
+        let workload = "shop/reviews".parse().expect("valid");
+        let addresses = Addresses { own: [10, 0, 7, 21].into(), vip_range: "10.11.0.0/16".parse().expect("valid") };
+        let first = config(None, &workload, addresses, &[]);
+        assert_eq!(config(Some(first.clone()), &workload, addresses, &[]), first);
+        let edited = first.replace("permissive", "strict") + "outbound_sources:\n- 10.88.0.0/16\nlog: debug";
+        let second = config(Some(edited), &workload, addresses, &["172.17.0.0/16".parse().expect("valid")]);
+        assert_eq!(value_of(&second, "service_cidrs"), Some(addresses.vip_range));
+        let second: serde_json::Value = serde_saphyr::from_str(&second).expect("YAML");
+        let values = ["inbound_mode", "log", "outbound", "outbound_sources"].map(|key| &second[key]);
+        assert_eq!(json!(values), json!(["strict", "debug", "127.0.0.1:15001", ["172.17.0.0/16"]]));
     }
 }

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use isthmus_config::machine::SIDECARS;
 
-use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, resolver, sidecar};
+use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, redirection, resolver, sidecar};
 use crate::{CliError, GATEWAY_DATA, notify};
 
 /// The parent of the sidecars' state directories.
@@ -56,6 +56,8 @@ fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
         stop(&mut plan, units, gateway::UNIT);
         remove(&mut plan, [config.clone(), directory.join(gateway::TOKEN)]);
     }
+    let rules = [redirection::SIDECAR_UNIT, redirection::GATEWAY_UNIT].into_iter();
+    rules.filter(|unit| units.join(unit).exists()).for_each(|unit| plan.try_to_run(["systemctl", "stop", unit]));
     let own_units: Vec<PathBuf> = marked(units).map(|file| units.join(file)).collect();
     if !own_units.is_empty() || !plan.is_empty() {
         remove(&mut plan, own_units);

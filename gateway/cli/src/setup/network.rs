@@ -1,0 +1,139 @@
+//! Finds this machine's address, and checks that its network does not use the range of virtual addresses.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
+use std::process::Command;
+
+use ipnet::IpNet;
+use isthmus_settings::sidecar::network;
+use serde::Deserialize;
+
+/// The default range of each family, and others to suggest: one for benchmarks (RFC 2544), and private ones.
+const RANGES_V4: [&str; 4] = ["10.11.0.0/16", "198.19.0.0/16", "172.29.0.0/16", "10.211.0.0/16"];
+const RANGES_V6: [&str; 2] = ["fd69:7374:686d::/112", "fd69:7374:686e::/112"];
+/// Shorter prefixes are parts of a default route, as VPNs set them.
+const PREFIX_MIN: u8 = 8;
+
+/// Returns the source address of a default route, of IPv4 unless `prefers_ipv6`. Connecting a UDP socket sends no packet.
+pub(super) fn own_address(prefers_ipv6: bool) -> Option<IpAddr> {
+    // Addresses for documentation (RFC 5737, RFC 3849), to which only a default route leads.
+    let four: [IpAddr; 2] = [Ipv4Addr::UNSPECIFIED.into(), Ipv4Addr::new(192, 0, 2, 1).into()];
+    let six: [IpAddr; 2] = [Ipv6Addr::UNSPECIFIED.into(), Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1).into()];
+    let source = |[any, far]: [IpAddr; 2]| {
+        let socket = UdpSocket::bind((any, 0)).ok()?;
+        socket.connect((far, 9)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    };
+    // Clouds give a machine with only IPv6 a link-local address of IPv4.
+    let is_routable = |address: &IpAddr| match address {
+        IpAddr::V4(address) => !address.is_link_local(),
+        IpAddr::V6(address) => !address.is_unicast_link_local(),
+    };
+    let families = if prefers_ipv6 { [six, four] } else { [four, six] };
+    families.into_iter().filter_map(source).find(is_routable)
+}
+
+/// A route, as `ip -json` prints it.
+#[derive(Deserialize)]
+struct Route {
+    dst: String,
+    dev: Option<String>,
+    gateway: Option<IpAddr>,
+}
+
+/// The addresses that this machine needs.
+pub(super) struct Network {
+    own: IpAddr,
+    dns_servers: Vec<IpAddr>,
+    /// The gateways that a token names.
+    gateways: Vec<IpAddr>,
+    routes: Vec<Route>,
+}
+
+impl Network {
+    /// Reads the routes, which include the machine's addresses. Without the program `ip`, there are none.
+    pub(super) fn read(own: IpAddr, dns_servers: Vec<IpAddr>, gateways: Vec<IpAddr>) -> Self {
+        let listed = Command::new("ip").args(["-json", "route", "show", "table", "all"]).output().ok();
+        let routes = listed.and_then(|output| serde_json::from_slice(&output.stdout).ok()).unwrap_or_default();
+        Self { own, dns_servers, gateways, routes }
+    }
+
+    /// Returns the `chosen` range or the default, unless it is in use. No other is taken unasked: all machines of a
+    /// cluster need the same, and each sees other routes.
+    pub(super) fn vip_range(&self, chosen: Option<IpNet>) -> Result<IpNet, String> {
+        let ranges = if self.own.is_ipv4() { &RANGES_V4[..] } else { &RANGES_V6 };
+        let ranges: Vec<IpNet> = ranges.iter().map(|range| range.parse().expect("a network")).collect();
+        let range = chosen.unwrap_or(ranges[0]);
+        let Some(conflict) = self.conflict(range, chosen.is_some()) else { return Ok(range) };
+        let free = ranges.iter().find(|other| self.conflict(**other, false).is_none());
+        let example = free.map(|free| format!(", such as {free}")).unwrap_or_default();
+        Err(format!(
+            "{conflict}: give a --vip-range that your network does not use{example}, on all machines of the cluster"
+        ))
+    }
+
+    fn conflict(&self, range: IpNet, is_chosen: bool) -> Option<String> {
+        let routers: Vec<IpAddr> = self.routes.iter().filter_map(|route| route.gateway).collect();
+        let needed = [
+            ("this machine's address", &[self.own][..]),
+            ("the DNS server", &self.dns_servers),
+            ("the gateway", &self.gateways),
+            ("the router", &routers),
+        ];
+        let in_range = needed.iter().find_map(|(what, all)| Some((what, all.iter().find(|one| range.contains(*one))?)));
+        if let Some((what, address)) = in_range {
+            return Some(format!("{what} {address} is in {range}"));
+        }
+        self.routes.iter().find_map(|route| {
+            let (to, device) = (network(&route.dst).ok()?, route.dev.as_deref()?);
+            // The range itself may be routed to a gateway, on this machine or on another.
+            let is_ours =
+                to == range && route.gateway.map_or(device == "lo", |next| is_chosen || self.gateways.contains(&next));
+            // An operator may have set a part of a larger network aside.
+            let surrounds = !is_chosen && to.prefix_len() >= PREFIX_MIN && to.contains(&range) && device != "lo";
+            (!is_ours && (range.contains(&to) || surrounds))
+                .then(|| format!("the route to {to} on {device} overlaps {range}"))
+        })
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn range(own: &str, dns: &str, route: &str, chosen: &str) -> String {
+        let [dst, dev, gateway] = [0, 1, 2].map(|at| route.split(' ').nth(at).unwrap_or_default().to_owned());
+        let network = Network {
+            own: own.parse().expect("valid"),
+            dns_servers: dns.parse().into_iter().collect(),
+            gateways: vec![[10, 0, 0, 5].into()],
+            routes: vec![Route { dst, dev: Some(dev), gateway: gateway.parse().ok() }],
+        };
+        network.vip_range(chosen.parse().ok()).map_or_else(|error| error, |range| range.to_string())
+    }
+
+    #[test]
+    fn a_range_in_use_is_refused_and_a_free_one_suggested() {
+        let default = RANGES_V4[0];
+        for (dns, route, chosen, expected) in [
+            ("10.11.0.2", "", "", "the DNS server 10.11.0.2"),
+            ("10.11.0.2", "", default, "the DNS server 10.11.0.2"),
+            ("", "default eth0 10.11.0.1", "", "the router 10.11.0.1"),
+            ("", "10.11.4.0/24 docker0", default, "the route to 10.11.4.0/24 on docker0"),
+            ("", "10.11.0.7 lo", "", "the route to 10.11.0.7/32"),
+            ("", "10.11.0.0/16 eth0 10.0.0.1", "", "the route to 10.11.0.0/16"),
+            ("", "10.0.0.0/8 tun0", "", "the route to 10.0.0.0/8"),
+        ] {
+            let said = range("10.0.0.9", dns, route, chosen);
+            assert!(said.starts_with(expected) && said.contains("such as 198.19.0.0/16"), "{said}");
+        }
+        for (route, chosen) in [
+            ("10.11.0.0/16 lo", ""),
+            ("10.11.0.0/16 eth0 10.0.0.5", ""),
+            ("0.0.0.0/1 tun0", ""),
+            ("10.0.0.0/8 tun0", default),
+        ] {
+            assert_eq!(range("10.0.0.9", "10.0.0.2", route, chosen), default, "{route}");
+        }
+        assert_eq!(range("2001:db8::5", "", "", ""), RANGES_V6[0]);
+    }
+}
