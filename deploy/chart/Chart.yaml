@@ -4,4 +4,4 @@ description: Joins Kubernetes clusters into one service mesh.
 type: application
 version: 0.3.0
 appVersion: 0.3.0
-kubeVersion: ">=1.33.0-0"
+kubeVersion: ">=1.30.0-0"

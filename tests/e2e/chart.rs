@@ -10,7 +10,7 @@ use serde_json::Value;
 use crate::interop::installed;
 
 /// The Kubernetes version to render for. Helm's default is the version of its own release date.
-const VERSION: &str = "1.33.0";
+const VERSION: &str = "1.30.0";
 
 /// Typical values; the second set inverts every switch.
 const VALUES: [&str; 3] = [

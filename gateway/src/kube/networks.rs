@@ -2,11 +2,14 @@
 
 use std::time::Duration;
 
+use http::StatusCode;
 use ipnet::IpNet;
-use k8s_openapi::api::core::v1::Node;
+use isthmus_config::kube::NAMESPACE;
+use k8s_openapi::api::core::v1::{Node, Service};
 use k8s_openapi::api::networking::v1::ServiceCIDR;
-use kube::api::ListParams;
+use kube::api::{ListParams, PostParams};
 use kube::{Api, Client, Error};
+use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
@@ -47,8 +50,30 @@ async fn pause_after(listed: Result<(), Error>) {
 }
 
 async fn of_services(client: &Client) -> Result<Vec<String>, Error> {
-    let list = Api::<ServiceCIDR>::all(client.clone()).list(&ListParams::default()).await?;
-    Ok(list.items.into_iter().filter_map(|cidr| cidr.spec?.cidrs).flatten().collect())
+    match Api::<ServiceCIDR>::all(client.clone()).list(&ListParams::default()).await {
+        Err(Error::Api(status)) if status.code == StatusCode::NOT_FOUND => from_refusals(client).await,
+        list => Ok(list?.items.into_iter().filter_map(|cidr| cidr.spec?.cidrs).flatten().collect()),
+    }
+}
+
+/// Finds the ranges without ServiceCIDR, which Kubernetes 1.33 brought. The API server names a range when it refuses an
+/// address outside of it, also in a dry run (`pkg/registry/core/service/ipallocator`).
+async fn from_refusals(client: &Client) -> Result<Vec<String>, Error> {
+    let (services, mut ranges) = (Api::<Service>::namespaced(client.clone(), NAMESPACE), Vec::new());
+    // Addresses for documentation (RFC 5737, RFC 3849).
+    for address in ["192.0.2.1", "2001:db8:ffff::1"] {
+        let trial = json!({ "metadata": { "name": "isthmus-range" }, "spec": { "clusterIP": address, "ports": [{ "port": 1 }] } });
+        let trial = serde_json::from_value(trial).map_err(Error::SerdeError)?;
+        match services.create(&PostParams { dry_run: true, ..PostParams::default() }, &trial).await {
+            Err(Error::Api(status)) if status.is_invalid() => ranges.extend(range_in(&status.message)),
+            created => drop(created?),
+        }
+    }
+    Ok(ranges.iter().map(IpNet::to_string).collect())
+}
+
+fn range_in(refusal: &str) -> Option<IpNet> {
+    refusal.rsplit_once("The range of valid IPs is ")?.1.parse().ok()
 }
 
 async fn of_pods(client: &Client) -> Result<Vec<String>, Error> {
@@ -61,5 +86,34 @@ async fn of_pods(client: &Client) -> Result<Vec<String>, Error> {
         if page.continue_token.is_none() {
             return Ok(IpNet::aggregate(&networks).iter().take(POD_CIDRS_MAX).map(IpNet::to_string).collect());
         }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use http::{Method, Request, Response};
+    use kube::client::Body;
+
+    use super::*;
+
+    /// Answers as Kubernetes 1.30 with only IPv4 does.
+    async fn old_server(request: Request<Body>) -> Result<Response<Body>, http::Error> {
+        if request.method() == Method::GET {
+            return Response::builder().status(404).body(Body::empty());
+        }
+        assert!(request.uri().to_string().contains("dryRun=All"));
+        let sent = request.into_body().collect_bytes().await.expect("a body");
+        let message = match String::from_utf8_lossy(&sent).contains("192.0.2.1") {
+            true => "the provided IP (192.0.2.1) is not in the valid range. The range of valid IPs is 10.96.0.0/16",
+            false => "may not use IPv6 on a cluster which is not configured for it",
+        };
+        let status = json!({ "status": "Failure", "reason": "Invalid", "code": 422, "message": message });
+        Response::builder().status(422).body(status.to_string().into_bytes().into())
+    }
+
+    #[tokio::test]
+    async fn the_range_is_found_without_service_cidr() {
+        let client = Client::new(tower::service_fn(old_server), "default");
+        assert_eq!(of_services(&client).await.expect("answered"), ["10.96.0.0/16"]);
     }
 }

@@ -12,8 +12,8 @@ use kube::{Api, Client, ResourceExt, discovery};
 
 use super::{Finding, MCS_GROUP, broken, other_importer, platform, warning};
 
-/// Kubernetes 1.33 is the first version with all that the chart uses.
-const MINOR_VERSION_MIN: u32 = 33;
+/// Kubernetes 1.30 is the first version with ValidatingAdmissionPolicy, and with exec over WebSocket.
+const MINOR_VERSION_MIN: u32 = 30;
 /// The versions of ServiceExports and ServiceImports that gateways read and write.
 const MCS_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
 /// The annotation that marks the default StorageClass.
