@@ -2,8 +2,8 @@
 
 mod certificates;
 
-use std::collections::BTreeMap;
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -88,15 +88,17 @@ impl Listeners {
         for (name, port) in ports.iter() {
             let Some(target) = port.target.filter(|target| !self.open.contains_key(target)) else { continue };
             let security = Security::Gateway { port: name.clone(), is_tls: port.is_tls, shared: self.shared.clone() };
-            match self.proxies.bind(
-                SocketAddr::new(self.pod.pod.ip, target),
-                &self.plane,
-                security,
-                IDLE_TIMEOUT_DEFAULT,
-            ) {
-                Ok(listener) => {
+            let bind = |ip| {
+                self.proxies.bind(SocketAddr::new(ip, target), &self.plane, security.clone(), IDLE_TIMEOUT_DEFAULT)
+            };
+            // `kubectl port-forward` connects to the pod's loopback, also in a cluster with only IPv6.
+            let addresses = BTreeSet::from([self.pod.pod.ip, Ipv4Addr::LOCALHOST.into()]);
+            match addresses.into_iter().map(bind).collect::<Result<Vec<_>, _>>() {
+                Ok(listeners) => {
                     let stop = self.shutdown.child_token();
-                    self.tasks.spawn(listener.called_at(name.port).serve(stop.clone()));
+                    for listener in listeners {
+                        self.tasks.spawn(listener.called_at(name.port).serve(stop.clone()));
+                    }
                     self.open.insert(target, (name.clone(), port.is_tls, stop));
                 }
                 Err(error) => failure = Some(error.to_string()),
