@@ -33,6 +33,10 @@ rules:
   - apiGroups: [discovery.k8s.io]
     resources: [endpointslices]
     verbs: [list, watch, create, patch, delete]
+  # OpenShift asks for it when a slice has addresses of pods.
+  - apiGroups: [discovery.k8s.io]
+    resources: [endpointslices/restricted]
+    verbs: [create]
   - apiGroups: [multicluster.x-k8s.io]
     resources: [serviceexports]
     verbs: [list, watch]

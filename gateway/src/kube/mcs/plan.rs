@@ -37,6 +37,8 @@ use super::objects::{
 
 /// The gateways' ports for services, below Linux's ephemeral port range.
 const PORTS: RangeInclusive<u16> = 16_384..=32_767;
+/// The ports of OpenShift's machine config server, which it closes to pods.
+const BLOCKED_PORTS: [u16; 2] = [22_623, 22_624];
 /// The most instances of other clusters that get an address, and the most ports of them together: a quarter of a /20, the usual
 /// range of Services in GKE, and of the ports that a gateway listens on.
 pub(super) const INSTANCES_MAX: usize = 1_024;
@@ -105,7 +107,7 @@ impl Assigned {
         if let Some(assigned) = self.ports.get(&key) {
             return Some(*assigned);
         }
-        let taken: BTreeSet<u16> = self.ports.values().copied().collect();
+        let taken: BTreeSet<u16> = self.ports.values().copied().chain(BLOCKED_PORTS).collect();
         let (first, end) = (*PORTS.start(), *PORTS.end());
         let next = self.last.saturating_add(1).max(first);
         let free = (next..=end).chain(first..next).find(|port| !taken.contains(port))?;
