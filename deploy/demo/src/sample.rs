@@ -12,7 +12,7 @@ mod echo;
 mod page;
 mod server;
 
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::Context;
@@ -108,7 +108,11 @@ impl SampleApp {
 }
 
 async fn bind(address: SocketAddr, flag: &str) -> anyhow::Result<TcpListener> {
-    TcpListener::bind(address).await.with_context(|| format!("cannot listen on {address} ({flag})"))
+    // `[::]` serves both families, unless the kernel has no IPv6.
+    let fallback =
+        (address.ip() == Ipv6Addr::UNSPECIFIED).then(|| SocketAddr::from((Ipv4Addr::UNSPECIFIED, address.port())));
+    let candidates: Vec<SocketAddr> = [address].into_iter().chain(fallback).collect();
+    TcpListener::bind(&candidates[..]).await.with_context(|| format!("cannot listen on {address} ({flag})"))
 }
 
 /// Runs the application until SIGTERM or SIGINT.

@@ -64,7 +64,7 @@ impl Service {
 
     fn manifests(self, cluster: &str, image: &str) -> String {
         let (name, callees) = self.names();
-        let own = [format!("--service={name}"), format!("--cluster={cluster}"), "--listen=0.0.0.0:9080".to_owned()];
+        let own = [format!("--service={name}"), format!("--cluster={cluster}"), "--listen=[::]:9080".to_owned()];
         let calls = callees.iter().map(|name| format!("--calls={name}=http://{name}.shop.svc.clusterset.local:9080/"));
         let args: Vec<String> = ["sample-app".to_owned()].into_iter().chain(own).chain(calls).collect();
         // JSON is YAML, so that any text stays one value. The image comes last: its text is not searched.
