@@ -9,7 +9,7 @@ use std::sync::LazyLock;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use socket2::SockRef;
+use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
@@ -28,11 +28,18 @@ const CREDIT_MAX: usize = 256 * RETRY_COST;
 
 /// The `SO_SNDBUF` that gives a larger buffer than Linux would choose by itself, if the machine allows one.
 static SEND_BUFFER: LazyLock<Option<usize>> = LazyLock::new(|| {
-    let last_of = |setting| std::fs::read_to_string(setting).ok()?.split_whitespace().last()?.parse::<usize>().ok();
-    let allowed = last_of("/proc/sys/net/core/wmem_max")?.min(WINDOW_MAX as usize);
-    // The kernel doubles the value (socket(7)).
-    (2 * allowed > last_of("/proc/sys/net/ipv4/tcp_wmem")?).then_some(allowed)
+    let automatic = std::fs::read_to_string("/proc/sys/net/ipv4/tcp_wmem").ok()?;
+    let automatic: usize = automatic.split_whitespace().last()?.parse().ok()?;
+    (largest_send_buffer().ok()? > automatic).then_some(WINDOW_MAX as usize)
 });
+
+/// Returns the buffer that a socket gets if it asks for the largest window. `net.core.wmem_max` limits it, but before Linux
+/// 6.10 a pod cannot read that setting.
+fn largest_send_buffer() -> io::Result<usize> {
+    let socket = Socket::new(Domain::IPV4, Type::STREAM, None)?;
+    socket.set_send_buffer_size(WINDOW_MAX as usize)?;
+    socket.send_buffer_size()
+}
 
 /// Sets `TCP_NOTSENT_LOWAT` (tcp(7)), and the largest send buffer. Only bytes in flight can fill that.
 pub(crate) fn tune(stream: &tokio::net::TcpStream) {
