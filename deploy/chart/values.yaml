@@ -70,6 +70,8 @@ inject:
   # The installer of the rules that redirect a pod to its sidecar: initContainer, which needs NET_ADMIN in the pod, or node, a DaemonSet
   # (docs/how-to/restricted-pods.md).
   redirectBy: initContainer
+  # The tolerations of that DaemonSet. Empty: it tolerates every taint.
+  agentTolerations: []
   # Do not serve an application's metrics with its sidecar's. Merged metrics bypass STRICT and access policies.
   withoutMergedMetrics: false
   # Add sidecars also in namespaces with the label istio-injection=enabled. `isthmus install` turns it on if the cluster has no Istio.

@@ -71,6 +71,8 @@ pub struct InPod {
     /// The siblings that accept new connections.
     pub ready_siblings: watch::Receiver<Arc<BTreeSet<SocketAddr>>>,
     networks: watch::Receiver<networks::Networks>,
+    /// The setting `standby_endpoints`.
+    has_standby_endpoints: bool,
 }
 
 /// The last failure's reason, so that each is logged once.
@@ -120,6 +122,14 @@ impl InPod {
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         let (cidrs, networks) = watch::channel(networks::Networks::default());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(networks::follow(client.clone(), cidrs)));
-        Ok(Self { pod, client, outside, siblings, ready_siblings, networks })
+        Ok(Self {
+            pod,
+            client,
+            outside,
+            siblings,
+            ready_siblings,
+            networks,
+            has_standby_endpoints: config.objects.standby_endpoints,
+        })
     }
 }

@@ -22,7 +22,7 @@ image: registry.example/isthmus@sha256:abc
 imagePullSecrets: [{name: registry}]
 eastWest: {type: NodePort, withoutService: true}
 storage: {className: fast, backupClaim: backups}
-inject: {istioLabel: true, redirectBy: node, withoutMergedMetrics: true}
+inject: {istioLabel: true, redirectBy: node, agentTolerations: [{key: spot, operator: Exists}], withoutMergedMetrics: true}
 monitoring: {podMonitor: true, rules: true, grafana: true, labels: {release: prometheus}}
 webhook: {port: 9443}
 nodeSelector: {kubernetes.io/arch: amd64}

@@ -10,6 +10,7 @@ eastWest:
     # Leave this out if all clusters share a private network.
     service.beta.kubernetes.io/aws-load-balancer-scheme: internet-facing
     service.beta.kubernetes.io/aws-load-balancer-nlb-target-type: ip
+    # With IPv6: service.beta.kubernetes.io/aws-load-balancer-ip-address-type: dualstack
     service.beta.kubernetes.io/aws-load-balancer-attributes: load_balancing.cross_zone.enabled=true
     # The gateways limit connections by their source.
     service.beta.kubernetes.io/aws-load-balancer-target-group-attributes: preserve_client_ip.enabled=true

@@ -62,7 +62,12 @@ spec:
       priorityClassName: system-node-critical
       hostPID: true
       nodeSelector: {kubernetes.io/os: linux}
+{{- if .Values.inject.agentTolerations }}
+      tolerations: {{ .Values.inject.agentTolerations | toJson }}
+{{- end }}
+{{- if not .Values.inject.agentTolerations }}
       tolerations: [{operator: Exists}]
+{{- end }}
       containers:
         - name: agent
           image: {{ .Values.image | toJson }}

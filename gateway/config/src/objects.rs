@@ -18,6 +18,7 @@ use isthmus_wire::plugin::MEMORY_MAX;
 use serde::{Serialize, Serializer};
 
 use super::display::{listed, quoted};
+use super::read::boolean;
 use super::{CatalogSource, size};
 
 /// The most entries in each list of [`Aliases`]. Each alias of the trust domain multiplies the principals of policies.
@@ -56,6 +57,8 @@ pub struct ObjectSettings {
     /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fetch_hosts: Option<Arc<[FetchHost]>>,
+    /// Whether a diverted Service lists the gateways as terminating endpoints while it does not need them.
+    pub standby_endpoints: bool,
 }
 
 impl ObjectSettings {
@@ -79,6 +82,7 @@ pub(super) fn read(top: &mut Section<'_>, base: &Path, source: Option<&CatalogSo
         fetch_hosts: top
             .list("fetch_hosts", FETCH_HOSTS_MAX, str::parse)
             .map(|hosts| hosts.into_iter().map(|host| host.value).collect()),
+        standby_endpoints: top.value("standby_endpoints", boolean).unwrap_or(true),
     }
 }
 
@@ -157,6 +161,7 @@ impl fmt::Display for ObjectSettings {
         if let Some(sharing) = self.ingress_services {
             writeln!(f, "ingress_services: {}", format!("{sharing:?}").to_lowercase())?;
         }
+        writeln!(f, "standby_endpoints: {}", self.standby_endpoints)?;
         writeln!(f, "ingress_team_fields: {}", listed(self.ingress_team_fields.iter()))?;
         if let Some(hosts) = &self.fetch_hosts {
             writeln!(f, "fetch_hosts: {}", listed(hosts.iter()))?;

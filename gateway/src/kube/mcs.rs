@@ -111,7 +111,7 @@ fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
 }
 
 /// The Services that fail over, in the namespaces where the operator lets gateways add themselves to their endpoints.
-fn diverted(view: &View, catalog: &LocalCatalog) -> BTreeMap<ServiceName, Diverted> {
+fn diverted(view: &View, catalog: &LocalCatalog, has_standby: bool) -> BTreeMap<ServiceName, Diverted> {
     let Some(imports) = catalog.imports.as_ref().filter(|imports| !imports.divertible.is_empty()) else {
         return BTreeMap::new();
     };
@@ -126,10 +126,8 @@ fn diverted(view: &View, catalog: &LocalCatalog) -> BTreeMap<ServiceName, Divert
         let service = view.services.get(name).filter(|service| !service.remotes.is_empty())?;
         let is_steered =
             || service.leaves_cluster() && local.ports.iter().any(|port| has_share_elsewhere(service, port.port));
-        Some((
-            name.clone(),
-            Diverted { ports: local.ports.clone(), is_active: service.has_failed_over() || is_steered() },
-        ))
+        let is_active = service.has_failed_over() || is_steered();
+        Some((name.clone(), Diverted { ports: local.ports.clone(), is_active, is_listed: is_active || has_standby }))
     });
     diverted.collect()
 }
@@ -166,7 +164,8 @@ impl InPod {
             // Nothing is deleted on the basis of possibly stale state.
             let is_current = view.agreement.stale_since.is_none() && source.stale_since.is_none();
             let exports = with_drained(&registry, &inputs.cluster, &source.catalog);
-            let seen = (exports, imports, gateways, headless(&view), diverted(&view, &source.catalog), is_current);
+            let diverted = diverted(&view, &source.catalog, self.has_standby_endpoints);
+            let seen = (exports, imports, gateways, headless(&view), diverted, is_current);
             let is_due = done.as_ref() != Some(&seen) && paused_until <= Instant::now();
             if let ((exports, Some(imports), gateways, headless, diverted, _), true) =
                 (&seen, is_due && registry.federation().is_some())

@@ -1,6 +1,8 @@
 //! `isthmus check`: finds problems in an installation or in manifests, and names the command that fixes each.
 
+mod admission;
 mod certificates;
+mod cilium;
 mod conditions;
 mod definitions;
 mod node_agents;
@@ -16,7 +18,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use isthmus_api::{NameLookup, Status};
-use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, WEBHOOK};
+use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, NODE_AGENT, WEBHOOK};
 use isthmus_model::decision::voters::VOTERS_MIN;
 use isthmus_settings::sidecar::INBOUND_PORT;
 use isthmus_sources::{Problem, ReadOptions, SIDECAR_LABEL, Severity};
@@ -122,7 +124,7 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
         let kinds: Vec<String> = foreign.iter().map(|(kind, count)| format!("{count} {kind}")).collect();
         print(&format!("not checked, because they are for other software: {}\n", kinds.join(", ")))?;
     }
-    if let (Output::Table, Some(platform)) = (output, platform) {
+    if let (Output::Table, Some(platform)) = (output, &platform) {
         print(&platform.describe())?;
     }
     match output {
@@ -202,8 +204,12 @@ impl Installation {
         findings.extend(self.names().await);
         findings.extend(certificates::of_listeners(&self.client, SystemTime::now()).await);
         findings.extend(self.webhook().await);
-        findings.extend(self.node_agents().await);
-        findings.extend(platform::cilium(&self.client).await);
+        if let Some(missing) = self.node_agents().await {
+            findings.push(missing);
+            findings.extend(admission::tolerations(&self.client, NODE_AGENT).await);
+        }
+        findings.extend(cilium::check(&self.client, &self.install()).await);
+        findings.extend(admission::selectors(&self.client, NAMESPACE).await);
         findings.extend(other_importer(&self.client).await);
         findings.extend(conditions::not_met(&self.client).await);
         findings.extend(self.pods(&image).await.map_err(|error| super::failed("cannot list pods", &error))?);
@@ -239,11 +245,7 @@ impl Installation {
 
     /// Whether the gateways write backups.
     async fn has_backups(&self) -> bool {
-        let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
-        let map = maps.get_opt("isthmus-config").await.ok().flatten();
-        let mut files = map.and_then(|map| map.data).unwrap_or_default().into_values();
-        let has_recipient = |file: Value| file["backup"]["recipient"].is_string();
-        files.any(|file| serde_json::from_str(&file).is_ok_and(has_recipient))
+        installed_config(&self.client).await.is_some_and(|config| config["backup"]["recipient"].is_string())
     }
 
     /// Has a gateway look up a name of the federation, as any pod would.
@@ -299,6 +301,12 @@ impl Installation {
             Err(error) => Some(broken(format!("new pods with a sidecar cannot be created: {}", causes(&error)), "")),
         }
     }
+}
+
+/// Returns the gateways' configuration, if Isthmus is installed.
+async fn installed_config(client: &Client) -> Option<Value> {
+    let map = Api::<ConfigMap>::namespaced(client.clone(), NAMESPACE).get("isthmus-config").await.ok()?;
+    serde_json::from_str(map.data?.get("gateway.yaml")?).ok()
 }
 
 /// Detects another controller of the Multi-Cluster Services API.

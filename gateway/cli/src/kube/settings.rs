@@ -87,6 +87,7 @@ enum ServiceType {
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
 struct Inject {
     redirect_by: RedirectBy,
+    agent_tolerations: Vec<Map<String, Value>>,
     without_merged_metrics: bool,
     istio_label: bool,
     outbound_policy: OutboundPolicy,

@@ -133,6 +133,8 @@ pub(super) struct Diverted {
     pub(super) ports: Vec<ServicePort>,
     /// Whether any calls are to leave at present.
     pub(super) is_active: bool,
+    /// Whether the Service lists the gateways at all. Cilium up to 1.17 never lets a terminating endpoint become ready.
+    pub(super) is_listed: bool,
 }
 
 /// The inputs from which the objects are derived.
@@ -277,18 +279,19 @@ fn add_aliases(
     for (cluster, _) in offers.iter().filter(|(_, offer)| offer.export.has_cluster_name()) {
         add_alias(objects, Some(cluster));
     }
-    let Some(Diverted { ports, is_active }) = known.diverted.get(name) else { return };
+    let Some(Diverted { ports, is_active, is_listed }) = known.diverted.get(name) else { return };
     let Some(import) = add_alias(objects, None) else { return };
     let named = |port: &ServicePort| {
         Some((port.name.as_ref().map(ToString::to_string).unwrap_or_default(), *import.ports.get(&port.port)?))
     };
     let (namespace, service, ports) =
         (name.namespace.as_str(), name.name.as_str(), ports.iter().filter_map(named).collect());
+    let none = BTreeSet::new();
     add_slices(
         objects,
         &GatewaySlice { namespace, service, ports, is_ready: *is_active },
         &derived_name(name),
-        known.gateways,
+        if *is_listed { known.gateways } else { &none },
     );
 }
 

@@ -1,9 +1,9 @@
 //! Recognizes the platform of a cluster, and knows the settings that it needs.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
-use k8s_openapi::api::core::v1::{ConfigMap, Node};
+use k8s_openapi::api::core::v1::{Node, Service};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde::Serialize;
@@ -11,11 +11,11 @@ use serde::Serialize;
 use super::{Finding, warning};
 
 /// A platform, with its values for the chart.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
+#[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Platform {
     name: &'static str,
     /// Empty if it needs none.
-    values: &'static str,
+    values: String,
 }
 
 /// Each platform after one of its marks, the more special ones first. A mark is part of the server's version, of an API
@@ -35,6 +35,8 @@ const PLATFORMS: [(&str, &str, &str); 8] = [
     ("kubernetes.azure.com/cluster=", "AKS", ""),
     ("+k3s", "k3s", ""),
 ];
+/// The comment before a value that only clusters with IPv6 can have.
+const FOR_IPV6: &str = "# With IPv6: ";
 const AUTOPILOT: &str = include_str!("../../../../../deploy/chart/examples/gke-autopilot.yaml");
 
 impl Platform {
@@ -49,18 +51,24 @@ impl Platform {
         for node in Api::<Node>::all(client.clone()).list_metadata(&all).await.into_iter().flatten() {
             marks.extend(node.labels().iter().map(|(name, value)| format!("{name}={value}")));
         }
-        Self::with(&marks)
+        let own = Api::<Service>::namespaced(client.clone(), "default").get("kubernetes").await.ok();
+        Self::with(&marks, own.and_then(|own| own.spec?.cluster_ip).is_some_and(|address| address.contains(':')))
     }
 
-    fn with(marks: &BTreeSet<String>) -> Option<Self> {
+    fn with(marks: &BTreeSet<String>, is_ipv6: bool) -> Option<Self> {
         let known = PLATFORMS.into_iter().find(|(part, ..)| marks.iter().any(|mark| mark.contains(part)));
-        known.map(|(_, name, values)| Self { name, values })
+        known.map(|(_, name, values)| Self {
+            name,
+            values: if is_ipv6 { values.replace(FOR_IPV6, "") } else { values.to_owned() },
+        })
     }
 
     /// The text that `check --pre` prints.
     pub(super) fn describe(&self) -> String {
         match self {
-            Self { name, values: "" } => format!("platform: {name}, which needs no settings\n"),
+            Self { name, values } if values.is_empty() => {
+                format!("platform: {name}, which needs no settings unless a warning names one\n")
+            }
             Self { name, values } => {
                 format!("platform: {name}. Install it with these values, as --values FILE:\n\n{values}\n")
             }
@@ -72,25 +80,6 @@ impl Platform {
         let what = format!("this is {}, which needs settings of its own", self.name);
         (!self.values.is_empty()).then(|| warning(what, "`isthmus check --pre` prints them"))
     }
-}
-
-/// Detects Cilium's translation of Service addresses in `connect()`.
-pub(super) async fn cilium(client: &Client) -> Option<Finding> {
-    let maps =
-        Api::<ConfigMap>::all(client.clone()).list(&ListParams::default().fields("metadata.name=cilium-config")).await;
-    let what = "Cilium translates the addresses of Services before sidecars see them, so routes and failover do not apply to calls";
-    let remedy = "set Cilium's Helm value socketLB.hostNamespaceOnly=true, and restart its agents";
-    maps.ok()?
-        .into_iter()
-        .filter_map(|map| map.data)
-        .any(|data| translates_in_pods(&data))
-        .then(|| warning(what, remedy))
-}
-
-/// Replacing kube-proxy turns the translation on, whatever `bpf-lb-sock` says (`pkg/kpr/kpr.go`).
-fn translates_in_pods(config: &BTreeMap<String, String>) -> bool {
-    let is_on = |key: &str| config.get(key).is_some_and(|value| ["true", "strict"].contains(&value.as_str()));
-    (is_on("kube-proxy-replacement") || is_on("bpf-lb-sock")) && !is_on("bpf-lb-sock-hostns-only")
 }
 
 #[cfg(test)]
@@ -111,7 +100,7 @@ mod tests {
             (&["v1.34.1+k3s1"], Some("k3s")),
             (&["v1.34.1", "apps"], None),
         ] {
-            let platform = Platform::with(&marks.iter().map(ToString::to_string).collect());
+            let platform = Platform::with(&marks.iter().map(ToString::to_string).collect(), false);
             assert_eq!(platform.map(|platform| platform.name), expected, "{marks:?}");
         }
     }
@@ -129,12 +118,15 @@ mod tests {
     }
 
     #[test]
-    fn cilium_translates_unless_it_is_confined_to_the_host() {
-        let translates = |entries: &[(&str, &str)]| {
-            translates_in_pods(&entries.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect())
-        };
-        assert!(translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock", "false")]));
-        assert!(!translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock-hostns-only", "true")]));
-        assert!(!translates(&[("kube-proxy-replacement", "false")]));
+    fn only_eks_with_ipv6_gets_a_load_balancer_for_both_families() {
+        for mark in ["-eks-", "eks.amazonaws.com/compute-type=auto"] {
+            for is_ipv6 in [false, true] {
+                let platform = Platform::with(&[mark.to_owned()].into(), is_ipv6).expect("known");
+                let values: serde_json::Value = serde_saphyr::from_str(&platform.values).expect("YAML");
+                let kind =
+                    &values["eastWest"]["annotations"]["service.beta.kubernetes.io/aws-load-balancer-ip-address-type"];
+                assert_eq!(kind.as_str(), is_ipv6.then_some("dualstack"));
+            }
+        }
     }
 }

@@ -14,7 +14,7 @@ use kube::api::{ListParams, PartialObjectMeta};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use super::{Finding, Installation, broken, warning};
+use super::{Finding, Installation, admission, broken, warning};
 use crate::client::{AdminAddress, AdminClient};
 use crate::kube::{each_object, forbids_redirection, restart_command, running};
 
@@ -111,9 +111,10 @@ impl Installation {
         let (mut findings, has_agents) = (Vec::new(), matches!(self.agents().await, Ok(Some(_))));
         for namespace in self.labelled_namespaces().await? {
             let name = namespace.name_any();
-            if !has_agents && forbids_redirection(&json!(namespace.labels())).is_some() {
-                let what = format!("pod security of namespace {name} forbids the redirection, which needs NET_ADMIN");
-                findings.push(warning(what, format!("{} --set inject.redirectBy=node", self.install())));
+            // The label also tells users who may not create pods.
+            let is_labelled = forbids_redirection(&json!(namespace.labels())).is_some();
+            if !has_agents && (is_labelled || admission::refuses_redirection(&self.client, &name).await) {
+                findings.push(admission::needs_agents(&name, &self.install()));
             }
             let bare = running().labels(&format!("!{SIDECAR_LABEL},{INJECT_LABEL}!=disabled"));
             let pods: Api<Pod> = Api::namespaced(self.client.clone(), &name);

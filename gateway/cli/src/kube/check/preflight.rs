@@ -10,10 +10,12 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client, ResourceExt, discovery};
 
-use super::{Finding, MCS_GROUP, broken, other_importer, platform, warning};
+use super::{Finding, MCS_GROUP, admission, broken, cilium, other_importer, warning};
 
 /// Kubernetes 1.30 is the first version with ValidatingAdmissionPolicy, and with exec over WebSocket.
 const MINOR_VERSION_MIN: u32 = 30;
+/// The command that remedies add their values to.
+const INSTALL: &str = "isthmus install";
 /// The versions of ServiceExports and ServiceImports that gateways read and write.
 const MCS_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
 /// The annotation that marks the default StorageClass.
@@ -40,7 +42,14 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> 
     findings.extend(other_mesh(client).await.unwrap_or_default());
     findings.extend(other_importer(client).await);
     findings.extend(definitions(client).await);
-    findings.extend(platform::cilium(client).await);
+    findings.extend(cilium::check(client, INSTALL).await);
+    // The installation's namespaces do not exist yet.
+    let namespace = "default";
+    findings.extend(
+        admission::refuses_redirection(client, namespace).await.then(|| admission::needs_agents(namespace, INSTALL)),
+    );
+    findings.extend(admission::tolerations(client, namespace).await);
+    findings.extend(admission::selectors(client, namespace).await);
     findings.extend(ClusterDns::new(client.clone()).obstacle().await.map(|reason| {
         let what = format!("the gateways cannot configure the cluster's DNS: {reason}");
         warning(what, "after the installation, `isthmus check` prints what to do")
@@ -49,7 +58,7 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> 
 }
 
 /// Parses the minor version of `1.33` or `v1.33.4+k3s1`. `None` if the major version is not 1.
-fn minor(version: &str) -> Option<u32> {
+pub(super) fn minor(version: &str) -> Option<u32> {
     let minor = version.trim_start_matches('v').strip_prefix("1.")?;
     minor.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }

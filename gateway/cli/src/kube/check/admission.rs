@@ -1,0 +1,74 @@
+//! Finds by dry runs what the cluster's admission refuses. Talos and AKS Automatic enforce rules that no label shows.
+//!
+//! A trial can be refused for other reasons, such as a quota or the user's rights, so the message has to name the field.
+
+use std::fmt::Debug;
+
+use isthmus_config::kube::{INJECT_LABEL, NAMESPACE};
+use k8s_openapi::NamespaceResourceScope;
+use k8s_openapi::api::core::v1::{Pod, Service};
+use kube::api::{ListParams, PostParams};
+use kube::{Api, Client, Resource};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
+use serde_json::{Value, json};
+
+use super::{Finding, warning};
+use crate::kube::chart;
+
+/// Returns the API server's message, if it refuses an object with this `spec` and names one of the `causes`.
+async fn refusal<K>(client: &Client, namespace: &str, spec: Value, causes: &[&str]) -> Option<String>
+where
+    K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned + Serialize,
+{
+    let metadata = json!({ "name": "isthmus-check", "labels": { INJECT_LABEL: "disabled" } });
+    let trial: K = serde_json::from_value(json!({ "metadata": metadata, "spec": spec })).ok()?;
+    let dry_run = PostParams { dry_run: true, ..PostParams::default() };
+    let created = Api::namespaced(client.clone(), namespace).create(&dry_run, &trial).await;
+    let Err(kube::Error::Api(status)) = created else { return None };
+    causes.iter().any(|cause| status.message.to_lowercase().contains(cause)).then_some(status.message)
+}
+
+/// A pod that meets the level `restricted`, apart from these capabilities.
+fn pod(capabilities: &[&str]) -> Value {
+    let security = json!({
+        "runAsNonRoot": true,
+        "allowPrivilegeEscalation": false,
+        "seccompProfile": { "type": "RuntimeDefault" },
+        "capabilities": { "drop": ["ALL"], "add": capabilities },
+    });
+    json!({ "containers": [{ "name": "check", "image": chart::image(), "securityContext": security }] })
+}
+
+/// Whether pods of `namespace` cannot have the init container that redirects them.
+pub(super) async fn refuses_redirection(client: &Client, namespace: &str) -> bool {
+    refusal::<Pod>(client, namespace, pod(&["NET_ADMIN"]), &["capabilit", "net_admin", "baseline"]).await.is_some()
+}
+
+/// The finding for such a namespace. `install` is the command that applies the chart.
+pub(super) fn needs_agents(namespace: &str, install: &str) -> Finding {
+    let what = format!("pod security of namespace {namespace} forbids the redirection, which needs NET_ADMIN");
+    warning(what, format!("{install} --set inject.redirectBy=node"))
+}
+
+/// Tries the toleration that the node agents have by default.
+pub(super) async fn tolerations(client: &Client, namespace: &str) -> Option<Finding> {
+    let mut spec = pod(&[]);
+    spec["tolerations"] = json!([{ "operator": "Exists" }]);
+    let said = refusal::<Pod>(client, namespace, spec, &["tolerat", "taint"]).await?;
+    let what = format!("the cluster refuses pods that tolerate every taint, as the node agents do: {said}");
+    Some(warning(what, "list your nodes' taints in inject.agentTolerations: see docs/how-to/platforms.md"))
+}
+
+/// Tries a copy of a Service of `namespace`. The Services of the chart and of Gateways all select the gateways' pods.
+pub(super) async fn selectors(client: &Client, namespace: &str) -> Option<Finding> {
+    const SERVICES_READ: u32 = 20;
+    let services =
+        Api::<Service>::namespaced(client.clone(), namespace).list(&ListParams::default().limit(SERVICES_READ)).await;
+    let specs = services.ok()?.into_iter().filter_map(|service| service.spec);
+    let model = specs.max_by_key(|spec| spec.selector.is_some())?;
+    let spec = json!({ "selector": model.selector, "ports": [{ "port": model.ports?.first()?.port }] });
+    let said = refusal::<Service>(client, namespace, spec, &["selector"]).await?;
+    let what = format!("the cluster refuses Services with equal selectors, as the gateways have: {said}");
+    Some(warning(what, format!("exempt {NAMESPACE} from that policy: see docs/how-to/platforms.md")))
+}

@@ -1,0 +1,79 @@
+//! Finds the settings that Cilium needs, which is also GKE's Dataplane V2.
+
+use std::collections::BTreeMap;
+
+use isthmus_config::kube::NAMESPACE;
+use k8s_openapi::api::apps::v1::DaemonSet;
+use k8s_openapi::api::core::v1::ConfigMap;
+use k8s_openapi::api::networking::v1::NetworkPolicy;
+use kube::api::ListParams;
+use kube::{Api, Client};
+
+use super::preflight::minor;
+use super::{Finding, installed_config, warning};
+
+/// The first minor versions in which a terminating endpoint can become ready, and in which `endPort` is sure to apply.
+const REVIVES_ENDPOINTS_SINCE: u32 = 18;
+const PORT_RANGES_SINCE: u32 = 17;
+/// The names of the agents' DaemonSet. Google builds its own agent, whose version tells little.
+const AGENTS: &str = "cilium";
+const GKE_AGENTS: &str = "anetd";
+
+/// Returns the settings that are missing. `install` is the command that applies the chart.
+pub(super) async fn check(client: &Client, install: &str) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(translation(client).await);
+    let Some(version) = version(client).await else { return findings };
+    let config = installed_config(client).await;
+    if version < REVIVES_ENDPOINTS_SINCE && config.as_ref().is_none_or(|config| config["standby_endpoints"] != false) {
+        let what = "this Cilium may keep an endpoint terminating, so that shares and evacuations miss the plain names of pods without a sidecar";
+        findings.push(warning(what, format!("{install} --set config.standby_endpoints=false")));
+    }
+    let policy = Api::<NetworkPolicy>::namespaced(client.clone(), NAMESPACE).get_metadata("isthmus").await;
+    if version < PORT_RANGES_SINCE && (config.is_none() || policy.is_ok()) {
+        let what =
+            "this Cilium may ignore `endPort`, so that the chart's NetworkPolicy blocks imported services and Gateways";
+        findings.push(warning(what, format!("{install} --set networkPolicy=false")));
+    }
+    findings
+}
+
+fn named(name: &str) -> ListParams {
+    ListParams::default().fields(&format!("metadata.name={name}"))
+}
+
+/// Returns the agents' minor version, which is 0 if it is unknown; `None` without Cilium.
+async fn version(client: &Client) -> Option<u32> {
+    let find = async |name| Api::<DaemonSet>::all(client.clone()).list(&named(name)).await.ok()?.items.pop();
+    let Some(agents) = find(AGENTS).await else { return find(GKE_AGENTS).await.map(|_| 0) };
+    let image = agents.spec?.template.spec?.containers.into_iter().next()?.image?;
+    Some(image.split(':').find_map(minor).unwrap_or(0))
+}
+
+/// Detects the translation of Service addresses in `connect()`.
+async fn translation(client: &Client) -> Option<Finding> {
+    let maps = Api::<ConfigMap>::all(client.clone()).list(&named("cilium-config")).await.ok()?;
+    let what = "Cilium translates the addresses of Services before sidecars see them, so routes and failover do not apply to calls";
+    let remedy = "set Cilium's Helm value socketLB.hostNamespaceOnly=true, and restart its agents";
+    maps.into_iter().filter_map(|map| map.data).any(|data| translates_in_pods(&data)).then(|| warning(what, remedy))
+}
+
+/// Replacing kube-proxy turns the translation on, whatever `bpf-lb-sock` says (`pkg/kpr/kpr.go`).
+fn translates_in_pods(config: &BTreeMap<String, String>) -> bool {
+    let is_on = |key: &str| config.get(key).is_some_and(|value| ["true", "strict"].contains(&value.as_str()));
+    (is_on("kube-proxy-replacement") || is_on("bpf-lb-sock")) && !is_on("bpf-lb-sock-hostns-only")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn cilium_translates_unless_it_is_confined_to_the_host() {
+        let translates = |entries: &[(&str, &str)]| {
+            translates_in_pods(&entries.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect())
+        };
+        assert!(translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock", "false")]));
+        assert!(!translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock-hostns-only", "true")]));
+        assert!(!translates(&[("kube-proxy-replacement", "false")]));
+    }
+}
