@@ -40,9 +40,40 @@ jobs:
       - uses: actions/upload-artifact@v4
         with: {name: publish, path: target/publish, if-no-files-found: error}
 
+  # The commands, without the gateway and the sidecar.
+  macos:
+    needs: build
+    runs-on: macos-15
+    timeout-minutes: 90
+    defaults:
+      run: {shell: bash}
+    strategy:
+      matrix:
+        architecture: [aarch64, x86_64]
+    env:
+      ARCHITECTURE: ${{ matrix.architecture }}
+      TRIPLE: ${{ matrix.architecture }}-apple-darwin
+    steps:
+      - uses: actions/checkout@v4
+        with: {persist-credentials: false}
+      - uses: actions/download-artifact@v4
+        with: {name: publish, path: publish}
+      - name: Build
+        run: |
+          rustup toolchain install 1.95.0 --profile minimal --target "$TRIPLE"
+          ISTHMUS_REGISTRY="ghcr.io/$(tr '[:upper:]' '[:lower:]' <<<"$GITHUB_REPOSITORY_OWNER")" \
+            cargo +1.95.0 build --locked --profile dist --target "$TRIPLE" -p isthmus
+          cp "target/$TRIPLE/dist/isthmus" publish
+      - name: Try the commands
+        run: deploy/packages/smoke publish/isthmus
+      - name: Pack
+        run: tar -czf "isthmus-${GITHUB_REF_NAME#v}-macos-$ARCHITECTURE.tar.gz" -C publish isthmus LICENSE third-party-licenses.txt
+      - uses: actions/upload-artifact@v4
+        with: {name: "publish-${{ matrix.architecture }}", path: "*.tar.gz", if-no-files-found: error}
+
   # A job of its own, so that no build script of a dependency runs beside the right to publish.
   publish:
-    needs: [test, build]
+    needs: [test, build, macos]
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     permissions:
@@ -53,11 +84,12 @@ jobs:
       GH_TOKEN: ${{ github.token }}
     steps:
       - uses: actions/download-artifact@v4
-        with: {name: publish, path: publish}
+        with: {pattern: "publish*", merge-multiple: true, path: publish}
       - name: Push the image and the chart
         working-directory: publish
         run: |
           sha256sum --check SHA256SUMS
+          sha256sum isthmus-*-macos-*.tar.gz >>SHA256SUMS
           version="${GITHUB_REF_NAME#v}" registry="ghcr.io/${GITHUB_REPOSITORY_OWNER,,}"
           skopeo login ghcr.io --username "$GITHUB_ACTOR" --password-stdin <<<"$GH_TOKEN"
           skopeo copy --all "oci-archive:isthmus-$version.oci.tar" "docker://$registry/isthmus:$version"
