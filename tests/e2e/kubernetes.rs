@@ -21,6 +21,7 @@ mod migrate;
 mod monitoring;
 mod outages;
 mod outbound;
+mod platforms;
 mod pods;
 mod quotas;
 mod restricted;

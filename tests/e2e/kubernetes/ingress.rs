@@ -1,8 +1,10 @@
 //! Requests from outside through a Gateway. With curl and openssl.
 
 use std::net::SocketAddr;
+use std::process::Stdio;
 
 use isthmus_tests::harness::{http, wait_until};
+use tokio::io::{AsyncBufReadExt, BufReader};
 
 use super::{Clusters, Scope};
 use crate::edge::{certify, run};
@@ -67,6 +69,17 @@ async fn a_gateway_has_an_address_where_requests_come_in() {
     assert_eq!(other.field("location"), Some("http://example.org:8080/moved"));
     let moved = http::get_as(address, "www.example.com", "/moved").await.expect("an answer");
     assert_eq!(moved.field("location"), Some("http://example.org/moved"), "the port is the Gateway's, not the pod's");
+
+    // Without a load balancer, as on kind.
+    let services = cluster.kubectl(["-n", "isthmus-system", "get", "services", "--show-kind"], "").await;
+    let service = services.lines().find(|line| line.contains(&format!(" {} ", address.ip())));
+    let service = service.and_then(|line| line.split(' ').next()).expect("the Gateway's Service");
+    let mut forward = cluster.command("kubectl", ["-n", "isthmus-system", "port-forward", service, ":80"]);
+    let mut forward = forward.stdout(Stdio::piped()).spawn().expect("it runs");
+    let mut lines = BufReader::new(forward.stdout.take().expect("piped")).lines();
+    let line = lines.next_line().await.expect("text").expect("a line");
+    let local = line.split(' ').find_map(|word| word.parse().ok()).expect("an address");
+    assert_eq!(http::get_as(local, "www.example.com", "/").await.expect("an answer").status, 200);
 
     // With a certificate of another namespace, which permits it.
     let tls = async || cluster.get("mesh", "gateway/public", ".status.listeners[2].conditions[1].reason").await;
