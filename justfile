@@ -26,6 +26,9 @@ verify:
 nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-brownout-nightly "20")
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
+    .ci/macos
+    DPKG_DEB_COMPRESSOR_TYPE=none deploy/packages/build release
+    tests/machines/occupied podman
     .ci/losses
 
 # Format, and apply what clippy can mend by itself
@@ -95,6 +98,7 @@ release REGISTRY="" ARCHITECTURES="amd64 arm64":
 # Follow the manual on four machines with these packages (root, systemd-container)
 machines: packages
     tests/machines/run
+    tests/machines/occupied
 
 # Install all programs from this repository as from any other one, below target/installed: that builds everything again
 try-install:
