@@ -27,6 +27,8 @@ resources:
 nodeSelector: {}
 # As in a pod.
 tolerations: []
+# As in a pod's securityContext, for long links (docs/how-to/slow-links.md).
+sysctls: []
 # The volume of each gateway.
 storage:
   # Its size.

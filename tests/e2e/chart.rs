@@ -27,6 +27,7 @@ monitoring: {podMonitor: true, rules: true, grafana: true, labels: {release: pro
 webhook: {port: 9443}
 nodeSelector: {kubernetes.io/arch: amd64}
 tolerations: [{operator: Exists}]
+sysctls: [{name: net.ipv4.tcp_wmem, value: "4096 16384 16777216"}]
 networkPolicy: false
 withoutConfigMaps: true
 "#,

@@ -58,6 +58,9 @@ spec:
           labelSelector:
             matchLabels: {app.kubernetes.io/name: isthmus}
       securityContext:
+{{- if .Values.sysctls }}
+        sysctls: {{ .Values.sysctls | toJson }}
+{{- end }}
         runAsNonRoot: true
         runAsUser: 1337
         runAsGroup: 1337

@@ -32,10 +32,11 @@ struct Values {
     storage: Storage,
     inject: Inject,
     webhook: Webhook,
-    /// The API server validates this field and the next two.
+    /// The API server validates this field and the next three.
     resources: Map<String, Value>,
     node_selector: BTreeMap<String, String>,
     tolerations: Vec<Map<String, Value>>,
+    sysctls: Vec<Map<String, Value>>,
     without_config_maps: bool,
     network_policy: bool,
     monitoring: Monitoring,
