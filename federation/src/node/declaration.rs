@@ -2,9 +2,10 @@
 
 use std::time::Duration;
 
+use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::declaration::{Declaration, History};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep};
 
 use super::Handle;
 use super::context::Context;
@@ -13,6 +14,9 @@ use super::context::Context;
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failure. Each attempt may be an entry of the log.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
+/// How long another gateway's repair of the former declaration may still be on its way: a write waits for ten seconds.
+/// That repair would undo this gateway's declaration, and the merge after a takeover causes both at once.
+const REPAIR_LANDS_WITHIN: Duration = Duration::from_secs(12);
 
 impl Handle {
     /// Applies `configured` unless it may be older than the declaration in force, and again whenever the registry departs
@@ -23,16 +27,27 @@ impl Handle {
         let mut history = History::at_start(stored, configured.clone());
         store(context, &history);
         let Some(declaration) = configured else { return };
+        // The declaration that this gateway has replaced, and when.
+        let mut former: Option<(Declaration, Instant)> = None;
         loop {
+            former.take_if(|(_, at)| at.elapsed() > REPAIR_LANDS_WITHIN);
+            let is_undone =
+                |registry: &Registry| former.as_ref().is_some_and(|(former, _)| registry.declaration() == Some(former));
+            let is_due = |registry: &Registry| history.is_due(registry, context.node) || is_undone(registry);
             let known = context.committed();
-            let has_work = history.is_due(&known, context.node) || history.seen_in(&known).is_some();
-            if has_work && self.catch_up().await {
-                if history.is_due(&context.committed(), context.node) {
+            if (is_due(&known) || history.seen_in(&known).is_some()) && self.catch_up().await {
+                let before = context.committed();
+                if is_due(&before) {
                     let command =
                         Command::Declare { declaration: declaration.clone(), gateway: context.name.gateway.clone() };
                     if let Err(error) = self.propose(command).await {
                         tracing::warn!(%error, "the section `declare` is not applied yet");
                         sleep(RETRY_PAUSE).await;
+                    } else if former.is_none() {
+                        former = before
+                            .declaration()
+                            .filter(|before| **before != declaration)
+                            .map(|before| (before.clone(), Instant::now()));
                     }
                 }
                 if let Some(next) = history.seen_in(&context.committed()) {
