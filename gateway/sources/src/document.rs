@@ -299,7 +299,7 @@ impl Reader<'_> {
                 self.report_unreadable(chunk, &remark);
                 // Wrong indentation or spaces may have moved the fields, so they are looked up in the text.
                 let is_item = !list_allowed;
-                self.close(&if is_item { manifest.clone() } else { salvage::salvage_manifest(chunk) });
+                self.close(&if is_item { manifest.clone() } else { salvage::complete(manifest, chunk) });
             }
         }
         true

@@ -29,6 +29,18 @@ pub(super) fn salvage_manifest(chunk: &Chunk<'_>) -> Value {
     manifest
 }
 
+/// Salvages a document that is valid YAML, but no valid object. A name or namespace in its right place wins over one that
+/// the text has elsewhere.
+pub(super) fn complete(parsed: &Value, chunk: &Chunk<'_>) -> Value {
+    let mut manifest = salvage_manifest(chunk);
+    for field in ["name", "namespace"] {
+        if let Some(word) = parsed["metadata"][field].as_str().and_then(|text| text.split_whitespace().next()) {
+            manifest["metadata"][field] = word.into();
+        }
+    }
+    manifest
+}
+
 /// Returns the cause of a syntax error if it is a common one, which the parser's message does not name.
 pub(super) fn common_cause(chunk: &Chunk<'_>) -> Option<(u32, &'static str)> {
     let find = |is_it: fn(&str) -> bool, cause| Some((chunk.content_lines().find(|(_, line)| is_it(line))?.0, cause));
