@@ -85,6 +85,7 @@ impl fmt::Display for AdminAddress {
         match self {
             Self::Socket(path) => write!(f, "unix:{}", path.display()),
             Self::Port(authority) => write!(f, "http://{authority}"),
+            Self::Context(context, None) if context.is_empty() => f.write_str("the default context"),
             Self::Context(context, None) => write!(f, "context {context}"),
             Self::Context(context, Some(pod)) => write!(f, "context {context}, pod {pod}"),
         }

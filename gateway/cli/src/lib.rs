@@ -236,8 +236,8 @@ fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     let is_status = matches.subcommand_name() == Some("status");
     let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))?;
     // On a laptop, `status` asks kubectl's cluster. Its output names the cluster, and it changes nothing there.
-    if is_status && !names_gateway && !Path::new(GATEWAY_DATA).exists() {
-        cli.global.context = cli.global.context.or_else(isthmus_kubeconfig::current_context);
+    if is_status && !names_gateway && !Path::new(GATEWAY_DATA).exists() && isthmus_kubeconfig::is_configured() {
+        cli.global.context.get_or_insert_with(|| isthmus_kubeconfig::current_context().unwrap_or_default());
     }
     Ok(cli)
 }

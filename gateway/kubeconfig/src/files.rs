@@ -5,9 +5,11 @@ use std::env;
 use std::path::PathBuf;
 
 use anyhow::{Context, ensure};
+use data_encoding::BASE64;
 use kube::Config;
 use kube::config::Kubeconfig;
 
+use crate::parse::parse;
 use crate::proxy;
 
 /// The files that `KUBECONFIG` names, or else the default one.
@@ -21,9 +23,8 @@ fn named() -> Vec<PathBuf> {
 /// Reads the files that exist, in order of precedence.
 fn each() -> impl Iterator<Item = anyhow::Result<(PathBuf, Kubeconfig)>> {
     named().into_iter().filter(|path| path.exists()).map(|path| {
-        let mut file = Kubeconfig::read_from(&path).with_context(|| format!("cannot read {}", path.display()))?;
-        // kubectl writes an empty name for none, and a later file may have one.
-        file.current_context.take_if(|name| name.is_empty());
+        let read = || parse(&std::fs::read(&path)?, path.parent().unwrap_or(&path));
+        let file = read().with_context(|| format!("cannot read {}", path.display()))?;
         Ok((path, file))
     })
 }
@@ -38,6 +39,16 @@ pub fn current_context() -> Option<String> {
     merged().ok()?.current_context
 }
 
+fn is_in_pod() -> bool {
+    env::var_os("KUBERNETES_SERVICE_HOST").is_some()
+}
+
+/// Whether there is a kubeconfig, or this is a pod.
+#[must_use]
+pub fn is_configured() -> bool {
+    is_in_pod() || named().iter().any(|path| path.exists())
+}
+
 /// Names the files for an error.
 fn describe() -> String {
     let one = |path: &PathBuf| format!("{}{}", path.display(), if path.exists() { "" } else { " (missing)" });
@@ -49,19 +60,22 @@ fn describe() -> String {
 pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> {
     let mut all = merged()?;
     let Some(name) = context.map(str::to_owned).or(all.current_context.take()) else {
-        ensure!(env::var_os("KUBERNETES_SERVICE_HOST").is_some(), "there is no current context in {}", describe());
+        ensure!(is_in_pod(), "there is no current context in {}", describe());
         return Ok((Config::incluster().context("cannot use the pod's service account")?, String::new()));
     };
     let context = all.contexts.iter().find(|known| known.name == name).and_then(|known| known.context.as_ref());
     let context = context.with_context(|| format!("there is no context {name:?} in {}", describe()))?;
     let user = context.user.clone().unwrap_or_default();
-    let cluster = all.clusters.iter().find(|known| known.name == context.cluster);
-    let own_proxy = cluster.and_then(|known| known.cluster.as_ref()?.proxy_url.as_ref());
-    let has_own_proxy = own_proxy.is_some_and(|url| !url.is_empty());
+    let cluster =
+        all.clusters.iter_mut().find(|known| known.name == context.cluster).and_then(|known| known.cluster.as_mut());
+    // With a placeholder, `kube` does not fail for a variable that does not apply.
+    let without_proxy = cluster.filter(|cluster| cluster.proxy_url.is_none());
+    let has_own_proxy = without_proxy.map(|cluster| cluster.proxy_url = Some("unused".to_owned())).is_none();
     let mut config = Config::try_from(Kubeconfig { current_context: Some(name), ..all })?;
     // `proxy-url` applies whatever the environment says.
     if !has_own_proxy {
         config.proxy_url = proxy::from_environment(&config.cluster_url)?;
+        config.auth_info.exec.iter_mut().flat_map(|plugin| &mut plugin.cluster).for_each(|told| told.proxy_url = None);
     }
     Ok((config, user))
 }
@@ -72,4 +86,11 @@ pub(crate) fn provider_of(user: &str) -> Option<(PathBuf, HashMap<String, String
         let user = file.auth_infos.into_iter().find(|known| known.name == user)?;
         Some((path, user.auth_info?.auth_provider?.config))
     })
+}
+
+/// Returns the bytes that a kubeconfig has in base64, or else in a file.
+pub(crate) fn data_or_file(data: Option<&str>, file: Option<&str>) -> anyhow::Result<Option<Vec<u8>>> {
+    let data =
+        data.map(|data| BASE64.decode(data.as_bytes()).context("a `-data` field of the kubeconfig is no base64"));
+    data.or_else(|| file.map(|file| std::fs::read(file).with_context(|| format!("cannot read {file}")))).transpose()
 }

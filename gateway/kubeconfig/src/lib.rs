@@ -1,11 +1,13 @@
 //! Connects to a Kubernetes API as kubectl does.
 //!
-//! The library `kube` parses kubeconfigs and speaks the API. Its own way to connect differs from kubectl's where companies
-//! notice it, so these modules replace that part:
+//! The library `kube` has the types of a kubeconfig, and speaks the API. Its own way to connect differs from kubectl's
+//! where companies notice it, so these modules replace that part:
 //!
 //! | module | difference of `kube` 5.3 |
 //! | --- | --- |
 //! | `files` | It fails if a file of `KUBECONFIG` is missing. |
+//! | `parse` | It refuses duplicate keys and empty fields, and its errors quote secrets. |
+//! | `transport` | It refuses client certificates of X.509 version 1. |
 //! | `proxy` | It sends loopback through the proxy, reads `NO_PROXY` by other rules, and sends no password to SOCKS5. |
 //! | `login` | It runs a plug-in three times for each client, and never renews a certificate. |
 //! | `oidc` | It ignores the proxy and the provider's CA, and does not save a rotated refresh token. |
@@ -13,13 +15,14 @@
 mod files;
 mod login;
 mod oidc;
+mod parse;
 mod proxy;
 mod transport;
 
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use files::current_context;
+pub use files::{current_context, is_configured};
 use http::{Request, Response, StatusCode, Uri};
 use k8s_openapi::jiff::Timestamp;
 use kube::client::Body;

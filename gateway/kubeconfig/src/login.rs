@@ -43,11 +43,16 @@ pub(crate) async fn resolve(name: &str, user: &mut AuthInfo) -> anyhow::Result<O
         return Ok(Some(expires_at));
     }
     // `kube` follows the changes of a token's file, but refuses the line break with which people end one.
+    // It also prefers `token`, where kubectl prefers the file.
     let in_file = user.token_file.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
-    if let Some(token) = in_file.filter(|token| token.trim() != token) {
+    if let Some(token) = in_file.filter(|token| token.trim() != token || user.token.is_some()) {
         user.token = Some(token.trim().into());
     }
-    let Some(plugin) = plugin.filter(|_| user.token.is_none() && user.token_file.is_none()) else { return Ok(None) };
+    let has_credential = user.token.is_some()
+        || user.token_file.is_some()
+        || user.client_key.is_some()
+        || user.client_key_data.is_some();
+    let Some(plugin) = plugin.filter(|_| !has_credential) else { return Ok(None) };
     let status = run(&plugin).await?;
     let given = |field: Option<String>| field.filter(|text| !text.is_empty());
     user.token = given(status.token).map(Into::into);

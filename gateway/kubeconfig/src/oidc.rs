@@ -3,7 +3,7 @@
 //! Providers such as Dex accept a refresh token only once. Without the saved successor, kubectl would be logged out.
 
 use std::collections::HashMap;
-use std::fs::{self, OpenOptions};
+use std::fs::{self, File, OpenOptions};
 use std::io::{ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt, fchown};
 use std::path::Path;
@@ -34,7 +34,9 @@ type Settings = HashMap<String, String>;
 /// Returns a valid ID token of `user`, and its expiry. The settings are read anew for each login,
 /// because kubectl refreshes them too.
 pub(crate) async fn id_token(user: &str) -> anyhow::Result<(String, Timestamp)> {
-    let (file, settings) = files::provider_of(user).context("the user has left the kubeconfig")?;
+    let read = || files::provider_of(user).with_context(|| format!("the kubeconfig has no user {user:?}"));
+    let _turn = lock(&read()?.0).await;
+    let (file, settings) = read()?;
     let with_expiry = |token: &String| Some((token.clone(), expiry(token)?));
     if let Some(valid) = settings.get("id-token").and_then(with_expiry).filter(|(_, end)| Timestamp::now() < *end) {
         return Ok(valid);
@@ -45,6 +47,12 @@ pub(crate) async fn id_token(user: &str) -> anyhow::Result<(String, Timestamp)> 
     let tokens = refresh(&settings).await?;
     save(&file, &settings, &tokens).with_context(cannot_save)?;
     with_expiry(&tokens.id_token).context("the provider's ID token has no `exp`")
+}
+
+/// Keeps other commands from spending the same refresh token. The lock is on the directory, because the file is replaced.
+async fn lock(file: &Path) -> Option<File> {
+    let directory = File::open(file.canonicalize().ok()?.parent()?).ok()?;
+    tokio::task::spawn_blocking(move || directory.lock().ok().map(|()| directory)).await.ok()?
 }
 
 #[derive(Deserialize)]
@@ -100,13 +108,10 @@ async fn ask<T: DeserializeOwned>(settings: &Settings, request: Request<Vec<u8>>
 
 /// The provider's certificate authorities; `None` means those of this machine.
 fn authorities(settings: &Settings) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
-    let field = |name: &str| settings.get(name).filter(|value| !value.is_empty());
-    let pem = match (field("idp-certificate-authority-data"), field("idp-certificate-authority")) {
-        (Some(data), _) => BASE64.decode(data.as_bytes()).context("`idp-certificate-authority-data` is no base64")?,
-        (None, Some(file)) => fs::read(file).with_context(|| format!("cannot read {file}"))?,
-        (None, None) => return Ok(None),
-    };
-    Ok(Some(CertificateDer::pem_slice_iter(&pem).flatten().map(|certificate| certificate.to_vec()).collect()))
+    let [data, file] = ["idp-certificate-authority-data", "idp-certificate-authority"]
+        .map(|name| settings.get(name).map(String::as_str));
+    let certificates = |pem: Vec<u8>| CertificateDer::pem_slice_iter(&pem).flatten().map(|one| one.to_vec()).collect();
+    Ok(files::data_or_file(data, file)?.map(certificates))
 }
 
 /// Replaces the tokens in the file's text, which keeps its comments and relative paths.
@@ -114,7 +119,7 @@ fn save(file: &Path, old: &Settings, new: &Tokens) -> anyhow::Result<()> {
     let file = file.canonicalize()?;
     let mut text = fs::read_to_string(&file)?;
     for (key, new) in [("id-token", Some(&new.id_token)), ("refresh-token", new.refresh_token.as_ref())] {
-        if let Some((old, new)) = old.get(key).zip(new).filter(|(old, new)| !old.is_empty() && !new.is_empty()) {
+        if let Some((old, new)) = old.get(key).zip(new).filter(|(_, new)| !new.is_empty()) {
             text = replace_value(&text, key, old, new);
         }
     }

@@ -1,7 +1,10 @@
 //! HTTP to one server with one credential: directly, or through an HTTP or SOCKS5 proxy.
 
+use std::sync::Arc;
+
 use anyhow::Context;
 use http::Uri;
+use hyper_rustls::{FixedServerNameResolver, HttpsConnectorBuilder};
 use hyper_timeout::TimeoutConnector;
 use hyper_util::client::legacy::Builder;
 use hyper_util::client::legacy::connect::proxy::{SocksV5, Tunnel};
@@ -10,9 +13,15 @@ use hyper_util::rt::{TokioExecutor, TokioTimer};
 use kube::client::retry::RetryPolicy;
 use kube::client::{Body, ConfigExt};
 use kube::{Client, Config};
+use rustls::ClientConfig;
+use rustls::pki_types::pem::PemObject;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::{CertifiedKey, SingleCertAndKey};
+use secrecy::ExposeSecret;
 use tower::retry::RetryLayer;
 use tower::{BoxError, Service, ServiceBuilder, ServiceExt, service_fn};
 
+use crate::files::data_or_file;
 use crate::proxy;
 
 /// Returns a client for `config`, whose login has been resolved.
@@ -23,12 +32,16 @@ pub(crate) fn client(config: &Config) -> anyhow::Result<Client> {
         proxy.context("the proxy's URL has to begin with http://, https:// or socks5://")
     });
     let proxy = proxy.transpose()?;
+    let tls = tls_config(config)?;
+    let https = || HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http();
     // As in kubectl, the cluster's authorities also verify a proxy with TLS.
-    let mut first_hop = config.clone();
-    first_hop.tls_server_name = None;
-    let first_hop = first_hop.rustls_https_connector()?;
+    let (first_hop, mut https) = (https().enable_http1().build(), https());
+    if let Some(name) = config.tls_server_name.clone() {
+        let name = name.try_into().context("the kubeconfig's `tls-server-name` is no host name")?;
+        https = https.with_server_name_resolver(FixedServerNameResolver::new(name));
+    }
     let dialer = service_fn(move |server| dial(first_hop.clone(), proxy.clone(), server));
-    let mut connector = TimeoutConnector::new(config.rustls_https_connector_with_connector(dialer)?);
+    let mut connector = TimeoutConnector::new(https.enable_http1().wrap_connector(dialer));
     connector.set_connect_timeout(config.connect_timeout);
     connector.set_read_timeout(config.read_timeout);
     connector.set_write_timeout(config.write_timeout);
@@ -40,6 +53,25 @@ pub(crate) fn client(config: &Config) -> anyhow::Result<Client> {
         .map_err(BoxError::from)
         .service(Builder::new(TokioExecutor::new()).pool_timer(TokioTimer::new()).build::<_, Body>(connector));
     Ok(Client::new(service, &config.default_namespace))
+}
+
+/// Leaves the client's certificate unparsed. rustls reads only version 3, and `openssl x509 -req` makes version 1 before
+/// OpenSSL 3.2.
+fn tls_config(config: &Config) -> anyhow::Result<ClientConfig> {
+    let mut anonymous = config.clone();
+    let user = std::mem::take(&mut anonymous.auth_info);
+    let mut tls = anonymous.rustls_client_config()?;
+    let chain = data_or_file(user.client_certificate_data.as_deref(), user.client_certificate.as_deref())?;
+    let Some(chain) = chain else { return Ok(tls) };
+    let chain = CertificateDer::pem_slice_iter(&chain)
+        .collect::<Result<_, _>>()
+        .context("the kubeconfig's client certificate is no PEM")?;
+    let key = data_or_file(user.client_key_data.as_ref().map(ExposeSecret::expose_secret), user.client_key.as_deref())?;
+    let key =
+        PrivateKeyDer::from_pem_slice(&key.unwrap_or_default()).context("the kubeconfig has no client key in PEM")?;
+    let key = tls.crypto_provider().key_provider.load_private_key(key)?;
+    tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(CertifiedKey::new(chain, key)));
+    Ok(tls)
 }
 
 /// Opens a stream of bytes to `server`. `first_hop` uses TLS if a URL says `https`.

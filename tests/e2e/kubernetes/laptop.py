@@ -126,9 +126,12 @@ CASES = [
     ("works, login", {}, {}, plugin({"token": TOKEN, "expirationTimestamp": "2200-01-01T00:00:00Z"}, "sleep 21")),
     ("works, login", {}, {}, plugin(CERTIFICATE)),
     ("works, proxy, login", PROXIED, HIDDEN, plugin({"token": TOKEN})),
+    ("works", {}, {}, USER | plugin({}, "exit 1")),
+    ("works", {}, {}, {"token": TOKEN, "client-certificate": "../../v1.crt", "client-key": "../../tls.key"}),
+    ("works", {"HTTPS_PROXY": "no URL", "NO_PROXY": "*"}, {"tls-server-name": "", "proxy-url": ""}, USER),
     ("works, refresh, saved", {}, {}, oidc("first")),
     ("fails", {}, {}, oidc("revoked")),
-    ("works", {}, {}, {"tokenFile": "token"}),
+    ("works", {}, {}, {"tokenFile": "../token", "token": "stale"}),
     ("fails", {}, {}, {"token": "wrong"}),
     ("works", {"KUBECONFIG": "$DIRECTORY/lost::$DIRECTORY/unset:$DIRECTORY/.kube/config"}, {}, USER),
     ("fails", {"KUBECONFIG": "$DIRECTORY/token:$DIRECTORY/.kube/config"}, {}, USER),
@@ -164,7 +167,8 @@ def attempt(command, case, root, tls):
         (home / name).write_text(content)
     environment = {"PATH": os.environ["PATH"], "HOME": str(home)} | variables
     ran = subprocess.run(command, env=environment, stdin=subprocess.DEVNULL, capture_output=True, text=True)
-    logins = (home / "logins").read_text().split()
+    # kubectl sometimes logs in twice.
+    logins = (home / "logins").read_text().split()[: 1 if command[0] == "kubectl" else None]
     saved = ["saved"] * ("its-successor" in (home / ".kube/config").read_text())
     found = ", ".join(["fails" if ran.returncode else "works", *set(seen), *logins, *saved])
     return found != expected and f"{command[0]} in case {CASES.index(case)}: {found}, not {expected}\n{ran.stderr}"
@@ -174,7 +178,8 @@ def provider_tls(root):
     request = "openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes"
     script = f"""{request} -subj /CN=ca -keyout ca.key -out ca.crt
         {request} -subj /CN=provider -keyout tls.key -out tls.crt -CA ca.crt -CAkey ca.key \
-            -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE"""
+            -addext subjectAltName=IP:127.0.0.1 -addext basicConstraints=CA:FALSE
+        openssl req -new -subj /CN=me -key tls.key | openssl x509 -req -key tls.key -out v1.crt"""
     subprocess.run(["sh", "-ec", script], cwd=root, check=True, capture_output=True)
     tls = ssl.SSLContext(ssl.PROTOCOL_TLS_SERVER)
     tls.load_cert_chain(f"{root}/tls.crt", f"{root}/tls.key")
