@@ -27,7 +27,7 @@ manifests: /etc/isthmus/manifests
 # source: kubernetes
 # The range from which services get their virtual addresses on machines. A /16 has room for all. Without it, clients need a proxy.
 vip_range: 10.11.0.0/16
-# The port to which nftables leads `vip_range` (docs/how-to/gateways-on-machines.md). Without it, services take their ports from the machine.
+# The port to which nftables redirects `vip_range` (docs/how-to/gateways-on-machines.md). Without it, services take their ports from the machine.
 # vip_port: 15003
 # Ports whose bytes pass unread unless the Service declares a protocol (docs/reference/protocols.md). The example is the default.
 opaque_ports: [21, 22, 25, 110, 143, 587, 3128, 3306, 4222, 4444, 5432, 6379, 9300, 11211]

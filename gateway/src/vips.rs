@@ -50,7 +50,7 @@ pub struct BoundListeners {
     pub bound: usize,
     /// The addresses without a listener, with the reason.
     pub unbound: BTreeMap<SocketAddr, String>,
-    /// Whether the machine lacks the rules that lead to `vip_port`.
+    /// Whether the machine lacks the rules that redirect to `vip_port`.
     pub lacks_rules: bool,
 }
 
@@ -382,7 +382,7 @@ async fn watch_rules(port: Arc<RedirectedPort>, served: watch::Sender<Arc<BoundL
         if served.borrow().lacks_rules != lacks_rules {
             served.send_modify(|known| Arc::make_mut(known).lacks_rules = lacks_rules);
             if lacks_rules {
-                tracing::error!("no rules lead `vip_range` to `vip_port`: see `isthmus problem list`");
+                tracing::error!("no rules redirect `vip_range` to `vip_port`: see `isthmus problem list`");
             }
         }
         tokio::time::sleep(RETRY_PAUSE).await;

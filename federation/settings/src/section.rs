@@ -187,6 +187,11 @@ fn read_section<R>(
 }
 
 impl Section<'_> {
+    /// Leaves the remaining fields unread, without reporting them.
+    pub(crate) fn skip_rest(&mut self) {
+        self.fields.clear();
+    }
+
     /// Reports a problem of this section.
     pub fn report(&mut self, line: u64, message: String) {
         self.problems.push(Problem { line, message });

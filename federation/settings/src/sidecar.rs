@@ -6,7 +6,6 @@ use std::path::Path;
 use ipnet::IpNet;
 
 use crate::section::{self, ConfigError, Dialect, Section, read_text};
-use crate::tree::Problem;
 
 /// Default port for applications' connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
@@ -61,19 +60,17 @@ impl Listeners {
     /// Reads only these fields of a configuration. The token is not needed, and other fields may be invalid.
     ///
     /// # Errors
-    /// When the file is no YAML, or has no valid `workload_address`.
+    /// The problems of these fields.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
-        let fail = |problem| ConfigError { file: file.to_owned(), problems: vec![problem] };
-        let (text, mut found) = (read_text(file).map_err(fail)?, None);
         let read = |top: &mut Section<'_>| {
             let own = top.required("workload_address", str::parse);
-            found = Self::read(top, own);
-            Some(())
+            let found = Self::read(top, own);
+            top.skip_rest();
+            found
         };
-        // The result reports all other fields as unknown.
-        let _ = section::read(Dialect::Sidecar, &text, |_| {}, read);
-        let message = "the sidecar's addresses are not valid: `isthmus-proxy --check --config FILE` says why";
-        found.ok_or_else(|| fail(Problem { line: 1, message: message.to_owned() }))
+        let text = read_text(file).map_err(|problem| vec![problem]);
+        let found = text.and_then(|text| section::read(Dialect::Sidecar, &text, |_| {}, read));
+        found.map_err(|problems| ConfigError { file: file.to_owned(), problems })
     }
 }
 

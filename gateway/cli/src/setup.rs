@@ -106,19 +106,26 @@ struct Addresses {
     vip_range: IpNet,
 }
 
+/// The [`Addresses`] that an existing configuration has.
+struct Configured {
+    own: Option<IpAddr>,
+    vip_range: Option<IpNet>,
+}
+
 impl Common {
     /// Takes the addresses from the arguments, then from an `earlier` setup, and then finds them. `token` names gateways.
-    fn addresses(&self, earlier: Option<Addresses>, token: Option<&BearerToken>) -> Result<Addresses, CliError> {
+    fn addresses(&self, earlier: Configured, token: Option<&BearerToken>) -> Result<Addresses, CliError> {
         let gateways: Vec<IpAddr> =
             token.iter().flat_map(|token| token.addresses()).map(|contact| contact.ip()).collect();
         let prefers_ipv6 = !gateways.is_empty() && gateways.iter().all(IpAddr::is_ipv6);
         // The machine may have got another address since.
-        let kept = earlier.map(|earlier| earlier.own).filter(|own| UdpSocket::bind((*own, 0)).is_ok());
+        let kept =
+            earlier.own.filter(|own| !own.is_unspecified() && !own.is_loopback() && UdpSocket::bind((*own, 0)).is_ok());
         let own = self.address.or(kept).or_else(|| network::own_address(prefers_ipv6)).ok_or_else(|| {
             CliError::Usage("this machine has no route to other networks: give its address with --address".to_owned())
         })?;
         let network = Network::read(own, Resolver::find().upstreams(own), gateways);
-        let vip_range = network.vip_range(self.vip_range.or(earlier.map(|earlier| earlier.vip_range)));
+        let vip_range = network.vip_range(self.vip_range.or(earlier.vip_range));
         Ok(Addresses { own, vip_range: vip_range.map_err(CliError::Usage)? })
     }
 }

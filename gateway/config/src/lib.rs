@@ -99,7 +99,7 @@ pub struct GatewayConfig {
     /// The range of virtual addresses; without one, services have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_range: Option<IpNet>,
-    /// The port to which nftables leads all connections to that range.
+    /// The port to which nftables redirects all connections to that range.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_port: Option<u16>,
     /// Ports of local services that skip protocol detection when their Service names no protocol.

@@ -10,13 +10,15 @@ use isthmus_config::GatewayConfig;
 use isthmus_identity::BearerToken;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain};
+use isthmus_settings::limits::private_networks;
 use serde::de::DeserializeOwned;
+use serde_json::json;
 
 use super::resolver::{self, Resolver};
 use super::units::{GATEWAY, GATEWAY_USER};
 use super::{
-    Addresses, Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, redirection, show_start, start,
-    value_of, with_value,
+    Addresses, Common, Configured, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, redirection,
+    show_start, start, value_of, with_value,
 };
 use crate::gateway::TokenArgument;
 use crate::{CliError, notify};
@@ -66,7 +68,7 @@ struct Gateway {
     locality: Locality,
     address: IpAddr,
     vip_range: IpNet,
-    /// Whether nftables leads that range to the gateway.
+    /// Whether nftables redirects that range to the gateway.
     is_redirected: bool,
     founds: bool,
     dns: SocketAddr,
@@ -82,12 +84,18 @@ impl Gateway {
         let name = name.trim_end_matches('-');
         let found = if *founds { "found: true\n" } else { "" };
         let upstreams = upstreams.iter().map(|server| format!("\"{server}\"")).collect::<Vec<_>>().join(", ");
+        // Machines with IPv6 usually have global addresses, whose queries are not forwarded by default.
+        let neighbours = IpNet::new_assert(*address, if address.is_ipv6() { 64 } else { 32 }).trunc();
+        let clients = match private_networks() {
+            private if private.iter().any(|network| network.contains(address)) => String::new(),
+            private => format!(", forward_for: {}", json!([private, vec![neighbours]].concat())),
+        };
         format!(
             "{MARK}# `isthmus config show FILE` prints every field with its value.\n\
              federation: {federation}\ncluster: {cluster}\ngateway: {name}\nlocality: {locality}\n{found}\
              data_dir: /var/lib/isthmus\nmanifests: {DIRECTORY}/manifests\n\
              address: \"{address}\"\nvip_range: {vip_range}\n\
-             listen: {{dns: \"{dns}\"}}\ndns: {{upstreams: [{upstreams}]}}\n"
+             listen: {{dns: \"{dns}\"}}\ndns: {{upstreams: [{upstreams}]{clients}}}\n"
         )
     }
 
@@ -141,8 +149,8 @@ fn setting<T: DeserializeOwned>(key: &str) -> Option<T> {
 }
 
 /// Returns the addresses of this machine's gateway.
-pub(super) fn configured() -> Option<Addresses> {
-    Some(Addresses { own: setting("address")?, vip_range: setting("vip_range")? })
+pub(super) fn configured() -> Configured {
+    Configured { own: setting("address"), vip_range: setting("vip_range") }
 }
 
 pub(super) fn run(args: Args) -> Result<(), CliError> {
@@ -192,9 +200,17 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
         names.run(["systemctl", "daemon-reload"]);
     }
     // DNS is configured last, because the gateway must be running to answer.
-    let left = if args.common.no_dns { None } else { resolver.wire(&mut names, &[dns]) };
+    // A run without arguments repeats an earlier one, which may have had --no-dns.
+    let left = if args.common.no_dns || args.federation.is_none() && !joins {
+        None
+    } else {
+        resolver.wire(&mut names, &[dns])
+    };
     if carry_out(&names, args.common.dry_run)? {
         notify(format_args!("the gateway of {} in {} runs at {address}", gateway.cluster, gateway.federation));
+        if let Some(port) = setting::<u16>("vip_port") {
+            notify(format_args!("a firewall on this machine has to open port {port} for clients without a sidecar"));
+        }
         left.into_iter().for_each(|left| notify(format_args!("DNS is left as it is: {left}")));
         notify("next: `isthmus service create NAME --port PORT` offers a service of this machine");
     }
@@ -226,7 +242,9 @@ mod tests {
     #[test]
     fn the_configuration_is_a_valid_one_and_the_unit_has_the_route() {
         let valid = "valid";
-        for (address, vip_range, founds) in [("10.0.0.5", "10.11.0.0/16", true), ("fd00::5", "fd00:11::/112", false)] {
+        for (address, vip_range, founds) in
+            [("10.0.0.5", "10.11.0.0/16", true), ("2001:db8::5", "fd00:11::/112", false)]
+        {
             let address: IpAddr = address.parse().expect(valid);
             let gateway = Gateway {
                 joins: !founds,
@@ -246,6 +264,7 @@ mod tests {
                 (founds, (address, 53).into(), 2)
             );
             assert!(config.gateway.as_str().starts_with("gw-"), "{}", config.gateway);
+            assert!(config.dns.forward_for.iter().any(|network| network.contains(&address)));
             let drop_in = gateway.drop_in();
             assert!(drop_in.contains(&format!("route replace local {vip_range} dev lo")), "{drop_in}");
             assert_eq!(drop_in.contains("--join @/etc/isthmus/join.token"), !founds, "{drop_in}");

@@ -16,8 +16,8 @@ use serde_json::json;
 use super::resolver::{self, Resolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
 use super::{
-    Addresses, Common, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, gateway, is_marked, redirection, show_start,
-    start, value_of, with_value,
+    Addresses, Common, Configured, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, gateway, is_marked, redirection,
+    show_start, start, value_of, with_value,
 };
 use crate::gateway::TokenArgument;
 use crate::{Asker, CliError, client, notify};
@@ -73,13 +73,19 @@ fn config(earlier: Option<String>, workload: &WorkloadName, addresses: Addresses
     });
     // Redirected connections arrive on loopback.
     let loopback = if vip_range.addr().is_ipv6() { "[::1]" } else { "127.0.0.1" };
+    let before = configured(&config);
     let values = [
-        ("workload_address", json!(own)),
-        ("outbound", json!(format!("{loopback}:{OUTBOUND_PORT}"))),
-        ("service_cidrs", json!([vip_range])),
+        ("workload_address", json!(own), before.own != Some(own)),
+        ("outbound", json!(format!("{loopback}:{OUTBOUND_PORT}")), before.vip_range != Some(vip_range)),
+        ("service_cidrs", json!([vip_range]), before.vip_range != Some(vip_range)),
+        ("outbound_sources", json!(sources), !sources.is_empty()),
     ];
-    let sources = (!sources.is_empty()).then(|| ("outbound_sources", json!(sources)));
-    values.into_iter().chain(sources).fold(config, |config, (key, value)| with_value(&config, key, &value.to_string()))
+    let changed = values.into_iter().filter(|(.., has_changed)| *has_changed);
+    changed.fold(config, |config, (key, value, _)| with_value(&config, key, &value.to_string()))
+}
+
+fn configured(config: &str) -> Configured {
+    Configured { own: value_of(config, "workload_address"), vip_range: value_of(config, "service_cidrs") }
 }
 
 /// Returns the first line of a sidecar's configuration.
@@ -103,10 +109,16 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         return Err(CliError::Failed(text));
     }
     let token = args.token.as_ref().map(|token| token.read("--token")).transpose()?;
-    let earlier = fs::read_to_string(&file).ok().and_then(|config| {
-        Some(Addresses { own: value_of(&config, "workload_address")?, vip_range: value_of(&config, "service_cidrs")? })
-    });
-    let addresses = args.common.addresses(earlier.or_else(gateway::configured), token.as_ref())?;
+    let earlier = fs::read_to_string(&file).map_or_else(|_| gateway::configured(), |config| configured(&config));
+    let addresses = args.common.addresses(earlier, token.as_ref())?;
+    if let Some(other) =
+        args.outbound_sources.iter().find(|network| network.addr().is_ipv4() != addresses.own.is_ipv4())
+    {
+        return Err(CliError::Usage(format!(
+            "--outbound-sources {other}: give the containers a network of the family of {}",
+            addresses.own
+        )));
+    }
     let (mut plan, address) = (plan(&args, &workload, &file, addresses)?, addresses.own);
     let token = match token {
         Some(token) => token,

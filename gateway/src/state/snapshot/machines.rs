@@ -26,7 +26,7 @@ impl GatewaySnapshot {
         let range = self.config.vip_range?;
         if let Some(port) = self.config.vip_port {
             let what =
-                format!("no rules lead {range} to port {port}, so calls fail or reach this machine's own servers");
+                format!("no rules redirect {range} to port {port}, so calls fail or reach this machine's own servers");
             return self.vips.lacks_rules.then_some(("error", what));
         }
         let in_use = io::Error::from(Errno::ADDRINUSE).to_string();

@@ -1,4 +1,4 @@
-//! One port that serves many addresses, whose connections nftables leads to it.
+//! One port that serves many addresses, whose connections nftables redirects to it.
 //!
 //! Linux refuses a listener on `0.0.0.0:22` beside one on any other address with that port. With a socket for each virtual
 //! address, an export of another cluster could therefore keep a server of this machine from starting.

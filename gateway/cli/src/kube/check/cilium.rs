@@ -25,7 +25,7 @@ pub(super) async fn check(client: &Client, install: &str) -> Vec<Finding> {
     let Some(version) = version(client).await else { return findings };
     let config = installed_config(client).await;
     if version < REVIVES_ENDPOINTS_SINCE && config.as_ref().is_none_or(|config| config["standby_endpoints"] != false) {
-        let what = "this Cilium may keep an endpoint terminating, so that shares and evacuations miss the plain names of pods without a sidecar";
+        let what = "this Cilium may keep an endpoint terminating, so that shares and evacuations do not apply when pods without a sidecar call a local name";
         findings.push(warning(what, format!("{install} --set config.standby_endpoints=false")));
     }
     let policy = Api::<NetworkPolicy>::namespaced(client.clone(), NAMESPACE).get_metadata("isthmus").await;
