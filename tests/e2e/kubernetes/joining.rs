@@ -82,7 +82,17 @@ pub(super) async fn join(east: &Kubernetes, west: &Kubernetes) {
 
 /// The pods of us-west are redirected by their node, and those of us-east by an init container.
 async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
-    let install = ["install", "--cluster", "us-west", "--join-via", &east.context, "--set", "inject.redirectBy=node"];
+    let install = [
+        "install",
+        "--cluster",
+        "us-west",
+        "--join-via",
+        &east.context,
+        "--set",
+        "inject.redirectBy=node",
+        "--set",
+        "config.standby_endpoints=false",
+    ];
     west.isthmus([&install, options].concat()).await;
     let reload_dns = async |cluster: &Kubernetes| {
         wait_until("a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;

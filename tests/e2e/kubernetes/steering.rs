@@ -48,6 +48,13 @@ impl Kubernetes {
         self.command("kubectl", create).output().await.expect("it ran").status.success()
     }
 
+    /// Whether the gateways are ready, as endpoints of `books/site`; empty if they are none.
+    async fn gateways_as_endpoints(&self) -> String {
+        let labels = "kubernetes.io/service-name=site,endpointslice.kubernetes.io/managed-by=isthmus.dev";
+        let ready = "jsonpath={.items[*].endpoints[0].conditions.ready}";
+        self.kubectl(["-n", "books", "get", "endpointslices", "-l", labels, "-o", ready], "").await
+    }
+
     /// Waits until us-west answers this percentage of a client's connections.
     async fn has_share(&self, namespace: &str, url: &str, percent: usize) {
         let noise = if percent.is_multiple_of(100) { 0 } else { NOISE_PERCENT };
@@ -96,11 +103,14 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
         cluster.start_calls(namespace, url).await;
     }
 
+    wait_until("standby endpoints", async || east.gateways_as_endpoints().await == "false").await;
+    assert_eq!(west.gateways_as_endpoints().await, "", "it has `standby_endpoints: false`");
     east.annotate("serviceexport/site", &["isthmus.dev/share=60"]).await;
     west.annotate("serviceexport/site", &["isthmus.dev/share=40"]).await;
     for (cluster, namespace, url) in callers {
         cluster.has_share(namespace, url, 40).await;
     }
+    wait_until("ready endpoints", async || west.gateways_as_endpoints().await == "true").await;
     east.annotate("serviceexport/site", &["isthmus.dev/share-", "isthmus.dev/priority=1"]).await;
     west.annotate("serviceexport/site", &["isthmus.dev/share-", "isthmus.dev/priority=2"]).await;
     tokio::join!(west.has_share("books", GLOBAL, 0), east.has_share("books", PLAIN, 0));
