@@ -30,7 +30,7 @@ use crate::app_health::AppHealthChecks;
 use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
 use crate::istiod::Istiod;
-use crate::listeners::{BoundListener, ClientSources, Role};
+use crate::listeners::{BoundListener, ClientSources, Inbound, Role};
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, retry_while_in_use};
 use crate::net::redirect_test::watch_rules;
@@ -247,9 +247,9 @@ impl Sidecar {
         );
         let outbound = bind_outbound(&config, &plane).map_err(failed("outbound"))?;
         if config.redirect_test.is_none() {
-            tokio::spawn(
-                agent_shutdown.clone().run_until_cancelled_owned(watch_rules(metrics.redirection_lost.clone())),
-            );
+            let needs_rules = config.inbound_mode == Inbound::Strict && !config.application_address.is_loopback();
+            let watching = watch_rules(metrics.redirection_lost.clone(), needs_rules);
+            tokio::spawn(agent_shutdown.clone().run_until_cancelled_owned(watching));
         }
         let scraper = config.application_metrics.map(|metrics| Scraper::new(config.application_address, metrics));
         let status =
@@ -401,7 +401,6 @@ mod tests {
     use crate::config::{TokenSource, WorkloadApiConfig};
     use crate::listeners::OutboundPolicy;
     use crate::net::unix::Callers;
-    use crate::pipeline::context::Inbound;
 
     /// Returns a configuration with ephemeral ports on one loopback address.
     fn config(federation: &Federation, gateway: SocketAddr) -> SidecarConfig {

@@ -23,7 +23,7 @@ pub(crate) const PORT: u16 = 15_002;
 const RETURNS_WITHIN: Duration = Duration::from_millis(100);
 /// The pause between two tests.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long the sidecar waits in silence: the agent usually needs a fraction of it.
+/// How long the sidecar waits for its rules in silence: they usually need a fraction of it.
 const QUIET_FOR: Duration = Duration::from_secs(2);
 /// The pause between two tests on a machine.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
@@ -98,8 +98,9 @@ pub(super) async fn connect_one_hop(service: SocketAddr) -> io::Result<TcpStream
 }
 
 /// Sets `lost` while a machine lacks the rules for the application's ports, once it has had them. Many sidecars run
-/// without any.
-pub(crate) async fn watch_rules(lost: Gauge) {
+/// without any, so one that `needs_rules` to be strict, and has never seen them, only warns.
+pub(crate) async fn watch_rules(lost: Gauge, needs_rules: bool) {
+    let mut quiet_until = needs_rules.then(|| Instant::now() + QUIET_FOR);
     let mut had_rules = false;
     loop {
         match has_port_rules() {
@@ -109,6 +110,11 @@ pub(crate) async fn watch_rules(lost: Gauge) {
                 "the redirection's rules are gone, so clients bypass this sidecar and its policies; was the firewall \
                  reloaded? Run `isthmus setup sidecar` again, or `isthmus-proxy redirect` with --hold"
             ),
+            Ok(false) if !had_rules && quiet_until.take_if(|until| *until < Instant::now()).is_some() => {
+                tracing::warn!(
+                    "this sidecar is strict, but finds no rules of `redirect --port`: clients can bypass it"
+                );
+            }
             Ok(false) | Err(_) => {}
         }
         sleep(WATCH_EVERY).await;

@@ -21,6 +21,8 @@ const GATEWAY_PRIORITY: i32 = DSTNAT - 5;
 const MACHINE_PRIORITY: i32 = DSTNAT - 10;
 /// Before the usual 100, at which container engines masquerade loopback addresses.
 const SOURCE_PRIORITY: i32 = 90;
+/// The rule by which a sidecar notices that the table is there ([`redirect_test::watch_rules`]).
+const PRESENCE_TEST: &str = "oifname \"lo\" ip ttl 1 udp length 8 drop";
 
 fn chain(hook: &str, priority: i32, rules: &[String]) -> String {
     let rules: String = rules.iter().map(|rule| format!("    {rule}\n")).collect();
@@ -38,6 +40,7 @@ pub(super) fn of_pod(args: &RedirectArgs) -> String {
     let (users, back) = (args.uid.join(", "), redirect_test::PORT);
     let test = |hop_limit| format!("meta skuid {{ {users} }} {hop_limit} 1 meta l4proto tcp redirect to :{back}");
     let mut out = Vec::from(["ip ttl", "ip6 hoplimit"].map(test));
+    out.push(PRESENCE_TEST.to_owned());
     out.extend(exempt(&args.uid));
     out.push("oifname \"lo\" return".to_owned());
     let skipped = NODE_LOCAL.iter().map(|network| network.parse().expect("a network")).chain(args.skip_to.clone());
@@ -56,9 +59,8 @@ pub(super) fn of_machine(args: &RedirectArgs, sidecar: Option<&Listeners>) -> St
     let (outbound, inbound) =
         sidecar.map_or((OUTBOUND_PORT, INBOUND_PORT), |own| (own.outbound.port(), own.inbound.port()));
     let ports: Vec<_> = args.port.iter().map(|port| *port..=*port).collect();
-    // The sidecar notices the loss of the table by this rule (`redirect_test`).
-    let test = "oifname \"lo\" ip ttl 1 udp length 8 drop".to_owned();
-    let mut out = Vec::from_iter((!ports.is_empty()).then_some(test));
+
+    let mut out = Vec::from_iter((!ports.is_empty()).then(|| PRESENCE_TEST.to_owned()));
     out.extend(exempt(&args.uid));
     out.extend(to_networks(&args.to, &format!("meta l4proto tcp redirect to :{outbound}")));
     let mut into = Vec::from_iter(sidecar.and_then(|sidecar| from_containers(&args.to, sidecar)));
