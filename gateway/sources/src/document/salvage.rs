@@ -74,3 +74,15 @@ fn parse_field(lines: &[String], field: &str) -> Option<Value> {
     let text = lines[at..=at + inner].join("\n");
     parse::<Value>(&Chunk { line: 1, text: &text }).ok()?.get(field).cloned()
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_stray_namespace_does_not_move_a_broken_policy() {
+        let chunk =
+            Chunk { line: 1, text: "kind: AuthorizationPolicy\nnamespace: other\nmetadata:\n  namespace: shop\n" };
+        assert_eq!(complete(&parse(&chunk).expect("YAML"), &chunk)["metadata"]["namespace"], "shop");
+    }
+}
