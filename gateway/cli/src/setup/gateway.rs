@@ -105,7 +105,12 @@ impl Gateway {
         let program = GATEWAY.prepare(&mut plan)?;
         plan.create_directory(file.with_file_name("manifests"));
         let mut config = fs::read_to_string(file).ok().filter(|_| is_marked(file)).unwrap_or_else(|| self.config());
-        if value_of(&config, "vip_range") != Some(self.vip_range) {
+        let former: Option<IpNet> = value_of(&config, "vip_range");
+        if former != Some(self.vip_range) {
+            // The unit removes only the route of its present range.
+            former
+                .iter()
+                .for_each(|range| plan.try_to_run(["ip", "route", "delete", "local", &range.to_string(), "dev", "lo"]));
             config = with_value(&config, "vip_range", &self.vip_range.to_string());
         }
         if self.is_redirected {
@@ -199,13 +204,10 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
         names.remove(directory.join(TOKEN));
         names.run(["systemctl", "daemon-reload"]);
     }
-    // DNS is configured last, because the gateway must be running to answer.
     // A run without arguments repeats an earlier one, which may have had --no-dns.
-    let left = if args.common.no_dns || args.federation.is_none() && !joins {
-        None
-    } else {
-        resolver.wire(&mut names, &[dns])
-    };
+    let is_repeated = args.federation.is_none() && !joins;
+    // DNS is configured last, because the gateway must be running to answer.
+    let left = if args.common.no_dns || is_repeated { None } else { resolver.wire(&mut names, &[dns]) };
     if carry_out(&names, args.common.dry_run)? {
         notify(format_args!("the gateway of {} in {} runs at {address}", gateway.cluster, gateway.federation));
         if let Some(port) = setting::<u16>("vip_port") {

@@ -68,7 +68,7 @@ fn config(earlier: Option<String>, workload: &WorkloadName, addresses: Addresses
     let config = earlier.unwrap_or_else(|| {
         format!(
             "{MARK}{title}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
-         token_file: {name}.token\nstate_dir: /var/lib/isthmus-sidecar/{name}\ninbound_mode: permissive\n"
+             token_file: {name}.token\nstate_dir: /var/lib/isthmus-sidecar/{name}\ninbound_mode: permissive\n"
         )
     });
     // Redirected connections arrive on loopback.
