@@ -27,9 +27,9 @@ nightly: (sim-nightly "100") (sim-calls-nightly "1000") (sim-brownout-nightly "2
     cargo build --locked --release -p isthmus -p isthmus-proxy -p isthmus-wasm
     target/release/isthmus demo --check
     .ci/macos
-    DPKG_DEB_COMPRESSOR_TYPE=none deploy/packages/build release
-    tests/machines/occupied podman
     .ci/losses
+    DPKG_DEB_COMPRESSOR_TYPE=none deploy/packages/build debug
+    tests/machines/occupied podman
 
 # Format, and apply what clippy can mend by itself
 fix:
