@@ -58,7 +58,7 @@ pub struct BoundListeners {
 pub enum Places {
     /// The services' virtual addresses, which are routed to this machine.
     Virtual,
-    /// The same addresses, whose connections arrive at one port. They take no other port from the machine.
+    /// The services' virtual addresses, redirected to one port, so that they take no other port from the machine.
     Redirected(Arc<RedirectedPort>),
     /// This address of the gateway, with the ports that were assigned to the services in Kubernetes.
     Assigned(IpAddr, watch::Receiver<Arc<LocalCatalog>>),

@@ -68,7 +68,7 @@ pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> 
     let user = context.user.clone().unwrap_or_default();
     let cluster =
         all.clusters.iter_mut().find(|known| known.name == context.cluster).and_then(|known| known.cluster.as_mut());
-    // With a placeholder, `kube` does not fail for a variable that does not apply.
+    // `kube` parses HTTPS_PROXY unless the cluster has a proxy, and fails even if the variable does not apply.
     let without_proxy = cluster.filter(|cluster| cluster.proxy_url.is_none());
     let has_own_proxy = without_proxy.map(|cluster| cluster.proxy_url = Some("unused".to_owned())).is_none();
     let mut config = Config::try_from(Kubeconfig { current_context: Some(name), ..all })?;
