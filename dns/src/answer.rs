@@ -244,7 +244,7 @@ fn answer_instance(
     }
 }
 
-fn instance_host(service: &Service, cluster: &ClusterName, instance: &NamedInstance) -> String {
+pub(crate) fn instance_host(service: &Service, cluster: &ClusterName, instance: &NamedInstance) -> String {
     let (hostname, cluster, service) = (instance.hostname.clone(), cluster.clone(), service.name.clone());
     InstanceName { hostname, cluster, service }.host()
 }

@@ -26,6 +26,7 @@ pub mod server;
 mod tcp;
 mod udp;
 mod upstream;
+mod withdrawn;
 
 pub use metrics::Metrics;
 pub use server::{Bound, DnsConfig, DnsError, DnsServer, Limits};

@@ -24,6 +24,7 @@ use crate::rate_limit::ResponseRateLimit;
 use crate::render::{Sections, Zone};
 use crate::screen::{HEADER_LEN, RCODE_FORMERR, RCODE_SERVFAIL, Screened, header_only, screen};
 use crate::upstream::Question;
+use crate::withdrawn::Withdrawn;
 
 /// The largest UDP response, and the size advertised to upstream servers: it passes unfragmented everywhere (DNS Flag
 /// Day 2020). Also bounds the bytes that a spoofed query can direct at a victim.
@@ -53,6 +54,7 @@ pub(crate) struct Pending {
 pub(crate) struct Responder {
     view: watch::Receiver<Arc<View>>,
     namespaces: Namespaces,
+    withdrawn: Withdrawn,
     zone: Zone,
     forwarder: Forwarder,
     rate_limit: ResponseRateLimit,
@@ -80,7 +82,12 @@ impl Responder {
         metrics: Arc<Metrics>,
     ) -> Self {
         let (namespaces, rate_limit) = (Namespaces::default(), ResponseRateLimit::default());
-        Self { view, namespaces, zone, forwarder, rate_limit, metrics }
+        Self { view, namespaces, withdrawn: Withdrawn::default(), zone, forwarder, rate_limit, metrics }
+    }
+
+    /// Keeps track of withdrawn names, until the view's sender is dropped.
+    pub(crate) async fn follow_view(self: Arc<Self>) {
+        self.withdrawn.follow(self.view.clone()).await;
     }
 
     /// Decides how to handle a message from `source`.
@@ -131,7 +138,13 @@ impl Responder {
                 (authoritative(ResponseCode::NoError, sections), Outcome::Answered)
             }
             Answer::NoData => (authoritative(ResponseCode::NoError, self.zone.negative(serial)), Outcome::Nodata),
-            Answer::NxDomain => (authoritative(ResponseCode::NXDomain, self.zone.negative(serial)), Outcome::Nxdomain),
+            Answer::NxDomain => {
+                let mut sections = self.zone.negative(serial);
+                if !self.withdrawn.contains(name) {
+                    sections.authorities.iter_mut().for_each(|soa| soa.ttl = 0);
+                }
+                (authoritative(ResponseCode::NXDomain, sections), Outcome::Nxdomain)
+            }
             Answer::Unavailable => {
                 debug!(%name, "no virtual address: check that the cluster's VIP range is set and large enough");
                 (Response::error(ResponseCode::ServFail), Outcome::Failed)

@@ -188,6 +188,7 @@ impl Bound {
         let shutdown = shutdown.child_token();
         let _stop_when_dropped = shutdown.clone().drop_guard();
         let tasks = TaskTracker::new();
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(self.responder.clone().follow_view()));
         let tcp = TcpService {
             responder: self.responder.clone(),
             connections: Arc::new(Connections::default()),

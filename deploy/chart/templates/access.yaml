@@ -265,10 +265,10 @@ spec:
     - name: others
       expression: >-
         variables.parts.map(parts, parts.size() == 1 ? parts[0] : parts[0] + parts[1].split('# END isthmus\n', 2)[1])
-    # Version 0.2.0 writes the block without a cache.
+    # Version 0.2.0 writes the block without a cache, and 0.3.0 without `denial`.
     - name: block
       expression: >-
-        '^clusterset[.]local(:[0-9]+)? [{]\n    errors\n(    bind [^\n]+\n)?    forward [.] [0-9a-f.:]+\n(    cache 5 [{]\n        serve_stale 50m\n    [}]\n)?[}]\n$'
+        '^clusterset[.]local(:[0-9]+)? [{]\n    errors\n(    bind [^\n]+\n)?    forward [.] [0-9a-f.:]+\n(    cache 5 [{]\n        serve_stale 50m\n(        denial 9984 5 0\n)?    [}]\n)?[}]\n$'
     - name: stubs
       expression: >-
         variables.data.map(data, 'stubDomains' in data ? data['stubDomains'].split('"clusterset.local" :["', 2) : ['{}'])

@@ -39,7 +39,7 @@ async fn the_question_s_letter_case_comes_back() {
 }
 
 #[tokio::test]
-async fn absence_can_be_cached_for_a_short_time() {
+async fn a_missing_record_may_be_cached_and_an_unknown_name_may_not() {
     let server = Server::start(DnsConfig::default()).await;
     let absent = [
         (REVIEWS, RecordType::AAAA, ResponseCode::NoError, Outcome::Nodata),
@@ -54,7 +54,8 @@ async fn absence_can_be_cached_for_a_short_time() {
         assert!(response.answers.is_empty());
         let [soa] = &response.authorities[..] else { panic!("one SOA record for {name}") };
         let RData::SOA(data) = &soa.data else { panic!("one SOA record for {name}") };
-        assert_eq!((soa.ttl, data.minimum, data.serial), (5, 5, 7));
+        let ttl = if code == ResponseCode::NXDomain { 0 } else { 5 };
+        assert_eq!((soa.ttl, data.minimum, data.serial), (ttl, 5, 7));
         assert_eq!(server.metrics.count(outcome), before + 1);
     }
 }
@@ -96,6 +97,9 @@ async fn a_new_snapshot_decides_the_next_answer() {
     assert_eq!(code("new.later.svc.clusterset.local.").await, ResponseCode::NoError);
     assert_eq!(code(namespace).await, ResponseCode::NoError);
     assert_eq!(code(REVIEWS).await, ResponseCode::NXDomain);
+    for withdrawn in [REVIEWS.to_owned(), format!("_http._tcp.{REVIEWS}")] {
+        assert_eq!(server.ask(&withdrawn, RecordType::SRV).await.authorities[0].ttl, 5, "it replaces a stale record");
+    }
 }
 
 #[tokio::test]

@@ -1,0 +1,79 @@
+//! The names that existed lately. Only their NXDOMAIN may be cached.
+//!
+//! CoreDNS with `serve_stale` answers from an expired entry, and refreshes it afterwards. A cached NXDOMAIN would thus
+//! fail the first lookup after an export, however late that comes. But CoreDNS drops a stale address only for an answer
+//! that it may cache (`plugin/cache/cache.go`, `WriteMsg`), so a withdrawn name needs one.
+
+use std::collections::{HashMap, HashSet};
+use std::sync::{Arc, Mutex, PoisonError};
+use std::time::Duration;
+
+use hickory_proto::rr::LowerName;
+use isthmus_model::value::map::DiffItem;
+use isthmus_model::view::{Service, View};
+use tokio::sync::watch;
+use tokio::time::Instant;
+
+use crate::answer::instance_host;
+
+/// How long a name is remembered: longer than the `serve_stale` that gateways configure.
+const KEPT_FOR: Duration = Duration::from_secs(3_600);
+/// The most names that are remembered. At the limit, all names count as withdrawn.
+const NAMES_MAX: usize = 20_000;
+
+/// The host names that were withdrawn within [`KEPT_FOR`].
+#[derive(Debug, Default)]
+pub(crate) struct Withdrawn(Mutex<Table>);
+
+#[derive(Debug, Default)]
+struct Table {
+    hosts: HashMap<String, Instant>,
+    overflowed_at: Option<Instant>,
+}
+
+impl Withdrawn {
+    /// Whether a resolver may still have records of `name`.
+    pub(crate) fn contains(&self, name: &LowerName) -> bool {
+        // The name of an SRV record has a port and a protocol before the host.
+        let labels = name.iter().skip_while(|label| label.starts_with(b"_")).map(String::from_utf8_lossy);
+        let host = labels.collect::<Vec<_>>().join(".");
+        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        table.hosts.get(&host).into_iter().chain(&table.overflowed_at).any(|at| at.elapsed() < KEPT_FOR)
+    }
+
+    /// Records the names that each new view has lost, until the sender is dropped.
+    pub(crate) async fn follow(&self, mut views: watch::Receiver<Arc<View>>) {
+        let mut before = views.borrow_and_update().clone();
+        while views.changed().await.is_ok() {
+            let view = views.borrow_and_update().clone();
+            let lost = before.services.diff(&view.services).flat_map(|change| match change {
+                DiffItem::Add(..) => HashSet::new(),
+                DiffItem::Remove(_, old) => hosts(old),
+                DiffItem::Update { old: (_, old), new: (_, new) } => &hosts(old) - &hosts(new),
+            });
+            self.record(lost.collect());
+            before = view;
+        }
+    }
+
+    fn record(&self, lost: Vec<String>) {
+        let (mut table, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        if !lost.is_empty() {
+            table.hosts.retain(|_, at| now - *at < KEPT_FOR);
+        }
+        if table.hosts.len() + lost.len() > NAMES_MAX {
+            *table = Table { hosts: HashMap::new(), overflowed_at: Some(now) };
+        } else {
+            table.hosts.extend(lost.into_iter().map(|host| (host, now)));
+        }
+    }
+}
+
+fn hosts(service: &Service) -> HashSet<String> {
+    if !service.federated {
+        return HashSet::new();
+    }
+    let clusters = service.named_clusters.iter().map(|named| service.name.host_in(&named.cluster));
+    let instances = service.instances().map(|(cluster, instance)| instance_host(service, cluster, instance));
+    clusters.chain(instances).chain([service.name.host()]).collect()
+}
