@@ -44,6 +44,11 @@ fn nothing_is_in_an_empty_file() {
 fn a_mistake_in_a_short_service_is_reported_with_its_line() {
     for (text, line, why) in [
         ("service: shop/reviews\nprot: 9080\ninstances: []\n", 2, "unknown field `prot`"),
+        ("service: shop/db\ninstances: []\n\nport: \"80a\"\n", 4, "port: \"80a\" is not a port"),
+        ("service: shop/db\ninstances: []\nports:\n  a: \"80\"\n  b: 0\n", 5, "ports.b: 0 is not a port"),
+        ("service: shop/db\nport: \"8008\"\ninstances: []\nsidecar: maybe\n", 4, "sidecar: invalid type"),
+        ("service: shop/db\nport: 80\ninstances: []\nhealth:\n  port: \"81\"\n", 4, "has no port 81"),
+        ("service: shop/db\nport: 80\ninstances: []\nhealth:\n  pth: /\n", 4, "write a path"),
         ("service: shop/reviews\ninstances: [10.0.0.1]\n", 1, "write `port: 9080`"),
         ("service: Shop/reviews\nport: 80\ninstances: [10.0.0.1]\n", 1, "write namespace/name"),
         ("service: shop/reviews\nport: 80\ninstances:\n- 10.0.0.300\n", 4, "is not an IP address"),

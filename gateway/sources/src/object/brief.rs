@@ -10,13 +10,15 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::num::NonZeroU16;
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::ServiceSettings;
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
+use super::manifest::mistyped;
 use super::service::{CLOSE_CONNECTIONS_ANNOTATION, HEALTH_CHECK_ANNOTATION};
 use super::service_export::{CLUSTER_NAME_ANNOTATION, EXPORT_TO_ANNOTATION, PRIORITY_ANNOTATION, SHARE_ANNOTATION};
 use super::{DEFAULT_NAMESPACE, FieldError};
@@ -28,9 +30,9 @@ const SIDECAR_PORT: u16 = 15_006;
 #[serde(deny_unknown_fields)]
 struct Brief {
     service: String,
-    port: Option<u16>,
+    port: Option<Port>,
     #[serde(default)]
-    ports: BTreeMap<String, u16>,
+    ports: BTreeMap<String, Port>,
     instances: Vec<String>,
     /// Whether the instances have a sidecar.
     #[serde(default)]
@@ -55,6 +57,20 @@ struct Brief {
     service_account: Option<String>,
 }
 
+/// A port number. Templates often put it in quotes.
+#[derive(Deserialize, Serialize)]
+#[serde(try_from = "Value")]
+struct Port(NonZeroU16);
+
+impl TryFrom<Value> for Port {
+    type Error = String;
+
+    fn try_from(value: Value) -> Result<Self, String> {
+        let number = value.as_str().map_or_else(|| value.to_string().parse(), |text| text.trim().parse());
+        number.map(Self).map_err(|_| format!("{value} is not a port: write a number from 1 to 65535"))
+    }
+}
+
 fn yes() -> bool {
     true
 }
@@ -62,13 +78,7 @@ fn yes() -> bool {
 /// Expands a service in the short form into Kubernetes objects. Returns `None` for all other manifests.
 pub(crate) fn expand(manifest: &Value) -> Option<Result<Vec<Value>, FieldError>> {
     let is_brief = manifest.get("service").is_some() && manifest.get("kind").is_none();
-    let wrong = |error: serde_json::Error| {
-        let reason = error.to_string();
-        // serde's message puts the field name between backticks.
-        let about = reason.split('`').nth(1).map(str::to_owned);
-        FieldError { about, ..FieldError::new(format!("service: {reason}")) }
-    };
-    is_brief.then(|| Brief::deserialize(manifest).map_err(wrong)?.objects())
+    is_brief.then(|| serde_path_to_error::deserialize::<_, Brief>(manifest).map_err(mistyped)?.objects())
 }
 
 impl Brief {
@@ -84,7 +94,10 @@ impl Brief {
         let named = self.ports.iter().map(|(name, port)| json!({"name": name, "port": port}));
         let ports: Vec<Value> = self.port.iter().map(|port| json!({"port": port})).chain(named).collect();
         if ports.is_empty() || (self.port.is_some() && !self.ports.is_empty()) {
-            return Err(FieldError::new("write `port: 9080`, or several by name: `ports: {http: 9080, grpc: 9090}`"));
+            return Err(FieldError::about(
+                "ports",
+                "write `port: 9080`, or several by name: `ports: {http: 9080, grpc: 9090}`",
+            ));
         }
         let metadata = |name: &str| json!({"name": name, "namespace": namespace.as_str()});
         let mut service = json!({"apiVersion": "v1", "kind": "Service", "metadata": metadata(name.as_str()), "spec": {"ports": ports}});

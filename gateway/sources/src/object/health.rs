@@ -35,7 +35,10 @@ struct Written {
 /// # Errors
 /// If the annotation is invalid.
 pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, FieldError> {
-    let wrong = |reason: String| FieldError::about(text, format!("health check: {reason}"));
+    let wrong = |reason: String| {
+        // The short form has the check in a field of its own, where it may span several lines.
+        FieldError { path: vec!["health".to_owned()], ..FieldError::about(text, format!("health check: {reason}")) }
+    };
     let written = match text.trim() {
         CONNECTION => Written::default(),
         path if path.starts_with('/') => Written { path: Some(path.to_owned()), ..Written::default() },

@@ -64,7 +64,7 @@ pub(super) fn typed<T: DeserializeOwned + Serialize>(
     Ok(object)
 }
 
-fn mistyped(error: serde_path_to_error::Error<serde_json::Error>) -> FieldError {
+pub(super) fn mistyped(error: serde_path_to_error::Error<serde_json::Error>) -> FieldError {
     let name = |segment: &Segment| match segment {
         Segment::Seq { index } => index.to_string(),
         other => other.to_string(),
