@@ -17,6 +17,7 @@ use serde::de::DeserializeOwned;
 use serde_json::Value;
 use serde_saphyr::{DuplicateKeyPolicy, MessageFormatter, Options, UserMessageFormatter};
 
+use crate::annotations;
 use crate::kube::gateways;
 use crate::object::{self, FieldError, Object, ObjectKey, ReadOptions, Subject, brief, fallback};
 use crate::problem::{Problem, Problems, Severity, printable};
@@ -268,7 +269,12 @@ impl Reader<'_> {
         if let (Some(see), Some(name)) = (&mut self.see, manifest["metadata"]["name"].as_str()) {
             see(chunk.line_naming(name), manifest);
         }
-        match object::subject(manifest) {
+        let subject = object::subject(manifest);
+        for remark in annotations::of_manifest(manifest) {
+            let key = if let Ok(Subject::Known(key)) = &subject { Some(key.clone()) } else { None };
+            self.report(Severity::Warning, Some(chunk.line_of(&remark)), key, &remark);
+        }
+        match subject {
             Ok(Subject::Known(key)) => self.read_object(chunk, key, manifest),
             Ok(Subject::List(kind)) if list_allowed => {
                 let items = manifest.get("items").and_then(Value::as_array);

@@ -8,6 +8,7 @@ mod attachment;
 pub(crate) mod gateways;
 mod imports;
 mod index;
+mod mistakes;
 mod named;
 mod overflow;
 mod route_hosts;

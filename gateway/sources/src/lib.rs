@@ -37,6 +37,7 @@
 //! Deliberately unsupported: finding endpoints by selectors and pods (the author of the files also writes the
 //! EndpointSlices), FQDN endpoints, and ports that are not TCP.
 
+mod annotations;
 mod catalog;
 mod check;
 mod document;

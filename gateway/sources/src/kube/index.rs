@@ -22,7 +22,7 @@ use super::imports::DIVERT_LABEL;
 use super::overflow::Overflow;
 use super::route_hosts::RouteHosts;
 use crate::catalog::{self, JoinedServices, Pod, Pods, ReferenceError, service_of};
-use crate::object::{FieldError, Kind, Object, ObjectKey, check_name};
+use crate::object::{FieldError, Kind, Object, ObjectKey, check_name, served};
 use crate::problem::Severity;
 use crate::shares::Shares;
 
@@ -35,6 +35,17 @@ pub(super) enum Watched {
     /// The addresses of the federation's services.
     Imports,
     Ingress(Part),
+}
+
+impl Watched {
+    /// The kind of its objects, as manifests name it. `None` for objects that gateways write.
+    pub(super) fn kind_of_users(self) -> Option<String> {
+        match self {
+            Self::Objects(kind) => Some(served(kind).1.to_owned()),
+            Self::Imports | Self::Ingress(Part::Service) => None,
+            Self::Pods | Self::Namespaces | Self::Ingress(_) => Some(self.to_string()),
+        }
+    }
 }
 
 impl fmt::Display for Watched {
@@ -70,6 +81,8 @@ pub(super) enum Change {
     ListEnds(Watched),
     /// The watch failed and is retried (`Some`), or has recovered (`None`).
     Failed(Watched, Option<String>),
+    /// The labels and annotations of a watch's objects that have no effect.
+    Mistakes(Watched, BTreeSet<String>),
 }
 
 pub(super) type PodName = (Label, String);
@@ -123,6 +136,7 @@ pub(super) struct Index {
     /// Whether a route, gateway, external host or policy changed.
     rules_changed: bool,
     failures: BTreeMap<Watched, String>,
+    mistakes: BTreeMap<Watched, BTreeSet<String>>,
     /// The objects, including those of the ingress.
     shares: Shares,
     pod_shares: Shares,
@@ -195,6 +209,7 @@ impl Index {
                 self.forget_unlisted(watched);
                 self.rules_changed |= self.overflow.end_list(watched);
             }
+            Change::Mistakes(watched, found) => drop(self.mistakes.insert(watched, found)),
             Change::Failed(watched, Some(reason)) => drop(self.failures.insert(watched, reason)),
             Change::Failed(watched, None) => drop(self.failures.remove(&watched)),
         }

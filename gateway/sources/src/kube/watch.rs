@@ -26,6 +26,7 @@ use super::attachment::parents;
 use super::gateways::Part;
 use super::imports::GATEWAY_NAMESPACE;
 use super::index::{Change, ParsedObject, PodName, Watched};
+use super::mistakes::Mistakes;
 use crate::catalog::Pod;
 use crate::object::service::ServiceRecord;
 use crate::object::{self, FieldError, IstioSidecar, Kind, Object, ObjectKey, ReadOptions, endpoint_slice, service};
@@ -307,7 +308,7 @@ impl Watcher {
     }
 
     /// Forwards a watch's events. Returns when the API server stops serving the kind.
-    pub(super) async fn forward_events<K>(
+    pub(super) async fn forward_events<K: Resource>(
         &self,
         watched: Watched,
         mut events: impl Stream<Item = watcher::Result<Event<K>>> + Unpin,
@@ -315,6 +316,7 @@ impl Watcher {
     ) -> Result<(), IndexDropped> {
         // A failure may have been reported before this watch began.
         let mut has_failed = true;
+        let mut mistakes = watched.kind_of_users().map(Mistakes::new);
         loop {
             let event = tokio::select! {
                 event = events.next() => event,
@@ -332,6 +334,9 @@ impl Watcher {
                     if has_failed && !matches!(event, Event::Init) {
                         has_failed = false;
                         self.send(Change::Failed(watched, None)).await?;
+                    }
+                    if let Some(found) = mistakes.as_mut().and_then(|mistakes| mistakes.apply(&event)) {
+                        self.send(Change::Mistakes(watched, found)).await?;
                     }
                     if let Some(change) = change(event) {
                         self.send(change).await?;

@@ -16,8 +16,6 @@ use super::{FieldError, IstioSidecar, OwnListeners, ReadOptions, label};
 pub const SIDECAR_PORT_ANNOTATION: &str = "isthmus.dev/sidecar-port";
 /// Annotation of an EndpointSlice: the service account that its endpoints run as.
 pub const SERVICE_ACCOUNT_ANNOTATION: &str = "isthmus.dev/service-account";
-/// The prefix of all Isthmus annotations.
-const ANNOTATION_PREFIX: &str = "isthmus.dev/";
 /// The label that ties a slice to its service.
 pub(super) const SERVICE_NAME_LABEL: &str = "kubernetes.io/service-name";
 /// The service account that Kubernetes gives to pods that name none.
@@ -90,11 +88,6 @@ pub(crate) fn convert(
     }
     let service = service.map(|name| label(SERVICE_NAME_LABEL, name)).transpose()?;
     let annotations = slice.metadata.annotations.clone().unwrap_or_default();
-    for name in annotations.keys().filter(|name| name.starts_with(ANNOTATION_PREFIX)) {
-        if ![SIDECAR_PORT_ANNOTATION, SERVICE_ACCOUNT_ANNOTATION].contains(&name.as_str()) {
-            warnings.push(FieldError::about(name, format!("annotation {name} is not known and has no effect")));
-        }
-    }
     let sidecar_port = annotations.get(SIDECAR_PORT_ANNOTATION).map(|text| sidecar_port(text)).transpose()?;
     let account = annotations.get(SERVICE_ACCOUNT_ANNOTATION).map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str);
     let (ports, instances) = (ports(slice.ports.as_deref().unwrap_or_default())?, instances(slice, rules)?);
@@ -373,7 +366,7 @@ mod tests {
     }
 
     #[test]
-    fn annotations_are_checked_and_typos_reported() {
+    fn annotations_are_checked() {
         let mut annotated = slice(&["10.0.0.1"]);
         let mut annotate = |name: &str, value: &str| {
             annotated.metadata.annotations = Some(BTreeMap::from([(name.into(), value.into())]));
@@ -388,8 +381,6 @@ mod tests {
             assert!(annotate(SIDECAR_PORT_ANNOTATION, bad).is_err(), "{bad}");
         }
         assert!(annotate(SERVICE_ACCOUNT_ANNOTATION, "a/b").is_err());
-        let (_, warnings) = annotate("isthmus.dev/sidecar-prot", "15006").expect("only a typo");
-        assert!(warnings[0].reason.contains("sidecar-prot"));
     }
 
     #[test]

@@ -18,7 +18,6 @@ pub(super) const PRIORITY_ANNOTATION: &str = "isthmus.dev/priority";
 pub(super) const CLUSTER_NAME_ANNOTATION: &str = "isthmus.dev/cluster-name";
 /// The other clusters that may call the instances, separated by commas.
 pub(super) const EXPORT_TO_ANNOTATION: &str = "isthmus.dev/export-to";
-const ANNOTATIONS: [&str; 4] = [SHARE_ANNOTATION, PRIORITY_ANNOTATION, CLUSTER_NAME_ANNOTATION, EXPORT_TO_ANNOTATION];
 
 /// The manifest, defined here because k8s-openapi has only built-in kinds.
 #[derive(Deserialize, Serialize)]
@@ -68,10 +67,6 @@ impl ExportRecord {
 /// If a share or priority cannot be read. Ignoring it would make a standby site active.
 pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> Result<ExportRecord, FieldError> {
     let own = export.metadata.get("annotations").and_then(Value::as_object).cloned().unwrap_or_default();
-    for name in own.keys().filter(|name| name.starts_with("isthmus.dev/") && !ANNOTATIONS.contains(&name.as_str())) {
-        let reason = format!("annotation {name} has no effect: a ServiceExport takes {}", ANNOTATIONS.join(", "));
-        warnings.push(FieldError::about(name, reason));
-    }
     let text = |name| own.get(name).map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     let claim = match (text(SHARE_ANNOTATION), text(PRIORITY_ANNOTATION)) {
         (None, None) => None,

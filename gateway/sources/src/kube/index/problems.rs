@@ -6,6 +6,7 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::rules::tenancy::SharedLimit;
 
 use super::{Index, IndexedObject};
+use crate::annotations;
 use crate::catalog::service_of;
 use crate::kube::attachment::is_foreign;
 use crate::object::{Exporting, Kind, Object, ObjectKey};
@@ -13,7 +14,7 @@ use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
 
 impl Index {
     /// Returns the current problems. Problems of Services and their slices are included only for exported services,
-    /// because a cluster has many others.
+    /// because a cluster has many others, or if they are about our annotations.
     pub(in crate::kube) fn problems(&self) -> Problems {
         self.problems_up_to(PROBLEMS_MAX)
     }
@@ -50,13 +51,13 @@ impl Index {
                 Some(Object::HttpRoute(route)) => Some(route),
                 _ => None,
             };
-            if is_of_service && !self.is_exported(key, known)
-                || is_foreign(&known.parents, route, |gateway| self.catalog.gateways.contains_key(gateway))
-            {
+            if is_foreign(&known.parents, route, |gateway| self.catalog.gateways.contains_key(gateway)) {
                 continue;
             }
-            of_objects
-                .extend(known.remarks.iter().map(|(severity, error)| (key, *severity, &error.reason, error.cause)));
+            let is_used = !is_of_service || self.is_exported(key, known);
+            let remarks =
+                known.remarks.iter().filter(|(_, error)| is_used || error.reason.contains(annotations::PREFIX));
+            of_objects.extend(remarks.map(|(severity, error)| (key, *severity, &error.reason, error.cause)));
         }
         let exported = self.services.errors().filter(|(name, _)| self.has_export(name));
         let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
@@ -67,6 +68,9 @@ impl Index {
         problems.suppressed += of_objects.len() - shown.len();
         let shown = shown.into_iter().map(|number: usize| of_objects[number]);
         problems.list.extend(shown.map(|(key, severity, reason, cause)| about(key, severity, reason, cause)));
+        for reason in self.mistakes.values().flatten() {
+            problems.push(limit, Problem { severity: Severity::Warning, ..Problem::of_source(&printable(reason)) });
+        }
         problems.list.sort();
         problems
     }

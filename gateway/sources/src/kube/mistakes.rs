@@ -1,0 +1,68 @@
+//! The labels and annotations without effect among the objects of one watch. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kube::runtime::watcher::Event;
+use kube::{Resource, ResourceExt};
+
+use crate::annotations;
+
+/// The most objects with mistakes that are kept for one namespace, and the most findings that a watch reports.
+const OBJECTS_MAX: usize = 100;
+
+/// The findings for the objects of one kind.
+pub(super) struct Mistakes {
+    kind: String,
+    /// The findings by namespace and name.
+    found: BTreeMap<Option<String>, BTreeMap<String, Vec<String>>>,
+}
+
+impl Mistakes {
+    pub(super) fn new(kind: String) -> Self {
+        Self { kind, found: BTreeMap::new() }
+    }
+
+    /// Checks the object of an event. Returns all findings if they may have changed.
+    pub(super) fn apply<K: Resource>(&mut self, event: &Event<K>) -> Option<BTreeSet<String>> {
+        match event {
+            Event::Init => self.found.clear(),
+            Event::InitApply(object) => drop(self.set(object, self.check(object))),
+            Event::InitDone => return Some(self.list()),
+            Event::Apply(object) => return self.set(object, self.check(object)).then(|| self.list()),
+            Event::Delete(object) => return self.set(object, Vec::new()).then(|| self.list()),
+        }
+        None
+    }
+
+    fn check(&self, object: &impl Resource) -> Vec<String> {
+        let named = |reason| {
+            let namespace = object.namespace().map(|namespace| namespace + "/").unwrap_or_default();
+            // The pods of a workload share one finding.
+            let name =
+                object.meta().generate_name.as_ref().map_or_else(|| object.name_any(), |start| format!("{start}*"));
+            format!("{} {namespace}{name}: {reason}", self.kind)
+        };
+        annotations::of_object(&self.kind, object.meta()).into_iter().map(named).collect()
+    }
+
+    /// Returns whether the object's findings have changed.
+    fn set(&mut self, object: &impl Resource, findings: Vec<String>) -> bool {
+        let (objects, name) = (self.found.entry(object.namespace()).or_default(), object.name_any());
+        let has_changed = objects.remove(&name).unwrap_or_default() != findings;
+        if !findings.is_empty() && objects.len() < OBJECTS_MAX {
+            objects.insert(name, findings);
+        } else if objects.is_empty() {
+            self.found.remove(&object.namespace());
+        }
+        has_changed
+    }
+
+    /// Namespaces take turns, so that none hides the findings of another.
+    fn list(&self) -> BTreeSet<String> {
+        let turns = self
+            .found
+            .values()
+            .flat_map(|objects| BTreeSet::from_iter(objects.values().flatten()).into_iter().enumerate());
+        BTreeSet::from_iter(turns).into_iter().take(OBJECTS_MAX).map(|(_, finding)| finding.clone()).collect()
+    }
+}
