@@ -94,7 +94,11 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
 
 /// Reads a list of clusters. An entry that cannot be read admits none: an error would leave the last, wider version in force.
 fn export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
-    let mut warn = |reason: String| warnings.push(FieldError::about("export-to", format!("export-to: {reason}")));
+    let mut warn = |reason: String| {
+        // The path is that of the short form.
+        let path = vec!["export_to".to_owned()];
+        warnings.push(FieldError { path, ..FieldError::about("export-to", format!("export-to: {reason}")) });
+    };
     let items =
         value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice).iter().filter(|item| !item.is_null());
     let texts: Vec<String> = items.map(|item| item.as_str().map_or_else(|| item.to_string(), str::to_owned)).collect();
