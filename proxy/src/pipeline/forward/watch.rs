@@ -80,7 +80,8 @@ impl Responding {
         attempts: &Attempts<'_>,
     ) -> Self {
         let ending = Ending::of_head(response);
-        let is_final = ending.verdict() != Verdict::Healthy || response.body().is_end_stream();
+        let is_final =
+            ending.verdict() != Verdict::Healthy || response.body().is_end_stream() || is_dry_run(outgoing.head);
         if is_final {
             attempts.record_ending(&pick, ending);
         } else {

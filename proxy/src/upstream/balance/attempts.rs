@@ -179,8 +179,9 @@ impl<'a> Attempts<'a> {
     /// Records the end of an attempt for outlier detection. A destination that has already failed this request is only
     /// charged if it is on trial.
     pub(crate) fn record_ending(&self, pick: &Pick, ending: Ending) {
-        let is_excused = |failure| self.call.is_dry_run || (self.engine.revisits > 0 && !pick.is_on_trial(failure));
-        if !matches!(ending.verdict(), Verdict::Failed(failure) if is_excused(failure)) {
+        let is_excused = |failure| self.engine.revisits > 0 && !pick.is_on_trial(failure);
+        // A dry run proves nothing: the kernel accepts its connection also for an application that hangs.
+        if !self.call.is_dry_run && !matches!(ending.verdict(), Verdict::Failed(failure) if is_excused(failure)) {
             pick.record_ending(ending, Instant::now());
         }
     }
