@@ -30,7 +30,7 @@ use crate::app_health::AppHealthChecks;
 use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
 use crate::istiod::Istiod;
-use crate::listeners::{BoundListener, ClientSources, Inbound, Role};
+use crate::listeners::{BoundListener, ClientSources, Inbound, OutboundPolicy, Role};
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, retry_while_in_use};
 use crate::net::redirect_test::watch_rules;
@@ -217,6 +217,7 @@ pub struct Sidecar {
     workload_api: Option<WorkloadApi>,
     /// Whether the workload's connections are redirected to this process, so that it needs the names of services.
     is_redirected: bool,
+    outbound_policy: OutboundPolicy,
     drain: Duration,
 }
 
@@ -284,6 +285,7 @@ impl Sidecar {
             status,
             workload_api,
             is_redirected: !config.service_cidrs.is_empty(),
+            outbound_policy: config.outbound_policy,
             drain: config.drain,
         })
     }
@@ -351,9 +353,11 @@ impl Sidecar {
         let extending = plane.run_plugins(Arc::new(self.agent.modules.clone()), MEMORY_MAX, all);
         let extending = Box::pin(drained.run_until_cancelled(extending));
         let exporting = Box::pin(plane.export_spans(drained.clone().cancelled_owned()));
-        let probing = Box::pin(
-            drained.run_until_cancelled(plane.answer_dry_runs(self.agent.dry_runs.clone(), self.is_redirected)),
-        );
+        let probing = Box::pin(drained.run_until_cancelled(plane.answer_dry_runs(
+            self.agent.dry_runs.clone(),
+            self.is_redirected,
+            self.outbound_policy,
+        )));
         tokio::join!(Box::pin(listeners), status, Box::pin(workload_api), exporting, probing, extending);
         plane.telemetry().finish();
     }
@@ -399,7 +403,6 @@ mod tests {
     use crate::agent::tests::gateway::{FakeGateway, Federation, LIFETIME};
     use crate::agent::{AgentConfig, Introduction};
     use crate::config::{TokenSource, WorkloadApiConfig};
-    use crate::listeners::OutboundPolicy;
     use crate::net::unix::Callers;
 
     /// Returns a configuration with ephemeral ports on one loopback address.

@@ -5,6 +5,7 @@
 //! through reports nothing.
 
 mod access_log;
+pub mod examples;
 pub(crate) mod flow;
 pub(crate) mod pairs;
 pub mod peer;
@@ -15,6 +16,7 @@ pub(crate) mod trace;
 
 use std::sync::{Arc, LazyLock, OnceLock};
 
+use examples::Examples;
 use http::HeaderValue;
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
@@ -34,6 +36,7 @@ pub(crate) struct Observer {
     identity: LiveIdentity,
     pairs: Arc<Pairs>,
     telemetry: Telemetry,
+    pub(crate) examples: Examples,
 }
 
 /// This data plane as an end of calls.
@@ -50,7 +53,7 @@ impl Observer {
         pairs: Arc<Pairs>,
         telemetry: Telemetry,
     ) -> Self {
-        Self { names, own: OnceLock::new(), identity, pairs, telemetry }
+        Self { names, own: OnceLock::new(), identity, pairs, telemetry, examples: Examples::default() }
     }
 
     pub(crate) fn telemetry(&self) -> &Telemetry {

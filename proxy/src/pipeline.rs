@@ -146,6 +146,7 @@ async fn serve_outbound(
     if exchange.is_connect {
         return Box::pin(tunnel::connect_to_service(connection, called.clone(), exchange)).await;
     }
+    connection.record_example(called, Some(exchange), record.started);
     exchange.write_caller_headers(connection);
     let port = called.port.port;
     let Some(routes) = called.service.routes.for_port(port) else {

@@ -56,6 +56,7 @@ pub(super) async fn answer(
         is_local: asked.local,
         wants_view: false,
         host: asked.host.clone().unwrap_or_default(),
+        ..DryRun::default()
     });
     let dry_run_result = async {
         match callers.first().filter(|caller| caller.silent_for_ms.is_none()).zip(dry_run) {

@@ -115,7 +115,7 @@ impl Listener {
         view.services.values().any(|service: &Arc<Service>| {
             let there = service.endpoints.iter().filter(|instance| instance.address == address.ip());
             let mut ports = there.flat_map(|instance| &instance.ports).filter(|(_, own)| **own == address.port());
-            ports.any(|(port, _)| self.check_service(plane, &service.name, *port).is_ok())
+            ports.any(|(port, _)| self.outbound_policy().check_service(plane, &service.name, *port).is_ok())
         })
     }
 
@@ -129,7 +129,7 @@ impl Listener {
         stream: Stream,
     ) -> Result<(), Error> {
         let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
-        self.check_egress(plane, entry.namespace.as_ref(), || vec![call.host.clone()], port)?;
+        self.outbound_policy().check_egress(plane, entry.namespace.as_ref(), || vec![call.host.clone()], port)?;
         if let Some(rule) = entry.routes.find_connection(port, is_tls.then_some(call.host.as_str())) {
             let backend = route::pick_backend(plane, rule)?;
             if backend.external.is_none() {

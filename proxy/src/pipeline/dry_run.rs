@@ -8,12 +8,15 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::future::join_all;
 use http::header::HOST;
+use http::request::Parts;
 use http::uri::{PathAndQuery, Uri};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
-use isthmus_model::decision::plan::UpstreamKey;
-use isthmus_model::name::ServiceName;
-use isthmus_model::rules::http::{Action, Matched};
+use isthmus_model::decision::plan::{UpstreamKey, cluster_shares};
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::rules::http::{Action, Backend, Matched, Rule, WEIGHT_MAX};
+use isthmus_model::service::AppProtocol;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Extent, Service};
 use isthmus_wire::observe::{Cause, DryRun, DryRunResult, KnownDestination, KnownService};
@@ -22,9 +25,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::authorize::LocalEndpoints;
-use super::context::{DENIED, DRY_RUN_HOST, Error, IsDryRun, OtherEnd, Scope, ServiceDestination};
+use super::context::{DENIED, DRY_RUN_HOST, Error, IsDryRun, OtherEnd, OutboundPolicy, Scope, ServiceDestination};
 use super::forward::OwnRequest;
-use super::resolve::{Destination, destination_from_lookup, destination_of_host};
+use super::resolve::{destination_from_lookup, destination_of_host};
 use super::route::{CalledPort, MatchedHead, RouteMatch};
 use super::{filter, route};
 use crate::agent::DryRunRequest;
@@ -38,22 +41,43 @@ use crate::upstream::application::CONNECT_WITHIN;
 const KNOWN_MAX: usize = 1_000;
 /// The timeout of a dry run.
 const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+/// The timeout of the attempts that only look for a denial. It leaves time for further backends.
+const DENIED_WITHIN: Duration = Duration::from_secs(2);
 /// The timeout of a DNS lookup. Some resolvers retry an unresponsive server for longer than a diagnosis may take.
 const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
 /// The status for a call that depends on external authorization. A dry run does not ask that service.
 const DEPENDS: StatusCode = StatusCode::ACCEPTED;
 
+/// The most clusters that one dry run tries for a backend.
+const CLUSTERS_MAX: usize = 8;
+
+/// A backend, and the request that a route sends it.
+struct Target {
+    destination: ServiceDestination,
+    head: Parts,
+    /// Whether external authorization applies.
+    depends: bool,
+}
+
+/// The answer to a dry run, and its sender.
+type Attempt = (Result<StatusCode, Error>, OtherEnd);
+
 impl DataPlane {
     /// Performs the requested dry runs in sequence, until the sender of requests is dropped. `needs_names`: whether the
     /// workload calls services by addresses that its resolver finds, and not through a proxy.
-    pub async fn answer_dry_runs(&self, mut requests: watch::Receiver<DryRunRequest>, needs_names: bool) {
+    pub async fn answer_dry_runs(
+        &self,
+        mut requests: watch::Receiver<DryRunRequest>,
+        needs_names: bool,
+        policy: OutboundPolicy,
+    ) {
         while requests.changed().await.is_ok() {
             let request = requests.borrow_and_update().clone();
             if let Some((dry_run, answers)) = request {
                 let resolves = needs_names && !dry_run.is_local && !dry_run.wants_view;
                 let resolving =
                     async { if resolves { resolver_failure(&dry_run.service).await } else { String::new() } };
-                let (dry_run_result, unresolved) = tokio::join!(Box::pin(self.dry_run(&dry_run)), resolving);
+                let (dry_run_result, unresolved) = tokio::join!(Box::pin(self.dry_run(&dry_run, policy)), resolving);
                 // The control stream that asked for the dry run may have ended.
                 let _ = answers.try_send(DryRunResult { unresolved, ..dry_run_result });
             }
@@ -91,13 +115,19 @@ impl DataPlane {
         view.services.values().take(KNOWN_MAX).map(known).collect()
     }
 
-    async fn dry_run(&self, dry_run: &DryRun) -> DryRunResult {
+    /// Performs a dry run, or lists what it asks for.
+    pub async fn dry_run(&self, dry_run: &DryRun, policy: OutboundPolicy) -> DryRunResult {
+        let mut dry_run_result =
+            DryRunResult { number: dry_run.number, knows_failover: true, ..DryRunResult::default() };
+        if dry_run.wants_calls {
+            return DryRunResult { calls: self.observer().examples.list(Instant::now()), ..dry_run_result };
+        }
         if dry_run.wants_view {
-            return DryRunResult { number: dry_run.number, known: self.known_services(), ..DryRunResult::default() };
+            return DryRunResult { known: self.known_services(), ..dry_run_result };
         }
         let (began, mut other) = (Instant::now(), OtherEnd::default());
-        let mut dry_run_result = DryRunResult { number: dry_run.number, ..DryRunResult::default() };
-        match self.send_dry_run(dry_run, &mut dry_run_result, &mut other).await {
+
+        match self.send_dry_run(dry_run, policy, &mut dry_run_result, &mut other).await {
             Ok(status) => dry_run_result.status = u32::from(status.as_u16()),
             Err(error) => {
                 dry_run_result.set_cause(match error.flag {
@@ -106,6 +136,14 @@ impl DataPlane {
                     DENIED => Cause::Policy,
                     "NR" | "NC" => Cause::Route,
                     "UH" => Cause::Instance,
+                    // A request can be refused before any attempt, or by the instance without a failure of the attempt.
+                    _ if other.failed_at == Cause::None => {
+                        if other.attempts == 0 {
+                            Cause::Route
+                        } else {
+                            Cause::Instance
+                        }
+                    }
                     _ => other.failed_at,
                 });
                 (dry_run_result.status, dry_run_result.reason) =
@@ -118,65 +156,136 @@ impl DataPlane {
         dry_run_result
     }
 
-    /// Sends a dry run and returns its status. Records the route's backend in `dry_run_result`.
+    /// Sends a dry run to each backend of its route, and returns the first error or the last status. Records that backend
+    /// in `dry_run_result`.
     async fn send_dry_run(
         &self,
         dry_run: &DryRun,
+        policy: OutboundPolicy,
         dry_run_result: &mut DryRunResult,
         other: &mut OtherEnd,
     ) -> Result<StatusCode, Error> {
+        let (mut status, began) = (StatusCode::OK, Instant::now());
+        let (own, lost) = (self.view().site.cluster.clone(), dry_run.lost_cluster.parse::<ClusterName>().ok());
+        for Target { destination, head, depends } in self.targets(dry_run, policy).await? {
+            let (mut service, port) = (destination.service.clone(), destination.port.port);
+            dry_run_result.backend = format!("{}:{port}", service.name);
+            let lost = lost.as_ref().filter(|_| destination.external.is_none());
+            let stays = destination.external.is_some()
+                || (destination.extent == Extent::Cluster && !service.with_alternatives().spans_clusters());
+            if let Some(lost) = lost {
+                service = Arc::new(service.without(lost, &own));
+            }
+            let serving = cluster_shares(&service, port, &own);
+            dry_run_result.serving_clusters.extend(serving.keys().filter(|_| !stays).map(ToString::to_string));
+            let parts = serving.keys().take(CLUSTERS_MAX).map(|cluster| ServiceDestination {
+                service: Arc::new(service.only_in(cluster, &own)),
+                is_pinned: true,
+                ..destination.clone()
+            });
+            let mut destinations: Vec<_> = parts.collect();
+            let is_failover = lost.is_some();
+            if !is_failover {
+                // The call itself comes first. It would leave a cluster that it cannot reach, but not one that denies it.
+                destinations.retain(|_| serving.len() > 1 && !dry_run.is_sent);
+                destinations.insert(0, destination);
+            }
+            let attempts = join_all(destinations.iter().map(|one| {
+                let deadline = began + if one.is_pinned && !is_failover { DENIED_WITHIN } else { ANSWER_WITHIN };
+                self.attempt(dry_run, &head, one, deadline)
+            }))
+            .await;
+            let is_decisive =
+                |(answer, _): &Attempt| answer.as_ref().is_err_and(|error| is_failover || error.flag == DENIED);
+            let decisive = attempts.iter().position(is_decisive).unwrap_or(0);
+            let nowhere =
+                || (Err(Error::no_instance("no other cluster would take the call".to_owned())), OtherEnd::default());
+            let (answer, end) = attempts.into_iter().nth(decisive).unwrap_or_else(nowhere);
+            *other = end;
+            status = answer.map(|status| if depends && !dry_run.is_sent { DEPENDS } else { status })?;
+        }
+        Ok(status)
+    }
+
+    async fn attempt(
+        &self,
+        dry_run: &DryRun,
+        head: &Parts,
+        destination: &ServiceDestination,
+        deadline: Instant,
+    ) -> Attempt {
+        let request = OwnRequest {
+            head: Request::from_parts(head.clone(), Received::ended()),
+            body: Replay::Whole(Bytes::new(), None),
+            is_http2: false,
+            client: dry_run.client.parse().ok(),
+            ingress: dry_run.ingress.as_ref().and_then(|objects| objects.parse().ok()),
+            deadline,
+        };
+        let mut other = OtherEnd::default();
+        (request.send_to(self, destination, &mut other).await.map(|response| response.status()), other)
+    }
+
+    /// Resolves the called name, and applies its route. The result is empty if a rule responds itself.
+    async fn targets(&self, dry_run: &DryRun, policy: OutboundPolicy) -> Result<Vec<Target>, Error> {
         let name: ServiceName = dry_run.service.parse().map_err(Error::bad_request)?;
         let port = u16::try_from(dry_run.port).map_err(Error::bad_request)?;
-        let mut head = build_request(&name, port, dry_run)?;
+        let request = || build_request(&name, port, dry_run);
+        let only = |destination| Ok(vec![Target { destination, head: request()?.into_parts().0, depends: false }]);
+        if dry_run.ingress.is_some() {
+            let backend = Backend { subset: dry_run.subset.parse().ok(), ..Backend::new(name.clone(), port, 1) };
+            return only(route::for_requests(self, &backend, CalledPort { extent: Extent::Clusterset, port }).await?);
+        }
         let found = match dry_run.host.as_str() {
             "" => destination_from_lookup(self, self.find_service(&name, port).await, &|| name.host(), port)?,
             host => destination_of_host(self, self.find_host(host, port).await, host, port)?,
         };
-        // A cluster-local name reaches only local instances.
-        let is_local = dry_run.is_local || (dry_run.host.is_empty() && !found.service.federated);
-        let found = if is_local { found.for_extent(Extent::Cluster) } else { found };
-        let Some((destination, depends)) = self.follow_route(&found, &mut head).await? else {
-            return Ok(StatusCode::OK);
+        policy.check_service(self, &name, found.port.port)?;
+        let called = match dry_run.is_local || (dry_run.host.is_empty() && !found.service.federated) {
+            true => found.for_extent(Extent::Cluster),
+            false => found,
         };
-        dry_run_result.backend = format!("{}:{}", destination.service.name, destination.port.port);
-        let deadline = Instant::now() + ANSWER_WITHIN;
-        let body = Replay::Whole(Bytes::new(), None);
-        let request = OwnRequest { head, body, is_http2: false, client: None, ingress: None, deadline };
-        let status = request.send_to(self, &destination, other).await?.status();
-        Ok(if depends && !dry_run.is_sent { DEPENDS } else { status })
-    }
-
-    /// Applies the route to a request. Returns its destination, and whether external authorization applies. `None` if a
-    /// rule responds itself.
-    async fn follow_route(
-        &self,
-        called: &ServiceDestination,
-        head: &mut Request<Received>,
-    ) -> Result<Option<(ServiceDestination, bool)>, Error> {
         let (routes, port) = (&called.service.routes, called.port.port);
         if routes.for_connections(port, called.port.protocol).is_some() {
-            return Ok(Some((route::of_connection(self, called, None).await?, false)));
+            return only(route::of_connection(self, &called, None).await?);
         }
-        let Some(routes) = routes.for_port(port) else {
-            return Ok(Some((called.clone().kept_within(called.extent), false)));
+        let Some(routes) = routes.for_port(port).filter(|_| called.port.protocol != AppProtocol::Tcp) else {
+            return only(called);
         };
         let (rule, target) = {
-            let matched_head = MatchedHead::new(head, [port; 2], routes.compare_paths())?;
-            let Matched { rule, path } = routes.match_request(&matched_head).ok_or_else(route::no_match)?;
-            (rule, filter::rewritten_target(&RouteMatch { rule, matched: path, head: &matched_head })?)
+            let request = request()?;
+            let head = MatchedHead::new(&request, [port; 2], routes.compare_paths())?;
+            let Matched { rule, path } = routes.match_request(&head).ok_or_else(route::no_match)?;
+            (rule, filter::rewritten_target(&RouteMatch { rule, matched: path, head: &head })?)
         };
-        let Action::Forward(backends) = &rule.action else { return Ok(None) };
-        let called_port = CalledPort { extent: called.extent, port };
-        // Requests are split between the backends, so all must exist.
-        for backend in backends.iter().filter(|backend| backend.weight > 0) {
-            Box::pin(route::for_requests(self, backend, called_port)).await?;
+        let mut targets = Vec::new();
+        for backend in self.backends(rule, dry_run.is_sent)? {
+            let destination =
+                Box::pin(route::for_requests(self, backend, CalledPort { extent: called.extent, port })).await?;
+            let mut request = request()?;
+            if let Some(target) = &target {
+                *request.uri_mut() = target.clone();
+            }
+            filter::modify_request(None, rule, backend.headers.as_deref(), &mut request);
+            let depends = rule.authorizer.is_some() || !rule.processors.is_empty();
+            targets.push(Target { destination, head: request.into_parts().0, depends });
         }
-        let backend = route::resolve_rule(self, rule, called_port, Some(&Destination::Service(called.clone()))).await?;
-        if let Some(target) = target {
-            *head.uri_mut() = target;
+        Ok(targets)
+    }
+
+    /// Returns the backends that get a share of a rule's requests, or one of them for a request that `is_sent`.
+    fn backends<'a>(&self, rule: &'a Rule, is_sent: bool) -> Result<Vec<&'a Backend>, Error> {
+        let refused =
+            |how, status| Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the rule {how} status {status}")));
+        match (&rule.action, rule.fault.as_ref().and_then(|fault| fault.abort)) {
+            (Action::Respond(response), _) if response.status >= 400 => refused("answers with", response.status),
+            (Action::Respond(_) | Action::Redirect(_), _) => Ok(Vec::new()),
+            (Action::Forward(_), Some((status, WEIGHT_MAX))) => refused("injects a fault with", status),
+            (Action::Forward(all), _) => {
+                let picked = route::pick_backend(self, rule)?;
+                Ok(if is_sent { vec![picked] } else { all.iter().filter(|backend| backend.weight > 0).collect() })
+            }
         }
-        filter::modify_request(None, rule, backend.1, head);
-        Ok(Some((backend.0, rule.authorizer.is_some() || !rule.processors.is_empty())))
     }
 }
 

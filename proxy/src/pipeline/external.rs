@@ -179,7 +179,7 @@ impl ExternalCall {
             ..Service::new(name.clone())
         };
         let service = plane.external_services().intern_service(&self.host, service);
-        Ok(ServiceDestination { service, port, extent: Extent::Clusterset, external: Some(external) })
+        Ok(ServiceDestination { service, port, extent: Extent::Clusterset, external: Some(external), is_pinned: false })
     }
 }
 

@@ -42,7 +42,7 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
         if exchange.is_connect {
             check_connect(name, *port, exchange)?;
         }
-        connection.listener.check_service(plane, name, *port)?;
+        connection.listener.outbound_policy().check_service(plane, name, *port)?;
         if let Some(Authority { host, port }) = connection.named_instance.as_deref() {
             return destination_of_host(plane, plane.find_host(host, *port).await, host, *port)
                 .map(Destination::Service);
@@ -70,7 +70,7 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
             .map(|call| Destination::External(Box::new(call)));
     }
     let found = destination_of_host(plane, found, &authority.host, authority.port)?;
-    connection.listener.check_service(plane, &found.service.name, found.port.port)?;
+    connection.listener.outbound_policy().check_service(plane, &found.service.name, found.port.port)?;
     // The result is cached only if the view has not changed meanwhile.
     if let Some(host) = host.filter(|_| Arc::ptr_eq(&view, &plane.view())) {
         connection.last.set(&view, host, &found);
@@ -93,7 +93,7 @@ fn resolve_external(connection: &Connection, authority: Authority, is_connect: b
             port.number
         )));
     }
-    listener.check_egress(plane, entry.namespace.as_ref(), || vec![host.clone()], port.number)?;
+    listener.outbound_policy().check_egress(plane, entry.namespace.as_ref(), || vec![host.clone()], port.number)?;
     Ok(call)
 }
 
@@ -154,7 +154,7 @@ pub(crate) fn destination_from_lookup(
     match found {
         Lookup::Service(service, port) => {
             let extent = service.instance.map(Extent::Instance).or(service.alias).unwrap_or(Extent::Clusterset);
-            Ok(ServiceDestination { service, port, extent, external: None })
+            Ok(ServiceDestination { service, port, extent, external: None, is_pinned: false })
         }
         Lookup::NoSuchPort(service) => {
             let others = service.offered_ports().filter(|known| known.port != port);

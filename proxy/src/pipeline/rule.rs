@@ -88,6 +88,9 @@ pub(super) async fn apply_rule(
     if let Some(target) = target {
         exchange.original_target = Some(Box::new(std::mem::replace(exchange.request.uri_mut(), *target)));
     }
+    if exchange.ingress.is_some() {
+        connection.record_example(&destination, Some(exchange), record.started);
+    }
     // A rule's timeout replaces the idle timeout until the response begins.
     let paused = rule.timeout.and_then(|_| IdleTimer::current()).map(|idle| idle.pause());
     let mut response = Box::pin(forward::to_service(connection, &destination, exchange, Some(rule), record)).await?;

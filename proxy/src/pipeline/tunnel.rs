@@ -37,9 +37,11 @@ use crate::upstream::application::{CONNECT_WITHIN, Pool};
 
 /// Serves a client's connection for a service's port, by the protocol that the port declares.
 pub(crate) fn serve(connection: Connection, destination: ServiceDestination, stream: Stream) -> Serving {
-    if let Err(error) =
-        connection.listener.check_service(&connection.plane, &destination.service.name, destination.port.port)
-    {
+    if let Err(error) = connection.listener.outbound_policy().check_service(
+        &connection.plane,
+        &destination.service.name,
+        destination.port.port,
+    ) {
         // Requests get the reason as their response.
         if destination.port.protocol != AppProtocol::Tcp {
             return connection.serve_http(stream);

@@ -14,7 +14,7 @@ use std::hash::Hash;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-pub use diagnosis::{deciding_rule, why_no_instance};
+pub use diagnosis::{cluster_shares, deciding_rule, why_no_instance};
 pub use lookup::{Lookup, LookupKey};
 
 use crate::decision::affinity::score;

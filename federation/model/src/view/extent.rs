@@ -177,6 +177,25 @@ impl Service {
         }
     }
 
+    /// The service restricted to the instances in `cluster`, for a dry run by a caller in `own`.
+    #[must_use]
+    pub fn only_in(&self, cluster: &ClusterName, own: &ClusterName) -> Self {
+        let named = NamedCluster::new(&self.name, cluster.clone(), cluster == own, None);
+        Self { compares_clusters: false, alternatives: None, ..self.for_exporter(named.extent(), Some(&named)) }
+    }
+
+    /// The service as callers in `own` would see it if `lost` had no instances.
+    #[must_use]
+    pub fn without(&self, lost: &ClusterName, own: &ClusterName) -> Self {
+        let mut rest = if lost == own {
+            Self { endpoints: Arc::from([]), ..self.with_alternatives().clone() }
+        } else {
+            self.clone()
+        };
+        rest.remotes.retain(|remote| remote.cluster.name != *lost);
+        rest
+    }
+
     /// Kubernetes divides the connections to a ClusterIP evenly among the ready pods and the gateways. The pods' part
     /// counts towards the local cluster's share. Routes do not apply, as they do not to that part.
     fn for_diverted(&self) -> Self {

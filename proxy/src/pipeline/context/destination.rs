@@ -15,6 +15,8 @@ pub(crate) struct ServiceDestination {
     pub(crate) extent: Extent,
     /// The external host that the service stands for, as its ServiceEntry names it.
     pub(crate) external: Option<Arc<str>>,
+    /// Whether a dry run has restricted the service, so that no view has it in this form.
+    pub(crate) is_pinned: bool,
 }
 
 impl ServiceDestination {
@@ -34,7 +36,10 @@ impl ServiceDestination {
     /// while. A destination that is gone stays as it was. So does one instance of another cluster: it is called by its
     /// host name, and its address may be another's by now.
     pub(crate) fn refreshed(&self, view: &View) -> Option<Self> {
-        if self.external.is_some() || (self.service.instance.is_some() && !self.service.remotes.is_empty()) {
+        if self.is_pinned
+            || self.external.is_some()
+            || (self.service.instance.is_some() && !self.service.remotes.is_empty())
+        {
             return None;
         }
         let present = view.services.get(&self.service.name)?;

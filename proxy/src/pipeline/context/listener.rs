@@ -47,6 +47,35 @@ pub enum OutboundPolicy {
     RegistryOnly,
 }
 
+impl OutboundPolicy {
+    fn restricts(self, view: &View) -> bool {
+        self == Self::RegistryOnly || view.egress.as_ref().is_some_and(|egress| egress.registry_only)
+    }
+
+    /// Checks a call against the hosts of the workload's `Sidecar`. `hosts` returns the names of the called host.
+    pub(crate) fn check_egress(
+        self,
+        plane: &DataPlane,
+        namespace: Option<&Label>,
+        hosts: impl FnOnce() -> Vec<String>,
+        port: u16,
+    ) -> Result<(), Error> {
+        let view = plane.view();
+        let Some(egress) = view.egress.as_ref().filter(|_| self.restricts(&view)) else { return Ok(()) };
+        let (own, hosts) = (plane.identity().id(), hosts());
+        let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
+        if hosts.iter().any(|host| egress.lists(own, namespace, host, port)) {
+            return Ok(());
+        }
+        Err(Error::denied(format!("the Sidecar object of this workload does not list {} in egress.hosts", hosts[0])))
+    }
+
+    /// Checks a call of a service, like [`check_egress`](Self::check_egress).
+    pub(crate) fn check_service(self, plane: &DataPlane, service: &ServiceName, port: u16) -> Result<(), Error> {
+        self.check_egress(plane, Some(&service.namespace), || vec![service.cluster_host(), service.host()], port)
+    }
+}
+
 /// The purpose of a listener's connections.
 #[derive(Clone, Debug)]
 pub enum Role {
@@ -185,31 +214,11 @@ impl Listener {
 
     /// Whether its clients may call only services and listed hosts. A `Sidecar` can demand that, but not allow more.
     pub(crate) fn is_restricted(&self, view: &View) -> bool {
-        let allows_any = matches!(self.role, Role::Outbound { policy: OutboundPolicy::AllowAny, .. });
-        !allows_any || view.egress.as_ref().is_some_and(|egress| egress.registry_only)
+        self.outbound_policy().restricts(view)
     }
 
-    /// Checks a call against the hosts of the workload's `Sidecar`. `hosts` returns the names of the called host.
-    pub(crate) fn check_egress(
-        &self,
-        plane: &DataPlane,
-        namespace: Option<&Label>,
-        hosts: impl FnOnce() -> Vec<String>,
-        port: u16,
-    ) -> Result<(), Error> {
-        let view = plane.view();
-        let Some(egress) = view.egress.as_ref().filter(|_| self.is_restricted(&view)) else { return Ok(()) };
-        let (own, hosts) = (plane.identity().id(), hosts());
-        let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
-        if hosts.iter().any(|host| egress.lists(own, namespace, host, port)) {
-            return Ok(());
-        }
-        Err(Error::denied(format!("the Sidecar object of this workload does not list {} in egress.hosts", hosts[0])))
-    }
-
-    /// Checks a call of a service, like [`check_egress`](Self::check_egress).
-    pub(crate) fn check_service(&self, plane: &DataPlane, service: &ServiceName, port: u16) -> Result<(), Error> {
-        self.check_egress(plane, Some(&service.namespace), || vec![service.cluster_host(), service.host()], port)
+    pub(crate) fn outbound_policy(&self) -> OutboundPolicy {
+        if let Role::Outbound { policy, .. } = self.role { policy } else { OutboundPolicy::RegistryOnly }
     }
 
     /// Whether to trust the `X-Forwarded-*` fields from a proxy at `address`.

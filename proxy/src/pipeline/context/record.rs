@@ -13,9 +13,10 @@ use isthmus_model::view::Extent;
 use isthmus_wire::observe::Cause;
 use tokio::time::Instant;
 
-use super::{Connection, DENIED, Scope, is_grpc};
+use super::{Connection, DENIED, Exchange, Scope, ServiceDestination, is_grpc};
 use crate::http::upgrade::is_connect;
 use crate::http::{Body, Received};
+use crate::observe::examples::Call;
 use crate::observe::flow::{ConnectionEnds, Length, NONE};
 use crate::observe::pairs::{Called, End, Pair, Protocol};
 use crate::observe::trace::SpanId;
@@ -82,6 +83,20 @@ impl Connection {
     /// Returns the end under which the client of an application's own port is counted.
     pub(crate) fn calling_end(&self) -> End {
         self.caller().map(|caller| End::of_peer(caller, None)).unwrap_or_default()
+    }
+
+    /// Keeps a request, or without one a connection, as an example of the calls to `destination`.
+    pub(crate) fn record_example(&self, destination: &ServiceDestination, exchange: Option<&Exchange>, now: Instant) {
+        if destination.external.is_some() {
+            return;
+        }
+        let ServiceDestination { service, port, extent, .. } = destination;
+        let (method, path) =
+            exchange.map_or(("GET", "/"), |one| (one.request.method().as_str(), one.request.uri().path()));
+        let ingress = exchange.and_then(|exchange| exchange.ingress.as_ref());
+        let client = self.peer.address().filter(|_| ingress.is_none());
+        let call = Call { service, port: port.port, extent: *extent, client, ingress, method, path };
+        self.plane.observer().examples.record(call, now);
     }
 
     /// Returns the ends under which the connection's opaque bytes are counted.

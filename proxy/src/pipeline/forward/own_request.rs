@@ -14,7 +14,7 @@ use super::{Outgoing, send_with_retries};
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
 use crate::http::{Body, Received};
-use crate::pipeline::context::{Error, OtherEnd, ServiceDestination};
+use crate::pipeline::context::{Error, OtherEnd, ServiceDestination, is_dry_run};
 use crate::pipeline::route;
 use crate::pipeline::route::CalledPort;
 
@@ -67,7 +67,7 @@ impl OwnRequest {
             retry: Some(&ONCE),
             is_counted: false,
             client: None,
-            client_address: None,
+            client_address: client.filter(|_| is_dry_run(&head)),
             ingress,
             certificate: None,
             is_sent: AtomicBool::new(false),

@@ -102,6 +102,7 @@ fn not_reached(error: impl ToString) -> AttemptFailure {
 
 /// Opens a byte stream to `destination`, for the client of `connection`.
 pub(super) async fn open(connection: &Connection, destination: &ServiceDestination) -> Result<Opened, Error> {
+    connection.record_example(destination, None, Instant::now());
     let fields = PeerFields { client: connection.peer.address(), ..PeerFields::default() };
     open_with(&connection.plane, destination, &fields).await
 }

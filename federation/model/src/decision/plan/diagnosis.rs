@@ -1,6 +1,8 @@
 //! Explains a plan to people.
 
-use super::follows_claims;
+use std::collections::BTreeMap;
+
+use super::{follows_claims, plan};
 use crate::name::ClusterName;
 use crate::service::Preference;
 use crate::view::{Extent, Service};
@@ -31,6 +33,24 @@ pub fn deciding_rule(service: &Service, port: u16, own: &ClusterName) -> String 
     let evacuated =
         evacuated.map(|(cluster, standing)| format!("{cluster} is evacuated by {} %", standing.evacuated / 10));
     std::iter::once(rule).chain(overruled).chain(evacuated).collect::<Vec<_>>().join("; ")
+}
+
+/// Returns the clusters that get calls for `port` from `own`, with their shares in per mille. Ejections do not count.
+#[must_use]
+pub fn cluster_shares(service: &Service, port: u16, own: &ClusterName) -> BTreeMap<ClusterName, u32> {
+    let mut shares = BTreeMap::new();
+    for level in plan(service, port, None, |_| true).levels.iter().filter(|level| level.share > 0) {
+        let mut weights: BTreeMap<&ClusterName, u64> = BTreeMap::new();
+        for destination in &level.destinations {
+            *weights.entry(destination.cluster().unwrap_or(own)).or_default() += u64::from(destination.weight());
+        }
+        let all: u64 = weights.values().sum();
+        for (cluster, weight) in weights {
+            *shares.entry(cluster.clone()).or_default() +=
+                u32::try_from(u64::from(level.share) * weight / all).unwrap_or(0);
+        }
+    }
+    shares
 }
 
 /// Says why a call finds no instance. `called` is the part of the `whole` service that it may reach.

@@ -1,0 +1,188 @@
+//! Examples of the calls that a data plane has made lately. `isthmus cluster test-failover` repeats them as dry runs.
+//!
+//! There is one for each client, service, port, method and beginning of a path. Queries, headers and bodies are not kept.
+
+use std::collections::HashMap;
+use std::hash::{DefaultHasher, Hash, Hasher};
+use std::net::IpAddr;
+use std::sync::atomic::{AtomicU32, Ordering};
+use std::sync::{Mutex, PoisonError};
+use std::time::Duration;
+
+use http::HeaderValue;
+use isthmus_model::view::{Extent, Service};
+use isthmus_wire::observe::DryRun;
+use tokio::time::Instant;
+
+/// How long an example is kept after the last such call.
+const KEPT_FOR: Duration = Duration::from_secs(3_600);
+/// The interval at which a frequent call renews its example.
+const RENEWED_EVERY_SECS: u64 = 60;
+/// The most combinations of client, service and port. A new one replaces the least recent.
+const DESTINATIONS_MAX: usize = 512;
+/// The most examples for each of them.
+const REQUESTS_MAX: usize = 8;
+/// The least time between two evictions, which bounds the work for calls that all differ.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(10);
+/// The longest method and path of an example, together.
+pub const TEXT_LEN_MAX: usize = 256;
+/// The most examples in a list, which has to fit into a control message of 1 MiB.
+const LISTED_MAX: usize = 1_536;
+/// The number of segments by which paths are told apart. Further ones mostly name single objects.
+const SEGMENTS: usize = 2;
+/// The size of the cache that spares frequent calls the lock.
+const CACHED: usize = 256;
+
+/// A call as its client makes it.
+#[derive(Clone, Copy)]
+pub(crate) struct Call<'a> {
+    pub(crate) service: &'a Service,
+    pub(crate) port: u16,
+    pub(crate) extent: Extent,
+    /// The address of a client without a sidecar.
+    pub(crate) client: Option<IpAddr>,
+    /// The Gateway objects, for a call of the ingress.
+    pub(crate) ingress: Option<&'a HeaderValue>,
+    pub(crate) method: &'a str,
+    pub(crate) path: &'a str,
+}
+
+/// The examples of one data plane.
+pub(crate) struct Examples {
+    began: Instant,
+    /// Hashes of the calls that were recorded in this interval.
+    recorded: [AtomicU32; CACHED],
+    table: Mutex<Table>,
+}
+
+#[derive(Default)]
+struct Table {
+    /// The examples by the hash of their client and destination, the least recent first.
+    examples: HashMap<u64, Vec<Example>>,
+    evicted_at: Option<Instant>,
+}
+
+impl Table {
+    /// Makes room for the example with this `hash`, and returns its list.
+    fn room_for(&mut self, destination: u64, hash: u64, now: Instant) -> Option<&mut Vec<Example>> {
+        let is_full = self.examples.len() >= DESTINATIONS_MAX;
+        let mut known = self.examples.get_mut(&destination);
+        known.iter_mut().for_each(|examples| examples.retain(|example| example.hash != hash));
+        if known.as_ref().map_or(is_full, |examples| examples.len() >= REQUESTS_MAX) {
+            if self.evicted_at.is_some_and(|at| now < at + EVICTION_INTERVAL) {
+                return None;
+            }
+            self.evicted_at = Some(now);
+            if let Some(examples) = known {
+                examples.remove(0);
+            } else {
+                let oldest = *self.examples.iter().min_by_key(|(_, examples)| examples.last().map(|one| one.at))?.0;
+                self.examples.remove(&oldest);
+            }
+        }
+        Some(self.examples.entry(destination).or_insert_with(|| Vec::with_capacity(1)))
+    }
+}
+
+struct Example {
+    hash: u64,
+    at: Instant,
+    call: DryRun,
+}
+
+impl Default for Examples {
+    fn default() -> Self {
+        Self { began: Instant::now(), recorded: [const { AtomicU32::new(0) }; CACHED], table: Mutex::default() }
+    }
+}
+
+impl Examples {
+    /// Keeps a call, unless it means one instance or one cluster: such calls never fail over.
+    pub(crate) fn record(&self, call: Call<'_>, now: Instant) {
+        let Call { service, port, extent, client, ingress, method, path } = call;
+        if matches!(extent, Extent::Instance(_) | Extent::Exporter(_)) || method.len() + path.len() > TEXT_LEN_MAX {
+            return;
+        }
+        let (mut hasher, is_local) = (DefaultHasher::new(), extent != Extent::Clusterset);
+        (&service.name, &service.subset, port, is_local, client, ingress).hash(&mut hasher);
+        let destination = hasher.clone();
+        (method, beginning(path)).hash(&mut hasher);
+        let hash = hasher.finish();
+        let mark = ((hash >> 32) + now.saturating_duration_since(self.began).as_secs() / RENEWED_EVERY_SECS) as u32;
+        let cached = &self.recorded[hash as usize % CACHED];
+        if cached.load(Ordering::Relaxed) == mark {
+            return;
+        }
+        // No call waits for another. The next one of its kind is recorded instead.
+        let Ok(mut table) = self.table.try_lock() else { return };
+        let Some(examples) = table.room_for(destination.finish(), hash, now) else { return };
+        cached.store(mark, Ordering::Relaxed);
+        let call = DryRun {
+            service: service.name.to_string(),
+            subset: service.subset.as_ref().map(ToString::to_string).unwrap_or_default(),
+            port: port.into(),
+            is_local,
+            client: client.map(|client| client.to_string()).unwrap_or_default(),
+            ingress: ingress.and_then(|objects| objects.to_str().ok()).map(str::to_owned),
+            method: method.to_owned(),
+            path: path.to_owned(),
+            ..DryRun::default()
+        };
+        examples.push(Example { hash, at: now, call });
+    }
+
+    pub(crate) fn list(&self, now: Instant) -> Vec<DryRun> {
+        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        // Destinations take turns, so that each is listed.
+        let all = (0..REQUESTS_MAX)
+            .flat_map(|turn| table.examples.values().filter_map(move |examples| examples.iter().nth_back(turn)));
+        all.filter(|example| now < example.at + KEPT_FOR).take(LISTED_MAX).map(|example| example.call.clone()).collect()
+    }
+}
+
+/// Returns the first segments of a path, up to an ID. A version such as `v1` does not count as a segment.
+#[must_use]
+pub fn beginning(path: &str) -> &str {
+    let (mut end, mut counted) = (0, 0);
+    for segment in path.split('/').skip(1) {
+        let digits = segment.bytes().filter(u8::is_ascii_digit).count();
+        if counted == SEGMENTS || digits > 2 || digits == segment.len() {
+            break;
+        }
+        counted += usize::from(digits == 0 || !segment.starts_with('v'));
+        end += 1 + segment.len();
+    }
+    path.get(..end).unwrap_or(path)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn similar_calls_share_an_example_and_the_table_is_bounded() {
+        let (examples, service, now) =
+            (Examples::default(), Service::new("shop/a".parse().expect("valid")), Instant::now());
+        let call = Call {
+            service: &service,
+            port: 80,
+            extent: Extent::Clusterset,
+            client: None,
+            ingress: None,
+            method: "GET",
+            path: "/",
+        };
+        for path in ["/books/1", "/books/2", "/books/7f3a9c", "/api/v1/books/a", "/api/v1/books/b", "/api/v1/admin"] {
+            examples.record(Call { path, ..call }, now);
+        }
+        let paths = |at| Vec::from_iter(examples.list(at).into_iter().map(|call| call.path));
+        assert_eq!(paths(now), ["/api/v1/admin", "/api/v1/books/a", "/books/1"]);
+        examples.record(Call { path: "/books/3", ..call }, now + KEPT_FOR / 2);
+        assert_eq!(paths(now + KEPT_FOR), ["/books/3"]);
+        for (port, letter) in (1..600).flat_map(|port| ('a'..='k').map(move |letter| (port, letter))) {
+            examples.record(Call { port, path: &format!("/{letter}"), ..call }, now);
+        }
+        let kept = examples.table.lock().expect("no panic").examples.values().flatten().count();
+        assert_eq!((kept, paths(now).len()), (DESTINATIONS_MAX * REQUESTS_MAX, LISTED_MAX));
+    }
+}
