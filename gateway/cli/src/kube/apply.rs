@@ -1,10 +1,12 @@
 //! Writes the chart's objects, and removes those that an earlier version had and this one does not.
 
+use std::cmp::Ordering;
 use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_config::kube::NAMESPACE;
 use k8s_openapi::api::core::v1::ConfigMap;
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, Patch, PatchParams};
+use kube::core::PartialObjectMeta;
 use kube::discovery::{Scope, pinned_kind};
 use kube::{Api, Client, ResourceExt};
 use serde::{Deserialize, Serialize};
@@ -54,7 +56,7 @@ impl Applier {
         Self { client, kinds: BTreeMap::new() }
     }
 
-    /// Applies the namespace, with restricted Pod Security, and the CRDs that are missing or of an older release.
+    /// Applies the namespace, with restricted Pod Security, and the CRDs that are missing, ours or of an older release.
     pub(super) async fn prepare(&mut self) -> Result<(), CliError> {
         let labels = json!({ "pod-security.kubernetes.io/enforce": "restricted" });
         let metadata = json!({ "name": NAMESPACE, "labels": labels });
@@ -66,9 +68,16 @@ impl Applier {
             // Other software may have installed the CRD. Without the label, its release is unknown, so it is left
             // alone.
             let release = |labels: &BTreeMap<String, String>| labels.get(RELEASE_LABEL).and_then(|text| release(text));
-            if known
-                .is_none_or(|known| release(known.labels()).is_some_and(|known| Some(known) < release(object.labels())))
+            let is_replaced = |known: PartialObjectMeta<DynamicObject>| match release(known.labels())
+                .map(|its| Some(its).cmp(&release(object.labels())))
             {
+                // Our own copy of a release can gain columns.
+                Some(Ordering::Equal) => {
+                    known.managed_fields().iter().any(|fields| fields.manager.as_deref() == Some(INSTALL))
+                }
+                order => order == Some(Ordering::Less),
+            };
+            if known.is_none_or(is_replaced) {
                 self.apply(definition).await?;
             }
         }
