@@ -71,5 +71,8 @@ pub async fn server_time(client: &Client) -> Result<Option<Timestamp>, kube::Err
 /// Formats an API error with its causes, which the client's own text omits.
 #[must_use]
 pub fn cause(error: kube::Error) -> String {
-    format!("{:#}", anyhow::Error::from(error))
+    match error {
+        kube::Error::Api(status) => status.message,
+        other => format!("{:#}", anyhow::Error::from(other)),
+    }
 }

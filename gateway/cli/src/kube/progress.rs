@@ -12,6 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use super::failed;
 use super::tunnel::is_ready;
+use crate::table::printable;
 use crate::{CliError, notify};
 
 /// The gateways' StatefulSet.
@@ -44,7 +45,7 @@ pub(super) async fn wait(client: &Client, deadline: Instant) -> Result<(), CliEr
         }
         if is_late {
             return Err(CliError::Failed(format!(
-                "the gateways are not ready in time. See `kubectl -n {NAMESPACE} describe pod` and `kubectl -n {NAMESPACE} logs`"
+                "the gateways are not ready in time. See `kubectl -n {NAMESPACE} describe pod` and `kubectl -n {NAMESPACE} logs -l {GATEWAY_PODS}`"
             )));
         }
         sleep(LOOK_INTERVAL).await;
@@ -76,8 +77,11 @@ pub(super) fn is_complete(set: &StatefulSet) -> bool {
     })
 }
 
-/// Returns why a pod is not ready: its status in the cluster, or its last log line.
+/// Returns why a pod is not ready: its status in the cluster, or the complaint in its last log line.
 async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
+    if pod.metadata.deletion_timestamp.is_some() {
+        return "stopping".to_owned();
+    }
     let Some(status) = &pod.status else { return "it was not seen by the cluster yet".to_owned() };
     let conditions = status.conditions.as_deref().unwrap_or_default();
     let unscheduled =
@@ -94,7 +98,48 @@ async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
     }
     let last = LogParams { tail_lines: Some(1), previous: waiting.is_some(), ..LogParams::default() };
     let line = pods.logs(&pod.name_any(), &last).await.unwrap_or_default();
-    // Drop the timestamp, which would make every line differ.
-    let line = line.trim().split_once(' ').map_or("", |(_, line)| line.trim());
-    if line.is_empty() { "starting".to_owned() } else { line.to_owned() }
+    complaint(line.trim()).map_or_else(|| "starting".to_owned(), |text| printable(&text))
+}
+
+/// Returns the message of a log line with its cause, if it is a warning or an error, or says what the gateway waits for.
+fn complaint(line: &str) -> Option<String> {
+    if let Some(fatal) = line.strip_prefix("isthmus: ") {
+        return Some(fatal.to_owned());
+    }
+    // The head has the time, the level and the module.
+    let is_level = |word: &&str| ["TRACE", "DEBUG", "INFO", "WARN", "ERROR"].contains(word);
+    let Some(level) = line.split_whitespace().nth(1).filter(is_level) else {
+        return (!line.is_empty()).then(|| line.to_owned());
+    };
+    let (_, text) = line.split_once(": ")?;
+    let is_field = |word: &str| {
+        word.split_once('=').is_some_and(|(name, _)| name.bytes().all(|byte| byte.is_ascii_lowercase() || byte == b'_'))
+    };
+    let message = Vec::from_iter(text.split(' ').take_while(|word| !is_field(word))).join(" ");
+    let cause = [" error=", " reason="]
+        .iter()
+        .find_map(|field| Some(format!(": {}", text.split_once(field)?.1.trim_matches('"'))));
+    (["WARN", "ERROR"].contains(&level) || message.contains("wait")).then(|| message + &cause.unwrap_or_default())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_the_complaint_of_a_log_line_is_shown() {
+        for (line, shown) in [
+            ("2026-01-01T00:00:00Z  INFO isthmus_gateway::app: serving cluster=a", None),
+            ("2026-01-01T00:00:00Z  INFO a::b: waiting for an address node=1", Some("waiting for an address")),
+            (
+                "2026-01-01T00:00:00Z  WARN a::b: cannot join node=1 error=no route: at all",
+                Some("cannot join: no route: at all"),
+            ),
+            ("isthmus: the token has expired", Some("the token has expired")),
+            ("gateway.yaml:3: wrong", Some("gateway.yaml:3: wrong")),
+            ("", None),
+        ] {
+            assert_eq!(complaint(line).as_deref(), shown);
+        }
+    }
 }
