@@ -106,6 +106,8 @@ pub struct GatewayProgress {
     pub node: NodeId,
     /// Its name.
     pub name: Label,
+    /// Whether it answers; null from a gateway before version 0.4.0.
+    pub reach: Option<Reach>,
     /// Whether it has reported that it is done.
     pub done: bool,
     /// The root that signed its present certificates, by its key.

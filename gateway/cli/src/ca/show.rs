@@ -2,8 +2,9 @@
 
 use std::fmt::Write as _;
 
-use isthmus_api::ca::{Ca, ClusterProgress, Custody, Rotation};
+use isthmus_api::ca::{Ca, Custody, Rotation};
 use isthmus_api::{Member, time};
+use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::trust::Phase;
 use isthmus_model::value::digest::Digest;
@@ -74,7 +75,7 @@ pub(super) fn progress(rotation: &Rotation) -> String {
             table.row([
                 cluster.name.to_string(),
                 gateway.name.to_string(),
-                reach(cluster),
+                reach(gateway.reach.unwrap_or(cluster.reach)),
                 match (gateway.done, cluster.unsigned) {
                     (true, _) => "done",
                     (false, true) => "unsigned",
@@ -92,9 +93,8 @@ pub(super) fn progress(rotation: &Rotation) -> String {
     )
 }
 
-pub(super) fn reach(cluster: &ClusterProgress) -> String {
-    use isthmus_model::health::Reach;
-    match cluster.reach {
+fn reach(reach: Reach) -> String {
+    match reach {
         Reach::Up => "up",
         Reach::Down => "down",
         Reach::Unknown => "unknown",
@@ -106,11 +106,14 @@ fn exposed(ca: &Ca) -> String {
     let names = |clusters: &[ClusterName], between: &str| {
         clusters.iter().map(ToString::to_string).collect::<Vec<_>>().join(between)
     };
+    // With one keeper, no other cluster could take over.
+    let missing = 2_usize.saturating_sub(ca.administrators.len());
+    let keepers: Vec<_> = ca.administrators.iter().chain(ca.exposed_to.iter().take(missing)).cloned().collect();
     format!(
         "{} can open the root's key, and with it act as any cluster. Name the clusters that may, at least two: \
          isthmus ca set-keepers {}",
         names(&ca.exposed_to, ", "),
-        names(&ca.administrators, " ")
+        names(&keepers, " ")
     )
 }
 

@@ -75,7 +75,7 @@ impl GatewaySnapshot {
                 && !self.registry.role_of(name).may_vote()
                 && nodes.iter().all(|(id, _)| !waits_for.contains(id) || self.reach_of(*id) == Reach::Down),
             skipped: nodes.iter().any(|(id, _)| rotation.skipped.contains(id) && !waits_for.contains(id)),
-            gateways: nodes.iter().map(|(id, node)| progress(*id, node, &waits_for)).collect(),
+            gateways: nodes.iter().map(|(id, node)| progress(*id, node, self.reach_of(*id), &waits_for)).collect(),
         });
         let (phase, started_at) = (rotation.phase, rotation.started_at);
         Some(api::Rotation { root: root.key, phase, started_at, clusters: clusters.collect() })
@@ -95,10 +95,11 @@ impl GatewaySnapshot {
     }
 }
 
-fn progress(id: NodeId, node: &Node, waits_for: &BTreeSet<NodeId>) -> api::GatewayProgress {
+fn progress(id: NodeId, node: &Node, reach: Reach, waits_for: &BTreeSet<NodeId>) -> api::GatewayProgress {
     api::GatewayProgress {
         node: id,
         name: node.gateway.clone(),
+        reach: Some(reach),
         done: !waits_for.contains(&id),
         certified_by: node.latest().map(|issued| issued.certificates.root),
     }
