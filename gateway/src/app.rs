@@ -56,7 +56,7 @@ use crate::sidecars::{PlaintextCalls, RefusedSidecars, SidecarSources};
 use crate::state::AdminState;
 use crate::telemetry::{Exposition, Telemetry};
 use crate::vips::Vips;
-use crate::{backups, ingress, own_telemetry, plugins, process};
+use crate::{backups, events, ingress, own_telemetry, plugins, process};
 
 /// The largest control message from a sidecar, such as a subscription to services or a certificate request.
 const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
@@ -431,7 +431,7 @@ impl GatewayContext {
         Ok(())
     }
 
-    /// Serves the admin API, metrics and readiness, and starts scheduled backups.
+    /// Serves the admin API, metrics and readiness, and starts scheduled backups and the history of events.
     async fn serve_operators(
         &self,
         admin: AdminServer,
@@ -444,6 +444,7 @@ impl GatewayContext {
         let telemetry = retry_while_in_use(async || Telemetry::bind(&self.config.listen).await).await?;
         let metrics = Exposition::new(state.clone(), metrics, self.plane.metrics().clone());
         self.tasks.spawn(telemetry.serve(state.clone(), metrics.clone(), self.shutdown.clone()));
+        self.tasks.spawn(events::record(state.clone(), self.shutdown.clone()));
         self.tasks.spawn(admin.serve(state, metrics, self.shutdown.clone()));
         Ok(())
     }

@@ -6,6 +6,7 @@
 
 mod dns;
 mod enroll;
+mod events;
 mod found;
 mod gateways;
 mod ingress;

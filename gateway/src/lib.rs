@@ -10,6 +10,7 @@ mod backups;
 pub mod control;
 mod dashboard;
 mod east_west;
+mod events;
 mod explain;
 mod fetch;
 #[cfg(test)]

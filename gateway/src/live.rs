@@ -3,23 +3,27 @@
 
 mod called;
 mod comparisons;
-mod events;
 mod first_seen;
 mod history;
+mod journal;
 mod orders;
 pub mod prometheus;
 
+use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, SystemTime};
 
 use called::{Called, Destination};
 pub(crate) use comparisons::{ComparisonPool, Reporter};
-pub use events::Events;
 use first_seen::FirstSeen;
 use history::History;
 pub use history::{Observed, PRESENT, STEP, STEPS};
+use isthmus_api::Event;
+use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{Edge, Tally};
+use isthmus_model::value::time::UnixMillis;
 use isthmus_proxy::DataPlane;
+pub(crate) use journal::{Journal, Observation};
 pub use orders::{LOG_LASTS_MAX, OrderError, Ordered, Orders};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -41,7 +45,7 @@ pub struct Live {
     began: Instant,
     /// The time of the last query.
     viewed: watch::Sender<Option<Instant>>,
-    events: Events,
+    journal: Arc<Mutex<Journal>>,
     pub(crate) problems: FirstSeen,
     pub(crate) comparisons: ComparisonPool,
     orders: Orders,
@@ -54,7 +58,7 @@ impl Default for Live {
             called: Arc::default(),
             began: Instant::now(),
             viewed: watch::Sender::default(),
-            events: Events::default(),
+            journal: Arc::default(),
             problems: FirstSeen::default(),
             comparisons: ComparisonPool::default(),
             orders: Orders::default(),
@@ -67,10 +71,25 @@ impl Live {
         self.history.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    /// Returns the recent events.
-    #[must_use]
-    pub fn events(&self) -> &Events {
-        &self.events
+    /// Returns the history of events.
+    pub(crate) fn journal(&self) -> MutexGuard<'_, Journal> {
+        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    /// Returns the events that go on.
+    pub(crate) fn ongoing_events(&self) -> Vec<Event> {
+        self.journal().list(UnixMillis(u64::MAX), SystemTime::now().into())
+    }
+
+    /// Counts the calls of the last 20 seconds for each service, by the cluster that answered.
+    pub(crate) fn answers(&self) -> BTreeMap<ServiceName, BTreeMap<ClusterName, u64>> {
+        let mut answers: BTreeMap<_, BTreeMap<_, u64>> = BTreeMap::new();
+        for (edge, count) in self.history().latest(self.began.elapsed()) {
+            if let (Ok(service), Ok(cluster)) = (edge.service.parse(), edge.cluster.parse()) {
+                *answers.entry(service).or_default().entry(cluster).or_default() += count;
+            }
+        }
+        answers
     }
 
     /// Returns the taps and temporary access log filters.

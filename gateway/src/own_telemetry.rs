@@ -1,4 +1,4 @@
-//! The gateway's own telemetry: its data plane's logs, traces and call counts, and events.
+//! The gateway's own telemetry: its data plane's logs, traces and call counts, and the age of problems.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -22,7 +22,6 @@ pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, 
     let spawn = |work| tasks.spawn(shutdown.clone().run_until_cancelled_owned(work));
     spawn(Box::pin(follow_settings(state.config.telemetry(), state.clone(), plane.clone())) as Work);
     spawn(Box::pin(state.live.clone().follow(plane.clone())));
-    spawn(Box::pin(state.live.events().clone().follow(state.snapshots.clone(), state.attached.clone())));
     spawn(Box::pin(state.live.comparisons.clone().follow(Reporter::default(), plane.clone())));
     spawn(Box::pin(date_problems(state.clone())));
     let (plane, ended) = (plane.clone(), shutdown.clone().cancelled_owned());

@@ -13,10 +13,13 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::IntoResponse;
 use axum::routing::get;
 use cluster_info::ClusterInfo;
+use isthmus_api::{EventKey, EventKind};
 use isthmus_config::Listen;
 use isthmus_model::health::Reach;
 use isthmus_proxy::metrics::Metrics;
 use isthmus_proxy::metrics::exposition::expose;
+use prometheus_client::encoding::EncodeLabelSet;
+use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::Registry;
 use replica_gauges::ReplicaGauges;
@@ -60,6 +63,12 @@ impl Exposition {
     }
 }
 
+#[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
+struct FailoverLabels {
+    service: String,
+    failed_cluster: String,
+}
+
 /// Gauges that are read off the watched state at each scrape.
 struct Gauges {
     registry: Registry,
@@ -83,6 +92,7 @@ struct Gauges {
     sidecars_silent: Gauge,
     replicas: ReplicaGauges,
     clusters: ClusterInfo,
+    failovers: Family<FailoverLabels, Gauge>,
     state: AdminState,
 }
 
@@ -143,6 +153,9 @@ impl Gauges {
         let certificates_end = gauge("certificates_end_timestamp_seconds", help);
         let help = "Sidecars that gave no sign of life for a while and did not close their connection";
         let sidecars_silent = gauge("sidecars_silent", help);
+        let failovers = Family::default();
+        let help = "Seconds for which calls of a service have gone to other clusters than usual";
+        group.register("failover_seconds", help, Family::clone(&failovers));
         let (replicas, clusters) = (ReplicaGauges::register(group), ClusterInfo::register(group));
         Self {
             registry,
@@ -166,6 +179,7 @@ impl Gauges {
             sidecars_silent,
             replicas,
             clusters,
+            failovers,
             state,
         }
     }
@@ -200,6 +214,15 @@ impl Gauges {
         replicas.replicas.retain(|replica| !now.is_off(replica.member.node));
         self.replicas.read(&replicas);
         self.clusters.read(&now.clusters());
+        self.failovers.clear();
+        for event in self.state.live.ongoing_events() {
+            if let EventKey { kind: EventKind::Failover, service: Some(service), cluster: Some(cluster), .. } =
+                event.key
+            {
+                let labels = FailoverLabels { service: service.to_string(), failed_cluster: cluster.to_string() };
+                self.failovers.get_or_create(&labels).set(long(now.now.since(event.last_at).as_secs()));
+            }
+        }
         self.generation.set(long(now.snapshot.generation));
         self.vips_unbound.set(int(now.vips.unbound.len()));
     }

@@ -13,6 +13,10 @@ rules:
   - apiGroups: [""]
     resources: [services, pods, namespaces]
     verbs: [list, watch]
+  # Failovers appear as Events on their Services.
+  - apiGroups: [""]
+    resources: [events]
+    verbs: [create, patch]
   # The resources of sidecars are fitted to them.
   - apiGroups: [""]
     resources: [limitranges, resourcequotas]

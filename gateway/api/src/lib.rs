@@ -68,6 +68,7 @@ use serde_json::Value;
 pub mod ca;
 pub mod ca_files;
 mod ca_requests;
+mod events;
 mod explain;
 mod exporters;
 mod known;
@@ -84,6 +85,7 @@ mod tokens;
 mod traffic;
 
 pub use ca_requests::{CaIssued, CaRequest, CaRequests, Issuance};
+pub use events::{Event, EventKey, EventKind, Events};
 pub use explain::{ExplainRequest, Explanation, Step, StepState};
 pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
 pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
@@ -93,7 +95,7 @@ pub use membership::{
 };
 pub use orders::{LogRequest, Logging, TapRequest, Tapped};
 pub use overview::{
-    Certificate, Certificates, ClusterTraffic, Event, Graph, GraphEdge, Instances, Link, Node, Overview, Part, RuleRow,
+    Certificate, Certificates, ClusterTraffic, Graph, GraphEdge, Instances, Link, Node, Overview, Part, RuleRow,
     ServicePage, ServiceRow, ServiceRows, Severity, Verdict, WorstCalls,
 };
 pub use proxies::{PlaintextCall, PlaintextCalls, Proxies, Proxy, RunningPlugin};

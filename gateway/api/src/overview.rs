@@ -6,6 +6,7 @@ use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 use super::Endpoints;
+use crate::Event;
 
 /// The severity of a verdict or an event.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -111,19 +112,6 @@ pub struct WorstCalls {
     /// A command that shows details.
     #[serde(default)]
     pub command: String,
-}
-
-/// Something that happened.
-#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Event {
-    /// The time, by the gateway's clock.
-    pub at: UnixMillis,
-    /// The severity.
-    pub severity: Severity,
-    /// The description.
-    pub text: String,
-    /// The service that it is about, if it is one.
-    pub service: Option<ServiceName>,
 }
 
 /// A page of services, the worst first.

@@ -48,7 +48,7 @@ async fn overview(State(state): State<AdminState>) -> Json<api::Overview> {
         &now(&state),
         &dashboard::steadied(traffic),
         &sidecars.proxies,
-        state.live.events().list(),
+        state.live.ongoing_events(),
     ))
 }
 
@@ -85,7 +85,7 @@ async fn service(
     let Query(ServiceQuery { hours }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let name = ServiceName { namespace, name };
     let traffic = dashboard::steadied(traffic(&state, true).await);
-    let page = dashboard::service(&now(&state), &traffic, state.live.events().list(), &name);
+    let page = dashboard::service(&now(&state), &traffic, state.live.ongoing_events(), &name);
     let unknown = || Failure::new(StatusCode::NOT_FOUND, format!("{name} is unknown here"));
     let mut page = page.ok_or_else(unknown)?;
     if let Some(hours) = hours {

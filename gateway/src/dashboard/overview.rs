@@ -42,7 +42,7 @@ pub(crate) fn overview(
         federation: now.config.federation.clone(),
         cluster: now.config.cluster.clone(),
         socket: std::path::absolute(&socket).unwrap_or(socket).display().to_string(),
-        verdict: verdict(now, &clusters, &traffic.calls, &worst),
+        verdict: verdict(now, &clusters, &traffic.calls, &worst, &events),
         links: links(&traffic.calls),
         clusters,
         worst,
@@ -143,7 +143,13 @@ fn worst(calls: &[Calls]) -> Vec<WorstCalls> {
 }
 
 /// Summarizes the worst known problem in a sentence.
-fn verdict(now: &GatewaySnapshot, clusters: &[ClusterTraffic], calls: &[Calls], worst: &[WorstCalls]) -> Verdict {
+fn verdict(
+    now: &GatewaySnapshot,
+    clusters: &[ClusterTraffic],
+    calls: &[Calls],
+    worst: &[WorstCalls],
+    events: &[Event],
+) -> Verdict {
     let mut sum = Sum::default();
     calls.iter().for_each(|calls| sum.add(calls));
     let callers = match (sum.failures(), sum.per_second > 0.0) {
@@ -178,6 +184,10 @@ fn verdict(now: &GatewaySnapshot, clusters: &[ClusterTraffic], calls: &[Calls], 
             format!("{:.0} % of the calls from {} to {} fail. {callers}", share * 100.0, calls.source, calls.service);
         let severity = if share >= FAILURES_BAD { Severity::Bad } else { Severity::Notice };
         return verdict(severity, text, &top(calls));
+    }
+    if let Some(event) = events.iter().find(|event| event.affects_calls()) {
+        let service = event.key.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
+        return verdict(event.severity, format!("{service}{}. {callers}", event.text), "isthmus event list");
     }
     match problems.iter().filter(|problem| problem.severity != "notice").count() {
         0 => verdict(Severity::Good, format!("All clusters answer. {callers}"), ""),

@@ -85,7 +85,10 @@ pub(crate) fn service(
         versions: parts(gets(), |calls| calls.version.clone()),
         clusters: parts(gets(), |calls| calls.cluster.clone()),
         rules: rules(now, name),
-        events: events.into_iter().filter(|event| event.service.as_ref().is_none_or(|about| about == name)).collect(),
+        events: events
+            .into_iter()
+            .filter(|event| event.key.service.as_ref().is_none_or(|about| about == name))
+            .collect(),
         endpoints,
         ranges: now.config.prometheus.iter().flat_map(|_| RANGES).collect(),
     })

@@ -23,7 +23,7 @@ use super::{InPod, LastFailure, UnusableSecrets};
 use crate::fetch::problems::FetchProblems;
 
 /// The chart's Service that owns the objects which gateways create in their namespace.
-const OWNER: &str = "isthmus";
+pub(super) const OWNER: &str = "isthmus";
 /// The time for which changes are batched.
 pub(super) const GATHER: Duration = Duration::from_millis(50);
 /// The backoff after the first failure, and its maximum.

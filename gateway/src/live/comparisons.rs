@@ -83,6 +83,20 @@ impl ComparisonPool {
         meant.flat_map(|(_, (_, report))| report.moved.clone()).collect()
     }
 
+    /// Lists all calls that data planes move. An untrusted namespace speaks only about its own services.
+    pub(crate) fn all_moved(&self) -> Vec<(ServiceName, Moved)> {
+        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut moved = Vec::new();
+        for ((name, ..), reports) in &table.reports {
+            for (reporter, (at, report)) in reports {
+                if at.elapsed() < KEPT_FOR && reporter.tenant.as_ref().is_none_or(|own| *own == name.namespace) {
+                    moved.extend(report.moved.iter().map(|one| (name.clone(), one.clone())));
+                }
+            }
+        }
+        moved
+    }
+
     /// Exchanges the results of a data plane in this process until dropped.
     pub(crate) async fn follow(self, reporter: Reporter, plane: DataPlane) {
         let comparisons = plane.comparisons();

@@ -163,6 +163,18 @@ impl History {
         });
     }
 
+    /// Returns the edges with an identified caller and calls in the last two steps, each with its number of calls.
+    pub(super) fn latest(&self, now: Duration) -> impl Iterator<Item = (&Edge, u64)> {
+        let step = number(now, STEP);
+        let count = move |rings: &Rings| {
+            (step.saturating_sub(2)..step).filter_map(|step| Some(u64::from(rings.coarse.at(step)?.0))).sum()
+        };
+        self.edges
+            .iter()
+            .map(move |(edge, rings)| (edge, count(rings)))
+            .filter(|(edge, count)| *count > 0 && !edge.source.is_empty())
+    }
+
     /// Returns the edges that `is_wanted` selects and that had a call in the last 15 minutes. Removes older edges.
     pub(super) fn recent(
         &mut self,

@@ -96,7 +96,7 @@ const FLOORS: [(&str, &[&str]); 6] = [
             "control east_west peers",
             "kube",
             "state",
-            "backups dashboard explain own_telemetry telemetry",
+            "backups dashboard events explain own_telemetry telemetry",
             "admin",
             "app",
         ],

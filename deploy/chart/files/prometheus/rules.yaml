@@ -81,6 +81,10 @@ groups:
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "TLS handshakes fail: check certificates and clocks", runbook: docs/how-to/monitoring.md#alerts}
+      - alert: IsthmusServedFromElsewhere
+        expr: max by (service, failed_cluster) (isthmus_failover_seconds) >= 600
+        labels: {severity: warning}
+        annotations: {summary: "Another cluster has served a service for ten minutes: `isthmus event list` shows why", runbook: docs/how-to/monitoring.md#alerts}
       - alert: IsthmusTrafficRoutedAround
         expr: sum by (instance, service) (rate(isthmus_ejections_total[15m])) > 0 or sum by (instance, service) (rate(isthmus_retries_total[15m])) > 1
         for: 15m

@@ -150,3 +150,14 @@ tests:
         exp_alerts:
           - exp_labels: {source_cluster: us-east, destination_cluster: us-west, destination_service_namespace: shop, destination_service_name: reviews, severity: critical}
             exp_annotations: {summary: "More than 1 % of the requests to a service fail: `isthmus top` shows whose", runbook: docs/how-to/monitoring.md#alerts}
+  - interval: 1m
+    input_series:
+      - {series: 'isthmus_failover_seconds{instance="a",service="shop/reviews",failed_cluster="us-east"}', values: '0+60x12'}
+      - {series: 'isthmus_failover_seconds{instance="b",service="shop/reviews",failed_cluster="us-east"}', values: '0+60x12'}
+    alert_rule_test:
+      - {eval_time: 9m, alertname: IsthmusServedFromElsewhere, exp_alerts: []}
+      - eval_time: 10m
+        alertname: IsthmusServedFromElsewhere
+        exp_alerts:
+          - exp_labels: {service: shop/reviews, failed_cluster: us-east, severity: warning}
+            exp_annotations: {summary: "Another cluster has served a service for ten minutes: `isthmus event list` shows why", runbook: docs/how-to/monitoring.md#alerts}

@@ -1,9 +1,9 @@
 //! The paths to other gateways, and the reasons that there are none, in the operator's words.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use isthmus_api::Problem;
-use isthmus_model::health::Reach;
+use isthmus_model::health::{PeerHealth, Reach};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::NodeId;
 
@@ -29,6 +29,16 @@ impl GatewaySnapshot {
         let up = gateways.filter(|(id, _)| self.reach_of(**id) == Reach::Up);
         let paths = listed(up.flat_map(|(_, peer)| &peer.paths.preferred).map(|path| self.paths.describe(path)));
         (!paths.is_empty()).then_some(paths)
+    }
+
+    /// The paths to each cluster whose health stream reaches this gateway.
+    pub(crate) fn paths_in_use(&self) -> BTreeMap<&ClusterName, BTreeSet<String>> {
+        let mut paths: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+        for (_, peer) in self.paths.peers.iter().filter(|(id, _)| self.peers.get(*id).is_some_and(PeerHealth::is_heard))
+        {
+            paths.entry(&peer.contact.cluster).or_default().insert(self.paths.describe(&peer.current));
+        }
+        paths
     }
 
     /// Whether this gateway dials none of the gateways of another cluster.

@@ -1,0 +1,128 @@
+//! Records failovers and other changes. The journal is the one source of `isthmus event list`, the log's lines,
+//! Kubernetes Events, the dashboard's timeline and `isthmus_failover_seconds`.
+//!
+//! Each gateway derives the events from its own view, so they need no quorum, and outlive the cluster that they are about.
+
+mod callers;
+mod federation;
+mod services;
+
+use std::collections::BTreeMap;
+use std::path::Path;
+use std::time::{Duration, SystemTime};
+
+use isthmus_api::{Event, EventKey, Severity};
+use isthmus_federation::member::data_dir::{DataDir, DataDirError};
+use tokio::sync::{Notify, mpsc};
+use tokio::task::spawn_blocking;
+use tokio::time::{sleep, timeout};
+use tokio_util::sync::CancellationToken;
+
+use crate::live::{Journal, Observation};
+use crate::state::AdminState;
+
+/// The journal's file in the data directory.
+const FILE: &str = "events.json";
+/// Nothing is recorded for this long after the start, while the gateway first hears from peers and instances.
+const SETTLED_AFTER: Duration = Duration::from_secs(10);
+/// The least time between two looks at the view. A shorter state can go unnoticed.
+const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(500);
+/// The longest wait for a new view. Sidecars' reports change none.
+const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(5);
+/// The least time between two writes of the file, and so the most that a crash loses.
+const SAVE_INTERVAL: Duration = Duration::from_secs(2);
+/// The longest time between two writes while an event goes on, and so the most that a crash takes off its duration.
+const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(300);
+/// The most events that wait for the Kubernetes API.
+const UNWRITTEN_MAX: usize = 2_500;
+
+type Observations = BTreeMap<EventKey, Observation>;
+
+/// Loads the journal, and returns the task that keeps it until `shutdown`.
+pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Future<Output = ()> {
+    match load(&state.config.data_dir) {
+        Ok(journal) => *state.live.journal() = journal,
+        Err(error) => tracing::warn!(%error, "cannot read the history of events; a new one begins"),
+    }
+    async move {
+        let (unsaved, (written, unwritten)) = (Notify::new(), mpsc::channel(UNWRITTEN_MAX));
+        let writing = async {
+            if let Some(pod) = &state.pod {
+                pod.write_events(unwritten, &state.live).await;
+            }
+        };
+        let following = follow(&state, |event| {
+            log(&event);
+            unsaved.notify_one();
+            if state.pod.is_some() {
+                // While the API server is away, the journal still has the event.
+                let _ = written.try_send(event);
+            }
+        });
+        let saving = keep_saved(&state, &unsaved, &shutdown);
+        tokio::join!(shutdown.run_until_cancelled(following), shutdown.run_until_cancelled(writing), saving);
+    }
+}
+
+async fn follow(state: &AdminState, report: impl Fn(Event)) {
+    sleep(SETTLED_AFTER).await;
+    let mut views = state.snapshots.clone();
+    let mut before = state.read(SystemTime::now().into());
+    let (mut services, mut callers) = (services::Services::of(&before), callers::Callers::default());
+    let mut federation = federation::Changes::default();
+    loop {
+        views.mark_unchanged();
+        let now = state.read(SystemTime::now().into());
+        let mut changes = services.update(&before, &now);
+        changes.extend(federation.since(&before, &now));
+        // The view knows the better cause, so its observations replace those of callers.
+        let mut states = callers.states(state, &now);
+        states.extend(services.states().chain(federation::states(&now)));
+        let news = state.live.journal().update(now.now, states, changes);
+        news.into_iter().for_each(&report);
+        before = now;
+        sleep(LOOK_INTERVAL_MIN).await;
+        if let Ok(Err(_)) = timeout(LOOK_INTERVAL_MAX, views.changed()).await {
+            return;
+        }
+    }
+}
+
+/// Saves the journal after each change. While an event goes on, it is also saved now and then, and at the shutdown.
+async fn keep_saved(state: &AdminState, unsaved: &Notify, shutdown: &CancellationToken) {
+    loop {
+        let has_changed = tokio::select! {
+            biased;
+            () = unsaved.notified() => true,
+            _ = timeout(SAVE_INTERVAL_MAX, shutdown.cancelled()) => false,
+        };
+        let is_last = shutdown.is_cancelled();
+        if has_changed || !state.live.ongoing_events().is_empty() {
+            let (directory, journal) = (state.config.data_dir.clone(), state.live.journal().clone());
+            if let Ok(Err(error)) = spawn_blocking(move || save(&directory, &journal)).await {
+                tracing::warn!(%error, "cannot save the history of events");
+            }
+        }
+        if is_last {
+            return;
+        }
+        shutdown.run_until_cancelled(sleep(SAVE_INTERVAL)).await;
+    }
+}
+
+fn log(Event { key, text, severity, duration_ms, ended_at, .. }: &Event) {
+    let (kind, service) = (key.kind, key.service.as_ref().map(tracing::field::display));
+    match (duration_ms, ended_at) {
+        (Some(_), Some(_)) => tracing::info!(?kind, service, "ended: {text}"),
+        (Some(_), None) if *severity != Severity::Good => tracing::warn!(?kind, service, "{text}"),
+        _ => tracing::info!(?kind, service, "{text}"),
+    }
+}
+
+fn load(directory: &Path) -> Result<Journal, DataDirError> {
+    Ok(DataDir::open(directory)?.read_json(&directory.join(FILE))?.unwrap_or_default())
+}
+
+fn save(directory: &Path, journal: &Journal) -> Result<(), DataDirError> {
+    DataDir::open(directory)?.write_json(&directory.join(FILE), journal)
+}

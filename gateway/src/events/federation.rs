@@ -1,0 +1,104 @@
+//! The states and changes of clusters, paths and the registry. Pure.
+
+use std::collections::BTreeMap;
+
+use isthmus_api::EventKey;
+use isthmus_api::EventKind::{
+    self, ClusterDown, Evacuation, GatewayDown, LeaderChanged, MembershipChanged, NoQuorum, PathChanged,
+};
+use isthmus_api::Severity::{self, Bad, Good, Notice};
+use isthmus_model::health::Reach;
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::audit::Event::{Drained, Evacuated};
+
+use super::Observations;
+use super::services::joined;
+use crate::live::Observation;
+use crate::state::GatewaySnapshot;
+
+/// Returns an observation whose sentence is also its identity.
+fn observed(
+    kind: EventKind,
+    cluster: Option<&ClusterName>,
+    severity: Severity,
+    what: String,
+    cause: Option<String>,
+) -> (EventKey, Observation) {
+    let key = EventKey { service: None, kind, cluster: cluster.cloned(), detail: what.clone() };
+    (key, Observation { cause, ..Observation::new(severity, what) })
+}
+
+pub(super) fn states(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
+    let mut states = Vec::new();
+    for cluster in now.clusters().clusters {
+        let name = &cluster.name;
+        let mut add = |kind, severity, what, cause| states.push(observed(kind, Some(name), severity, what, cause));
+        let ordered = || {
+            let mut records = now.registry.audit().iter().rev();
+            let last = records.find(|record| matches!(&record.event, Evacuated { cluster, .. } | Drained { cluster, .. } if cluster == name));
+            last.map(|record| format!("a command in {}", record.origin))
+        };
+        if let percent @ 1.. = cluster.evacuated_percent {
+            add(Evacuation, Notice, format!("{name} was {percent} % evacuated"), ordered());
+        }
+        if cluster.draining_since.is_some() {
+            add(Evacuation, Notice, format!("{name} was drained"), ordered());
+        }
+        if cluster.reach == Reach::Down {
+            let (severity, cause) =
+                if cluster.terms.may_be_off { (Good, "it may be off") } else { (Bad, "none of its gateways answers") };
+            add(ClusterDown, severity, format!("{name} was unreachable"), Some(cause.to_owned()));
+            continue;
+        }
+        for gateway in cluster.gateways.iter().filter(|gateway| gateway.reach == Reach::Down) {
+            add(GatewayDown, Notice, format!("gateway {name}/{} did not answer", gateway.name), None);
+        }
+    }
+    states.extend(
+        now.status
+            .stale_since
+            .map(|_| observed(NoQuorum, None, Bad, "the registry had no leader with a quorum".to_owned(), None)),
+    );
+    states
+}
+
+/// The last known values. Between two paths or leaders, there is a time without any.
+#[derive(Default)]
+pub(super) struct Changes {
+    paths: BTreeMap<ClusterName, String>,
+    leader: Option<ClusterName>,
+}
+
+impl Changes {
+    pub(super) fn since(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
+        let (were, are, mut changes) = (before.registry.clusters(), now.registry.clusters(), Observations::new());
+        let mut add = |kind, cluster: &ClusterName, severity, what| {
+            changes.extend([observed(kind, Some(cluster), severity, what, None)])
+        };
+        // A gateway that has just joined gets all members at once.
+        for cluster in are.difference(&were).filter(|_| !were.is_empty()) {
+            add(MembershipChanged, cluster, Good, format!("{cluster} joined the federation"));
+        }
+        for cluster in were.difference(&are) {
+            self.paths.remove(*cluster);
+            add(MembershipChanged, cluster, Notice, format!("{cluster} left the federation, or was fenced"));
+        }
+        for (cluster, paths) in now.paths_in_use() {
+            let path = joined(paths.into_iter(), ", ");
+            if let Some(earlier) = self.paths.insert(cluster.clone(), path.clone()).filter(|earlier| *earlier != path) {
+                add(
+                    PathChanged,
+                    cluster,
+                    Notice,
+                    format!("the path to {cluster} changed from \"{earlier}\" to \"{path}\""),
+                );
+            }
+        }
+        if let Some(leader) = &now.snapshot.agreement.leader
+            && self.leader.replace(leader.clone()).is_some_and(|earlier| earlier != *leader)
+        {
+            add(LeaderChanged, leader, Good, format!("{leader} became the registry's leader"));
+        }
+        changes
+    }
+}

@@ -1,0 +1,345 @@
+//! Finds failovers in the view, and changes of exports in the registry. Pure.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::Duration;
+
+use isthmus_api::{EventKey, EventKind, Severity};
+use isthmus_model::decision::plan::{OVERPROVISIONING_PERMILLE, WHOLE, cluster_shares};
+use isthmus_model::health::Reach;
+use isthmus_model::name::{ClusterName, ServiceName};
+use isthmus_model::service::{Capacity, Claim, Endpoint};
+use isthmus_model::value::map::key;
+use isthmus_model::value::time::UnixMillis;
+use isthmus_model::view::{RemoteBackend, Service, Standing};
+
+use super::Observations;
+use crate::live::Observation;
+use crate::state::GatewaySnapshot;
+
+/// The most clusters that one sentence names.
+const NAMED_MAX: usize = 3;
+
+/// How long the instances of a new export may take to become ready. A first deployment is no failover.
+const STARTS_WITHIN: Duration = Duration::from_secs(120);
+/// The time in which a new export's capacity is reported.
+const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// The states of the services that are not served as usual.
+#[derive(Default)]
+pub(super) struct Services {
+    states: BTreeMap<ServiceName, Observations>,
+    /// The time at which each export was made whose instances still start. `None` stands for a new service as a whole.
+    starting: BTreeMap<(ServiceName, Option<ClusterName>), UnixMillis>,
+}
+
+impl Services {
+    pub(super) fn of(now: &GatewaySnapshot) -> Self {
+        let mut services = Self::default();
+        now.snapshot.services.keys().for_each(|name| services.look_at(now, name));
+        services
+    }
+
+    /// Looks at the services that have changed, and returns the changes of their exports.
+    pub(super) fn update(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
+        // The states are still those of the last look, which have held until now.
+        self.forget_started(now.now);
+        before.snapshot.services.diff(&now.snapshot.services).for_each(|change| self.look_at(now, key(change)));
+        let (were, are, mut changes) = (before.registry.exports(), now.registry.exports(), Observations::new());
+        for name in were.changed_services(are) {
+            let exporters = are.get(name).into_iter().flat_map(|offers| offers.iter()).map(|(cluster, _)| cluster);
+            let added = exporters.filter(|cluster| were.get(name).is_none_or(|offers| offers.get(cluster).is_none()));
+            let added = added.cloned().map(Some).chain(were.get(name).is_none().then_some(None));
+            self.starting.extend(added.map(|cluster| ((name.clone(), cluster), now.now)));
+            changes.extend(export_changes(before, now, name));
+        }
+        changes
+    }
+
+    pub(super) fn states(&self) -> impl Iterator<Item = (EventKey, Observation)> {
+        self.states.iter().flat_map(|(name, states)| {
+            states
+                .clone()
+                .into_iter()
+                .filter(|(key, _)| !self.starting.contains_key(&(name.clone(), key.cluster.clone())))
+        })
+    }
+
+    fn forget_started(&mut self, now: UnixMillis) {
+        self.starting.retain(|(name, cluster), at| {
+            let mut keys = self.states.get(name).into_iter().flat_map(Observations::keys);
+            let is_unready = keys.any(|key| key.cluster.is_none() || key.cluster == *cluster);
+            now.since(*at) < if is_unready { STARTS_WITHIN } else { REPORTED_WITHIN }
+        });
+    }
+
+    fn look_at(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
+        let service = now.snapshot.services.get(name).filter(|service| service.federated);
+        match service.and_then(|service| states(now, service)).filter(|states| !states.is_empty()) {
+            Some(states) => self.states.insert(name.clone(), states),
+            None => self.states.remove(name),
+        };
+    }
+}
+
+/// A cluster's instances of a service.
+#[derive(Clone, Copy)]
+struct Offer<'a> {
+    cluster: &'a ClusterName,
+    capacity: Capacity,
+    /// The port that `capacity` is for, if others have more.
+    port: Option<u16>,
+    is_down: bool,
+}
+
+impl Offer<'_> {
+    /// The percentage of its calls that the cluster cannot take.
+    fn spill(&self) -> u32 {
+        let Capacity { ready, total } = self.capacity;
+        let able = OVERPROVISIONING_PERMILLE * u64::from(ready) / u64::from(total.max(1));
+        if self.is_down { 100 } else { WHOLE.saturating_sub(u32::try_from(able).unwrap_or(WHOLE)) / 10 }
+    }
+
+    fn condition(&self) -> String {
+        let Capacity { ready, total } = self.capacity;
+        let port = self.port.map(|port| format!(" on port {port}")).unwrap_or_default();
+        if self.is_down { "no gateway answers".to_owned() } else { format!("{ready} of {total} instances ready{port}") }
+    }
+}
+
+fn is_down(remote: &RemoteBackend) -> bool {
+    remote.cluster.gateways.values().all(|gateway| gateway.reach == Reach::Down)
+}
+
+/// Probes judge each port of a local instance, so the port with the fewest counts.
+fn own_offer<'a>(service: &Service, cluster: &'a ClusterName) -> Offer<'a> {
+    let count = |is_meant: &dyn Fn(&Endpoint) -> bool| {
+        u32::try_from(service.endpoints.iter().filter(|one| is_meant(one)).count()).unwrap_or(u32::MAX)
+    };
+    let (ready, total) = (count(&Endpoint::answers_any), count(&|one| !one.secondary));
+    let silent = BTreeSet::from_iter(service.endpoints.iter().flat_map(|one| &one.silent));
+    let worst = silent
+        .into_iter()
+        .map(|port| (count(&|one| one.answers(*port)), *port))
+        .min()
+        .filter(|(left, _)| *left < ready);
+    Offer {
+        cluster,
+        capacity: Capacity { ready: worst.map_or(ready, |(left, _)| left), total },
+        port: worst.map(|(_, port)| port),
+        is_down: false,
+    }
+}
+
+fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
+    let own = &now.config.cluster;
+    let here = (service.exported_here || service.has_failed_over()).then(|| own_offer(service, own));
+    let remotes = service.remotes.iter().map(|one| Offer {
+        cluster: &one.cluster.name,
+        capacity: one.capacity,
+        port: None,
+        is_down: is_down(one),
+    });
+    let offers: Vec<_> = here
+        .into_iter()
+        .chain(remotes)
+        .filter(|one| !(one.is_down && now.registry.terms_of(one.cluster).may_be_off))
+        .collect();
+    offers.iter().find(|offer| offer.spill() > 0)?;
+    if offers.iter().all(|offer| offer.spill() == 100) {
+        let cause = joined(offers.iter().map(|offer| format!("{} in {}", offer.condition(), offer.cluster)), ", ");
+        return Some(
+            [unavailable(service, None, Severity::Bad, "no cluster could take its calls".to_owned(), cause)].into(),
+        );
+    }
+    let port = here.and_then(|here| here.port).or_else(|| Some(service.offered_ports().next()?.port))?;
+    let (shares, usual) = (cluster_shares(service, port, own), cluster_shares(&with_gateways_up(service), port, own));
+    let standing = |cluster: &ClusterName| {
+        service.steering().map(|all| all.standing((cluster != own).then_some(cluster))).unwrap_or_default()
+    };
+    let state = |offer: &Offer<'_>| {
+        // A lost cluster has an event as a whole. Unless calls from here went there, its last report stays in force.
+        let offer = Offer { is_down: offer.is_down && usual.contains_key(offer.cluster), ..*offer };
+        let (left, percent, Standing { claim, evacuated }) = (offer.cluster, offer.spill(), standing(offer.cluster));
+        if percent == 0 || evacuated == WHOLE {
+            return None;
+        }
+        let others =
+            offers.iter().filter(|other| other.cluster != left && other.spill() < 100).map(|other| other.cluster);
+        if claim.is_some() && others.clone().any(|other| Claim::rank(standing(other).claim) < Claim::rank(claim)) {
+            let what = format!("the standby {left} could not have taken over");
+            return (percent == 100)
+                .then(|| unavailable(service, Some(left), Severity::Notice, what, offer.condition()));
+        }
+        let (from, to) = if left == own || offer.is_down {
+            (own, joined(others.filter(|other| shares.contains_key(*other)), " and "))
+        } else {
+            // Its own rules decide among those that it may call.
+            let open = now.registry.offers_to(left, &service.name)?;
+            (left, joined(others.filter(|other| open.get(other).is_some()), " or "))
+        };
+        if to.is_empty() {
+            let what = format!("no other cluster was allowed to take the calls from {from}");
+            return (percent == 100).then(|| unavailable(service, Some(left), Severity::Bad, what, offer.condition()));
+        }
+        let stays = left == own && !service.fails_over && !service.cluster_ips.addresses.is_empty();
+        let cause = offer.condition() + if stays { "; its local name does not fail over" } else { "" };
+        let part = if percent < 100 { format!("{percent} % of the ") } else { String::new() };
+        Some(failover(&service.name, Move { part: &part, from, left, to: &to, cause }))
+    };
+    Some(offers.iter().filter_map(state).collect())
+}
+
+fn unavailable(
+    service: &Service,
+    cluster: Option<&ClusterName>,
+    severity: Severity,
+    what: String,
+    cause: String,
+) -> (EventKey, Observation) {
+    (event_key(&service.name, EventKind::Unavailable, cluster), Observation { severity, what, cause: Some(cause) })
+}
+
+fn with_gateways_up(service: &Service) -> Service {
+    let mut service = service.clone();
+    for remote in service.remotes.iter_mut().filter(|remote| is_down(remote)) {
+        Arc::make_mut(&mut remote.cluster).gateways.values_mut().for_each(|gateway| gateway.reach = Reach::Up);
+    }
+    service
+}
+
+/// Calls `from` a cluster that have `left` one, and go `to` others.
+pub(super) struct Move<'a> {
+    /// The words before "calls", unless all have moved.
+    pub(super) part: &'a str,
+    pub(super) from: &'a ClusterName,
+    pub(super) left: &'a ClusterName,
+    pub(super) to: &'a str,
+    pub(super) cause: String,
+}
+
+pub(super) fn failover(
+    service: &ServiceName,
+    Move { part, from, left, to, cause }: Move<'_>,
+) -> (EventKey, Observation) {
+    let instead = if from == left { String::new() } else { format!(" instead of {left}") };
+    let what = match to == from.as_str() {
+        true => format!("{part}calls from {from} stayed there instead of going to {left}"),
+        false => format!("{part}calls from {from} went to {to}{instead}"),
+    };
+    (
+        EventKey { detail: from.to_string(), ..event_key(service, EventKind::Failover, Some(left)) },
+        Observation { severity: Severity::Notice, what, cause: Some(cause) },
+    )
+}
+
+/// A service's first export moves no calls, and is no event.
+fn export_changes(before: &GatewaySnapshot, now: &GatewaySnapshot, name: &ServiceName) -> Observations {
+    let claims = |at: &GatewaySnapshot| -> BTreeMap<_, _> {
+        let offers = at.registry.exports().get(name).into_iter().flat_map(|offers| offers.iter());
+        offers.map(|(cluster, offer)| (cluster.clone(), offer.export.claim())).collect()
+    };
+    let (were, are) = (claims(before), claims(now));
+    let change = |cluster: &ClusterName| {
+        let (severity, detail) = match (were.get(cluster), are.get(cluster)) {
+            (was, is) if was == is || were.is_empty() => return None,
+            (_, None) => (Severity::Notice, "withdrew its export".to_owned()),
+            (None, Some(None)) => (Severity::Good, "exported it too".to_owned()),
+            (None, Some(Some(is))) => (Severity::Good, format!("exported it too, with {is}")),
+            (Some(_), Some(None)) => (Severity::Good, "removed its share or priority".to_owned()),
+            (Some(None), Some(Some(is))) => (Severity::Good, format!("set {is}")),
+            (Some(Some(was)), Some(Some(is))) => (Severity::Good, format!("changed {was} to {is}")),
+        };
+        let seen = Observation::new(severity, format!("{cluster} {detail}"));
+        Some((EventKey { detail, ..event_key(name, EventKind::ExportChanged, Some(cluster)) }, seen))
+    };
+    BTreeSet::from_iter(were.keys().chain(are.keys())).into_iter().filter_map(change).collect()
+}
+
+fn event_key(service: &ServiceName, kind: EventKind, cluster: Option<&ClusterName>) -> EventKey {
+    EventKey { service: Some(service.clone()), kind, cluster: cluster.cloned(), detail: String::new() }
+}
+
+/// Joins the first few texts.
+pub(super) fn joined(mut all: impl Iterator<Item = impl ToString>, between: &str) -> String {
+    let mut named: Vec<String> = all.by_ref().take(NAMED_MAX).map(|one| one.to_string()).collect();
+    named.extend(all.next().map(|_| "others".to_owned()));
+    named.join(between)
+}
+
+#[cfg(test)]
+mod tests {
+    use isthmus_model::view::Steering;
+
+    use super::*;
+    use crate::state::fixture::World;
+
+    /// The sentences for `shop/reviews`, with so many ready of 2 instances in us-east, and of 4 in us-west.
+    fn sentences(east: usize, west: u32, reach: Reach) -> Vec<String> {
+        changed(east, west, reach, |_| {})
+    }
+
+    fn changed(east: usize, west: u32, reach: Reach, change: impl Fn(&mut Service)) -> Vec<String> {
+        let now = World::sample().state.read(Default::default());
+        let mut service = Service::clone(now.snapshot.service("shop", "reviews").expect("known"));
+        let endpoints = service.endpoints.iter().enumerate();
+        service.endpoints = endpoints.map(|(index, one)| Endpoint { ready: index < east, ..one.clone() }).collect();
+        service.remotes[0].capacity.ready = west;
+        Arc::make_mut(&mut service.remotes[0].cluster).gateways.values_mut().for_each(|gateway| gateway.reach = reach);
+        change(&mut service);
+        let states = states(&now, &service).unwrap_or_default().into_values();
+        states.map(|seen| format!("{}: {}", seen.what, seen.cause.unwrap_or_default())).collect()
+    }
+
+    #[test]
+    fn a_failover_is_reported_when_the_plan_moves_calls() {
+        assert_eq!(sentences(2, 0, Reach::Down), sentences(2, 0, Reach::Up), "the failover has not ended");
+        assert_eq!(sentences(2, 3, Reach::Up), [""; 0], "three of four take all calls");
+        assert_eq!(sentences(2, 4, Reach::Down), [""; 0], "no call from here went there");
+        assert_eq!(sentences(0, 4, Reach::Up), ["calls from us-east went to us-west: 0 of 2 instances ready"]);
+        assert_eq!(
+            sentences(1, 4, Reach::Up),
+            ["30 % of the calls from us-east went to us-west: 1 of 2 instances ready"]
+        );
+        assert_eq!(sentences(2, 0, Reach::Up), ["calls from us-west went to us-east: 0 of 4 instances ready"]);
+        assert_eq!(
+            sentences(1, 4, Reach::Down),
+            ["calls from us-east stayed there instead of going to us-west: no gateway answers"]
+        );
+        assert_eq!(
+            sentences(0, 4, Reach::Down),
+            ["no cluster could take its calls: 0 of 2 instances ready in us-east, no gateway answers in us-west"]
+        );
+    }
+
+    #[test]
+    fn a_dead_port_is_a_failover_and_an_idle_cluster_is_none() {
+        let dead_port = changed(2, 4, Reach::Up, |service| {
+            let deaf =
+                |one: &Endpoint| Endpoint { ports: [(80, 80), (81, 81)].into(), silent: [80].into(), ..one.clone() };
+            service.endpoints = service.endpoints.iter().map(deaf).collect();
+        });
+        assert_eq!(dead_port, ["calls from us-east went to us-west: 0 of 2 instances ready on port 80"]);
+        let idle = |claim, evacuated| {
+            let steering = Arc::new(Steering { own: Some(Standing { claim, evacuated }), ..Steering::default() });
+            changed(0, 4, Reach::Up, |service| service.steering = Some(steering.clone()))
+        };
+        assert_eq!(idle(None, WHOLE), [""; 0]);
+        assert_eq!(
+            idle(Some(Claim::Priority(2)), 0),
+            ["the standby us-east could not have taken over: 0 of 2 instances ready"]
+        );
+    }
+
+    #[test]
+    fn a_new_export_has_two_minutes_to_become_ready() {
+        let world = World::sample();
+        let at = |seconds: u64| world.state.read(UnixMillis(1_000 * seconds));
+        let (mut services, mut unexported) = (Services::of(&at(0)), at(0));
+        unexported.registry = Arc::default();
+        for (before, seconds, count) in [(unexported, 0, 0), (at(0), 119, 0), (at(119), 120, 1)] {
+            assert_eq!(services.update(&before, &at(seconds)), Observations::new());
+            assert_eq!(services.states().count(), count, "one of the two instances in us-east is not ready");
+        }
+    }
+}
