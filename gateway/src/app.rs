@@ -30,6 +30,7 @@ use isthmus_proxy::net::accept::retry_while_in_use;
 use isthmus_proxy::net::unix::UnixServer;
 use isthmus_sources::Source;
 use isthmus_wire::control::control_server::ControlServer;
+use isthmus_wire::observe::diagnosis_server::DiagnosisServer;
 use isthmus_wire::observe::traffic_server::TrafficServer;
 use isthmus_wire::peer::health_server::HealthServer;
 use isthmus_wire::peer::link_server::LinkServer;
@@ -39,7 +40,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::admin::{AdminServer, invite_sibling};
+use crate::admin::{AdminServer, DiagnosisService, invite_sibling};
 use crate::control::{self, ControlListener, ControlService};
 use crate::east_west::{EastWestListener, Targets};
 use crate::kube::{self, InPod, LeaderInputs};
@@ -221,6 +222,7 @@ impl Gateway {
             vips: vips.served(),
             replicas: Arc::new(move || replicating.replicas()),
             replica: Some(handle.clone()),
+            plane: Some(context.plane.clone()),
             refused: RefusedSidecars::default(),
             empty_services: context.plane.empty_services().clone(),
             attached: rotation.attached().clone(),
@@ -310,6 +312,7 @@ impl GatewayContext {
         });
         let routes = replica.gateway_services().add_service(health).add_service(traffic);
         let routes = routes.add_service(LinkServer::new(LinkService::default())).add_service(relays);
+        let routes = routes.add_service(DiagnosisServer::new(DiagnosisService(state.clone())));
         let gateway_server = serve::start(routes, serve::Limits::GATEWAYS, &self.tasks, self.shutdown.clone());
         let newcomer_server =
             serve::start(replica.join_services(), serve::Limits::NEWCOMERS, &self.tasks, self.shutdown.clone());

@@ -1,15 +1,16 @@
 //! Explains step by step whether a workload reaches a service, from the gateway's state and a dry run by the caller's
-//! sidecar. Pure.
+//! sidecar or the gateway. Pure.
 
+mod caller;
+mod direct;
 mod name;
+mod route;
 
 use std::fmt::Display;
-use std::net::IpAddr;
 
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
-use isthmus_api::{ExplainRequest, Explanation, MovedCalls, Proxy, Step, StepState};
+use isthmus_api::{EntryPoint, ExplainRequest, Explanation, MovedCalls, Proxy, Step, StepState};
 use isthmus_model::decision::membership::Denial::NotHere;
-use isthmus_model::decision::plan::deciding_rule;
 use isthmus_model::health::Reach;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
@@ -18,7 +19,9 @@ use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, DryRunResult};
 
 use crate::state::GatewaySnapshot;
-pub(crate) use name::called_instance;
+pub(crate) use caller::{Caller, Way};
+pub(crate) use direct::direct_call;
+pub(crate) use name::called_port;
 
 /// The status of a dry run that is refused because it has no JWT.
 const NO_TOKEN: u32 = 401;
@@ -29,12 +32,9 @@ const DEPENDS: u32 = 202;
 pub(crate) struct Facts<'a> {
     pub(crate) now: &'a GatewaySnapshot,
     pub(crate) asked: &'a ExplainRequest,
-    /// The sidecars that may belong to the caller. The first one made the dry run.
-    pub(crate) callers: &'a [&'a Proxy],
+    pub(crate) caller: &'a Caller<'a>,
     /// All sidecars of the cluster.
     pub(crate) proxies: &'a [Proxy],
-    /// Whether the gateway runs on Kubernetes, so that remedies can use `kubectl`.
-    pub(crate) is_on_kubernetes: bool,
     /// The reason why pods cannot resolve names of the federation; `None` if they can.
     pub(crate) no_names: Option<String>,
     /// The result of the dry run. `None` if the sidecar did not answer.
@@ -83,20 +83,13 @@ pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
         };
         steps.push(Step { name: name.to_owned(), state, text });
     }
-    Explanation { works: remedy.is_none() && is_known, steps, remedy }
-}
-
-/// Returns the caller's possible addresses: the instances of the service or service account of that name.
-pub(crate) fn addresses_of<'a>(
-    now: &'a GatewaySnapshot,
-    asked: &'a ExplainRequest,
-) -> impl Iterator<Item = IpAddr> + 'a {
-    let from = asked.from.to_string();
-    now.snapshot.services.values().flat_map(move |service| {
-        let is_service = service.name.to_string() == from;
-        let meant = service.endpoints.iter().filter(move |endpoint| is_service || endpoint.workload == asked.from);
-        meant.map(|endpoint| endpoint.address)
-    })
+    let clusters = facts
+        .dry_run_result
+        .iter()
+        .flat_map(|result| &result.serving_clusters)
+        .filter_map(|name| name.parse().ok())
+        .collect();
+    Explanation { works: remedy.is_none() && is_known, steps, remedy, clusters }
 }
 
 /// Returns the service and port that a dry run was routed to.
@@ -144,7 +137,11 @@ impl Facts<'_> {
             }
             Cause::None => Good(good(dry_run_result)),
             Cause::Unsupported if is_earlier(step, Cause::Policy) => Good(good(dry_run_result)),
-            Cause::Unsupported => Untried("the other side is of an earlier version, and does not tell".to_owned()),
+            Cause::Unsupported => {
+                Untried("a sidecar or gateway is of an earlier version, and does not tell".to_owned())
+            }
+            // The caller's own data plane has refused the call.
+            Cause::Policy if dry_run_result.backend.is_empty() => Untried("not tried".to_owned()),
             // Without an instance, there was nothing to connect to.
             Cause::Instance if dry_run_result.upstream.is_empty() && step != Cause::Route => {
                 Untried("not tried".to_owned())
@@ -154,95 +151,27 @@ impl Facts<'_> {
         }
     }
 
-    fn catalog(&self) -> Finding {
-        let from = &self.asked.from;
-        let Some(caller) = self.callers.first() else {
-            let mut addresses = addresses_of(self.now, self.asked);
-            let refused = addresses.find_map(|address| Some((address, self.now.refusal(address)?)));
-            return match refused {
-                Some((address, reason)) => {
-                    Bad(format!("the gateway refuses the sidecar of {from} at {address}"), reason.to_owned())
-                }
-                None => Bad(
-                    format!("no sidecar of {from} is attached in {}", self.own_cluster()),
-                    "check the name with `isthmus sidecar list`, and the log of the workload's sidecar if it has one"
-                        .to_owned(),
-                ),
-            };
-        };
-        let address = caller.address;
-        let silent = caller.silent_for_ms.map(|silence| format!("has been silent for {}", span(silence)));
-        // A sidecar that reports its version also supports dry runs.
-        let unanswered =
-            (caller.version.is_some() && self.dry_run_result.is_none()).then(|| "does not answer".to_owned());
-        if let Some(problem) = silent.or(unanswered) {
-            return Bad(format!("the caller's sidecar at {address} {problem}"), self.restart(caller));
-        }
-        let view = match caller.behind_for_ms {
-            Some(behind) => format!("has not taken the latest services for {}", span(behind)),
-            None => "has the latest services".to_owned(),
-        };
-        let others = self.callers.iter().filter(|other| other.silent_for_ms.is_some()).map(|other| other.address);
-        let others = match others.collect::<Vec<_>>() {
-            silent if silent.is_empty() => String::new(),
-            silent => format!("; silent: {}", listed(silent.into_iter())),
-        };
-        Good(format!("the caller's sidecar at {address} {view}{others}"))
-    }
-
-    /// Returns instructions for restarting a workload with its sidecar.
-    fn restart(&self, proxy: &Proxy) -> String {
-        let (address, namespace) = (proxy.address, proxy.workload.split('/').next().unwrap_or_default());
-        match self.is_on_kubernetes {
-            true => format!(
-                "start its pod anew: `kubectl -n {namespace} delete pod --field-selector status.podIP={address}`"
-            ),
-            false => "look at that sidecar's log, and start it again".to_owned(),
-        }
-    }
-
     /// A further cause of a failed connection. A policy that admits an application's port does not admit its sidecar's.
     fn network_policies(&self) -> &'static str {
-        match self.is_on_kubernetes {
+        match self.now.is_in_pod {
             true => "; a NetworkPolicy at either end can cause a timeout: see docs/reference/ports.md#networkpolicies",
             false => "",
         }
     }
 
-    fn route(&self) -> Finding {
-        let remedy = || format!("correct the routes for {}, or create what they lead to", self.asked.to);
-        self.tried(
-            Cause::Route,
-            |dry_run_result| Bad(dry_run_result.reason.clone(), remedy()),
-            |DryRunResult { backend, .. }| {
-                let rule = self.deciding_rule(backend).map(|rule| format!("; shares: {rule}"));
-                let shares: String =
-                    rule.into_iter().chain(self.moved.iter().map(|moved| format!("; moved: {moved}"))).collect();
-                match backend.strip_prefix(&format!("{}:", self.asked.to)) {
-                    Some(_) => format!("to the service itself{shares}"),
-                    None => format!("a rule leads to {backend}{shares}"),
-                }
-            },
-        )
-    }
-
-    /// The rule that divides the calls of `backend` (`namespace/name:port`), if they may go to several clusters.
-    fn deciding_rule(&self, backend: &str) -> Option<String> {
-        let (service, port) = (self.backend()?, backend.rsplit_once(':')?.1.parse().ok()?);
-        let own_rules = service.for_clients_in(Some(&self.asked.from.namespace));
-        let service = own_rules.as_ref().unwrap_or(service);
-        let may_leave = !self.asked.local || service.leaves_cluster();
-        let has_choice = may_leave && service.remotes.len() + usize::from(service.exported_here) > 1;
-        has_choice.then(|| deciding_rule(service, port, self.own_cluster()))
-    }
-
     fn gateway(&self) -> Finding {
         let own = self.own_cluster();
-        let remotes = || self.backend().into_iter().flat_map(|service| &service.remotes);
+        let is_left = |cluster: &ClusterName| self.asked.without.as_ref() != Some(cluster);
+        let remotes = || {
+            self.backend()
+                .into_iter()
+                .flat_map(|service| &service.remotes)
+                .filter(|remote| is_left(&remote.cluster.name))
+        };
         let is_down =
             |remote: &RemoteBackend| remote.cluster.gateways.values().all(|gateway| gateway.reach == Reach::Down);
-        let has_instance =
-            self.backend().is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.answers_any()));
+        let has_instance = is_left(own)
+            && self.backend().is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.answers_any()));
         // While the remote gateways are down, a dry run finds no instance.
         let fails = self
             .dry_run_result
@@ -252,9 +181,12 @@ impl Facts<'_> {
             let clusters = listed(remotes().map(|remote| &remote.cluster.name));
             let gateways = remotes().flat_map(|remote| remote.cluster.gateways.values());
             let addresses = listed(gateways.map(|gateway| gateway.east_west));
-            let look = if self.is_on_kubernetes { "kubectl -n isthmus-system get pods" } else { "isthmus status" };
+            let kubectl =
+                self.now.command_in("kubectl", remotes().next().map_or("", |remote| remote.cluster.name.as_str()));
+            let look =
+                if self.now.is_in_pod { format!(" (`{kubectl} -n isthmus-system get pods`)") } else { String::new() };
             let remedy = format!(
-                "look there whether it runs (`{look}`) and who reaches it (`isthmus problem list`), and whether {own} reaches {addresses}"
+                "check that it runs{look}, and that {own} reaches {addresses}; `isthmus problem list` has the errors"
             );
             return Bad(format!("no gateway of {clusters} answers"), remedy);
         }
@@ -290,7 +222,8 @@ impl Facts<'_> {
         let is_callee = |proxy: &Proxy| {
             self.backend().is_some_and(|service| service.endpoints.iter().any(|one| one.address == proxy.address))
         };
-        for proxy in self.proxies.iter().filter(|proxy| self.callers.first() == Some(proxy) || is_callee(proxy)) {
+        for proxy in self.proxies.iter().filter(|proxy| self.caller.sidecars.first() == Some(proxy) || is_callee(proxy))
+        {
             let Proxy { workload, address, .. } = proxy;
             let is_wrong = |ahead: &i64| u128::from(ahead.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis();
             if let Some(ahead) = proxy.clock_ahead_ms.filter(is_wrong) {
@@ -307,30 +240,53 @@ impl Facts<'_> {
     }
 
     fn identity(&self) -> Finding {
-        let ends = self.callers.first().and_then(|caller| caller.certificate_ends);
+        if self.caller.way == Way::Direct {
+            return Good("none of the federation".to_owned());
+        }
+        let ends = self.caller.sidecars.first().and_then(|caller| caller.certificate_ends);
         let left = ends.map(|ends| ends.0.saturating_sub(self.now.now.0));
         let refused = |dry_run_result: &DryRunResult| self.distrust(dry_run_result);
         self.tried(Cause::Identity, refused, |_| {
             let left = left.map(|left| format!("; the caller's certificate is valid for {}", span(left)));
-            format!("both sides trust each other{}", left.unwrap_or_default())
+            let whose = if self.caller.way == Way::Gateway { "; the call has the gateway's identity" } else { "" };
+            format!("both sides trust each other{}{whose}", left.unwrap_or_default())
         })
     }
 
     fn policy(&self) -> Finding {
         let denied = |dry_run_result: &DryRunResult| {
+            if dry_run_result.backend.is_empty() {
+                return Bad(dry_run_result.reason.clone(), "add the service to that list".to_owned());
+            }
             let text = format!("{}: {}", dry_run_result.cluster, dry_run_result.reason);
+            if self.caller.way == Way::Direct {
+                return Bad(text, "give the caller a sidecar: see docs/how-to/sidecars.md".to_owned());
+            }
             if dry_run_result.status == NO_TOKEN {
                 return Bad(text, "send a token that the service accepts: this dry run has none".to_owned());
             }
+            if matches!(self.asked.entry, Some(EntryPoint::Ingress { .. })) {
+                return Bad(
+                    text,
+                    format!(
+                        "let the policies admit the ingress of {}: see docs/reference/policies.md",
+                        self.own_cluster()
+                    ),
+                );
+            }
             let domain = self.now.snapshot.site.trust_domain();
-            let workload = self.callers.first().and_then(|caller| caller.workload.parse().ok());
-            let principal = SpiffeId::workload(domain, workload.unwrap_or_else(|| self.asked.from.clone())).to_string();
+            let workload = self.caller.sidecars.first().and_then(|caller| caller.workload.parse().ok());
+            let principal = match workload {
+                Some(workload) => SpiffeId::workload(domain, workload).to_string(),
+                None => format!("{domain}/gateway/*, which is every client without a sidecar"),
+            };
             let principal = principal.strip_prefix("spiffe://").unwrap_or(&principal);
             let policy =
                 dry_run_result.reason.split_once("AuthorizationPolicy ").and_then(|(_, name)| name.split(' ').next());
             let edit = match policy.and_then(|name| NamespacedName::try_from(name.to_owned()).ok()) {
-                Some(policy) if self.is_on_kubernetes => {
-                    format!(": `kubectl -n {} edit authorizationpolicy {}`", policy.namespace, policy.name)
+                Some(policy) if self.now.is_in_pod => {
+                    let kubectl = self.now.command_in("kubectl", &dry_run_result.cluster);
+                    format!(": `{kubectl} -n {} edit authorizationpolicy {}`", policy.namespace, policy.name)
                 }
                 _ => String::new(),
             };
@@ -359,12 +315,33 @@ impl Facts<'_> {
         };
         let refused = |dry_run_result: &DryRunResult| {
             let service = self.backend().map_or(&self.asked.to, |service| &service.name);
+            let has_way_out = self.caller.way != Way::Direct && self.backend().is_some_and(|one| one.fails_over);
+            let stays = self.asked.local && !has_way_out && dry_run_result.upstream.is_empty();
+            if stays && self.backend().is_some_and(|one| one.remotes.iter().any(|remote| remote.capacity.ready > 0)) {
+                let remedy =
+                    format!("call {}, or see docs/how-to/failover.md#let-a-local-name-fail-over", service.host());
+                return Bad(
+                    format!("the local name does not fail over, and would find no instance here; ready: {}", ready()),
+                    remedy,
+                );
+            }
+            if let Some(lost) = self.asked.without.as_ref().filter(|_| dry_run_result.upstream.is_empty()) {
+                let remedy =
+                    format!("run and export {service} in another cluster, with the same namespace, ports and subsets");
+                return Bad(format!("without {lost}, no instance would take the call; ready: {}", ready()), remedy);
+            }
             // A caller or a gateway may still know an instance that has just left.
             let has_left = dry_run_result.reason.contains(&NotHere(service.clone()).to_string());
-            if self.is_on_kubernetes && (has_left || self.backend().is_some_and(is_deserted)) {
+            if self.now.is_in_pod && (has_left || self.backend().is_some_and(is_deserted)) {
                 let (namespace, name) = (&service.namespace, &service.name);
+                let remote = self
+                    .backend()
+                    .and_then(|one| one.remotes.first())
+                    .filter(|_| !self.now.source.catalog.services.contains_key(service));
+                let kubectl =
+                    self.now.command_in("kubectl", remote.map_or(self.own_cluster(), |one| &one.cluster.name).as_str());
                 let remedy = format!(
-                    "start a pod, or compare the labels of the pods with the selector: `kubectl -n {namespace} describe service {name}`"
+                    "start a pod, or compare the labels of the pods with the selector: `{kubectl} -n {namespace} describe service {name}`"
                 );
                 return Bad(format!("no pod belongs to the Service {service}"), remedy);
             }
@@ -384,7 +361,11 @@ impl Facts<'_> {
                 );
                 Bad(dry_run_result.reason.clone(), remedy)
             }
+            Some(result) if result.cause() == Cause::None && self.asked.send && self.caller.way == Way::Direct => {
+                Untried("it is ready, but only the caller itself can send a request this way".to_owned())
+            }
             _ => self.tried(Cause::Instance, refused, |dry_run_result| match self.asked.send {
+                _ if self.caller.way == Way::Direct => "it is ready; NetworkPolicies were not tried".to_owned(),
                 true => format!("it answered {} in {} ms", dry_run_result.status, dry_run_result.took),
                 false => format!("it takes connections; all this took {} ms", dry_run_result.took),
             }),

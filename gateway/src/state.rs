@@ -19,11 +19,12 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::view::View;
+use isthmus_proxy::DataPlane;
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::SourceState;
-pub(crate) use snapshot::{GatewaySnapshot, is_offline, reach};
+pub(crate) use snapshot::{GatewaySnapshot, is_offline, reach, route_object};
 use tokio::sync::watch;
 
 use crate::fetch::problems::FetchProblems;
@@ -77,6 +78,8 @@ pub struct AdminState {
     pub others: Option<OtherGateways>,
     /// This gateway's replica, for takeovers. `None` in tests too.
     pub replica: Option<Handle>,
+    /// This gateway's data plane, for dry runs. `None` in tests too.
+    pub plane: Option<DataPlane>,
     /// The plaintext clients of workloads.
     pub plaintext: PlaintextCalls,
     /// The fetched programs, and the objects whose resources could not be fetched.

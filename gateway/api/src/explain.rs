@@ -1,7 +1,10 @@
 //! Explanations of why a workload can or cannot reach a service.
 
-use isthmus_model::name::ServiceName;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+
 use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_model::name::{ClusterName, Label, ServiceName};
 use serde::{Deserialize, Serialize};
 
 /// The call to explain.
@@ -12,7 +15,7 @@ pub struct ExplainRequest {
     pub from: WorkloadName,
     /// The service that it calls.
     pub to: ServiceName,
-    /// The host name that it calls, if that means one instance or one cluster of the service.
+    /// The host name that it calls, if the user gave one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// The port; by default, the service's first.
@@ -25,6 +28,45 @@ pub struct ExplainRequest {
     pub send: bool,
     /// Whether the call uses the service's cluster-local name, which reaches only this cluster's instances.
     pub local: bool,
+    /// A cluster that is assumed to be lost.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub without: Option<ClusterName>,
+    /// The caller's cluster, if it is not the gateway's. Only an administrator's gateway may ask there.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<ClusterName>,
+    /// The data plane that takes the call, if that is known. `from` then only names the caller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub entry: Option<EntryPoint>,
+}
+
+/// The data plane at which a call enters the mesh.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum EntryPoint {
+    /// The sidecar at this address.
+    Sidecar(IpAddr),
+    /// A gateway, for the client at this address.
+    Gateway(Option<IpAddr>),
+    /// The ingress, after its route has chosen the service.
+    Ingress {
+        /// The Gateway objects of the route.
+        gateways: String,
+        /// The subset of the service.
+        subset: Option<Label>,
+    },
+}
+
+/// Examples of the calls of the last hour.
+#[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CallExamples {
+    /// The calls, each with its cluster.
+    pub calls: Vec<ExplainRequest>,
+    /// The clusters in which each workload runs.
+    pub workloads: BTreeMap<WorkloadName, BTreeSet<ClusterName>>,
+    /// The clusters whose ingress leads to each service.
+    pub ingresses: BTreeMap<ServiceName, BTreeSet<ClusterName>>,
+    /// The calls that are not listed, each with the reason.
+    pub gaps: BTreeSet<String>,
 }
 
 /// The result of an [`ExplainRequest`].
@@ -36,6 +78,9 @@ pub struct Explanation {
     pub steps: Vec<Step>,
     /// The remedy, if the call fails.
     pub remedy: Option<String>,
+    /// The clusters that get a share of such calls. Empty for calls that never leave the caller's cluster.
+    #[serde(default)]
+    pub clusters: BTreeSet<ClusterName>,
 }
 
 /// One step of the request path.

@@ -5,7 +5,9 @@
 //!
 //! | route | answer |
 //! | --- | --- |
-//! | `GET /v1/status` | [`Status`] |
+//! | `GET /v1/status?services=true` | [`Status`] |
+//! | `GET /v1/events?within_ms=N` | [`Events`] |
+//! | `POST /v1/calls` | [`CallExamples`] |
 //! | `GET /v1/snapshot` | [`SnapshotAge`] |
 //! | `GET /v1/clusters` | [`Clusters`] |
 //! | `GET /v1/services` | [`Services`] |
@@ -86,12 +88,12 @@ mod traffic;
 
 pub use ca_requests::{CaIssued, CaRequest, CaRequests, Issuance};
 pub use events::{Event, EventKey, EventKind, Events};
-pub use explain::{ExplainRequest, Explanation, Step, StepState};
+pub use explain::{CallExamples, EntryPoint, ExplainRequest, Explanation, Step, StepState};
 pub use exporters::{ExportRule, ExportRuleSet, ExportRules};
 pub use known::{KnownDestination, KnownService, SidecarView, ViewRequest, Views};
 pub use membership::{
-    AddressFound, AddressHint, Audit, Departed, EvacuatedService, EvacuationPlan, GatewayRemoval, LinkTest,
-    MembershipChange, MembershipChanged,
+    AddressFound, AddressHint, Audit, ClusterLoss, Departed, EvacuatedService, EvacuationPlan, GatewayRemoval,
+    LinkTest, MembershipChange, MembershipChanged,
 };
 pub use orders::{LogRequest, Logging, TapRequest, Tapped};
 pub use overview::{
@@ -104,6 +106,9 @@ pub use services::{Backend, ClusterResults, Destination, Endpoints, Level, Moved
 pub use takeover::{RegistryChoice, TakeoverPlan, TakeoverRequest};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
 pub use traffic::{Calls, Sum, TrafficReport};
+
+/// With a cluster's name after it, the placeholder for that cluster's context in advice. Only the user's kubeconfig has it.
+pub const CONTEXT_OF: &str = "CONTEXT_OF_";
 
 /// The body of an error response.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -154,6 +159,12 @@ pub struct Status {
     /// The losses that the registry would survive at present, as a line of text.
     #[serde(default)]
     pub survives: String,
+    /// The effect of losing each cluster that exports services. Only with `?services=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub losses: Option<Vec<ClusterLoss>>,
+    /// The failovers, evacuations and outages that go on. Only with `?services=true`.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub ongoing: Option<Vec<Event>>,
     /// For how long the Kubernetes API has not answered, in milliseconds; null while it does. The last known services stay in use.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub services_stale_for_ms: Option<u64>,

@@ -97,6 +97,27 @@ pub struct EvacuatedService {
     pub ready_elsewhere: u32,
 }
 
+impl EvacuatedService {
+    /// The factor by which the calls of the other instances grow if `percent` of the cluster's move there. `None` if there
+    /// are no others, or up to 2: two equal clusters are usually sized for each other's calls.
+    #[must_use]
+    pub fn overload(&self, percent: u8) -> Option<f64> {
+        let load = 1.0 + f64::from(self.ready) * f64::from(percent) / 100.0 / f64::from(self.ready_elsewhere);
+        (self.ready_elsewhere > 0 && load > 2.0).then_some(load)
+    }
+}
+
+/// The exported services that would suffer from the loss of a cluster.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClusterLoss {
+    /// The cluster.
+    pub cluster: ClusterName,
+    /// The services whose callers have ready instances only there.
+    pub only_there: Vec<ServiceName>,
+    /// The services whose other instances would get more than twice their calls.
+    pub overloaded: Vec<EvacuatedService>,
+}
+
 /// The changes of membership and trust, oldest first.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {

@@ -3,7 +3,7 @@
 use std::str::FromStr;
 
 use isthmus_api::{ExplainRequest, Explanation, StepState};
-use isthmus_model::name::ServiceName;
+use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::service::headless::InstanceName;
 
 use super::table::printable;
@@ -16,6 +16,7 @@ Examples:
   isthmus explain shop/productpage shop/ratings
   isthmus explain shop/productpage shop/ratings:9080 --request 'POST /ratings'
   isthmus explain shop/productpage shop/ratings --request 'GET /health' --send
+  isthmus explain shop/productpage shop/ratings --without us-east
   isthmus explain shop/api db-0.us-west.db.shop.svc.clusterset.local:5432";
 
 /// The column at which remedies begin, aligned with the steps' texts.
@@ -23,10 +24,10 @@ const COLUMN: usize = 12;
 
 #[derive(Debug, clap::Args)]
 pub(super) struct Args {
-    /// The caller, in the gateway's cluster: namespace/service-account, or a service that it is behind
+    /// The caller, in the gateway's cluster: namespace/name of its service account, service, Deployment or pod
     #[arg(value_name = "FROM")]
     from: String,
-    /// The service that it calls: namespace/name, or a name of the federation, with :port or without
+    /// The service that it calls: namespace/name, or a host name, with :port or without
     #[arg(value_name = "TO")]
     to: Called,
     /// The request to evaluate routes and policies against
@@ -38,6 +39,9 @@ pub(super) struct Args {
     /// Call it by its name within the cluster, such as ratings.shop.svc.cluster.local
     #[arg(long)]
     local: bool,
+    /// Assume that this cluster is lost, and try the clusters that would take the call
+    #[arg(long, value_name = "CLUSTER", conflicts_with = "send")]
+    without: Option<ClusterName>,
 }
 
 #[derive(Clone, Debug)]
@@ -73,10 +77,24 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let (Called(to, port), Line(method, path)) = (args.to, args.request);
     let part =
         InstanceName::from_host(&to).map(|name| name.service).or_else(|| Some(ServiceName::from_host_in(&to)?.0));
-    let host = part.is_some().then(|| to.clone());
     let service = part.or_else(|| ServiceName::from_host(&to));
+    let host = service.is_some().then(|| to.clone());
+    let local = ServiceName::from_cluster_host(&to, None).filter(|_| service.is_none());
+    let (local, service) = (args.local || local.is_some(), service.or(local));
     let (from, to) = (asker.namespace.qualify(&args.from)?, service.map_or_else(|| asker.namespace.qualify(&to), Ok)?);
-    let request = ExplainRequest { from, to, host, port, method, path, send: args.send, local: args.local };
+    let request = ExplainRequest {
+        from,
+        to,
+        host,
+        port,
+        method,
+        path,
+        send: args.send,
+        local,
+        without: args.without,
+        cluster: None,
+        entry: None,
+    };
     let answer = asker.client.post("/v1/explain", &request).await?;
     let (works, is_known) = (answer["works"] == true, !answer["remedy"].is_null());
     asker.print(answer, text)?;

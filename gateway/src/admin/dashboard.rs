@@ -42,14 +42,16 @@ fn bad(text: String) -> Failure {
     Failure::new(StatusCode::BAD_REQUEST, text)
 }
 
+/// The events of the last day: first those that go on, then the latest.
+async fn latest_events(state: &AdminState) -> Vec<api::Event> {
+    let mut events = super::events::of_cluster(state, 86_400_000).await;
+    events.sort_by_key(|event| (event.ended_at.is_some(), std::cmp::Reverse(event.last_at)));
+    events
+}
+
 async fn overview(State(state): State<AdminState>) -> Json<api::Overview> {
-    let (traffic, sidecars) = tokio::join!(traffic(&state, true), proxies(&state));
-    Json(dashboard::overview(
-        &now(&state),
-        &dashboard::steadied(traffic),
-        &sidecars.proxies,
-        state.live.ongoing_events(),
-    ))
+    let (traffic, sidecars, events) = tokio::join!(traffic(&state, true), proxies(&state), latest_events(&state));
+    Json(dashboard::overview(&now(&state), &dashboard::steadied(traffic), &sidecars.proxies, events))
 }
 
 #[derive(Deserialize)]
@@ -85,7 +87,7 @@ async fn service(
     let Query(ServiceQuery { hours }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let name = ServiceName { namespace, name };
     let traffic = dashboard::steadied(traffic(&state, true).await);
-    let page = dashboard::service(&now(&state), &traffic, state.live.ongoing_events(), &name);
+    let page = dashboard::service(&now(&state), &traffic, latest_events(&state).await, &name);
     let unknown = || Failure::new(StatusCode::NOT_FOUND, format!("{name} is unknown here"));
     let mut page = page.ok_or_else(unknown)?;
     if let Some(hours) = hours {

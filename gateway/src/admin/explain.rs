@@ -1,7 +1,6 @@
-//! Gathers the facts that explain a call: the caller's sidecar, and the result of its dry run.
+//! Gathers the facts that explain a call: the caller, and the result of a dry run by its sidecar or the gateway.
 
-use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use axum::Json;
@@ -9,79 +8,128 @@ use axum::body::Bytes;
 use axum::extract::State;
 use axum::extract::rejection::BytesRejection;
 use axum::http::StatusCode;
-use isthmus_api::{ExplainRequest, Explanation, Proxy};
+use isthmus_api::{EntryPoint, ExplainRequest, Explanation, Proxies, Proxy};
+use isthmus_model::health::Reach;
 use isthmus_model::service::AppProtocol;
-use isthmus_wire::observe::{DryRun, DryRunResult};
+use isthmus_proxy::listeners::OutboundPolicy;
+use isthmus_wire::observe::{Cause, DryRun, DryRunResult};
+use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use super::failure::{Failure, read_json};
+use super::remote::Question;
 use super::traffic::{moved_calls, proxies};
-use crate::explain::{self, Facts};
+use crate::explain::{self, Caller, Facts, Way};
 use crate::kube::look_up;
 use crate::state::AdminState;
 
 /// The timeout for the sidecar's result; longer than the sidecar's own.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
+/// The time in which a pod of this cluster refuses a connection.
+const REFUSED_WITHIN: Duration = Duration::from_secs(1);
+
 pub(super) async fn answer(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
 ) -> Result<Json<Explanation>, Failure> {
     let asked: ExplainRequest = read_json("explain", body)?;
-    let (proxies, now) = (proxies(&state).await.proxies, state.read(SystemTime::now().into()));
-    let addresses: BTreeSet<IpAddr> = explain::addresses_of(&now, &asked).collect();
-    let workload = asked.from.to_string();
-    let callers = proxies.iter().filter(|proxy| proxy.workload == workload || addresses.contains(&proxy.address));
-    let mut callers: Vec<&Proxy> = callers.collect();
-    // Prefer a responsive sidecar.
-    callers.sort_by_key(|proxy| (proxy.silent_for_ms.is_some(), proxy.behind_for_ms));
-    let service = now.snapshot.services.get(&asked.to);
-    let instance = service.and_then(|service| explain::called_instance(service, &asked));
-    let first =
-        || instance.map_or_else(|| Some(service?.ports.first()?.port), |one| one.ports.values().next().copied());
-    let port = asked.port.or_else(first);
-    let service_port = port.map(|port| instance.and_then(|one| one.service_port(port)).unwrap_or(port));
-    let protocol = service.zip(service_port).and_then(|(service, port)| Some(service.port(port)?.protocol));
-    if asked.send && protocol == Some(AppProtocol::Tcp) {
+    let now = state.read(SystemTime::now().into());
+    if let Some(cluster) =
+        [&asked.without, &asked.cluster].into_iter().flatten().find(|one| !now.snapshot.is_member(one))
+    {
+        return Err(Failure::new(StatusCode::NOT_FOUND, format!("{cluster} is no member: see `isthmus cluster list`")));
+    }
+    if asked.send && explain::called_port(&now, &asked).is_some_and(|(_, protocol)| protocol == AppProtocol::Tcp) {
         let message = "this port does not speak HTTP, so that no request can be sent: leave --send out";
         return Err(Failure::new(StatusCode::BAD_REQUEST, message));
     }
-    let dry_run = port.map(|port| DryRun {
-        number: 0,
-        service: asked.to.to_string(),
-        port: port.into(),
-        method: asked.method.clone(),
-        path: asked.path.clone(),
-        is_sent: asked.send,
-        is_local: asked.local,
-        wants_view: false,
-        host: asked.host.clone().unwrap_or_default(),
-        ..DryRun::default()
-    });
+    let Some(cluster) = asked.cluster.clone().filter(|cluster| *cluster != now.config.cluster) else {
+        return Ok(Json(here(&state, &asked).await));
+    };
+    let gateway = now
+        .registry
+        .members()
+        .find(|(id, node)| node.cluster == cluster && now.reach_of(**id) != Reach::Down)
+        .map(|(id, _)| *id);
+    let answer = Question::Explain(Box::new(asked)).ask(&state, |id, _| Some(id) == gateway).await.entries.pop();
+    let message =
+        format!("{cluster} does not answer: it has to run version 0.4.0, and this cluster has to be an administrator");
+    answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| Failure::new(StatusCode::BAD_GATEWAY, message))
+}
+
+/// Explains the call of a workload in this cluster.
+pub(super) async fn here(state: &AdminState, asked: &ExplainRequest) -> Explanation {
+    let pods = async {
+        match state.pod.as_ref().filter(|_| asked.entry.is_none()) {
+            Some(pod) => pod.pods_named(&asked.from).await,
+            None => Vec::new(),
+        }
+    };
+    let (Proxies { proxies, .. }, pods) = tokio::join!(proxies(state), pods);
+    let now = state.read(SystemTime::now().into());
+    let caller = Caller::find(&now, asked, &proxies, pods);
     let dry_run_result = async {
-        match callers.first().filter(|caller| caller.silent_for_ms.is_none()).zip(dry_run) {
-            Some((caller, dry_run)) => timeout(ANSWER_WITHIN, ask(&state, caller, dry_run)).await.ok().flatten(),
-            None => None,
+        let dry_run = dry_run(asked, explain::called_port(&now, asked)?.0);
+        match caller.way {
+            Way::Sidecar => {
+                let sidecar = caller.sidecars.first().filter(|sidecar| sidecar.silent_for_ms.is_none())?;
+                timeout(ANSWER_WITHIN, ask(state, sidecar, dry_run)).await.ok().flatten()
+            }
+            Way::Gateway => {
+                let client = caller.instances.first().map(|instance| instance.address.to_string()).unwrap_or_default();
+                Some(
+                    Box::pin(state.plane.as_ref()?.dry_run(&DryRun { client, ..dry_run }, OutboundPolicy::default()))
+                        .await,
+                )
+            }
+            Way::Direct => Some(try_instance(explain::direct_call(&now, asked, &caller)?).await),
         }
     };
     let names = async { if state.pod.is_some() { look_up().await.err() } else { None } };
     let (dry_run_result, no_names) = tokio::join!(dry_run_result, names);
-    let moved = match dry_run_result.as_ref().and_then(explain::backend_of).zip(callers.first()) {
-        Some(((service, port), caller)) => moved_calls(&state, &service, port, Some(caller.address)).await.entries,
+    let dry_run_result = dry_run_result.map(|result| match asked.without.is_some() && !result.knows_failover {
+        true => DryRunResult { cause: Cause::Unsupported.into(), ..result },
+        false => result,
+    });
+    let moved = match dry_run_result.as_ref().and_then(explain::backend_of).zip(caller.sidecars.first()) {
+        Some(((service, port), sidecar)) => moved_calls(state, &service, port, Some(sidecar.address)).await.entries,
         None => Vec::new(),
     };
-    let is_on_kubernetes = state.pod.is_some();
-    let facts = Facts {
-        now: &now,
-        asked: &asked,
-        callers: &callers,
-        proxies: &proxies,
-        is_on_kubernetes,
-        no_names,
-        dry_run_result,
-        moved,
+    explain::explain(&Facts { now: &now, asked, caller: &caller, proxies: &proxies, no_names, dry_run_result, moved })
+}
+
+/// Completes the result of a direct call, by a connection to its instance.
+async fn try_instance(result: DryRunResult) -> DryRunResult {
+    let (Cause::None, Ok(address)) = (result.cause(), result.upstream.parse::<SocketAddr>()) else { return result };
+    // Only a refusal counts: a NetworkPolicy may admit the caller, and drop the gateway's packets.
+    match timeout(REFUSED_WITHIN, TcpStream::connect(address)).await {
+        Ok(Err(error)) => {
+            DryRunResult { cause: Cause::Instance.into(), reason: format!("{address}: {error}"), ..result }
+        }
+        _ => result,
+    }
+}
+
+fn dry_run(asked: &ExplainRequest, port: u16) -> DryRun {
+    let (ingress, subset) = match &asked.entry {
+        Some(EntryPoint::Ingress { gateways, subset }) => (Some(gateways.clone()), subset.as_ref()),
+        _ => (None, None),
     };
-    Ok(Json(explain::explain(&facts)))
+    DryRun {
+        service: asked.to.to_string(),
+        port: port.into(),
+        method: asked.method.clone(),
+        path: asked.path.clone(),
+        // If a cluster is assumed to be lost, the dry run may go to several others.
+        is_sent: asked.send && asked.without.is_none(),
+        is_local: asked.local,
+        host: asked.host.clone().unwrap_or_default(),
+        lost_cluster: asked.without.as_ref().map(ToString::to_string).unwrap_or_default(),
+        ingress,
+        subset: subset.map(ToString::to_string).unwrap_or_default(),
+        ..DryRun::default()
+    }
 }
 
 /// Requests a dry run from the caller's sidecar, which may be attached to another gateway of the cluster.

@@ -19,8 +19,8 @@ use serde_json::{Map, Value};
 use super::ca_requests::ANSWER_BYTES_MAX;
 use super::failure::{Failure, read_json};
 use super::{
-    address, backup, ca, ca_requests, dashboard, diagnosis, explain, exporters, known, link, membership, orders,
-    takeover, tokens, traffic,
+    address, backup, ca, ca_requests, dashboard, diagnosis, events, examples, explain, exporters, known, link,
+    membership, orders, takeover, tokens, traffic,
 };
 use crate::kube::{NOT_JOINED, POD_BYTES_MAX, look_up};
 use crate::state::{AdminState, GatewaySnapshot};
@@ -40,7 +40,8 @@ pub enum Surface {
 /// Builds the router for `surface`.
 pub fn router(state: AdminState, surface: Surface) -> Router {
     let routes = Router::new()
-        .route("/v1/status", get(async |State(now): State<GatewaySnapshot>| Json(now.status())))
+        .route("/v1/status", get(status))
+        .route("/v1/events", get(list_events))
         .route("/v1/snapshot", get(async |State(now): State<GatewaySnapshot>| Json(now.snapshot_age())))
         .route("/v1/clusters", get(async |State(now): State<GatewaySnapshot>| Json(now.clusters())))
         .route("/v1/clusters/{name}/evacuation", get(evacuation_plan))
@@ -76,6 +77,10 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
             .route("/v1/backup", post(backup::create))
             .route("/v1/diagnosis", get(diagnosis::answer))
             .route("/v1/explain", post(explain::answer))
+            .route(
+                "/v1/calls",
+                post(async |State(state): State<AdminState>| Json(examples::of_federation(&state).await)),
+            )
             .route("/v1/view", post(known::answer))
             .route("/v1/tap", post(orders::tap))
             .route("/v1/log", post(orders::log))
@@ -146,6 +151,41 @@ async fn recent_calls(
 ) -> Result<Json<api::TrafficReport>, Failure> {
     let query = query.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(traffic::traffic(&state, query.history).await))
+}
+
+#[derive(Deserialize)]
+struct StatusQuery {
+    #[serde(default)]
+    services: bool,
+}
+
+async fn status(
+    State(state): State<AdminState>,
+    State(now): State<GatewaySnapshot>,
+    query: Result<Query<StatusQuery>, QueryRejection>,
+) -> Result<Json<api::Status>, Failure> {
+    let query = query.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+    let mut status = now.status();
+    if query.services {
+        status.losses = Some(now.losses());
+        status.ongoing =
+            Some(events::of_cluster(&state, 0).await.into_iter().filter(api::Event::affects_calls).collect());
+    }
+    Ok(Json(status))
+}
+
+#[derive(Deserialize)]
+#[serde(deny_unknown_fields)]
+struct EventsQuery {
+    within_ms: Option<u64>,
+}
+
+async fn list_events(
+    State(state): State<AdminState>,
+    query: Result<Query<EventsQuery>, QueryRejection>,
+) -> Result<Json<api::Events>, Failure> {
+    let query = query.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+    Ok(Json(api::Events { events: events::of_cluster(&state, query.within_ms.unwrap_or(u64::MAX)).await }))
 }
 
 async fn names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>, Failure> {

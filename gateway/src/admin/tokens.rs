@@ -110,13 +110,15 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
     let member = invitation.cluster.as_ref().filter(|cluster| registry.clusters().contains(cluster));
     match (member.map(|cluster| registry.role_of(cluster)), invitation.role) {
         (Some(_), _) if invitation.may_be_off => {
-            refuse("the cluster is a member: mark it with `isthmus cluster may-be-off`")
+            refuse("the cluster is a member: mark it with `isthmus cluster may-be-off NAME`")
         }
         (Some(present), asked) if asked.is_none_or(|asked| asked == present) => {
             invitation.role = None;
             Ok(Some(present))
         }
-        (Some(_), _) => refuse("the cluster is a member with another role: change it with `isthmus cluster set-role`"),
+        (Some(_), _) => {
+            refuse("the cluster is a member with another role: change it with `isthmus cluster set-role NAME ROLE`")
+        }
         (None, None) if registry.roles().is_none() => Ok(None),
         (None, Some(_)) if registry.roles().is_none() => {
             refuse("clusters have no roles since the upgrade: run the command that `isthmus problem list` prints")

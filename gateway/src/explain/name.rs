@@ -2,32 +2,43 @@
 
 use isthmus_api::ExplainRequest;
 use isthmus_model::name::ServiceName;
+use isthmus_model::service::AppProtocol;
 use isthmus_model::service::headless::{InstanceName, NamedInstance};
 use isthmus_model::view::Service;
 use isthmus_wire::observe::DryRunResult;
 
 use super::Finding::{self, Bad, Good};
 use super::{Facts, listed};
+use crate::state::GatewaySnapshot;
 
 /// Returns the instance that is called by its own name.
-pub(crate) fn called_instance<'a>(service: &'a Service, asked: &ExplainRequest) -> Option<&'a NamedInstance> {
+fn called_instance<'a>(service: &'a Service, asked: &ExplainRequest) -> Option<&'a NamedInstance> {
     let name = InstanceName::from_host(asked.host.as_ref()?)?;
     service.instance_named(&name.cluster, &name.hostname)
+}
+
+/// Returns the called port, by default the first, with its protocol. `None` if there is no such port.
+pub(crate) fn called_port(now: &GatewaySnapshot, asked: &ExplainRequest) -> Option<(u16, AppProtocol)> {
+    let service = now.snapshot.services.get(&asked.to)?;
+    let instance = called_instance(service, asked);
+    let first = || instance.map_or_else(|| Some(service.ports.first()?.port), |one| one.ports.values().next().copied());
+    let port = asked.port.or_else(first)?;
+    Some((port, service.port(instance.and_then(|one| one.service_port(port)).unwrap_or(port))?.protocol))
+}
+
+/// Returns the `namespace/name` that `written` most likely means: with a typo, two in a long name, or in another namespace.
+pub(super) fn nearest(written: &str, known: impl Iterator<Item = String>) -> Option<String> {
+    let known = known.map(|name| (strsim::damerau_levenshtein(written, &name), name));
+    let typos_max = if written.rsplit('/').next().is_some_and(|name| name.len() >= 6) { 2 } else { 1 };
+    let is_near =
+        |(typos, name): &(usize, String)| *typos <= typos_max || name.split('/').nth(1) == written.split('/').nth(1);
+    known.filter(is_near).min().map(|(_, name)| name)
 }
 
 impl Facts<'_> {
     pub(super) fn name(&self) -> Finding {
         let (to, own) = (&self.asked.to, self.own_cluster());
-        let export = || {
-            let object = format!(
-                "{{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {{name: {}, namespace: {}}}}}",
-                to.name, to.namespace
-            );
-            match self.is_on_kubernetes {
-                true => format!("in the cluster where {to} runs: `echo '{object}' | kubectl apply -f -`"),
-                false => format!("where {to} runs, add this to the gateway's manifests: {object}"),
-            }
-        };
+        let export = || self.advise_export();
         if self.now.snapshot.unimported.contains_key(to) {
             let text = format!("{to} is exported, but {own} lacks its namespace, and so does not import it");
             return Bad(text, format!("in {own}: `kubectl create namespace {}`", to.namespace));
@@ -42,7 +53,10 @@ impl Facts<'_> {
                 );
                 return Bad(format!("{to} is exported, but not to {own}"), remedy);
             }
-            return Bad(format!("no cluster exports {to}, and {own} does not have it"), export());
+            let known = self.now.snapshot.services.keys().chain(self.now.snapshot.unimported.keys());
+            let meant = nearest(&to.to_string(), known.map(ToString::to_string));
+            let meant = meant.map(|name| format!("did you mean {name}? If not: ")).unwrap_or_default();
+            return Bad(format!("no cluster exports {to}, and {own} does not have it"), meant + &export());
         };
         let ports: Vec<u16> = match called_instance(service, self.asked) {
             Some(instance) => instance.ports.values().copied().collect(),
@@ -58,15 +72,24 @@ impl Facts<'_> {
         }
         if self.asked.local || !service.federated {
             let text = format!("{} in {own}", to.name);
-            return match (service.cluster_ips.addresses.is_empty(), service.federated) {
-                (false, true) => Good(format!("{text}, by its local name")),
-                (false, false) => Good(format!("{text}, by its local name: no cluster exports it")),
-                (true, _) => Bad(format!("{text} has no local name, and no cluster exports it"), export()),
+            // On machines, only a forward proxy knows local names.
+            let catalog = &self.now.source.catalog;
+            let has_local_name =
+                if catalog.imports.is_some() { catalog.services.contains_key(to) } else { self.asked.local };
+            return match (has_local_name || self.asked.entry.is_some(), service.federated) {
+                (true, true) => Good(format!("{text}, by its local name")),
+                (true, false) => Good(format!("{text}, by its local name: no cluster exports it")),
+                (false, true) => Bad(
+                    format!("{own} has no Service {to}, and so no local name for it"),
+                    format!("call {}", to.host()),
+                ),
+                (false, false) => Bad(format!("{text} has no local name, and no cluster exports it"), export()),
             };
         }
-        if let Some(reason) = &self.no_names {
+        if let Some(reason) = self.no_names.as_ref().filter(|_| self.asked.entry.is_none()) {
             let text = format!("pods do not find names of the federation: {reason}");
-            let remedy = "let the cluster's DNS forward clusterset.local: `isthmus check` tells what is missing";
+            let remedy =
+                "the cluster's DNS has to forward clusterset.local: `isthmus check` tells whether it only needs time";
             return Bad(text, remedy.to_owned());
         }
         // A failed lookup is the caller's fault only if the service has a virtual address to resolve to.
@@ -75,7 +98,7 @@ impl Facts<'_> {
             .as_ref()
             .filter(|dry_run_result| service.vip.is_some() && !dry_run_result.unresolved.is_empty());
         if let Some(DryRunResult { unresolved, .. }) = dry_run_result {
-            let remedy = match self.is_on_kubernetes {
+            let remedy = match self.now.is_in_pod {
                 true => {
                     "let its pod ask the cluster's DNS: remove `dnsPolicy` from the manifest, or set it to ClusterFirst"
                 }
@@ -86,6 +109,20 @@ impl Facts<'_> {
             return Bad(format!("the caller does not find {}: {unresolved}", to.host()), remedy.to_owned());
         }
         self.resolved(service)
+    }
+
+    fn advise_export(&self) -> String {
+        let to @ ServiceName { namespace, name } = &self.asked.to;
+        let object = format!(
+            "{{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {{name: {name}, namespace: {namespace}}}}}"
+        );
+        // kubectl takes a document that begins with a brace for JSON.
+        let apply = |kubectl: &str| format!("`printf '%s\\n' --- '{object}' | {kubectl} apply -f -`");
+        match (self.now.is_in_pod, self.called()) {
+            (true, Some(_)) => apply("kubectl"),
+            (true, None) => format!("in the cluster where {to} runs: {}", apply("kubectl --context ITS_CONTEXT")),
+            (false, _) => format!("where {to} runs, add this to the gateway's manifests: {object}"),
+        }
     }
 
     /// Describes what the called name resolves to.
@@ -99,10 +136,7 @@ impl Facts<'_> {
             None => service.vip.is_none() && cluster.as_ref().is_none_or(|cluster| cluster == one.cluster),
         });
         if let Some(one) = astray {
-            return Bad(
-                format!("the instance {} of {} {}", one.hostname, one.cluster, one.reason),
-                one.remedy.to_owned(),
-            );
+            return Bad(format!("the instance {} of {} {}", one.hostname, one.cluster, one.reason), one.remedy);
         }
         let (text, address) = match (instance, cluster) {
             (Some(InstanceName { hostname, cluster, .. }), _) => {

@@ -32,11 +32,16 @@ fn question(to: &str, port: Option<u16>) -> ExplainRequest {
         path: "/".to_owned(),
         send: false,
         local: false,
+        without: None,
+        cluster: None,
+        entry: None,
     }
 }
 
 fn now() -> GatewaySnapshot {
-    World::sample().state.read(SystemTime::now().into())
+    let mut now = World::sample().state.read(SystemTime::now().into());
+    now.is_in_pod = true;
+    now
 }
 
 /// Returns the name and text of the step that fails, and the remedy.
@@ -55,19 +60,9 @@ fn failure_at(
     dry_run_result: Option<DryRunResult>,
 ) -> Option<(String, String, String)> {
     let proxies: Vec<Proxy> = caller.into_iter().collect();
-    let callers: Vec<&Proxy> = proxies.iter().collect();
-    let (is_on_kubernetes, no_names) = (true, None);
-    let facts = Facts {
-        now,
-        asked,
-        callers: &callers,
-        proxies: &proxies,
-        is_on_kubernetes,
-        no_names,
-        dry_run_result,
-        moved: Vec::new(),
-    };
-    let Explanation { works, steps, remedy } = explain(&facts);
+    let caller = &Caller { way: Way::Sidecar, sidecars: proxies.iter().collect(), instances: Vec::new() };
+    let facts = Facts { now, asked, caller, proxies: &proxies, no_names: None, dry_run_result, moved: Vec::new() };
+    let Explanation { works, steps, remedy, .. } = explain(&facts);
     assert_eq!(steps.len(), 7);
     let bad = steps.into_iter().find(|step| step.state == StepState::Bad);
     assert!(!works || bad.is_none());
@@ -136,7 +131,10 @@ fn a_refusal_comes_with_the_principal_to_allow() {
     let allow = "in us-west, let the policies allow the principal us-east.acme.mesh/ns/shop/sa/productpage";
     assert_eq!(remedy(dry_run_result(Cause::Policy, "no")), allow);
     let named = remedy(dry_run_result(Cause::Policy, "AuthorizationPolicy shop/closed there denies it"));
-    assert_eq!(named, format!("{allow}: `kubectl -n shop edit authorizationpolicy closed`"));
+    assert_eq!(
+        named,
+        format!("{allow}: `kubectl --context CONTEXT_OF_us-west -n shop edit authorizationpolicy closed`")
+    );
     let unproven = dry_run_result(Cause::Policy, "no token")
         .map(|dry_run_result| DryRunResult { status: NO_TOKEN, ..dry_run_result });
     assert!(remedy(unproven).contains("token"));

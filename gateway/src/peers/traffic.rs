@@ -23,13 +23,16 @@ use isthmus_model::registry::node::{Node, NodeId};
 use isthmus_model::rules::telemetry::{Edge, LogFilter};
 use isthmus_model::view::View;
 use isthmus_wire::comparison::{decode_move, encode_move};
+use isthmus_wire::observe::diagnosis_client::DiagnosisClient;
 use isthmus_wire::observe::traffic_client::TrafficClient;
 use isthmus_wire::observe::traffic_server::Traffic;
 use isthmus_wire::observe::{
-    AttachedSidecars, DryRun, DryRunResult, History, LogRequest, Logging, MoveList, MovesRequest, RecentCalls,
-    RecentRequest, SidecarsRequest, Tap, TryRequest, WatchRequest, Watched,
+    AttachedSidecars, Document, DryRun, DryRunResult, History, LogRequest, Logging, MoveList, MovesRequest,
+    RecentCalls, RecentRequest, SidecarsRequest, Tap, TryRequest, WatchRequest, Watched,
 };
 use isthmus_wire::telemetry::{CALLS_PER_GATEWAY_MAX, decode_calls, encode_calls};
+use serde::Serialize;
+use serde::de::DeserializeOwned;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tonic::transport::Channel;
@@ -178,20 +181,45 @@ impl OtherGateways {
         Self { handle, own, cluster, peers }
     }
 
-    /// Queries the other gateways that `is_asked` selects, concurrently.
+    /// Queries the traffic of the other gateways that `is_asked` selects.
     async fn query_gateways<T, F: Future<Output = Option<Vec<T>>> + Send>(
         &self,
         is_asked: impl Fn(NodeId, &ClusterName) -> bool,
         question: impl Fn(TrafficClient<Channel>, ClusterName) -> F,
+    ) -> Answers<T> {
+        let client = |channel| TrafficClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+        self.query(is_asked, ANSWER_WITHIN, |channel, cluster| question(client(channel), cluster)).await
+    }
+
+    /// Asks the other gateways that `is_asked` selects for a diagnosis. Each answer comes with its cluster.
+    pub async fn diagnose<T: DeserializeOwned>(
+        &self,
+        is_asked: impl Fn(NodeId, &ClusterName) -> bool,
+        question: &(impl Serialize + Sync),
+        within: Duration,
+    ) -> Answers<(ClusterName, T)> {
+        let ask = |channel, cluster| async move {
+            let mut client = DiagnosisClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
+            let answer = client.ask(Document { json: serde_json::to_vec(question).ok()? }).await.ok()?;
+            Some(vec![(cluster, serde_json::from_slice(&answer.into_inner().json).ok()?)])
+        };
+        self.query(is_asked, within, ask).await
+    }
+
+    /// Queries the other gateways that `is_asked` selects, concurrently.
+    async fn query<T, F: Future<Output = Option<Vec<T>>> + Send>(
+        &self,
+        is_asked: impl Fn(NodeId, &ClusterName) -> bool,
+        within: Duration,
+        question: impl Fn(Channel, ClusterName) -> F,
     ) -> Answers<T> {
         let registry = self.handle.registry().borrow().clone();
         let others = registry.members().filter(|(id, node)| **id != self.own && is_asked(**id, &node.cluster));
         let answers: Vec<_> = others
             .map(|(_, node)| {
                 let address = PeerAddress::from(node);
-                let client = TrafficClient::new(self.handle.dialer().channel(&address));
-                let asking = question(client.max_decoding_message_size(ANSWER_BYTES_MAX), address.cluster.clone());
-                let within = self.handle.dialer().link(&address).allow(ANSWER_WITHIN);
+                let asking = question(self.handle.dialer().channel(&address), address.cluster.clone());
+                let within = self.handle.dialer().link(&address).allow(within);
                 async move {
                     let answer = timeout(within, asking).await.ok().flatten();
                     answer.ok_or_else(|| format!("{}/{}", address.cluster, address.gateway))

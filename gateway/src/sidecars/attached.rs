@@ -1,7 +1,7 @@
 //! The attached sidecars, with the roots that each trusts and the authority that certified it. A root rotation waits
 //! for them.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
@@ -231,6 +231,17 @@ impl Attached {
     pub fn without_landlock(&self) -> usize {
         let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
         self.lock_table().by_number.values().filter(lacks).count()
+    }
+
+    /// Returns the workloads that have a sidecar of this version.
+    pub(crate) fn with_version(&self, version: &str) -> BTreeSet<WorkloadName> {
+        let has_it = |sidecar: &&Sidecar| sidecar.software.as_deref() == Some(version);
+        self.lock_table()
+            .by_number
+            .values()
+            .filter(has_it)
+            .filter_map(|one| one.identity.as_workload().cloned())
+            .collect()
     }
 
     /// Returns the workloads whose machines have lost the rules of their redirection.

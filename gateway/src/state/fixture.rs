@@ -233,6 +233,7 @@ impl World {
             live: Live::default(),
             others: None,
             replica: None,
+            plane: None,
             standing: watch::Sender::default().subscribe(),
             plaintext: PlaintextCalls::default(),
             fetched: Fetched::default(),

@@ -10,10 +10,11 @@ mod machines;
 mod membership;
 mod paths;
 mod replicas;
+mod routes;
 mod services;
 mod steering;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::SystemTime;
@@ -36,6 +37,7 @@ use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::plugins::PluginState;
 use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
+pub(crate) use routes::route_object;
 
 use super::{AdminState, ReplicasReader};
 use crate::fetch::problems::Problem;
@@ -58,6 +60,8 @@ pub(crate) struct GatewaySnapshot {
     pub(crate) peers: Arc<PeerTable>,
     pub(crate) vips: Arc<BoundListeners>,
     pub(crate) now: UnixMillis,
+    /// Whether the gateway runs on Kubernetes, so that advice can use `kubectl` and the chart.
+    pub(crate) is_in_pod: bool,
     /// Why sidecars were refused, by workload address.
     refused: BTreeMap<IpAddr, String>,
     /// Services that were called and have no instance.
@@ -74,6 +78,8 @@ pub(crate) struct GatewaySnapshot {
     sidecars_without_landlock: usize,
     /// The workloads whose sidecars have lost their redirection.
     bypassed: Vec<IpAddr>,
+    /// The workloads with sidecars that know no evacuations.
+    unsteered: BTreeSet<WorkloadName>,
     replicas: ReplicasReader,
 }
 
@@ -92,6 +98,7 @@ impl AdminState {
             peers: self.peers.borrow().clone(),
             vips: self.vips.borrow().clone(),
             now,
+            is_in_pod: self.pod.is_some(),
             refused: self.refused.reasons(),
             paths: self.paths.report(),
             istiod: self.istiod.as_ref().and_then(Istiod::failure),
@@ -100,6 +107,7 @@ impl AdminState {
             plugins: self.plugins.borrow().clone(),
             sidecars_without_landlock: self.attached.without_landlock(),
             bypassed: self.attached.bypassed(),
+            unsteered: self.attached.with_version("0.2.0"),
             replicas: self.replicas.clone(),
         }
     }
@@ -136,6 +144,8 @@ impl GatewaySnapshot {
             services: self.registry.exports().len(),
             problems: problems.iter().filter(|problem| problem.severity != "notice").count() + suppressed,
             survives: self.survival().describe(),
+            losses: None,
+            ongoing: None,
             services_stale_for_ms: self.ago(self.source.stale_since.map(Into::into)),
             vips: self.vips(),
             issuance: self.issuance(),
@@ -239,7 +249,11 @@ impl GatewaySnapshot {
             reason: problem.reason.clone(),
             since: None,
         });
-        let problems = others.chain(manifests).chain(self.missing_keepers()).chain(self.shared_exports());
+        let problems = others
+            .chain(manifests)
+            .chain(self.missing_backends())
+            .chain(self.missing_keepers())
+            .chain(self.shared_exports());
         let problems = problems.chain(self.conflicts()).chain(self.membership_problems()).collect();
         api::Problems { problems, suppressed: self.source.problems_suppressed }
     }
@@ -275,6 +289,34 @@ impl GatewaySnapshot {
     /// Why the gateway refused the sidecar of the workload at this address, if it did.
     pub(crate) fn refusal(&self, workload: IpAddr) -> Option<&str> {
         self.refused.get(&workload).map(String::as_str)
+    }
+
+    /// Returns the advice to change a setting of this cluster's gateways.
+    fn advise_setting(&self, key: &str, value: bool) -> String {
+        match self.is_in_pod {
+            true => format!("run `isthmus upgrade --set config.{key}={value}`"),
+            false => format!("set `{key}: {value}` in gateway.yaml"),
+        }
+    }
+
+    /// Returns the beginning of a command that has to run in `cluster`.
+    pub(crate) fn command_in(&self, program: &str, cluster: &str) -> String {
+        match self.is_in_pod && cluster != self.config.cluster.as_str() {
+            true => format!("{program} --context {}{cluster}", api::CONTEXT_OF),
+            false => program.to_owned(),
+        }
+    }
+
+    /// Returns the beginning of a command that only an administrator may run.
+    fn isthmus_of_administrator(&self) -> String {
+        let own = &self.config.cluster;
+        // If none answers, a takeover makes this cluster one.
+        let reached = self.registry.members().filter(|(id, _)| self.reach_of(**id) != Reach::Down);
+        let mut candidates = std::iter::once(own).chain(reached.map(|(_, node)| &node.cluster));
+        self.command_in(
+            "isthmus",
+            candidates.find(|cluster| self.registry.is_administrator(cluster)).unwrap_or(own).as_str(),
+        )
     }
 
     fn ago(&self, moment: Option<UnixMillis>) -> Option<u64> {

@@ -1,10 +1,11 @@
 //! `isthmus explain` finds the cause of a failing call.
 
+use futures_util::future::join_all;
 use isthmus_tests::harness::wait_for;
 use serde_json::Value;
 
-use crate::federation::{Cluster, start};
-use crate::workload::{Client, HTTP, Workload, answers_from};
+use crate::federation::{Cluster, port, start};
+use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, call, manifests};
 
 const DENY: &str = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: closed, namespace: shop}\n\
                     spec: {action: DENY, rules: [{to: [{operation: {methods: [GET]}}]}]}\n";
@@ -40,10 +41,13 @@ async fn a_cause_is_named_with_its_remedy() {
     let works = async || (explain(&east, from, &to).await["works"] == true).then_some(());
     wait_for("a whole way", works).await;
 
+    east.write("detached.yaml", &manifests("detached", &[east.host(31)], Mesh::Sidecar, Offer::Private));
     for (expected, way) in [
         ("ServiceExport", [from, "shop/none", "name"]),
         ("it has", [from, "shop/reviews:81", "name"]),
-        ("isthmus sidecar list", ["shop/nobody", &to, "catalog"]),
+        ("did you mean shop/reviews?", [from, "shop/reveiws", "name"]),
+        ("did you mean shop/reviews?", [from, "default/reviews", "name"]),
+        ("isthmus sidecar list", ["shop/detached", &to, "catalog"]),
     ] {
         let explanation = failing(&east, way).await;
         assert!(explanation.contains(expected), "{explanation}");
@@ -59,7 +63,8 @@ async fn a_cause_is_named_with_its_remedy() {
     wait_for("the way to be open again", works).await;
 
     east.write("route.yaml", ASTRAY);
-    assert!(failing(&east, [from, &to, "route"]).await.contains("shop/none"));
+    assert!(failing(&east, [from, &to, "route"]).await.contains("HTTPRoute shop/astray: the route leads to shop/none"));
+    assert!(east.ask(["problem", "list"]).await.to_string().contains("there is no Service shop/none"));
     east.remove("route.yaml");
     wait_for("the route to be gone", works).await;
 
@@ -73,4 +78,116 @@ async fn a_cause_is_named_with_its_remedy() {
 
     client.pause();
     failing(&east, [from, &to, "catalog"]).await;
+}
+
+/// A mistake: its name, the caller's manifests, those of the service `IT` in another cluster, and the step at which a call
+/// fails with a sidecar, and without. An empty step means that it works.
+type Mistake = (&'static str, String, String, [&'static str; 2]);
+
+/// `service` has the right manifests.
+fn mistakes(service: &str) -> Vec<Mistake> {
+    let object = |api: &str, kind: &str, spec: &str| {
+        format!("---\napiVersion: {api}/v1\nkind: {kind}\nmetadata: {{name: IT, namespace: shop}}\nspec: {{{spec}}}\n")
+    };
+    let route = |rule: &str| {
+        object(
+            "gateway.networking.k8s.io",
+            "HTTPRoute",
+            &format!("parentRefs: [{{group: '', kind: Service, name: IT}}], rules: [{{{rule}}}]"),
+        )
+    };
+    let istio =
+        |rule: &str| object("networking.istio.io", "VirtualService", &format!("hosts: [IT], http: [{{{rule}}}]"));
+    let policy = |source: &str| {
+        let spec = format!(
+            "targetRefs: [{{group: '', kind: Service, name: IT}}], rules: [{{from: [{{source: {{{source}}}}}]}}]"
+        );
+        service.to_owned() + &object("security.istio.io", "AuthorizationPolicy", &spec)
+    };
+    let (unexported, export) = service.rsplit_once("---").expect("the export comes last");
+    let restricted = export.replace("shop", "shop, annotations: {isthmus.dev/export-to: eu}");
+    let with_target = |port| {
+        service.rsplit_once(&HTTP.to_string()).map(|(head, tail)| format!("{head}{port}{tail}")).expect("a port")
+    };
+    let there = |name, manifests, steps| (name, String::new(), manifests, steps);
+    let here = |name, manifests, steps| (name, manifests, service.to_owned(), steps);
+    vec![
+        there("right", service.to_owned(), ["", ""]),
+        there("unexported", unexported.to_owned(), ["name"; 2]),
+        there("for-others", format!("{unexported}---{restricted}"), ["name"; 2]),
+        there("other-port", service.replacen(&HTTP.to_string(), "81", 1), ["name"; 2]),
+        there("wrong-target-port", with_target(81), ["instance"; 2]),
+        there("wrong-selector", service.replace("service-name: IT", "service-name: other"), ["instance"; 2]),
+        there("own-cluster-only", policy("principals: [cluster.local/ns/shop/sa/other]"), ["policy"; 2]),
+        there("workload-only", policy("principals: [us-east.acme.mesh/ns/shop/sa/web]"), ["", "policy"]),
+        there("gateway-only", policy("principals: ['us-east.acme.mesh/gateway/*']"), ["policy", ""]),
+        here("no-backend", route("backendRefs: [{name: none, port: 80}]"), ["route"; 2]),
+        here(
+            "no-match",
+            route("matches: [{path: {value: /api}}], backendRefs: [{name: IT, port: 9080}]"),
+            ["route"; 2],
+        ),
+        here(
+            "broken-canary",
+            route("backendRefs: [{name: right, port: 9080}, {name: wrong-selector, port: 9080}]"),
+            ["instance"; 2],
+        ),
+        here("no-subset", istio("route: [{destination: {host: IT, subset: v2}}]"), ["route"; 2]),
+        here(
+            "fault",
+            istio("fault: {abort: {httpStatus: 503, percentage: {value: 100}}}, route: [{destination: {host: IT}}]"),
+            ["route"; 2],
+        ),
+        here("maintenance", istio("directResponse: {status: 503}"), ["route"; 2]),
+        here("local-namesake", unexported.replace("service-name: IT", "service-name: other"), ["", ""]),
+        here(
+            "unlisted",
+            object(
+                "networking.istio.io",
+                "Sidecar",
+                "outboundTrafficPolicy: {mode: REGISTRY_ONLY}, egress: [{hosts: ['other/*']}]",
+            ),
+            ["policy", ""],
+        ),
+    ]
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn the_verdict_is_that_of_a_real_call_with_and_without_sidecars() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let client = Client::run(&east, "web", 30).await;
+    for (mesh, account, number) in [(Mesh::Sidecar, "meshed", 20), (Mesh::None, "bare", 21)] {
+        let _instance = Workload::run(&west, account, number, mesh, Offer::Private).await;
+        let right = manifests("IT", &[west.host(number)], mesh, Offer::Exported)
+            .replace("account: IT", &format!("account: {account}"));
+        for (name, here, there, steps) in mistakes(&right) {
+            // The canary's backends have to stay.
+            let file = if ["right", "wrong-selector"].contains(&name) {
+                format!("{name}.yaml")
+            } else {
+                "mistake.yaml".to_owned()
+            };
+            let read = format!("{account}-{name}-read");
+            let marker = format!("service: shop/{read}\nport: 1\ninstances: []\n---\n");
+            west.write(&file, &(marker.clone() + &there.replace("IT", name)));
+            east.write("mistake.yaml", &(marker.clone() + &here.replace("IT", name)));
+            // Both sides have read their file once their export in it is known.
+            tokio::join!(east.sees(&read, "us-east", 0), east.sees(&read, "us-west", 0));
+            for (from, proxy, step) in
+                [("shop/web", client.outbound(), steps[0]), ("shop/script", east.at(port::EGRESS), steps[1])]
+            {
+                wait_for(&format!("{from} to {account} {name} to end at {step:?}"), async || {
+                    let answer = explain(&east, from, &format!("shop/{name}:{HTTP}")).await;
+                    let bad = answer["steps"].as_array()?.iter().find(|step| step["state"] == "bad");
+                    // Half of the canary's calls work.
+                    let failure = join_all((0..8).map(|_| call(proxy, name))).await.into_iter().find_map(Result::err);
+                    println!("{account} {name} {from}: {bad:?} {failure:?}");
+                    let is_expected = bad.map_or(step.is_empty(), |bad| bad["name"] == step);
+                    (is_expected && answer["works"] == failure.is_none()).then_some(())
+                })
+                .await;
+            }
+        }
+    }
 }

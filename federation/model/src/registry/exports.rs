@@ -279,12 +279,18 @@ impl Registry {
         callers: &BTreeSet<&ClusterName>,
     ) -> Vec<&ClusterName> {
         let Some(offers) = self.exports.get(service) else { return Vec::new() };
-        let mut open: Vec<&ClusterName> = offers.iter().map(|(other, _)| other).collect();
-        for caller in callers {
-            let closed: Vec<&ClusterName> = offers.closed_to(caller, self.trust_in(caller)).collect();
-            open.retain(|other| closed.contains(&cluster) || !closed.contains(other));
-        }
-        open
+        let admits = |(exporter, offer): (&ClusterName, &Exported), caller: &ClusterName| {
+            exporter == caller || ExportTo::admits(offer.export.export_to(), caller, self.trust_in(caller))
+        };
+        let Some(own) = offers.get(cluster) else { return Vec::new() };
+        let open = offers.iter().filter(|(other, offer)| {
+            // Equal lists differ only for the exporters themselves. That spares large federations a check of each caller.
+            if offer.export.export_to() == own.export.export_to() {
+                return !callers.contains(cluster) || admits((other, offer), cluster);
+            }
+            callers.iter().all(|caller| !admits((cluster, own), caller) || admits((other, offer), caller))
+        });
+        open.map(|(other, _)| other).collect()
     }
 
     /// Whether the `export-to` of any export has this very name.

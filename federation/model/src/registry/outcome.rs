@@ -253,7 +253,9 @@ pub enum Refusal {
         origin: ClusterName,
     },
     /// An untrusted cluster can neither administer the federation nor keep its key.
-    #[error("cluster {cluster} is untrusted: give it another role first, with `isthmus cluster set-role`")]
+    #[error(
+        "cluster {cluster} is untrusted: give it another role first, with `isthmus cluster set-role {cluster} ROLE`"
+    )]
     Untrusted {
         /// The cluster.
         cluster: ClusterName,

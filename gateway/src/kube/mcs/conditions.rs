@@ -39,12 +39,13 @@ pub(super) fn status(
         Exported::ExternalName => (false, "InvalidServiceType", "a Service of type ExternalName cannot be exported"),
     };
     let is_offered = offers.is_some_and(|offers| offers.get(cluster).is_some());
+    let drained = format!("only this cluster calls it, until `isthmus cluster drain {cluster} --undo`");
     let ready = match exported {
         Exported::Service | Exported::Invalid(_) if is_offered => (true, "Exported", ""),
         Exported::WithoutTcp => {
             (false, "NoTcpPorts", "the federation carries only TCP, and the Service has no such port")
         }
-        Exported::Drained => (false, "Drained", "only this cluster calls it, until `isthmus cluster drain --undo`"),
+        Exported::Drained => (false, "Drained", drained.as_str()),
         _ => (false, "Pending", "the federation does not offer it"),
     };
     let (reason, message) = offers.and_then(describe_conflicts).unwrap_or_default();

@@ -27,6 +27,7 @@ impl GatewaySnapshot {
         let mut problems = Vec::from_iter(registry.map(|why| Problem::about("registry".to_owned(), "error", &why)));
         // `cluster leave` is a write.
         let when = if self.status.stale_since.is_some() { ", once there is a quorum again" } else { "" };
+        let isthmus = self.isthmus_of_administrator();
         for cluster in self.clusters().clusters {
             let name = &cluster.name;
             let is_foreign = |gateway: &&Gateway| self.peers.get(&gateway.node).is_some_and(|peer| peer.is_foreign);
@@ -43,7 +44,7 @@ impl GatewaySnapshot {
                 let why = format!(
                     "none of its gateways answers: check them, the network to them, and whether that cluster has fenced \
                      this one.{tried} If it has a new address: isthmus cluster set-address {name} ADDRESS. \
-                     If it is gone for good{when}: isthmus cluster leave {name} --now"
+                     If it is gone for good{when}: {isthmus} cluster leave {name} --now"
                 );
                 // A shop or a laptop may be switched off.
                 let severity = if self.registry.role_of(name).may_vote() { "error" } else { "warning" };
@@ -54,7 +55,7 @@ impl GatewaySnapshot {
             problems.extend(down.map(|gateway| {
                 let severity = if self.status.voters.contains(&gateway.node) { "warning" } else { "notice" };
                 let tried = self.attempts_at(&[gateway.node]);
-                let why = format!("it does not answer: start it, or let a new gateway join under its name.{tried} If it is gone for good{when}: isthmus cluster remove-gateway {name}/{}", gateway.name);
+                let why = format!("it does not answer: start it, or let a new gateway join under its name.{tried} If it is gone for good{when}: {isthmus} cluster remove-gateway {name}/{}", gateway.name);
                 Problem::about(format!("gateway {name}/{}", gateway.name), severity, &why)
             }));
         }
@@ -76,7 +77,7 @@ impl GatewaySnapshot {
         self.status.stale_since?;
         let survival = self.survival();
         let remedy = match survival.takers().min_by_key(|taker| **taker != self.config.cluster) {
-            Some(taker) => format!("run in {taker}: isthmus registry takeover"),
+            Some(taker) => format!("run in {taker}: {} registry takeover", self.command_in("isthmus", taker.as_str())),
             None => "restore a backup (docs/how-to/restore.md)".to_owned(),
         };
         Some(format!(
@@ -100,7 +101,10 @@ impl GatewaySnapshot {
                 ("notice", "since the upgrade, no further cluster gets the root's key or a vote".to_owned(), *first)
             }
         };
-        let why = format!("{why}. An administrator changes that with: isthmus cluster set-role {cluster} keeper");
+        let why = format!(
+            "{why}. An administrator changes that with: {} cluster set-role {cluster} keeper",
+            self.isthmus_of_administrator()
+        );
         Some(Problem::about("federation".to_owned(), severity, &why))
     }
 }

@@ -31,7 +31,8 @@ impl GatewaySnapshot {
         let exported = self.source.catalog.services.iter().filter(|(_, service)| service.exported);
         if self.registry.role_of(own) == ClusterRole::Witness {
             let why = format!(
-                "a witness exports nothing. An administrator changes that with: isthmus cluster set-role {own} voter"
+                "a witness exports nothing. An administrator changes that with: {} cluster set-role {own} voter",
+                self.isthmus_of_administrator()
             );
             return exported.map(|(name, _)| api::Problem::about(format!("service {name}"), "error", &why)).collect();
         }
@@ -53,8 +54,10 @@ impl GatewaySnapshot {
         let problem = |(name, exporters): (&ServiceName, &BTreeSet<_>)| {
             let exporters: Vec<String> = exporters.iter().map(ToString::to_string).collect();
             let reason = format!(
-                "it is not exported, because {} may: an administrator can change that with `isthmus export-rule create`",
-                if exporters.is_empty() { "no cluster".to_owned() } else { format!("only {}", exporters.join(", ")) }
+                "it is not exported, because {} may: an administrator can change that with `{} export-rule create {name} {}`",
+                if exporters.is_empty() { "no cluster".to_owned() } else { format!("only {}", exporters.join(", ")) },
+                self.isthmus_of_administrator(),
+                [&exporters[..], &[own.to_string()]].concat().join(" ")
             );
             api::Problem::about(format!("service {name}"), "error", &reason)
         };
@@ -101,8 +104,9 @@ impl GatewaySnapshot {
         };
         let reason = format!(
             "other clusters export services that this one exported first, and get a part of their calls: {}{more}. \
-             If they may not: isthmus export-rule create SERVICE {own}",
-            named.join(", ")
+             If they may not: {} export-rule create SERVICE {own}",
+            named.join(", "),
+            self.isthmus_of_administrator()
         );
         (!named.is_empty()).then(|| api::Problem::about("exports".to_owned(), "notice", &reason))
     }

@@ -13,7 +13,7 @@ pub(crate) struct Unreachable<'a> {
     pub(crate) cluster: &'a ClusterName,
     pub(crate) hostname: &'a Label,
     pub(crate) reason: &'static str,
-    pub(crate) remedy: &'static str,
+    pub(crate) remedy: String,
 }
 
 impl GatewaySnapshot {
@@ -28,12 +28,16 @@ impl GatewaySnapshot {
                 _ if one.ports.is_empty() => "list its TCP ports in the Service",
                 true => "if that lasts, see the gateways' log, and the limits in docs/reference/limits.md#pods-by-name",
                 false => "if that lasts, check that the registry has a quorum, and that `vip_range` has room",
-            },
+            }
+            .to_owned(),
         });
+        let [flat, apart] = [true, false].map(|value| self.advise_setting("flat_network", value));
         let remedy = if self.snapshot.has_flat_network {
-            "set `flat_network: false` to give it an address in this cluster, or `flat_network: true` if pods reach each other"
+            format!("{apart} to give it an address in this cluster, or {flat} if pods reach each other")
         } else {
-            "its export does not name it (docs/how-to/databases.md): list its network in `pod_networks`, or set `flat_network: true`"
+            format!(
+                "its export does not name it (docs/how-to/databases.md): list its network in `pod_networks`, or {flat}"
+            )
         };
         // A cluster without virtual addresses calls by name only, through its forward proxies.
         let is_doubtful =
@@ -41,7 +45,12 @@ impl GatewaySnapshot {
         let real =
             service.instances().filter(move |(of, one)| is_doubtful && !one.addressable && **of != self.config.cluster);
         let reason = "resolves to its real address, which no gateway serves";
-        waiting.chain(real.map(move |(cluster, one)| Unreachable { cluster, hostname: &one.hostname, reason, remedy }))
+        waiting.chain(real.map(move |(cluster, one)| Unreachable {
+            cluster,
+            hostname: &one.hostname,
+            reason,
+            remedy: remedy.clone(),
+        }))
     }
 
     /// Returns one problem for each service with such instances.

@@ -33,7 +33,8 @@ impl GatewaySnapshot {
         let bound = self.registry.terms_of(cluster).region.filter(|bound| bound != stated)?;
         let why = format!(
             "the other clusters take this one to be in {bound}, and not in {stated}: correct `locality`, or have an administrator \
-             run `isthmus cluster set-region {cluster} {stated}`"
+             run `{} cluster set-region {cluster} {stated}`",
+            self.isthmus_of_administrator()
         );
         Some(Problem::about("locality".to_owned(), "warning", &why))
     }
@@ -48,10 +49,11 @@ impl GatewaySnapshot {
             self.registry.members().any(|(id, other)| other.cluster == node.cluster && !ids.contains(id))
         };
         let (single, whole): (Vec<&Node>, Vec<&Node>) = late.iter().copied().partition(has_sibling);
+        let isthmus = self.isthmus_of_administrator();
         let leaves: BTreeSet<_> =
-            whole.iter().map(|node| format!("isthmus cluster leave {} --now", node.cluster)).collect();
+            whole.iter().map(|node| format!("{isthmus} cluster leave {} --now", node.cluster)).collect();
         let removal =
-            (!single.is_empty()).then(|| format!("isthmus cluster remove-gateway {}", names(&single).join(" ")));
+            (!single.is_empty()).then(|| format!("{isthmus} cluster remove-gateway {}", names(&single).join(" ")));
         let commands = leaves.into_iter().chain(removal);
         let why = format!(
             "the new features of this version wait for {}: upgrade and start them. To go on without them: {}",

@@ -94,7 +94,7 @@ impl GatewaySnapshot {
     /// Says why relays do not help.
     fn attachments(&self) -> String {
         if !self.paths.is_relayed {
-            return "Behind NAT, set `east_west.relayed: true`.".to_owned();
+            return format!("Behind NAT, {}.", self.advise_setting("east_west.relayed", true));
         }
         let relays = self.paths.attachments.iter().filter_map(|(id, failure)| {
             Some(format!("{} ({})", self.cluster_of(*id)?, failure.as_deref().unwrap_or("attached")))

@@ -1,4 +1,6 @@
-//! The plan of an evacuation, and the problems with wishes for where calls go.
+//! The effects of a cluster's evacuation or loss, and the problems with wishes for where calls go.
+
+use std::collections::BTreeSet;
 
 use isthmus_api as api;
 use isthmus_federation::raft::protocol::STEERING;
@@ -14,16 +16,47 @@ impl GatewaySnapshot {
     /// if it is no member.
     pub(crate) fn evacuation_plan(&self, cluster: &ClusterName) -> Option<api::EvacuationPlan> {
         let evacuated = |cluster: &ClusterName| self.registry.evacuated().get(cluster).copied().unwrap_or(0);
-        let takes_calls = |other: &&ClusterName| *other != cluster && evacuated(other) < 100;
+        let services = self.exports_without(cluster, &self.registry.clusters(), |other| evacuated(other) < 100);
+        let plan = api::EvacuationPlan { cluster: cluster.clone(), evacuated_percent: evacuated(cluster), services };
+        self.snapshot.is_member(cluster).then_some(plan)
+    }
+
+    /// Says for each cluster with ready instances which of its exports would suffer from its loss.
+    pub(crate) fn losses(&self) -> Vec<api::ClusterLoss> {
         let members = self.registry.clusters();
+        let loss = |cluster: &&ClusterName| {
+            // An evacuated cluster takes calls again when no other is left.
+            let mut services = self.exports_without(cluster, &members, |_| true);
+            services.retain(|one| one.ready > 0);
+            (!services.is_empty()).then(|| api::ClusterLoss {
+                cluster: (*cluster).clone(),
+                only_there: services
+                    .iter()
+                    .filter(|one| one.ready_elsewhere == 0)
+                    .map(|one| one.service.clone())
+                    .collect(),
+                overloaded: services.into_iter().filter(|one| one.overload(100).is_some()).collect(),
+            })
+        };
+        members.iter().filter_map(loss).collect()
+    }
+
+    fn exports_without(
+        &self,
+        cluster: &ClusterName,
+        members: &BTreeSet<&ClusterName>,
+        takes_calls: impl Fn(&ClusterName) -> bool,
+    ) -> Vec<api::EvacuatedService> {
         let service = |name: &ServiceName| {
-            let others = self.registry.substitutes(cluster, name, &members).into_iter().filter(takes_calls);
+            let others = self
+                .registry
+                .substitutes(cluster, name, members)
+                .into_iter()
+                .filter(|other| *other != cluster && takes_calls(other));
             let ready_elsewhere = others.map(|other| self.ready_in(other, name)).fold(0, u32::saturating_add);
             api::EvacuatedService { service: name.clone(), ready: self.ready_in(cluster, name), ready_elsewhere }
         };
-        let services = self.registry.exports_of(cluster).keys().map(service).collect();
-        let plan = api::EvacuationPlan { cluster: cluster.clone(), evacuated_percent: evacuated(cluster), services };
-        self.snapshot.is_member(cluster).then_some(plan)
+        self.registry.exports_of(cluster).keys().map(service).collect()
     }
 
     /// The ready instances of a service in a cluster, whether or not this cluster imports it.
@@ -36,7 +69,8 @@ impl GatewaySnapshot {
         reports.filter_map(|peer| Some(peer.services.get(name)?.ready)).max().unwrap_or(0)
     }
 
-    /// Returns the DestinationRules that name a locality without a cluster, and the exports whose steering has to wait.
+    /// Returns the DestinationRules that name a locality without a cluster, the sidecars that ignore an evacuation, and
+    /// the exports whose steering has to wait.
     pub(super) fn steering_problems(&self) -> Vec<api::Problem> {
         let catalog = &self.source.catalog;
         let localities =
@@ -57,7 +91,12 @@ impl GatewaySnapshot {
         let waiting = steering.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.steers()));
         let reason =
             "its share, priority or cluster name has no effect until every gateway has version 0.3.0, and was heard";
+        let unsteered = self.registry.evacuated().keys().take(1).flat_map(|cluster| {
+            let why = format!("its version 0.2.0 ignores the evacuation of {cluster}: restart it with this version");
+            self.unsteered.iter().map(move |name| api::Problem::about(format!("sidecar of {name}"), "warning", &why))
+        });
         unknown
+            .chain(unsteered)
             .chain(waiting.map(|(name, _)| api::Problem::about(format!("service {name}"), "warning", reason)))
             .collect()
     }

@@ -1,0 +1,74 @@
+//! The events of all gateways of this cluster. Each knows only its own sidecars, and nothing of the time when it was down.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, SystemTime};
+
+use isthmus_api::{Event, EventKey};
+use isthmus_model::value::time::UnixMillis;
+
+use super::remote::Question;
+use crate::state::AdminState;
+
+/// The most that two gateways' times of one event differ by.
+const SLACK: Duration = Duration::from_secs(30);
+
+/// Returns this gateway's events that go on, or have ended within the last milliseconds.
+pub(super) fn own(state: &AdminState, within_ms: u64) -> Vec<Event> {
+    let now = UnixMillis::from(SystemTime::now());
+    state.live.journal().list(UnixMillis(now.0.saturating_sub(within_ms)), now)
+}
+
+/// Returns such events of the whole cluster, the earliest first.
+pub(super) async fn of_cluster(state: &AdminState, within_ms: u64) -> Vec<Event> {
+    let others =
+        Question::Events { within_ms }.ask::<Vec<Event>>(state, |_, cluster| *cluster == state.config.cluster).await;
+    merged(
+        own(state, within_ms).into_iter().chain(others.entries.into_iter().flat_map(|(_, events)| events)).collect(),
+        SystemTime::now().into(),
+    )
+}
+
+/// Drops each record whose time an earlier one of the same event covers. Every gateway chooses the same.
+fn merged(mut all: Vec<Event>, now: UnixMillis) -> Vec<Event> {
+    all.sort_by_key(|event| event.at);
+    let end = |event: &Event| event.ended_at.unwrap_or(now);
+    let mut kept: BTreeMap<EventKey, Vec<Event>> = BTreeMap::new();
+    for event in all {
+        let same = kept.entry(event.key.clone()).or_default();
+        if same.iter().all(|known| end(&event).since(end(known)) > SLACK) {
+            // The earlier record is that of a gateway which stopped meanwhile.
+            same.retain(|known| event.at.since(known.at) > SLACK);
+            same.push(event);
+        }
+    }
+    let mut events: Vec<Event> = kept.into_values().flatten().collect();
+    events.sort_by_key(|event| event.at);
+    events
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn records_of_one_event_are_merged_and_no_time_is_lost() {
+        let record = |&(from, to): &(u64, Option<u64>)| {
+            let (at, end) = (1_000 * from, to.map(|to| 1_000 * to));
+            let fields = json!({
+                "at": at, "last_at": at, "ended_at": end, "kind": "failover", "detail": "", "severity": "notice", "text": "", "count": 1
+            });
+            serde_json::from_value(fields).expect("valid")
+        };
+        let records = |spans: &[_]| spans.iter().map(record).collect::<Vec<Event>>();
+        for (given, kept) in [
+            ([(1, Some(101)), (0, Some(100))], &[(0, Some(100))][..]),
+            ([(800, None), (0, None)], &[(0, None)]),
+            ([(0, Some(100)), (1, None)], &[(1, None)]),
+            ([(0, Some(300)), (200, None)], &[(0, Some(300)), (200, None)]),
+        ] {
+            assert_eq!(merged(records(&given), UnixMillis(900_000)), records(kept));
+        }
+    }
+}

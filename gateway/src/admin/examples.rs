@@ -1,0 +1,175 @@
+//! Gathers examples of recent calls from data planes and other gateways, for `isthmus cluster test-failover`.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::{Duration, SystemTime};
+
+use futures_util::{StreamExt, stream};
+use isthmus_api::{CallExamples, EntryPoint, ExplainRequest};
+use isthmus_config::kube::NAMESPACE;
+use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_model::rules::http::{Parent, Rule};
+use isthmus_model::view::{Service, View};
+use isthmus_proxy::listeners::OutboundPolicy;
+use isthmus_proxy::observe::examples::{TEXT_LEN_MAX, beginning};
+use isthmus_wire::observe::DryRun;
+use tokio::time::{Instant, timeout_at};
+
+use super::remote::Question;
+use crate::state::AdminState;
+
+/// The most calls that one gateway lists, and the most of one caller.
+const CALLS_MAX: usize = 2_000;
+const CALLS_PER_CALLER_MAX: usize = 500;
+/// The number of sidecars that are asked at once.
+const ASKED_AT_ONCE: usize = 32;
+/// The time in which all sidecars have to answer.
+const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+
+/// Returns the examples of this cluster, and at an administrator those of all trusted clusters.
+pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
+    let now = state.read(SystemTime::now().into());
+    let (registry, here) = (&now.registry, &now.config.cluster);
+    let is_administrator = registry.is_administrator(here);
+    let is_asked = |_, cluster: &_| cluster == here || (is_administrator && !registry.is_untrusted(cluster));
+    let (mut all, others) = tokio::join!(own(state), Question::Calls.ask::<CallExamples>(state, is_asked));
+    let mut unheard = registry.clusters();
+    unheard.retain(|cluster| {
+        *cluster != here && !registry.is_untrusted(cluster) && !registry.terms_of(cluster).may_be_off
+    });
+    for (cluster, theirs) in others.entries {
+        unheard.remove(&cluster);
+        // A gateway speaks only for its own cluster, and cannot have a request sent.
+        let calls = theirs.calls.into_iter().take(CALLS_MAX);
+        all.calls.extend(calls.map(|call| ExplainRequest { cluster: Some(cluster.clone()), send: false, ..call }));
+        for workload in theirs.workloads.into_keys() {
+            all.workloads.entry(workload).or_default().insert(cluster.clone());
+        }
+        for service in theirs.ingresses.into_keys() {
+            all.ingresses.entry(service).or_default().insert(cluster.clone());
+        }
+        all.gaps.extend(theirs.gaps.into_iter().take(CALLS_MAX));
+    }
+    let why = match is_administrator {
+        true => "it does not answer, or has a version before 0.4.0",
+        false => "run the command there, or in a cluster that administers the federation",
+    };
+    all.gaps.extend(unheard.iter().map(|cluster| format!("the calls from {cluster}: {why}")));
+    let is_told = |gateway: &&String| unheard.iter().any(|cluster| gateway.starts_with(&format!("{cluster}/")));
+    let silent = others.silent.iter().filter(|gateway| !is_told(gateway));
+    all.gaps.extend(silent.map(|gateway| format!("the calls that gateway {gateway} knows: it does not list them")));
+    let mut seen = BTreeSet::new();
+    all.calls.retain(|call| seen.insert((call.cluster.clone(), likeness(call))));
+    all
+}
+
+/// Returns the examples of this gateway and its sidecars.
+pub(super) async fn own(state: &AdminState) -> CallExamples {
+    let view = state.snapshots.borrow().clone();
+    let (cluster, deadline) = (&state.config.cluster, Instant::now() + ANSWERS_WITHIN);
+    // A sidecar that does not know `wants_calls` must not take the question for a request.
+    let question = &DryRun { wants_calls: true, wants_view: true, ..DryRun::default() };
+    let mut gathered = Gathered::default();
+    let mut running: Vec<WorkloadName> =
+        view.services.values().filter(|one| !one.endpoints.is_empty()).map(|one| as_caller(one)).collect();
+    let sidecars = state.attached.list().into_iter().filter(|sidecar| sidecar.silent_for.is_none());
+    let asking = sidecars.map(|sidecar| async move {
+        let workload = sidecar.identity.as_workload()?.clone();
+        let answer = timeout_at(deadline, state.attached.dry_run(&workload, sidecar.address, question.clone())).await;
+        Some((workload, sidecar.address, answer.ok().flatten().filter(|answer| answer.knows_failover)))
+    });
+    let mut answers = stream::iter(Vec::from_iter(asking)).buffer_unordered(ASKED_AT_ONCE);
+    while let Some(answer) = answers.next().await {
+        let Some((workload, address, answer)) = answer else { continue };
+        let from = caller_at(&view, address).filter(|one| one.namespace == workload.namespace).unwrap_or(workload);
+        match answer {
+            Some(answer) => {
+                answer.calls.into_iter().for_each(|call| gathered.add(&view, &from, EntryPoint::Sidecar(address), call))
+            }
+            None => gathered.lacks(&view, &from, "its sidecar does not answer, or has a version before 0.4.0"),
+        }
+        // Unrelated workloads share that account.
+        running.extend(Some(from).filter(|from| from.service_account.as_str() != "default"));
+    }
+    if let Some(plane) = &state.plane {
+        for call in plane.dry_run(question, OutboundPolicy::default()).await.calls {
+            let client = call.client.parse().ok();
+            let (entry, name) = match call.ingress.clone() {
+                Some(gateways) => (EntryPoint::Ingress { gateways, subset: call.subset.parse().ok() }, "ingress"),
+                None => (EntryPoint::Gateway(client), "gateway"),
+            };
+            let from = client
+                .and_then(|client| caller_at(&view, client))
+                .or_else(|| format!("{NAMESPACE}/{name}").parse().ok());
+            from.inspect(|from| gathered.add(&view, from, entry, call));
+        }
+    }
+    let source = state.source.borrow().clone();
+    let routes = source
+        .catalog
+        .routes
+        .values()
+        .filter(|route| route.parents.iter().any(|parent| matches!(parent, Parent::Gateway { .. })));
+    let backends = routes.flat_map(|route| route.all_rules()).flat_map(Rule::backends);
+    CallExamples {
+        ingresses: backends.map(|backend| (backend.service.clone(), [cluster.clone()].into())).collect(),
+        workloads: running.into_iter().map(|name| (name, [cluster.clone()].into())).collect(),
+        ..gathered.examples
+    }
+}
+
+#[derive(Default)]
+struct Gathered {
+    examples: CallExamples,
+    seen: BTreeMap<WorkloadName, BTreeSet<String>>,
+}
+
+impl Gathered {
+    fn add(&mut self, view: &View, from: &WorkloadName, entry: EntryPoint, call: DryRun) {
+        let DryRun { service, port, method, path, is_local: local, .. } = call;
+        let Some(to) = service.parse().ok().filter(|_| method.len() + path.len() <= TEXT_LEN_MAX) else { return };
+        let (cluster, entry, port) = (Some(view.site.cluster.clone()), Some(entry), port.try_into().ok());
+        let call = ExplainRequest {
+            from: from.clone(),
+            to,
+            host: None,
+            port,
+            method,
+            path,
+            send: false,
+            local,
+            without: None,
+            cluster,
+            entry,
+        };
+        let seen = self.seen.entry(from.clone()).or_default();
+        if seen.len() >= CALLS_PER_CALLER_MAX || self.examples.calls.len() >= CALLS_MAX {
+            self.lacks(view, from, "there are too many kinds of calls");
+        } else if seen.insert(likeness(&call)) {
+            self.examples.calls.push(call);
+        }
+    }
+
+    fn lacks(&mut self, view: &View, from: &WorkloadName, why: &str) {
+        self.examples.gaps.insert(format!("calls of {from} in {}: {why}", view.site.cluster));
+    }
+}
+
+/// Returns the same text for the same call from any instance of a workload.
+fn likeness(ExplainRequest { from, to, port, local, method, path, entry, .. }: &ExplainRequest) -> String {
+    let entry = match entry {
+        Some(EntryPoint::Sidecar(_)) | None => None,
+        Some(EntryPoint::Gateway(_)) => Some(&EntryPoint::Gateway(None)),
+        Some(ingress) => Some(ingress),
+    };
+    format!("{from} {entry:?} {to} {port:?} {local} {method} {}", beginning(path))
+}
+
+/// Names a caller by its service, which has the same name in other clusters.
+fn caller_at(view: &View, address: IpAddr) -> Option<WorkloadName> {
+    view.services_at(address).next().map(|service| as_caller(service))
+}
+
+fn as_caller(service: &Service) -> WorkloadName {
+    WorkloadName { namespace: service.name.namespace.clone(), service_account: service.name.name.clone() }
+}

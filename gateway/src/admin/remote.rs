@@ -1,0 +1,71 @@
+//! The parts of the admin API that other gateways may ask for. They change nothing, and send no application a request.
+
+use std::time::Duration;
+
+use isthmus_api::ExplainRequest;
+use isthmus_federation::caller;
+use isthmus_model::health::Reach;
+use isthmus_model::name::ClusterName;
+use isthmus_model::registry::node::NodeId;
+use isthmus_wire::observe::Document;
+use isthmus_wire::observe::diagnosis_server::Diagnosis;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tonic::{Request, Response, Status};
+
+use super::{events, examples, explain};
+use crate::peers::Answers;
+use crate::state::AdminState;
+
+/// The timeout for events, which `status` waits for.
+const EVENTS_WITHIN: Duration = Duration::from_millis(1_500);
+/// The timeout for answers that need sidecars. A command waits for 20 s.
+const DRY_RUNS_WITHIN: Duration = Duration::from_secs(15);
+
+/// A question to another gateway.
+#[derive(Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub(super) enum Question {
+    Events { within_ms: u64 },
+    Calls,
+    Explain(Box<ExplainRequest>),
+}
+
+impl Question {
+    /// Asks the other gateways that `is_asked` selects, unless they are down.
+    pub(super) async fn ask<T: DeserializeOwned>(
+        &self,
+        state: &AdminState,
+        is_asked: impl Fn(NodeId, &ClusterName) -> bool,
+    ) -> Answers<(ClusterName, T)> {
+        let Some(others) = &state.others else { return Answers::default() };
+        let peers = state.peers.borrow().clone();
+        let is_asked =
+            |id, cluster: &_| is_asked(id, cluster) && peers.get(&id).is_none_or(|peer| peer.reach != Reach::Down);
+        let within = if matches!(self, Self::Events { .. }) { EVENTS_WITHIN } else { DRY_RUNS_WITHIN };
+        others.diagnose(is_asked, self, within).await
+    }
+}
+
+/// Answers the gateways of this cluster, and those of administrators.
+pub(crate) struct DiagnosisService(pub(crate) AdminState);
+
+#[tonic::async_trait]
+impl Diagnosis for DiagnosisService {
+    async fn ask(&self, request: Request<Document>) -> Result<Response<Document>, Status> {
+        let (state, caller) = (&self.0, caller::calling_gateway(&request)?);
+        let is_administrator = state.registry.borrow().is_administrator(caller.cluster());
+        if !is_administrator && *caller.cluster() != state.config.cluster {
+            return Err(Status::permission_denied("only administrators may ask another cluster for a diagnosis"));
+        }
+        let question = serde_json::from_slice(&request.get_ref().json);
+        let json = match question.map_err(|error| Status::invalid_argument(error.to_string()))? {
+            Question::Events { within_ms } => serde_json::to_vec(&events::own(state, within_ms)),
+            Question::Calls => serde_json::to_vec(&examples::own(state).await),
+            Question::Explain(asked) => {
+                serde_json::to_vec(&explain::here(state, &ExplainRequest { send: false, ..*asked }).await)
+            }
+        };
+        Ok(Response::new(Document { json: json.map_err(|error| Status::internal(error.to_string()))? }))
+    }
+}

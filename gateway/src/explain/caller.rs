@@ -1,0 +1,152 @@
+//! Finds the caller, and the data plane that takes its calls.
+
+use isthmus_api::time::span;
+use isthmus_api::{EntryPoint, ExplainRequest, Proxy};
+use isthmus_model::view::Service;
+
+use super::Finding::{self, Bad, Good, Untried};
+use super::name::nearest;
+use super::{Facts, listed};
+use crate::kube::CallerInstance;
+use crate::state::GatewaySnapshot;
+
+/// The way on which a call leaves its caller.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub(crate) enum Way {
+    Sidecar,
+    /// Through a virtual address, the forward proxy or the ingress.
+    Gateway,
+    /// Through a ClusterIP to a pod, without any data plane.
+    Direct,
+}
+
+/// The workload whose call is explained.
+pub(crate) struct Caller<'a> {
+    pub(crate) way: Way,
+    /// Its attached sidecars. The first one makes the dry run.
+    pub(crate) sidecars: Vec<&'a Proxy>,
+    /// Its instances, as far as they are known.
+    pub(crate) instances: Vec<CallerInstance>,
+}
+
+impl<'a> Caller<'a> {
+    /// Finds the caller by its service or service account. `pods` are further ones that have its name.
+    pub(crate) fn find(
+        now: &GatewaySnapshot,
+        asked: &ExplainRequest,
+        proxies: &'a [Proxy],
+        pods: Vec<CallerInstance>,
+    ) -> Self {
+        let from = asked.from.to_string();
+        let at = |address, has_sidecar| CallerInstance { address, has_sidecar, istio: None };
+        let instances = match asked.entry {
+            Some(EntryPoint::Sidecar(address)) => vec![at(address, true)],
+            Some(EntryPoint::Gateway(Some(client))) => vec![at(client, false)],
+            Some(_) => Vec::new(),
+            None => {
+                let endpoints = now.snapshot.services.values().flat_map(|service| {
+                    let is_service = service.name.to_string() == from;
+                    service.endpoints.iter().filter(move |endpoint| is_service || endpoint.workload == asked.from)
+                });
+                pods.into_iter().chain(endpoints.map(|one| at(one.address, one.sidecar_port.is_some()))).collect()
+            }
+        };
+        let is_meant = |proxy: &&Proxy| match asked.entry {
+            Some(ref entry) => *entry == EntryPoint::Sidecar(proxy.address),
+            None => proxy.workload == from || instances.iter().any(|one| one.address == proxy.address),
+        };
+        let mut sidecars: Vec<&Proxy> = proxies.iter().filter(is_meant).collect();
+        sidecars.sort_by_key(|proxy| (proxy.silent_for_ms.is_some(), proxy.workload != from, proxy.behind_for_ms));
+        let way = if !sidecars.is_empty() || instances.iter().any(|one| one.has_sidecar) {
+            Way::Sidecar
+        } else if asked.entry.is_none()
+            && now.snapshot.services.get(&asked.to).is_some_and(|to| is_direct(now, asked, to))
+        {
+            Way::Direct
+        } else {
+            Way::Gateway
+        };
+        Self { way, sidecars, instances }
+    }
+}
+
+/// Whether Kubernetes sends the call to a pod, and not to a gateway.
+fn is_direct(now: &GatewaySnapshot, asked: &ExplainRequest, to: &Service) -> bool {
+    let Some(imports) = &now.source.catalog.imports else { return false };
+    let may_leave = to.leaves_cluster() || (to.fails_over && asked.without.as_ref() == Some(&now.config.cluster));
+    (asked.local || !to.federated) && !(may_leave && imports.divertible.contains(&to.name.namespace))
+}
+
+impl Facts<'_> {
+    /// Says which way a caller without a sidecar takes. A client that is no instance of anything is unknown here.
+    fn without_sidecar(&self) -> Finding {
+        let from = &self.asked.from;
+        let address = self.called().and_then(|service| service.vip).zip(super::called_port(self.now, self.asked));
+        let address = address
+            .map(|(vip, (port, _))| (vip, port).into())
+            .filter(|_| !self.asked.local && self.asked.entry.is_none());
+        if let Some((address, reason)) = address.and_then(|address| self.now.vips.unbound.get_key_value(&address)) {
+            let remedy = "check that `vip_range` leads to the gateway's machine, or call through its forward proxy";
+            return Bad(format!("the gateway cannot listen on {address}: {reason}"), remedy.to_owned());
+        }
+        let way = if self.caller.way == Way::Direct { "go straight to a pod" } else { "pass the gateway" };
+        if !self.caller.instances.is_empty() || self.asked.entry.is_some() {
+            return Good(format!("{from} has no sidecar: its calls {way}"));
+        }
+        let text = format!("{from} is not in `isthmus sidecar list`; the calls of a client without a sidecar {way}");
+        match nearest(&from.to_string(), self.proxies.iter().map(|proxy| proxy.workload.clone())) {
+            Some(meant) => Untried(format!("did you mean {meant}? {text}")),
+            None => Good(text),
+        }
+    }
+
+    pub(super) fn catalog(&self) -> Finding {
+        if self.caller.way != Way::Sidecar {
+            return self.without_sidecar();
+        }
+        let from = &self.asked.from;
+        let Some(caller) = self.caller.sidecars.first() else {
+            let mut addresses = self.caller.instances.iter().map(|instance| instance.address);
+            let refused = addresses.find_map(|address| Some((address, self.now.refusal(address)?)));
+            return match refused {
+                Some((address, reason)) => {
+                    Bad(format!("the gateway refuses the sidecar of {from} at {address}"), reason.to_owned())
+                }
+                None => Bad(
+                    format!("no sidecar of {from} is attached in {}", self.own_cluster()),
+                    "see its sidecar's log, and `isthmus sidecar list`".to_owned(),
+                ),
+            };
+        };
+        let address = caller.address;
+        let silent = caller.silent_for_ms.map(|silence| format!("has been silent for {}", span(silence)));
+        // A sidecar that reports its version also supports dry runs.
+        let unanswered =
+            (caller.version.is_some() && self.dry_run_result.is_none()).then(|| "does not answer".to_owned());
+        if let Some(problem) = silent.or(unanswered) {
+            return Bad(format!("the caller's sidecar at {address} {problem}"), self.restart(caller));
+        }
+        let view = match caller.behind_for_ms {
+            Some(behind) => format!("has not taken the latest services for {}", span(behind)),
+            None => "has the latest services".to_owned(),
+        };
+        let others =
+            self.caller.sidecars.iter().filter(|other| other.silent_for_ms.is_some()).map(|other| other.address);
+        let others = match others.collect::<Vec<_>>() {
+            silent if silent.is_empty() => String::new(),
+            silent => format!("; silent: {}", listed(silent.into_iter())),
+        };
+        Good(format!("the caller's sidecar at {address} {view}{others}"))
+    }
+
+    /// Returns instructions for restarting a workload with its sidecar.
+    pub(super) fn restart(&self, proxy: &Proxy) -> String {
+        let (address, namespace) = (proxy.address, proxy.workload.split('/').next().unwrap_or_default());
+        match self.now.is_in_pod {
+            true => format!(
+                "start its pod anew: `kubectl -n {namespace} delete pod --field-selector status.podIP={address}`"
+            ),
+            false => "look at that sidecar's log, and start it again".to_owned(),
+        }
+    }
+}

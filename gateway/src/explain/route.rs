@@ -1,0 +1,110 @@
+//! Names the route that applies to a call, and the rule that divides it among clusters.
+
+use isthmus_api::{EntryPoint, ExplainRequest};
+use isthmus_model::decision::plan::deciding_rule;
+use isthmus_model::rules::http::{Request, Rule};
+use isthmus_model::rules::text::TextMatch;
+use isthmus_wire::observe::{Cause, DryRunResult};
+
+use super::Finding::{self, Bad, Good};
+use super::{Facts, Way, called_port};
+use crate::state::route_object;
+
+/// The request of a dry run. Its only header is `Host`.
+pub(super) struct BareRequest<'a> {
+    pub(super) asked: &'a ExplainRequest,
+    pub(super) port: u16,
+}
+
+impl Request for BareRequest<'_> {
+    fn path(&self) -> &str {
+        self.asked.path.split('?').next().unwrap_or_default()
+    }
+
+    fn method(&self) -> &str {
+        &self.asked.method
+    }
+
+    fn has_port(&self, port: u16) -> bool {
+        port == self.port
+    }
+
+    fn has_header(&self, name: &str, value: &TextMatch) -> bool {
+        match name {
+            ":method" => value.matches(&self.asked.method),
+            ":path" => value.matches(&self.asked.path),
+            ":scheme" => value.matches("http"),
+            "host" => value.matches(&format!("{}:{}", self.asked.to.host(), self.port)),
+            _ => false,
+        }
+    }
+
+    fn has_parameter(&self, name: &str, value: &TextMatch) -> bool {
+        let query = self.asked.path.split_once('?').into_iter().flat_map(|(_, query)| query.split('&'));
+        let mut parameters = query.map(|pair| pair.split_once('=').unwrap_or((pair, "")));
+        parameters.find(|(known, _)| *known == name).is_some_and(|(_, given)| value.matches(given))
+    }
+}
+
+impl Facts<'_> {
+    pub(super) fn route(&self) -> Finding {
+        if self.caller.way == Way::Direct {
+            return Good("none: routes need a sidecar, or the service's global name".to_owned());
+        }
+        let (route, to) = (self.applied_route(), &self.asked.to);
+        let failed = |DryRunResult { reason, .. }: &DryRunResult| match &route {
+            Some(route) => Bad(format!("{route}: {reason}"), format!("correct {route}, or create what it leads to")),
+            None => Bad(reason.clone(), format!("correct the routes for {to}, or create what they lead to")),
+        };
+        let responds = |result: &DryRunResult| result.cause() == Cause::None && result.backend.is_empty();
+        if let Some(route) = route.as_ref().filter(|_| self.dry_run_result.as_ref().is_some_and(responds)) {
+            return Good(format!("{route} responds itself"));
+        }
+        self.tried(Cause::Route, failed, |DryRunResult { backend, .. }| {
+            let rule = self.deciding_rule(backend).map(|rule| format!("; shares: {rule}"));
+            let shares: String =
+                rule.into_iter().chain(self.moved.iter().map(|moved| format!("; moved: {moved}"))).collect();
+            match &route {
+                Some(route) => format!("{route} leads to {backend}{shares}"),
+                None if backend.starts_with(&format!("{to}:")) => format!("to the service itself{shares}"),
+                None => format!("a rule leads to {backend}{shares}"),
+            }
+        })
+    }
+
+    /// Finds the object whose rule matches the call. Data planes get rules without their names.
+    fn applied_route(&self) -> Option<String> {
+        let (service, (port, protocol), to) = (self.called()?, called_port(self.now, self.asked)?, &self.asked.to);
+        let is_of_ingress = matches!(self.asked.entry, Some(EntryPoint::Ingress { .. }));
+        if is_of_ingress || self.asked.host.as_ref().is_some_and(|host| *host != to.host()) {
+            return None;
+        }
+        let sidecar = self.caller.sidecars.first();
+        let own =
+            sidecar.and_then(|_| service.consumer_routes.get(&self.asked.from.namespace)).unwrap_or(&service.routes);
+        let selected = sidecar.and_then(|one| own.of_caller(one.workload.parse().ok().as_ref(), Some(one.address)));
+        let routes = selected.as_ref().unwrap_or(own);
+        let rule = match routes.for_connections(port, protocol) {
+            Some(_) => routes.find_connection(port, None)?,
+            None => routes.for_port(port)?.match_request(&BareRequest { asked: self.asked, port })?.rule,
+        };
+        let with_rule = |is_same: &dyn Fn(&Rule) -> bool| {
+            let mut all = self.now.source.catalog.routes.iter();
+            all.find(|(_, route)| route.parent_services().any(|parent| parent == to) && route.all_rules().any(is_same))
+        };
+        // The rules for selected callers are copies with fewer matches.
+        let (name, _) =
+            with_rule(&|known| known == rule).or_else(|| with_rule(&|known| known.action == rule.action))?;
+        Some(route_object(name))
+    }
+
+    /// The rule that divides the calls of `backend` (`namespace/name:port`), if they may go to several clusters.
+    fn deciding_rule(&self, backend: &str) -> Option<String> {
+        let (service, port) = (self.backend()?, backend.rsplit_once(':')?.1.parse().ok()?);
+        let own_rules = service.for_clients_in(self.caller.sidecars.first().map(|_| &self.asked.from.namespace));
+        let service = own_rules.as_ref().unwrap_or(service);
+        let may_leave = !self.asked.local || service.leaves_cluster();
+        let has_choice = may_leave && service.remotes.len() + usize::from(service.exported_here) > 1;
+        has_choice.then(|| deciding_rule(service, port, self.own_cluster()))
+    }
+}

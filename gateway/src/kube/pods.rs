@@ -1,0 +1,50 @@
+//! Finds the pods that an operator means by a name.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use isthmus_model::name::spiffe::WorkloadName;
+use isthmus_sources::{ISTIO_TLS_LABEL, SIDECAR_LABEL};
+use k8s_openapi::api::core::v1::Pod;
+use kube::api::ListParams;
+use kube::{Api, ResourceExt};
+use tokio::time::timeout;
+
+use super::InPod;
+
+/// The most pods of a namespace that are read, and the time for that.
+const PODS_MAX: u32 = 1_000;
+const LISTED_WITHIN: Duration = Duration::from_secs(3);
+
+/// A pod or machine of a caller.
+pub(crate) struct CallerInstance {
+    pub(crate) address: IpAddr,
+    /// Whether it is meant to have a sidecar of ours.
+    pub(crate) has_sidecar: bool,
+    /// Its identity, if it has a sidecar of Istio.
+    pub(crate) istio: Option<WorkloadName>,
+}
+
+impl InPod {
+    /// Returns the running pods with this name, service account or `app` label, or of the workload with this name. Empty if the API server does not answer.
+    pub(crate) async fn pods_named(&self, name: &WorkloadName) -> Vec<CallerInstance> {
+        let pods: Api<Pod> = Api::namespaced(self.client.clone(), name.namespace.as_str());
+        let running = ListParams::default().fields("status.phase=Running").limit(PODS_MAX);
+        let pods = timeout(LISTED_WITHIN, pods.list(&running)).await.into_iter().flatten().flatten();
+        let instance = |pod: Pod| {
+            let (account, labels) = (pod.spec.as_ref()?.service_account_name.as_ref()?, pod.labels());
+            // A ReplicaSet has the name of its Deployment, and this hash.
+            let hash = labels.get("pod-template-hash").map(|hash| format!("-{hash}")).unwrap_or_default();
+            let owners = pod.owner_references().iter().filter_map(|owner| owner.name.strip_suffix(&hash));
+            let own = [pod.metadata.name.as_ref(), Some(account), labels.get("app")].into_iter().flatten();
+            own.map(String::as_str).chain(owners).find(|known| *known == name.service_account.as_str())?;
+            let istio = account.parse().ok().filter(|_| labels.contains_key(ISTIO_TLS_LABEL.0));
+            Some(CallerInstance {
+                address: pod.status.as_ref()?.pod_ip.as_ref()?.parse().ok()?,
+                has_sidecar: labels.contains_key(SIDECAR_LABEL),
+                istio: istio.map(|service_account| WorkloadName { service_account, ..name.clone() }),
+            })
+        };
+        pods.filter_map(instance).collect()
+    }
+}

@@ -1,0 +1,52 @@
+//! The routes whose backends do not exist. A source cannot tell: a backend may be another cluster's export.
+
+use std::collections::BTreeSet;
+
+use isthmus_api::Problem;
+use isthmus_model::rules::RouteName;
+use isthmus_model::rules::http::{Backend, CALLED_PORT, Rule};
+use isthmus_sources::{ObjectKey, PROBLEMS_MAX};
+
+use super::GatewaySnapshot;
+
+/// Returns `Kind namespace/name` of the object from which a route was read.
+pub(crate) fn route_object(name: &RouteName) -> String {
+    format!("{} {}/{}", name.kind.text(), name.name.namespace, ObjectKey::of_route(name).name)
+}
+
+impl GatewaySnapshot {
+    /// Returns a problem for each backend that names an unknown service, port or subset.
+    pub(super) fn missing_backends(&self) -> impl Iterator<Item = Problem> {
+        // A route without parents is another controller's.
+        let routes = self.source.catalog.routes.iter().filter(|(_, route)| !route.parents.is_empty());
+        let missing = routes.flat_map(|(name, route)| {
+            let backends = route.all_rules().flat_map(Rule::backends);
+            backends.filter_map(|backend| self.why_missing(backend)).map(|reason| (route_object(name), reason))
+        });
+        BTreeSet::from_iter(missing).into_iter().take(PROBLEMS_MAX).map(|(object, reason)| Problem {
+            object: Some(object),
+            ..Problem::about("routes".to_owned(), "warning", &format!("{reason}: create it, or correct the backend"))
+        })
+    }
+
+    fn why_missing(&self, backend: &Backend) -> Option<String> {
+        let (view, name) = (&self.snapshot, &backend.service);
+        // The source reports an invalid backend.
+        if backend.external.is_some() || *backend == Backend::invalid(backend.weight) {
+            return None;
+        }
+        let Some(service) = view.services.get(name) else {
+            // A ServiceEntry can have the name of a Service.
+            let mut hosts = self.source.catalog.outside.values().flat_map(|entry| &entry.hosts);
+            let host = name.cluster_host();
+            return (!hosts.any(|known| known.matches(&host))).then(|| format!("there is no Service {name}"));
+        };
+        if backend.port != CALLED_PORT && service.port(backend.port).is_none() {
+            return Some(format!("{name} has no port {}", backend.port));
+        }
+        let subset = backend.subset.as_ref().filter(|subset| !service.subsets.contains_key(*subset))?;
+        let mut of_clients =
+            service.consumer_traffic.keys().filter_map(|namespace| service.for_clients_in(Some(namespace)));
+        (!of_clients.any(|seen| seen.subsets.contains_key(subset))).then(|| format!("{name} has no subset {subset}"))
+    }
+}
