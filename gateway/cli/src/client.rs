@@ -145,10 +145,11 @@ impl AdminClient {
         self.call(Method::POST, path, body.into()).await
     }
 
-    /// Sends a POST request without a body, whose response is expected to take seconds.
-    pub(super) async fn post_slow(&self, path: &str) -> Result<Value, CliError> {
+    /// Sends a POST request whose response is expected to take seconds.
+    pub(super) async fn post_slow(&self, path: &str, body: &impl serde::Serialize) -> Result<Value, CliError> {
+        let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
         self.log_in().await?;
-        let answer = self.exchange_in_time(Method::POST, path, Bytes::new()).await?;
+        let answer = self.exchange_in_time(Method::POST, path, body.into()).await?;
         serde_json::from_slice(&answer).map_err(|error| unreadable(&error))
     }
 

@@ -3,6 +3,7 @@
 mod evacuate;
 pub(crate) mod list;
 mod test;
+mod test_failover;
 
 use std::time::Duration;
 
@@ -24,6 +25,7 @@ Changes and tests need the Unix socket: --admin unix:PATH.
 Examples:
   isthmus cluster list
   isthmus cluster test us-west
+  isthmus cluster test-failover us-west
   # Moves calls to other clusters in steps, and watches the errors
   isthmus cluster evacuate us-west
   # Moves requests of other clusters away, then withdraws the exports
@@ -106,6 +108,9 @@ pub(super) enum Command {
         /// The cluster
         cluster: ClusterName,
     },
+    /// Try the calls of the last hour against the clusters that would take them after a loss
+    #[command(after_help = test_failover::EXAMPLES)]
+    TestFailover(test_failover::Args),
     /// Tell this gateway the new address of a cluster that it has lost
     #[command(after_help = ADDRESS_EXAMPLES)]
     SetAddress {
@@ -209,7 +214,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
         Command::List => asker.show("/v1/clusters", list::table).await,
         Command::Test { cluster } => {
             notify(format_args!("isthmus: testing the link to {cluster}, which takes ten seconds ..."));
-            asker.print(asker.client.post_slow(&format!("/v1/clusters/{cluster}/test")).await?, test::report)
+            asker.print(asker.client.post_slow(&format!("/v1/clusters/{cluster}/test"), &()).await?, test::report)
         }
         Command::SetAddress { cluster, addresses } => {
             let found =
@@ -220,6 +225,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
             let removed = asker.client.post("/v1/gateways/removal", &GatewayRemoval { gateways }).await?;
             asker.print(removed, |removed: &GatewayRemoval| format!("removed {}\n", removed.gateways.join(", ")))
         }
+        Command::TestFailover(args) => test_failover::run(asker, &args).await,
         Command::Evacuate(args) => evacuate::run(asker, &args).await,
         Command::Drain { cluster, undo } => {
             change(asker, &cluster, &MembershipChange::Drain { draining: !undo }).await?;
@@ -272,8 +278,20 @@ async fn change(asker: &Asker, cluster: &ClusterName, change: &MembershipChange)
         MembershipChange::Administer { administrator: false } => "no administrator",
     };
     asker.print(answer, |changed: &MembershipChanged| {
-        let already = if changed.changed { "" } else { " already" };
-        format!("cluster {} is {done}{already}\n", changed.cluster)
+        let cluster = &changed.cluster;
+        match (change, changed.changed) {
+            (_, false) => format!("cluster {cluster} is {done} already\n"),
+            (MembershipChange::Evacuate { percent: 0 }, _) => {
+                format!("ended the evacuation of cluster {cluster}: its calls return\n")
+            }
+            (MembershipChange::Drain { draining: false }, _) => {
+                format!("ended the drain of cluster {cluster}: its exports and calls return\n")
+            }
+            (MembershipChange::Administer { administrator: false }, _) => {
+                format!("cluster {cluster} is no longer an administrator\n")
+            }
+            _ => format!("cluster {cluster} is {done}\n"),
+        }
     })
 }
 

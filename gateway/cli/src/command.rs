@@ -10,7 +10,7 @@ use clap::Subcommand;
 
 use crate::asker::Asker;
 use crate::{
-    CliError, access_log, audit, backup, ca, cluster, completion, config, credential, csr, dashboard, diagnose,
+    CliError, access_log, audit, backup, ca, cluster, completion, config, credential, csr, dashboard, diagnose, event,
     explain, export_rule, graph, init, kube, problem, registry, service, setup, sidecar, status, tap, token, top,
 };
 
@@ -73,6 +73,9 @@ pub(crate) enum Command {
     /// List the problems of the cluster's manifests and gateways
     #[command(subcommand, after_help = problem::EXAMPLES)]
     Problem(problem::Command),
+    /// List the failovers and other changes of the last week
+    #[command(subcommand, after_help = event::EXAMPLES)]
+    Event(event::Command),
     /// Log more of a service's requests for a while
     #[command(subcommand, after_help = access_log::EXAMPLES)]
     AccessLog(access_log::Command),
@@ -141,6 +144,12 @@ impl Command {
         )
     }
 
+    /// Whether the command works on the kubeconfig's current context if it gets none.
+    pub(crate) fn uses_current_context(&self) -> bool {
+        matches!(self, Self::Install(_) | Self::Uninstall(_) | Self::Migrate(_))
+            || matches!(self, Self::Check(args) if args.file.is_none())
+    }
+
     /// Whether the command names or lists services or workloads, so that `-n` applies.
     pub(crate) fn takes_namespace(&self) -> bool {
         match self {
@@ -155,6 +164,8 @@ impl Command {
                     | Self::Explain(_)
                     | Self::Service(_)
                     | Self::Sidecar(_)
+                    | Self::Event(_)
+                    | Self::Cluster(cluster::Command::TestFailover(_))
                     | Self::AccessLog(_)
             ),
         }
@@ -178,7 +189,7 @@ impl Command {
             Self::Init(args) => init::run(&args, output),
             Self::Setup(args) => block_on(setup::run(asker, args)),
 
-            Self::Status => block_on(asker.show("/v1/status", status::table)),
+            Self::Status => block_on(asker.show("/v1/status?services=true", status::table)),
             Self::Top(args) => block_on(top::run(asker, &args)),
             Self::Graph(args) => block_on(graph::run(asker, &args)),
             Self::Tap(args) => block_on(tap::run(asker, args)),
@@ -188,7 +199,8 @@ impl Command {
             Self::Cluster(command) => block_on(cluster::run(asker, command)),
             Self::Service(command) => block_on(service::run(asker, command)),
             Self::Sidecar(command) => block_on(sidecar::run(asker, command)),
-            Self::Problem(problem::Command::List) => block_on(asker.show("/v1/problems", problem::table)),
+            Self::Problem(problem::Command::List) => block_on(problem::list(asker, context)),
+            Self::Event(event::Command::List(args)) => block_on(event::list(asker, &args)),
             Self::AccessLog(access_log::Command::Enable(args)) => block_on(access_log::enable(asker, args)),
             Self::Token(command) => block_on(token::run(asker, command)),
             Self::Credential(command) => block_on(credential::run(asker, command)),

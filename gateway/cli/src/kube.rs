@@ -1,6 +1,7 @@
 //! Commands that work on a Kubernetes cluster.
 
 pub(super) mod check;
+pub(super) mod conditions;
 pub(super) mod inject;
 pub(super) mod install;
 pub(super) mod migrate;

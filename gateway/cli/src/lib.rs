@@ -6,6 +6,7 @@
 //! Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway's admin API could not be reached.
 
 mod access_log;
+mod advice;
 mod asker;
 mod audit;
 mod backup;
@@ -19,6 +20,7 @@ mod credential;
 mod csr;
 mod dashboard;
 mod diagnose;
+mod event;
 mod explain;
 mod export_rule;
 pub mod gateway;
@@ -46,6 +48,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
+use advice::Target;
 use asker::Asker;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -233,11 +236,16 @@ fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     let mut command = with_unwrapped_examples(Cli::<E>::command());
     let mut matches = command.try_get_matches_from_mut(arguments)?;
     let names_gateway = matches.value_source("admin") != Some(ValueSource::DefaultValue);
+    let has_admin_flag = matches.value_source("admin") == Some(ValueSource::CommandLine);
     let is_status = matches.subcommand_name() == Some("status");
     let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))?;
     // On a laptop, `status` asks kubectl's cluster. Its output names the cluster, and it changes nothing there.
     if is_status && !names_gateway && !Path::new(GATEWAY_DATA).exists() && isthmus_kubeconfig::is_configured() {
         cli.global.context.get_or_insert_with(|| isthmus_kubeconfig::current_context().unwrap_or_default());
+    }
+    let context = cli.global.context.clone().filter(|name| !name.is_empty()).map(Target::Context);
+    if let Some(target) = context.or_else(|| has_admin_flag.then(|| Target::Admin(cli.global.admin.to_string()))) {
+        advice::TARGET.get_or_init(|| target);
     }
     Ok(cli)
 }
@@ -257,6 +265,12 @@ fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
         return Err(CliError::Usage(
             "-n does not apply to this command, which names no service or workload".to_owned(),
         ));
+    }
+    // These commands default to kubectl's context, and those in their advice do not.
+    if matches!(&command, AnyCommand::Own(own) if own.uses_current_context())
+        && let Some(name) = isthmus_kubeconfig::current_context()
+    {
+        advice::TARGET.get_or_init(|| Target::Context(name));
     }
     let admin = context.clone().map_or(admin, |context| AdminAddress::Context(context, None));
     let asker = Asker { client: AdminClient::new(admin), output, namespace: Namespace(namespace) };
@@ -278,7 +292,7 @@ fn without_tokens(text: &str) -> String {
 
 /// Prints a message to standard error. Write errors are ignored: a caller that closed it does not want messages.
 fn notify(text: impl Display) {
-    let _ = writeln!(io::stderr(), "{text}");
+    let _ = writeln!(io::stderr(), "{}", advice::pasteable(&text.to_string()));
 }
 
 fn print(text: &str) -> Result<(), CliError> {

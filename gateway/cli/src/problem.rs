@@ -2,7 +2,9 @@
 
 use isthmus_api::{Problem, Problems};
 
+use super::client::{AdminClient, unreadable};
 use super::table::printable;
+use super::{Asker, CliError, kube};
 
 pub(super) const EXAMPLES: &str = "\
 Examples:
@@ -16,8 +18,22 @@ pub(crate) enum Command {
     List,
 }
 
+pub(super) async fn list(asker: &Asker, context: Option<&str>) -> Result<(), CliError> {
+    asker.print(serde_json::json!(all(&asker.client, context).await?), table)
+}
+
+/// Returns a gateway's problems. With a context, those in the status of objects are added: only one gateway knows them.
+pub(crate) async fn all(gateway: &AdminClient, context: Option<&str>) -> Result<Problems, CliError> {
+    let mut all: Problems =
+        serde_json::from_value(gateway.get("/v1/problems").await?).map_err(|error| unreadable(&error))?;
+    if context.is_some() {
+        kube::conditions::add_unmet(&kube::client(context).await.map_err(CliError::Failed)?, &mut all.problems).await;
+    }
+    Ok(all)
+}
+
 /// Problems as compilers print them, one a line, so that editors can jump to them.
-pub(super) fn table(problems: &Problems) -> String {
+fn table(problems: &Problems) -> String {
     if problems.problems.is_empty() {
         return "no problems\n".to_owned();
     }

@@ -2,7 +2,9 @@
 
 use std::fmt::Write as _;
 
-use isthmus_api::{Issuance, Member, RegistryState, Role, Status, UnboundVip, Vips, WithoutLandlock, time};
+use isthmus_api::{
+    ClusterLoss, Event, Issuance, Member, RegistryState, Role, Status, UnboundVip, Vips, WithoutLandlock, time,
+};
 
 use super::table::printable;
 
@@ -14,6 +16,9 @@ Examples:
   isthmus --admin http://127.0.0.1:15000 status
   isthmus status -o json | jq .registry.stale_for_ms";
 
+/// The most clusters, services or events that are named in one place.
+const LISTED_MAX: usize = 5;
+
 pub(super) fn table(status: &Status) -> String {
     let Status { registry, clusters, .. } = status;
     let unknown = if clusters.unknown == 0 { String::new() } else { format!(", {} not heard yet", clusters.unknown) };
@@ -24,13 +29,18 @@ pub(super) fn table(status: &Status) -> String {
     let stale = status
         .services_stale_for_ms
         .map_or_else(String::new, |millis| format!("; the Kubernetes API has not answered for {}", time::span(millis)));
-    let lines = [
+    let own = [
         ("federation", status.federation.to_string()),
         ("cluster", format!("{} in {}", status.cluster, status.locality)),
         ("gateway", format!("{}, node {}, isthmus {}", status.gateway, registry.node, status.version)),
         ("registry", registry_line(registry)),
         ("agreement", agreement_line(registry)),
-        ("survives", printable(&status.survives)),
+        ("survives", format!("registry: {}", printable(&status.survives))),
+    ];
+    let losses = status.losses.iter().flat_map(|losses| loss_lines(losses)).map(|line| ("", line));
+    let ongoing = status.ongoing.iter().flat_map(|events| ongoing_lines(events));
+    let ongoing = std::iter::once("failovers").chain(std::iter::repeat("")).zip(ongoing);
+    let others = [
         ("issuance", issuance_line(&status.issuance)),
         ("clusters", format!("{} up, {} down{unknown}", clusters.up, clusters.down)),
         ("exports", format!("{} of this cluster, {} in the federation{stale}", status.exports, status.services)),
@@ -39,11 +49,49 @@ pub(super) fn table(status: &Status) -> String {
     ];
     let registry_problems = registry.problems.iter().map(|problem| ("", printable(problem)));
     let plugins = landlock_line(&status.without_landlock).map(|line| ("plug-ins", line));
-    lines.into_iter().chain(registry_problems).chain(plugins).fold(String::new(), |mut text, (name, value)| {
+    let lines = own.into_iter().chain(losses).chain(ongoing).chain(others);
+    lines.chain(registry_problems).chain(plugins).fold(String::new(), |mut text, (name, value)| {
         // Writing to a string cannot fail.
         let _ = writeln!(text, "{name:<11} {value}");
         text
     })
+}
+
+/// Says whether the exported services survive the loss of each cluster.
+fn loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
+    let describe = |ClusterLoss { cluster, only_there, overloaded }: &ClusterLoss| {
+        let lost = only_there.iter().map(|service| format!("{service} is ready only there"));
+        let loads = overloaded
+            .iter()
+            .filter_map(|one| Some(format!("{} would carry {:.1} times its load", one.service, one.overload(100)?)));
+        let risks = shortened(lost.chain(loads), &format!("isthmus cluster evacuate {cluster} --dry-run"));
+        (!risks.is_empty()).then(|| format!("exports: not the loss of {cluster}: {}", risks.join("; ")))
+    };
+    let mut lines = shortened(losses.iter().filter_map(describe), "isthmus status -o json");
+    if losses.iter().any(|loss| describe(loss).is_none()) {
+        let which = if lines.is_empty() { "one" } else { "other" };
+        lines.push(format!("exports: the loss of any {which} cluster, by their instances; try the calls with `isthmus cluster test-failover`"));
+    }
+    lines
+}
+
+fn ongoing_lines(events: &[Event]) -> Vec<String> {
+    let mut events = Vec::from_iter(events);
+    events.sort_by_key(|event| event.key.service.is_some());
+    let line = |event: &&Event| {
+        let service = event.key.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
+        printable(&(service + &event.text))
+    };
+    if events.is_empty() { vec!["none".to_owned()] } else { shortened(events.iter().map(line), "isthmus event list") }
+}
+
+/// Keeps the first texts, and names the `command` that shows all.
+fn shortened(mut all: impl Iterator<Item = String>, command: &str) -> Vec<String> {
+    let mut first: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
+    if let further @ 1.. = all.count() {
+        first.push(format!("and {further} more: see `{command}`"));
+    }
+    first
 }
 
 fn registry_line(registry: &RegistryState) -> String {

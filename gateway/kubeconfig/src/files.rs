@@ -39,6 +39,12 @@ pub fn current_context() -> Option<String> {
     merged().ok()?.current_context
 }
 
+/// Returns the names of the kubeconfig's contexts.
+#[must_use]
+pub fn contexts() -> Vec<String> {
+    merged().into_iter().flat_map(|all| all.contexts).map(|context| context.name).collect()
+}
+
 fn is_in_pod() -> bool {
     env::var_os("KUBERNETES_SERVICE_HOST").is_some()
 }

@@ -22,7 +22,7 @@ mod transport;
 use std::sync::Arc;
 use std::time::Duration;
 
-pub use files::{current_context, is_configured};
+pub use files::{contexts, current_context, is_configured};
 use http::{Request, Response, StatusCode, Uri};
 use k8s_openapi::jiff::Timestamp;
 use kube::client::Body;

@@ -92,8 +92,8 @@ async fn tables_read_well() {
     let ends = "clusters    2 up, 0 down\n\
                 exports     1 of this cluster, 1 in the federation\n\
                 addresses   0 virtual, 1 more cannot be listened on: 10.11.0.1:80: not available\n\
-                problems    3: see `isthmus problem list`\n";
-    assert!(status.ends_with(ends), "{status}");
+                problems    3: see `isthmus --admin unix:";
+    assert!(status.contains(ends) && status.ends_with("/admin.sock problem list`\n"), "{status}");
 
     let services = served.run("service list").await;
     assert_eq!(

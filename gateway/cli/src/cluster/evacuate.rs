@@ -30,6 +30,8 @@ Examples:
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The seconds over which a report's rates are averaged.
 const REPORTED_SECONDS: f64 = 10.0;
+/// The time after which a report has no call from before a step: its ten seconds, and the delays of sidecars and gateways.
+const REPORTS_SETTLE: Duration = Duration::from_secs(18);
 /// Fewer failed calls than this are no reason to return. It lies below the five after which an instance is ejected.
 const FAILED_MIN: f64 = 2.5;
 
@@ -70,10 +72,11 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     }
     let before = Errors::read(asker, &plan).await?;
     notify(format_args!("before: {}", before.summary(cluster)));
-    let mut percent = plan.evacuated_percent;
+    let (mut percent, mut changed_at) = (plan.evacuated_percent, Instant::now());
     while percent != args.percent {
         percent = args.percent.clamp(percent.saturating_sub(args.step), percent + args.step);
         ask(asker, cluster, &MembershipChange::Evacuate { percent }).await?;
+        changed_at = Instant::now();
         if let Err(reason) = watch(asker, args, &plan, &before, percent).await {
             let percent = plan.evacuated_percent;
             let returned = match ask(asker, cluster, &MembershipChange::Evacuate { percent }).await {
@@ -85,10 +88,62 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
             return Err(CliError::Failed(format!("{reason}; {returned}")));
         }
     }
-    notify(format_args!(
-        "{cluster} is {percent} % evacuated. To take that back: isthmus cluster evacuate {cluster} --undo"
-    ));
+    let state = match percent {
+        100 => remaining(asker, &plan, changed_at).await,
+        _ => format!("is {percent} % evacuated."),
+    };
+    notify(format_args!("{cluster} {state}\nTo take that back: isthmus cluster evacuate {cluster} --undo"));
     Ok(())
+}
+
+/// Says whether a wholly evacuated cluster still gets calls, once the reports cover only the time since the last step.
+async fn remaining(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) -> String {
+    loop {
+        let is_settled = changed_at.elapsed() >= REPORTS_SETTLE;
+        match traffic(asker).await.map(|report| (arrivals(&report, plan), report.silent_gateways.join(", "))) {
+            Err(error) => return format!("is set to 100 % evacuated, and its calls cannot be read: {error}"),
+            Ok((None, silent)) if silent.is_empty() => {
+                return "is 100 % evacuated: no call of its exports was reported for the last 10 s.".to_owned();
+            }
+            Ok((None, silent)) => {
+                return format!("is 100 % evacuated, unless it gets calls that only {silent} could report.");
+            }
+            Ok((Some(arrivals), _)) if is_settled => return format!("is set to 100 % evacuated, but {arrivals}"),
+            Ok(_) => sleep(LOOK_INTERVAL).await,
+        }
+    }
+}
+
+/// Lists the calls that the cluster answers for its exports, by caller.
+fn arrivals(report: &TrafficReport, plan: &EvacuationPlan) -> Option<String> {
+    let exports: BTreeMap<_, _> =
+        plan.services.iter().map(|one| (one.service.to_string(), one.ready_elsewhere > 0)).collect();
+    let (mut all, mut rows) = (Sum::default(), BTreeMap::<_, Sum>::new());
+    for calls in report
+        .calls
+        .iter()
+        .filter(|calls| calls.per_second > 0.0 && calls.cluster.as_deref() == Some(plan.cluster.as_str()))
+    {
+        let Some(service) = calls.service.as_ref().and_then(|name| exports.get_key_value(name)) else { continue };
+        rows.entry((&calls.source, &calls.source_cluster, service)).or_default().add(calls);
+        all.add(calls);
+    }
+    let mut table = Table::new(&["CALLER", "IN", "SERVICE", "CALLS/S", "LIKELY CAUSE"]);
+    for ((source, cluster, (service, can_move)), sum) in &rows {
+        let cause = match source {
+            _ if !**can_move => "no other cluster has the service",
+            None => "a client without a sidecar calls the instance directly",
+            Some(_) if cluster.as_deref() == Some(plan.cluster.as_str()) => "a local name, or a sidecar of 0.2.0",
+            Some(_) => "a sidecar of 0.2.0, or the name of this cluster or of an instance",
+        };
+        let [source, cluster] = [source, cluster].map(|name| (*name).clone().unwrap_or_default());
+        table.row([source, cluster, (*service).clone(), sum.rate(), cause.to_owned()]);
+    }
+    (!rows.is_empty()).then(|| format!("{} calls/s still arrive:\n\n{table}", all.rate()))
+}
+
+async fn traffic(asker: &Asker) -> Result<TrafficReport, CliError> {
+    serde_json::from_value(asker.client.get("/v1/traffic").await?).map_err(|error| unreadable(&error))
 }
 
 /// Watches the errors for one interval. Fails with the reason to return.
@@ -104,7 +159,7 @@ async fn watch(asker: &Asker, args: &Args, plan: &EvacuationPlan, before: &Error
         }
         if began.elapsed() >= args.interval {
             let now = now.map_err(|error| format!("at {percent} %, the errors cannot be read: {error}"))?;
-            notify(format_args!("{percent:>3} % evacuated: {}", now.summary(&args.cluster)));
+            notify(format_args!("set to {percent:>3} % evacuated: {}", now.summary(&args.cluster)));
             return Ok(());
         }
     }
@@ -113,13 +168,11 @@ async fn watch(asker: &Asker, args: &Args, plan: &EvacuationPlan, before: &Error
 /// Lists the services that need attention, and counts the others.
 fn describe(plan: &EvacuationPlan, percent: u8) -> String {
     let (mut table, mut noted) = (Table::new(&["SERVICE", "READY HERE", "ELSEWHERE", "EFFECT"]), 0);
-    for EvacuatedService { service, ready, ready_elsewhere } in &plan.services {
-        let load = 1.0 + f64::from(*ready) * f64::from(percent) / 100.0 / f64::from(*ready_elsewhere);
-        let effect = match ready_elsewhere {
-            0 => "stays: it exists nowhere else".to_owned(),
-            // Two equal clusters are usually sized for each other's calls.
-            _ if load > 2.0 => format!("too few instances: each gets {load:.1} times its calls"),
-            _ => continue,
+    for one @ EvacuatedService { service, ready, ready_elsewhere } in &plan.services {
+        let effect = match one.overload(percent) {
+            Some(load) => format!("too few instances: each gets {load:.1} times its calls"),
+            None if *ready_elsewhere == 0 => "stays: it exists nowhere else".to_owned(),
+            None => continue,
         };
         table.row([service.to_string(), ready.to_string(), ready_elsewhere.to_string(), effect]);
         noted += 1;
@@ -144,9 +197,7 @@ struct Errors {
 
 impl Errors {
     async fn read(asker: &Asker, plan: &EvacuationPlan) -> Result<Self, CliError> {
-        let report =
-            serde_json::from_value(asker.client.get("/v1/traffic").await?).map_err(|error| unreadable(&error))?;
-        Ok(Self::of(report, plan))
+        Ok(Self::of(traffic(asker).await?, plan))
     }
 
     fn of(TrafficReport { calls, silent_gateways, .. }: TrafficReport, plan: &EvacuationPlan) -> Self {

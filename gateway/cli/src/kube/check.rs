@@ -3,7 +3,6 @@
 mod admission;
 mod certificates;
 mod cilium;
-mod conditions;
 mod definitions;
 mod node_agents;
 mod platform;
@@ -18,7 +17,7 @@ use std::path::PathBuf;
 use std::time::SystemTime;
 
 use isthmus_api::{NameLookup, Status};
-use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, NODE_AGENT, WEBHOOK};
+use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, NODE_AGENT, WEBHOOK, ZONE};
 use isthmus_model::decision::voters::VOTERS_MIN;
 use isthmus_settings::sidecar::INBOUND_PORT;
 use isthmus_sources::{Problem, ReadOptions, SIDECAR_LABEL, Severity};
@@ -33,8 +32,9 @@ use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{causes, client, current_context, progress};
+use crate::advice::pasteable;
 use crate::client::{AdminAddress, AdminClient, unreadable};
-use crate::{CliError, Output, notify, print};
+use crate::{CliError, Output, notify, print, problem};
 
 pub(crate) const EXAMPLES: &str = "\
 Prints what is wrong, and a command that helps where there is one. Exits with 1 if something is broken.
@@ -57,7 +57,7 @@ const MCS_GROUP: &str = "multicluster.x-k8s.io";
 pub(crate) struct Args {
     /// Check this manifest, or all in this directory; with --context, also whether the cluster has what they refer to
     #[arg(short, long, value_name = "FILE|DIR")]
-    file: Option<PathBuf>,
+    pub(crate) file: Option<PathBuf>,
     /// Accept instances at loopback addresses, as the demo's gateways do
     #[arg(long, requires = "file")]
     allow_loopback: bool,
@@ -132,7 +132,7 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
             print(&format!("{:#}\n", json!({ "findings": findings, "not_checked": foreign, "platform": platform })))?
         }
         Output::Table if findings.is_empty() => print("ok\n")?,
-        Output::Table => print(&findings.iter().map(line).collect::<String>())?,
+        Output::Table => print(&pasteable(&findings.iter().map(line).collect::<String>()))?,
     }
     let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
     match (count(Severity::Error), count(Severity::Warning)) {
@@ -211,7 +211,7 @@ impl Installation {
         findings.extend(cilium::check(&self.client, &self.install()).await);
         findings.extend(admission::selectors(&self.client, NAMESPACE).await);
         findings.extend(other_importer(&self.client).await);
-        findings.extend(conditions::not_met(&self.client).await);
+
         findings.extend(self.pods(&image).await.map_err(|error| super::failed("cannot list pods", &error))?);
         Ok(findings)
     }
@@ -231,7 +231,8 @@ impl Installation {
             (Ok(ca), Ok(requests)) => certificates::of_federation(&ca, &requests, SystemTime::now(), ask),
             (Err(error), _) | (_, Err(error)) => vec![broken(error.to_string(), ask("registry show"))],
         };
-        findings.extend(problems::listed(&self.ask("/v1/problems").await?, &ask("problem list")));
+        findings
+            .extend(problems::listed(&problem::all(&self.gateway, Some(&self.context)).await?, &ask("problem list")));
         let voting: BTreeSet<_> = status.registry.voters.iter().map(|voter| &voter.cluster).collect();
         if voting.len() < VOTERS_MIN {
             let what =
@@ -254,11 +255,14 @@ impl Installation {
         let what = format!("pods cannot look up names of other clusters' services: {}", lookup.failure?);
         let config: Value = self.ask("/v1/config").await.unwrap_or_default();
         let gateways_do = config["dns"]["configure"] != false;
-        Some(match ClusterDns::new(self.client.clone()).remedy(&self.context, gateways_do).await {
+        let dns = ClusterDns::new(self.client.clone());
+        if dns.is_loading(gateways_do).await {
+            let what = format!("the cluster's DNS is being set up for {ZONE}, which usually takes a minute or two");
+            return Some(warning(what, "nothing to do: check again then"));
+        }
+        Some(match dns.remedy(&self.context, gateways_do).await {
             Ok(None) => {
-                let remedy =
-                    "wait two minutes for the cluster's DNS to read its new configuration; then see the gateways' logs";
-                warning(what, remedy)
+                warning(what, "the zone is in the configuration of the cluster's DNS: see its logs, and the gateways'")
             }
             Ok(Some(remedy)) => broken(what, remedy),
             Err(reason) => broken(what, reason),

@@ -147,7 +147,7 @@ async fn leave(context: Option<&str>) -> Result<bool, CliError> {
     let status = match asker.client.get("/v1/status").await {
         Err(CliError::Unreachable { source, .. }) if source.kind() == std::io::ErrorKind::NotFound => {
             notify(
-                "no gateway runs: if the federation still lists the cluster, run `isthmus cluster leave` in another one",
+                "no gateway runs: if the federation still lists the cluster, run `isthmus cluster leave NAME --now` in another one",
             );
             return Ok(false);
         }

@@ -4,6 +4,8 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::Time;
+use k8s_openapi::jiff::Timestamp;
 use kube::api::{ObjectMeta, PostParams};
 use kube::{Api, Client, ResourceExt};
 use serde_json::json;
@@ -30,6 +32,8 @@ const STUB_DOMAINS: &str = "stubDomains";
 /// The annotation of a ConfigMap whose change has not been seen to work. It is written with the change, so that the
 /// next leader continues the trial.
 const UNPROVEN: &str = "isthmus.dev/unproven";
+/// The time in which nodes get a changed ConfigMap, and CoreDNS reloads it.
+const LOADED_WITHIN_SECS: i64 = 180;
 const UNKNOWN_DNS: &str = "this cluster has neither CoreDNS nor kube-dns";
 
 /// The cluster's DNS configuration.
@@ -169,6 +173,18 @@ impl ClusterDns {
         }
     }
 
+    /// Whether the zone is about to work: it was written just now, or new gateways will write it (`gateways_do`).
+    pub async fn is_loading(&self, gateways_do: bool) -> bool {
+        let is_recent = |Time(at): &Time| Timestamp::now().as_second() - at.as_second() < LOADED_WITHIN_SECS;
+        let (Ok(service), Ok(address)) = (self.service().await, self.service_address().await) else { return false };
+        let Ok(changes) = self.changes(address).await.and_then(Result::<Vec<_>, _>::from_iter) else { return false };
+        if !changes.iter().all(Change::is_made) {
+            return gateways_do && service.metadata.creation_timestamp.as_ref().is_some_and(is_recent);
+        }
+        let mut writes = changes.iter().flat_map(|change| &change.map).flat_map(ResourceExt::managed_fields);
+        writes.any(|write| write.time.as_ref().is_some_and(is_recent))
+    }
+
     /// Returns the steps an operator must take so that the cluster's DNS forwards the federation's names. `None` if the
     /// configuration already does, though the server may not have read it. `gateways_do` is the setting
     /// `dns.configure`.
@@ -193,9 +209,12 @@ impl ClusterDns {
         )))
     }
 
+    async fn service(&self) -> Result<Service, String> {
+        Api::namespaced(self.client.clone(), NAMESPACE).get(DNS_SERVICE).await.map_err(cause)
+    }
+
     async fn service_address(&self) -> Result<IpAddr, String> {
-        let services: Api<Service> = Api::namespaced(self.client.clone(), NAMESPACE);
-        let service = services.get(DNS_SERVICE).await.map_err(cause)?;
+        let service = self.service().await?;
         let address = service.spec.and_then(|spec| spec.cluster_ip?.parse::<IpAddr>().ok());
         address.ok_or_else(|| format!("Service {DNS_SERVICE} has no address"))
     }

@@ -11,6 +11,7 @@ use super::inventory::{Contents, ControlPlane, ISTIO_NAMESPACE, Inventory};
 use super::linkerd;
 use super::mesh_config::Translation;
 use super::workload::{DataPlane, sidecar_settings};
+use crate::advice::quoted;
 use crate::kube::{forbids_redirection, restart_command};
 
 const AMBIENT_LABEL: &str = "istio.io/dataplane-mode";
@@ -280,12 +281,6 @@ fn secrets(inventory: &Inventory) -> Vec<Remark> {
         }),
     };
     secrets.iter().filter_map(remark).collect()
-}
-
-/// Quotes a word for a shell, if it needs that.
-fn quoted(word: &str) -> String {
-    let is_plain = !word.is_empty() && word.chars().all(|c| c.is_ascii_alphanumeric() || "-_./:@=".contains(c));
-    if is_plain { word.to_owned() } else { format!("'{}'", word.replace('\'', r"'\''")) }
 }
 
 #[cfg(test)]

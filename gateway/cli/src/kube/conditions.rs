@@ -2,27 +2,36 @@
 
 use std::collections::BTreeSet;
 
+use isthmus_api::Problem;
 use isthmus_config::kube::CONTROLLER;
 use kube::{Client, ResourceExt};
 use serde_json::Value;
 
-use super::{Finding, warning};
 use crate::kube::statuses;
 
 /// The most findings for one kind. Further ones appear once these are fixed.
 const FINDINGS_MAX: usize = 10;
 
-/// Returns a finding for each failing condition. Skips kinds that the user may not list.
-pub(super) async fn not_met(client: &Client) -> Vec<Finding> {
-    let mut findings = Vec::new();
+/// Adds a problem for each failing condition that the gateway has not listed. Skips kinds that the user may not list.
+pub(crate) async fn add_unmet(client: &Client, problems: &mut Vec<Problem>) {
     for (kind, _, all) in statuses::objects(client).await {
         let found = all.iter().flat_map(|object| {
-            let name = format!("{kind} {}/{}", object.namespace().unwrap_or_default(), object.name_any());
-            troubles(&object.data).into_iter().map(move |trouble| warning(format!("{name}: {trouble}"), ""))
+            let name = format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any());
+            let is_about = |problem: &&Problem| {
+                problem.object.iter().chain(&problem.about).any(|subject| subject.ends_with(&format!(" {name}")))
+            };
+            let listed = Vec::from_iter(problems.iter().filter(is_about).map(|problem| &problem.reason));
+            let is_new = move |trouble: &String| {
+                let cause = trouble.split_once(": ").map_or("", |(_, cause)| cause);
+                !listed.iter().any(|reason| reason.contains(cause) || cause.contains(*reason))
+            };
+            troubles(&object.data).into_iter().filter(is_new).map(move |trouble| Problem {
+                object: Some(format!("{kind} {name}")),
+                ..Problem::about("kubernetes".to_owned(), "warning", &trouble)
+            })
         });
-        findings.extend(found.take(FINDINGS_MAX));
+        problems.extend(Vec::from_iter(found.take(FINDINGS_MAX)));
     }
-    findings
 }
 
 /// Returns an object's failing conditions, without those of other controllers' parents and ancestors.

@@ -1,0 +1,204 @@
+//! `isthmus cluster test-failover`: repeats recent calls as dry runs, as if a cluster were lost.
+//!
+//! A loss moves calls in two ways. Those that the cluster answers go to other clusters. And other clusters' instances of
+//! its workloads have to make the calls that begin there.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use futures_util::{StreamExt, stream};
+use isthmus_api::{CONTEXT_OF, CallExamples, EntryPoint, ExplainRequest, Explanation, Status, Step, StepState};
+use isthmus_model::name::ClusterName;
+use serde::{Deserialize, Serialize};
+use serde_json::json;
+
+use crate::advice::{TARGET, Target};
+use crate::client::unreadable;
+use crate::table::printable;
+use crate::{Asker, CliError, notify};
+
+pub(super) const EXAMPLES: &str = "\
+It exits with 1 if a call would fail. No call moves, and no application gets a request.
+Run it in a cluster that administers the federation: other clusters try only their own calls.
+
+Examples:
+  isthmus cluster test-failover
+  isthmus cluster test-failover us-east -n shop --strict";
+
+/// The callers whose calls are tried at once. A sidecar makes one dry run at a time.
+const CALLERS_AT_ONCE: usize = 8;
+/// The most other clusters in which a workload's call is tried.
+const STAND_INS_MAX: usize = 3;
+
+#[derive(Debug, clap::Args)]
+pub(crate) struct Args {
+    /// The cluster that is assumed to be lost; by default, each in turn
+    cluster: Option<ClusterName>,
+    /// Also exit with 1 if some calls could not be tried, or there were none
+    #[arg(long)]
+    strict: bool,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Report {
+    trials: Vec<Trial>,
+    /// The calls that could not be tried, each with the reason.
+    not_tried: BTreeSet<String>,
+    /// The number of calls that never fail over, such as most by local names.
+    staying: usize,
+}
+
+#[derive(Serialize, Deserialize)]
+struct Trial {
+    call: ExplainRequest,
+    #[serde(flatten)]
+    explanation: Explanation,
+}
+
+pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
+    if let Some(cluster) = &args.cluster {
+        // The gateway refuses a cluster that is no member.
+        asker.client.get(&format!("/v1/clusters/{cluster}/evacuation")).await?;
+    }
+    let status: Status =
+        serde_json::from_value(asker.client.get("/v1/status").await?).map_err(|error| unreadable(&error))?;
+    let mut answer = asker.client.post_slow("/v1/calls", &()).await?;
+    answer.get_mut("calls").into_iter().for_each(|calls| asker.namespace.filter(calls, &["from", "to"]));
+    let examples: CallExamples = serde_json::from_value(answer).map_err(|error| unreadable(&error))?;
+    notify("isthmus: trying the calls of the last hour ...");
+    let mut by_caller: BTreeMap<_, Vec<_>> = BTreeMap::new();
+    examples.calls.iter().for_each(|call| by_caller.entry(&call.from).or_default().push(call));
+    let trying = by_caller.values().map(|calls| try_caller(asker, args, calls, &examples));
+    let (mut parts, mut report) = (stream::iter(trying).buffered(CALLERS_AT_ONCE), Report::default());
+    while let Some(part) = parts.next().await.transpose()? {
+        report.trials.extend(part.trials);
+        report.not_tried.extend(part.not_tried);
+        report.staying += part.staying;
+    }
+    report.not_tried.extend(examples.gaps.iter().cloned());
+    asker.print(json!(report), |report| describe(report, &status.cluster))?;
+    match report.trials.iter().filter(|trial| !trial.explanation.works).count() {
+        0 if args.strict && (report.trials.is_empty() || !report.not_tried.is_empty()) => {
+            Err(CliError::Failed("the test is not complete".to_owned()))
+        }
+        0 => Ok(()),
+        failed => Err(CliError::Failed(format!("{failed} of {} calls would fail", report.trials.len()))),
+    }
+}
+
+/// Tries the calls of one workload, in all of its clusters.
+async fn try_caller(
+    asker: &Asker,
+    args: &Args,
+    calls: &[&ExplainRequest],
+    examples: &CallExamples,
+) -> Result<Report, CliError> {
+    let (mut report, mut planned) = (Report::default(), BTreeMap::new());
+    for &call in calls {
+        let Some(today) = explain(asker, call, &mut report).await? else { continue };
+        // A dry run lacks the token or header that may admit the real call. And a call that is denied on purpose is no finding.
+        let mut obstacle =
+            failed_step(&today).filter(|step| ["name", "catalog", "route", "policy"].contains(&step.name.as_str()));
+        // It is one if only some of the clusters that share the call deny it.
+        for lost in today.clusters.iter().filter(|_| today.clusters.len() > 1) {
+            let rest = ExplainRequest { without: Some(lost.clone()), ..call.clone() };
+            if obstacle.is_some() && explain(asker, &rest, &mut report).await?.is_some_and(|rest| rest.works) {
+                obstacle = None;
+            }
+        }
+        if let Some(step) = obstacle {
+            report.not_tried.insert(format!("{}: its dry run fails without any loss: {}", summary(call), step.text));
+            continue;
+        }
+        report.staying += usize::from(today.clusters.is_empty() && (call.local || today.works));
+        // Without any instance, the call fails whichever cluster is lost.
+        let is_unserved = !call.local && today.clusters.is_empty() && !today.works;
+        let serving =
+            today.clusters.into_iter().chain(args.cluster.clone().or(call.cluster.clone()).filter(|_| is_unserved));
+        let moved = serving.map(|lost| ExplainRequest { without: Some(lost), ..call.clone() });
+        let wanted = moved
+            .chain(stand_ins(call, examples))
+            .filter(|trial| args.cluster.is_none() || trial.without == args.cluster);
+        planned.extend(wanted.map(|trial| ((trial.without.clone(), summary(&trial)), trial)));
+    }
+    for call in planned.into_values() {
+        let Some(explanation) = explain(asker, &call, &mut report).await? else { continue };
+        match explanation.steps.iter().find(|step| step.state == StepState::Untried && explanation.remedy.is_none()) {
+            Some(step) => drop(report.not_tried.insert(format!("{}: {}", summary(&call), step.text))),
+            None => report.trials.push(Trial { call, explanation }),
+        }
+    }
+    Ok(report)
+}
+
+/// Returns the same call from other clusters that have its workload, or an ingress for its service.
+fn stand_ins(call: &ExplainRequest, examples: &CallExamples) -> Vec<ExplainRequest> {
+    let (clusters, entry) = match call.entry.clone() {
+        // The other cluster's route chooses its own subsets.
+        Some(EntryPoint::Ingress { gateways, .. }) => {
+            (examples.ingresses.get(&call.to), Some(EntryPoint::Ingress { gateways, subset: None }))
+        }
+        _ => (examples.workloads.get(&call.from), None),
+    };
+    let others = clusters.into_iter().flatten().filter(|other| call.cluster.as_ref() != Some(other));
+    let there = |other: &ClusterName| ExplainRequest {
+        without: call.cluster.clone(),
+        cluster: Some(other.clone()),
+        entry: entry.clone(),
+        ..call.clone()
+    };
+    others.take(STAND_INS_MAX).map(there).collect()
+}
+
+/// Explains a call. If its cluster cannot be asked, `report` says so.
+async fn explain(asker: &Asker, call: &ExplainRequest, report: &mut Report) -> Result<Option<Explanation>, CliError> {
+    match asker.client.post_slow("/v1/explain", call).await {
+        Err(CliError::Failed(reason)) => {
+            report.not_tried.insert(format!("{}: {reason}", summary(call)));
+            Ok(None)
+        }
+        answer => serde_json::from_value(answer?).map_err(|error| unreadable(&error)),
+    }
+}
+
+fn failed_step(explanation: &Explanation) -> Option<&Step> {
+    explanation.steps.iter().find(|step| step.state == StepState::Bad)
+}
+
+fn summary(ExplainRequest { from, to, port, method, path, local, cluster, entry, .. }: &ExplainRequest) -> String {
+    let (cluster, port) = (cluster.as_ref().map_or("", ClusterName::as_str), port.unwrap_or_default());
+    let name = match entry {
+        Some(EntryPoint::Ingress { subset: Some(subset), .. }) => &format!(", subset {subset}"),
+        _ if *local => ", local name",
+        _ => "",
+    };
+    format!("{from} in {cluster} → {to}:{port} ({method} {path}{name})")
+}
+
+/// Lists the calls that would fail, by lost cluster. `own` is the cluster that the command asks.
+fn describe(Report { trials, not_tried, staying }: &Report, own: &ClusterName) -> String {
+    let mut lines = Vec::new();
+    for lost in BTreeSet::from_iter(trials.iter().filter_map(|trial| trial.call.without.as_ref())) {
+        let of_loss = || trials.iter().filter(|trial| trial.call.without.as_ref() == Some(lost));
+        let working = of_loss().filter(|trial| trial.explanation.works).count();
+        lines.push(format!("without {lost}, {working} of {} calls would work", of_loss().count()));
+        for Trial { call, explanation } in of_loss() {
+            let Some((step, remedy)) = failed_step(explanation).zip(explanation.remedy.as_ref()) else { continue };
+            // The advice of another cluster's gateway is meant for that cluster.
+            let other = call
+                .cluster
+                .as_ref()
+                .filter(|cluster| *cluster != own && matches!(TARGET.get(), Some(Target::Context(_))));
+            let remedy = other
+                .map_or_else(|| remedy.clone(), |other| Target::Context(format!("{CONTEXT_OF}{other}")).add_to(remedy));
+            lines.extend([
+                format!("✗ {}", summary(call)),
+                format!("    {}: {}", step.name, step.text),
+                format!("    mend it: {remedy}"),
+            ]);
+        }
+    }
+    lines.extend(trials.is_empty().then(|| "nothing was tried: no known call of the last hour would move".to_owned()));
+    lines.extend((*staying > 0).then(|| format!("calls that never leave their cluster, and end with it: {staying}")));
+    lines.extend(not_tried.iter().map(|gap| format!("not tried: {gap}")));
+    lines.iter().map(|line| printable(line) + "\n").collect()
+}
