@@ -18,7 +18,7 @@ from selenium.webdriver.chrome.service import Service
 from selenium.webdriver.common.keys import Keys
 from selenium.webdriver.common.by import By
 
-PAGES = ["", "services", "service/shop/reviews", "graph", "certificates", "registry", "problems"]
+PAGES = ["", "services", "service/shop/reviews", "graph", "failovers", "certificates", "registry", "problems"]
 AXE = "const done = arguments[arguments.length - 1]; axe.run().then((found) => done(found.violations.map((one) => `${one.id}: ${one.nodes[0].html}`)));"
 
 # Lines that run through a box, texts that overlap, and texts that leave their box or are too small to read.
@@ -90,7 +90,7 @@ def look_at_pages(driver, url):
     if driver.execute_script(left) > 0:
         wrong.append("Tab does not reach everything")
     wrong += [entry["message"] for entry in driver.get_log("browser")]
-    return {"wrong": wrong, "problems": texts["problems"], "graph": texts["graph"]}
+    return {"wrong": wrong, "problems": texts["problems"], "graph": texts["graph"], "failovers": texts["failovers"]}
 
 
 # The longest time for which the page did not answer its user.
@@ -138,7 +138,7 @@ def look_at_tangles(driver, url):
 
 def commands(driver, url):
     offered = set()
-    for page in ("", "service/shop/reviews"):
+    for page in ("", "service/shop/reviews", "failovers"):
         driver.get(f"{url}?{page}#/{page}")
         wait(lambda: driver.find_element(By.ID, "main").text != "Loading")
         offered |= set(driver.execute_script("return [...document.querySelectorAll('[data-copy]')].map((one) => one.dataset.copy)"))

@@ -104,6 +104,8 @@ async fn the_dashboard_shows_failures() {
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
+    east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::Sidecar, Offer::Exported));
+    wait_until("the failover", async || east.ask(["status"]).await["ongoing"][0]["kind"] == "failover").await;
     east.write("hostile.yaml", HOSTILE);
     wait_until("the problem", async || east.ask(["problems"]).await.to_string().contains("onerror")).await;
     let url = format!("http://{}:{HTTP}/", host("reviews"));
@@ -119,6 +121,14 @@ async fn the_dashboard_shows_failures() {
         assert_eq!(seen["wrong"], Value::Array(Vec::new()), "{:#}", seen["wrong"]);
         assert!(seen["problems"].as_str().is_some_and(|text| text.contains("<img src=x onerror=alert(1)>")), "{seen}");
         assert!(seen["graph"].as_str().is_some_and(|text| text.contains("/s mTLS")), "{seen}");
+        for words in
+            ["us-west shop/reviews none", "calls from us-east went to us-west for", "0 of 1 instances ready goes on"]
+        {
+            assert!(
+                seen["failovers"].as_str().is_some_and(|text| text.replace('\n', " ").contains(words)),
+                "{words}: {seen}"
+            );
+        }
         commands_work(&east).await;
 
         let mut running = looking(&east, &["sentence", "us-west does not answer"]).spawn().expect("python runs");

@@ -3,6 +3,10 @@
 
 const REFRESH_MS = 2000;
 const LINKS_MAX = 40;
+const EVENTS_MAX = 200;
+const NAMES_MAX = 20;
+// The lengths of the timeline, in hours.
+const RANGES = [1, 24, 168];
 const SVG = "http://www.w3.org/2000/svg";
 const SVG_TAGS = new Set(["svg", "g", "rect", "path", "text", "title"]);
 const SIGNS = { good: "✓", notice: "!", bad: "✗" };
@@ -89,10 +93,13 @@ function curve(history, label, isWide) {
     h("path", { class: "curve", d: path }));
 }
 
+const moment = (at) => h("time", { datetime: new Date(at).toISOString() },
+  new Date(at).toLocaleString([], { month: "short", day: "numeric", hour: "2-digit", minute: "2-digit", hour12: false }));
+
 function eventList(events) {
-  if (events.length === 0) return h("p", null, "Nothing since this gateway started.");
+  if (events.length === 0) return h("p", null, "Nothing in the last day.");
   return h("ol", { class: "events" }, events.map((event) =>
-    h("li", null, h("time", { datetime: new Date(event.at).toISOString() }, clock(event.at)), sign(event.severity), h("span", null, event.text))));
+    h("li", null, moment(event.at), sign(event.severity), h("span", null, event.service && [serviceLink(event.service), ": "], event.text))));
 }
 
 const callColumns = [
@@ -234,6 +241,39 @@ async function graph(parameters) {
       page.edges, "All calls stay within one box: choose its namespace.")];
 }
 
+// Draws the part of the time from `start` to `end` during which an event lasted.
+function bar(event, start, end) {
+  const place = (at) => Math.min(197, Math.max(0, (200 * (at - start)) / (end - start)));
+  const [left, right] = [place(event.at), place(event.ended_at ?? end)];
+  const label = `From ${day(event.at)} UTC until ${event.ended_at ? day(event.ended_at) : "now"}`;
+  return h("svg", { class: `timeline ${event.severity}`, viewBox: "0 0 200 12", role: "img", "aria-label": label },
+    h("rect", { x: left, width: right - left + 3, height: 12 }));
+}
+
+async function failovers(parameters) {
+  const hours = RANGES.find((range) => range === Number(parameters.get("last"))) ?? 24;
+  const [status, { events }] = await Promise.all([ask("/v1/status?services=true"), ask(`/v1/events?within_ms=${hours * 3600000}`)]);
+  const latest = events.sort((one, other) => Boolean(one.ended_at) - Boolean(other.ended_at) || other.last_at - one.last_at).slice(0, EVENTS_MAX);
+  const range = (count) => h("a", { href: `#/failovers?last=${count}`, "aria-current": count === hours && "true", class: "range" }, span(count));
+  const names = (all, describe) => prose(all.length === 0 ? "none"
+    : [all.slice(0, NAMES_MAX).map((one, index) => [index > 0 && ", ", describe(one)]), all.length > NAMES_MAX && ` and ${all.length - NAMES_MAX} more`]);
+  const load = (one) => [serviceLink(one.service), ` (${(1 + one.ready / one.ready_elsewhere).toFixed(1)} times)`];
+  return ["Failovers", h("h1", null, "Failovers"),
+    h("h2", null, "If a cluster is lost"), h("p", null, `The registry survives ${status.survives}.`),
+    table("Services after the loss of a cluster", [
+      ["Cluster", (loss) => [sign(loss.only_there.length > 0 ? "bad" : loss.overloaded.length > 0 ? "notice" : "good"), " ", loss.cluster]],
+      ["Exports that are ready only there", (loss) => names(loss.only_there, serviceLink)],
+      ["Exports that would carry more than twice their load", (loss) => names(loss.overloaded, load)],
+    ], status.losses, "No exported service has a ready instance."),
+    h("h2", null, "Timeline"), h("p", null, "Show the last ", RANGES.map(range), " ", copy(`isthmus event list --since ${hours}h`)),
+    table("Timeline", [
+      ["Began", (event) => moment(event.at)], [`Last ${span(hours)}`, (event) => bar(event, Date.now() - hours * 3600000, Date.now())],
+      ["Service", (event) => serviceLink(event.service) ?? "–"], ["Event", (event) => prose(event.text)],
+      ["Ended", (event) => (event.ended_at ? moment(event.ended_at) : h("b", null, "goes on"))],
+    ], latest, "Nothing has happened in that time."),
+    events.length > EVENTS_MAX && h("p", null, `${events.length - EVENTS_MAX} earlier events are left out.`)];
+}
+
 async function certificates() {
   const [ca, page] = await Promise.all([ask("/v1/ca"), ask("/v1/certificates")]);
   const left = ({ ends: end, due }) => {
@@ -272,7 +312,7 @@ async function problems() {
       page.problems, "Nothing.")];
 }
 
-const PAGES = { "": overview, services, service, graph, certificates, registry, problems };
+const PAGES = { "": overview, services, service, graph, failovers, certificates, registry, problems };
 
 async function show() {
   const current = ++turn;
