@@ -9,6 +9,7 @@ mod bookinfo;
 mod clock;
 mod conformance;
 mod databases;
+mod diagnosis;
 mod door;
 mod gitops;
 mod ingress;

@@ -3,6 +3,7 @@
 //! Each test has its own clusters on loopback, and waits for conditions only. It kills processes as a crash, a freeze or an operator does.
 
 mod absence;
+mod advice;
 mod backup;
 mod calls;
 mod catalog;

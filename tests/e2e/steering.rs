@@ -1,7 +1,9 @@
 //! Operators steer calls: shares, standby sites, evacuations, and the names of single clusters.
 
 mod brownout;
+mod events;
 mod external;
+mod rehearsal;
 
 use std::fs;
 use std::net::SocketAddr;
@@ -157,6 +159,8 @@ async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
     let done = east.cli(["cluster", "evacuate", "us-west", "--step", "30", "--interval", "1s"]).await;
     let progress = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success() && progress.contains(" 70 % evacuated: "), "{progress}");
+    let (_, arrivals) = progress.split_once("still arrive").expect("the calls of shop/db");
+    assert!(arrivals.contains("shop/productpage  us-west  shop/db") && !arrivals.contains("reviews"), "{progress}");
     has_share(client.outbound(), "us-east", 100).await;
     assert_eq!(from_outside().await, "us-east");
     west.follows("us-west is evacuated by 100 %").await;

@@ -69,12 +69,12 @@ impl Kubernetes {
     }
 
     /// Waits until a command prints these words, whether or not it succeeds.
-    async fn says(&self, command: &[&str], words: &str) {
-        wait_until(words, async || {
+    pub(super) async fn says(&self, command: &[&str], words: &str) -> String {
+        wait_for(words, async || {
             let output = self.command(binary(), command.iter().copied()).output().await.expect("it ran");
-            String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).contains(words)
+            String::from_utf8([output.stdout, output.stderr].concat()).ok().filter(|printed| printed.contains(words))
         })
-        .await;
+        .await
     }
 
     async fn is_unready_because(&self, export: &str, reason: &str) {
@@ -122,6 +122,9 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
     east.kubectl(["-n", "books", "scale", "deployment/site", "--replicas=0"], "").await;
     east.kubectl(["-n", "books", "wait", "--for=delete", "pod", "-l", "app=site", "--timeout=5m"], "").await;
     east.has_share("books", PLAIN, 100).await;
+    east.isthmus(["explain", "books/client", "books/site", "--local"]).await;
+    let described = async || east.kubectl(["-n", "books", "describe", "service/site"], "").await;
+    wait_until("an Event", async || described().await.contains("calls from us-east went to us-west")).await;
     for (cluster, namespace, _) in callers {
         let calls = cluster.end_calls(namespace).await;
         let failed: Vec<&String> = calls.iter().filter(|call| ![EAST, WEST].contains(&call.as_str())).collect();

@@ -1,0 +1,112 @@
+//! Operators learn whether the next failover will work.
+
+use isthmus_tests::harness::{http, wait_for, wait_until};
+use serde_json::{Value, json};
+
+use super::{INGRESS, with_ingresses};
+use crate::advice::paste;
+use crate::federation::{Cluster, host, port, start, text};
+use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, manifests};
+
+const DENY: &str = "
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: closed, namespace: shop}
+spec: {action: DENY, rules: [{to: [{operation: {paths: [/orders/*], ports: ['9080']}}]}]}
+";
+
+impl Cluster {
+    /// Waits until exactly these calls would fail without us-east, each as `caller cluster service step`.
+    async fn would_fail(&self, expected: &[&str]) -> Value {
+        wait_for(&format!("{expected:?} to fail"), async || {
+            let output = self.cli(["cluster", "test-failover", "us-east"]).await;
+            let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
+            let failed = report["trials"].as_array()?.iter().filter_map(|trial| {
+                let (call, step) =
+                    (&trial["call"], trial["steps"].as_array()?.iter().find(|step| step["state"] == "bad")?);
+                Some([&call["from"], &call["cluster"], &call["to"], &step["name"]].map(text).join(" "))
+            });
+            let failed: Vec<String> = failed.collect();
+            println!("{failed:?}");
+            assert_eq!(output.status.code(), Some(i32::from(!failed.is_empty())), "{report}");
+            (failed == expected).then_some(report)
+        })
+        .await
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs openssl"]
+async fn a_failover_that_would_fail_is_found_beforehand() {
+    let [east, mut west] = with_ingresses("").await;
+    let (mut near, _far, client, _stand_in) = tokio::join!(
+        east.run_reviews(""),
+        west.run_reviews(""),
+        Client::run(&east, "web", 30),
+        Client::run(&west, "web", 30)
+    );
+    tokio::join!(east.sees("reviews", "us-west", 1), west.sees("reviews", "us-east", 1));
+    east.refuses(["cluster", "test-failover", "--strict"], "not complete").await;
+    east.refuses(["cluster", "test-failover", "us-esat"], "is no member").await;
+    let url = format!("http://{}:{HTTP}/orders/1?secret", host("reviews"));
+    let order = async || http::get_via_proxy(client.outbound(), &url).await.expect("an answer").status;
+    wait_until("a first call", async || order().await == 200).await;
+    answers_from(east.at(port::EGRESS), "reviews", "us-east").await;
+    http::get(east.at(INGRESS[0]), "/").await.expect("an answer");
+    let report = east.would_fail(&[]).await;
+    assert_eq!(
+        report["trials"].as_array().map(Vec::len),
+        Some(5),
+        "two sidecars, the gateway, two ingresses: {report}"
+    );
+    assert!(report["not_tried"] == json!([]) && !report.to_string().contains("secret"), "{report}");
+
+    // Only an administrator gets the calls of another cluster, or has it make dry runs.
+    assert!(text(&west.would_fail(&[]).await["not_tried"][0]).starts_with("the calls from us-east"));
+    let foreign = report["trials"][0]["call"].to_string();
+    let refused = http::request_unix(&west.path("data/admin.sock"), "POST", "/v1/explain", &foreign).await;
+    assert_eq!(refused.expect("an answer").status, 502);
+
+    // The policy goes unnoticed until the real failover.
+    west.write("deny.yaml", DENY);
+    let denied = ["shop/web us-east shop/reviews policy", "shop/web us-west shop/reviews policy"];
+    east.would_fail(&denied).await;
+    assert_eq!(order().await, 200);
+    near.app.kill9().await.expect("it ran");
+    assert_eq!(order().await, 403);
+    near.revive_app(&east).await;
+    east.state("isthmus.dev/share: '99'");
+    east.follows("us-east share 99").await;
+    east.would_fail(&denied).await;
+    west.remove("deny.yaml");
+
+    // The workload's instance in us-west would lack a service that it calls by its local name.
+    let _cache = Workload::run(&east, "cache", 21, Mesh::None, Offer::Private).await;
+    let local = format!("http://cache.shop.svc.cluster.local:{HTTP}/");
+    wait_until("the cache", async || {
+        http::get_via_proxy(client.outbound(), &local).await.is_ok_and(|one| one.status == 200)
+    })
+    .await;
+    assert_eq!(east.would_fail(&["shop/web us-west shop/cache name"]).await["staying"], 1);
+    east.remove("cache.yaml");
+
+    west.crash().await;
+    let blocked = ["isthmus-system/gateway", "isthmus-system/ingress", "shop/web"]
+        .map(|from| format!("{from} us-east shop/reviews gateway"));
+    east.would_fail(&blocked.each_ref().map(String::as_str)).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_status_names_the_services_that_a_loss_would_end_or_overload() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let hosts = [east.host(20), east.host(21), east.host(22), west.host(20)];
+    let _listeners = hosts.map(|host| std::net::TcpListener::bind((host, HTTP)).expect("bound"));
+    for (cluster, service, instances) in [(&east, "db", 0..1), (&east, "reviews", 0..3), (&west, "reviews", 3..4)] {
+        cluster.write(&format!("{service}.yaml"), &manifests(service, &hosts[instances], Mesh::None, Offer::Exported));
+    }
+    let expected =
+        "exports: not the loss of us-east: shop/db is ready only there; shop/reviews would carry 4.0 times its load\n";
+    let status =
+        wait_for(expected, async || Some(west.printed("status").await).filter(|all| all.contains(expected))).await;
+    assert_eq!(paste(&status, west.directory(), &[]).await, 1);
+}
