@@ -15,6 +15,15 @@ use crate::upstream::session::Pool;
 
 const REFUSED: (Delivery, Duration) = (Delivery::NotDelivered, Duration::ZERO);
 
+fn empty_view() -> Arc<View> {
+    let site = Site {
+        federation: "acme.mesh".parse().expect("valid"),
+        cluster: "us-east".parse().expect("valid"),
+        locality: "r1".parse().expect("valid"),
+    };
+    Arc::new(View::empty(site, Coverage::Complete))
+}
+
 /// Runs a GET whose attempts fail as `fails` says, while the service becomes `later`. Returns the last octet of each
 /// address tried, and the time taken.
 async fn tried(
@@ -23,12 +32,7 @@ async fn tried(
     later: Option<Arc<Service>>,
     fails: impl Fn(u8) -> (Delivery, Duration),
 ) -> (Vec<u8>, Duration) {
-    let site = Site {
-        federation: "acme.mesh".parse().expect("valid"),
-        cluster: "us-east".parse().expect("valid"),
-        locality: "r1".parse().expect("valid"),
-    };
-    let view = Arc::new(View::empty(site, Coverage::Complete));
+    let view = empty_view();
     let sessions = &Pool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
     let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| later.clone());
     let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
@@ -134,4 +138,22 @@ async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
     assert!((spare..=spare + earned).contains(&revisits), "{revisits} of {spare} and {earned} earned");
     let (who, _) = tried(&both, &balancer, None, |_| (Delivery::Unknown, Duration::ZERO)).await;
     assert_eq!(who.len(), 2, "a request that was sent is still repeated");
+}
+
+#[tokio::test(start_paused = true)]
+async fn dry_runs_between_failures_do_not_keep_an_instance_from_its_ejection() {
+    let (service, balancer, view) =
+        (&Arc::new(Service { keeps_clients: true, ..Service::clone(&service(2)) }), &balancer(), empty_view());
+    let sessions = &Pool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
+    let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| None);
+    for (is_dry_run, ending) in [(true, Ending::Grpc(0)), (false, Ending::Grpc(13))].repeat(5) {
+        let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
+        let rules = Rules { safety: Safety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
+        let (mut attempts, suspicions) =
+            (Attempts::new(destinations, Call { is_dry_run, ..Call::default() }, None, rules), Default::default());
+        let start = |pick, _| std::future::ready((pick, Ok::<(), ()>(())));
+        let (pick, _) = attempts.next(&mut Hedged::new(&suspicions), start).await.expect("an attempt");
+        attempts.record_ending(&pick, ending);
+    }
+    assert_eq!(balancer.ejections(Instant::now()).len(), 1);
 }
