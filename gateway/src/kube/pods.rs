@@ -26,7 +26,8 @@ pub(crate) struct CallerInstance {
 }
 
 impl InPod {
-    /// Returns the running pods with this name, service account or `app` label, or of the workload with this name. Empty if the API server does not answer.
+    /// Returns the running pods with this name, service account or `app` label, or of the workload with this name.
+    /// Empty if the API server does not answer.
     pub(crate) async fn pods_named(&self, name: &WorkloadName) -> Vec<CallerInstance> {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), name.namespace.as_str());
         let running = ListParams::default().fields("status.phase=Running").limit(PODS_MAX);

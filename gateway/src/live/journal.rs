@@ -102,7 +102,8 @@ impl Journal {
         meant.map(|entry| entry.event(now)).collect()
     }
 
-    /// Records all `states` that hold now, and the `changes` since the last call. Returns the events that have begun, changed or ended.
+    /// Records all `states` that hold now, and the `changes` since the last call.
+    /// Returns the events that have begun, changed or ended.
     pub(crate) fn update(
         &mut self,
         now: UnixMillis,
