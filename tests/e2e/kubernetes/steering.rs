@@ -164,8 +164,9 @@ async fn exports_are_made_by_label_and_explained() {
     east.kubectl(["create", "namespace", "labeled"], "").await;
     east.apply(&service("labeled", "db", "port: 80")).await;
     east.kubectl(["label", "namespace", "labeled", "isthmus.dev/export=all"], "").await;
-    west.says(&["service", "show", "labeled/db"], "kubectl create namespace labeled").await;
-    west.says(&["explain", "books/default", "labeled/db:80"], "kubectl create namespace labeled").await;
+    let advice = &format!("kubectl --context {} create namespace labeled", west.context);
+    west.says(&["service", "show", "labeled/db"], advice).await;
+    west.says(&["explain", "books/default", "labeled/db:80"], advice).await;
     let proxied = "curl -s -x isthmus-egress.isthmus-system:15001 http://db.labeled.svc.clusterset.local/";
     assert!(west.exec("books", "client", proxied).await.contains("lacks its namespace"));
     east.kubectl(["delete", "namespace", "labeled", "--wait=false"], "").await;
