@@ -15,7 +15,7 @@ pub(crate) fn route_object(name: &RouteName) -> String {
 }
 
 impl GatewaySnapshot {
-    /// Returns a problem for each backend that names an unknown service, port or subset.
+    /// Returns a problem for each backend that names an unknown service or port.
     pub(super) fn missing_backends(&self) -> impl Iterator<Item = Problem> {
         // A route without parents is another controller's.
         let routes = self.source.catalog.routes.iter().filter(|(_, route)| !route.parents.is_empty());
@@ -31,7 +31,7 @@ impl GatewaySnapshot {
 
     fn why_missing(&self, backend: &Backend) -> Option<String> {
         let (view, name) = (&self.snapshot, &backend.service);
-        // The source reports an invalid backend.
+        // The source reports an invalid backend and an undefined subset.
         if backend.external.is_some() || *backend == Backend::invalid(backend.weight) {
             return None;
         }
@@ -41,12 +41,7 @@ impl GatewaySnapshot {
             let host = name.cluster_host();
             return (!hosts.any(|known| known.matches(&host))).then(|| format!("there is no Service {name}"));
         };
-        if backend.port != CALLED_PORT && service.port(backend.port).is_none() {
-            return Some(format!("{name} has no port {}", backend.port));
-        }
-        let subset = backend.subset.as_ref().filter(|subset| !service.subsets.contains_key(*subset))?;
-        let mut of_clients =
-            service.consumer_traffic.keys().filter_map(|namespace| service.for_clients_in(Some(namespace)));
-        (!of_clients.any(|seen| seen.subsets.contains_key(subset))).then(|| format!("{name} has no subset {subset}"))
+        let lacks_port = backend.port != CALLED_PORT && service.port(backend.port).is_none();
+        lacks_port.then(|| format!("{name} has no port {}", backend.port))
     }
 }
