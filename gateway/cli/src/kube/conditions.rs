@@ -20,7 +20,9 @@ pub(crate) async fn add_unmet(client: &Client, problems: &mut Vec<Problem>) {
             let is_about = |problem: &&Problem| {
                 problem.object.iter().chain(&problem.about).any(|subject| subject.ends_with(&format!(" {name}")))
             };
-            let listed = Vec::from_iter(problems.iter().filter(is_about).map(|problem| &problem.reason));
+            // A notice is too mild to stand in for a failing condition.
+            let serious = problems.iter().filter(|problem| problem.severity != "notice");
+            let listed = Vec::from_iter(serious.filter(is_about).map(|problem| &problem.reason));
             let is_new = move |trouble: &String| {
                 let cause = trouble.split_once(": ").map_or("", |(_, cause)| cause);
                 !listed.iter().any(|reason| reason.contains(cause) || cause.contains(*reason))
