@@ -28,8 +28,13 @@ async fn annotated_gateways_have_the_metrics_of_all_alerts() {
     }
     let words = RULES.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let asked: BTreeSet<&str> = words.filter(|word| word.starts_with("isthmus_")).collect();
-    // These count failures, and have no series before the first.
-    let later = ["isthmus_ejections_total", "isthmus_handshakes_failed_total", "isthmus_retries_total"];
+    // These describe failures, and have no series before the first.
+    let later = [
+        "isthmus_ejections_total",
+        "isthmus_failover_seconds",
+        "isthmus_handshakes_failed_total",
+        "isthmus_retries_total",
+    ];
     let missing = asked.iter().filter(|name| !later.contains(name) && !scraped.contains(&format!("\n{name}")));
     assert_eq!((missing.collect::<Vec<_>>(), asked.len() > 10), (Vec::new(), true));
 }
