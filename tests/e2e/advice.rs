@@ -47,7 +47,7 @@ async fn printed_commands_work_in_the_same_shell() {
     pasted("service show shop/none", "service list").await;
     pasted("explain shop/web shop/db:8008", "service show shop/db").await;
     pasted("cluster evacuate nowhere", "cluster list").await;
-    pasted("cluster evacuate us-west --step 100 --interval 1s", "--undo").await;
+    pasted("cluster evacuate us-west --percent 25 --interval 1s", "--undo").await;
     assert_eq!(east.ask(["cluster", "list"]).await["clusters"][1]["evacuated_percent"], 0);
     pasted("ca show", "set-keepers us-east us-west").await;
     west.crash().await;

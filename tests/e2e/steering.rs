@@ -159,7 +159,7 @@ async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
     let done = east.cli(["cluster", "evacuate", "us-west", "--step", "30", "--interval", "1s"]).await;
     let progress = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success() && progress.contains(" 70 % evacuated: "), "{progress}");
-    let (_, arrivals) = progress.split_once("still arrive").expect("the calls of shop/db");
+    let (_, arrivals) = progress.split_once("still arrive").expect(&progress);
     assert!(arrivals.contains("shop/productpage  us-west  shop/db") && !arrivals.contains("reviews"), "{progress}");
     has_share(client.outbound(), "us-east", 100).await;
     assert_eq!(from_outside().await, "us-east");
@@ -178,6 +178,20 @@ async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
         let report = load.stop().await;
         assert!(report.failed.is_empty(), "{:#?}", report.failed);
     }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs more time"]
+async fn an_evacuation_reports_calls_that_begin_after_its_last_step() {
+    let [east, west] = start(["us-east", "us-west"]).await;
+    let (_db, client) = tokio::join!(Workload::exported(&west, "db", 21), Client::run(&east, "productpage", 30));
+    east.sees("db", "us-west", 1).await;
+    let command = "--admin unix:data/admin.sock cluster evacuate us-west --step 100 --interval 1s";
+    let mut evacuation = east.spawn("evacuation", command.split(' '));
+    evacuation.wait_for_output("set to 100 % evacuated: ").await;
+    let _load = Load::start(client.outbound(), "db", 10);
+    evacuation.wait().await;
+    assert!(evacuation.stderr().contains("shop/productpage  us-east  shop/db"), "{}", evacuation.stderr());
 }
 
 /// An application that answers one request of so many with 500, and the others with 204.

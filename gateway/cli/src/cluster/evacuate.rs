@@ -97,20 +97,19 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
 }
 
 /// Says whether a wholly evacuated cluster still gets calls, once the reports cover only the time since the last step.
+/// An earlier report proves nothing, even without any call: its ten seconds can end before that step.
 async fn remaining(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) -> String {
-    loop {
-        let is_settled = changed_at.elapsed() >= REPORTS_SETTLE;
-        match traffic(asker).await.map(|report| (arrivals(&report, plan), report.silent_gateways.join(", "))) {
-            Err(error) => return format!("is set to 100 % evacuated, and its calls cannot be read: {error}"),
-            Ok((None, silent)) if silent.is_empty() => {
-                return "is 100 % evacuated: no call of its exports was reported for the last 10 s.".to_owned();
-            }
-            Ok((None, silent)) => {
-                return format!("is 100 % evacuated, unless it gets calls that only {silent} could report.");
-            }
-            Ok((Some(arrivals), _)) if is_settled => return format!("is set to 100 % evacuated, but {arrivals}"),
-            Ok(_) => sleep(LOOK_INTERVAL).await,
+    if let Some(wait) = REPORTS_SETTLE.checked_sub(changed_at.elapsed()) {
+        notify(format_args!("waiting {:.0} s for reports of the remaining calls ...", wait.as_secs_f64().ceil()));
+        sleep(wait).await;
+    }
+    match traffic(asker).await.map(|report| (arrivals(&report, plan), report.silent_gateways.join(", "))) {
+        Err(error) => format!("is set to 100 % evacuated, and its calls cannot be read: {error}"),
+        Ok((Some(arrivals), _)) => format!("is set to 100 % evacuated, but {arrivals}"),
+        Ok((None, silent)) if silent.is_empty() => {
+            "is 100 % evacuated: no call of its exports was reported for the last 10 s.".to_owned()
         }
+        Ok((None, silent)) => format!("is 100 % evacuated, unless it gets calls that only {silent} could report."),
     }
 }
 
