@@ -10,6 +10,7 @@ mod moves;
 use std::convert::Infallible;
 use std::future::pending;
 use std::io;
+use std::io::ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
@@ -70,6 +71,9 @@ pub enum DialError {
     /// TLS failed: a certificate is untrusted, missing or of the wrong identity, or the peer does not speak HTTP/2.
     #[error("no session with {0}: {1}; check the certificates and clocks of both sides")]
     Tls(SocketAddr, Arc<io::Error>),
+    /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next hop.
+    #[error("no session with {0}: the connection was closed during the handshake; check the path behind that address")]
+    Closed(SocketAddr),
     /// No connection opened within so many seconds. The text says how far it got.
     #[error("no session with {0} within {1} s: {2}")]
     Silent(SocketAddr, u64, &'static str),
@@ -97,7 +101,7 @@ impl DialError {
     fn reason(&self) -> Reason {
         match self {
             Self::Connect(..) => Reason::Connect,
-            Self::Tls(..) => Reason::Tls,
+            Self::Tls(..) | Self::Closed(_) => Reason::Tls,
             Self::Silent(..) | Self::SilentInstance(_) => Reason::Timeout,
             Self::Identity(_) => Reason::Identity,
             Self::PoolFull | Self::Abandoned => Reason::Total,
@@ -314,6 +318,9 @@ impl Dial {
         };
         let ((mut tls, round_trip), used) = opened.map_err(|error| match error {
             NotOpened::Connect(error) => DialError::Connect(address, Arc::new(error)),
+            NotOpened::Handshake(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
+                DialError::Closed(address)
+            }
             NotOpened::Handshake(error) => DialError::Tls(address, Arc::new(error)),
             NotOpened::TimedOut(_) if self.path.has_answered_since(began) && self.progress.initialized() => {
                 DialError::SilentInstance(address)

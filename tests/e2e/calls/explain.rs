@@ -3,6 +3,7 @@
 use futures_util::future::join_all;
 use isthmus_tests::harness::wait_for;
 use serde_json::Value;
+use tokio::net::TcpListener;
 
 use crate::federation::{Cluster, port, start};
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, call, manifests};
@@ -78,6 +79,20 @@ async fn a_cause_is_named_with_its_remedy() {
 
     client.pause();
     failing(&east, [from, &to, "catalog"]).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_load_balancer_without_gateways_is_not_blamed_on_certificates() {
+    let [east, mut west] = start(["us-east", "us-west"]).await;
+    let _reviews = Workload::exported(&west, "reviews", 20).await;
+    east.sees("reviews", "us-west", 1).await;
+    west.crash().await;
+    let balancer = TcpListener::bind(west.at(port::EAST_WEST)).await.expect("bound");
+    // It closes each connection at once.
+    tokio::spawn(async move { while balancer.accept().await.is_ok() {} });
+    let answer = explain(&east, "shop/script", "shop/reviews").await;
+    let bad = answer["steps"].as_array().expect("a list").iter().find(|step| step["state"] == "bad");
+    assert!(bad.is_some_and(|step| step["name"] == "gateway"), "{answer}");
 }
 
 /// A mistake: its name, the caller's manifests, those of the service `IT` in another cluster, and the step at which a call

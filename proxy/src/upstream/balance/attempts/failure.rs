@@ -77,6 +77,7 @@ impl From<DialError> for AttemptFailure {
             DialError::Tls(..) | DialError::Identity(_) => {
                 (Delivery::NotDelivered, Ending::Unreachable, Cause::Identity)
             }
+            DialError::Closed(_) => (Delivery::NotDelivered, Ending::Unreachable, Cause::Connection),
             DialError::Connect(..) => (Delivery::NotDelivered, Ending::AddressSilent, Cause::Connection),
             DialError::Silent(..) => (Delivery::TimedOut, Ending::AddressSilent, Cause::Connection),
             DialError::SilentInstance(_) => (Delivery::TimedOut, Ending::Unreachable, Cause::Connection),
