@@ -6,6 +6,7 @@ mod direct;
 mod name;
 mod route;
 
+use std::collections::BTreeSet;
 use std::fmt::Display;
 
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
@@ -179,15 +180,19 @@ impl Facts<'_> {
             .is_some_and(|dry_run_result| matches!(dry_run_result.cause(), Cause::Connection | Cause::Instance));
         if fails && !has_instance && remotes().next().is_some() && remotes().all(is_down) {
             let clusters = listed(remotes().map(|remote| &remote.cluster.name));
-            let gateways = remotes().flat_map(|remote| remote.cluster.gateways.values());
-            let addresses = listed(gateways.map(|gateway| gateway.east_west));
+            // The view has the next hop, which can be a relay or this gateway.
+            let gateways = remotes().flat_map(|remote| remote.cluster.gateways.keys());
+            let nodes = gateways.filter_map(|id| self.now.registry.nodes().get(id));
+            let hosts = BTreeSet::from_iter(nodes.flat_map(|node| node.contact().hosts).map(|host| host.to_string()));
+            let path = match hosts.is_empty() {
+                true => format!("it reaches {own} or a relay"),
+                false => format!("{own} reaches {}", listed(hosts.iter())),
+            };
             let kubectl =
                 self.now.command_in("kubectl", remotes().next().map_or("", |remote| remote.cluster.name.as_str()));
             let look =
                 if self.now.is_in_pod { format!(" (`{kubectl} -n isthmus-system get pods`)") } else { String::new() };
-            let remedy = format!(
-                "check that it runs{look}, and that {own} reaches {addresses}; `isthmus problem list` has the errors"
-            );
+            let remedy = format!("check that it runs{look}, and that {path}; `isthmus problem list` has the errors");
             return Bad(format!("no gateway of {clusters} answers"), remedy);
         }
         let direct = || format!("none between: the instance is in {own}");

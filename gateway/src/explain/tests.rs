@@ -154,3 +154,17 @@ fn distrust_is_blamed_on_the_certificate_or_the_clock_that_is_wrong() {
     assert_eq!(text, "the clock of us-west's gateway is 10 min behind this gateway's");
     assert!(now.problems().problems.iter().any(|problem| problem.reason.contains("10 min behind")));
 }
+
+#[test]
+fn an_unreachable_cluster_is_named_with_its_own_address_and_not_a_relays() {
+    let mut now = now();
+    let mut service = Service::clone(now.snapshot.service("shop", "reviews").expect("known"));
+    service.endpoints = Arc::from([]);
+    for gateway in Arc::make_mut(&mut service.remotes[0].cluster).gateways.values_mut() {
+        (gateway.reach, gateway.east_west) = (Reach::Down, ([127, 0, 0, 9], 15012).into());
+    }
+    Arc::make_mut(&mut now.snapshot).insert(Arc::new(service));
+    let (asked, closed) = (question("shop/reviews", Some(80)), dry_run_result(Cause::Connection, "closed"));
+    let (.., remedy) = failure_at(&now, &asked, Some(proxy()), closed).expect("it fails");
+    assert!(remedy.contains(&format!("us-east reaches {};", now.registry.nodes()[&2].east_west)), "{remedy}");
+}
