@@ -49,6 +49,8 @@ async fn printed_commands_work_in_the_same_shell() {
     pasted("cluster evacuate nowhere", "cluster list").await;
     pasted("cluster evacuate us-west --percent 25 --interval 1s", "--undo").await;
     assert_eq!(east.ask(["cluster", "list"]).await["clusters"][1]["evacuated_percent"], 0);
+    pasted("token create --cluster us-west --role voter", "set-role us-west voter").await;
+    pasted("token create --cluster us-west --role keeper", "set-role us-west keeper").await;
     pasted("ca show", "set-keepers us-east us-west").await;
     west.crash().await;
     pasted("problem list", "cluster leave us-west").await;

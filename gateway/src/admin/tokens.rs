@@ -108,16 +108,16 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
     let registry = &reading.registry;
     let refuse = |why: &str| Err(Failure::new(StatusCode::CONFLICT, why));
     let member = invitation.cluster.as_ref().filter(|cluster| registry.clusters().contains(cluster));
-    match (member.map(|cluster| registry.role_of(cluster)), invitation.role) {
-        (Some(_), _) if invitation.may_be_off => {
-            refuse("the cluster is a member: mark it with `isthmus cluster may-be-off NAME`")
+    match (member.map(|cluster| (cluster, registry.role_of(cluster))), invitation.role) {
+        (Some((cluster, _)), _) if invitation.may_be_off => {
+            refuse(&format!("the cluster is a member: mark it with `isthmus cluster may-be-off {cluster}`"))
         }
-        (Some(present), asked) if asked.is_none_or(|asked| asked == present) => {
+        (Some((cluster, present)), Some(asked)) if asked != present => refuse(&format!(
+            "the cluster is a member with another role: change it with `isthmus cluster set-role {cluster} {asked}`"
+        )),
+        (Some((_, present)), _) => {
             invitation.role = None;
             Ok(Some(present))
-        }
-        (Some(_), _) => {
-            refuse("the cluster is a member with another role: change it with `isthmus cluster set-role NAME ROLE`")
         }
         (None, None) if registry.roles().is_none() => Ok(None),
         (None, Some(_)) if registry.roles().is_none() => {
