@@ -248,6 +248,10 @@ fn refusal(status: StatusCode, body: &[u8]) -> CliError {
     let message = message.unwrap_or_else(|_| format!("the gateway answered {status}: is this its admin API?"));
     match status {
         StatusCode::SERVICE_UNAVAILABLE => CliError::Unavailable(message),
+        // Gateways of all releases answer an unknown route with these words.
+        StatusCode::NOT_FOUND if message.starts_with("there is no /v1/") => CliError::Failed(format!(
+            "the gateway does not know this command ({message}): upgrade it to the version of `isthmus --version`"
+        )),
         _ => CliError::Failed(message),
     }
 }
@@ -271,5 +275,12 @@ mod tests {
         for bad in ["", "unix:", "/run/admin.sock", "http://localhost", "https://localhost:1", "http://a:1/x"] {
             assert!(bad.parse::<AdminAddress>().is_err(), "{bad}");
         }
+    }
+
+    #[test]
+    fn only_an_unknown_route_gets_the_advice_to_upgrade() {
+        let advises = |body: &str| refusal(StatusCode::NOT_FOUND, body.as_bytes()).to_string().contains("upgrade");
+        assert!(advises(r#"{"error": "there is no /v1/events"}"#));
+        assert!(!advises(r#"{"error": "there is no such token"}"#));
     }
 }
