@@ -220,7 +220,9 @@ impl Gauges {
                 event.key
             {
                 let labels = FailoverLabels { service: service.to_string(), failed_cluster: cluster.to_string() };
-                self.failovers.get_or_create(&labels).set(long(now.now.since(event.last_at).as_secs()));
+                // Callers of several clusters can have left the same one. The oldest failover counts.
+                let age = self.failovers.get_or_create(&labels);
+                age.set(age.get().max(long(now.now.since(event.last_at).as_secs())));
             }
         }
         self.generation.set(long(now.snapshot.generation));
