@@ -77,9 +77,9 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     report.not_tried.extend(examples.gaps.iter().cloned());
     asker.print(json!(report), |report| describe(report, &status.cluster))?;
     match report.trials.iter().filter(|trial| !trial.explanation.works).count() {
-        0 if args.strict && (report.trials.is_empty() || !report.not_tried.is_empty()) => {
-            Err(CliError::Failed("the test is not complete".to_owned()))
-        }
+        0 if args.strict && (report.trials.is_empty() || !report.not_tried.is_empty()) => Err(CliError::Failed(
+            "the test is not complete: --strict needs at least one call, and all calls tried".to_owned(),
+        )),
         0 => Ok(()),
         failed => Err(CliError::Failed(format!("{failed} of {} calls would fail", report.trials.len()))),
     }
@@ -95,10 +95,10 @@ async fn try_caller(
     let (mut report, mut planned) = (Report::default(), BTreeMap::new());
     for &call in calls {
         let Some(today) = explain(asker, call, &mut report).await? else { continue };
-        // A dry run lacks the token or header that may admit the real call. And a call that is denied on purpose is no finding.
+        // Skip a call whose dry run is refused without any loss: it lacks a token or header, or is denied on purpose.
         let mut obstacle =
             failed_step(&today).filter(|step| ["name", "catalog", "route", "policy"].contains(&step.name.as_str()));
-        // It is one if only some of the clusters that share the call deny it.
+        // Keep it if only some of its clusters refuse it: the loss of the others would then make it fail.
         for lost in today.clusters.iter().filter(|_| today.clusters.len() > 1) {
             let rest = ExplainRequest { without: Some(lost.clone()), ..call.clone() };
             if obstacle.is_some() && explain(asker, &rest, &mut report).await?.is_some_and(|rest| rest.works) {
@@ -197,8 +197,12 @@ fn describe(Report { trials, not_tried, staying }: &Report, own: &ClusterName) -
             ]);
         }
     }
-    lines.extend(trials.is_empty().then(|| "nothing was tried: no known call of the last hour would move".to_owned()));
-    lines.extend((*staying > 0).then(|| format!("calls that never leave their cluster, and end with it: {staying}")));
+    lines.extend(
+        trials.is_empty().then(|| "no calls to test: none of those seen in the last hour would fail over".to_owned()),
+    );
+    lines.extend(
+        (*staying > 0).then(|| format!("calls that stay in their own cluster, and cannot fail over: {staying}")),
+    );
     lines.extend(not_tried.iter().map(|gap| format!("not tried: {gap}")));
     lines.iter().map(|line| printable(line) + "\n").collect()
 }
