@@ -82,7 +82,9 @@ async fn install(east: &Kubernetes, west: &Kubernetes) {
         east.kubectl(["taint", "node", node, "for=gateways:NoSchedule"], "").await;
     }
     let placed = ["--set", "nodeSelector.for=gateways", "--set", r#"tolerations=[{"key":"for","operator":"Exists"}]"#];
-    east.isthmus(["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"].into_iter().chain(placed))
+    // Gateways that are separated could otherwise reach each other through us-west, and would need no roll call.
+    let settings = placed.into_iter().chain(["--set", "config.east_west.relayed=false"]);
+    east.isthmus(["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"].into_iter().chain(settings))
         .await;
     tokio::join!(join(east, west), east.run_reviews("books"), west.run_reviews("books"));
     assert_ne!(east.node_of("isthmus-0").await, east.node_of("isthmus-1").await);
@@ -135,6 +137,11 @@ async fn separate_the_gateways(east: &Kubernetes, west: &Kubernetes) {
     nft("heal", "delete table ip cut").await;
     west.survives(TWO_CLUSTERS).await;
     west.writes().await;
+
+    // The further losses meet the default settings.
+    east.isthmus(["upgrade", "--set", "config.east_west=null"]).await;
+    east.has_all_gateways().await;
+    west.survives(TWO_CLUSTERS).await;
 }
 
 async fn drain_a_voters_node(east: &Kubernetes, west: &Kubernetes) {
