@@ -7,11 +7,12 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
 use hickory_proto::op::{Message, ResponseCode};
 use hickory_proto::rr::{LowerName, RecordType};
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
@@ -97,17 +98,13 @@ impl Forwarder {
             dnssec_ok: question.dnssec_ok,
             checking_disabled: question.checking_disabled,
         };
-        let mut exchanges = self.exchanges();
+        let mut exchanges = self.exchanges.lock();
         if let Some(answer) = exchanges.get(&key) {
             return Err(answer.clone());
         }
         let (sender, answer) = watch::channel(None);
         exchanges.insert(key.clone(), answer);
         Ok(Exchange { forwarder: self, key, answer: sender })
-    }
-
-    fn exchanges(&self) -> MutexGuard<'_, HashMap<Key, watch::Receiver<Response>>> {
-        self.exchanges.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Asks the upstream servers in order until one answers NOERROR or NXDOMAIN. If none does, returns the last other
@@ -152,6 +149,6 @@ struct Exchange<'a> {
 
 impl Drop for Exchange<'_> {
     fn drop(&mut self) {
-        self.forwarder.exchanges().remove(&self.key);
+        self.forwarder.exchanges.lock().remove(&self.key);
     }
 }

@@ -3,10 +3,11 @@
 //! nothing.
 
 use std::collections::HashSet;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use isthmus_model::name::Label;
 use isthmus_model::view::View;
+use parking_lot::Mutex;
 
 /// The namespace index of the most recently queried view.
 #[derive(Debug, Default)]
@@ -23,7 +24,7 @@ struct Index {
 impl Namespaces {
     /// Whether `view` has a federated service in `namespace`.
     pub(crate) fn contains(&self, view: &Arc<View>, namespace: &str) -> bool {
-        let mut index = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut index = self.0.lock();
         if !std::ptr::eq(index.of.as_ptr(), Arc::as_ptr(view)) {
             let federated = view.services.iter().filter(|(_, service)| service.federated);
             *index =

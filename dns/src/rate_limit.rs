@@ -4,8 +4,9 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
-use std::sync::{Mutex, PoisonError};
 use std::time::Instant;
+
+use parking_lot::Mutex;
 
 /// Answers up to this multiple of the query's length are not limited. RFC 9000 §8.1 uses the same factor for
 /// unvalidated addresses. Nearly all answers about services are below it.
@@ -49,7 +50,7 @@ impl ResponseRateLimit {
         }
         let slot = self.hasher.hash_one(network(source)) as usize % SLOTS;
         let now_ms = u64::try_from(self.began.elapsed().as_millis()).unwrap_or(u64::MAX);
-        let mut slots = self.slots.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut slots = self.slots.lock();
         slots[slot].spend(answer_len as u64, now_ms)
     }
 }

@@ -5,10 +5,11 @@ use std::collections::HashMap;
 use std::collections::hash_map::Entry;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_server::net::xfer::Protocol;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
@@ -39,7 +40,7 @@ struct Connection {
 impl Connections {
     /// Admits a connection from `source`, unless the total or per-source limit is reached.
     fn admit(self: &Arc<Self>, source: IpAddr, limits: &Limits) -> Option<Connection> {
-        let mut counts = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.0.lock();
         let total: usize = counts.values().sum();
         let own = counts.get(&source).copied().unwrap_or(0);
         if total >= limits.tcp_connections || own >= limits.tcp_connections_per_source {
@@ -52,7 +53,7 @@ impl Connections {
 
 impl Drop for Connection {
     fn drop(&mut self) {
-        let mut counts = self.connections.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.connections.0.lock();
         if let Entry::Occupied(mut count) = counts.entry(self.source) {
             *count.get_mut() -= 1;
             if *count.get() == 0 {

@@ -4,11 +4,12 @@
 //! does not match is ignored, and the wait for the real one continues.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, MessageType, Query};
 use hickory_proto::rr::DNSClass;
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpStream, UdpSocket};
 use tokio::time::{Instant, timeout_at};
@@ -55,12 +56,8 @@ impl Upstream {
         Self { address, probe_at: Mutex::default() }
     }
 
-    fn probe_at(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.probe_at.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(crate) fn is_silent(&self) -> bool {
-        self.probe_at().is_some()
+        self.probe_at.lock().is_some()
     }
 
     /// Asks the server, and remembers whether it responds before `deadline`.
@@ -68,8 +65,10 @@ impl Upstream {
         let asked =
             timeout_at(deadline, exchange(self.address, question)).await.unwrap_or(Err(UpstreamError::TimedOut));
         match asked {
-            Err(UpstreamError::Io(_) | UpstreamError::TimedOut) => _ = self.probe_at().get_or_insert_with(Instant::now),
-            Ok(_) | Err(UpstreamError::Truncated) => *self.probe_at() = None,
+            Err(UpstreamError::Io(_) | UpstreamError::TimedOut) => {
+                _ = self.probe_at.lock().get_or_insert_with(Instant::now)
+            }
+            Ok(_) | Err(UpstreamError::Truncated) => *self.probe_at.lock() = None,
             Err(UpstreamError::Encode(_)) => {}
         }
         asked
@@ -78,7 +77,7 @@ impl Upstream {
     /// Asks a silent server in the background, once per `timeout`, so that no client waits to see whether it is back.
     pub(crate) fn probe(self: &Arc<Self>, question: &Question, timeout: Duration) {
         let now = Instant::now();
-        if let Some(due) = self.probe_at().as_mut().filter(|due| **due <= now) {
+        if let Some(due) = self.probe_at.lock().as_mut().filter(|due| **due <= now) {
             *due = now + timeout;
             let (upstream, question) = (self.clone(), question.clone());
             tokio::spawn(async move { drop(upstream.ask(&question, now + timeout).await) });

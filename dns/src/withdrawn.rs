@@ -5,12 +5,13 @@
 //! that it may cache (`plugin/cache/cache.go`, `WriteMsg`), so a withdrawn name needs one.
 
 use std::collections::{HashMap, HashSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use hickory_proto::rr::LowerName;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -37,7 +38,7 @@ impl Withdrawn {
         // The name of an SRV record has a port and a protocol before the host.
         let labels = name.iter().skip_while(|label| label.starts_with(b"_")).map(String::from_utf8_lossy);
         let host = labels.collect::<Vec<_>>().join(".");
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         table.hosts.get(&host).into_iter().chain(&table.overflowed_at).any(|at| at.elapsed() < KEPT_FOR)
     }
 
@@ -57,7 +58,7 @@ impl Withdrawn {
     }
 
     fn record(&self, lost: Vec<String>) {
-        let (mut table, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut table, now) = (self.0.lock(), Instant::now());
         if !lost.is_empty() {
             table.hosts.retain(|_, at| now - *at < KEPT_FOR);
         }

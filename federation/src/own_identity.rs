@@ -8,7 +8,7 @@ mod absence;
 mod standing;
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use absence::Inquirer;
@@ -21,6 +21,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Certificates, Node, NodeId, Requests};
 use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::digest::Digest;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -247,7 +248,7 @@ struct Shared(Mutex<OwnIdentity>);
 
 impl Shared {
     fn lock(&self) -> MutexGuard<'_, OwnIdentity> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     async fn follow_registry(&self, handle: &Handle) {

@@ -10,7 +10,7 @@ mod orders;
 pub mod prometheus;
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use called::{Called, Destination};
@@ -25,6 +25,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_proxy::DataPlane;
 pub(crate) use journal::{Journal, Observation};
 pub use orders::{LOG_LASTS_MAX, OrderError, Ordered, Orders};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -67,13 +68,9 @@ impl Default for Live {
 }
 
 impl Live {
-    fn history(&self) -> MutexGuard<'_, History> {
-        self.history.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the history of events.
     pub(crate) fn journal(&self) -> MutexGuard<'_, Journal> {
-        self.journal.lock().unwrap_or_else(PoisonError::into_inner)
+        self.journal.lock()
     }
 
     /// Returns the events that go on.
@@ -84,7 +81,7 @@ impl Live {
     /// Counts the calls of the last 20 seconds for each service, by the cluster that answered.
     pub(crate) fn answers(&self) -> BTreeMap<ServiceName, BTreeMap<ClusterName, u64>> {
         let mut answers: BTreeMap<_, BTreeMap<_, u64>> = BTreeMap::new();
-        for (edge, count) in self.history().latest(self.began.elapsed()) {
+        for (edge, count) in self.history.lock().latest(self.began.elapsed()) {
             if let (Ok(service), Ok(cluster)) = (edge.service.parse(), edge.cluster.parse()) {
                 *answers.entry(service).or_default().entry(cluster).or_default() += count;
             }
@@ -101,25 +98,21 @@ impl Live {
     /// Records the calls that `reporter` counted during the last `covers`.
     pub fn record(&self, reporter: &str, covers: Duration, calls: impl IntoIterator<Item = (Edge, Tally)>) {
         let now = self.began.elapsed();
-        let mut history = self.history();
+        let mut history = self.history.lock();
         for (edge, tally) in calls {
-            self.called().record(&edge);
+            self.called.lock().record(&edge);
             history.add(reporter, now, covers, edge, &tally);
         }
     }
 
-    fn called(&self) -> MutexGuard<'_, Called> {
-        self.called.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the destinations of the calls within `time`, and forgets earlier ones.
     pub(crate) fn called_within(&self, time: Duration) -> Vec<Destination> {
-        self.called().within(time)
+        self.called.lock().within(time)
     }
 
     /// Whether the history has calls.
     pub(crate) fn has_calls(&self) -> bool {
-        self.called().last_at.is_some_and(|at| at.elapsed() < STEP * STEPS as u32)
+        self.called.lock().last_at.is_some_and(|at| at.elapsed() < STEP * STEPS as u32)
     }
 
     /// Returns the calls that `is_wanted` selects. A query shortens the report interval, and the first one waits for
@@ -130,7 +123,7 @@ impl Live {
         if is_first {
             sleep(FIRST_REPORTS_WITHIN).await;
         }
-        self.history().recent(self.began.elapsed(), is_wanted, with_history)
+        self.history.lock().recent(self.began.elapsed(), is_wanted, with_history)
     }
 
     fn is_viewed(&self) -> bool {

@@ -27,7 +27,7 @@ mod task;
 mod watchers;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 pub(crate) use attach::{Attacher, DialedBack};
 pub(crate) use connect::Connector;
@@ -41,6 +41,7 @@ use isthmus_model::registry::node::{Contact, NodeId};
 use isthmus_settings::registry::Addresses;
 use isthmus_wire::health::summary::Summary;
 pub(crate) use outbound::Outbound;
+use parking_lot::Mutex;
 pub(crate) use relay::{Next, Relay, RelayService};
 pub(crate) use settings::Settings;
 use tokio::sync::{Notify, watch};
@@ -154,12 +155,12 @@ impl PathState {
 
     /// Also tries `hosts` for each gateway of `cluster`, until its record in the registry changes.
     pub(crate) fn suggest(&self, cluster: ClusterName, hosts: Vec<HostPort>) {
-        self.0.hints.lock().unwrap_or_else(PoisonError::into_inner).insert(cluster, hosts);
+        self.0.hints.lock().insert(cluster, hosts);
         self.0.news.notify_one();
     }
 
     fn take_hints(&self) -> BTreeMap<ClusterName, Vec<HostPort>> {
-        std::mem::take(&mut self.0.hints.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.0.hints.lock())
     }
 }
 

@@ -10,7 +10,7 @@ mod login;
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -29,6 +29,7 @@ use isthmus_proxy::plugins::ModuleError;
 use isthmus_proxy::plugins::Modules;
 use isthmus_sources::Kind;
 use login::Login;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -57,7 +58,7 @@ pub(crate) struct Programs(Arc<Mutex<BTreeMap<Digest, Bytes>>>);
 
 impl Programs {
     pub(crate) fn get(&self, digest: &Digest) -> Option<Bytes> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).get(digest).cloned()
+        self.0.lock().get(digest).cloned()
     }
 }
 
@@ -187,7 +188,7 @@ impl Fetcher {
         self.lengths.retain(|key, _| named.contains(key));
         self.digests.follow(&programs(catalog, &self.lengths));
         let known = self.digests.values().map(|(_, program)| (program.digest, program.bytes.clone())).collect();
-        *self.programs.0.lock().unwrap_or_else(PoisonError::into_inner) = known;
+        *self.programs.0.lock() = known;
         let processes = processes(catalog);
         let problems = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
         let problems = problems.filter_map(|(name, object)| {

@@ -1,8 +1,8 @@
 //! Divides federation-wide rate limits among this gateway and its sidecars. [`isthmus_model::decision::quota`] has the algorithm.
 
 use std::collections::HashMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::raft::status::RegistryStatus;
@@ -11,6 +11,7 @@ use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_proxy::DataPlane;
 use isthmus_wire::quota::LIMITS_PER_GATEWAY_MAX;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -95,7 +96,7 @@ impl Quotas {
     pub fn record_usage(&self, plane: PlaneId, usages: Vec<(u64, Usage)>) -> Vec<(u64, QuotaShare)> {
         let now = Instant::now();
         let has_quorum = self.0.status.borrow().stale_since.is_none();
-        let Table { limits, gateways, wanted_at, counts_until } = &mut *self.lock_table();
+        let Table { limits, gateways, wanted_at, counts_until } = &mut *self.0.table.lock();
         for (_, usage) in usages.iter().filter(|(_, usage)| usage.wanted > 0) {
             (*wanted_at, *counts_until) = (Some(now), period_end(usage).max(*counts_until));
         }
@@ -123,24 +124,24 @@ impl Quotas {
     #[must_use]
     pub fn local_usage(&self, new_watcher: bool) -> Vec<(u64, Usage)> {
         let now = Instant::now();
-        let table = self.lock_table();
+        let table = self.0.table.lock();
         let sums = table.limits.iter().filter_map(|(id, limit)| Some((*id, limit.total_usage(now)?)));
         sums.filter(|(_, usage)| usage.wanted > 0 || (new_watcher && usage.used > 0 && !is_over(usage))).collect()
     }
 
     /// Whether a local data plane has had a demand within `time`.
     pub(crate) fn has_demand_within(&self, time: Duration) -> bool {
-        self.lock_table().wanted_at.is_some_and(|at| at.elapsed() < time)
+        self.0.table.lock().wanted_at.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Whether a period in which one has counted goes on, or has ended within `time`.
     pub(crate) fn has_counted_within(&self, time: Duration) -> bool {
-        UnixMillis::from(SystemTime::now()).since(self.lock_table().counts_until) < time
+        UnixMillis::from(SystemTime::now()).since(self.0.table.lock().counts_until) < time
     }
 
     /// Records the usage of another gateway and its sidecars.
     pub fn record_peer_usage(&self, gateway: NodeId, usages: Vec<(u64, Usage)>) {
-        let mut table = self.lock_table();
+        let mut table = self.0.table.lock();
         let before = table.gateways.remove(&gateway).map(|heard| heard.usages).unwrap_or_default();
         if usages.is_empty() && before.is_empty() {
             return;
@@ -153,10 +154,6 @@ impl Quotas {
             }
         }
         table.gateways.insert(gateway, Heard { at: Instant::now(), usages: now });
-    }
-
-    fn lock_table(&self) -> MutexGuard<'_, Table> {
-        self.0.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -226,7 +223,7 @@ mod tests {
     /// Reports a demand of `requests` a second for `plane`, and returns its share in per cent.
     fn share_of(quotas: &Quotas, plane: PlaneId, requests: u64) -> u64 {
         // Clear the cached division.
-        quotas.lock_table().limits.values_mut().for_each(|limit| limit.divided = None);
+        quotas.0.table.lock().limits.values_mut().for_each(|limit| limit.divided = None);
         quotas.record_usage(plane, wants(requests))[0].1.share / 10_000
     }
 
@@ -250,7 +247,7 @@ mod tests {
             let quotas = quotas(stale_since);
             let plane = quotas.register_data_plane();
             quotas.record_peer_usage(2, wants(200));
-            quotas.lock_table().gateways.values_mut().for_each(|heard| heard.at = long_ago);
+            quotas.0.table.lock().gateways.values_mut().for_each(|heard| heard.at = long_ago);
             assert_eq!(share_of(&quotas, plane, 200), expected, "{stale_since:?}");
         }
     }

@@ -2,9 +2,9 @@
 
 use std::collections::VecDeque;
 use std::io::{self, Write};
-use std::sync::{Mutex, PoisonError};
 
 use isthmus_settings::log::one_line;
+use parking_lot::Mutex;
 
 /// The most lines that are kept.
 const LINES_MAX: usize = 500;
@@ -20,7 +20,7 @@ pub struct RecentWarnings;
 impl Write for RecentWarnings {
     fn write(&mut self, line: &[u8]) -> io::Result<usize> {
         let text = one_line(&line[..line.len().min(LINE_LEN_MAX)], false).trim_end().to_owned();
-        let mut last = LAST.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = LAST.lock();
         if last.len() >= LINES_MAX {
             last.pop_front();
         }
@@ -35,7 +35,7 @@ impl Write for RecentWarnings {
 
 /// Returns the kept lines, the earliest first.
 pub(crate) fn last() -> Vec<String> {
-    LAST.lock().unwrap_or_else(PoisonError::into_inner).iter().cloned().collect()
+    LAST.lock().iter().cloned().collect()
 }
 
 #[cfg(test)]

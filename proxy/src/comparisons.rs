@@ -2,11 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use isthmus_model::decision::comparison::{Comparison, Group, Outcome, Report, Sample, Subject};
 use isthmus_model::name::ClusterName;
 use isthmus_wire::comparison::REPORTS_MAX;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -18,13 +19,9 @@ pub struct Comparisons {
 }
 
 impl Comparisons {
-    fn listed(&self) -> MutexGuard<'_, BTreeMap<Subject, Weak<SharedComparison>>> {
-        self.listed.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Waits until there is something to report. One task may wait.
     pub async fn wait_for_news(&self) {
-        while self.listed().is_empty() {
+        while self.listed.lock().is_empty() {
             self.added.notified().await;
         }
     }
@@ -32,7 +29,7 @@ impl Comparisons {
     /// Returns the next reports.
     pub fn take_reports(&self) -> Vec<Report> {
         let mut reports = Vec::new();
-        self.listed().retain(|subject, shared| {
+        self.listed.lock().retain(|subject, shared| {
             let Some(shared) = shared.upgrade() else { return false };
             let mut comparison = shared.lock();
             reports.push(comparison.take_report(subject.clone()));
@@ -47,7 +44,7 @@ impl Comparisons {
     /// Adds the results of other data planes.
     pub fn add_pooled(&self, pooled: &[Report]) {
         for Report { subject, results, .. } in pooled {
-            if let Some(shared) = self.listed().get(subject).and_then(Weak::upgrade) {
+            if let Some(shared) = self.listed.lock().get(subject).and_then(Weak::upgrade) {
                 shared.lock().add_pooled(results, shared.seconds(Instant::now()));
             }
         }
@@ -70,7 +67,7 @@ impl SharedComparison {
     }
 
     pub(crate) fn lock(&self) -> MutexGuard<'_, Comparison> {
-        self.comparison.lock().unwrap_or_else(PoisonError::into_inner)
+        self.comparison.lock()
     }
 
     fn seconds(&self, at: Instant) -> f64 {
@@ -91,7 +88,7 @@ impl SharedComparison {
         // The list is locked before a comparison.
         drop(comparison);
         if is_news {
-            self.list.listed().insert(self.subject.clone(), Arc::downgrade(self));
+            self.list.listed.lock().insert(self.subject.clone(), Arc::downgrade(self));
             self.list.added.notify_one();
         }
     }

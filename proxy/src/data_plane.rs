@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, SystemTime};
 
 use http::HeaderValue;
@@ -16,6 +16,7 @@ use isthmus_model::rules::telemetry::{Edge, Tally};
 use isthmus_model::service::Place;
 use isthmus_model::view::{Service, View};
 use isthmus_settings::limits::ClientLimits;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, mpsc, watch};
 use tokio::time::Instant;
 
@@ -51,7 +52,7 @@ impl EmptyServices {
     /// Records a call of `service`, if it has no instance.
     pub fn record_call(&self, service: &Service) {
         if !service.has_instances() {
-            let mut called = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut called = self.0.lock();
             if called.len() < EMPTY_SERVICES_MAX {
                 called.insert(service.name.clone());
             }
@@ -61,7 +62,7 @@ impl EmptyServices {
     /// Returns the recorded services that still have no instance.
     #[must_use]
     pub fn still_empty(&self, view: &View) -> Vec<ServiceName> {
-        let mut called = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut called = self.0.lock();
         called.retain(|name| view.services.get(name).is_some_and(|service| !service.has_instances()));
         called.iter().cloned().collect()
     }

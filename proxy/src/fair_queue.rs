@@ -1,10 +1,11 @@
 //! Work that all namespaces queue for, such as fetching and compiling plug-ins.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::tenancy::SharedLimit;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 /// Slots for work, divided by the fair shares of a [`SharedLimit`]. One namespace can use all of them, but loses some
@@ -52,7 +53,7 @@ impl FairQueue {
 
     fn change<T>(&self, change: impl FnOnce(&mut Waiting) -> T) -> T {
         let QueueState { places, waiting, granted } = &*self.0;
-        let mut waiting = waiting.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut waiting = waiting.lock();
         let changed = change(&mut waiting);
         let oldest = waiting.tickets.iter().flat_map(|(namespace, tickets)| {
             tickets.iter().take(places.limit).map(move |number| (namespace, *number, 1))

@@ -6,10 +6,11 @@
 pub mod exposition;
 
 use std::fmt::{self, Write};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::authorization::Permitted;
+use parking_lot::Mutex;
 use prometheus_client::encoding::{EncodeLabelSet, EncodeLabelValue, LabelValueEncoder};
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -337,7 +338,7 @@ pub(crate) struct LastCount(Mutex<Option<(RequestLabels, Counter)>>);
 impl LastCount {
     /// Counts a finished request.
     pub(crate) fn count(&self, metrics: &Metrics, labels: RequestLabels) {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         if let Some((known, counter)) = &*last
             && *known == labels
         {

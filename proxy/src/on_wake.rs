@@ -1,9 +1,11 @@
 //! A future that is polled only when it was woken.
 
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll, Wake, Waker};
+
+use parking_lot::Mutex;
 
 /// Polls a future only when it was woken, and not whenever its task is. Use it for a signal that may never come, beside
 /// a connection that is polled for each message: polling this takes no lock, unlike polling a timer or a notification.
@@ -23,7 +25,7 @@ impl Wake for Signal {
     fn wake(self: Arc<Self>) {
         // Set before the waker is read, so that a task that replaces the waker meanwhile sees the flag.
         self.is_woken.store(true, Ordering::Release);
-        let task = self.task.lock().unwrap_or_else(PoisonError::into_inner).clone();
+        let task = self.task.lock().clone();
         task.wake();
     }
 }
@@ -43,7 +45,7 @@ impl<F: Future> Future for OnWake<F> {
         let Self { future, task, signal } = &mut *self;
         if !task.will_wake(cx.waker()) {
             task.clone_from(cx.waker());
-            signal.task.lock().unwrap_or_else(PoisonError::into_inner).clone_from(task);
+            signal.task.lock().clone_from(task);
         }
         if !signal.is_woken.load(Ordering::Acquire) || !signal.is_woken.swap(false, Ordering::AcqRel) {
             return Poll::Pending;

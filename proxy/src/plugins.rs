@@ -13,8 +13,8 @@ mod spawn;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::pin::Pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -26,6 +26,7 @@ use isthmus_model::view::View;
 use isthmus_wire::plugin::Call;
 use link::Link;
 use metrics::PluginMetrics;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -188,7 +189,7 @@ struct Versions {
 impl Plugins {
     /// Returns the current plug-ins. Nearly free if there are none.
     pub(crate) fn current(&self) -> Option<Arc<[Arc<Running>]>> {
-        self.0.is_any.load(Ordering::Relaxed).then(|| lock(&self.0.running).clone())
+        self.0.is_any.load(Ordering::Relaxed).then(|| self.0.running.lock().clone())
     }
 
     pub(crate) fn metrics(&self) -> &PluginMetrics {
@@ -219,7 +220,7 @@ impl Plugins {
             *known = states;
             is_new
         });
-        *lock(&self.0.running) = running.into();
+        *self.0.running.lock() = running.into();
         self.0.is_any.store(!kept.is_empty(), Ordering::Relaxed);
     }
 }
@@ -228,10 +229,6 @@ impl fmt::Debug for Plugins {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_map().entries(self.0.states.borrow().iter()).finish()
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 impl Versions {

@@ -6,11 +6,11 @@ pub(crate) mod federated;
 use std::collections::HashMap;
 use std::hash::{BuildHasher, DefaultHasher, Hash, Hasher, RandomState};
 use std::net::IpAddr;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use http::HeaderMap;
 use isthmus_model::rules::http::RateLimit;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The maximum number of counters. When the table is full, the namespace with the most counters has them evicted for
@@ -65,7 +65,7 @@ impl RateLimiter {
     /// The time until all limits admit a request again. A refused request counts against none.
     pub(crate) fn take(&self, keys: &[(u64, &RateLimit)], now: Instant) -> Result<(), Duration> {
         let shared = |limit: &RateLimit| self.keys.hash_one(identity(limit));
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner).take(keys, shared, now)
+        self.counts.lock().take(keys, shared, now)
     }
 }
 
@@ -176,7 +176,7 @@ mod tests {
         let passed =
             |now| (1..=2 * COUNTS_MAX as u64).filter(|key| limiter.take(&[(*key, &limit)], now).is_ok()).count();
         assert_eq!(passed(now), COUNTS_MAX + 1);
-        assert!(limiter.counts.lock().expect("whole").len() <= COUNTS_MAX + 1);
+        assert!(limiter.counts.lock().len() <= COUNTS_MAX + 1);
         assert_eq!(passed(now + Duration::from_secs(2)), COUNTS_MAX + 1, "what is over makes room");
     }
 
@@ -187,6 +187,6 @@ mod tests {
         let passed = |limit, keys: u64| (0..keys).filter(|key| limiter.take(&[(*key, limit)], now).is_ok()).count();
         passed(&other, 2 * COUNTS_MAX as u64);
         assert_eq!([passed(&own, 1_000), passed(&own, 1_000)], [1_000, 0]);
-        assert!(limiter.counts.lock().expect("whole").len() <= COUNTS_MAX + 1);
+        assert!(limiter.counts.lock().len() <= COUNTS_MAX + 1);
     }
 }

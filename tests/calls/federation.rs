@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::dial::Dialer;
@@ -28,6 +28,7 @@ use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_settings::sidecar::{INBOUND_PORT, OUTBOUND_PORT};
 use isthmus_wire::peer::health_server::HealthServer;
 use isthmus_wire::peer::link_server::LinkServer;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
@@ -156,7 +157,7 @@ impl Federation {
     }
 
     pub(super) fn running(&self) -> MutexGuard<'_, Running> {
-        self.running.lock().expect("no panic")
+        self.running.lock()
     }
 
     pub(super) fn launch_gateway(self: &Arc<Self>, host: Host) {

@@ -4,13 +4,14 @@ use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::io::{self, ErrorKind, IoSlice};
 use std::net::{IpAddr, SocketAddr};
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::task::{Context, Poll, Waker, ready};
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures_util::future::BoxFuture;
 use isthmus_proxy::net::tcp::{self, SimulatedStream, TcpStream};
+use parking_lot::{Mutex, MutexGuard};
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -121,7 +122,7 @@ impl Network {
     }
 
     fn lock(&self) -> MutexGuard<'_, State> {
-        self.0.lock().expect("no panic")
+        self.0.lock()
     }
 
     /// A random number below `bound`.
@@ -336,7 +337,7 @@ impl SimulatedStream for Socket {
         let Some((at, segment, _)) = end.incoming.front() else { return Poll::Pending };
         let at = processes[end.process].frozen_until.max(*at);
         if at > Instant::now() {
-            let mut timer = self.timer.lock().expect("no panic");
+            let mut timer = self.timer.lock();
             timer.as_mut().reset(at);
             ready!(timer.as_mut().poll(cx));
         }

@@ -8,11 +8,12 @@
 //! | `set` | headless: the two machines of `c1`, which swap their host names |
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_settings::sidecar::INBOUND_PORT;
+use parking_lot::{Mutex, MutexGuard};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -56,7 +57,7 @@ impl World {
     }
 
     pub(super) fn ledger(&self) -> MutexGuard<'_, Ledger> {
-        self.ledger.lock().expect("no panic")
+        self.ledger.lock()
     }
 
     pub(super) fn running(&self) -> MutexGuard<'_, Running> {

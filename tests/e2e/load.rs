@@ -1,10 +1,11 @@
 //! Steady background traffic during a test, with the outcome of every request.
 
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use isthmus_tests::harness::wait_until;
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -53,7 +54,7 @@ impl Load {
                     let began = Instant::now();
                     let outcome = call(proxy, service).await.map(|story| text(&story["cluster"]));
                     let sample = Sample { began, outcome };
-                    samples.lock().unwrap_or_else(PoisonError::into_inner).push(sample);
+                    samples.lock().push(sample);
                 }
             });
         }
@@ -72,7 +73,7 @@ impl Load {
     pub(crate) async fn goes_on(&self, requests: usize) {
         let from = Instant::now();
         wait_until("traffic to go on", async || {
-            let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+            let samples = self.samples.lock();
             samples.iter().filter(|sample| sample.began >= from).count() >= requests
         })
         .await;
@@ -82,7 +83,7 @@ impl Load {
     pub(crate) async fn leaves(&self, cluster: &str, requests: usize) {
         let what = format!("traffic to leave {cluster}");
         wait_until(&what, async || {
-            let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+            let samples = self.samples.lock();
             let last = samples.iter().rev().take(requests);
             last.filter(|sample| matches!(&sample.outcome, Ok(by) if by != cluster)).count() == requests
         })
@@ -90,7 +91,7 @@ impl Load {
     }
 
     fn any_since(&self, from: Instant, wanted: impl Fn(&Sample) -> bool) -> bool {
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock();
         samples.iter().any(|sample| sample.began >= from && wanted(sample))
     }
 
@@ -98,7 +99,7 @@ impl Load {
     pub(crate) async fn stop(self) -> Report {
         self.stop.cancel();
         self.clients.join_all().await;
-        let samples = self.samples.lock().unwrap_or_else(PoisonError::into_inner);
+        let samples = self.samples.lock();
         let failed = samples.iter().filter_map(|sample| {
             let error = sample.outcome.as_ref().err()?;
             Some(format!("after {:?}: {error}", sample.began.duration_since(self.began)))

@@ -2,7 +2,7 @@
 //! accept must be the same, however its bytes are split. Rejecting more than hyper is allowed.
 
 use std::convert::Infallible;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bolero::check;
@@ -16,6 +16,7 @@ use isthmus_proxy::http::head::check_framing;
 use isthmus_proxy::http::server::Answering;
 use isthmus_proxy::http::{Body, Received, h1};
 use isthmus_proxy::net::socket::{Prefixed, Stream};
+use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::Builder;
 use tokio::task::yield_now;
@@ -42,13 +43,13 @@ struct Message {
 type Seen = Arc<Mutex<Vec<Message>>>;
 
 fn take(seen: &Seen) -> Vec<Message> {
-    std::mem::take(&mut seen.lock().unwrap_or_else(PoisonError::into_inner))
+    std::mem::take(&mut seen.lock())
 }
 
 async fn note<B: http_body::Body<Data = Bytes>>(request: Request<B>, seen: Seen) {
     let line = format!("{} {}", request.method(), request.uri());
     if let Ok(body) = request.into_body().collect().await {
-        seen.lock().unwrap_or_else(PoisonError::into_inner).push(Message { line, body: body.to_bytes() });
+        seen.lock().push(Message { line, body: body.to_bytes() });
     }
 }
 

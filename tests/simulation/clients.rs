@@ -1,6 +1,6 @@
 //! Registry clients that make conflicting writes to a few keys, and record the results in a history.
 
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::member::EnrollError;
@@ -12,6 +12,7 @@ use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::service::{AppProtocol, Export, ServicePort};
 use isthmus_settings::registry::Patience;
 use isthmus_tests::history::History;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::task::JoinSet;
@@ -124,7 +125,7 @@ impl Client {
             tokio::time::sleep(REST.mul_f64(self.chance.r#gen())).await;
             let Some((handle, life)) = self.door.open() else { continue };
             let op = self.next_op();
-            let invocation = self.seen.lock().expect("no panic").invoke(self.number, op);
+            let invocation = self.seen.lock().invoke(self.number, op);
             let command = command(op, self.last);
             let settled = life.run_until_cancelled(handle.try_to_propose(&command)).await.flatten();
             let result = match settled {
@@ -138,7 +139,7 @@ impl Client {
                 Some(other) => panic!("{op:?} came to {other:?}"),
             };
             self.events.record(format!("client {}: {op:?}: {result:?}", self.number));
-            self.seen.lock().expect("no panic").returned(invocation, result);
+            self.seen.lock().returned(invocation, result);
         }
     }
 }
@@ -149,7 +150,7 @@ async fn try_join(token: BearerToken, number: usize, newcomer: u16, setting: Set
     let host = Host::new(machine, &format!("n{number}"), &format!("gw-{newcomer}"), "r9/z9", &setting);
     let op = Op { key: Key::Token { number }, what: Action::Redeem(newcomer) };
     for _attempt in 0..3 {
-        let invocation = seen.lock().expect("no panic").invoke(machine, op);
+        let invocation = seen.lock().invoke(machine, op);
         let result = match host.join(&token, NEWCOMER_PATIENCE).await {
             Ok(_) => OpResult::Admitted,
             Err(EnrollError::Refused(Refusal::TokenUsed)) => OpResult::TokenUsed,
@@ -159,7 +160,7 @@ async fn try_join(token: BearerToken, number: usize, newcomer: u16, setting: Set
             }
         };
         setting.events.record(format!("newcomer {newcomer} to n{number}: {result:?}"));
-        seen.lock().expect("no panic").returned(invocation, result);
+        seen.lock().returned(invocation, result);
         return;
     }
 }
@@ -208,7 +209,7 @@ impl Clients {
         // A client's panic becomes the test's.
         self.tasks.join_all().await;
         world.settle(host).await;
-        let mut seen = self.seen.lock().expect("no panic");
+        let mut seen = self.seen.lock();
         let registry = world.handle(host).registry().borrow().clone();
         let last = world.hosts.len() - 1;
         let exports = (0..=last).flat_map(|cluster| (0..SERVICES).map(move |service| Key::Export { cluster, service }));

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicI64, Ordering};
-use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use isthmus_federation::clocks::Clocks;
@@ -27,6 +27,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
 use isthmus_settings::registry::{GatewayName, Patience, Timing, Voting};
 use isthmus_tests::wan::{Accepted, MachineId, VirtualWan};
+use parking_lot::Mutex;
 use tempfile::TempDir;
 use tokio::sync::{mpsc, watch};
 use tokio_rustls::TlsAcceptor;
@@ -81,11 +82,11 @@ pub(crate) struct GatedListener(Arc<Mutex<Option<(Handle, CancellationToken)>>>)
 impl GatedListener {
     /// Returns the registry handle, and a token that is cancelled when the host crashes.
     pub(crate) fn open(&self) -> Option<(Handle, CancellationToken)> {
-        self.0.lock().expect("no panic").clone()
+        self.0.lock().clone()
     }
 
     fn set(&self, way: Option<(Handle, CancellationToken)>) {
-        *self.0.lock().expect("no panic") = way;
+        *self.0.lock() = way;
     }
 }
 
@@ -332,7 +333,7 @@ async fn note_revisions(handle: Handle, seen: Arc<Mutex<Vec<u64>>>) {
     let mut registry = handle.registry();
     loop {
         let revision = registry.borrow_and_update().revision();
-        seen.lock().expect("no panic").push(revision);
+        seen.lock().push(revision);
         if registry.changed().await.is_err() {
             return;
         }

@@ -63,7 +63,7 @@ pub(crate) async fn ordeal(world: &mut World, trial: Trial) -> Judgement {
     }
     let history = clients.stop(world, 0).await;
     let seen = world.hosts.iter().flat_map(|host| {
-        let seen = host.seen.lock().expect("no panic").clone();
+        let seen = host.seen.lock().clone();
         seen.into_iter().map(|revision| (host.machine, revision))
     });
     let went_back = monotonic_reads(seen).err().map(|back| back.to_string());

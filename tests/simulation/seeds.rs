@@ -4,9 +4,10 @@ use std::any::Any;
 use std::ops::Range;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::PathBuf;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
+
+use parking_lot::Mutex;
 
 use crate::ordeal::{Judgement, Trial, ordeal};
 use crate::world::simulate;
@@ -79,13 +80,13 @@ pub(crate) fn run_all(seeds: Range<u64>, recovery_max: Duration) -> Vec<String> 
                     };
                     if let Some(complaint) = complaint {
                         let failure = save_log(seed, &events, &complaint);
-                        failures.lock().expect("no panic").push(failure);
+                        failures.lock().push(failure);
                     }
                 }
             });
         }
     });
-    failures.into_inner().expect("no panic")
+    failures.into_inner()
 }
 
 fn print_summary(seed: u64, judgement: &Judgement) {

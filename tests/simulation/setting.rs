@@ -1,11 +1,12 @@
 //! The state that all machines of a world share: the network, the time, and the event log.
 
 use std::num::NonZeroU64;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use isthmus_identity::clock;
 use isthmus_tests::wan::VirtualWan;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// The reference clock from which all machines' clocks derive.
@@ -51,12 +52,12 @@ impl EventLog {
         if self.aloud {
             eprintln!("{line}");
         }
-        self.lines.lock().expect("no panic").push(line);
+        self.lines.lock().push(line);
     }
 
     /// Returns the whole log.
     pub(crate) fn text(&self) -> String {
-        self.lines.lock().expect("no panic").join("\n")
+        self.lines.lock().join("\n")
     }
 }
 

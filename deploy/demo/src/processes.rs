@@ -11,10 +11,10 @@ use std::fmt;
 use std::fs::File;
 use std::path::PathBuf;
 use std::process::{ExitStatus, Stdio};
-use std::sync::{Mutex, MutexGuard};
 use std::time::Duration;
 
 use anyhow::Context;
+use parking_lot::Mutex;
 use rustix::process::{Pid, Signal, kill_process};
 use tokio::process::{Child, Command};
 use tokio::signal::unix::{SignalKind, signal};
@@ -137,10 +137,6 @@ impl Running {
 }
 
 impl Fleet {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Name, Running>> {
-        self.running.lock().expect("nobody panics while holding the table of processes")
-    }
-
     /// Starts a process.
     ///
     /// # Errors
@@ -158,13 +154,13 @@ impl Fleet {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot run {}", binary.display()))?;
-        self.lock().insert(name, Running { child, log: log.clone() });
+        self.running.lock().insert(name, Running { child, log: log.clone() });
         Ok(())
     }
 
     /// The id of a running process.
     pub(super) fn pid(&self, name: Name) -> Option<u32> {
-        self.lock().get(&name).and_then(|running| running.child.id())
+        self.running.lock().get(&name).and_then(|running| running.child.id())
     }
 
     /// Waits until a process exits unexpectedly.
@@ -183,7 +179,7 @@ impl Fleet {
     }
 
     fn reap(&self) -> Option<Exit> {
-        let mut running = self.lock();
+        let mut running = self.running.lock();
         let (name, status) = running.iter_mut().find_map(|(name, process)| {
             let status = process.child.try_wait().ok().flatten()?;
             Some((*name, status))
@@ -201,7 +197,7 @@ impl Fleet {
     async fn stop_those(&self, chosen: impl Fn(Role) -> bool) {
         let deadline = Instant::now() + TERMINATE_WITHIN;
         let mut stopping: Vec<Running> = {
-            let mut running = self.lock();
+            let mut running = self.running.lock();
             let names: Vec<Name> = running.keys().copied().filter(|name| chosen(name.role)).collect();
             names.iter().filter_map(|name| running.remove(name)).collect()
         };
@@ -241,7 +237,7 @@ mod tests {
         let fleet = Fleet::default();
         fleet.start(SLEEPER, &shell(dir.path().join("a"), "exec sleep 600")).expect("starts");
         fleet.start(STUBBORN, &shell(dir.path().join("b"), "exec sleep 600")).expect("starts");
-        fleet.lock()[&STUBBORN].signal(Signal::STOP);
+        fleet.running.lock()[&STUBBORN].signal(Signal::STOP);
         let pids = [SLEEPER, STUBBORN].map(|name| fleet.pid(name).expect("runs"));
         fleet.stop().await;
         for pid in pids {

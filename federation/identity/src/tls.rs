@@ -28,10 +28,11 @@ mod web;
 
 use std::fmt;
 use std::path::Path;
-use std::sync::{Arc, LazyLock, PoisonError, RwLock};
+use std::sync::{Arc, LazyLock};
 use std::time::SystemTime;
 
 use isthmus_model::name::spiffe::SpiffeId;
+use parking_lot::RwLock;
 use rustls::client::{ResolvesClientCert, Resumption};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::aws_lc_rs::{default_provider, kx_group};
@@ -227,11 +228,11 @@ impl LiveIdentity {
     }
 
     fn state(&self) -> Arc<State> {
-        self.cell.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.cell.read().clone()
     }
 
     fn replace(&self, change: impl FnOnce(&mut State)) {
-        let mut cell = self.cell.write().unwrap_or_else(PoisonError::into_inner);
+        let mut cell = self.cell.write();
         let mut state = State::clone(&cell);
         change(&mut state);
         state.server = state.credentials.as_ref().map(|own| own.with_root(state.trust.as_deref()));

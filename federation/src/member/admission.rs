@@ -6,7 +6,7 @@
 //! ([`crate::member::custody`]), and this side waits briefly for the result.
 
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
@@ -21,6 +21,7 @@ use isthmus_model::registry::trust::Custody;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
 use isthmus_wire::peer::{Admission, Greeting, JoinReply, JoinRequest, Waiting, join_server};
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, watch};
 use tokio::time::Instant;
 use tonic::{Request, Response, Status};
@@ -103,7 +104,7 @@ impl JoinService {
             Err(refusal) => {
                 // A caller with a valid secret is not guessing, so other refusals do not count for the rate limit.
                 if matches!(refusal, Refusal::TokenUnknown | Refusal::TokenSecretMismatch) {
-                    self.lock_attempts().record_failure(from, Instant::now());
+                    self.attempts.lock().record_failure(from, Instant::now());
                 }
                 tracing::warn!(token = %id, %cluster, ?from, %refusal, "refused a join");
                 return refusal_reply(&refusal).map(Admittance::Refused);
@@ -125,10 +126,6 @@ impl JoinService {
             }
             Err(error @ ProposeError::NoQuorum { .. }) => Err(Status::unavailable(error.to_string())),
         }
-    }
-
-    fn lock_attempts(&self) -> std::sync::MutexGuard<'_, Attempts> {
-        self.attempts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Checks the token against the local registry, after waiting briefly for it to replicate. Returns the newcomer's
@@ -283,7 +280,7 @@ impl Newcomer {
 impl join_server::Join for JoinService {
     async fn redeem(&self, request: Request<JoinRequest>) -> Result<Response<JoinReply>, Status> {
         let (from, proof) = (caller::source_address(&request), caller::connection_proof(&request));
-        if !self.lock_attempts().may_try(from, Instant::now()) {
+        if !self.attempts.lock().may_try(from, Instant::now()) {
             return Err(Status::resource_exhausted("too many failed joins from this address: wait a minute"));
         }
         let busy = |_| Status::resource_exhausted("too many joins at once: try again");

@@ -7,13 +7,13 @@ mod replace;
 
 use std::io::Write;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
 
 use data_encoding::{BASE64, DecodeError};
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
+use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -258,7 +258,7 @@ impl DataDir {
     /// [`DataDirError`]; nothing is changed then.
     pub fn update_node(&self, change: impl FnOnce(NodeFile) -> NodeFile) -> Result<(), DataDirError> {
         static ONE_AT_A_TIME: Mutex<()> = Mutex::new(());
-        let _turn = ONE_AT_A_TIME.lock().unwrap_or_else(PoisonError::into_inner);
+        let _turn = ONE_AT_A_TIME.lock();
         let Some(file) = self.read_node()? else { return Ok(()) };
         let changed = change(file.clone());
         if changed == file { Ok(()) } else { self.write_node(&changed) }

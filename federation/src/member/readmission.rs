@@ -3,7 +3,6 @@
 //! The callers are not authenticated. The answers are public, and only a request that a member has signed costs a write.
 
 use std::collections::BTreeMap;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use isthmus_model::registry::Registry;
@@ -13,6 +12,7 @@ use isthmus_model::registry::readmission::Readmission;
 use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::{Inquiry, InquiryReply, SuccessionsReply, SuccessionsRequest, readmission_server};
+use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
@@ -37,7 +37,7 @@ pub(crate) struct ReadmissionService {
 
 impl ReadmissionService {
     fn may_write(&self, node: NodeId) -> bool {
-        let mut written = self.written.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut written = self.written.lock();
         written.retain(|_, at| at.elapsed() < WRITE_PAUSE);
         !written.contains_key(&node) && written.insert(node, Instant::now()).is_none()
     }

@@ -1,7 +1,7 @@
 //! One run of Raft on the registry's file, with its tasks and gRPC services.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use isthmus_identity::INTERMEDIATE_LIFETIME;
 use isthmus_model::registry::Registry;
@@ -11,6 +11,7 @@ use isthmus_wire::peer::join_server::JoinServer;
 use isthmus_wire::peer::raft_server::RaftServer;
 use isthmus_wire::peer::readmission_server::ReadmissionServer;
 use isthmus_wire::peer::registry_server::RegistryServer;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;

@@ -11,14 +11,15 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use isthmus_identity::CLOCK_SKEW;
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
@@ -152,7 +153,7 @@ impl Clocks {
     pub(crate) fn record_sample(&self, replica: NodeId, clock: Option<u64>, round_trip: Option<Duration>) {
         let (Some(clock), now) = (clock, Instant::now()) else { return };
         let clock = UnixMillis(clock).saturating_add(round_trip.unwrap_or_default() / 2);
-        let mut others = self.others.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut others = self.others.lock();
         // Members join and leave. Stale samples are pruned only when the map is full.
         if others.len() >= NODES_MAX && !others.contains_key(&replica) {
             others.retain(|_, sample| sample.carried_to(now).is_some());
@@ -166,48 +167,40 @@ impl Clocks {
 
     /// How long ago a replica was heard, if ever.
     pub(crate) fn last_heard(&self, replica: NodeId) -> Option<Duration> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica).map(|sample| sample.at.elapsed())
+        self.others.lock().get(&replica).map(|sample| sample.at.elapsed())
     }
 
     /// Records that a learner was spared a heartbeat, so that its silence means nothing.
     pub(crate) fn excuse(&self, replica: NodeId) {
-        self.others
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .entry(replica)
-            .and_modify(|sample| sample.excused_at = Instant::now());
+        self.others.lock().entry(replica).and_modify(|sample| sample.excused_at = Instant::now());
     }
 
     /// How long a replica has left heartbeats unanswered; `None` if it was never heard.
     pub(crate) fn unanswered_for(&self, replica: NodeId) -> Option<Duration> {
-        self.others
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get(&replica)
-            .map(|sample| sample.excused_at.elapsed())
+        self.others.lock().get(&replica).map(|sample| sample.excused_at.elapsed())
     }
 
     /// Records whether this replica leads.
     pub(crate) fn record_leading(&self, leads: bool) {
-        let mut since = self.leading_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut since = self.leading_since.lock();
         *since = leads.then(|| since.unwrap_or_else(Instant::now));
     }
 
     /// How long a replica has been silent to this leader. The time before it led does not count.
     pub(crate) fn silence_of(&self, replica: NodeId) -> Duration {
-        let since = *self.leading_since.lock().unwrap_or_else(PoisonError::into_inner);
+        let since = *self.leading_since.lock();
         let led_for = since.map(|since| since.elapsed()).unwrap_or_default();
         self.unanswered_for(replica).unwrap_or(led_for).min(led_for)
     }
 
     /// The last round-trip time to a replica, if it ever answered.
     pub(crate) fn round_trip(&self, replica: NodeId) -> Option<Duration> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica)?.round_trip
+        self.others.lock().get(&replica)?.round_trip
     }
 
     /// Returns the current time according to a replica, if it was heard recently.
     fn time_of(&self, replica: NodeId) -> Option<UnixMillis> {
-        self.others.lock().unwrap_or_else(PoisonError::into_inner).get(&replica)?.carried_to(Instant::now())
+        self.others.lock().get(&replica)?.carried_to(Instant::now())
     }
 
     /// Compares a leader's clock with the voters', and a follower's with that of the leader, which the voters accept. A

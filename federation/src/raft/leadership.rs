@@ -11,7 +11,7 @@
 //! which the next messages will reveal.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -21,6 +21,7 @@ use isthmus_model::registry::{NODES_MAX, Registry};
 use isthmus_wire::peer::Claim;
 use isthmus_wire::peer::election_client::ElectionClient;
 use openraft::{LeaderId, Membership, RaftMetrics};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Status};
@@ -92,7 +93,7 @@ impl Leadership {
         claimed: LeaderId<NodeId>,
         metrics: &RaftMetrics<NodeId, Peer>,
     ) -> Result<(), Status> {
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if metrics.membership_config.membership().voter_ids().any(|voter| voter == claimed.node_id) {
             known.voter = Some((claimed, Instant::now()));
             return Ok(());
@@ -118,7 +119,7 @@ impl Leadership {
             return is_trusted;
         }
         let name = caller.name();
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if let Some(judged) = known.claims.get(&name).filter(|judged| judged.node == node && judged.is_fresh()) {
             return judged.votes;
         }
@@ -147,7 +148,7 @@ impl Leadership {
         if votes {
             tracing::info!(gateway = name, "this gateway votes in the registry by now, as far as others know");
         }
-        let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.known.lock();
         if let Some(judged) = known.claims.get_mut(&name).filter(|judged| judged.node == node) {
             *judged = Judgement { node, at: Instant::now(), votes };
         }

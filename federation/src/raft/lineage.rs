@@ -8,7 +8,7 @@
 //! that, whichever version founded it.
 
 use std::collections::BTreeSet;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::ClusterName;
@@ -17,6 +17,7 @@ use isthmus_model::registry::restoration::Lineage;
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
+use parking_lot::{Mutex, MutexGuard};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -181,7 +182,7 @@ impl LineageCheck {
     }
 
     fn lock_rival(&self) -> MutexGuard<'_, Option<Rival>> {
-        let mut rival = self.rival.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut rival = self.rival.lock();
         rival.take_if(|rival| rival.heard.elapsed() > RIVAL_FOR);
         rival
     }

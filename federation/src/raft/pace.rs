@@ -1,9 +1,10 @@
 //! Stretches Raft's timeouts to the round trips between the voters.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_settings::registry::Timing;
+use parking_lot::Mutex;
 
 /// The most that a round trip stretches the timeouts, and the least time that the Raft library waits for the answer to
 /// entries. Its timers are fixed at its start.
@@ -33,13 +34,13 @@ impl Pace {
         round_trips.sort_unstable();
         let round_trip = round_trips.get(round_trips.len() / 2).copied().unwrap_or_default();
         let excess = round_trip.min(ROUND_TRIP_MAX).saturating_sub(self.configured.heartbeat / 2);
-        *self.excess.lock().unwrap_or_else(PoisonError::into_inner) = excess;
+        *self.excess.lock() = excess;
     }
 
     /// The timeouts for the present network. An election takes two round trips, for pre-vote and vote. The range of the
     /// election timeout grows by as much, or candidates would overtake each other.
     pub(crate) fn timing(&self) -> Timing {
-        let excess = *self.excess.lock().unwrap_or_else(PoisonError::into_inner);
+        let excess = *self.excess.lock();
         let Timing { heartbeat, election_min, election_max } = self.configured;
         Timing {
             heartbeat: heartbeat + excess * 2,

@@ -4,12 +4,13 @@
 //! client.
 
 use std::collections::BTreeMap;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::node::NodeId;
 use openraft::LeaderId;
+use parking_lot::{Mutex, MutexGuard};
 
 use super::batch_limit::BatchLimit;
 
@@ -28,7 +29,7 @@ struct Inner {
 
 impl PeerState {
     pub(super) fn batch(&self) -> MutexGuard<'_, BatchLimit> {
-        self.0.batch.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.batch.lock()
     }
 
     pub(crate) fn is_refusing(&self) -> bool {
@@ -42,13 +43,13 @@ impl PeerState {
 
     /// The highest log index that it acknowledged to `leader`.
     pub(crate) fn acknowledged_index(&self, leader: &LeaderId<NodeId>) -> Option<u64> {
-        let acknowledged = self.0.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+        let acknowledged = self.0.acknowledged.lock();
         acknowledged.filter(|(to, _)| to == leader).map(|(_, index)| index)
     }
 
     /// Records that it acknowledged the log up to `index` to `leader`.
     pub(crate) fn record_acknowledged(&self, leader: LeaderId<NodeId>, index: u64) {
-        let mut acknowledged = self.0.acknowledged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut acknowledged = self.0.acknowledged.lock();
         let known = acknowledged.filter(|(to, _)| *to == leader).map_or(0, |(_, known)| known);
         *acknowledged = Some((leader, index.max(known)));
     }
@@ -60,7 +61,7 @@ pub(crate) struct PeerStates(Arc<Mutex<BTreeMap<NodeId, PeerState>>>);
 
 impl PeerStates {
     pub(crate) fn get(&self, peer: NodeId) -> PeerState {
-        let mut states = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut states = self.0.lock();
         // Members join and leave; there are never more than this at a time.
         if states.len() >= NODES_MAX && !states.contains_key(&peer) {
             states.clear();

@@ -1,9 +1,10 @@
 //! Replication problems that need an operator, such as incompatible versions or a second registry.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long a problem is reported after it last occurred. A gateway that refuses messages gets one every 5 s at least.
@@ -35,7 +36,7 @@ impl ReplicationProblems {
             Direction::Outgoing if !text.contains(peer) => format!("{peer} refuses messages of the registry: {text}"),
             _ => text.to_owned(),
         };
-        let mut problems = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut problems = self.0.lock();
         let problem = Problem { text, last_seen: Instant::now() };
         let known = problems.get(&(direction, peer.to_owned()));
         if !known.is_some_and(|known| known.is_current() && known.text == problem.text) {
@@ -46,12 +47,12 @@ impl ReplicationProblems {
 
     /// Removes the problem with `peer`: a message was accepted.
     pub(crate) fn resolve(&self, direction: Direction, peer: &str) {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).remove(&(direction, peer.to_owned()));
+        self.0.lock().remove(&(direction, peer.to_owned()));
     }
 
     /// The current problems, each with its remedy.
     pub(crate) fn current(&self) -> BTreeSet<String> {
-        let mut problems = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut problems = self.0.lock();
         problems.retain(|_, problem| problem.is_current());
         problems.values().map(|problem| problem.text.clone()).collect()
     }

@@ -17,7 +17,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use isthmus_model::health::PeerTable;
 use isthmus_model::registry::audit::{Event, Record};
@@ -27,6 +27,7 @@ use isthmus_model::registry::token::Grant;
 use isthmus_model::registry::{NODES_MAX, Registry};
 use isthmus_wire::peer::{self, Capability};
 use openraft::Membership;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
@@ -289,7 +290,7 @@ impl Protocols {
 
     /// Records a member's protocol range.
     pub(crate) fn record_range(&self, replica: NodeId, spoken: Spoken) {
-        let mut known = self.lock_ranges();
+        let mut known = self.reported.lock();
         if known.get(&replica) == Some(&spoken) {
             return;
         }
@@ -305,7 +306,7 @@ impl Protocols {
     /// Forgets the range of a replica that refused a message, because its version may have changed. The next message
     /// uses the earliest protocol, and the response advertises the range again.
     pub(crate) fn forget_range(&self, replica: NodeId) {
-        self.lock_ranges().remove(&replica);
+        self.reported.lock().remove(&replica);
     }
 
     /// Records that a replica has asked for its readmission. Without a certificate, it cannot show its version otherwise.
@@ -316,7 +317,8 @@ impl Protocols {
 
     /// The protocol to use with a replica.
     pub(crate) fn protocol_for(&self, replica: NodeId) -> u32 {
-        self.lock_ranges()
+        self.reported
+            .lock()
             .get(&replica)
             .and_then(|spoken| Spoken::supported().latest_common(spoken))
             .unwrap_or(EARLIEST)
@@ -349,7 +351,7 @@ impl Protocols {
 
     /// Whether a replica lacks a protocol; `None` until it was heard.
     pub(crate) fn lacks(&self, replica: NodeId, protocol: u32) -> Option<bool> {
-        self.lock_ranges().get(&replica).map(|spoken| spoken.latest < protocol)
+        self.reported.lock().get(&replica).map(|spoken| spoken.latest < protocol)
     }
 
     fn check_replicas(
@@ -361,7 +363,7 @@ impl Protocols {
         if needed <= EARLIEST {
             return Ok(());
         }
-        let known = self.lock_ranges();
+        let known = self.reported.lock();
         let others = replicas.nodes().filter(|(id, _)| !is_exempt(**id));
         for (id, peer) in others {
             let gateway = || peer_name(*id, Some(peer));
@@ -375,10 +377,6 @@ impl Protocols {
             }
         }
         Ok(())
-    }
-
-    fn lock_ranges(&self) -> std::sync::MutexGuard<'_, BTreeMap<NodeId, Spoken>> {
-        self.reported.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

@@ -3,12 +3,13 @@
 //! The leader enforces them, and not [`Registry::apply`], whose results must be the same in all versions.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Refusal;
+use parking_lot::Mutex;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 
 /// Gateways of one cluster: a tenth of what a federation can have.
@@ -37,7 +38,7 @@ impl Quotas {
     /// Waits for a write permit for `origin`. Never returns `None`, because the semaphore is never closed.
     pub(crate) async fn acquire_permit(&self, origin: &ClusterName) -> Option<OwnedSemaphorePermit> {
         let turns = {
-            let mut writes = self.writes.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut writes = self.writes.lock();
             if writes.len() >= COUNTED_MAX {
                 writes.retain(|_, turns| Arc::strong_count(turns) > 1);
             }

@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
 use openraft::RaftMetrics;
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 
@@ -29,7 +30,7 @@ pub(crate) struct Growth(Arc<Mutex<VecDeque<(u64, Instant)>>>);
 impl Growth {
     /// Records that the log ends with entry `last`.
     pub(crate) fn record_last_index(&self, last: u64) {
-        let mut steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut steps = self.0.lock();
         if steps.back().is_some_and(|(known, _)| *known == last) {
             return;
         }
@@ -41,7 +42,7 @@ impl Growth {
 
     /// For how long the log has been longer than `matched`; zero while it is not.
     fn lag_of(&self, matched: u64) -> Duration {
-        let steps = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let steps = self.0.lock();
         let first_after = steps.iter().find(|(last, _)| *last > matched);
         first_after.map_or(Duration::ZERO, |(_, at)| at.elapsed())
     }
@@ -179,6 +180,6 @@ mod tests {
         std::thread::sleep(Duration::from_millis(2));
         assert!(growth.lag_of(1) >= Duration::from_millis(2) && growth.lag_of(0) >= growth.lag_of(1));
         (0..2 * STEPS_MAX as u64).for_each(|last| growth.record_last_index(last));
-        assert_eq!(growth.0.lock().expect("no panic").len(), STEPS_MAX);
+        assert_eq!(growth.0.lock().len(), STEPS_MAX);
     }
 }

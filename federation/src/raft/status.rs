@@ -4,8 +4,8 @@
 //! quorum still sends heartbeats, so heartbeats alone do not prove that a follower's state is fresh. Ages use the
 //! monotonic clock, so a jump of the system clock does not affect them.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use isthmus_model::health::Agreement;
@@ -13,6 +13,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use openraft::{RaftMetrics, ServerState};
+use parking_lot::Mutex;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -208,7 +209,7 @@ impl QuorumAck {
     /// was assumed during the last pause.
     pub(crate) fn begin_pause(&self, pause: Duration, connection: Proof, age: Option<Duration>) {
         let next = (!pause.is_zero()).then(|| (Instant::now() + pause.min(QUIET_HEARTBEAT), connection));
-        let last = std::mem::replace(&mut *self.0.pause.lock().unwrap_or_else(PoisonError::into_inner), next);
+        let last = std::mem::replace(&mut *self.0.pause.lock(), next);
         if let Some(age) = last.and(age) {
             self.0.last.store(self.millis_before(age), Ordering::Relaxed);
         }
@@ -216,11 +217,11 @@ impl QuorumAck {
 
     /// Ends the pause early, because the leader may be gone.
     pub(crate) fn end_pause(&self) {
-        *self.0.pause.lock().unwrap_or_else(PoisonError::into_inner) = None;
+        *self.0.pause.lock() = None;
     }
 
     fn is_paused(&self) -> bool {
-        let pause = self.0.pause.lock().unwrap_or_else(PoisonError::into_inner);
+        let pause = self.0.pause.lock();
         pause.as_ref().is_some_and(|(end, connection)| Instant::now() < *end && !connection.has_closed())
     }
 

@@ -13,8 +13,8 @@
 use std::collections::{BTreeMap, HashMap};
 use std::io;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
@@ -26,6 +26,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::value::round_trip::RoundTrip;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_rustls::TlsConnector;
@@ -72,7 +73,7 @@ impl Addresses {
     fn of(&self, peer: &PeerAddress) -> SocketAddr {
         let own = self.siblings.as_ref().filter(|(cluster, _)| *cluster == peer.cluster);
         let internal = own.and_then(|(_, siblings)| siblings.borrow().get(&peer.gateway).copied());
-        let all = self.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        let all = self.announced.lock();
         let known = all.get(&(peer.cluster.clone(), peer.gateway.clone()));
         let announced = known.filter(|known| known.at.elapsed() < ANNOUNCED_FOR).map(|known| known.address);
         internal.or(announced).unwrap_or(peer.east_west)
@@ -129,7 +130,7 @@ impl Dialer {
 
     /// Dials a member at the address in `peer` for a while, whatever the registry says.
     pub(crate) fn record_move(&self, peer: PeerAddress) {
-        let mut all = self.connector.addresses.announced.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.connector.addresses.announced.lock();
         all.retain(|_, known| known.at.elapsed() < ANNOUNCED_FOR);
         all.insert((peer.cluster, peer.gateway), Announcement { address: peer.east_west, at: Instant::now() });
     }
@@ -168,7 +169,7 @@ impl Dialer {
     /// The link to a gateway. It connects when its channel is used.
     #[must_use]
     pub fn link(&self, peer: &PeerAddress) -> Link {
-        let mut links = self.links.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut links = self.links.lock();
         if links.len() >= CHANNELS_MAX {
             links.retain(|_, link| link.is_held());
         }
@@ -191,7 +192,7 @@ impl Dialer {
 
     /// The route to a gateway, once one is [set](Self::set_route).
     fn route_of(&self, peer: &PeerAddress) -> watch::Sender<Option<Route>> {
-        let mut routes = self.routes.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut routes = self.routes.lock();
         if routes.len() >= CHANNELS_MAX {
             routes.retain(|_, route| !route.is_closed());
         }

@@ -6,13 +6,14 @@
 use std::future::pending;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_wire::peer::Filler;
 use isthmus_wire::peer::link_client::LinkClient;
+use parking_lot::Mutex;
 use rand::rngs::StdRng;
 use rand::{Rng, SeedableRng};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -88,10 +89,6 @@ impl Shared {
         let state = State { round_trips, used_at, waiting_since, connection, has_failed, is_urgent, chance };
         Arc::new(Self { state: Mutex::new(state), asked: Notify::new(), wakes: watch::Sender::default() })
     }
-
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 impl Link {
@@ -106,26 +103,22 @@ impl Link {
         self.keep_open();
         self.check();
         let monitor = || Monitor { shared: self.shared.clone(), channel: Some(Arc::downgrade(&self.channel)) };
-        self.channel
-            .lock()
-            .unwrap_or_else(PoisonError::into_inner)
-            .get_or_insert_with(|| (self.open)(monitor()))
-            .clone()
+        self.channel.lock().get_or_insert_with(|| (self.open)(monitor())).clone()
     }
 
     /// Restarts the idle timeout, for a stream that goes on.
     pub fn keep_open(&self) {
-        self.shared.lock().used_at = Instant::now();
+        self.shared.state.lock().used_at = Instant::now();
     }
 
     /// Lets the connection end with its last call.
     pub fn release(&self) {
-        self.channel.lock().unwrap_or_else(PoisonError::into_inner).take();
+        self.channel.lock().take();
     }
 
     /// Breaks the connection unless the peer shows that it lives.
     fn check(&self) {
-        self.shared.lock().waiting_since.get_or_insert_with(Instant::now);
+        self.shared.state.lock().waiting_since.get_or_insert_with(Instant::now);
         self.shared.asked.notify_one();
     }
 
@@ -137,7 +130,7 @@ impl Link {
 
     /// Sets whether calls or votes depend on the link.
     pub fn set_urgent(&self, is_urgent: bool) {
-        if !std::mem::replace(&mut self.shared.lock().is_urgent, is_urgent) && is_urgent {
+        if !std::mem::replace(&mut self.shared.state.lock().is_urgent, is_urgent) && is_urgent {
             self.wake();
         }
     }
@@ -145,20 +138,20 @@ impl Link {
     /// Whether calls or votes depend on the link.
     #[must_use]
     pub fn is_urgent(&self) -> bool {
-        self.shared.lock().is_urgent
+        self.shared.state.lock().is_urgent
     }
 
     /// The number of the open connection.
     #[must_use]
     pub fn connection(&self) -> Option<u64> {
-        let (number, is_open) = self.shared.lock().connection;
+        let (number, is_open) = self.shared.state.lock().connection;
         is_open.then_some(number)
     }
 
     /// Whether a dial has failed since the last call of this.
     #[must_use]
     pub fn take_failure(&self) -> bool {
-        std::mem::take(&mut self.shared.lock().has_failed)
+        std::mem::take(&mut self.shared.state.lock().has_failed)
     }
 
     pub(super) fn is_held(&self) -> bool {
@@ -180,13 +173,13 @@ impl Link {
 
     /// Adds a measurement.
     pub fn record(&self, round_trip: Duration) {
-        self.shared.lock().round_trips.record(round_trip);
+        self.shared.state.lock().round_trips.record(round_trip);
     }
 
     /// The latest measurements.
     #[must_use]
     pub fn round_trip(&self) -> RoundTrip {
-        self.shared.lock().round_trips
+        self.shared.state.lock().round_trips
     }
 
     /// The timeout of a call that may take `near` on a fast network.
@@ -198,7 +191,7 @@ impl Link {
     /// Shortens `pause` by up to an eighth.
     #[must_use]
     pub fn jitter(&self, pause: Duration) -> Duration {
-        pause.mul_f64(self.shared.lock().chance.gen_range(0.875..=1.0))
+        pause.mul_f64(self.shared.state.lock().chance.gen_range(0.875..=1.0))
     }
 
     /// Returns the timer for one kind of repeated attempts.
@@ -273,35 +266,35 @@ impl Monitor {
     /// The monitor for the channel of one caller.
     pub(super) fn of_one_caller(round_trips: RoundTrip) -> Self {
         let shared = Shared::new(0);
-        shared.lock().round_trips = round_trips;
+        shared.state.lock().round_trips = round_trips;
         Self { shared, channel: None }
     }
 
     pub(super) fn record_connect(&self, took: Duration) {
-        self.shared.lock().round_trips.record(took);
+        self.shared.state.lock().round_trips.record(took);
     }
 
     /// Takes a handshake for the first measurement. A connect says nothing about the path beyond a relay.
     pub(super) fn record_handshake(&self, took: Duration) {
-        let round_trips = &mut self.shared.lock().round_trips;
+        let round_trips = &mut self.shared.state.lock().round_trips;
         if round_trips.usual().is_none() {
             round_trips.record(took);
         }
     }
 
     pub(super) fn record_failure(&self) {
-        self.shared.lock().has_failed = true;
+        self.shared.state.lock().has_failed = true;
     }
 
     fn record_read(&self, connection: u64) {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         if state.connection.0 == connection {
             state.waiting_since = (state.is_urgent || self.channel.is_none()).then(Instant::now);
         }
     }
 
     pub(super) fn watch(&self, wire: Box<dyn Wire>) -> Watched {
-        let mut state = self.shared.lock();
+        let mut state = self.shared.state.lock();
         let number = state.connection.0 + 1;
         (state.connection, state.waiting_since) = ((number, true), Some(Instant::now()));
         let silence = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().until_silent())));
@@ -309,14 +302,14 @@ impl Monitor {
     }
 
     fn with_channel(&self, take: fn(&mut Option<Channel>) -> Option<Channel>) -> Option<Channel> {
-        take(&mut self.channel.as_ref()?.upgrade()?.lock().unwrap_or_else(PoisonError::into_inner))
+        take(&mut self.channel.as_ref()?.upgrade()?.lock())
     }
 
     /// Resolves when the peer has left a caller waiting for longer than the link explains.
     async fn until_silent(self) {
         loop {
-            let State { waiting_since, used_at, round_trips, .. } = *self.shared.lock();
-            let is_silent = || self.shared.lock().waiting_since == waiting_since;
+            let State { waiting_since, used_at, round_trips, .. } = *self.shared.state.lock();
+            let is_silent = || self.shared.state.lock().waiting_since == waiting_since;
             match waiting_since {
                 Some(since) => sleep_until(since + PING_AFTER).await,
                 None if used_at.elapsed() < IDLE_TIMEOUT => {
@@ -356,7 +349,7 @@ pub(super) struct Watched {
 
 impl Drop for Watched {
     fn drop(&mut self) {
-        let (latest, is_open) = &mut self.monitor.shared.lock().connection;
+        let (latest, is_open) = &mut self.monitor.shared.state.lock().connection;
         *is_open &= *latest != self.number;
     }
 }

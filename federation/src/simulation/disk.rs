@@ -8,9 +8,10 @@ use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rand::RngCore;
 use redb::StorageBackend;
 
@@ -59,7 +60,7 @@ impl SimulatedDisk {
     #[must_use]
     pub fn lying() -> Self {
         let disk = Self::default();
-        disk.state().lies = true;
+        disk.0.lock().lies = true;
         disk
     }
 
@@ -67,14 +68,14 @@ impl SimulatedDisk {
     #[must_use]
     pub fn dying(syncs: usize) -> Self {
         let disk = Self::default();
-        disk.state().syncs_left = Some(syncs);
+        disk.0.lock().syncs_left = Some(syncs);
         disk
     }
 
     /// Whether it has crashed.
     #[must_use]
     pub fn is_dead(&self) -> bool {
-        self.state().power == Power::Off
+        self.0.lock().power == Power::Off
     }
 
     /// Waits for a random latency, so that other tasks can run before an operation.
@@ -82,16 +83,12 @@ impl SimulatedDisk {
         tokio::time::sleep(Duration::from_micros(Chance.next_u64() % LATENCY_MICROS_MAX)).await;
     }
 
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Crashes the disk. The first `kept` unsynced changes of each file reach that file.
     pub fn crash(&self, kept: usize) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.power = Power::Off;
         for file in state.files.drain(..) {
-            let mut file = file.lock().unwrap_or_else(PoisonError::into_inner);
+            let mut file = file.lock();
             // A failed flush leaves a damaged file for the next reader, as a crash may.
             let _ = file.flush(kept);
             file.unsynced.clear();
@@ -102,7 +99,7 @@ impl SimulatedDisk {
         let file = OpenOptions::new().read(true).write(true).create(true).truncate(false).open(path)?;
         let len = file.metadata()?.len();
         let cached = Arc::new(Mutex::new(Cached { file, len, unsynced: VecDeque::new() }));
-        let mut state = self.state();
+        let mut state = self.0.lock();
         if state.power == Power::Off {
             return Err(gone());
         }
@@ -171,11 +168,11 @@ pub(crate) struct SimulatedFile {
 
 impl SimulatedFile {
     fn with<T>(&self, work: impl FnOnce(&mut Cached, bool) -> io::Result<T>) -> io::Result<T> {
-        let state = self.disk.state();
+        let state = self.disk.0.lock();
         if state.power == Power::Off {
             return Err(gone());
         }
-        let mut cached = self.cached.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut cached = self.cached.lock();
         work(&mut cached, state.lies)
     }
 }
@@ -199,7 +196,7 @@ impl StorageBackend for SimulatedFile {
 
     fn sync_data(&self) -> io::Result<()> {
         self.with(|cached, lies| if lies { Ok(()) } else { cached.flush(usize::MAX) })?;
-        let mut state = self.disk.state();
+        let mut state = self.disk.0.lock();
         state.syncs_left = state.syncs_left.map(|left| left.saturating_sub(1));
         if state.syncs_left == Some(0) {
             state.power = Power::Off;

@@ -140,7 +140,7 @@ async fn a_join_token_is_minted_listed_and_revoked() {
     let ports: Vec<u16> = token.addresses().map(|address| address.port()).collect();
     assert_eq!(ports, [15443, 25443], "the gateway that minted comes first");
 
-    let on_record = world.registry.lock().expect("free").token(&token.id).expect("on record").clone();
+    let on_record = world.registry.lock().token(&token.id).expect("on record").clone();
     assert_eq!(on_record.secret_hash, token.secret.hash());
     let listed: api::Tokens = asked.get("/v1/tokens").await;
     assert_eq!(listed.tokens.len(), 2);
@@ -189,7 +189,7 @@ async fn bad_token_requests_change_nothing() {
     ] {
         assert_eq!(asked.refusal("POST", "/v1/tokens", body.clone()).await.0, status, "{body:.80}");
     }
-    assert_eq!(world.registry.lock().expect("free").tokens().len(), 1);
+    assert_eq!(world.registry.lock().tokens().len(), 1);
 }
 
 #[tokio::test]
@@ -267,10 +267,10 @@ async fn requests_for_the_root_are_listed_and_answers_are_judged() {
         let command = Command::RequestCertificates { node: 2, requests: fixture::requests(9) };
         Entry::new("us-west".parse().expect("valid"), UnixMillis(0), command)
     };
-    let mut registry = world.registry.lock().expect("no panic holds it").clone();
+    let mut registry = world.registry.lock().clone();
     assert_eq!(registry.apply(&renewal), Ok(Outcome::Changed));
     world.publish.send_replace(Arc::new(registry.clone()));
-    *world.registry.lock().expect("no panic holds it") = registry;
+    *world.registry.lock() = registry;
 
     let reading = world.on(Surface::Loopback);
     let waiting: api::CaRequests = reading.get("/v1/ca/requests").await;

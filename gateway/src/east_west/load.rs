@@ -2,10 +2,11 @@
 
 use std::collections::HashMap;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use isthmus_model::service::Endpoint;
+use parking_lot::Mutex;
 
 /// A destination of a session.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -52,26 +53,26 @@ impl Load {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed) % landings.len();
             landings.rotate_left(turn);
         }
-        let counts = self.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let counts = self.sessions.lock();
         landings.sort_by_key(|landing| counts.get(&landing.address).copied().unwrap_or(0));
         landings
     }
 
     /// Counts a session.
     pub(super) fn count_session(&self, address: SocketAddr) -> Session {
-        *self.sessions.lock().unwrap_or_else(PoisonError::into_inner).entry(address).or_default() += 1;
+        *self.sessions.lock().entry(address).or_default() += 1;
         Session { load: self.clone(), address }
     }
 
     /// The addresses that have sessions.
     pub(super) fn addresses(&self) -> Vec<SocketAddr> {
-        self.sessions.lock().unwrap_or_else(PoisonError::into_inner).keys().copied().collect()
+        self.sessions.lock().keys().copied().collect()
     }
 }
 
 impl Drop for Session {
     fn drop(&mut self) {
-        let mut counts = self.load.sessions.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut counts = self.load.sessions.lock();
         if let Some(count) = counts.get_mut(&self.address) {
             *count -= 1;
             if *count == 0 {

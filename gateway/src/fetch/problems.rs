@@ -1,10 +1,11 @@
 //! Objects that refer to something which cannot be fetched.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
 use isthmus_sources::{Kind, ObjectKey};
+use parking_lot::Mutex;
 
 use super::{FetchError, GetError};
 
@@ -55,13 +56,13 @@ impl FetchProblems {
     /// Replaces the problems of all objects of `kind`.
     pub(crate) fn replace(&self, kind: Kind, problems: Vec<(NamespacedName, Problem)>) {
         let key = |NamespacedName { namespace, name }| ObjectKey { kind, namespace, name };
-        let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut all = self.0.lock();
         all.retain(|key, _| key.kind != kind);
         all.extend(problems.into_iter().map(|(name, problem)| (key(name), problem)));
     }
 
     pub(crate) fn all(&self) -> BTreeMap<ObjectKey, Problem> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.lock().clone()
     }
 }
 

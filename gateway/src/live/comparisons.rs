@@ -3,13 +3,14 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::decision::comparison::{Group, Moved, REPORTED_MAX, Report, Subject, Tally};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_proxy::DataPlane;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
 /// The time between the reports of a data plane that has news.
@@ -43,7 +44,7 @@ struct Table {
 impl ComparisonPool {
     /// Takes a data plane's reports, and returns the results that others have reported since its last ones.
     pub(crate) fn exchange(&self, reporter: &Reporter, reports: Vec<Report>) -> Vec<Report> {
-        let (mut table, now) = (self.0.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut table, now) = (self.0.lock(), Instant::now());
         if table.swept_at.is_none_or(|at| now > at + KEPT_FOR) {
             table.swept_at = Some(now);
             table.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + KEPT_FOR));
@@ -75,7 +76,7 @@ impl ComparisonPool {
 
     /// Lists the calls to a port that data planes move, or only the sidecar at `caller`.
     pub(crate) fn moved(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Vec<Moved> {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         let all = table.reports.iter().filter(|((name, _, number), _)| name == service && *number == port);
         let meant = all
             .flat_map(|(_, all)| all)
@@ -85,7 +86,7 @@ impl ComparisonPool {
 
     /// Lists all calls that data planes move. An untrusted namespace speaks only about its own services.
     pub(crate) fn all_moved(&self) -> Vec<(ServiceName, Moved)> {
-        let table = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.0.lock();
         let mut moved = Vec::new();
         for ((name, ..), reports) in &table.reports {
             for (reporter, (at, report)) in reports {

@@ -1,10 +1,11 @@
 //! The time at which each problem was first seen.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use isthmus_api::Problem;
 use isthmus_model::value::time::UnixMillis;
+use parking_lot::Mutex;
 
 /// When each of the present problems was first seen. Clones share it.
 #[derive(Clone, Debug, Default)]
@@ -13,7 +14,7 @@ pub(crate) struct FirstSeen(Arc<Mutex<BTreeMap<Problem, UnixMillis>>>);
 impl FirstSeen {
     /// Sets `since` in each of the current problems, and forgets resolved ones.
     pub(crate) fn date(&self, now: UnixMillis, problems: &mut [Problem]) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let dated = |problem: &Problem| (problem.clone(), known.get(problem).copied().unwrap_or(now));
         *known = problems.iter().map(dated).collect();
         for problem in problems {

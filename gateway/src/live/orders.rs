@@ -2,13 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::telemetry::LogFilter;
 use isthmus_model::view::View;
 use isthmus_wire::observe::{Tap, Tapped, Watched};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -81,16 +82,12 @@ pub struct Ordered {
 }
 
 impl Orders {
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Starts or continues a tap on a service's instances. Returns the records since the last poll.
     ///
     /// # Errors
     /// [`OrderError`].
     pub fn tap(&self, service: &ServiceName, tap: Tap) -> Result<Watched, OrderError> {
-        let (mut state, now) = (self.state(), Instant::now());
+        let (mut state, now) = (self.state.lock(), Instant::now());
         state.taps.retain(|_, running| running.asked + ASKED_WITHIN > now);
         if !state.taps.contains_key(&tap.id) && state.taps.len() >= TAPS_MAX {
             return Err(OrderError::TooManyTaps);
@@ -118,7 +115,7 @@ impl Orders {
     /// # Errors
     /// [`OrderError::TooManyLogs`].
     pub fn log(&self, service: &ServiceName, filter: LogFilter, lasts: Duration) -> Result<(), OrderError> {
-        let (mut state, now) = (self.state(), Instant::now());
+        let (mut state, now) = (self.state.lock(), Instant::now());
         state.logs.retain(|_, (_, until)| *until > now);
         if !state.logs.contains_key(service) && state.logs.len() >= LOGS_MAX {
             return Err(OrderError::TooManyLogs);
@@ -132,7 +129,7 @@ impl Orders {
     /// Returns the orders for the sidecar of the workload at `address`.
     #[must_use]
     pub fn of(&self, view: &View, address: IpAddr) -> Ordered {
-        let (state, now) = (self.state(), Instant::now());
+        let (state, now) = (self.state.lock(), Instant::now());
         let is_there = |service: &ServiceName| view.has_instance(service, address);
         let taps = state.taps.values().filter(|running| running.ends() > now && is_there(&running.service));
         let logs = state.logs.iter().filter(|(service, (_, until))| *until > now && is_there(service));
@@ -146,7 +143,7 @@ impl Orders {
 
     /// Stores the tap records of the sidecar at `from`.
     pub fn take(&self, from: IpAddr, tapped: Vec<Tapped>) {
-        let mut state = self.state();
+        let mut state = self.state.lock();
         for Tapped { id, records, seen } in tapped {
             let Some(running) = state.taps.get_mut(&id) else { continue };
             running.answered.insert(from);

@@ -2,7 +2,7 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
@@ -19,6 +19,7 @@ use isthmus_proxy::net::socket::keep_alive;
 use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_wire::peer::Heartbeat;
 use isthmus_wire::peer::relay_client::RelayClient;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinSet;
@@ -76,13 +77,9 @@ impl Attacher {
         (attacher, DialedBack { used: queue, stops: stopped })
     }
 
-    fn lock_epochs(&self) -> MutexGuard<'_, HashMap<ClusterName, CancellationToken>> {
-        self.epochs.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Forgets the clusters that have left.
     pub(crate) fn retain_clusters(&self, is_member: impl Fn(&ClusterName) -> bool) {
-        self.lock_epochs().retain(|cluster, _| is_member(cluster));
+        self.epochs.lock().retain(|cluster, _| is_member(cluster));
     }
 
     /// Stays attached to `relay`, which `hop` leads to. `outlet` gets the reason of each failure, and `None` on success.
@@ -131,7 +128,7 @@ impl Attacher {
         let mut waiting = JoinSet::new();
         while let Some(order) = orders.message().await? {
             let Ok(ticket) = order.ticket.parse::<Label>() else {
-                self.lock_epochs().remove(&relay.cluster).inspect(CancellationToken::cancel);
+                self.epochs.lock().remove(&relay.cluster).inspect(CancellationToken::cancel);
                 self.stops.send_replace(());
                 return Ok(());
             };
@@ -139,7 +136,8 @@ impl Attacher {
             if let Some(hop) = hop().filter(|_| waiting.len() < WAITING_MAX) {
                 let name = self.dialer.federation().trust_domain(&relay.cluster).dial_back_sni(&relay.gateway, &ticket);
                 let epoch = self
-                    .lock_epochs()
+                    .epochs
+                    .lock()
                     .entry(relay.cluster.clone())
                     .or_insert_with(|| self.shutdown.child_token())
                     .clone();

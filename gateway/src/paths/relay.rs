@@ -9,8 +9,8 @@ mod service;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use attachment::Attachment;
@@ -27,6 +27,7 @@ use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
 use isthmus_proxy::net::socket::set_user_timeout;
 use isthmus_proxy::net::splice;
 use isthmus_proxy::net::tcp::TcpStream;
+use parking_lot::Mutex;
 use rustix::process::{Resource, getrlimit};
 pub(crate) use service::RelayService;
 use tokio::sync::watch;
@@ -112,7 +113,7 @@ impl Relay {
         while registry.changed().await.is_ok() {
             let registry = registry.borrow_and_update().clone();
             let is_gone = |node: &NodeId| !registry.nodes().contains_key(node);
-            let gone: Vec<_> = self.lock_expulsions().extract_if(|node, _| is_gone(node)).collect();
+            let gone: Vec<_> = self.0.expulsions.lock().extract_if(|node, _| is_gone(node)).collect();
             for (node, expelled) in gone {
                 self.0.attachments.send_if_modified(|all| all.remove(&node).inspect(|one| one.close()).is_some());
                 tokio::spawn(async move {
@@ -121,10 +122,6 @@ impl Relay {
                 });
             }
         }
-    }
-
-    fn lock_expulsions(&self) -> std::sync::MutexGuard<'_, HashMap<NodeId, CancellationToken>> {
-        self.0.expulsions.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Takes the connection that an attached gateway has opened with `ticket`. Returns whether the ticket was valid.

@@ -1,8 +1,9 @@
 //! A background task whose latest result the finder reads.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout_at};
 use tokio_util::task::AbortOnDropHandle;
@@ -39,7 +40,7 @@ impl<T: Clone + PartialEq> Task<T> {
     }
 
     pub(super) fn latest(&self) -> T {
-        self.outlet.0.latest.lock().unwrap_or_else(PoisonError::into_inner).clone()
+        self.outlet.0.latest.lock().clone()
     }
 
     pub(super) fn set_pause(&self, pause: Duration) {
@@ -49,7 +50,7 @@ impl<T: Clone + PartialEq> Task<T> {
 
 impl<T: PartialEq> Outlet<T> {
     pub(super) fn report(&self, result: T) {
-        let mut latest = self.0.latest.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut latest = self.0.latest.lock();
         if *latest != result {
             *latest = result;
             self.0.news.notify_one();

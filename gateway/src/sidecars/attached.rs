@@ -3,7 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::caller::Proof;
@@ -13,6 +13,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_wire::observe::{DryRun, DryRunResult, PluginState};
+use parking_lot::Mutex;
 use tokio::sync::{mpsc, oneshot, watch};
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
@@ -203,18 +204,14 @@ impl Attached {
             dry_runs: None,
             detach: detach.clone(),
         };
-        let number = self.lock_table().try_insert(sidecar)?;
+        let number = self.table.lock().try_insert(sidecar)?;
         Some(Registration { number, proof, detach, issuer: self.issuer.subscribe(), attached: self.clone() })
-    }
-
-    fn lock_table(&self) -> MutexGuard<'_, SidecarTable> {
-        self.table.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Lists the sidecars by identity and address, including recently lost ones.
     #[must_use]
     pub fn list(&self) -> Vec<AttachedSidecar> {
-        let mut table = self.lock_table();
+        let mut table = self.table.lock();
         table.forget_left();
         let lost = table.ended.values().map(|(sidecar, since, _)| {
             let silent_for = Some(since.elapsed());
@@ -230,13 +227,14 @@ impl Attached {
     #[must_use]
     pub fn without_landlock(&self) -> usize {
         let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
-        self.lock_table().by_number.values().filter(lacks).count()
+        self.table.lock().by_number.values().filter(lacks).count()
     }
 
     /// Returns the workloads that have a sidecar of this version.
     pub(crate) fn with_version(&self, version: &str) -> BTreeSet<WorkloadName> {
         let has_it = |sidecar: &&Sidecar| sidecar.software.as_deref() == Some(version);
-        self.lock_table()
+        self.table
+            .lock()
             .by_number
             .values()
             .filter(has_it)
@@ -246,7 +244,8 @@ impl Attached {
 
     /// Returns the workloads whose machines have lost the rules of their redirection.
     pub(crate) fn bypassed(&self) -> Vec<IpAddr> {
-        self.lock_table()
+        self.table
+            .lock()
             .by_number
             .values()
             .filter(|sidecar| sidecar.redirection_lost)
@@ -256,12 +255,12 @@ impl Attached {
 
     /// Whether a sidecar has this ticket.
     pub(crate) fn has_ticket(&self, ticket: &[u8]) -> bool {
-        self.lock_table().by_number.values().any(|sidecar| sidecar.ticket.0 == *ticket)
+        self.table.lock().by_number.values().any(|sidecar| sidecar.ticket.0 == *ticket)
     }
 
     /// Returns the sidecar whose `Observe` stream begins with this ticket, and the receiver of its dry runs.
     pub(crate) fn by_ticket(&self, ticket: &[u8]) -> Option<(Watched, mpsc::Receiver<Question>)> {
-        let mut table = self.lock_table();
+        let mut table = self.table.lock();
         let (number, sidecar) = table.by_number.iter_mut().find(|(_, sidecar)| sidecar.ticket.0 == *ticket)?;
         let (dry_runs, asked) = mpsc::channel(1);
         sidecar.dry_runs = Some(dry_runs);
@@ -280,7 +279,7 @@ impl Attached {
         let is_meant =
             |sidecar: &&Sidecar| sidecar.address == address && sidecar.identity.as_workload() == Some(workload);
         let dry_runs =
-            self.lock_table().by_number.values().filter(is_meant).find_map(|sidecar| sidecar.dry_runs.clone())?;
+            self.table.lock().by_number.values().filter(is_meant).find_map(|sidecar| sidecar.dry_runs.clone())?;
         let (answer, answered) = oneshot::channel();
         dry_runs.send((dry_run, answer)).await.ok()?;
         answered.await.ok()
@@ -291,7 +290,7 @@ impl Attached {
     pub fn count_watchable(&self, view: &View, service: &ServiceName) -> u32 {
         let is_there = |sidecar: &&Sidecar| view.has_instance(service, sidecar.address);
         let watchable =
-            self.lock_table().by_number.values().filter(|sidecar| sidecar.heard.is_some()).filter(is_there).count();
+            self.table.lock().by_number.values().filter(|sidecar| sidecar.heard.is_some()).filter(is_there).count();
         u32::try_from(watchable).unwrap_or(u32::MAX)
     }
 
@@ -308,7 +307,7 @@ impl Attached {
     /// Counts the sidecars that do not meet `wanted`.
     #[must_use]
     pub fn count_lacking(&self, wanted: &Requirement) -> usize {
-        self.lock_table().by_number.values().filter(|sidecar| !wanted.is_had_by(sidecar)).count()
+        self.table.lock().by_number.values().filter(|sidecar| !wanted.is_had_by(sidecar)).count()
     }
 
     /// Detaches the sidecars that do not meet `wanted` and have been attached for `patience`. They reattach and start
@@ -318,7 +317,7 @@ impl Attached {
             !wanted.is_had_by(sidecar) && sidecar.since.elapsed() >= patience && !sidecar.detach.is_cancelled()
         };
         let stuck = |sidecar: &Sidecar| (sidecar.identity.clone(), sidecar.detach.clone());
-        let stuck: Vec<_> = self.lock_table().by_number.values().filter(is_stuck).map(stuck).collect();
+        let stuck: Vec<_> = self.table.lock().by_number.values().filter(is_stuck).map(stuck).collect();
         for (identity, detach) in stuck {
             tracing::warn!(%identity, "a sidecar does not follow the new root; it is detached");
             detach.cancel();
@@ -338,7 +337,7 @@ pub(crate) struct Registration {
 
 impl Registration {
     fn update(&self, note: impl FnOnce(&mut Sidecar)) {
-        self.attached.lock_table().by_number.get_mut(&self.number).map(note);
+        self.attached.table.lock().by_number.get_mut(&self.number).map(note);
     }
 
     /// Records that the sidecar acknowledged a view with these roots.
@@ -368,7 +367,7 @@ impl Registration {
     pub(crate) fn has_to_renew(&mut self) -> bool {
         let wanted = self.issuer.borrow_and_update().map(Requirement::CertifiedBy);
         let lacks = |wanted: Requirement| {
-            let table = self.attached.lock_table();
+            let table = self.attached.table.lock();
             table.by_number.get(&self.number).is_some_and(|sidecar| !wanted.is_had_by(sidecar))
         };
         wanted.is_some_and(lacks)
@@ -391,7 +390,7 @@ impl Drop for Registration {
     fn drop(&mut self) {
         // Cancelling also ends the sidecar's `Observe` stream.
         self.detach.cancel();
-        self.attached.lock_table().remove(self.number, &self.proof);
+        self.attached.table.lock().remove(self.number, &self.proof);
     }
 }
 
@@ -407,7 +406,7 @@ pub(crate) struct Watched {
 impl Watched {
     /// Records a report: the sidecar's clock and, in the first one, its version.
     pub(crate) fn record_report(&self, clock: UnixMillis, software: Option<String>) {
-        if let Some(sidecar) = self.attached.lock_table().by_number.get_mut(&self.number) {
+        if let Some(sidecar) = self.attached.table.lock().by_number.get_mut(&self.number) {
             sidecar.heard = Some(Instant::now());
             let now = UnixMillis::from(SystemTime::now());
             let clocks = i64::try_from(clock.0).ok().zip(i64::try_from(now.0).ok());
@@ -421,7 +420,7 @@ impl Watched {
 
     /// Records the reported state of the sidecar's plug-ins and redirection.
     pub(crate) fn record_state(&self, plugins: Vec<PluginState>, redirection_lost: bool) {
-        if let Some(sidecar) = self.attached.lock_table().by_number.get_mut(&self.number) {
+        if let Some(sidecar) = self.attached.table.lock().by_number.get_mut(&self.number) {
             (sidecar.plugins, sidecar.redirection_lost) = (plugins, redirection_lost);
         }
     }

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::spiffe::WorkloadName;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// How long a report counts. Sidecars repeat theirs every ten minutes.
@@ -41,7 +42,7 @@ impl PlaintextCalls {
     }
 
     fn lock_calls(&self) -> MutexGuard<'_, Calls> {
-        let mut calls = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut calls = self.0.lock();
         calls.retain(|_, clients| {
             clients.retain(|_, at| at.elapsed() <= REPORTED_FOR);
             !clients.is_empty()

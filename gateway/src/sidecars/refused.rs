@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 /// The most entries. A limit is needed because any client of the control port can cause one.
@@ -37,7 +38,7 @@ impl RefusedSidecars {
     }
 
     fn lock_entries(&self) -> MutexGuard<'_, BTreeMap<IpAddr, (String, Instant)>> {
-        let mut entries = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut entries = self.0.lock();
         entries.retain(|_, (_, at)| at.elapsed() <= REPORTED_FOR);
         entries
     }

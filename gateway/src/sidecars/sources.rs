@@ -2,10 +2,11 @@
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_wire::links::SIDECAR_SOURCES_MAX;
+use parking_lot::{Mutex, MutexGuard};
 
 /// How long an address counts after its sidecar has detached, which may be on its way to another gateway.
 const LINGER: Duration = Duration::from_secs(60);
@@ -28,7 +29,7 @@ pub(crate) struct Source(SidecarSources, IpAddr);
 
 impl SidecarSources {
     fn lock(&self) -> MutexGuard<'_, Sources> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Counts a sidecar that has authenticated from `address`.

@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_config::GatewayConfig;
@@ -24,6 +24,7 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::Sources;
 use isthmus_proxy::data_plane::EmptyServices;
 use isthmus_sources::{Problem, Severity, SourceState};
+use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{AdminState, Fetched, Proposals};
@@ -213,7 +214,7 @@ impl World {
         let registry = Arc::new(Mutex::new(registry));
         let (proposed, published) = (registry.clone(), publish.clone());
         let proposals = Proposals::new(move |command| {
-            let mut registry = proposed.lock().expect("no panic holds it");
+            let mut registry = proposed.lock();
             let outcome = apply(&mut registry, "us-east", command);
             published.send_replace(Arc::new(registry.clone()));
             std::future::ready(outcome.map_err(ProposeError::from))

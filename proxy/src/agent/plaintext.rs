@@ -2,9 +2,10 @@
 
 use std::collections::HashMap;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::Instant;
 
@@ -31,7 +32,7 @@ impl PlaintextClients {
 
     /// Reports a client, unless it was reported within [`REPORT_INTERVAL`].
     pub(crate) fn report_client(&self, client: IpAddr) {
-        let mut reported = self.reported.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut reported = self.reported.lock();
         if reported.get(&client).is_some_and(|at| at.elapsed() < REPORT_INTERVAL) {
             return;
         }

@@ -5,13 +5,13 @@ mod received;
 use std::error::Error;
 use std::mem::take;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
 use futures_util::Stream;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame, SizeHint};
+use parking_lot::Mutex;
 pub use received::Received;
 
 use super::deadline::BodyDeadline;
@@ -68,7 +68,7 @@ impl Made {
     }
 
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let frames = self.frames.get_mut().unwrap_or_else(PoisonError::into_inner);
+        let frames = self.frames.get_mut();
         let frame = ready!(frames.as_mut().poll_next(cx));
         if let (Some(left), Some(Ok(frame))) = (&mut self.left, &frame) {
             *left = left.saturating_sub(frame.data_ref().map_or(0, |data| data.len() as u64));

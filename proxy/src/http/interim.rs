@@ -3,12 +3,13 @@
 use std::future::Future;
 use std::mem::take;
 use std::pin::Pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::task::Context;
 use std::time::Duration;
 
 use http::header::EXPECT;
 use http::{HeaderMap, HeaderValue, Response, StatusCode};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::{Instant, Sleep, sleep};
 
 use super::fields::strip;
@@ -34,7 +35,7 @@ struct Passing {
 
 impl Interims {
     fn lock(&self) -> MutexGuard<'_, Passing> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Queues a server's response, unless they come too fast.

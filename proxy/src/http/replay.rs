@@ -4,7 +4,7 @@ use std::collections::VecDeque;
 use std::mem::take;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
@@ -12,6 +12,7 @@ use bytes::Bytes;
 use http::HeaderMap;
 use http_body::{Body as _, Frame, SizeHint};
 use http_body_util::BodyExt;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use super::body::BodyError;
@@ -166,19 +167,15 @@ pub(crate) struct Upload(Weak<Source>);
 
 impl Upload {
     pub(crate) fn is_open(&self) -> bool {
-        self.0.upgrade().is_some_and(|source| source.lock().received.as_ref().is_some_and(|rest| !rest.is_end_stream()))
-    }
-}
-
-impl Source {
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0
+            .upgrade()
+            .is_some_and(|source| source.state.lock().received.as_ref().is_some_and(|rest| !rest.is_end_stream()))
     }
 }
 
 impl Drop for AttemptBody {
     fn drop(&mut self) {
-        let mut guard = self.source.lock();
+        let mut guard = self.source.state.lock();
         let state = &mut *guard;
         if state.attempt != self.attempt {
             return;
@@ -195,7 +192,7 @@ impl Drop for AttemptBody {
 impl AttemptBody {
     /// The state that this attempt reads from, unless another one has begun.
     fn state(&self) -> Option<MutexGuard<'_, State>> {
-        Some(self.source.lock()).filter(|state| state.attempt == self.attempt)
+        Some(self.source.state.lock()).filter(|state| state.attempt == self.attempt)
     }
 
     pub(super) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
@@ -232,16 +229,16 @@ impl AttemptBody {
     }
 
     pub(super) fn expects_continue(&self) -> bool {
-        self.source.lock().received.as_ref().is_some_and(Received::expects_continue)
+        self.source.state.lock().received.as_ref().is_some_and(Received::expects_continue)
     }
 
     pub(super) fn is_end_stream(&self) -> bool {
-        let state = self.source.lock();
+        let state = self.source.state.lock();
         state.kept.rest() == Some(0) && state.received.as_ref().is_none_or(http_body::Body::is_end_stream)
     }
 
     pub(super) fn size_hint(&self) -> SizeHint {
-        let state = self.source.lock();
+        let state = self.source.state.lock();
         let rest = state.received.as_ref().map_or_else(|| SizeHint::with_exact(0), http_body::Body::size_hint);
         let length = rest.exact().zip(state.kept.rest()).map(|(rest, kept)| rest + kept);
         length.map_or_else(SizeHint::default, SizeHint::with_exact)
@@ -287,7 +284,7 @@ impl Replay {
     /// Buffers more of the body, because the peer may accept more before it has found an application for the request.
     pub(crate) fn expect_grown_window(&self) {
         if let Self::Streamed(source) = self {
-            source.lock().kept.most = GROWN_KEPT_MAX;
+            source.state.lock().kept.most = GROWN_KEPT_MAX;
         }
     }
 
@@ -295,7 +292,7 @@ impl Replay {
     #[must_use]
     pub fn is_upload(&self) -> bool {
         let Self::Streamed(source) = self else { return false };
-        let kept = &source.lock().kept;
+        let kept = &source.state.lock().kept;
         !kept.is_whole || kept.cost as u64 > REPLAYED_MAX
     }
 
@@ -308,7 +305,7 @@ impl Replay {
     pub fn is_intact(&self) -> bool {
         match self {
             Self::Whole(..) => true,
-            Self::Streamed(source) => source.lock().kept.is_whole,
+            Self::Streamed(source) => source.state.lock().kept.is_whole,
         }
     }
 
@@ -316,7 +313,9 @@ impl Replay {
     pub(crate) fn kept_len(&self) -> Option<usize> {
         match self {
             Self::Whole(bytes, _) => Some(bytes.len()),
-            Self::Streamed(source) => Some(&source.lock().kept).filter(|kept| kept.is_whole).map(|kept| kept.cost),
+            Self::Streamed(source) => {
+                Some(&source.state.lock().kept).filter(|kept| kept.is_whole).map(|kept| kept.cost)
+            }
         }
     }
 
@@ -338,7 +337,7 @@ impl Replay {
             Self::Whole(bytes, None) => Body::whole(bytes.clone()),
             Self::Whole(bytes, Some(trailers)) => Body::with_trailers(bytes.clone(), trailers.clone()),
             Self::Streamed(source) => {
-                let mut state = source.lock();
+                let mut state = source.state.lock();
                 (state.attempt, state.is_lent, state.kept.given) = (state.attempt + 1, true, 0);
                 // The values of an earlier attempt, whose body may not have been dropped yet.
                 let held = take(&mut state.held);
@@ -355,7 +354,7 @@ impl Replay {
     pub(crate) fn keep(&self, answer: Body, held: impl Held, place: impl Send + Sync + 'static) -> Body {
         let Self::Streamed(source) = self else { return answer.telling((held, Inert(place))) };
         let place = Arc::new(place);
-        let mut state = source.lock();
+        let mut state = source.state.lock();
         if state.is_lent {
             state.held.push(place.clone());
         }

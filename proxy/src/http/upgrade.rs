@@ -8,11 +8,12 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use h2::ext::Protocol;
 use http::header::{CONNECTION, CONTENT_LENGTH, SEC_WEBSOCKET_ACCEPT, SEC_WEBSOCKET_KEY, UPGRADE};
 use http::{Extensions, HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Version};
+use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Body;
@@ -57,7 +58,7 @@ impl Switched {
     /// Takes it from a message's extensions.
     pub fn of(extensions: &mut Extensions) -> Self {
         let switching: Option<Switching> = extensions.remove();
-        Self(switching.and_then(|Switching(switching)| switching.lock().unwrap_or_else(PoisonError::into_inner).take()))
+        Self(switching.and_then(|Switching(switching)| switching.lock().take()))
     }
 
     /// Returns the stream, once the response was sent.

@@ -9,8 +9,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use http::{Method, Request};
@@ -21,6 +21,7 @@ use isthmus_model::service::Endpoint;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -120,7 +121,7 @@ impl SessionDrain {
     }
 
     fn lock(&self) -> MutexGuard<'_, Vec<Left>> {
-        let mut left = self.left.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut left = self.left.lock();
         left.retain(|left| left.at.elapsed() < SERVED_FOR);
         let surplus = left.len().saturating_sub(LEFT_MAX);
         left.drain(..surplus);

@@ -4,7 +4,6 @@ use std::collections::HashMap;
 use std::convert::Infallible;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use isthmus_identity::{random_digest, sha256};
@@ -12,6 +11,7 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::selection::SidecarId;
 use isthmus_model::value::digest::Digest;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
@@ -45,7 +45,7 @@ impl Drop for Open<'_> {
 
 impl Offers {
     fn lock(&self) -> MutexGuard<'_, HashMap<Digest, (SpiffeId, oneshot::Sender<Continuation>)>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 
     /// Hands a connection from `source` to the session that it continues, or closes it.

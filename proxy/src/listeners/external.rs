@@ -6,7 +6,7 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
@@ -148,7 +148,7 @@ impl Listener {
     /// Logs why a connection was closed, once for each reason.
     fn log_refusal(&self, error: &Error) {
         let reason = error.to_string();
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         if logged.len() < REFUSALS_LOGGED_MAX && !logged.contains(&reason) {
             tracing::warn!(reason, "closed a connection of the workload to an external host");
             logged.insert(reason);

@@ -11,13 +11,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, HashMap, VecDeque};
 use std::hash::Hash;
 use std::net::{IpAddr, Ipv6Addr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::tenancy::ElasticLimit;
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 pub use sizes::Limits;
 use sizes::{OF_GATEWAY, OF_NAMESPACE};
@@ -127,7 +128,7 @@ impl ConnectionLimit {
     }
 
     fn admit(&self, source: Source, limits: &Limits) -> Result<ConnectionPermit, Reason> {
-        let mut counts = self.state.lock_counts();
+        let mut counts = self.state.counts.lock();
         let own = |name| counts.by_share.get(name).copied().unwrap_or(0);
         if let Some((name, limit)) = self.shares().find(|(name, limit)| !limit.has_room(own(name), counts.total)) {
             if self.state.is_log_due() {
@@ -191,7 +192,7 @@ fn release<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
 impl State {
     /// Whether a reached limit is to be logged, which it is once per [`LOG_EVERY`].
     fn is_log_due(&self) -> bool {
-        let mut logged = self.logged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut logged = self.logged.lock();
         let is_due = logged.is_none_or(|before| before.elapsed() >= LOG_EVERY);
         if is_due {
             *logged = Some(Instant::now());
@@ -213,14 +214,6 @@ impl State {
             }
         }
     }
-
-    fn lock_counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn lock_queues(&self) -> MutexGuard<'_, Queues> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
 }
 
 /// Counts an admitted connection until it is dropped.
@@ -237,7 +230,7 @@ impl ConnectionPermit {
     /// The limit that the other source has reached. The connection then keeps its former source.
     pub fn move_to(&mut self, source: IpAddr) -> Result<(), Reason> {
         let source = Source::from_address(source);
-        let mut counts = self.gate.state.lock_counts();
+        let mut counts = self.gate.state.counts.lock();
         if source != self.source {
             let entered = counts.try_count(source, self.gate.state.limits.per_source);
             entered.inspect_err(|reason| self.gate.state.log_refusal(source, *reason, &self.gate.state.limits))?;
@@ -273,7 +266,7 @@ impl ConnectionPermit {
     fn pend_within(&self, per_source: usize) -> PendingConnection {
         let id = self.gate.state.next.fetch_add(1, Ordering::Relaxed);
         let displaced = CancellationToken::new();
-        let mut queues = self.gate.state.lock_queues();
+        let mut queues = self.gate.state.queues.lock();
         if queues.count_of(self.source) >= per_source {
             queues.evict_oldest(self.source);
         } else if queues.total >= self.gate.state.limits.pending
@@ -288,7 +281,7 @@ impl ConnectionPermit {
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut counts = self.gate.state.lock_counts();
+        let mut counts = self.gate.state.counts.lock();
         counts.total = counts.total.saturating_sub(1);
         self.gate.state.open.dec();
         release(&mut counts.by_source, &self.source);
@@ -409,7 +402,7 @@ impl PendingConnection {
 
 impl Drop for PendingConnection {
     fn drop(&mut self) {
-        self.gate.lock_queues().update_queue(self.source, |queue| {
+        self.gate.queues.lock().update_queue(self.source, |queue| {
             if let Ok(index) = queue.binary_search_by_key(&self.id, |(id, _)| *id) {
                 queue.remove(index);
             }
@@ -434,7 +427,7 @@ mod tests {
 
     /// The number of connections of each source.
     fn counted(gate: &ConnectionLimit) -> BTreeMap<IpAddr, usize> {
-        gate.state.lock_counts().by_source.iter().map(|(source, count)| (source.0, *count)).collect()
+        gate.state.counts.lock().by_source.iter().map(|(source, count)| (source.0, *count)).collect()
     }
 
     #[test]
@@ -535,7 +528,7 @@ mod tests {
         let fourth = one.mark_pending();
         assert!(!third.displaced.is_cancelled(), "the second had left");
         drop((first, third, fourth, neighbour));
-        let queues = gate.state.lock_queues();
+        let queues = gate.state.queues.lock();
         assert!(queues.total == 0 && queues.by_source.is_empty() && queues.by_rank.is_empty(), "{queues:?}");
     }
 
@@ -582,7 +575,7 @@ mod tests {
             if step % 3 != 0 {
                 drop(held.remove(step * 5 % held.len()));
             }
-            let queues = gate.state.lock_queues();
+            let queues = gate.state.queues.lock();
             assert!(queues.total <= SMALL.pending);
             assert_eq!(queues.total, queues.by_source.values().map(Queue::len).sum::<usize>());
             assert_eq!(queues.by_rank.len(), queues.by_source.len());

@@ -7,13 +7,13 @@
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::pin::pin;
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use isthmus_model::rules::traffic::Keepalive;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::IpBindAddressNoPort;
+use parking_lot::Mutex;
 use socket2::SockRef;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{Instant, timeout};
@@ -91,7 +91,7 @@ impl CallerAddresses {
         application: SocketAddr,
         within: Duration,
     ) -> io::Result<Option<TcpStream>> {
-        let last = *self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = *self.0.lock();
         let has_just_failed = last.is_some_and(|(at, was_in_force)| !was_in_force && at.elapsed() < FAILED_FOR);
         if has_just_failed || !self.test(stand_in, application.ip()).await {
             return Ok(None);
@@ -119,7 +119,7 @@ impl CallerAddresses {
                 break;
             }
         }
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner).replace((Instant::now(), is_in_force));
+        let last = self.0.lock().replace((Instant::now(), is_in_force));
         if !is_in_force && last.is_some_and(|(_, was_in_force)| was_in_force) {
             tracing::warn!("the application sees its own address as its callers': the rules of `redirect` are gone");
         }

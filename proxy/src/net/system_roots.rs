@@ -1,8 +1,9 @@
 //! The certificate authorities that this machine trusts.
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use rustls_native_certs::load_native_certs;
 use tokio::time::Instant;
 use tokio_rustls::rustls::pki_types::CertificateDer;
@@ -21,13 +22,9 @@ struct LoadedRoots {
 
 static LAST: Mutex<Option<LoadedRoots>> = Mutex::new(None);
 
-fn last() -> MutexGuard<'static, Option<LoadedRoots>> {
-    LAST.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 /// Returns the authorities: the same allocation as long as they do not change. Only the first call waits for the files.
 pub fn system_roots() -> Roots {
-    let known = last().as_mut().map(|last| {
+    let known = LAST.lock().as_mut().map(|last| {
         if last.at.elapsed() >= READ_EVERY {
             last.at = Instant::now();
             tokio::task::spawn_blocking(read);
@@ -40,7 +37,7 @@ pub fn system_roots() -> Roots {
 fn read() -> Roots {
     let found = load_native_certs();
     let errors: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
-    let mut last = last();
+    let mut last = LAST.lock();
     let last =
         last.get_or_insert_with(|| LoadedRoots { roots: Roots::default(), errors: Vec::new(), at: Instant::now() });
     for error in errors.iter().filter(|error| !last.errors.contains(error)) {

@@ -11,8 +11,8 @@ use std::io;
 use std::os::unix::fs::{DirBuilderExt, FileTypeExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use http::{Request, Response};
@@ -22,6 +22,7 @@ use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
 use isthmus_settings::limits::PATH_BYTES_MAX;
+use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
 use tokio_util::sync::CancellationToken;
@@ -285,7 +286,7 @@ impl Slots {
 
     /// Takes a slot, if one is free.
     fn try_admit(&self, caller: Caller) -> Option<Slot> {
-        let mut taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.taken.lock();
         if caller.admitted {
             let all: usize = taken.by_user.values().sum();
             let own = taken.by_user.get(&caller.uid).copied().unwrap_or(0);
@@ -311,7 +312,7 @@ struct Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut taken = self.slots.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = self.slots.taken.lock();
         if !self.caller.admitted {
             taken.strangers -= 1;
         } else if let Some(own) = taken.by_user.get_mut(&self.caller.uid) {
@@ -411,7 +412,7 @@ mod tests {
         ones.pop();
         let again = listed(2).expect("the place that was left");
         drop((ones, other, again, strangers));
-        let taken = slots.taken.lock().expect("no panic");
+        let taken = slots.taken.lock();
         assert!(taken.by_user.is_empty() && taken.strangers == 0);
     }
 }

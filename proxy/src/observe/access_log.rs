@@ -7,12 +7,13 @@ pub(super) mod line;
 
 use std::cell::RefCell;
 use std::io::Write;
-use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
 use isthmus_model::rules::telemetry::{LogFilter, LogFormat, Settings};
 use line::request_of;
+use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
@@ -82,7 +83,7 @@ impl AccessLog {
             return;
         }
         let is_limited = *filter == LogFilter::Errors && !is_audited;
-        if is_limited && !self.lines().takes_error(settings.format) {
+        if is_limited && !self.0.lines.lock().takes_error(settings.format) {
             return;
         }
         LINE.with_borrow_mut(|text| {
@@ -93,7 +94,7 @@ impl AccessLog {
     }
 
     fn add(&self, line: &[u8]) {
-        let mut lines = self.lines();
+        let mut lines = self.0.lines.lock();
         if lines.waiting.len() >= BUFFER_MAX {
             self.0.dropped.inc();
             return;
@@ -103,10 +104,6 @@ impl AccessLog {
             self.0.changed.notify_one();
         }
         self.start_thread(lines);
-    }
-
-    fn lines(&self) -> MutexGuard<'_, Lines> {
-        self.0.lines.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     fn start_thread(&self, mut lines: MutexGuard<'_, Lines>) {
@@ -121,12 +118,11 @@ impl AccessLog {
 
     /// Writes lines as they arrive, until the log has been idle for a while.
     fn write(&self, out: &mut dyn Write) {
-        let (mut lines, mut idle) = (self.lines(), 0);
+        let (mut lines, mut idle) = (self.0.lines.lock(), 0);
         let mut writing = Vec::new();
         while idle < IDLE_WRITES_MAX {
             if !lines.is_last {
-                let waited = self.0.changed.wait_timeout(lines, WRITE_INTERVAL);
-                lines = waited.unwrap_or_else(PoisonError::into_inner).0;
+                self.0.changed.wait_for(&mut lines, WRITE_INTERVAL);
             }
             lines.end_second();
             std::mem::swap(&mut writing, &mut lines.waiting);
@@ -142,7 +138,7 @@ impl AccessLog {
             // Errors are ignored: standard output may be closed.
             let _ = out.write_all(&writing).and_then(|()| out.flush());
             writing.clear();
-            lines = self.lines();
+            lines = self.0.lines.lock();
         }
         lines.is_thread_running = false;
         self.0.changed.notify_all();
@@ -150,11 +146,10 @@ impl AccessLog {
 
     /// Flushes the log before the process exits, waiting at most [`FLUSH_WITHIN`].
     pub(super) fn finish(&self) {
-        let mut lines = self.lines();
+        let mut lines = self.0.lines.lock();
         lines.is_last = true;
         self.0.changed.notify_all();
-        let waited = self.0.changed.wait_timeout_while(lines, FLUSH_WITHIN, |lines| lines.is_thread_running);
-        drop(waited);
+        self.0.changed.wait_while_for(&mut lines, |lines| lines.is_thread_running, FLUSH_WITHIN);
     }
 }
 
@@ -214,7 +209,7 @@ mod tests {
     fn log() -> AccessLog {
         let log = AccessLog::default();
         // The tests read the lines themselves.
-        log.lines().is_thread_running = true;
+        log.0.lines.lock().is_thread_running = true;
         log
     }
 
@@ -232,7 +227,7 @@ mod tests {
     }
 
     fn taken(log: &AccessLog) -> Vec<String> {
-        let text = String::from_utf8(std::mem::take(&mut log.lines().waiting)).expect("text");
+        let text = String::from_utf8(std::mem::take(&mut log.0.lines.lock().waiting)).expect("text");
         text.lines().map(str::to_owned).collect()
     }
 
@@ -315,7 +310,7 @@ mod tests {
         (0..50).for_each(|_| note(&log, &settings, &details, 503, "UF"));
         assert_eq!(taken(&log).len(), 10);
         let begun = Instant::now().checked_sub(Duration::from_secs(2)).expect("later");
-        log.lines().failures.as_mut().expect("they are counted").begun = begun;
+        log.0.lines.lock().failures.as_mut().expect("they are counted").begun = begun;
         note(&log, &settings, &details, 200, "DC");
         let lines = taken(&log);
         assert!(lines.len() == 2 && lines[0] == "{\"failed_requests_left_out\":40}", "{lines:?}");
@@ -326,10 +321,10 @@ mod tests {
         let (log, settings) = (log(), Settings { logged: PerSide::both(LogFilter::All), ..Settings::default() });
         let details = details();
         (0..2_000).for_each(|_| note(&log, &settings, &details, 200, NONE));
-        assert!(log.lines().waiting.len() < BUFFER_MAX + 4_096 && log.0.dropped.get() > 100);
+        assert!(log.0.lines.lock().waiting.len() < BUFFER_MAX + 4_096 && log.0.dropped.get() > 100);
         let mut out = Vec::new();
-        log.lines().is_last = true;
+        log.0.lines.lock().is_last = true;
         log.write(&mut out);
-        assert!(out.len() >= BUFFER_MAX && !log.lines().is_thread_running);
+        assert!(out.len() >= BUFFER_MAX && !log.0.lines.lock().is_thread_running);
     }
 }

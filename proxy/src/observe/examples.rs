@@ -6,12 +6,12 @@ use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::net::IpAddr;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
 use http::HeaderValue;
 use isthmus_model::view::{Extent, Service};
 use isthmus_wire::observe::DryRun;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long an example is kept after the last such call.
@@ -114,7 +114,7 @@ impl Examples {
             return;
         }
         // No call waits for another. The next one of its kind is recorded instead.
-        let Ok(mut table) = self.table.try_lock() else { return };
+        let Some(mut table) = self.table.try_lock() else { return };
         let Some(examples) = table.room_for(destination.finish(), hash, now) else { return };
         cached.store(mark, Ordering::Relaxed);
         let call = DryRun {
@@ -132,7 +132,7 @@ impl Examples {
     }
 
     pub(crate) fn list(&self, now: Instant) -> Vec<DryRun> {
-        let table = self.table.lock().unwrap_or_else(PoisonError::into_inner);
+        let table = self.table.lock();
         // Destinations take turns, so that each is listed.
         let all = (0..REQUESTS_MAX)
             .flat_map(|turn| table.examples.values().filter_map(move |examples| examples.iter().nth_back(turn)));
@@ -182,7 +182,7 @@ mod tests {
         for (port, letter) in (1..600).flat_map(|port| ('a'..='k').map(move |letter| (port, letter))) {
             examples.record(Call { port, path: &format!("/{letter}"), ..call }, now);
         }
-        let kept = examples.table.lock().expect("no panic").examples.values().flatten().count();
+        let kept = examples.table.lock().examples.values().flatten().count();
         assert_eq!((kept, paths(now).len()), (DESTINATIONS_MAX * REQUESTS_MAX, LISTED_MAX));
     }
 }

@@ -8,12 +8,13 @@ use std::collections::{HashMap, HashSet};
 use std::hash::{Hash, Hasher};
 use std::ops::AddAssign;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, RwLock};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::{DURATION_BOUNDS, PASSTHROUGH, Tally};
+use parking_lot::{Mutex, MutexGuard, RwLock};
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
 use tokio::time::Instant;
@@ -226,7 +227,7 @@ impl Pair {
     }
 
     pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
-        self.counts.lock().unwrap_or_else(PoisonError::into_inner)
+        self.counts.lock()
     }
 
     /// Whether the pair has had no traffic for [`KEPT_FOR`].
@@ -299,7 +300,7 @@ impl LastPair {
         destination: &End,
         find: impl FnOnce() -> Arc<Pair>,
     ) -> Arc<Pair> {
-        let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.0.lock();
         let is_same =
             |key: &PairKey| key.protocol == protocol && key.service == *service && key.destination == *destination;
         last.take_if(|pair| !is_same(&pair.key));
@@ -372,9 +373,9 @@ impl Pairs {
             }
             table.pairs.get(key).map(|Listed(pair)| pair.clone())
         };
-        let known = find(&self.table.read().unwrap_or_else(PoisonError::into_inner), &mut key);
+        let known = find(&self.table.read(), &mut key);
         let pair = known.unwrap_or_else(|| {
-            let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+            let mut table = self.table.write();
             find(&table, &mut key).unwrap_or_else(|| {
                 let pair = Arc::new(Pair::new(key));
                 table.insert(Listed(pair.clone()));
@@ -390,12 +391,12 @@ impl Pairs {
     /// Returns all pairs, after evicting those that had no traffic for a day.
     pub(crate) fn current(&self) -> Vec<Arc<Pair>> {
         let all = |table: &Table| -> Vec<Arc<Pair>> { table.pairs.iter().map(|Listed(pair)| pair.clone()).collect() };
-        let pairs = all(&self.table.read().unwrap_or_else(PoisonError::into_inner));
+        let pairs = all(&self.table.read());
         if !pairs.iter().any(|pair| pair.is_over()) {
             return pairs;
         }
         drop(pairs);
-        let mut table = self.table.write().unwrap_or_else(PoisonError::into_inner);
+        let mut table = self.table.write();
         // A pair that is still referenced is kept: open sessions cache their last pair.
         let kept = |Listed(pair): &Listed| Arc::strong_count(pair) > 1 || !pair.is_over();
         let kept: Vec<Listed> = table.pairs.drain().filter(kept).collect();

@@ -2,11 +2,12 @@
 //! name, app and version.
 
 use std::str::FromStr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU8, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use http::HeaderValue;
 use isthmus_model::name::spiffe::SpiffeId;
+use parking_lot::Mutex;
 
 use super::Observer;
 use super::pairs::{Pair, Protocol};
@@ -108,7 +109,7 @@ impl SessionPair {
         protocol: Protocol,
         find: impl FnOnce(Option<&HeaderValue>) -> Arc<Pair>,
     ) -> Arc<Pair> {
-        let mut last = self.last.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut last = self.last.lock();
         let is_same = peer_header.is_none() || peer_header == last.peer_header;
         if is_same
             && let Some((known, pair)) = &last.pair

@@ -1,6 +1,6 @@
 //! Call totals, which data planes report to their gateway.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::rules::telemetry::{Edge, PASSTHROUGH, Tally};
@@ -17,8 +17,7 @@ impl Pairs {
     /// Returns the time since the last report, and the calls in that time. The caller's data plane reports a call; the
     /// destination's does only if the caller has no sidecar. Calls that did not fit in the table of pairs are left out.
     pub(crate) fn take_calls(&self) -> (Duration, Vec<(Edge, Tally)>) {
-        let before =
-            std::mem::replace(&mut *self.last_report.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let before = std::mem::replace(&mut *self.last_report.lock(), Instant::now());
         let pairs = self.current();
         let is_reported = |pair: &&Arc<Pair>| {
             (pair.key.reporter == Reporter::Source || pair.key.source.id.is_none()) && !pair.key.is_unlisted()

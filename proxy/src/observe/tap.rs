@@ -1,13 +1,14 @@
 //! Taps: they show operators the workload's inbound requests, as access log lines without query strings.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock};
 use std::time::Duration;
 
 use http::HeaderName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::telemetry::LogFilter;
 use isthmus_wire::observe::{self, Tapped};
+use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use super::access_log::line::{json_line, request_of};
@@ -51,7 +52,7 @@ struct Seen {
 
 impl Taps {
     fn taps(&self) -> Arc<[Arc<Tap>]> {
-        self.taps.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.taps.read().clone()
     }
 
     /// Whether there is a tap.
@@ -72,13 +73,13 @@ impl Taps {
         };
         let taps: Arc<[_]> = taps.taps.into_iter().take(TAPS_MAX).filter_map(read).collect();
         self.is_on.store(!taps.is_empty(), Ordering::Relaxed);
-        *self.taps.write().unwrap_or_else(PoisonError::into_inner) = taps;
+        *self.taps.write() = taps;
     }
 
     /// Takes the records since the last call, with an entry for each tap.
     pub(crate) fn take(&self) -> Vec<Tapped> {
         let taken = |tap: &Arc<Tap>| {
-            let Seen { records, requests } = std::mem::take(&mut *tap.seen());
+            let Seen { records, requests } = std::mem::take(&mut *tap.seen.lock());
             self.waiting.fetch_sub(records.iter().map(Vec::len).sum(), Ordering::Relaxed);
             Tapped { id: tap.id, records, seen: requests }
         };
@@ -95,7 +96,7 @@ impl Taps {
             // The record is formatted before the lock is taken, so that threads do not wait for each other's
             // formatting.
             let record = is_wanted.then(|| json_line(details, ended, &tap.headers));
-            let mut seen = tap.seen();
+            let mut seen = tap.seen.lock();
             seen.requests = seen.requests.saturating_add(1);
             if let Some(record) = record
                 && self.waiting.load(Ordering::Relaxed) + record.len() <= WAITING_BYTES_MAX
@@ -108,17 +109,11 @@ impl Taps {
 
     /// Counts a record against the rate limit, and returns whether it is within the limit.
     fn has_room(&self) -> bool {
-        let (mut second, now) = (self.second.lock().unwrap_or_else(PoisonError::into_inner), Instant::now());
+        let (mut second, now) = (self.second.lock(), Instant::now());
         let current = second.filter(|(began, _)| now.duration_since(*began) < Duration::from_secs(1));
         let (began, count) = current.unwrap_or((now, 0));
         *second = Some((began, count.saturating_add(1)));
         count < RECORDS_PER_SECOND
-    }
-}
-
-impl Tap {
-    fn seen(&self) -> MutexGuard<'_, Seen> {
-        self.seen.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -157,7 +152,7 @@ mod tests {
         let tap = |id, filter: &str| observe::Tap { id, filter: filter.to_owned(), ..observe::Tap::default() };
         let taps = Taps::default();
         taps.follow(observe::Taps { taps: vec![tap(1, "all"), tap(2, "a later language")] });
-        taps.taps()[0].seen().requests = 7;
+        taps.taps()[0].seen.lock().requests = 7;
         taps.follow(observe::Taps { taps: vec![tap(3, "errors"), tap(1, "all")] });
         let counts: Vec<_> = taps.take().iter().map(|tapped| (tapped.id, tapped.seen)).collect();
         assert_eq!(counts, [(3, 0), (1, 7)]);

@@ -2,13 +2,14 @@
 
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, Method, Uri, Version};
 use isthmus_model::rules::authorization::Audited;
 use isthmus_model::rules::telemetry::{LogFilter, PerSide, Settings, Tracing};
+use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 
 use super::access_log::AccessLog;
@@ -122,11 +123,11 @@ impl Telemetry {
             logs.store(*filter != LogFilter::Off, Ordering::Relaxed);
             logs_successes.store(!matches!(filter, LogFilter::Off | LogFilter::Errors), Ordering::Relaxed);
         }
-        *self.0.settings.write().unwrap_or_else(PoisonError::into_inner) = settings;
+        *self.0.settings.write() = settings;
     }
 
     pub(crate) fn settings(&self) -> Arc<Settings> {
-        self.0.settings.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.settings.read().clone()
     }
 
     pub(crate) fn spans(&self) -> &Spans {

@@ -6,13 +6,14 @@
 mod context;
 mod span;
 
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use context::{Context, Formats};
 use http::{HeaderMap, HeaderName};
 use isthmus_model::rules::telemetry::{PerSide, SHARE_MAX, Tracing};
+use parking_lot::Mutex;
 use prometheus_client::metrics::counter::Counter;
 pub(crate) use span::{Finished, text_of};
 use tokio::sync::Notify;
@@ -110,12 +111,8 @@ impl Spans {
         Self(Arc::new(Waiting { dropped, ..Waiting::default() }))
     }
 
-    fn ended(&self) -> MutexGuard<'_, Ended> {
-        self.0.spans.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn add(&self, span: Bytes) {
-        let mut ended = self.ended();
+        let mut ended = self.0.spans.lock();
         if ended.bytes + span.len() > BUFFER_MAX {
             self.0.dropped.inc();
             return;
@@ -129,11 +126,11 @@ impl Spans {
 
     /// Returns the next batch, once it is full or its first span has waited for [`BATCH_WITHIN`].
     pub(crate) async fn batch(&self) -> Vec<Bytes> {
-        while self.ended().spans.is_empty() {
+        while self.0.spans.lock().spans.is_empty() {
             self.0.due.notified().await;
         }
         let until = Instant::now() + BATCH_WITHIN;
-        while self.ended().spans.len() < BATCH_MAX {
+        while self.0.spans.lock().spans.len() < BATCH_MAX {
             tokio::select! {
                 () = self.0.due.notified() => {}
                 () = sleep_until(until) => break,
@@ -143,7 +140,7 @@ impl Spans {
     }
 
     pub(crate) fn is_empty(&self) -> bool {
-        self.ended().spans.is_empty()
+        self.0.spans.lock().spans.is_empty()
     }
 
     /// Counts spans that the collector refused.
@@ -153,7 +150,7 @@ impl Spans {
 
     /// Takes up to one batch of spans without waiting.
     pub(crate) fn take(&self) -> Vec<Bytes> {
-        let mut ended = self.ended();
+        let mut ended = self.0.spans.lock();
         let count = ended.spans.len().min(BATCH_MAX);
         let batch: Vec<Bytes> = ended.spans.drain(..count).collect();
         ended.bytes -= batch.iter().map(Bytes::len).sum::<usize>();

@@ -9,7 +9,7 @@ mod call;
 mod head;
 
 use std::collections::VecDeque;
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use body::{Changed, Fault};
 use head::Changes;
@@ -128,8 +128,7 @@ impl Extensions {
         exchange: &Exchange,
         served: Result<Response<Body>, Error>,
     ) -> Result<Response<Body>, Error> {
-        let outcome =
-            |session: &PluginStream| session.visit.outcome.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let outcome = |session: &PluginStream| session.visit.outcome.lock().take();
         let mut response = match self.passed.iter().rev().find_map(outcome) {
             Some(settled) => response_of(exchange, settled?)?,
             None => served?,

@@ -9,7 +9,7 @@ mod watch;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 
 use attempt::Attempt;
 pub(super) use attempt::{AttemptError, check_delivery};
@@ -24,6 +24,7 @@ use isthmus_model::view::{Service, Site};
 use mirror::Origin;
 use outgoing::Outgoing;
 pub(crate) use own_request::OwnRequest;
+use parking_lot::Mutex;
 use watch::Responding;
 
 use super::affinity;

@@ -3,14 +3,15 @@
 use std::collections::HashMap;
 use std::io::{self, ErrorKind};
 use std::net::Shutdown;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use isthmus_wire::plugin::from_plugin::Message as FromPlugin;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
 use isthmus_wire::plugin::{Given, Gone, Passed, Reply, Wanted, wanted};
+use parking_lot::Mutex;
 use prost::Message;
 use socket2::SockRef;
 use tokio::net::UnixStream;
@@ -62,10 +63,6 @@ pub(crate) struct Link {
     next: AtomicU32,
 }
 
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
-}
-
 impl Link {
     pub(super) fn new(socket: UnixStream) -> Self {
         let (output, streams, next) = Default::default();
@@ -77,7 +74,7 @@ impl Link {
         let ((request, of_request), (response, of_response)) = (unbounded_channel(), unbounded_channel());
         // Numbers repeat only after hours, and 0 means no request.
         let number = self.next.fetch_add(1, Ordering::Relaxed) % (1 << 30) + 1;
-        let mut streams = lock(&self.streams);
+        let mut streams = self.streams.lock();
         let waiting = (!streams.is_closed).then_some([request, response]);
         streams.by_number.insert(number, Stream { waiting, held: Default::default(), connection });
         (number, [of_request, of_response])
@@ -85,7 +82,7 @@ impl Link {
 
     /// Holds a piece of a body until the plug-in releases it. Returns the number of bytes held.
     pub(crate) fn hold(&self, number: u32, is_response: bool, piece: Bytes) -> usize {
-        let mut streams = lock(&self.streams);
+        let mut streams = self.streams.lock();
         let Some(stream) = streams.by_number.get_mut(&number) else { return 0 };
         let held = &mut stream.held[usize::from(is_response)];
         held.push(piece);
@@ -94,14 +91,14 @@ impl Link {
 
     /// Takes the first `length` held bytes.
     pub(crate) fn release(&self, number: u32, is_response: bool, length: usize) -> Vec<Bytes> {
-        let mut streams = lock(&self.streams);
+        let mut streams = self.streams.lock();
         let Some(stream) = streams.by_number.get_mut(&number) else { return Vec::new() };
         split(&mut stream.held[usize::from(is_response)], length)
     }
 
     /// Unregisters a request, and notifies the plug-in unless it has already seen the end (`is_over`).
     pub(crate) fn end(&self, number: u32, is_over: bool) {
-        let ended = lock(&self.streams).by_number.remove(&number);
+        let ended = self.streams.lock().by_number.remove(&number);
         // The stream is dropped outside the lock, because it may hold the last reference to a connection.
         drop(ended);
         if !is_over {
@@ -113,7 +110,7 @@ impl Link {
     pub(crate) fn send(&self, stream: u32, message: ToPlugin) {
         let message = isthmus_wire::plugin::ToPlugin { stream, message: Some(message) };
         let length = message.encoded_len();
-        let mut output = lock(&self.output);
+        let mut output = self.output.lock();
         output.reserve(LENGTH_LEN + length);
         output.put_u32_le(u32::try_from(length).unwrap_or(u32::MAX));
         message.encode(&mut *output).expect("there is room");
@@ -132,7 +129,7 @@ impl Link {
 
     /// Writes output until the socket would block. Returns whether all of it was written.
     fn write(&self) -> bool {
-        let mut output = lock(&self.output);
+        let mut output = self.output.lock();
         while !output.is_empty() {
             match self.socket.try_write(&output) {
                 Ok(written) => output.advance(written),
@@ -192,7 +189,7 @@ impl Link {
             FromPlugin::Failed(_) if number != 0 => 0,
             _ => return other(number, message),
         };
-        let streams = lock(&self.streams);
+        let streams = self.streams.lock();
         let Some(Stream { waiting: Some(waiting), .. }) = streams.by_number.get(&number) else { return };
         if matches!(message, FromPlugin::Failed(_)) {
             // A failure ends both the request and the response.
@@ -205,7 +202,7 @@ impl Link {
     /// Returns the body or property that the plug-in asks for. The plug-in blocks until it has the answer, so the link
     /// answers without waiting for the request's task.
     fn wanted(&self, number: u32, wanted: &Wanted) -> Option<Bytes> {
-        let streams = lock(&self.streams);
+        let streams = self.streams.lock();
         let stream = streams.by_number.get(&number)?;
         match wanted.what.as_ref()? {
             wanted::What::BodyOfResponse(is_response) => match stream.held[usize::from(*is_response)].as_slice() {
@@ -221,7 +218,7 @@ impl Link {
     pub(super) async fn unused(&self) {
         let mut was_unused = false;
         loop {
-            let is_unused = lock(&self.streams).by_number.is_empty();
+            let is_unused = self.streams.lock().by_number.is_empty();
             if is_unused && was_unused {
                 return;
             }
@@ -235,7 +232,7 @@ impl Link {
     pub(super) fn close(&self) {
         // An error means that the socket is already closed.
         let _ = SockRef::from(&self.socket).shutdown(Shutdown::Both);
-        let mut streams = lock(&self.streams);
+        let mut streams = self.streams.lock();
         streams.is_closed = true;
         streams.by_number.values_mut().for_each(|stream| stream.waiting = None);
     }

@@ -2,10 +2,10 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::fmt::{self, Write};
-use std::sync::{Mutex, PoisonError};
 
 use isthmus_model::name::NamespacedName;
 use isthmus_wire::plugin::{Metric, MetricType};
+use parking_lot::Mutex;
 
 /// Upper bounds of histograms: Envoy's.
 const BOUNDS: [f64; 19] =
@@ -36,7 +36,7 @@ struct Value {
 impl PluginMetrics {
     /// Applies a plug-in's update to one of its metrics.
     pub(super) fn take(&self, plugin: &NamespacedName, metric: Metric) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let MetricTable { metrics, names } = &mut *known;
         let Ok(kind) = MetricType::try_from(metric.r#type) else { return };
         let key = (plugin.clone(), metric.metric);
@@ -61,7 +61,7 @@ impl PluginMetrics {
 
     /// Removes the metrics of a plug-in that is gone.
     pub(super) fn forget(&self, plugin: &NamespacedName) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.names.retain(|(of, _), _| of != plugin);
         known.metrics.retain(|_, (_, values)| {
             values.remove(plugin);
@@ -72,7 +72,7 @@ impl PluginMetrics {
     /// Writes the metrics as OpenMetrics. Counters have the type `unknown`, so that they keep the names that plug-ins
     /// gave them.
     pub(crate) fn write(&self, text: &mut String) -> fmt::Result {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         for (name, (kind, values)) in &known.metrics {
             let kind = match kind {
                 MetricType::Counter => "unknown",

@@ -2,12 +2,13 @@
 
 use std::collections::HashMap;
 use std::hash::{BuildHasher, RandomState};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use isthmus_model::decision::quota::{Count, Quota, QuotaShare, Usage};
 use isthmus_model::rules::http::RateLimit;
 use isthmus_wire::quota::LIMITS_PER_SIDECAR_MAX;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep_until};
 
@@ -38,7 +39,7 @@ impl FederatedLimits {
             return Ok(());
         }
         let now = millis(now);
-        let mut counts = self.counts();
+        let mut counts = self.0.counts.lock();
         let mut refused = None;
         let mut taken = Vec::with_capacity(limits.len());
         for (key, limit) in limits {
@@ -69,13 +70,13 @@ impl FederatedLimits {
 
     /// Refunds a request that a local limit refused afterwards.
     pub(crate) fn refund(&self, limits: &[(u64, &RateLimit)]) {
-        let mut counts = self.counts();
+        let mut counts = self.0.counts.lock();
         limits.iter().filter_map(|(key, _)| counts.get_mut(key).map(Count::refund)).for_each(drop);
     }
 
     /// Resolves when there is something to report.
     pub async fn due(&self) {
-        let next = *self.0.next.lock().unwrap_or_else(PoisonError::into_inner);
+        let next = *self.0.next.lock();
         match next {
             Some(next) => tokio::select! {
                 () = sleep_until(next) => {}
@@ -89,31 +90,27 @@ impl FederatedLimits {
     #[must_use]
     pub fn report(&self, now: SystemTime) -> Vec<(u64, Usage)> {
         let now = millis(now);
-        let mut counts = self.counts();
+        let mut counts = self.0.counts.lock();
         let usages = counts.iter_mut().filter_map(|(key, count)| Some((*key, count.usage_report(now)?))).collect();
         counts.retain(|_, count| !count.is_over());
         let next = (!counts.is_empty()).then(|| Instant::now() + REPORT_INTERVAL);
-        *self.0.next.lock().unwrap_or_else(PoisonError::into_inner) = next;
+        *self.0.next.lock() = next;
         usages
     }
 
     /// Marks the usage so far as already counted, when the sidecar attaches to a gateway ([`Count::reattach`]).
     pub fn reattach(&self) {
-        self.counts().values_mut().for_each(Count::reattach);
+        self.0.counts.lock().values_mut().for_each(Count::reattach);
     }
 
     /// Applies the quota shares that the gateway sent.
     pub fn follow(&self, shares: &[(u64, QuotaShare)]) {
-        let mut counts = self.counts();
+        let mut counts = self.0.counts.lock();
         for (key, granted) in shares {
             if let Some(count) = counts.get_mut(key) {
                 count.set_share(*granted);
             }
         }
-    }
-
-    fn counts(&self) -> MutexGuard<'_, HashMap<u64, Count>> {
-        self.0.counts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 

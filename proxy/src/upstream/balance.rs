@@ -20,8 +20,8 @@ pub(crate) mod tests;
 
 use std::collections::BTreeMap;
 use std::hash::{BuildHasher, RandomState};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, PoisonError, RwLock};
 use std::time::Duration;
 
 pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, Tried};
@@ -32,6 +32,7 @@ use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
 pub(crate) use locality::REMOTE_SIDECARS_MAX;
 pub use locality::{Pick, PortBalancer};
+use parking_lot::RwLock;
 use tokio::time::Instant;
 
 use crate::comparisons::Comparisons;
@@ -87,11 +88,11 @@ impl Balancer {
         service: &Service,
         port: u16,
     ) -> Arc<PortBalancer> {
-        let known = all.read().unwrap_or_else(PoisonError::into_inner).get(key).cloned();
+        let known = all.read().get(key).cloned();
         if let Some(known) = known {
             return known;
         }
-        let mut all = all.write().unwrap_or_else(PoisonError::into_inner);
+        let mut all = all.write();
         if all.len() >= SERVICES_MAX {
             all.retain(|_, traffic| Arc::strong_count(traffic) > 1 || traffic.permits().are_taken());
         }
@@ -102,10 +103,10 @@ impl Balancer {
     pub(crate) fn note_changes(&self, before: &View, after: &View, now: Instant) {
         for change in before.services.diff(&after.services) {
             let DiffItem::Update { new: (name, service), .. } = change else { continue };
-            if let Some(whole) = self.services.read().unwrap_or_else(PoisonError::into_inner).get(name) {
+            if let Some(whole) = self.services.read().get(name) {
                 whole.note_version(service, now);
             }
-            let parts = self.parts.read().unwrap_or_else(PoisonError::into_inner);
+            let parts = self.parts.read();
             for ((_, subset, _), part) in
                 parts.range((name.clone(), None, None)..).take_while(|((of, ..), _)| of == name)
             {
@@ -120,9 +121,8 @@ impl Balancer {
     /// Lists the ejected destinations, each with its remaining ejection time.
     pub fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
         let all = |traffic: &Arc<PortBalancer>| traffic.ejections(now);
-        let mut ejections: Vec<_> =
-            self.services.read().unwrap_or_else(PoisonError::into_inner).values().flat_map(all).collect();
-        ejections.extend(self.parts.read().unwrap_or_else(PoisonError::into_inner).values().flat_map(all));
+        let mut ejections: Vec<_> = self.services.read().values().flat_map(all).collect();
+        ejections.extend(self.parts.read().values().flat_map(all));
         ejections
     }
 

@@ -1,10 +1,11 @@
 //! The services that stand for external hosts.
 
 use std::collections::HashMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::view::Service;
+use parking_lot::Mutex;
 
 /// The maximum number of hosts whose services are kept.
 const SERVICES_MAX: usize = 1_024;
@@ -19,7 +20,7 @@ type ServiceKey = (String, ServiceName, Option<Label>);
 impl ExternalServices {
     /// Returns `service`, or the equal one that was used before.
     pub(crate) fn intern_service(&self, host: &str, service: Service) -> Arc<Service> {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         let key = (host.to_owned(), service.name.clone(), service.subset.clone());
         if let Some(same) = known.get(&key).filter(|known| ***known == service) {
             return same.clone();

@@ -2,7 +2,6 @@
 
 use std::collections::HashMap;
 use std::io;
-use std::sync::{Mutex, PoisonError};
 
 use isthmus_identity::VerifyError;
 use isthmus_identity::tls::server_name;
@@ -10,6 +9,7 @@ use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::service::Endpoint;
 use isthmus_model::view::Service;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
@@ -68,7 +68,7 @@ impl IstioPools {
     }
 
     pub(crate) fn get(&self, server: &IstioServer) -> Pool {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = self.pools.lock();
         if let Some(pool) = pools.get(server) {
             return pool.clone();
         }

@@ -3,12 +3,12 @@
 use std::collections::HashSet;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use ipnet::IpNet;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::View;
+use parking_lot::Mutex;
 
 use super::application::CONNECT_WITHIN;
 use crate::net::socket::connect;
@@ -31,12 +31,8 @@ impl Neighbours {
         Self { pod_cidrs, sidecars: Mutex::default() }
     }
 
-    fn lock(&self) -> MutexGuard<'_, [HashSet<IpAddr>; 2]> {
-        self.sidecars.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn remember(&self, address: IpAddr) {
-        let [present, before] = &mut *self.lock();
+        let [present, before] = &mut *self.sidecars.lock();
         if present.insert(address) && present.len() == GENERATION_MAX {
             *before = std::mem::take(present);
         }
@@ -59,7 +55,7 @@ impl Neighbours {
     pub(crate) async fn may_have_sidecar(&self, inbound: SocketAddr, own: IpAddr) -> bool {
         let (address, own) = (inbound.ip(), own.to_canonical());
         let is_expected = self.pod_cidrs.iter().any(|network| network.contains(&address))
-            || self.lock().iter().any(|known| known.contains(&address));
+            || self.sidecars.lock().iter().any(|known| known.contains(&address));
         let is_near = IpNet::new(own, if own.is_ipv4() { 8 } else { 32 }).is_ok_and(|near| near.contains(&address));
         let is_private = match address {
             // Also the shared addresses of RFC 6598, which clouds use for pods.

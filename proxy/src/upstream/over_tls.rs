@@ -3,11 +3,12 @@
 use std::collections::HashMap;
 use std::hash::Hash;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::tls::{ServerTlsError, server_name, server_tls_config};
 use isthmus_model::rules::server_tls::ServerTls;
+use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
@@ -50,14 +51,14 @@ impl TlsApplications {
     /// # Errors
     /// If there is no trusted CA, or the server name is neither a DNS name nor an IP address.
     pub(crate) fn pool_for_host(&self, tls: &Arc<ServerTls>, host: &str) -> Result<Pool, ServerTlsError> {
-        let known = self.known.lock().unwrap_or_else(PoisonError::into_inner).get(tls).cloned();
+        let known = self.known.lock().get(tls).cloned();
         let system = tls.roots.is_none().then(system_roots);
         let address = |roots: &Option<Roots>| roots.as_deref().map(<[_]>::as_ptr);
         let application = match known.filter(|known| address(&known.system) == address(&system)) {
             Some(known) => known,
             None => {
                 let new = Arc::new(Application::new(tls, system)?);
-                let mut known = self.known.lock().unwrap_or_else(PoisonError::into_inner);
+                let mut known = self.known.lock();
                 let others = make_room(&mut known, APPLICATIONS_MAX);
                 others.into_iter().chain(known.insert(tls.clone(), new.clone())).for_each(|other| other.close());
                 new
@@ -82,7 +83,7 @@ impl Application {
     }
 
     fn get_or_create(&self, asked: &str) -> Result<Pool, ServerTlsError> {
-        let mut pools = self.pools.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut pools = self.pools.lock();
         if let Some(pool) = pools.get(asked) {
             return Ok(pool.clone());
         }
@@ -96,7 +97,7 @@ impl Application {
     }
 
     fn close(&self) {
-        self.pools.lock().unwrap_or_else(PoisonError::into_inner).values().for_each(Pool::close);
+        self.pools.lock().values().for_each(Pool::close);
     }
 }
 

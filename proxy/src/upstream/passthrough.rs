@@ -9,10 +9,11 @@
 use std::collections::HashSet;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::rules::traffic::TcpSettings;
+use parking_lot::Mutex;
 
 use super::application::{CONNECT_WITHIN, Pool};
 use crate::http::server::Protocol as Content;
@@ -123,7 +124,7 @@ impl Passthrough {
     /// # Errors
     /// When the other side has the same flow, which means a redirection loop.
     fn register_flow(&self, side: Side, flow: Flow) -> io::Result<Noted<'_>> {
-        let mut ends = self.lock_flows();
+        let mut ends = self.0.lock();
         let other = match side {
             Side::Client => &ends.own,
             Side::Own => &ends.clients,
@@ -139,11 +140,6 @@ impl Passthrough {
             );
         }
         Err(io::Error::other("the sidecar's own connection was redirected back to it"))
-    }
-
-    fn lock_flows(&self) -> MutexGuard<'_, Ends> {
-        // A panic cannot leave these sets inconsistent.
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
@@ -166,7 +162,7 @@ impl Ends {
 
 impl Drop for Noted<'_> {
     fn drop(&mut self) {
-        self.passthrough.lock_flows().flows_of(self.side).remove(&self.flow);
+        self.passthrough.0.lock().flows_of(self.side).remove(&self.flow);
     }
 }
 

@@ -3,10 +3,11 @@
 use std::collections::BTreeMap;
 use std::mem::take;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use http::Version;
+use parking_lot::Mutex;
 use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -81,22 +82,18 @@ impl Http2Connection {
 }
 
 impl ConnectionPool {
-    fn lock_hosts(&self) -> MutexGuard<'_, BTreeMap<SocketAddr, Host>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Closes idle connections, and drops the pool's HTTP/2 senders, so that those connections close after their
     /// streams.
     pub(super) fn close(&self) {
         let given_up: Vec<_> =
-            self.lock_hosts().values_mut().map(|host| (take(&mut host.idle), take(&mut host.http2))).collect();
+            self.0.lock().values_mut().map(|host| (take(&mut host.idle), take(&mut host.http2))).collect();
         drop(given_up);
     }
 
     /// Takes an idle HTTP/1 connection that is still open, and has been idle for less than `idle_max`.
     pub(super) fn take_idle(&self, address: SocketAddr, idle_max: Duration) -> Option<Http1> {
         loop {
-            let last = self.lock_hosts().get_mut(&address)?.idle.pop_if(|last| last.since.elapsed() < idle_max)?;
+            let last = self.0.lock().get_mut(&address)?.idle.pop_if(|last| last.since.elapsed() < idle_max)?;
             if last.used.connection.is_ready() {
                 return Some(last.used);
             }
@@ -104,17 +101,17 @@ impl ConnectionPool {
     }
 
     pub(super) fn speaks_only(&self, address: SocketAddr, version: Version) -> bool {
-        self.lock_hosts().get(&address).is_some_and(|host| host.only == Some(version))
+        self.0.lock().get(&address).is_some_and(|host| host.only == Some(version))
     }
 
     /// Notes that the application speaks only one version. That holds while it has a connection, so not for its successor.
     pub(super) fn set_only(&self, address: SocketAddr, version: Version) {
-        self.lock_hosts().entry(address).and_modify(|host| host.only = Some(version));
+        self.0.lock().entry(address).and_modify(|host| host.only = Some(version));
     }
 
     /// Reserves a stream on an HTTP/2 connection with capacity.
     pub(super) fn reserve_stream(&self, address: SocketAddr) -> Option<(Sender, Stream)> {
-        let mut hosts = self.lock_hosts();
+        let mut hosts = self.0.lock();
         let host = hosts.get_mut(&address)?;
         // One idle connection is kept for the next burst.
         let mut spare = false;
@@ -127,20 +124,20 @@ impl ConnectionPool {
 
     /// The application's stream limit per connection, as learned from an earlier connection.
     pub(super) fn streams_max(&self, address: SocketAddr) -> usize {
-        self.lock_hosts().get(&address).map_or(STREAMS_ASSUMED, |host| host.streams_max)
+        self.0.lock().get(&address).map_or(STREAMS_ASSUMED, |host| host.streams_max)
     }
 
     /// Adds an HTTP/2 connection to the pool, and reserves its first stream.
     pub(super) fn add_http2(&self, address: SocketAddr, sender: Sender) -> (Sender, Stream) {
         let shared = Http2Connection { sender, streams: Arc::default() };
         let place = shared.add_stream();
-        self.lock_hosts().entry(address).or_default().http2.push(shared);
+        self.0.lock().entry(address).or_default().http2.push(shared);
         place
     }
 
     /// Counts a new connection; `None` when there are too many.
     pub(super) fn open(self: &Arc<Self>, address: SocketAddr) -> Option<Slot> {
-        let mut hosts = self.lock_hosts();
+        let mut hosts = self.0.lock();
         let host = hosts.entry(address).or_default();
         if host.open >= CONNECTIONS_PER_ADDRESS {
             return None;
@@ -151,7 +148,7 @@ impl ConnectionPool {
 
     /// Adds an idle connection to the pool.
     fn put_idle(self: &Arc<Self>, address: SocketAddr, used: Http1, idle_max: Duration) {
-        let mut hosts = self.lock_hosts();
+        let mut hosts = self.0.lock();
         let host = hosts.entry(address).or_default();
         let since = Instant::now();
         let until = since + idle_max.min(IDLE_SET_MAX);
@@ -165,7 +162,7 @@ impl ConnectionPool {
     /// Closes connections whose idle timeout has passed. Returns when the next one expires, or `None` if none is
     /// left, which ends the sweeper.
     fn close_expired(&self, address: SocketAddr) -> Option<Instant> {
-        let mut hosts = self.lock_hosts();
+        let mut hosts = self.0.lock();
         let host = hosts.get_mut(&address)?;
         let now = Instant::now();
         let expired: Vec<_> = host.idle.extract_if(.., |idle| idle.until <= now).collect();
@@ -195,7 +192,7 @@ pub(super) struct Slot {
 
 impl Drop for Slot {
     fn drop(&mut self) {
-        let mut hosts = self.kept.lock_hosts();
+        let mut hosts = self.kept.0.lock();
         if let Some(host) = hosts.get_mut(&self.address) {
             host.open = host.open.saturating_sub(1);
             if host.open == 0 {
@@ -274,7 +271,7 @@ mod tests {
         assert!(kept.take_idle(address(), IDLE_MAX).is_none());
         sleep(IDLE_MAX).await;
         assert_eq!(tasks(), 0, "nothing is left to close");
-        assert!(kept.lock_hosts().is_empty(), "and nothing of the address");
+        assert!(kept.0.lock().is_empty(), "and nothing of the address");
         let (second, mut far) = connection(&kept);
         kept.put_idle(address(), second, IDLE_MAX);
         let since = Instant::now();

@@ -5,12 +5,13 @@
 //! connection.
 
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use http::header::AUTHORIZATION;
 use http::{HeaderMap, HeaderName, Request, Version};
 use isthmus_model::decision::plan::UpstreamKey;
+use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::OwnedMutexGuard;
 
 use super::pool::Http1;
@@ -65,26 +66,22 @@ impl PrivateUpstream {
 
     /// The destination at which the client is logged in.
     pub(crate) fn destination(&self) -> Option<UpstreamKey> {
-        lock(&self.0.destination).clone()
+        self.0.destination.lock().clone()
     }
 
     pub(crate) fn set_destination(&self, key: UpstreamKey) {
-        *lock(&self.0.destination) = Some(key);
+        *self.0.destination.lock() = Some(key);
     }
 
     /// The session to another data plane that carries this client's requests only.
     pub(crate) fn lock_session(&self) -> MutexGuard<'_, Option<PrivateSession>> {
-        lock(&self.0.session)
+        self.0.session.lock()
     }
 
     /// Locks the connection to the application, once the previous exchange is over.
     pub(super) async fn lock_application(&self) -> Occupied {
         self.0.application.clone().lock_owned().await
     }
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 #[cfg(test)]

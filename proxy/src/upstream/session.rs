@@ -10,8 +10,8 @@ mod slots;
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
+use std::sync::Arc;
 use std::sync::atomic::AtomicBool;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use futures_util::future::OptionFuture;
@@ -23,6 +23,7 @@ use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};
 pub use lease::{Lease, SendError};
 use open::{SESSION_IDLE, Session};
+use parking_lot::Mutex;
 pub(crate) use pulse::Pulse;
 use slots::{Choice, Slots};
 use tokio::sync::watch;
@@ -236,7 +237,7 @@ impl Pool {
         let session = match open {
             Some(open) => open.session,
             None => {
-                let (dial, mut step) = (self.0.dial(callee, &mut self.0.lock_slots()), suspicion.of_step(false));
+                let (dial, mut step) = (self.0.dial(callee, &mut self.0.slots.lock()), suspicion.of_step(false));
                 let (identity, view) = (&self.0.identity, self.0.view.clone());
                 let opened = dial.run(identity, view, &self.0.metrics, |doubt| step.report(doubt)).await?;
                 Session::start(opened, &self.0, key.clone())
@@ -266,26 +267,26 @@ impl Pool {
 
     /// Whether any session on the path to `destination` has heard its peer since `since`.
     pub(crate) fn has_answered_since(&self, destination: &UpstreamKey, since: Instant) -> bool {
-        self.0.lock_slots().known_path(destination).is_some_and(|path| path.has_answered_since(since))
+        self.0.slots.lock().known_path(destination).is_some_and(|path| path.has_answered_since(since))
     }
 
     /// Waits until the address of `destination` has answered or accepted a connection after `since`.
     pub(crate) async fn wait_for_path(&self, destination: &UpstreamKey, since: Instant) {
-        while self.0.lock_slots().known_path(destination).is_some_and(|path| !path.has_accepted_since(since)) {
+        while self.0.slots.lock().known_path(destination).is_some_and(|path| !path.has_accepted_since(since)) {
             sleep(ANSWERED_EVERY).await;
         }
     }
 
     /// The usual round trip to `destination`, while there are sessions on its path.
     pub(crate) fn round_trip(&self, destination: &UpstreamKey) -> Option<Duration> {
-        self.0.lock_slots().known_path(destination)?.round_trip().usual()
+        self.0.slots.lock().known_path(destination)?.round_trip().usual()
     }
 
     /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a session.
     pub(crate) fn readiness(&self, destination: &Upstream, key: &UpstreamKey, service: &ServiceName) -> Readiness {
         let (site, renewals) = (self.0.view.borrow().site.clone(), self.0.identity.renewals());
         let callee = Callee { destination, key, service, site: &site };
-        let mut slots = self.0.lock_slots();
+        let mut slots = self.0.slots.lock();
         let (is_open, is_dialing) = slots.get_mut(&callee.slot_key()).map_or((false, false), |slot| {
             let answers = |session: &Arc<Session>| !session.pulse.is_silent() && self.is_usable(session, callee);
             (slot.sessions.iter().any(answers), !slot.dials.is_empty())
@@ -314,7 +315,7 @@ impl Pool {
 
     /// `may_spread` allows a session for this request alone.
     fn pooled_or_dialing(&self, callee: Callee<'_>, may_spread: bool) -> Result<Pooled, DialError> {
-        let mut slots = self.0.lock_slots();
+        let mut slots = self.0.slots.lock();
         let slot = slots.get_or_insert(&callee.slot_key()).ok_or(DialError::PoolFull)?;
         slot.sessions.retain(|session| self.is_usable(session, callee));
         let Choice { session, dials, is_own } = slot.choose(may_spread);
@@ -348,7 +349,7 @@ impl Pool {
             let on_doubt = |doubt| drop(state.send_replace(Dialing::Running(doubt)));
             let opened = dial.run(&shared.identity, shared.view.clone(), &shared.metrics, on_doubt).await;
             let ended = opened.map(|opened| Session::start(opened, &shared, key.clone()));
-            let mut slots = shared.lock_slots();
+            let mut slots = shared.slots.lock();
             if let Some(slot) = slots.get_mut(&key) {
                 slot.end_dial(&own, ended.as_ref().ok());
                 slots.remove_if_empty(&key);
@@ -376,16 +377,12 @@ struct Wait {
 }
 
 impl PoolState {
-    fn lock_slots(&self) -> MutexGuard<'_, Slots> {
-        self.slots.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Records a refused session, and returns whether the next dial will differ. Sidecars of version 0.1.0 refuse an
     /// SNI that selects one instance, so the next dial names only the service, and the gateway chooses. That would lose
     /// a variant, but these sidecars never had one.
     fn note_refusal(&self, key: &Key) -> bool {
         let is_named = matches!(key.0, UpstreamKey::Remote(_, _, Selection::Sidecar { variant: None, .. }));
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.refusals.lock();
         if is_named && !refusals.contains(key) {
             refusals.truncate(REFUSALS_MAX - 1);
             refusals.push_front(key.clone());
@@ -395,7 +392,7 @@ impl PoolState {
 
     fn dial(&self, callee: Callee<'_>, slots: &mut Slots) -> Dial {
         let Callee { destination, key, service, site } = callee;
-        let mut refusals = self.refusals.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut refusals = self.refusals.lock();
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
         let (path, last_long) = (slots.path(key), slots.last_long(service));
@@ -431,7 +428,7 @@ impl PoolState {
 
     /// Removes a session from the pool, so that it gets no new requests. It ends after its current ones.
     fn remove_session(&self, key: &Key, session: &Arc<Session>) {
-        let mut slots = self.lock_slots();
+        let mut slots = self.slots.lock();
         if let Some(slot) = slots.get_mut(key) {
             slot.sessions.retain(|other| !Arc::ptr_eq(other, session));
             slots.remove_if_empty(key);

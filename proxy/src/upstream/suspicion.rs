@@ -8,11 +8,11 @@
 
 use std::future::poll_fn;
 use std::pin::Pin;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
 use isthmus_model::value::round_trip::RoundTrip;
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
@@ -77,12 +77,8 @@ impl Path {
         Self { patience_min: if is_remote { Duration::ZERO } else { LOCAL_PATIENCE_MIN }, state, turns, used, doubted }
     }
 
-    fn lock(&self) -> MutexGuard<'_, PathState> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     pub(super) fn record_use(&self) {
-        self.lock().used_at = Some(Instant::now());
+        self.state.lock().used_at = Some(Instant::now());
         self.used.notify_one();
     }
 
@@ -90,7 +86,7 @@ impl Path {
     pub(super) async fn wait_for_turn(&self) {
         let _turn = self.turns.lock().await;
         sleep(TURN).await;
-        while self.lock().used_at.is_none_or(|at| at.elapsed() >= WARM_FOR) {
+        while self.state.lock().used_at.is_none_or(|at| at.elapsed() >= WARM_FOR) {
             self.used.notified().await;
         }
     }
@@ -101,40 +97,40 @@ impl Path {
     }
 
     pub(super) fn round_trip(&self) -> RoundTrip {
-        self.lock().round_trip
+        self.state.lock().round_trip
     }
 
     pub(super) fn record_connect(&self, took: Duration) {
-        self.lock().round_trip.record(took);
+        self.state.lock().round_trip.record(took);
     }
 
     pub(super) fn handshake(&self) -> Option<Duration> {
-        self.lock().handshake
+        self.state.lock().handshake
     }
 
     pub(super) fn record_handshake(&self, took: Duration) {
-        self.lock().handshake = Some(took);
+        self.state.lock().handshake = Some(took);
     }
 
     pub(super) fn record_accepted(&self) {
-        self.lock().connected_at = Some(Instant::now());
+        self.state.lock().connected_at = Some(Instant::now());
     }
 
     pub(super) fn has_accepted_since(&self, since: Instant) -> bool {
-        let state = self.lock();
+        let state = self.state.lock();
         state.heard_at.max(state.connected_at) >= Some(since)
     }
 
     /// Records that the address has answered at `at` or later.
     pub(super) fn record_answer(&self, at: Instant) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.heard_at = state.heard_at.max(Some(at));
         state.silent_since.take_if(|since| *since <= at);
     }
 
     /// Records that one session or dial has heard nothing since `since`.
     pub(super) fn record_silence(&self, since: Instant) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.heard_at < Some(since) {
             state.silent_since.get_or_insert(since);
         }
@@ -142,11 +138,11 @@ impl Path {
     }
 
     pub(super) fn silent_since(&self) -> Option<Instant> {
-        self.lock().silent_since
+        self.state.lock().silent_since
     }
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
-        self.lock().heard_at >= Some(since)
+        self.state.lock().heard_at >= Some(since)
     }
 }
 
@@ -169,10 +165,6 @@ pub(crate) enum Watched<T> {
 }
 
 impl Suspicion {
-    fn lock(&self) -> MutexGuard<'_, Option<Suspected>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Returns the handle with which one step of an attempt reports.
     pub(super) fn of_step(&self, is_sent: bool) -> Step<'_> {
         Step { suspicion: self, is_sent, doubt: None }
@@ -188,7 +180,7 @@ impl Suspicion {
         poll_fn(move |cx| match attempt.as_mut().poll(cx) {
             Poll::Ready(ended) => Poll::Ready(Watched::Ended(ended)),
             Poll::Pending => {
-                let suspected = *self.lock();
+                let suspected = *self.0.lock();
                 if suspected == known { Poll::Pending } else { Poll::Ready(Watched::Changed(suspected)) }
             }
         })
@@ -205,7 +197,7 @@ pub(super) struct Step<'a> {
 impl Step<'_> {
     pub(super) fn report(&mut self, doubt: Option<Doubt>) {
         if std::mem::replace(&mut self.doubt, doubt) != doubt {
-            *self.suspicion.lock() = doubt.map(|doubt| Suspected { doubt, is_sent: self.is_sent });
+            *self.suspicion.0.lock() = doubt.map(|doubt| Suspected { doubt, is_sent: self.is_sent });
         }
     }
 }

@@ -2,9 +2,10 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use serde_json::{Value, json};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufStream};
 use tokio::net::{TcpListener, TcpStream};
@@ -42,7 +43,7 @@ impl ApiServer {
 
     /// Moves the pod behind `service-0` to `address`.
     pub(crate) fn replace_first(&self, address: SocketAddr) {
-        *self.0.first.lock().unwrap_or_else(PoisonError::into_inner) = address;
+        *self.0.first.lock() = address;
         let event = json!({ "type": "MODIFIED", "object": self.0.slice(0) });
         // There is no receiver between two watches. The next list includes the change.
         let _ = self.0.slices.send(format!("{event}\n"));
@@ -105,7 +106,7 @@ impl State {
     fn slice(&self, number: usize) -> Value {
         let (endpoints, port) = match number {
             0 => {
-                let first = *self.first.lock().unwrap_or_else(PoisonError::into_inner);
+                let first = *self.first.lock();
                 (vec![json!({ "addresses": [first.ip()], "conditions": { "ready": true } })], first.port())
             }
             _ => ((number * PODS_PER_SERVICE..).take(PODS_PER_SERVICE).map(endpoint).collect(), 8_080),

@@ -2,9 +2,9 @@
 
 use std::fmt;
 use std::io;
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::time::sleep;
 
 use crate::stage::{RESTARTED, Stage, exported};
@@ -30,23 +30,19 @@ struct Span {
 }
 
 impl Ledger {
-    fn spans(&self) -> MutexGuard<'_, Vec<Span>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     fn begin(&self, what: String) {
-        self.spans().push(Span { what, began: Instant::now(), ended: None });
+        self.0.lock().push(Span { what, began: Instant::now(), ended: None });
     }
 
     fn end(&self) {
-        if let Some(span) = self.spans().last_mut() {
+        if let Some(span) = self.0.lock().last_mut() {
             span.ended = Some(Instant::now());
         }
     }
 
     /// Returns the fault that may have affected a request lasting from `began` to `ended`.
     pub(crate) fn excuse(&self, began: Instant, ended: Instant) -> Option<String> {
-        let spans = self.spans();
+        let spans = self.0.lock();
         let met = |span: &&Span| span.began <= ended && span.ended.is_none_or(|over| began <= over + AFTERMATH);
         spans.iter().find(met).map(|span| span.what.clone())
     }

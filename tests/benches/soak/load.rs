@@ -6,9 +6,10 @@ mod requests;
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use tokio_util::sync::CancellationToken;
@@ -169,7 +170,7 @@ impl Load {
     pub(crate) async fn stop(self) -> BTreeMap<Kind, Vec<Done>> {
         self.stop.cancel();
         self.clients.join_all().await;
-        std::mem::take(&mut self.records.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut self.records.lock())
     }
 }
 
@@ -188,7 +189,7 @@ impl Client {
             let done = timeout(DONE_WITHIN, Box::pin(self.once())).await;
             let failed = done.unwrap_or_else(|_| Err(Failure::Unanswered(format!("not done within {DONE_WITHIN:?}"))));
             let done = Done { began, took: began.elapsed(), failed: failed.err() };
-            records.lock().unwrap_or_else(PoisonError::into_inner).entry(self.kind).or_default().push(done);
+            records.lock().entry(self.kind).or_default().push(done);
             self.turn += 1;
             sleep(pause).await;
         }

@@ -2,7 +2,7 @@
 
 use std::io;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, MutexGuard};
+use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::catalog::LocalCatalog;
@@ -14,6 +14,7 @@ use isthmus_proxy::listeners::{BoundListener, Role};
 use isthmus_proxy::metrics::ServiceLabels;
 use isthmus_proxy::net::tcp::{Network as _, TcpStream};
 use isthmus_settings::sidecar::{INBOUND_PORT, OUTBOUND_PORT};
+use parking_lot::Mutex;
 use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::Semaphore;
@@ -210,12 +211,8 @@ impl Run {
         self.fault_at + Duration::from_secs(seconds)
     }
 
-    fn calls(&self) -> MutexGuard<'_, Vec<Call>> {
-        self.calls.lock().expect("no panic")
-    }
-
     fn results(&self, ejections: u64) -> Results {
-        let (calls, measured) = (self.calls(), &self.scenario.measured);
+        let (calls, measured) = (self.calls.lock(), &self.scenario.measured);
         let percent = |seconds: &Range<u64>, holds: &dyn Fn(&Call) -> Option<bool>| {
             let within =
                 calls.iter().filter(|call| (self.after(seconds.start)..self.after(seconds.end)).contains(&call.began));
@@ -260,7 +257,7 @@ impl Run {
         loop {
             let number = read_head(&mut stream).await?.rsplit('/').next().and_then(|last| last.parse::<usize>().ok());
             let (odd, draw) = {
-                let call = &mut self.calls()[number.expect("a number")];
+                let call = &mut self.calls.lock()[number.expect("a number")];
                 call.arrived_in = Some(host.0);
                 (call.odd, call.draws[usize::from(host.0)])
             };
@@ -300,12 +297,12 @@ impl Run {
         while began < self.after(self.scenario.measured.end) {
             sleep_until(began).await;
             let odd = self.scenario.odd.filter(|(_, percent)| self.network.below(100) < *percent).map(|(odd, _)| odd);
-            let (run, number) = (self.clone(), self.calls().len());
+            let (run, number) = (self.clone(), self.calls.lock().len());
             let draws = [100; 3].map(|bound| self.network.below(bound));
-            self.calls().push(Call { began, from: host.0, odd, draws, arrived_in: None, is_good: false });
+            self.calls.lock().push(Call { began, from: host.0, odd, draws, arrived_in: None, is_good: false });
             tokio::spawn(async move {
                 let status = timeout(PATIENCE, run.call(host, number, odd)).await;
-                run.calls()[number].is_good =
+                run.calls.lock()[number].is_good =
                     matches!(status, Ok(Ok(status)) if status == "200") && began.elapsed() < IN_TIME;
             });
             began += Duration::from_secs(1) / rate;

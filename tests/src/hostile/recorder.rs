@@ -2,8 +2,9 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -84,7 +85,7 @@ impl Recorder {
     /// Returns the requests received since the last call.
     #[must_use]
     pub fn take(&self) -> Vec<Request> {
-        std::mem::take(&mut *self.requests.lock().unwrap_or_else(PoisonError::into_inner))
+        std::mem::take(&mut *self.requests.lock())
     }
 }
 
@@ -113,7 +114,7 @@ async fn serve(stream: TcpStream, requests: &Mutex<Vec<Request>>) -> io::Result<
         };
         let request = Request { head, body, trailers };
         let large = request.target().starts_with(Recorder::LARGE_TARGET.as_bytes());
-        requests.lock().unwrap_or_else(PoisonError::into_inner).push(request);
+        requests.lock().push(request);
         let length = if large { Recorder::LARGE } else { 2 };
         stream.write_all(format!("HTTP/1.1 200 OK\r\nContent-Length: {length}\r\n\r\n").as_bytes()).await?;
         let mut left = tokio::io::repeat(b'x').take(length as u64);

@@ -1,9 +1,9 @@
 //! One direction of a link: its shape, its fault, and the clock of its bottleneck.
 
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
@@ -68,11 +68,11 @@ impl Lane {
     }
 
     pub(super) fn set_shape(&self, shape: Shape) {
-        *self.shape.lock().unwrap_or_else(PoisonError::into_inner) = shape;
+        *self.shape.lock() = shape;
     }
 
     pub(super) fn shape(&self) -> Shape {
-        *self.shape.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shape.lock()
     }
 
     pub(super) fn set_fault(&self, fault: Fault) {
@@ -86,7 +86,7 @@ impl Lane {
     /// Returns the time at which `len` bytes that enter now arrive at the far end.
     pub(super) fn arrival(&self, len: usize) -> Instant {
         let shape = self.shape();
-        let mut bottleneck = self.bottleneck.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut bottleneck = self.bottleneck.lock();
         let busy = shape.bandwidth.map_or(Duration::ZERO, |rate| serialization_delay(len, rate));
         bottleneck.free_at = bottleneck.free_at.max(Instant::now()) + busy;
         let at = bottleneck.started.elapsed().as_millis();

@@ -2,9 +2,10 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::{Duration, Instant};
 
+use parking_lot::Mutex;
 use tappers::{Interface, Tun};
 
 use crate::harness::Netns;
@@ -65,14 +66,14 @@ impl Line {
 
     /// Changes the conditions of further packets.
     pub fn set(&self, conditions: Conditions) {
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = conditions;
+        *self.0.lock() = conditions;
     }
 }
 
 fn carry([near, far]: &[Tun; 2], conditions: &Weak<Mutex<Conditions>>) {
     let mut directions = [(near, far, Packets::new(1)), (far, near, Packets::new(2))];
     let mut packet = [0; PACKET_MAX];
-    while let Some(conditions) = conditions.upgrade().map(|now| *now.lock().unwrap_or_else(PoisonError::into_inner)) {
+    while let Some(conditions) = conditions.upgrade().map(|now| *now.lock()) {
         for (from, to, packets) in &mut directions {
             let now = Instant::now();
             while let Ok(len) = from.recv(&mut packet) {

@@ -2,9 +2,10 @@
 
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -83,7 +84,7 @@ impl Link {
 
     /// Resets every connection and refuses new ones. Returns once this has taken effect.
     pub async fn cut(&self) {
-        let relay = self.relay.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let relay = self.relay.lock().take();
         if let Some(relay) = relay {
             relay.stop.cancel();
             relay.tasks.wait().await;
@@ -114,12 +115,12 @@ impl Link {
     pub async fn heal(&self) -> io::Result<()> {
         self.fault(Direction::Forward, Fault::None);
         self.fault(Direction::Backward, Fault::None);
-        if self.relay.lock().unwrap_or_else(PoisonError::into_inner).is_some() {
+        if self.relay.lock().is_some() {
             return Ok(());
         }
         let listener = TcpListener::bind(self.address).await?;
         let relay = Relay::run(listener, &self.wire);
-        *self.relay.lock().unwrap_or_else(PoisonError::into_inner) = Some(relay);
+        *self.relay.lock() = Some(relay);
         Ok(())
     }
 
@@ -145,7 +146,7 @@ impl Link {
 
 impl Drop for Link {
     fn drop(&mut self) {
-        if let Some(relay) = self.relay.lock().unwrap_or_else(PoisonError::into_inner).take() {
+        if let Some(relay) = self.relay.lock().take() {
             relay.stop.cancel();
         }
     }

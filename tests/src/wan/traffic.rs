@@ -5,10 +5,12 @@
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::panic::{AssertUnwindSafe, catch_unwind, resume_unwind};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::thread;
 use std::time::{Duration, Instant};
+
+use parking_lot::Mutex;
 
 /// The declared length of an endless body.
 const ENDLESS: u64 = 1 << 40;
@@ -124,7 +126,7 @@ impl Route {
     #[must_use]
     pub fn requests(&self, method: &str, count: u32, interval: Duration) -> Vec<io::Result<Duration>> {
         let idle = Mutex::new(Vec::new());
-        let idle = || idle.lock().unwrap_or_else(PoisonError::into_inner);
+        let idle = || idle.lock();
         let request = || {
             let (began, reused) = (Instant::now(), idle().pop());
             let mut stream = reused.map_or_else(|| self.connect(), Ok)?;

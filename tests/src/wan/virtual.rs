@@ -8,8 +8,9 @@
 use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 
+use parking_lot::Mutex;
 use tokio::io::DuplexStream;
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
@@ -60,22 +61,18 @@ impl VirtualWan {
     #[must_use]
     pub fn new(seed: u64) -> Self {
         let wan = Self::default();
-        wan.state().seed = seed;
+        wan.0.lock().seed = seed;
         wan
-    }
-
-    fn state(&self) -> MutexGuard<'_, State> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Starts a machine, so that it can open connections.
     pub fn up(&self, machine: MachineId) {
-        self.state().lives.insert(machine, CancellationToken::new());
+        self.0.lock().lives.insert(machine, CancellationToken::new());
     }
 
     /// Stops a machine, and closes its listeners and connections.
     pub fn down(&self, machine: MachineId) {
-        let mut state = self.state();
+        let mut state = self.0.lock();
         state.listeners.retain(|_, (owner, _)| *owner != machine);
         if let Some(life) = state.lives.remove(&machine) {
             life.cancel();
@@ -86,29 +83,29 @@ impl VirtualWan {
     #[must_use]
     pub fn listen(&self, machine: MachineId, address: SocketAddr) -> mpsc::Receiver<Accepted> {
         let (connections, incoming) = mpsc::channel(BACKLOG);
-        self.state().listeners.insert(address, (machine, connections));
+        self.0.lock().listeners.insert(address, (machine, connections));
         incoming
     }
 
     /// Sets the latency and bandwidth from one machine to another. Bytes already in flight are not affected.
     pub fn shape(&self, from: MachineId, to: MachineId, shape: Shape) {
-        self.state().lane(from, to).set_shape(shape);
+        self.0.lock().lane(from, to).set_shape(shape);
     }
 
     /// Returns the latency and bandwidth from one machine to another.
     #[must_use]
     pub fn shape_of(&self, from: MachineId, to: MachineId) -> Shape {
-        self.state().lane(from, to).shape()
+        self.0.lock().lane(from, to).shape()
     }
 
     /// Sets or clears the fault of the path from one machine to another.
     pub fn fault(&self, from: MachineId, to: MachineId, fault: Fault) {
-        self.state().lane(from, to).set_fault(fault);
+        self.0.lock().lane(from, to).set_fault(fault);
     }
 
     /// Clears every fault. Machines that are down stay so.
     pub fn heal(&self) {
-        for lane in self.state().lanes.values() {
+        for lane in self.0.lock().lanes.values() {
             lane.set_fault(Fault::None);
         }
     }
@@ -121,7 +118,7 @@ impl VirtualWan {
         let (near, near_far_end) = tokio::io::duplex(SOCKET_BUFFER_LEN);
         let (far_near_end, far) = tokio::io::duplex(SOCKET_BUFFER_LEN);
         let (there, back, listener, lives) = {
-            let mut state = self.state();
+            let mut state = self.0.lock();
             let (target, listener) = state.listeners.get(&to).cloned().ok_or(io::ErrorKind::ConnectionRefused)?;
             let life = |machine| state.lives.get(&machine).cloned().ok_or(io::ErrorKind::ConnectionReset);
             let lives = [life(from)?, life(target)?];

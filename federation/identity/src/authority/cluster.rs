@@ -1,12 +1,13 @@
 //! A cluster's intermediate CA. It signs the cluster's workloads, even while the rest of the federation is unreachable.
 
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::TrustDomain;
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::registry::token::TokenId;
 use isthmus_model::value::digest::Digest;
+use parking_lot::RwLock;
 use rcgen::DnType;
 use rustls::pki_types::CertificateDer;
 
@@ -116,11 +117,11 @@ impl LiveAuthority {
     /// Returns the current authority.
     #[must_use]
     pub fn current(&self) -> Arc<ClusterAuthority> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     /// Replaces the authority for subsequent signatures.
     pub fn replace(&self, authority: ClusterAuthority) {
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = Arc::new(authority);
+        *self.0.write() = Arc::new(authority);
     }
 }

@@ -16,11 +16,11 @@ use std::fmt::Display;
 use std::future::poll_fn;
 use std::io;
 use std::pin::Pin;
-use std::sync::{Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::Duration;
 
 use isthmus_model::value::round_trip::RoundTrip;
+use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
 
@@ -304,7 +304,7 @@ pub async fn dial_tcp<A: Clone + Display + PartialEq, S, C: Future<Output = io::
 
 fn report_small_segments(address: &dyn Display) {
     static REPORTED: Mutex<Option<Instant>> = Mutex::new(None);
-    let mut reported = REPORTED.lock().unwrap_or_else(PoisonError::into_inner);
+    let mut reported = REPORTED.lock();
     if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
         *reported = Some(Instant::now());
         tracing::warn!(

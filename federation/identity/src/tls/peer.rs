@@ -1,10 +1,11 @@
 //! The peer's identity during the life of an established connection.
 
 use std::fmt;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::SystemTime;
 
 use isthmus_model::name::spiffe::SpiffeId;
+use parking_lot::Mutex;
 use rustls::CommonState;
 use rustls::pki_types::CertificateDer;
 use tokio::sync::watch;
@@ -72,7 +73,7 @@ impl Peer {
 
     fn verdict(&self) -> Result<Verified, VerifyError> {
         let current = self.trust.borrow().clone().ok_or(VerifyError::NoTrust)?;
-        let mut judged = self.judged.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut judged = self.judged.lock();
         if !Arc::ptr_eq(&judged.by, &current) {
             *judged = Judged { verdict: judge(&current, &self.chain), by: current };
         }

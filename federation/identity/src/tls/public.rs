@@ -10,8 +10,9 @@ use std::collections::HashSet;
 use std::fmt;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
+use parking_lot::RwLock;
 use rustls::SignatureScheme;
 use rustls::pki_types::pem::PemObject;
 use rustls::pki_types::{CertificateDer, DnsName, PrivateKeyDer};
@@ -122,7 +123,7 @@ impl PublicCertificates {
             }
         }
         let count = shown.len();
-        *self.0.write().unwrap_or_else(PoisonError::into_inner) = shown.into();
+        *self.0.write() = shown.into();
         LoadedCertificates { shown: count, failed }
     }
 
@@ -133,7 +134,7 @@ impl PublicCertificates {
     }
 
     fn all(&self) -> Arc<[ServerCertificate]> {
-        self.0.read().unwrap_or_else(PoisonError::into_inner).clone()
+        self.0.read().clone()
     }
 
     /// Selects the certificate for a client. With `has_default`, any will do if none is valid for its SNI.

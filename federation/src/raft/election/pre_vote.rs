@@ -2,7 +2,6 @@
 //! trips.
 
 use std::collections::BTreeSet;
-use std::sync::PoisonError;
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -109,7 +108,7 @@ impl Election {
     }
 
     fn note_distance(&self, voter: NodeId, distance: Duration) {
-        let mut distances = self.shared.distances.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut distances = self.shared.distances.lock();
         distances.retain(|_, (_, at)| at.elapsed() <= DISTANCE_FRESH);
         if distances.len() < NODES_MAX {
             distances.insert(voter, (distance, Instant::now()));

@@ -2,13 +2,14 @@
 //! are enabled.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
 use openraft::RaftMetrics;
 use openraft::storage::RaftLogStorage;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use crate::raft::clocks::Clocks;
@@ -70,11 +71,11 @@ impl Election {
 
     /// Notes that a leader was heard just now, or a vote given.
     pub(crate) fn record_contact(&self) {
-        *self.shared.heard.lock().unwrap_or_else(PoisonError::into_inner) = Instant::now();
+        *self.shared.heard.lock() = Instant::now();
     }
 
     pub(super) fn last_heard(&self) -> Instant {
-        *self.shared.heard.lock().unwrap_or_else(PoisonError::into_inner)
+        *self.shared.heard.lock()
     }
 
     /// Whether this replica has been without a leader for long enough to vote for another.

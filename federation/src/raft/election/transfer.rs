@@ -4,7 +4,6 @@
 //! The Raft library cannot transfer leadership. A transfer delays writes by about a second; an election after a loss takes two to four.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::PoisonError;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
@@ -59,7 +58,7 @@ impl Drop for HandingOver<'_> {
 impl Election {
     fn transfer_candidates(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Candidates {
         let metrics = self.raft.metrics().borrow().clone();
-        let distances = self.shared.distances.lock().unwrap_or_else(PoisonError::into_inner);
+        let distances = self.shared.distances.lock();
         let in_step = |voter: &NodeId| {
             let matched = metrics.replication.as_ref()?.get(voter)?.as_ref()?;
             let lately = self.clocks.last_heard(*voter)? <= self.pace.timing().election_min;

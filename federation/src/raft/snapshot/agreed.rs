@@ -9,8 +9,8 @@
 //! | none answers | is accepted: the leader may be the only one that this gateway reaches |
 
 use std::collections::BTreeSet;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use futures_util::StreamExt;
@@ -20,6 +20,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::raft_client::RaftClient;
 use isthmus_wire::peer::{LogPosition, SnapshotDigest};
 use openraft::LogIdOptionExt;
+use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
@@ -114,14 +115,14 @@ impl Agreement {
         let is_fresh = |&(digest, accepted, at): &(Digest, bool, Instant)| {
             digest == head.sha256 && (accepted || at.elapsed() < ASK_PAUSE)
         };
-        let known = self.judged.lock().unwrap_or_else(PoisonError::into_inner).filter(is_fresh);
+        let known = self.judged.lock().filter(is_fresh);
         let is_accepted = match known {
             Some((_, is_accepted, _)) => is_accepted,
             None => {
                 let own = raft.metrics().borrow().id;
                 let is_accepted = self.is_accepted(&registry, own, caller, head).await;
                 let judged = (head.sha256, is_accepted, Instant::now());
-                *self.judged.lock().unwrap_or_else(PoisonError::into_inner) = Some(judged);
+                *self.judged.lock() = Some(judged);
                 is_accepted
             }
         };

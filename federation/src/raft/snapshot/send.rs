@@ -3,9 +3,10 @@
 
 use std::num::NonZeroU64;
 use std::ops::Range;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::{Semaphore, SemaphorePermit};
 use tokio::time::Instant;
 
@@ -115,7 +116,7 @@ impl Sending {
 
     /// Waits until the rate limit allows `bytes` to be sent.
     pub(crate) async fn wait_for_rate(&self, bytes: usize) {
-        let at = self.pace.lock().unwrap_or_else(PoisonError::into_inner).reserve(bytes, Instant::now());
+        let at = self.pace.lock().reserve(bytes, Instant::now());
         tokio::time::sleep_until(at).await;
     }
 }

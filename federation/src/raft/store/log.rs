@@ -3,13 +3,14 @@
 use std::collections::HashMap;
 use std::fmt::Debug;
 use std::ops::{Range, RangeBounds};
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use futures_util::FutureExt;
 use isthmus_model::value::digest::Digest;
 use openraft::storage::{LogFlushed, RaftLogStorage};
 use openraft::{ErrorSubject, ErrorVerb, LogIdOptionExt, LogState, OptionalSend, RaftLogReader, Vote};
+use parking_lot::Mutex;
 use redb::{ReadableDatabase, ReadableTable, WriteTransaction};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
@@ -52,7 +53,7 @@ impl LogStore {
 
     /// Returns the cell that all readers of `range` share.
     fn cached(&self, range: Range<u64>) -> Arc<Batch> {
-        let mut batches = self.batches.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut batches = self.batches.lock();
         batches.retain(|_, batch| batch.strong_count() > 0);
         if let Some(batch) = batches.get(&range).and_then(Weak::upgrade) {
             return batch;
@@ -271,7 +272,7 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
             })
         })
         .await?;
-        self.batches.lock().unwrap_or_else(PoisonError::into_inner).clear();
+        self.batches.lock().clear();
         Ok(())
     }
 

@@ -5,12 +5,13 @@
 //! file would reach a learner unnoticed. The digest is therefore verified at every read.
 
 use std::collections::VecDeque;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::digest::Digest;
 use openraft::{ErrorSubject, ErrorVerb, SnapshotMeta};
+use parking_lot::Mutex;
 use redb::{ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
@@ -51,12 +52,12 @@ pub(crate) struct Digests(Arc<Mutex<VecDeque<(Position, Digest)>>>);
 impl Digests {
     /// The digest of the snapshot whose last entry is at `position`.
     pub(crate) fn digest_at(&self, position: Position) -> Option<Digest> {
-        let known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let known = self.0.lock();
         known.iter().find(|(last, _)| *last == position).map(|(_, digest)| *digest)
     }
 
     fn record_digest(&self, last: Option<LogId>, digest: Digest) {
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.0.lock();
         known.truncate(DIGESTS_KEPT - 1);
         known.push_front((position(last), digest));
     }
@@ -161,7 +162,7 @@ impl SnapshotFile {
             tokio::time::sleep(TURN).await;
         }
         self.digests.record_digest(last, known.0);
-        *self.lock_state() = SnapshotCache { digest: Some(known.0), bytes: known.1 };
+        *self.shared.lock() = SnapshotCache { digest: Some(known.0), bytes: known.1 };
         Ok(())
     }
 
@@ -172,10 +173,6 @@ impl SnapshotFile {
         off_thread(self.disk(), ErrorSubject::Snapshot(None), ErrorVerb::Write, work).await
     }
 
-    fn lock_state(&self) -> MutexGuard<'_, SnapshotCache> {
-        self.shared.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Reads the last snapshot.
     pub(super) fn read(&self) -> Result<Option<Stored>, Failure> {
         // In one transaction, because a new snapshot may replace it at any time.
@@ -184,7 +181,7 @@ impl SnapshotFile {
         let Some(record) = meta.get(SNAPSHOT).map_err(redb::Error::from)? else { return Ok(None) };
         let record: Record = serde_json::from_slice(record.value())?;
         let held = {
-            let shared = self.lock_state();
+            let shared = self.shared.lock();
             shared.bytes.upgrade().filter(|_| shared.digest == Some(record.sha256))
         };
         if let Some(bytes) = held {
@@ -194,7 +191,7 @@ impl SnapshotFile {
         if encoded.digest != record.sha256 || encoded.bytes.len() as u64 != record.len {
             return Err(Failure::Snapshot);
         }
-        *self.lock_state() = SnapshotCache { digest: Some(record.sha256), bytes: Arc::downgrade(&encoded.bytes) };
+        *self.shared.lock() = SnapshotCache { digest: Some(record.sha256), bytes: Arc::downgrade(&encoded.bytes) };
         Ok(Some((record.meta, encoded)))
     }
 

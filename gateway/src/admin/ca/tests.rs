@@ -12,7 +12,7 @@ use crate::state::fixture::World;
 impl World {
     /// Applies a command as if a gateway of `origin` had proposed it.
     fn apply_from(&self, origin: &str, command: Command) {
-        let mut registry = self.registry.lock().expect("no panic holds it");
+        let mut registry = self.registry.lock();
         let at = SystemTime::now().into();
         registry.apply(&Entry::new(origin.parse().expect("valid"), at, command)).expect("accepted");
         self.publish.send_replace(std::sync::Arc::new(registry.clone()));

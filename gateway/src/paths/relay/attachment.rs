@@ -3,7 +3,6 @@
 use std::collections::{HashMap, VecDeque};
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use data_encoding::HEXLOWER;
@@ -16,6 +15,7 @@ use isthmus_proxy::net::limits::ConnectionPermit;
 use isthmus_proxy::net::socket::set_user_timeout;
 use isthmus_proxy::net::tcp::TcpStream;
 use isthmus_wire::peer::DialBack;
+use parking_lot::Mutex;
 use tokio::io::AsyncWriteExt;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, timeout};
@@ -96,18 +96,14 @@ impl Attachment {
         Self { node, cluster, expelled, pool: Mutex::new(Some(pool)) }
     }
 
-    fn lock(&self) -> MutexGuard<'_, Option<Pool>> {
-        self.pool.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Closes the spares, and fails the waiting callers. Connections in use stay.
     pub(super) fn close(&self) {
-        *self.lock() = None;
+        *self.pool.lock() = None;
     }
 
     /// Replaces spares that are closed, and the oldest if it is due. Returns whether the attachment still lasts.
     pub(super) fn maintain(&self, is_called: bool) -> bool {
-        let mut pool = self.lock();
+        let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut() else { return false };
         pool.spares.retain(Spare::is_open);
         pool.spares.pop_front_if(|oldest| oldest.since.elapsed() >= SPARE_AGE_MAX);
@@ -121,7 +117,7 @@ impl Attachment {
 
     /// Takes a connection that the gateway has opened. Returns whether `ticket` was valid.
     pub(super) fn redeem(&self, ticket: &Label, mut stream: TcpStream, permit: ConnectionPermit) -> bool {
-        let mut pool = self.lock();
+        let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut().filter(|pool| pool.tickets.contains_key(ticket)) else { return false };
         pool.tickets.remove(ticket);
         set_user_timeout(&stream, SESSION_SILENCE_MAX);
@@ -141,7 +137,7 @@ impl Attachment {
     /// Returns a connection to the gateway, which attributes it to `source`.
     pub(super) async fn take(&self, source: Option<SocketAddr>) -> io::Result<TcpStream> {
         let (caller, mut connection) = oneshot::channel();
-        if let Some(pool) = self.lock().as_mut() {
+        if let Some(pool) = self.pool.lock().as_mut() {
             pool.spares.retain(Spare::is_open);
             match pool.spares.pop_front() {
                 Some(spare) => drop(caller.send(spare.stream)),
@@ -156,7 +152,7 @@ impl Attachment {
                 if let Ok(answer) = timeout(pause, &mut connection).await {
                     return answer;
                 }
-                if let Some(pool) = self.lock().as_mut() {
+                if let Some(pool) = self.pool.lock().as_mut() {
                     pool.order_up_to(pool.tickets.len() + 1, self.node);
                 }
             }

@@ -66,7 +66,7 @@ impl relay_server::Relay for RelayService {
         };
         let (node, _) = member.ok_or_else(|| Status::failed_precondition("its registry does not have this gateway"))?;
         let (orders, stream) = mpsc::channel(TICKETS_MAX + 1);
-        let expelled = self.relay.lock_expulsions().entry(node).or_default().clone();
+        let expelled = self.relay.0.expulsions.lock().entry(node).or_default().clone();
         let attachment = Arc::new(Attachment::new(node, caller.cluster().clone(), expelled, orders.clone()));
         self.relay.0.attachments.send_modify(|all| {
             all.insert(node, attachment.clone()).inspect(|replaced| replaced.close());

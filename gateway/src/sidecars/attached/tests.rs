@@ -21,7 +21,7 @@ fn a_workload_has_a_limit_of_attached_sidecars() {
     table.pop();
     table.push(attach(&attached));
     drop(table);
-    assert!(attached.lock_table().by_identity.is_empty());
+    assert!(attached.table.lock().by_identity.is_empty());
 }
 
 #[test]

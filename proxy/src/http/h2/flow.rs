@@ -1,10 +1,11 @@
 //! Measures the streams of a session between clusters: for its windows, and for the pool, which keeps requests away from
 //! long streams.
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
+use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -21,7 +22,7 @@ pub(crate) struct LastLong(Mutex<Option<Instant>>);
 
 impl LastLong {
     pub(crate) fn is_recent(&self) -> bool {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner).is_some_and(|at| at.elapsed() < LATELY)
+        self.0.lock().is_some_and(|at| at.elapsed() < LATELY)
     }
 }
 
@@ -100,7 +101,7 @@ impl Meter {
 
     fn report_long(&mut self) {
         self.bytes = 0;
-        *self.flow.service.0.lock().unwrap_or_else(PoisonError::into_inner) = Some(Instant::now());
+        *self.flow.service.0.lock() = Some(Instant::now());
         if !std::mem::replace(&mut self.is_long, true) {
             self.flow.long.fetch_add(1, Ordering::Relaxed);
             self.flow.was_long.store(true, Ordering::Relaxed);

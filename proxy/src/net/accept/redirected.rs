@@ -5,10 +5,11 @@
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
+use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -45,15 +46,11 @@ impl RedirectedPort {
         Ok(port)
     }
 
-    fn queues(&self) -> MutexGuard<'_, HashMap<SocketAddr, mpsc::Sender<TcpStream>>> {
-        self.queues.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Passes a connection to the listener of its destination, or resets it.
     async fn dispatch(&self, stream: TcpStream) {
         // A service may have this port itself.
         let destination = original_destination(&stream).or_else(|| stream.local_addr().ok());
-        let queue = destination.and_then(|to| self.queues().get(&SocketAddr::new(to.ip(), to.port())).cloned());
+        let queue = destination.and_then(|to| self.queues.lock().get(&SocketAddr::new(to.ip(), to.port())).cloned());
         let unserved = match queue {
             Some(queue) => queue.send(stream).await.err().map(|closed| closed.0),
             None => Some(stream),
@@ -65,13 +62,13 @@ impl RedirectedPort {
     #[must_use]
     pub fn open(&self, address: SocketAddr) -> Accepting {
         let (sender, queue) = mpsc::channel(BACKLOG as usize);
-        self.queues().insert(address, sender);
+        self.queues.lock().insert(address, sender);
         Accepting { listener: GatedListener::with_queue(address, queue), direction: Direction::Outbound, gate: None }
     }
 
     /// Stops serving `address`.
     pub fn close(&self, address: SocketAddr) {
-        self.queues().remove(&address);
+        self.queues.lock().remove(&address);
     }
 
     /// Whether a connection to the range arrives here. No service has the range's first address.

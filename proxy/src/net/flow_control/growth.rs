@@ -4,9 +4,9 @@
 //! as TCP does for its receive buffer, and adds to the window what that needs. Data that is not read does not count, so
 //! a stalled reader makes nothing grow.
 
-use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
+use parking_lot::{Mutex, MutexGuard};
 use tokio::time::Instant;
 
 use super::STREAM_WINDOW;
@@ -42,7 +42,7 @@ impl Budget {
     }
 
     fn lock(&self) -> MutexGuard<'_, Spent> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.0.lock()
     }
 }
 

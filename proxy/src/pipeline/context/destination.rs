@@ -1,10 +1,11 @@
 //! The service that a call is for.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 
 use http::HeaderValue;
 use isthmus_model::service::ServicePort;
 use isthmus_model::view::{Extent, Service, View};
+use parking_lot::Mutex;
 
 /// A service and one of its ports.
 #[derive(Clone, Debug)]
@@ -62,7 +63,7 @@ pub(crate) struct LastDestination(Mutex<Option<(Weak<View>, HeaderValue, Service
 
 impl LastDestination {
     pub(crate) fn get(&self, view: &Arc<View>, host: &HeaderValue) -> Option<ServiceDestination> {
-        let last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let last = self.0.lock();
         let known = last.as_ref().filter(|(of, named, _)| Weak::as_ptr(of) == Arc::as_ptr(view) && named == host);
         known.map(|(.., destination)| destination.clone())
     }
@@ -71,6 +72,6 @@ impl LastDestination {
         // Copied, because the value is a slice of the connection's buffer and would keep all of it alive.
         let Ok(host) = HeaderValue::from_bytes(host.as_bytes()) else { return };
         let last = Some((Arc::downgrade(view), host, destination.clone()));
-        *self.0.lock().unwrap_or_else(PoisonError::into_inner) = last;
+        *self.0.lock() = last;
     }
 }

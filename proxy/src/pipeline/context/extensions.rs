@@ -1,11 +1,12 @@
 //! A request's state at its plug-ins, and the facts that they may read about its connection.
 
 use std::collections::VecDeque;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 
 use bytes::Bytes;
 use isthmus_wire::plugin::Reply;
+use parking_lot::Mutex;
 
 use super::{Connection, Error, LandingSite, Peer, Scope};
 use crate::metrics::Direction;
@@ -39,7 +40,7 @@ pub(crate) struct Visit {
 
 impl Visit {
     pub(crate) fn settle(&self, outcome: Result<Reply, Error>) {
-        *self.outcome.lock().unwrap_or_else(PoisonError::into_inner) = Some(outcome);
+        *self.outcome.lock() = Some(outcome);
     }
 }
 

@@ -1,12 +1,13 @@
 //! The port and TLS settings at which an external client connected, and the routes that exist there.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, PoisonError, RwLock};
+use std::sync::Arc;
 
 use http::{HeaderValue, StatusCode};
 use isthmus_identity::IngressTls;
 use isthmus_model::rules::http::{Routes, Scheme};
 use isthmus_model::view::{ChainTls, FilterChain, IngressPortName, View};
+use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::Gauge;
 
 use super::Error;
@@ -68,12 +69,12 @@ impl GatewayPorts {
 
     /// Replaces the certificates.
     pub fn set_certificates(&self, certificates: ChainCertificates) {
-        *self.certificates.write().unwrap_or_else(PoisonError::into_inner) = certificates;
+        *self.certificates.write() = certificates;
     }
 
     /// Returns a chain's TLS. Its former certificates do until the new ones are read, but no former check of clients.
     pub(crate) fn tls_for(&self, port: &IngressPortName, chain: &FilterChain) -> Option<IngressTls> {
-        let all = self.certificates.read().unwrap_or_else(PoisonError::into_inner);
+        let all = self.certificates.read();
         let (made_from, tls) = all.get(port)?.get(&chain.name)?;
         (made_from.clients == chain.tls.clients).then(|| tls.clone())
     }

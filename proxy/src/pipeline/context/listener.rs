@@ -2,7 +2,7 @@
 
 use std::collections::HashSet;
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -11,6 +11,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::view::{Extent, View};
+use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio_rustls::TlsAcceptor;

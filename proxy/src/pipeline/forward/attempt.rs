@@ -1,13 +1,14 @@
 //! One attempt at one upstream, and the classification of its failure for retries and outlier detection.
 
+use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, Mutex, PoisonError};
 
 use http::{Response, StatusCode, uri};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::service::Endpoint;
 use isthmus_model::view::Site;
 use isthmus_wire::observe::Cause;
+use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use super::watch::Waiting;
@@ -54,7 +55,7 @@ impl Attempt<'_> {
             waiting.end();
             result
         };
-        ((pick, self.pair.into_inner().unwrap_or_else(PoisonError::into_inner)), result)
+        ((pick, self.pair.into_inner()), result)
     }
 
     async fn send_in_time(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
@@ -119,7 +120,7 @@ impl Attempt<'_> {
             let instance = plane.observer().istio_instance(&endpoint.workload);
             plane.observer().outgoing(protocol, Called::Service(destination.service.name.clone()), instance)
         });
-        *self.pair.lock().unwrap_or_else(PoisonError::into_inner) = pair;
+        *self.pair.lock() = pair;
         Ok(Some(pool))
     }
 
@@ -158,7 +159,7 @@ impl Attempt<'_> {
         let mut response = sent.map_err(|error| failed(error, waiting.pick))?;
         let description = take_peer(response.headers_mut());
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
-        *pair.lock().unwrap_or_else(PoisonError::into_inner) = counted;
+        *pair.lock() = counted;
         check_delivery(&mut response, &lease)?;
         Spelling::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
         if outgoing.asks_for_protocol() {

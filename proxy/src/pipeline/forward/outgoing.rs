@@ -1,8 +1,8 @@
 //! A request on its way out, and its form for an application or another data plane.
 
 use std::net::IpAddr;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
@@ -13,6 +13,7 @@ use isthmus_model::rules::http::{Retry, Rule};
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::AppProtocol;
 use isthmus_wire::observe::Cause;
+use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use crate::data_plane::DataPlane;
@@ -228,7 +229,7 @@ impl<'a> Outgoing<'a> {
     pub(super) fn note_failure(&self, code: u16, reason: &str) {
         if self.trace.is_some() {
             let failure = Some((SystemTime::now(), code, reason.to_owned()));
-            *self.failure.lock().unwrap_or_else(PoisonError::into_inner) = failure;
+            *self.failure.lock() = failure;
         }
     }
 
@@ -246,7 +247,7 @@ impl<'a> Outgoing<'a> {
 
     /// Ends the span of the attempt that failed, and begins that of the next one.
     fn trace_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut OtherEnd) {
-        let failure = self.failure.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let failure = self.failure.lock().take();
         let Some(trace) = self.trace else { return };
         // An attempt that is only overdue has not failed.
         let (ended, code, reason) =

@@ -1,12 +1,12 @@
 //! Requests that a data plane originates: mirrored requests, calls to external services, and span exports.
 
 use std::net::IpAddr;
-use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response};
 use isthmus_model::rules::http::{Backend, Retry};
+use parking_lot::Mutex;
 use tokio::time::Instant as Deadline;
 
 use super::outgoing::speaks_http2;

@@ -2,12 +2,13 @@
 //!
 //! The latency is an average that rises at once and falls slowly (peak EWMA, as in Finagle and Linkerd).
 
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU32, AtomicU64, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::rules::traffic::Warmup;
+use parking_lot::Mutex;
 use tokio::time::Instant;
 
 use super::outliers::Record;
@@ -152,7 +153,7 @@ impl Target {
 
     /// Begins the upstream's slow start.
     pub(super) fn begin_slow_start(&self, now: Instant) {
-        *self.arrived.lock().unwrap_or_else(PoisonError::into_inner) = Some(now);
+        *self.arrived.lock() = Some(now);
         self.is_new.store(true, Ordering::Release);
     }
 
@@ -191,7 +192,7 @@ impl Target {
         if !self.is_new.load(Ordering::Acquire) {
             return 1_000;
         }
-        let arrived = *self.arrived.lock().unwrap_or_else(PoisonError::into_inner);
+        let arrived = *self.arrived.lock();
         let there_for = arrived.map_or(Duration::MAX, |at| now.saturating_duration_since(at));
         if there_for >= warmup.slow_start {
             self.is_new.store(false, Ordering::Release);
@@ -223,16 +224,12 @@ impl Target {
 
     /// Whether the calls that were abandoned since the last answer satisfy `holds`.
     pub(super) fn has_silence(&self, holds: impl FnOnce(&Silence) -> bool) -> bool {
-        self.is_marked() && self.lock().silence().is_some_and(|silence| holds(silence))
-    }
-
-    fn lock(&self) -> MutexGuard<'_, Record> {
-        self.record.lock().unwrap_or_else(PoisonError::into_inner)
+        self.is_marked() && self.record.lock().silence().is_some_and(|silence| holds(silence))
     }
 
     /// Changes the record, and updates `marked`.
     pub(super) fn update_record<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
-        let mut record = self.lock();
+        let mut record = self.record.lock();
         let result = change(&mut record);
         self.marked.store(!record.is_clean(), Ordering::Release);
         result
@@ -244,19 +241,19 @@ impl Target {
     }
 
     pub(super) fn is_usable(&self, now: Instant) -> bool {
-        !self.is_marked() || self.lock().is_usable(now)
+        !self.is_marked() || self.record.lock().is_usable(now)
     }
 
     pub(super) fn ejected_until(&self) -> Option<Instant> {
-        if self.is_marked() { self.lock().ejected_until() } else { None }
+        if self.is_marked() { self.record.lock().ejected_until() } else { None }
     }
 
     pub(super) fn is_ejected_for_errors(&self, now: Instant) -> bool {
-        !self.is_usable(now) && self.lock().is_for_errors()
+        !self.is_usable(now) && self.record.lock().is_for_errors()
     }
 
     pub(super) fn is_on_trial(&self) -> bool {
-        self.is_marked() && self.lock().is_on_trial()
+        self.is_marked() && self.record.lock().is_on_trial()
     }
 
     pub(super) fn try_admit(&self, now: Instant) -> bool {

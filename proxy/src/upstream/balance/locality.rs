@@ -7,7 +7,7 @@ mod planned;
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
 use std::sync::atomic::AtomicU64;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use ejection::ErrorLimit;
@@ -19,6 +19,7 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Place};
 use isthmus_model::view::Service;
+use parking_lot::{Mutex, MutexGuard};
 pub use pick::Pick;
 use planned::{PlanKey, Planned};
 use tokio::time::Instant;
@@ -88,7 +89,7 @@ impl PortBalancer {
     /// Returns the `:authority` that data planes use between them for `port`.
     #[must_use]
     pub fn authority(&self, port: u16) -> Authority {
-        let mut authorities = self.authorities.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut authorities = self.authorities.lock();
         let new = || {
             let text = format!("{}:{port}", self.service.host());
             Authority::try_from(text).expect("labels and a number are an authority")
@@ -104,7 +105,7 @@ impl PortBalancer {
 
     /// Lists the ejected destinations, each with its remaining ejection time.
     pub(super) fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
-        let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
+        let targets = self.targets.lock();
         let left = |target: &Arc<Target>| target.ejected_until()?.checked_duration_since(now);
         let ejected = targets.values().filter_map(|target| Some((target.key.clone(), left(target)?)));
         ejected.map(|(key, left)| (self.service.clone(), key, left)).collect()
@@ -112,7 +113,7 @@ impl PortBalancer {
 
     /// The retry budget.
     pub fn lock_budget(&self) -> MutexGuard<'_, RetryTokens> {
-        self.budget.lock().unwrap_or_else(PoisonError::into_inner)
+        self.budget.lock()
     }
 
     /// Chooses a destination for `port` that was not tried. `None` when there is no other.
@@ -254,7 +255,7 @@ impl PortBalancer {
 
     /// Returns the state of a destination. One that is created here begins a slow start if `arrives`.
     fn target_state(&self, key: UpstreamKey, now: Instant, arrives: bool) -> Arc<Target> {
-        let mut targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut targets = self.targets.lock();
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {
             targets.retain(|_, target| Arc::strong_count(target) > 1 || target.is_marked());
         }

@@ -11,12 +11,13 @@
 use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::pin::pin;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use isthmus_identity::tls::dial::OPEN_WITHIN;
 use isthmus_model::value::round_trip::RoundTrip;
+use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
@@ -71,13 +72,9 @@ impl Pulse {
         Self { is_silent, state, changed, is_used, used, asked, answered }
     }
 
-    fn lock(&self) -> MutexGuard<'_, State> {
-        self.state.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
     /// Stops reporting to the path on which the session was opened.
     pub(super) fn leave_path(&self) {
-        self.lock().path = Arc::new(Path::new(true));
+        self.state.lock().path = Arc::new(Path::new(true));
     }
 
     pub(crate) fn is_silent(&self) -> bool {
@@ -85,11 +82,11 @@ impl Pulse {
     }
 
     pub(super) fn doubt(&self) -> Option<Doubt> {
-        if self.is_silent() { self.lock().doubt } else { None }
+        if self.is_silent() { self.state.lock().doubt } else { None }
     }
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
-        self.lock().heard_at >= Some(since)
+        self.state.lock().heard_at >= Some(since)
     }
 
     /// Whether the peer has received the bytes that were `sent` at that time, and its answer could come back: it has
@@ -110,7 +107,7 @@ impl Pulse {
 
     /// Whether the last answers are too old to send a request that cannot be repeated.
     pub(crate) fn is_unconfirmed(&self) -> bool {
-        let State { path, heard_at: Some(heard_at), patience, .. } = &*self.lock() else { return false };
+        let State { path, heard_at: Some(heard_at), patience, .. } = &*self.state.lock() else { return false };
         let Some(lately) = Instant::now().checked_sub(2 * TURN + *patience) else { return false };
         *heard_at < lately && (*heard_at + ANSWER_COUNTS_FOR < lately || !path.has_answered_since(lately))
     }
@@ -153,7 +150,7 @@ impl Pulse {
         loop {
             // The ping is one write.
             let written = counts().0 + 1;
-            let (sent, patience) = (Instant::now(), self.lock().path.patience(measured));
+            let (sent, patience) = (Instant::now(), self.state.lock().path.patience(measured));
             let mut looked = sent;
             let look = |silence: Silence| {
                 let before = std::mem::replace(&mut looked, Instant::now());
@@ -169,8 +166,8 @@ impl Pulse {
             let Some(round_trip) = pinger.ping(SILENCE_STEP, look).await else { return };
             self.record_answer(sent);
             measured.record(round_trip);
-            let path = self.lock().path.clone();
-            self.lock().patience = path.patience(measured);
+            let path = self.state.lock().path.clone();
+            self.state.lock().patience = path.patience(measured);
             let due = async {
                 tokio::select! {
                     () = self.wait_for_need(&path, streams, (&counts, written), &mut used_at) => {}
@@ -212,7 +209,7 @@ impl Pulse {
     }
 
     fn record_answer(&self, at: Instant) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         state.path.record_answer(at);
         state.heard_at = state.heard_at.max(Some(at));
         self.answered.notify_waiters();
@@ -226,7 +223,7 @@ impl Pulse {
     }
 
     fn record_silence(&self, doubt: Doubt) {
-        let mut state = self.lock();
+        let mut state = self.state.lock();
         if state.doubt.is_none() {
             state.doubt = Some(doubt);
             state.path.record_silence(doubt.since);

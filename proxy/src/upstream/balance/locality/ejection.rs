@@ -1,6 +1,6 @@
 //! The limit on ejections for errors. Requests may cause errors, and all instances may have the same ones.
 
-use std::sync::{Arc, PoisonError};
+use std::sync::Arc;
 
 use isthmus_model::decision::comparison::scope;
 use isthmus_model::rules::traffic::OutlierDetection;
@@ -36,7 +36,7 @@ impl ErrorLimit {
 impl PortBalancer {
     /// Whether [`ErrorLimit::Share`] is reached.
     pub(super) fn has_ejected_share(&self, policy: &OutlierDetection, now: Instant) -> bool {
-        let targets = self.targets.lock().unwrap_or_else(PoisonError::into_inner);
+        let targets = self.targets.lock();
         let all = || targets.values().filter(|target| !target.leads_to_others());
         let ejected = all().filter(|target| !target.is_usable(now)).count() as u64;
         // A usable target counts only if a plan still refers to it. Ejected ones are in no plan, and count anyway.

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
 use std::sync::atomic::Ordering;
-use std::sync::{Arc, PoisonError, Weak};
+use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use isthmus_model::decision::comparison::{Group, scope};
@@ -99,7 +99,7 @@ impl PortBalancer {
             // A call to one instance has one destination, so its plan is cheap and not cached.
             return Arc::new(self.build_plan(service, port, turn, None, now));
         }
-        let mut plans = self.plans.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut plans = self.plans.lock();
         let key = (port, service.spans_clusters(), service.alias);
         if let Some(known) = plans.get(&key) {
             let fresh = Arc::ptr_eq(&known.service, service)
@@ -185,7 +185,7 @@ impl PortBalancer {
 
     /// Tells the port's comparison about the clusters of a new plan.
     fn compare(&self, service: &Service, port: u16, plan: &LocalityPlan, now: Instant) -> Compared {
-        let mut known = self.comparisons.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut known = self.comparisons.lock();
         known.retain(|_, comparison| comparison.strong_count() > 0);
         let comparison = known.get(&port).and_then(Weak::upgrade).unwrap_or_else(|| {
             Arc::new(SharedComparison::new(
@@ -216,7 +216,7 @@ impl PortBalancer {
 
     /// Notes that `service` has arrived in a new view.
     pub(in crate::upstream::balance) fn note_version(&self, service: &Arc<Service>, now: Instant) {
-        *self.latest.lock().unwrap_or_else(PoisonError::into_inner) = Some((Arc::downgrade(service), now));
+        *self.latest.lock() = Some((Arc::downgrade(service), now));
     }
 
     /// The time from which a failback advances. Plans are made only for requests, so a level may have recovered long
@@ -226,7 +226,7 @@ impl PortBalancer {
             return before.at;
         }
         let changed = (!Arc::ptr_eq(&before.service, service)).then(|| {
-            let latest = self.latest.lock().unwrap_or_else(PoisonError::into_inner);
+            let latest = self.latest.lock();
             latest.as_ref().filter(|(known, _)| known.as_ptr() == Arc::as_ptr(service)).map_or(now, |(_, at)| *at)
         });
         before.expires.filter(|expires| *expires <= now).max(changed).unwrap_or(now)
