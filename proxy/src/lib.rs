@@ -16,7 +16,6 @@ pub mod app_health;
 pub mod comparisons;
 pub mod config;
 pub mod data_plane;
-pub mod fair_queue;
 pub mod http;
 pub mod istiod;
 mod lifecycle;

@@ -23,6 +23,7 @@ use isthmus_model::rules::plugin::Plugin;
 use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::view::View;
+use isthmus_runtime::fair_queue::FairQueue;
 use isthmus_wire::plugin::Call;
 use link::Link;
 use metrics::PluginMetrics;
@@ -30,8 +31,6 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
-
-use crate::fair_queue::FairQueue;
 
 /// The longest that a request waits for a plug-in that is starting. A restart after a failure takes a fraction of this.
 const READY_WITHIN: Duration = Duration::from_secs(2);

@@ -8,7 +8,7 @@ use std::time::Duration;
 use futures_util::FutureExt;
 use isthmus_model::name::Label;
 use isthmus_model::rules::tenancy::SharedLimit;
-use isthmus_proxy::fair_queue::FairQueue;
+use isthmus_runtime::fair_queue::FairQueue;
 use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use isthmus_runtime::fair_queue::Ticket;
 use isthmus_wire::plugin::from_plugin::Message as FromPlugin;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
 use isthmus_wire::plugin::{Line, Start, Started, Variable};
@@ -15,7 +16,6 @@ use tokio_util::task::AbortOnDropHandle;
 use super::link::Link;
 use super::spawn::spawn;
 use super::{Launcher, Modules, READY_WITHIN, Running, State, memory};
-use crate::fair_queue::Ticket;
 
 /// The first and the longest backoff before a restart. The backoff is reset after a process has run for longer than the
 /// longest.

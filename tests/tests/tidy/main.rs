@@ -18,21 +18,22 @@ const EMPTY_NAMES: [&str; 8] = ["util", "utils", "helper", "helpers", "manager",
 /// Words that stand in for the noun with which a comment should begin.
 const PRONOUNS: [&str; 5] = ["What", "Who", "Whoever", "Whom", "Those"];
 /// Which of our crates may depend on which.
-const ALLOWED: [(&str, &str); 18] = [
+const ALLOWED: [(&str, &str); 19] = [
     ("isthmus-model", ""),
+    ("isthmus-runtime", "model"),
     ("isthmus-wire", "model"),
-    ("isthmus-identity", "model"),
+    ("isthmus-identity", "model runtime"),
     ("isthmus-settings", "model"),
     ("isthmus-kubeconfig", ""),
     ("isthmus-sources", "model kubeconfig"),
     ("isthmus-dns", "model settings"),
-    ("isthmus-proxy", "model wire identity settings"),
+    ("isthmus-proxy", "model runtime wire identity settings"),
     ("isthmus-wasm", "wire"),
-    ("isthmus-federation", "model wire identity settings"),
+    ("isthmus-federation", "model runtime wire identity settings"),
     ("isthmus-api", "model identity"),
     ("isthmus-config", "model wire identity settings sources"),
-    ("isthmus-cli", "api config model identity settings kubeconfig sources federation"),
-    ("isthmus-gateway", "api config model wire identity settings kubeconfig sources dns proxy federation"),
+    ("isthmus-cli", "api config model runtime identity settings kubeconfig sources federation"),
+    ("isthmus-gateway", "api config model runtime wire identity settings kubeconfig sources dns proxy federation"),
     ("isthmus-demo", "api cli config identity model proxy settings sources"),
     ("isthmus", "cli gateway proxy demo"),
     ("isthmus-tests", ""),
@@ -59,7 +60,7 @@ const FLOORS: [(&str, &[&str]); 6] = [
     (
         "proxy/src",
         &[
-            "fair_queue on_wake rate_limit",
+            "on_wake rate_limit",
             "comparisons observe plugins",
             "metrics",
             "net",

@@ -14,6 +14,7 @@ use http::{Request, StatusCode, header};
 use http_body_util::Full;
 use isthmus_config::GatewayConfig;
 use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
+use isthmus_runtime::delegate_write;
 use k8s_openapi::api::core::v1::Pod;
 use kube::api::{AttachParams, AttachedProcess, ListParams};
 use kube::client::UpgradeConnectionError;
@@ -145,15 +146,5 @@ impl AsyncRead for Tunnel {
 }
 
 impl AsyncWrite for Tunnel {
-    fn poll_write(mut self: Pin<&mut Self>, context: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.stream).poll_write(context, bytes)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_flush(context)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, context: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(context)
-    }
+    delegate_write!(stream: poll_write, poll_flush, poll_shutdown);
 }

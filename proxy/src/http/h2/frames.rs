@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, Bytes, BytesMut};
+use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
@@ -147,6 +148,8 @@ impl<F: Filter> AsyncRead for Filtered<F> {
 }
 
 impl<F: Filter> AsyncWrite for Filtered<F> {
+    delegate_write!(stream: is_write_vectored, poll_shutdown);
+
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         ready!(self.poll_inserted(cx))?;
         Pin::new(&mut self.stream).poll_write(cx, buf)
@@ -161,10 +164,6 @@ impl<F: Filter> AsyncWrite for Filtered<F> {
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
-    }
-
     /// `h2` flushes whenever its task runs, and only after whole frames and header blocks (`FramedWrite::flush`).
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_inserted(cx))?;
@@ -173,10 +172,6 @@ impl<F: Filter> AsyncWrite for Filtered<F> {
             ready!(self.poll_inserted(cx))?;
         }
         Pin::new(&mut self.stream).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.stream).poll_shutdown(cx)
     }
 }
 

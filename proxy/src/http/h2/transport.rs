@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::task::{Context, Poll, ready};
 
 use bytes::{Buf, BytesMut};
+use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use crate::http::server::SHARED_RECORDS_MAX;
@@ -159,6 +160,8 @@ impl AsyncRead for Transport {
 }
 
 impl AsyncWrite for Transport {
+    delegate_write!(stream: is_write_vectored);
+
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         self.signs.note_write();
         let written = Pin::new(&mut self.stream).poll_write(cx, buf);
@@ -173,10 +176,6 @@ impl AsyncWrite for Transport {
         self.signs.note_write();
         let written = Pin::new(&mut self.stream).poll_write_vectored(cx, bufs);
         self.after_write(cx, written)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.stream.is_write_vectored()
     }
 
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {

@@ -10,6 +10,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 
+use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{is_tls, is_token};
@@ -145,6 +146,8 @@ impl AsyncRead for Guarded {
 }
 
 impl AsyncWrite for Guarded {
+    delegate_write!(client: poll_flush, poll_shutdown);
+
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if let Some(Watch::Handshake { is_answered, .. }) = self.watch.as_mut().filter(|_| !buf.is_empty())
             && !std::mem::replace(is_answered, true)
@@ -153,14 +156,6 @@ impl AsyncWrite for Guarded {
             self.watch = None;
         }
         Pin::new(&mut self.client).poll_write(cx, buf)
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.client).poll_flush(cx)
-    }
-
-    fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.client).poll_shutdown(cx)
     }
 }
 

@@ -5,6 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
@@ -87,6 +88,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
 }
 
 impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
+    delegate_write!(client: is_write_vectored, poll_flush);
+
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
         if !buf.is_empty() {
             self.record_answer();
@@ -101,14 +104,6 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
     ) -> Poll<io::Result<usize>> {
         self.record_answer();
         Pin::new(&mut self.client).poll_write_vectored(cx, bufs)
-    }
-
-    fn is_write_vectored(&self) -> bool {
-        self.client.is_write_vectored()
-    }
-
-    fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.client).poll_flush(cx)
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
