@@ -11,10 +11,16 @@ const TEMPLATE: &str = "{before-help}{about-with-newline}\n{usage-heading} {usag
 /// of any width. clap wraps `after_help`, but not the literal text of a template.
 #[must_use]
 pub fn with_unwrapped_examples(command: Command) -> Command {
+    with_template(command, TEMPLATE)
+}
+
+/// Like [`with_unwrapped_examples`], with another clap template for the text before the examples of `command` itself.
+#[must_use]
+pub fn with_template(command: Command, template: &str) -> Command {
     let command = command.mut_subcommands(with_unwrapped_examples);
     let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
     let Some((prose, examples)) = after_help.split_once(EXAMPLES) else { return command };
-    let command = command.help_template(format!("{TEMPLATE}\n\n{EXAMPLES}{examples}"));
+    let command = command.help_template(format!("{template}\n\n{EXAMPLES}{examples}"));
     match prose.trim_end() {
         "" => command.after_help(None),
         prose => command.after_help(prose.to_owned()),

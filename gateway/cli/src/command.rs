@@ -22,7 +22,7 @@ pub(crate) enum Command {
     /// Find problems in a Kubernetes installation or in manifests
     #[command(after_help = kube::check::EXAMPLES)]
     Check(kube::check::Args),
-    /// Add sidecars to the workloads of a manifest, where the webhook cannot do it
+    /// Add sidecars to a manifest, where the webhook cannot do it
     #[command(after_help = kube::inject::EXAMPLES)]
     Inject(kube::inject::Args),
     /// Print the Kubernetes manifests of a sample bookshop
@@ -31,10 +31,10 @@ pub(crate) enum Command {
     /// Plan the move of a Kubernetes cluster from Istio or Linkerd
     #[command(subcommand, after_help = kube::migrate::EXAMPLES)]
     Migrate(kube::migrate::Command),
-    /// Take a Kubernetes cluster out of the federation, and remove its gateways
+    /// Let a Kubernetes cluster leave, and remove its gateways
     #[command(after_help = kube::uninstall::EXAMPLES)]
     Uninstall(kube::uninstall::Args),
-    /// Prepare the first gateway of a federation, and choose where the root's key is kept
+    /// Prepare a federation's first gateway with your own root CA
     #[command(after_help = init::EXAMPLES)]
     Init(init::Args),
     /// Set up a gateway or a sidecar on this machine, without Kubernetes
@@ -52,19 +52,19 @@ pub(crate) enum Command {
     /// Show the requests that a service gets, as they come
     #[command(after_help = tap::EXAMPLES)]
     Tap(tap::Args),
-    /// Explain why a workload can or cannot reach a service, and what to do
+    /// Explain why a workload can or cannot reach a service
     #[command(after_help = explain::EXAMPLES)]
     Explain(explain::Args),
-    /// Print the dashboard's address; with --context, serve it on this machine
+    /// Print the dashboard's address; with --context, serve it here
     #[command(after_help = dashboard::EXAMPLES)]
     Dashboard(dashboard::Args),
     /// Write the data for a bug report to a file
     #[command(after_help = diagnose::EXAMPLES)]
     Diagnose(diagnose::Args),
-    /// List clusters; evacuate, drain, fence or promote one, or let it leave
+    /// List, test, evacuate or remove clusters, and set their roles
     #[command(subcommand, after_help = cluster::EXAMPLES)]
     Cluster(cluster::Command),
-    /// List services, show where their requests go, or offer one without Kubernetes
+    /// List services, show where their calls go, or add one on machines
     #[command(subcommand, after_help = service::EXAMPLES)]
     Service(service::Command),
     /// List the cluster's sidecars, or show their views
@@ -79,10 +79,10 @@ pub(crate) enum Command {
     /// Log more of a service's requests for a while
     #[command(subcommand, after_help = access_log::EXAMPLES)]
     AccessLog(access_log::Command),
-    /// Create, list and delete the tokens that let clusters join and sidecars attach
+    /// Manage the tokens that let clusters join and sidecars attach
     #[command(subcommand, after_help = token::EXAMPLES)]
     Token(token::Command),
-    /// Create the credentials with which clusters join from files, also after they are rebuilt
+    /// Create reusable join secrets for clusters that are built from Git
     #[command(subcommand, after_help = credential::EXAMPLES)]
     Credential(credential::Command),
     /// Restrict which clusters may export a namespace or a service
@@ -95,16 +95,16 @@ pub(crate) enum Command {
         #[command(subcommand)]
         verb: Option<audit::Command>,
     },
-    /// Save the registry and the root's key, or restore a federation from them
+    /// Back up the registry and the root's key, or restore them
     #[command(subcommand, after_help = backup::EXAMPLES)]
     Backup(backup::Command),
-    /// Show the registry's replicas, or start it again when most of them are lost
+    /// Show the registry's replicas, or take over when most are lost
     #[command(subcommand, after_help = registry::EXAMPLES)]
     Registry(registry::Command),
     /// Show, create and replace the federation's root of trust
     #[command(subcommand, after_help = ca::EXAMPLES)]
     Ca(ca::Command),
-    /// List, sign and import certificate requests, for a root that is offline
+    /// List, sign and import certificate requests, for an offline root
     #[command(subcommand, after_help = csr::EXAMPLES)]
     Csr(csr::Command),
     /// Check or show a gateway's configuration file

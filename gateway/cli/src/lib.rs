@@ -25,6 +25,7 @@ mod explain;
 mod export_rule;
 pub mod gateway;
 mod graph;
+mod help;
 mod init;
 mod kube;
 mod logging;
@@ -55,11 +56,10 @@ use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use client::{AdminAddress, AdminClient};
 use command::Command;
 use isthmus_model::name::Label;
-use isthmus_settings::help::with_unwrapped_examples;
 pub use logging::{LogArgs, Logged};
 use namespace::Namespace;
 
-/// Joins clusters into one federation: east-west gateway, sidecar and operator's tool in one binary.
+/// A service mesh that joins clusters into one federation.
 #[derive(Debug, Parser)]
 #[command(name = "isthmus", version, max_term_width = 100, after_help = EXAMPLES, subcommand_required = true)]
 struct Cli<E: Extension> {
@@ -100,14 +100,14 @@ impl Extension for NoExtension {
 
 const EXAMPLES: &str = "\
 Most commands are a noun and a verb. `list` and `show` read, `create` and `delete` are opposites,
-and --undo takes any other change back.
+and --undo takes any other change back. `isthmus COMMAND --help` has options and examples.
 
 Examples:
-  isthmus gateway --config gateway.yaml
-  isthmus --admin unix:/var/lib/isthmus/admin.sock token create --cluster us-west --ttl 10m
-  isthmus gateway --config gateway.yaml --join @join.token
-  isthmus status
-  isthmus service list -n shop
+  isthmus demo
+  isthmus install --context us-east --federation acme.mesh --cluster us-east --found
+  isthmus install --context us-west --cluster us-west --join-via us-east
+  isthmus --context us-west status
+  isthmus --context us-west service list -n shop
 
 Exit codes: 0 done, 1 failed, 2 wrong usage, 3 the gateway could not be reached.";
 
@@ -233,7 +233,7 @@ pub fn main<E: Extension>() -> ExitCode {
 
 fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     let arguments = spelling::modernize(std::env::args_os().collect());
-    let mut command = with_unwrapped_examples(Cli::<E>::command());
+    let mut command = help::with_groups(Cli::<E>::command());
     let mut matches = command.try_get_matches_from_mut(arguments)?;
     let names_gateway = matches.value_source("admin") != Some(ValueSource::DefaultValue);
     let has_admin_flag = matches.value_source("admin") == Some(ValueSource::CommandLine);

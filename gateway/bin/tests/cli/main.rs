@@ -23,7 +23,9 @@ fn stderr(output: &Output) -> String {
 /// The commands that `-h` lists below `of`, each before its own subcommands.
 fn subcommands(of: &str) -> Vec<String> {
     let help = stdout(&isthmus(&format!("{of} -h")));
-    let lines = help.split("Commands:\n").nth(1).unwrap_or_default().lines().take_while(|line| !line.is_empty());
+    let sections = help.split_once("Usage:").expect("a usage line").1.split("\n\n").skip(1);
+    let lists = sections.take_while(|section| !section.starts_with("Options:"));
+    let lines = lists.filter(|section| of.is_empty() || section.starts_with("Commands:")).flat_map(str::lines);
     let names =
         lines.filter_map(|line| line.strip_prefix("  ")?.split(' ').next()).filter(|name| !["", "help"].contains(name));
     let commands = names.map(|name| format!("{of} {name}").trim().to_owned());
@@ -86,6 +88,31 @@ fn examples_keep_their_lines_in_a_narrow_terminal() {
         assert_eq!(narrow, wide);
         assert!(wide.lines().all(|line| line.len() <= 100), "continue the line with a backslash: {wide}");
     }
+}
+
+#[test]
+fn the_groups_of_the_help_list_every_command_once() {
+    // The pages for man come from the parser's own list of commands.
+    let directory = tempfile::tempdir().expect("a directory");
+    assert!(isthmus(&format!("man --out {}", directory.path().display())).status.success());
+    let pages = std::fs::read_dir(directory.path()).expect("a directory");
+    let mut pages: Vec<_> = pages.map(|page| page.expect("listed").file_name().display().to_string()).collect();
+    let mut listed: Vec<_> =
+        commands().iter().map(|command| format!("isthmus-{}.1", command.replace(' ', "-"))).collect();
+    listed.push("isthmus.1".to_owned());
+    pages.sort();
+    listed.sort();
+    assert_eq!(listed, pages, "add the command to a group in gateway/cli/src/help.rs");
+}
+
+#[test]
+fn the_first_screen_of_the_help_has_the_daily_commands() {
+    let help = stdout(&isthmus("--help"));
+    let screen: Vec<&str> = help.lines().take(24).filter_map(|line| line.split_whitespace().next()).collect();
+    for command in ["demo", "install", "setup", "token", "status", "problem", "explain", "cluster", "service"] {
+        assert!(screen.contains(&command), "{command}: {help}");
+    }
+    assert!(help.lines().take_while(|line| *line != "Options:").all(|line| line.len() <= 80), "{help}");
 }
 
 #[test]

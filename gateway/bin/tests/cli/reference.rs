@@ -12,14 +12,14 @@ const ROOT: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../..");
 const INTRODUCTION: &str = "\
 # Commands
 
-This page is the output of `isthmus COMMAND -h`; `just reference` writes it. The options under \"Asking a gateway\" are
-shown once, and can stand anywhere in a command. The [spellings of earlier releases](versions.md#former-spellings) still work.
+This page is the output of `isthmus COMMAND -h`; `just reference` writes it. The options of the first block apply to
+all commands, in any position. The [spellings of earlier releases](versions.md#former-spellings) still work.
 ";
 
 /// The help of a command, without the parts that every command has.
 fn own_help(command: &str) -> String {
     let help = stdout(&isthmus(&format!("{command} -h")));
-    let is_own = |section: &&str| command.is_empty() || !section.starts_with("Asking a gateway:");
+    let is_own = |section: &&str| !section.starts_with("Asking a gateway:");
     let sections = help.trim_end().split("\n\n").filter(is_own).map(|section| {
         let is_help = |line: &&str| line.starts_with("  -h, --help") || line.starts_with("  help ");
         section.lines().filter(|line| !is_help(line)).map(str::trim_end).collect::<Vec<_>>().join("\n")
