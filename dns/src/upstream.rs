@@ -39,7 +39,7 @@ pub(crate) enum UpstreamError {
     Encode(#[from] hickory_proto::ProtoError),
     #[error("the answer is truncated over TCP too")]
     Truncated,
-    #[error("it did not answer in time")]
+    #[error("the upstream DNS server did not answer in time")]
     TimedOut,
 }
 

@@ -149,7 +149,7 @@ impl OwnIdentity {
     /// Saves the roots to disk, so that they are known after a restart without a quorum.
     fn keep_roots(&self, roots: &[Vec<u8>]) {
         if let Err(error) = self.data.update_node(|file| file.with_roots(roots).with_successors(Vec::new())) {
-            tracing::error!(%error, "the roots could not be written down");
+            tracing::error!(%error, "cannot save the root certificates in the data directory");
         }
     }
 
@@ -261,7 +261,7 @@ impl Shared {
                 Ok(Some(request)) => handle
                     .propose(request)
                     .await
-                    .inspect_err(|error| tracing::warn!(%error, "this gateway's renewal is not agreed yet"))
+                    .inspect_err(|error| tracing::warn!(%error, "committing the certificate renewal failed; retrying"))
                     .is_err(),
                 Err(error) => {
                     tracing::error!(%error, "this gateway's certificates could not be renewed");

@@ -259,7 +259,7 @@ impl Gateway {
             Err(error) => tracing::info!(%error, "the registry has no leader until the others have elected one"),
         }
         if self.replica.handle().hand_over_vote().await {
-            tracing::info!("another gateway has this one's vote in the registry now");
+            tracing::info!("handed this gateway's Raft vote over to another gateway");
         }
     }
 

@@ -42,7 +42,7 @@ type Observations = BTreeMap<EventKey, Observation>;
 pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Future<Output = ()> {
     match load(&state.config.data_dir) {
         Ok(journal) => *state.live.journal() = journal,
-        Err(error) => tracing::warn!(%error, "cannot read the history of events; a new one begins"),
+        Err(error) => tracing::warn!(%error, "cannot read the event journal; starting with an empty journal"),
     }
     async move {
         let (unsaved, (written, unwritten)) = (Notify::new(), mpsc::channel(UNWRITTEN_MAX));

@@ -139,7 +139,7 @@ impl Facts<'_> {
             Cause::None => Good(good(dry_run_result)),
             Cause::Unsupported if is_earlier(step, Cause::Policy) => Good(good(dry_run_result)),
             Cause::Unsupported => {
-                Untried("a sidecar or gateway is of an earlier version, and does not tell".to_owned())
+                Untried("a sidecar or gateway runs an earlier version that cannot report this step".to_owned())
             }
             // The caller's own data plane has refused the call.
             Cause::Policy if dry_run_result.backend.is_empty() => Untried("not tried".to_owned()),
@@ -246,7 +246,7 @@ impl Facts<'_> {
 
     fn identity(&self) -> Finding {
         if self.caller.way == Way::Direct {
-            return Good("none of the federation".to_owned());
+            return Good("the call has no federation identity".to_owned());
         }
         let ends = self.caller.sidecars.first().and_then(|caller| caller.certificate_ends);
         let left = ends.map(|ends| ends.0.saturating_sub(self.now.now.0));

@@ -96,7 +96,7 @@ impl LastFailure {
 /// A client with the pod's service account.
 async fn client() -> anyhow::Result<Client> {
     let cluster = Cluster::for_controller(READ_WITHIN)
-        .context("cannot find the Kubernetes API: has the pod a service account?")?;
+        .context("cannot find the Kubernetes API: check that the pod has a service account")?;
     cluster.client().await.context("cannot use the Kubernetes API")
 }
 

@@ -249,7 +249,7 @@ async fn readyz(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     if !standing.can_serve(SystemTime::now().into()) {
         (
             StatusCode::SERVICE_UNAVAILABLE,
-            "its certificate has expired, or it was removed: see `isthmus problem list`\n",
+            "this gateway was removed, or its certificate has expired: see `isthmus problem list`\n",
         )
     } else if is_first || (is_checked && state.registry.borrow().federation().is_some()) {
         (StatusCode::OK, "ok\n")

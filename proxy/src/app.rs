@@ -380,7 +380,7 @@ fn bind_outbound(config: &SidecarConfig, plane: &DataPlane) -> Result<Vec<BoundL
     }
     // Another sidecar of the machine may have this port.
     if let Some(address) = config.listen.for_sources().filter(|address| *address != configured) {
-        listeners.extend(bind(address).inspect_err(|error| warn!(%error, "`outbound_sources` are not served")));
+        listeners.extend(bind(address).inspect_err(|error| warn!(%error, "cannot listen for `outbound_sources`")));
     }
     Ok(listeners)
 }

@@ -46,7 +46,7 @@ pub enum ModuleError {
     #[error("the program is being fetched")]
     Pending,
     /// The sidecar has no connection to a gateway.
-    #[error("no gateway is attached")]
+    #[error("the sidecar is not connected to a gateway")]
     Detached,
     /// The gateway refused the download, or broke it off.
     #[error("{}", .0.message())]

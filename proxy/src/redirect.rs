@@ -129,7 +129,7 @@ struct Chains {
 impl Chains {
     fn new(args: &RedirectArgs) -> anyhow::Result<Self> {
         let is_empty = !args.all && args.to.is_empty() && args.port.is_empty();
-        anyhow::ensure!(!is_empty, "what is to be redirected? Give --to and --port, or --all in a pod");
+        anyhow::ensure!(!is_empty, "nothing to redirect: give --to and --port, or --all in a pod");
         if let Some(port) = args.gateway_port {
             return Ok(Self { redirection: rules::of_gateway(&args.to, port), sources: String::new() });
         }
@@ -164,7 +164,7 @@ fn hold(args: &RedirectArgs, table: &str, mut chains: Chains) -> anyhow::Result<
         // The sidecar reports a file that is invalid.
         let Some(changed) = Chains::new(args).ok().filter(|next| *next != chains) else { continue };
         if let Err(error) = changed.install(|text| owner.replace(table, text)) {
-            writeln!(io::stderr(), "the earlier rules stay: {error}")?;
+            writeln!(io::stderr(), "cannot update the nftables rules, keeping the previous ones: {error}")?;
         }
         chains = changed;
     }

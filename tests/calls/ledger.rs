@@ -148,7 +148,7 @@ impl Ledger {
             let violations = [
                 (method == "POST" && count > 1, "executed twice"),
                 (method != "GET" && call.is_confirmed() && is_late, "took effect after a later write was confirmed"),
-                (call.is_damaged, "an incomplete stream ended in order"),
+                (call.is_damaged, "an incomplete stream ended with a clean EOF"),
                 (call.is_confirmed() && count == 0, "confirmed, and not executed"),
                 (
                     method != "GET" && call.result.starts_with("503") && count > 0,

@@ -59,7 +59,7 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
     fs::copy(west.path("credential"), rebuilt.path("credential")).expect("copied");
     configure(&rebuilt, &east, "");
     rebuilt.start(Some("@credential"));
-    rebuilt.process().wait_for_output("the credential waits").await;
+    rebuilt.process().wait_for_output("the credential is not usable yet").await;
     west.crash().await;
     rebuilt.ready().await;
     let is_replaced =

@@ -391,7 +391,7 @@ pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
 /// the root's key for each keeper. Returns the revision that all of them then have.
 pub(crate) async fn settled_revision(clusters: &[&Cluster]) -> u64 {
     for cluster in clusters {
-        cluster.gateway.as_ref().expect("it runs").wait_for_output("told the federation this gateway's address").await;
+        cluster.gateway.as_ref().expect("it runs").wait_for_output("updated this gateway's address").await;
     }
     wait_for("the writes that follow a join", async || {
         let listed = clusters[0].admin("/v1/clusters").await?;

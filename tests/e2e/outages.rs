@@ -37,7 +37,7 @@ async fn a_gateway_is_found_at_a_new_address_without_a_quorum() {
     copy(&west.path("data"), &moved.path("data"));
     moved.start(None);
     answers_from(shop.at(port::EGRESS), "reviews", "us-west").await;
-    wait_until("its first proposal to fail", async || moved.process().stderr().contains("address is not agreed yet"))
+    wait_until("its first proposal to fail", async || moved.process().stderr().contains("address failed; retrying"))
         .await;
     east.start(None);
     let address = moved.at(port::EAST_WEST).to_string();

@@ -228,9 +228,9 @@ async fn the_operator_of_an_offline_root_signs_the_takeover() {
     let [unsigned, signed] = ["takeover.json", "signed.json"].map(|name| west.path(name).display().to_string());
     assert!(west.cli(["registry", "takeover", "--out", &unsigned]).await.status.success());
     let sign = ["registry", "sign", "--root-dir", "root", "--takeover", &unsigned, "--out", &signed, "--yes"];
-    refused(other.path(), &sign, "it asks root").await;
+    refused(other.path(), &sign, "the takeover needs root").await;
     done(vault.path(), &sign).await;
-    west.refuses(["registry", "takeover", "--yes", "--signed", &unsigned], "not a file of `isthmus registry sign`")
+    west.refuses(["registry", "takeover", "--yes", "--signed", &unsigned], "output file of `isthmus registry sign`")
         .await;
     west.ask(["registry", "takeover", "--yes", "--signed", &signed]).await;
     export(&west, "ratings");

@@ -42,7 +42,7 @@ pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Programs, ready:
     line(format!("  {isthmus} status; {isthmus} top; {isthmus} service show shop/reviews"));
     line("The paths between the clusters; eu-central has no open port, as if it were behind NAT:".to_owned());
     line(format!("  {isthmus} cluster list"));
-    line("\nBreak something, then call again. What brings it back is below each:".to_owned());
+    line("\nBreak something, then call again. Below each command is how to undo it:".to_owned());
     breakages(layout, fleet, programs).into_iter().for_each(&mut line);
     line("Withdraw a service:".to_owned());
     line(format!("  rm {}", quote(&manifest_file(east, "reviews").to_string_lossy())));

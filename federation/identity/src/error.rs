@@ -153,7 +153,7 @@ pub enum VerifyError {
     Usage(&'static str),
     /// The certificate is not valid yet.
     #[error(
-        "the peer's certificate becomes valid in {in_future:?}: compare the clocks of both machines. If both are right, one was ahead, and `isthmus problem list` there has the remedy"
+        "the peer's certificate becomes valid in {in_future:?}: compare the clocks of both machines. If both are right, the certificate was issued while a clock was ahead: run `isthmus problem list` in the peer's cluster"
     )]
     NotYetValid {
         /// The time until it becomes valid.

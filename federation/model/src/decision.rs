@@ -5,7 +5,7 @@
 //! | the destinations of an outgoing request | [`plan`], [`failback`], [`comparison`], [`affinity`] |
 //! | the admission of an incoming request | [`membership`], [`quota`] |
 //! | the roles of gateways | [`voters`], [`speaker`] |
-//! | the gateways that one watches, and the paths to them | [`watches`], [`paths`] |
+//! | the peers that a gateway watches, and the paths to them | [`watches`], [`paths`] |
 //! | the capacity that a draining cluster reports | [`drain`] |
 
 pub mod affinity;

@@ -231,7 +231,7 @@ impl DataDir {
         if node.format != FORMAT {
             return Err(damaged(format!("format {} is not format {FORMAT}", node.format)));
         }
-        node.roots().map_err(|error| damaged(format!("a root: {error}")))?;
+        node.roots().map_err(|error| damaged(format!("a root certificate is not valid base64: {error}")))?;
         Ok(Some(node))
     }
 

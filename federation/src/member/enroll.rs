@@ -207,7 +207,7 @@ pub fn resume(name: &GatewayName, data: &DataDir) -> Result<Option<Member>, Enro
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
     let roots = file
         .roots()
-        .map_err(|error| DataDirError::Damaged { path: "node.json".to_owned(), reason: format!("a root: {error}") })?;
+        .map_err(|error| DataDirError::Damaged { path: "node.json".to_owned(), reason: format!("a root certificate is not valid base64: {error}") })?;
     keyring::recover(&data.next_identity(), &data.identity_path())?;
     Ok(Some(Member {
         name: name.clone(),

@@ -112,7 +112,7 @@ pub async fn find_peer(
         return None;
     }
     let seconds = patience.deadline.as_secs();
-    tracing::info!(seconds, "before it founds the federation, this gateway looks for it at `join.peers`");
+    tracing::info!(seconds, "checking `join.peers` for an existing federation before founding a new one");
     // No root has this digest, so the handshake ends at the peer's certificate, and nothing is sent.
     let nothing = BearerToken::mint(name.federation.clone(), None, Vec::new(), Digest([0; 32]));
     let token = BearerToken { contacts: peers.to_vec(), ..nothing };

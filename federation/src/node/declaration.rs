@@ -68,6 +68,6 @@ impl Handle {
 
 fn store(context: &Context, history: &History) {
     if let Err(error) = context.data.write_json(&context.data.declaration_path(), history) {
-        tracing::error!(%error, "the section `declare` could not be written down");
+        tracing::error!(%error, "cannot save the history of the `declare` section in the data directory");
     }
 }

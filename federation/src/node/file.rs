@@ -38,7 +38,7 @@ pub enum StartError {
     },
     /// The registry file is not the one that this gateway had.
     #[error(
-        "the registry at {path} is not the one that this gateway had: put the data directory together again as it was"
+        "the registry at {path} is not the one that this gateway had: restore the data directory's original files"
     )]
     RegistrySwapped {
         /// The file's path.
@@ -113,7 +113,7 @@ pub(super) async fn replace(
         let aside = path.with_extension("redb.lost");
         data.remove(&aside)?;
         if let Err(error) = fs::hard_link(&path, aside) {
-            tracing::warn!(%error, "cannot keep the former registry's file");
+            tracing::warn!(%error, "cannot keep the replaced registry file as registry.redb.lost");
         }
         seed(&path, id)?;
         Ok(data.update_node(|file| file.without_registry().with_restored(id, mark))?)

@@ -49,7 +49,7 @@ pub enum FollowError {
     #[error("{0}")]
     Conflict(String),
     /// The exchange failed, and can be repeated.
-    #[error("the other registry was not received: {0}")]
+    #[error("downloading the other cluster's registry failed: {0}")]
     Transfer(String),
     /// The registry's file could not be replaced.
     #[error(transparent)]
@@ -139,7 +139,7 @@ async fn examine_rivals(supervisor: &Supervisor) {
         match followed {
             Ok(()) => return,
             Err(FollowError::Conflict(why)) => conflict = Some((last.cluster.clone(), source.clone(), why)),
-            Err(error) => return tracing::warn!(%error, "this gateway has not followed the takeover yet"),
+            Err(error) => return tracing::warn!(%error, "switching to the takeover's registry failed; retrying"),
         }
     }
     if let (Some((taker, source, why)), Some(instance)) = (conflict, supervisor.running()) {
@@ -191,13 +191,13 @@ async fn follow(
     let replace = async {
         let whole = file::survey(context).await?.registry;
         if whole.lineage() != own.lineage() {
-            return Err(failed("this gateway has changed its registry meanwhile"));
+            return Err(failed("the local registry was replaced during the transfer"));
         }
         let bytes = rejoin(context, peer, request(&whole, false)?).await?;
         let image = context.options.disk.run(|| Encoded::new(bytes).read()).await.map_err(failed)?.map_err(failed)?;
         let mark = lineage_mark(&image.registry);
         if mark.0 != state.lineage || image.registry.epoch() <= whole.epoch() {
-            return Err(failed("it is not the announced one, or not later than this one; check the clocks"));
+            return Err(failed("the snapshot has an unexpected lineage or no newer epoch; check the clocks"));
         }
         file::replace(context, mark, move |path, id| store::seed_image(path, id, &image)).await?;
         tracing::warn!(cluster = %peer.cluster, "this gateway has given up its registry for one that was taken over");
@@ -215,7 +215,7 @@ async fn rejoin(context: &Context, peer: &PeerAddress, request: RejoinRequest) -
         context.dialer.link(peer).keep_open();
         bytes.extend(piece.data);
         if bytes.len() as u64 > SNAPSHOT_LEN_MAX {
-            return Err(failed(format_args!("it has more than {SNAPSHOT_LEN_MAX} bytes")));
+            return Err(failed(format_args!("the snapshot exceeds {SNAPSHOT_LEN_MAX} bytes")));
         }
     }
     Ok(bytes)

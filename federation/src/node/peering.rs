@@ -73,7 +73,7 @@ impl PeeringService {
         let mut returns = self.returns.lock().await;
         returns.retain(|_, sender| sender.strong_count() > 0);
         if returns.contains_key(cluster) || (returns.len() >= RETURNS_AT_ONCE && !is_keeper) {
-            return Err(Status::resource_exhausted("other gateways are returning: try again"));
+            return Err(Status::resource_exhausted("too many gateways are rejoining at once: try again"));
         }
         let (sender, receiver) = mpsc::channel(1);
         returns.insert(cluster.clone(), sender.downgrade());
@@ -86,7 +86,7 @@ impl PeeringService {
         if let Some(wait) = repeats.wait_of(request.node, Instant::now()) {
             let seconds = wait.as_secs() + 1;
             return Err(Status::resource_exhausted(format!(
-                "this gateway has just returned: try again in {seconds} s"
+                "this gateway rejoined too recently: try again in {seconds} s"
             )));
         }
         let conflict = |why: &dyn ToString| Status::failed_precondition(why.to_string());
@@ -102,7 +102,7 @@ impl PeeringService {
         let ended: Vec<_> = serde_json::from_slice(&request.ended_maintenance).unwrap_or_default();
         for command in context.committed().ended_elsewhere(caller.cluster(), &ended) {
             if let Err(error) = self.supervisor.propose(command).await {
-                tracing::warn!(%error, "a drain or evacuation that the returning side has ended goes on");
+                tracing::warn!(%error, "cannot end a drain or evacuation that the rejoining cluster has ended");
             }
         }
         let mut before = 0;
@@ -117,7 +117,7 @@ impl PeeringService {
         }
         let image = self.supervisor.running().map(|instance| instance.snapshot.borrow().clone());
         let image = image.filter(|image| image.registry.revision() > before);
-        image.map(Some).ok_or_else(|| Status::unavailable("this gateway has not applied the return yet"))
+        image.map(Some).ok_or_else(|| Status::unavailable("the peer has not applied the rejoin yet"))
     }
 }
 

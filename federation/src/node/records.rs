@@ -38,7 +38,7 @@ pub(super) async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Ar
             file.with_lineage(lineage::lineage_mark(&noted))
         };
         if let Err(error) = data.update_node(note) {
-            tracing::error!(%error, "the lineage of the registry could not be written down");
+            tracing::error!(%error, "cannot save the registry's lineage in the data directory");
         }
         let shared =
             |registry: &Registry| registry.federation().map(|federation| std::ptr::from_ref(federation).addr());
@@ -58,7 +58,7 @@ pub(super) async fn keep_protocols(context: Arc<Context>) {
             written.clone_from(all);
         });
         if let Err(error) = context.data.write_json(&context.data.protocols_path(), &written) {
-            tracing::warn!(%error, "the other gateways' versions could not be written down");
+            tracing::warn!(%error, "cannot save the other gateways' protocol versions in the data directory");
         }
         sleep(LOOK_INTERVAL).await;
     }
@@ -75,7 +75,7 @@ pub(super) async fn deny_retired(context: Arc<Context>, proposer: Proposer) {
             && leads
             && let Err(error) = proposer.propose(Command::DenyRetired).await
         {
-            tracing::warn!(%error, "the key of a removed gateway is not denied yet");
+            tracing::warn!(%error, "denying the key of a removed gateway failed; retrying");
         }
         sleep(LOOK_INTERVAL).await;
     }
@@ -87,12 +87,12 @@ pub(super) async fn propose_founding(context: Arc<Context>, proposer: Proposer, 
     while context.committed().federation().is_none() {
         match proposer.propose(founding.clone()).await {
             Ok(_) => tracing::info!(cluster = %proposer.cluster, "founded the federation"),
-            Err(error) => tracing::warn!(%error, "the federation is not on record yet"),
+            Err(error) => tracing::warn!(%error, "committing the federation's founding failed; retrying"),
         }
     }
     // With the founding committed, this gateway is an ordinary member.
     if let Err(error) = context.data.forget_founding() {
-        tracing::warn!(%error, "a file that is not needed any more stays");
+        tracing::warn!(%error, "cannot remove the obsolete founding.json from the data directory");
     }
 }
 
@@ -116,12 +116,12 @@ pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer)
         {
             let command = Command::UpdateNode { node, east_west, advertised, control, locality: locality.clone() };
             match proposer.propose(command).await {
-                Ok(_) => tracing::info!(%east_west, "told the federation this gateway's address"),
+                Ok(_) => tracing::info!(%east_west, "updated this gateway's address in the registry"),
                 Err(ProposeError::Refused(refusal)) => {
                     tracing::error!(%refusal, "the registry refuses this gateway's address");
                     sleep(REFUSED_PAUSE).await;
                 }
-                Err(error) => tracing::warn!(%error, "this gateway's address is not agreed yet"),
+                Err(error) => tracing::warn!(%error, "committing this gateway's address failed; retrying"),
             }
         }
         let _ = timeout(LOOK_INTERVAL, registry.changed()).await;

@@ -47,7 +47,7 @@ impl Standing {
             Some(_) => "the root was replaced while this gateway was away",
             None => return None,
         };
-        let obstacle = self.obstacle.as_deref().unwrap_or("it is asking");
+        let obstacle = self.obstacle.as_deref().unwrap_or("the request is in progress");
         Some(format!(
             "{cause}. It gets a new certificate from any member that has a quorum, and has none yet: {obstacle} (docs/how-to/sites-that-are-off.md)"
         ))

@@ -253,7 +253,7 @@ pub(crate) async fn monitor_clock(raft: Raft, clocks: Clocks, shutdown: Cancella
         if clocks.in_sync.swap(in_sync, Ordering::Relaxed) != in_sync {
             match clocks.check_clock(&raft) {
                 Verdict::Outvoted(outvoted) => tracing::error!("this gateway leads the registry no more: {outvoted}"),
-                _ => tracing::info!(fit = in_sync, "this gateway's clock was judged anew"),
+                _ => tracing::info!(fit = in_sync, "this gateway's clock sync status changed"),
             }
         }
         tokio::select! {

@@ -168,7 +168,7 @@ impl Election {
         let foremost = self.raft.metrics().borrow().vote.leader_id.node_id == own;
         if self.clocks.is_in_sync() && timer.is_over(self.last_heard(), foremost, Instant::now()) {
             if self.would_be_elected(own, voters).await {
-                tracing::info!("no leader of the registry is heard: this gateway stands for election");
+                tracing::info!("no heartbeat from the registry's leader: this gateway stands for election");
                 self.record_contact();
                 self.start_election().await;
                 timer.back_off(Instant::now());

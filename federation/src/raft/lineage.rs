@@ -128,7 +128,7 @@ impl LineageCheck {
     pub(crate) fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
         let ours = self.founded_at();
         if ours.is_none() && self.origin.is_founder {
-            return Err(Status::unavailable("this gateway founds a federation"));
+            return Err(Status::unavailable("this gateway is still founding its federation"));
         }
         let Some((ours, theirs)) = ours.zip(theirs).filter(|(ours, theirs)| ours != theirs) else { return Ok(()) };
         let peer = caller.name();

@@ -398,7 +398,7 @@ impl RaftNetwork<RegistryRaft> for Replica {
                 self.network.clocks.excuse(self.id);
                 return Ok(AppendEntriesResponse::Success);
             }
-            Turn::Deferred => return Err(Unreachable::new(&std::io::Error::other("the learner is away")).into()),
+            Turn::Deferred => return Err(Unreachable::new(&std::io::Error::other("the learner is unreachable")).into()),
         }
         if is_learner && let Some(answer) = self.search_log(&rpc, option.hard_ttl()).await? {
             return Ok(answer);

@@ -146,7 +146,7 @@ impl Proposer {
     async fn catch_up(&self, index: u64) -> bool {
         let applied =
             self.local.raft.wait(Some(CATCH_UP_MAX)).applied_index_at_least(Some(index), "the own write").await;
-        applied.inspect_err(|error| tracing::debug!(index, %error, "a write is agreed and not here yet")).is_ok()
+        applied.inspect_err(|error| tracing::debug!(index, %error, "a committed write is not applied locally yet")).is_ok()
     }
 
     async fn forward(
@@ -170,7 +170,7 @@ impl Proposer {
         // The header ends the leader's work, and starts only once there is a connection.
         request.set_timeout(within);
         let reply = tokio::time::timeout(within, client.propose(request)).await;
-        match reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("it does not answer"))).map(Response::into_inner) {
+        match reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))).map(Response::into_inner) {
             Ok(ProposeReply { result: Some(result), index }) => read_reply(result, index),
             Ok(ProposeReply { result: None, .. }) => Attempt::Failed("the leader gave an empty answer".to_owned()),
             Err(status) => Attempt::Failed(format!("{} at {}: {}", peer.cluster, peer.east_west, status.message())),

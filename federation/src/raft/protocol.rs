@@ -277,7 +277,7 @@ pub(crate) enum Unsupported {
     #[error("this needs protocol {needed} on every gateway, and {gateway} {spoken}: upgrade it")]
     Outdated { needed: u32, gateway: String, spoken: Spoken },
     #[error(
-        "this needs protocol {needed} on every gateway, and {gateway} was not heard: start it, or see `isthmus problem list`"
+        "this needs protocol {needed} on every gateway, and {gateway} has not reported its version: start it, or see `isthmus problem list`"
     )]
     Unknown { needed: u32, gateway: String },
 }
@@ -426,7 +426,7 @@ mod tests {
             |needed| protocols.check_replicas(needed, |id| id == 1, &membership).err().map(|error| error.to_string());
         let next = LATEST + 1;
         assert_eq!(refused(EARLIEST), None, "everyone who can be a replica knows it");
-        assert!(refused(next).is_some_and(|why| why.contains("c2/gw-1 was not heard")));
+        assert!(refused(next).is_some_and(|why| why.contains("c2/gw-1 has not reported its version")));
         protocols.record_range(2, spoken(EARLIEST, next));
         assert!(refused(next).is_some_and(|why| why.contains("c3/gw-1")), "learners count: they have the registry too");
         protocols.record_range(3, Spoken::supported());

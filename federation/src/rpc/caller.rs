@@ -122,7 +122,7 @@ pub fn calling_gateway<T>(request: &Request<T>) -> Result<GatewayCaller, Status>
 /// `UNAUTHENTICATED` when the connection showed no certificate, or one that is not trusted any more.
 pub fn verified_peer<T>(request: &Request<T>) -> Result<Verified, Status> {
     let peer = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
-    let peer = peer.ok_or_else(|| Status::unauthenticated("show a certificate of this federation"))?;
+    let peer = peer.ok_or_else(|| Status::unauthenticated("a certificate of this federation is required"))?;
     peer.verified().ok_or_else(|| Status::unauthenticated(format!("{} is no longer trusted", peer.id())))
 }
 

@@ -89,7 +89,7 @@ pub enum WireError {
     #[error("services.routes: {0}: check the peer's version")]
     Routes(#[from] TooLarge),
     /// Bytes that are no protobuf.
-    #[error("{field} is no protobuf message: check the peer's version")]
+    #[error("{field} is not a valid protobuf message: check the peer's version")]
     Malformed {
         /// The message.
         field: &'static str,

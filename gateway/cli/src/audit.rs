@@ -61,7 +61,7 @@ fn describe(event: &Event) -> String {
         Event::GatewayRemoved { cluster, gateway } => format!("removed gateway {cluster}/{gateway}"),
         Event::Readmitted { cluster, gateway } => format!("took {cluster}/{gateway} back without a valid certificate"),
         Event::GuestsSkipped { clusters } => format!(
-            "went on with the rotation without {}",
+            "continued the rotation without {}",
             Vec::from_iter(clusters.iter().map(ToString::to_string)).join(", ")
         ),
         Event::Left { cluster } => format!("took {cluster} out"),

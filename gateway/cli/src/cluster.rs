@@ -303,9 +303,9 @@ pub(super) fn describe_role(role: ClusterRole) -> String {
 pub(super) fn describe_terms(change: &TermsChange) -> String {
     match change {
         TermsChange::Region(Some(region)) => format!("bound to region {region}"),
-        TermsChange::Region(None) => "free to state its region".to_owned(),
-        TermsChange::MayBeOff(true) => "one that may be off".to_owned(),
-        TermsChange::MayBeOff(false) => "one that has to be on".to_owned(),
+        TermsChange::Region(None) => "free to choose its region".to_owned(),
+        TermsChange::MayBeOff(true) => "allowed to be offline".to_owned(),
+        TermsChange::MayBeOff(false) => "required to be online".to_owned(),
     }
 }
 

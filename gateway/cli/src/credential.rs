@@ -71,7 +71,7 @@ pub(super) async fn run(asker: &Asker, Command::Create(args): Command) -> Result
     file.and_then(|mut file| writeln!(file, "{token}")).map_err(|error| failed(&out, error))?;
     let silence = silence.unwrap_or(SILENCE_DEFAULT);
     notify(format_args!(
-        "{} admits {cluster} as a {role}{}, after {} of its silence. It stops working when root {root:.16} is replaced.\n\
+        "{} admits {cluster} as a {role}{}, once it has been offline for {}. It stops working when root {root:.16} is replaced.\n\
          Add this entry to `declare.credentials` of the administrators:",
         out.display(),
         if administrator { " and administrator" } else { "" },

@@ -98,7 +98,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let answer = asker.client.post("/v1/explain", &request).await?;
     let (works, is_known) = (answer["works"] == true, !answer["remedy"].is_null());
     asker.print(answer, text)?;
-    let verb = if is_known { "does not reach" } else { "may reach, or not," };
+    let verb = if is_known { "does not reach" } else { "may or may not reach" };
     let called = request.host.unwrap_or_else(|| request.to.to_string());
     if works { Ok(()) } else { Err(CliError::Failed(format!("{} {verb} {called}", request.from))) }
 }

@@ -81,7 +81,7 @@ pub(super) fn read(section: &mut Section<'_>) -> Option<Declare> {
     let bytes = json!(declaration).to_string().len();
     if bytes > BYTES_MAX {
         section
-            .report(line, format!("`declare` takes {bytes} bytes, and can have {BYTES_MAX}: leave a list to commands"));
+            .report(line, format!("`declare` has {bytes} bytes, limit {BYTES_MAX}: manage a list by CLI instead"));
     }
     Some(Declare(declaration))
 }

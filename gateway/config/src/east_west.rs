@@ -91,7 +91,7 @@ pub(super) fn advertise(top: &mut Section<'_>, listen: Option<&Listen>) -> Optio
         }
     };
     if !top.has("advertise") && listen.is_some_and(|listen| listen.east_west.ip().is_unspecified()) {
-        let message = "`advertise` is missing: `listen.east_west` takes every address, so say which one others reach";
+        let message = "`advertise` is missing: `listen.east_west` is a wildcard, so set the address that peers dial";
         top.report(top.line(), message.to_owned());
     }
     let hosts = match top.has_list("advertise") {
@@ -127,7 +127,7 @@ pub(super) fn read(section: &mut Section<'_>, base: &Path, advertise: Option<&Ad
 /// No message repeats the text, which may have a password.
 fn proxy_url(text: &str) -> Result<ProxyUrl, &'static str> {
     if text.contains('@') {
-        return Err("the configuration is no secret: put USER:PASSWORD into the file of `east_west.proxy_credentials`");
+        return Err("the URL must not contain USER:PASSWORD: put it in the file of `east_west.proxy_credentials`");
     }
     let host = text.strip_prefix("http://").unwrap_or(text).trim_end_matches('/');
     let host = HostPort::with_default_port(host, 80);

@@ -97,6 +97,6 @@ pub(crate) fn provider_of(user: &str) -> Option<(PathBuf, HashMap<String, String
 /// Returns the bytes that a kubeconfig has in base64, or else in a file.
 pub(crate) fn data_or_file(data: Option<&str>, file: Option<&str>) -> anyhow::Result<Option<Vec<u8>>> {
     let data =
-        data.map(|data| BASE64.decode(data.as_bytes()).context("a `-data` field of the kubeconfig is no base64"));
+        data.map(|data| BASE64.decode(data.as_bytes()).context("a `-data` field of the kubeconfig is not base64"));
     data.or_else(|| file.map(|file| std::fs::read(file).with_context(|| format!("cannot read {file}")))).transpose()
 }

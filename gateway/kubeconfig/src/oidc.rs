@@ -93,13 +93,13 @@ async fn refresh(settings: &Settings) -> anyhow::Result<Tokens> {
 
 async fn ask<T: DeserializeOwned>(settings: &Settings, request: Request<Vec<u8>>) -> anyhow::Result<T> {
     let url = request.uri().clone();
-    let (scheme, authority) = url.scheme().zip(url.authority()).with_context(|| format!("{url} is no absolute URL"))?;
+    let (scheme, authority) = url.scheme().zip(url.authority()).with_context(|| format!("{url} is not an absolute URL"))?;
     let mut config = Config::new(format!("{scheme}://{authority}").parse::<Uri>()?);
     (config.proxy_url, config.root_cert) = (proxy::from_environment(&url)?, authorities(settings)?);
     let client = transport::client(&config)?;
     let exchange = async {
         let response = client.send(request.map(Into::into)).await?;
-        ensure!(response.status().is_success(), "it answered {}", response.status());
+        ensure!(response.status().is_success(), "the OIDC provider answered {}", response.status());
         Ok(serde_json::from_slice(&response.into_body().collect_bytes().await?)?)
     };
     let answer = tokio::time::timeout(ANSWER_WITHIN, exchange).await;

@@ -18,7 +18,7 @@ pub(crate) fn parse(bytes: &[u8], directory: &Path) -> anyhow::Result<Kubeconfig
     let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins, with_snippet: false };
     let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(&decode(bytes), options)?;
     documents.into_iter().try_fold(Kubeconfig::default(), |all, mut document| {
-        anyhow::ensure!(document.is_object(), "it has no fields; is it a kubeconfig?");
+        anyhow::ensure!(document.is_object(), "the file is not a YAML mapping: check that it is a kubeconfig");
         normalize("", &mut document, directory);
         Ok(all.merge(serde_json::from_value(document)?)?)
     })

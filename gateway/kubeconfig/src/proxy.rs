@@ -17,7 +17,7 @@ pub(crate) fn from_environment(server: &Uri) -> anyhow::Result<Option<Uri>> {
     let name = if server.scheme_str() == Some("http") { "HTTP_PROXY" } else { "HTTPS_PROXY" };
     let proxy = variable(name).filter(|_| !is_exempt(server, &variable("NO_PROXY").unwrap_or_default()));
     // The value may contain a password, so the error does not repeat it.
-    proxy.map(|url| url.parse().with_context(|| format!("{name} is no URL: write http://HOST:PORT"))).transpose()
+    proxy.map(|url| url.parse().with_context(|| format!("{name} is not a URL: write http://HOST:PORT"))).transpose()
 }
 
 /// The port of `url`, or the default of its scheme.

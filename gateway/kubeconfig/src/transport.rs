@@ -37,7 +37,7 @@ pub(crate) fn client(config: &Config) -> anyhow::Result<Client> {
     // As in kubectl, the cluster's authorities also verify a proxy with TLS.
     let (first_hop, mut https) = (https().enable_http1().build(), https());
     if let Some(name) = config.tls_server_name.clone() {
-        let name = name.try_into().context("the kubeconfig's `tls-server-name` is no host name")?;
+        let name = name.try_into().context("the kubeconfig's `tls-server-name` is not a valid host name")?;
         https = https.with_server_name_resolver(FixedServerNameResolver::new(name));
     }
     let dialer = service_fn(move |server| dial(first_hop.clone(), proxy.clone(), server));
@@ -65,7 +65,7 @@ fn tls_config(config: &Config) -> anyhow::Result<ClientConfig> {
     let Some(chain) = chain else { return Ok(tls) };
     let chain = CertificateDer::pem_slice_iter(&chain)
         .collect::<Result<_, _>>()
-        .context("the kubeconfig's client certificate is no PEM")?;
+        .context("the kubeconfig's client certificate is not valid PEM")?;
     let key = data_or_file(user.client_key_data.as_ref().map(ExposeSecret::expose_secret), user.client_key.as_deref())?;
     let key =
         PrivateKeyDer::from_pem_slice(&key.unwrap_or_default()).context("the kubeconfig has no client key in PEM")?;

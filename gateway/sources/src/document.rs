@@ -288,7 +288,7 @@ impl Reader<'_> {
                     _ => self.read_manifest(chunk, item, false),
                 });
             }
-            Ok(Subject::List(_)) => self.report_unreadable(chunk, &FieldError::new("a List within a List")),
+            Ok(Subject::List(_)) => self.report_unreadable(chunk, &FieldError::new("nested Lists are not supported")),
             Ok(Subject::Unused) => {}
             Ok(Subject::Foreign(kind)) => self.reading.foreign.push(printable(&kind)),
             Ok(Subject::Unknown(remark)) => {

@@ -257,7 +257,7 @@ fn is_old(stamp: Stamp) -> bool {
 /// the others.
 fn parse(name: &str, bytes: &[u8], rules: &ReadOptions) -> ParsedFile {
     catch_unwind(AssertUnwindSafe(|| document::read(name, bytes, rules)))
-        .unwrap_or_else(|_| ParsedFile::unreadable(name, "the YAML parser failed on it: simplify the file"))
+        .unwrap_or_else(|_| ParsedFile::unreadable(name, "the YAML parser crashed: simplify the file"))
 }
 
 #[cfg(test)]

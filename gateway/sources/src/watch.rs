@@ -141,7 +141,7 @@ impl Watches {
 
     fn record_failure(&mut self, error: &notify::Error) {
         self.failure = Some(format!(
-            "the manifest directory cannot be watched: {error}; it is looked at every second instead; \
+            "the manifest directory cannot be watched: {error}; it is polled every second instead; \
              check fs.inotify.max_user_watches and fs.inotify.max_user_instances"
         ));
     }

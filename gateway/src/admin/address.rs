@@ -32,7 +32,7 @@ pub(super) async fn answer(
     let Path(cluster) = path.map_err(|rejection| bad(rejection.body_text()))?;
     let AddressHint { addresses } = read_json("addresses", body)?;
     if !(1..=ADVERTISED_MAX).contains(&addresses.len()) {
-        return Err(bad(format!("name from 1 to {ADVERTISED_MAX} addresses")));
+        return Err(bad(format!("specify 1 to {ADVERTISED_MAX} addresses")));
     }
     let allows_loopback = is_loopback(state.config.listen.east_west.ip());
     let mut literal = addresses.iter().filter_map(HostPort::address);
@@ -55,7 +55,7 @@ pub(super) async fn answer(
         if Instant::now() >= deadline {
             let tried = gateways().next().map(|peer| peer.failures.join(", ")).unwrap_or_default();
             let why =
-                format!("no gateway of {cluster} answers: {tried}. This gateway goes on trying until it restarts");
+                format!("no gateway of {cluster} answers: {tried}. This gateway keeps retrying until it restarts");
             return Err(Failure::new(StatusCode::BAD_GATEWAY, why));
         }
     }

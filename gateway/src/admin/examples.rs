@@ -57,7 +57,7 @@ pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
     all.gaps.extend(unheard.iter().map(|cluster| format!("the calls from {cluster}: {why}")));
     let is_told = |gateway: &&String| unheard.iter().any(|cluster| gateway.starts_with(&format!("{cluster}/")));
     let silent = others.silent.iter().filter(|gateway| !is_told(gateway));
-    all.gaps.extend(silent.map(|gateway| format!("the calls that gateway {gateway} knows: it does not list them")));
+    all.gaps.extend(silent.map(|gateway| format!("the calls seen by gateway {gateway}: the query failed")));
     let mut seen = BTreeSet::new();
     all.calls.retain(|call| seen.insert((call.cluster.clone(), likeness(call))));
     all

@@ -41,7 +41,7 @@ pub(super) async fn answer(
         return Err(Failure::new(StatusCode::NOT_FOUND, format!("{cluster} is no member: see `isthmus cluster list`")));
     }
     if asked.send && explain::called_port(&now, &asked).is_some_and(|(_, protocol)| protocol == AppProtocol::Tcp) {
-        let message = "this port does not speak HTTP, so that no request can be sent: leave --send out";
+        let message = "this port does not speak HTTP, so no request can be sent: omit --send";
         return Err(Failure::new(StatusCode::BAD_REQUEST, message));
     }
     let Some(cluster) = asked.cluster.clone().filter(|cluster| *cluster != now.config.cluster) else {
@@ -54,7 +54,7 @@ pub(super) async fn answer(
         .map(|(id, _)| *id);
     let answer = Question::Explain(Box::new(asked)).ask(&state, |id, _| Some(id) == gateway).await.entries.pop();
     let message =
-        format!("{cluster} does not answer: it has to run version 0.4.0, and this cluster has to be an administrator");
+        format!("{cluster} does not answer: it must run 0.4.0 or later, and this cluster must be an administrator");
     answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| Failure::new(StatusCode::BAD_GATEWAY, message))
 }
 

@@ -29,7 +29,7 @@ pub(super) async fn answer(
     if cluster == now.config.cluster {
         return Err(Failure::new(
             StatusCode::BAD_REQUEST,
-            format!("{cluster} is this gateway's cluster: name another"),
+            format!("{cluster} is this gateway's cluster: name another cluster"),
         ));
     }
     let gateways = now.registry.members().filter(|(_, node)| node.cluster == cluster);

@@ -65,11 +65,11 @@ pub(super) async fn remove_gateways(
         match now.registry.nodes().iter().find(|(_, node)| is_meant(node)) {
             None => Err(Failure::new(
                 StatusCode::NOT_FOUND,
-                format!("{name:?} is no gateway: write CLUSTER/GATEWAY, as in `isthmus cluster list`"),
+                format!("{name:?} is not a known gateway: write CLUSTER/GATEWAY, as in `isthmus cluster list`"),
             )),
             Some((id, _)) if now.reach_of(*id) == Reach::Up => Err(Failure::new(
                 StatusCode::CONFLICT,
-                format!("{name} answers: stop it first, or fence its cluster if it was stolen"),
+                format!("{name} is still reachable: stop it first, or fence its cluster if it was stolen"),
             )),
             Some((id, _)) => Ok(*id),
         }

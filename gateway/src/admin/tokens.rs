@@ -121,10 +121,10 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
         }
         (None, None) if registry.roles().is_none() => Ok(None),
         (None, Some(_)) if registry.roles().is_none() => {
-            refuse("clusters have no roles since the upgrade: run the command that `isthmus problem list` prints")
+            refuse("cluster roles are not set yet after the upgrade: run the command that `isthmus problem list` prints")
         }
         (None, Some(ClusterRole::Keeper)) if registry.trust().is_some_and(|trust| trust.keepers().is_some()) => {
-            refuse("the keepers are named: let the cluster join, and add it with `isthmus ca set-keepers`")
+            refuse("keepers are listed explicitly: let the cluster join, and add it with `isthmus ca set-keepers`")
         }
         (None, asked) => {
             // A vote that is often missing would put the quorum at risk.

@@ -76,7 +76,7 @@ async fn join_with(
     let token = config.join.with_peers(token);
     loop {
         match member::join(name, data, &token, config.join.patience(), &connector.for_join()).await {
-            Err(error) if is_credential && error.is_early() => tracing::warn!("the credential waits: {error}"),
+            Err(error) if is_credential && error.is_early() => tracing::warn!("the credential is not usable yet: {error}"),
             joined => return joined,
         }
         tokio::time::sleep(EARLY_PAUSE).await;

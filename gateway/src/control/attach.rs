@@ -298,7 +298,7 @@ async fn send(outgoing: &Outgoing, message: ToSidecar) -> Result<(), Status> {
 /// Reads the first message of a stream, which must be a `Hello` and arrive within [`HELLO_TIMEOUT`].
 async fn read_hello(incoming: &mut Streaming<FromSidecar>) -> Result<Hello, Status> {
     let first = tokio::time::timeout(HELLO_TIMEOUT, incoming.message()).await;
-    match first.map_err(|_| Status::deadline_exceeded("no hello"))?? {
+    match first.map_err(|_| Status::deadline_exceeded("timed out waiting for the sidecar's hello"))?? {
         Some(FromSidecar { message: Some(FromSidecarMessage::Hello(hello)) }) => Ok(hello),
         _ => Err(Status::invalid_argument("the first message must be a hello")),
     }

@@ -76,7 +76,7 @@ pub(super) fn authenticate(
         _ if !hello.token_id.is_empty() => by_token(hello, site, registry, now),
         Presented::Certificate(presented) => by_certificate(&presented, site, registry, now),
         Presented::Former(former) => by_former(&former, site, registry, now),
-        Presented::Nothing => Err(Status::unauthenticated("show a workload token or a certificate")),
+        Presented::Nothing => Err(Status::unauthenticated("a workload token or a client certificate is required")),
     }
 }
 

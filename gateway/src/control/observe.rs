@@ -31,7 +31,7 @@ pub(super) async fn serve(
     outgoing: &Outgoing,
 ) -> Result<(), Status> {
     let first = timeout(HELLO_TIMEOUT, incoming.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("no report"))??.unwrap_or_default();
+    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first report"))??.unwrap_or_default();
     let watched = inputs.attached.by_ticket(&first.ticket);
     let (watched, asked) =
         watched.ok_or_else(|| Status::unauthenticated("unknown ticket: no attached sidecar has it"))?;

@@ -127,7 +127,7 @@ impl Facts<'_> {
             return Bad(format!("the caller's sidecar at {address} {problem}"), self.restart(caller));
         }
         let view = match caller.behind_for_ms {
-            Some(behind) => format!("has not taken the latest services for {}", span(behind)),
+            Some(behind) => format!("has not applied the latest services for {}", span(behind)),
             None => "has the latest services".to_owned(),
         };
         let others =
@@ -144,7 +144,7 @@ impl Facts<'_> {
         let (address, namespace) = (proxy.address, proxy.workload.split('/').next().unwrap_or_default());
         match self.now.is_in_pod {
             true => format!(
-                "start its pod anew: `kubectl -n {namespace} delete pod --field-selector status.podIP={address}`"
+                "restart its pod: `kubectl -n {namespace} delete pod --field-selector status.podIP={address}`"
             ),
             false => "look at that sidecar's log, and start it again".to_owned(),
         }

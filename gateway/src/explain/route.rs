@@ -53,8 +53,8 @@ impl Facts<'_> {
         }
         let (route, to) = (self.applied_route(), &self.asked.to);
         let failed = |DryRunResult { reason, .. }: &DryRunResult| match &route {
-            Some(route) => Bad(format!("{route}: {reason}"), format!("correct {route}, or create what it leads to")),
-            None => Bad(reason.clone(), format!("correct the routes for {to}, or create what they lead to")),
+            Some(route) => Bad(format!("{route}: {reason}"), format!("correct {route}, or create its backend")),
+            None => Bad(reason.clone(), format!("correct the routes for {to}, or create their backends")),
         };
         let responds = |result: &DryRunResult| result.cause() == Cause::None && result.backend.is_empty();
         if let Some(route) = route.as_ref().filter(|_| self.dry_run_result.as_ref().is_some_and(responds)) {

@@ -103,7 +103,7 @@ impl InPod {
                         return Ok(member);
                     }
                     Err(error) if secret == CREDENTIAL_SECRET && error.is_early() => {
-                        (format!("the credential waits: {error}"), EARLY_PAUSE)
+                        (format!("the credential is not usable yet: {error}"), EARLY_PAUSE)
                     }
                     Err(error) => {
                         let reason = format!("cannot join with the token in Secret {secret}: {error}");

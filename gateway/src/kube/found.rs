@@ -65,7 +65,7 @@ fn root(secret: Option<Secret>, config: &GatewayConfig) -> Result<Option<RootAut
     let credentials = config.declare.iter().flat_map(|declare| declare.0.credentials.iter().flatten());
     let pinned: Vec<_> = credentials.map(|credential| credential.fingerprint.root).collect();
     let Some(secret) = secret else {
-        return if pinned.is_empty() { Ok(None) } else { Err("the declared credentials need their root".to_owned()) };
+        return if pinned.is_empty() { Ok(None) } else { Err("create it with the root CA of the declared credentials".to_owned()) };
     };
     let data = secret.data.unwrap_or_default();
     let (certificate, key) = data.get("root.crt").zip(data.get("root.key")).ok_or("it needs root.crt and root.key")?;

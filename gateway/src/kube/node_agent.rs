@@ -52,7 +52,7 @@ async fn serve(node: &str) -> anyhow::Result<()> {
         if let Ok(Some(events)) = timeout(pause, events.next()).await {
             let mut errors = events.into_iter().filter_map(Result::err).map(|error| error.to_string());
             if let Some(error) = errors.find(|error| failure.is_new(error)) {
-                tracing::warn!(error, "new pods wait: cannot watch the node's pods");
+                tracing::warn!(error, "cannot watch the node's pods, so new pods cannot start");
             }
             pods.follow(store.state().iter().map(AsRef::as_ref));
             changed = Instant::now();
@@ -108,7 +108,7 @@ impl Pods {
                     *holder = found;
                 }
                 Err(reason) if failure.is_new(&reason) => {
-                    tracing::warn!(pod = name, reason, "the pod waits: cannot redirect it")
+                    tracing::warn!(pod = name, reason, "cannot install redirection rules, so the pod cannot start")
                 }
                 Err(_) => {}
             }

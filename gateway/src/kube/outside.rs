@@ -31,7 +31,7 @@ pub(super) async fn follow(client: Client, node: IpAddr, publish: watch::Sender<
             Ok(found) => {
                 if publish.borrow().as_ref() != Some(&found) {
                     let hosts: Vec<String> = found.iter().map(ToString::to_string).collect();
-                    tracing::info!(?hosts, "other clusters reach this gateway here");
+                    tracing::info!(?hosts, "this gateway's external addresses have changed");
                     publish.send_replace(Some(found));
                 }
                 last = LastFailure::default();

@@ -33,7 +33,7 @@ impl InPod {
             if let Err(error) = self.remove_surplus(inputs).await
                 && last.is_new(&error.to_string())
             {
-                tracing::warn!(%error, "gateways that were scaled away cannot be removed yet");
+                tracing::warn!(%error, "cannot remove scaled-down gateways from the registry; retrying");
             }
         }
     }
@@ -70,7 +70,7 @@ impl InPod {
         // No connection of a sidecar ends early for this.
         let grace_secs = inputs.certificate_ttl.as_secs();
         inputs.replica.propose(Command::RemoveGateways { nodes, grace_secs }).await?;
-        tracing::info!(replicas, "removed the gateways that were scaled away");
+        tracing::info!(replicas, "removed scaled-down gateways from the registry");
         Ok(())
     }
 }

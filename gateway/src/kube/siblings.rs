@@ -50,7 +50,7 @@ pub(super) async fn follow(
                 .map_err(anyhow::Error::from)
                 .and_then(|set| Ok(set?))
         {
-            tracing::warn!(%error, "cannot tell the other gateways that this one is alive");
+            tracing::warn!(%error, "cannot patch this pod's status to answer another gateway's liveness check");
         }
         match event {
             Ok(Event::Init) => listed.clear(),

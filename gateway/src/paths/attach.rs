@@ -94,7 +94,7 @@ impl Attacher {
             match self.attach(&relay, &hop, &outlet, &mut backoff).await {
                 Ok(()) => {}
                 Err(status) if status.code() == Code::Unimplemented => {
-                    outlet.report(Some("it has an earlier version".to_owned()))
+                    outlet.report(Some("the gateway's version is too old to relay".to_owned()))
                 }
                 Err(status) => outlet.report(Some(root_cause(&status))),
             }
@@ -122,7 +122,7 @@ impl Attacher {
         let mut client = RelayClient::new(link.channel());
         let heartbeats = heartbeats.inspect(move |_| link.keep_open());
         let mut orders = client.attach(heartbeats.take_until(attached.cancelled_owned())).await?.into_inner();
-        tracing::info!(cluster = %relay.cluster, gateway = %relay.gateway, "attached to a gateway, which reaches this one that way");
+        tracing::info!(cluster = %relay.cluster, gateway = %relay.gateway, "attached to a gateway for dial-back connections");
         outlet.report(None);
         backoff.reset();
         let mut waiting = JoinSet::new();

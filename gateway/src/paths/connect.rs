@@ -59,7 +59,7 @@ impl Connector {
                 dial_tcp(vec![Way::new(*address, true)], |to| connect_with(to, segments)).await
             }
             (Hop::Proxy(host), Some(proxy)) => proxy.tunnel(host, segments).await,
-            (Hop::Proxy(_), None) => Err(io::Error::other("there is no proxy")),
+            (Hop::Proxy(_), None) => Err(io::Error::other("the path needs an HTTP proxy, but none is configured")),
         }
     }
 
@@ -120,7 +120,7 @@ pub(crate) async fn resolve(host: &HostPort, allows_loopback: bool) -> io::Resul
     let mut found: Vec<SocketAddr> = lookup_host((name, port)).await?.collect();
     found.sort_unstable();
     found.dedup();
-    let refused = found.first().map(|address| format!("{} is no address of a gateway", address.ip()));
+    let refused = found.first().map(|address| format!("{} is not an allowed gateway address", address.ip()));
     found.retain(|address| is_dialable(address, allows_loopback) && !is_metadata_service(address.ip()));
     found.truncate(ADDRESSES_PER_NAME_MAX);
     if found.is_empty() {
@@ -138,6 +138,6 @@ mod tests {
         let host = "localhost:15443".parse().expect("valid");
         assert!(resolve(&host, true).await.expect("known").iter().all(|address| address.ip().is_loopback()));
         let refused = resolve(&host, false).await.expect_err("loopback").to_string();
-        assert!(refused.ends_with("is no address of a gateway"), "{refused}");
+        assert!(refused.ends_with("is not an allowed gateway address"), "{refused}");
     }
 }

@@ -86,7 +86,7 @@ impl Finder {
         state: PathState,
     ) -> Self {
         let seeds = inputs.data.read_json(&inputs.data.seeds_path()).unwrap_or_else(|error| {
-            tracing::warn!(%error, "the file is left out, and written again from the registry");
+            tracing::warn!(%error, "cannot read the seeds file; it will be rewritten from the registry");
             None
         });
         let (cluster, news) = (inputs.cluster.clone(), state.0.news.clone());
@@ -391,7 +391,7 @@ impl Finder {
         let seeds = registry.seeds(self.inputs.own);
         if !registry.predates(self.inputs.own) && seeds != self.seeds {
             if let Err(error) = self.inputs.data.write_json(&self.inputs.data.seeds_path(), &seeds) {
-                tracing::warn!(%error, "the other gateways' addresses could not be written down");
+                tracing::warn!(%error, "cannot save the other gateways' addresses to the seeds file");
             }
             self.seeds = seeds;
         }
@@ -414,7 +414,7 @@ impl Finder {
         });
         let is_stranded = registry.predates(self.inputs.own) && self.started_at.elapsed() >= STRANDED_AFTER;
         if is_stranded && !self.state.report().is_stranded {
-            tracing::warn!("the registry has not reached this gateway: `isthmus problem list` says why");
+            tracing::warn!("this gateway has not received the registry since joining: see `isthmus problem list`");
         }
         let report = Report {
             peers: peers.collect(),

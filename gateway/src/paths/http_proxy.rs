@@ -69,7 +69,7 @@ impl HttpProxy {
 
     /// Opens a tunnel to `host`. Its errors name the proxy, and never the credentials.
     pub(super) async fn tunnel(&self, host: &HostPort, segments: Segments) -> io::Result<TcpStream> {
-        let proxy = self.intercept(host).ok_or_else(|| io::Error::other("NO_PROXY keeps it from the proxy"))?;
+        let proxy = self.intercept(host).ok_or_else(|| io::Error::other("NO_PROXY excludes this host from the proxy"))?;
         let tunnel = async {
             let credentials = match &self.origin {
                 Origin::Configuration(Some(file)) => Some(read_credentials(file).await?),
@@ -83,7 +83,7 @@ impl HttpProxy {
                 .await?;
             match read_status(&mut stream).await? {
                 200..=299 => Ok(stream),
-                status => Err(io::Error::other(format!("it answers {status}: {}", self.remedy(status)))),
+                status => Err(io::Error::other(format!("CONNECT failed with {status}: {}", self.remedy(status)))),
             }
         };
         tunnel.await.map_err(|error: io::Error| io::Error::other(format!("proxy {}: {error}", proxy.uri())))
@@ -94,7 +94,7 @@ impl HttpProxy {
             407 if self.is_configured() => "check `east_west.proxy_credentials`; only Basic authentication works",
             407 => "check the user and password in HTTPS_PROXY; only Basic authentication works",
             403 | 405 => "allow CONNECT to this host and port, or advertise port 443 there",
-            _ => "check that it reaches this host",
+            _ => "check that the proxy can reach this host",
         }
     }
 }
@@ -102,7 +102,7 @@ impl HttpProxy {
 async fn connect(proxy: &Intercept, segments: Segments) -> io::Result<TcpStream> {
     let uri = proxy.uri();
     if uri.scheme() != Some(&Scheme::HTTP) {
-        return Err(io::Error::other("only a proxy with http:// works"));
+        return Err(io::Error::other("unsupported proxy URL scheme: use http://"));
     }
     let address = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
     let ways = lookup_host(address).await?.map(|one| Way::new(one, false)).collect();
@@ -131,7 +131,7 @@ async fn read_status(stream: &mut TcpStream) -> io::Result<u16> {
             Err(_) => break,
         }
     }
-    Err(io::Error::other("it does not answer as an HTTP proxy"))
+    Err(io::Error::other("no valid HTTP response to CONNECT: check the proxy's address"))
 }
 
 #[cfg(test)]

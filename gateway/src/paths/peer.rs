@@ -138,7 +138,7 @@ impl Peer {
         let hosts = self.hosts(&prober.cluster);
         let (mut direct, mut proxied, prefers_proxy) = (Tier::new(), Tier::new(), prober.connector.prefers_proxy());
         let (direct_from, proxied_from) = if prefers_proxy { (hosts.len(), 0) } else { (0, hosts.len()) };
-        self.failures = Vec::from_iter(hosts.is_empty().then(|| "it advertises no address".to_owned()));
+        self.failures = Vec::from_iter(hosts.is_empty().then(|| "the gateway advertises no address".to_owned()));
         for (rank, host) in hosts.into_iter().enumerate() {
             let resolved = prober.resolver.addresses(&host, self.lookup_pause());
             self.failures.extend(resolved.error.map(|error| format!("{host} ({error})")));

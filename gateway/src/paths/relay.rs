@@ -104,7 +104,7 @@ impl Relay {
     /// Returns a connection to an attached gateway, for this gateway or a sidecar of its cluster.
     pub(crate) async fn open(&self, node: NodeId) -> io::Result<TcpStream> {
         let attachment = self.0.attachments.borrow().get(&node).cloned();
-        attachment.ok_or_else(|| io::Error::other("it is not attached to this gateway"))?.take(None).await
+        attachment.ok_or_else(|| io::Error::other("the target gateway is not attached to this relay"))?.take(None).await
     }
 
     /// Ends the connections to gateways that are fenced, have left, or were replaced. Runs for ever.

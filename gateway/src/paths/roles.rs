@@ -33,7 +33,7 @@ pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerT
             Some((_, peer)) => {
                 let cluster = peer.contact.cluster.clone();
                 if let Err(error) = handle.propose(Command::ConfirmRole { cluster }).await {
-                    tracing::warn!(cluster = %peer.contact.cluster, %error, "a cluster does not have its role yet");
+                    tracing::warn!(cluster = %peer.contact.cluster, %error, "cannot confirm a cluster's role; retrying");
                     sleep(LOOK_INTERVAL).await;
                 }
             }

@@ -80,7 +80,7 @@ impl Default for LinkService {
 impl LinkService {
     fn admit<T>(&self, request: &Request<T>) -> Result<OwnedSemaphorePermit, Status> {
         caller::calling_gateway(request)?;
-        let busy = |_| Status::resource_exhausted("other tests are running there; try again in ten seconds");
+        let busy = |_| Status::resource_exhausted("the peer is busy with other link tests; try again in ten seconds");
         self.0.clone().try_acquire_owned().map_err(busy)
     }
 }

@@ -103,7 +103,7 @@ impl Peer {
         loop {
             let request = self.request(&mut pace);
             match self
-                .wait_for(health::watch(self.link.channel(), request), (Duration::ZERO, 4), "it does not answer")
+                .wait_for(health::watch(self.link.channel(), request), (Duration::ZERO, 4), "health request timed out")
                 .await
             {
                 Some(Ok(stream)) => {
@@ -119,7 +119,7 @@ impl Peer {
                         }
                         Ended::Broken { why, .. } | Ended::Over(why) => self.mark_down(false, &why),
                         Ended::Invalid(error) => {
-                            self.mark_down(false, &format!("its health report is invalid: {error}"));
+                            self.mark_down(false, &format!("the peer's health report is invalid: {error}"));
                             sleep(INVALID_PAUSE).await;
                         }
                     }
@@ -201,7 +201,7 @@ impl Peer {
 
     /// Reads a stream to its end, and returns how it ended.
     async fn read_stream(&self, mut stream: Updates, mut request: HealthRequest, pace: &mut Pace) -> Ended {
-        const STOPPED: &str = "its health reports stopped";
+        const STOPPED: &str = "the peer's health reports stopped";
         let reopen = || Ended::Broken { why: String::new(), after_update: true };
         let (mut first, is_believed) = (true, self.is_believed());
         loop {
@@ -243,7 +243,7 @@ impl Peer {
                     }
                     first = false;
                 }
-                Some(Ok(None)) => return Ended::Over("it ended its health stream".to_owned()),
+                Some(Ok(None)) => return Ended::Over("the peer ended its health stream".to_owned()),
                 Some(Err(status)) => return Ended::Broken { why: status.message().to_owned(), after_update: !first },
                 None => return Ended::Over(STOPPED.to_owned()),
             }

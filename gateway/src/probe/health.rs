@@ -46,7 +46,7 @@ pub(crate) fn unchecked_instances(catalog: &LocalCatalog) -> impl Iterator<Item 
         let (address, check) = unchecked.next()?;
         let why = match check {
             Some(_) => format!("a gateway runs {CHECKS_MAX} checks at most; remove `health` from some services"),
-            None => "it lacks the port of the check; add that port, or check another".to_owned(),
+            None => "the instance lacks the port of the health check; add it, or check another port".to_owned(),
         };
         let count = unchecked.count() + 1;
         Some((

@@ -40,7 +40,7 @@ pub(super) async fn keep_stream_open(
 ) {
     loop {
         if let Err(status) = send_reports(client.clone(), ticket.clone(), &metrics, &comparisons, &dry_runs).await {
-            tracing::debug!(%status, "the gateway takes no reports at present");
+            tracing::debug!(%status, "the Observe stream to the gateway failed; retrying");
         }
         // Stop the taps of the ended stream; the next stream brings its own.
         metrics.telemetry.taps().follow(Taps::default());

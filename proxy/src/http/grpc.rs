@@ -29,9 +29,9 @@ pub(crate) fn message(body: &Bytes) -> Option<Bytes> {
 /// The reason why a message of a stream is refused.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(crate) enum MessageError {
-    #[error("its message is compressed, which is not supported")]
+    #[error("the gRPC message is compressed, which is not supported")]
     Compressed,
-    #[error("its message has {length} bytes, and the limit is {len_max}")]
+    #[error("the gRPC message has {length} bytes, and the limit is {len_max}")]
     TooLong { length: usize, len_max: usize },
 }
 

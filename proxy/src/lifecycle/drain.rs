@@ -242,7 +242,7 @@ impl DataPlane {
         let notified = timeout(ANSWER_WITHIN, notifying)
             .await
             .unwrap_or_else(|_| Err("the sidecar does not answer the shutdown notice".to_owned()));
-        notified.inspect_err(|error| tracing::debug!(%sidecar, error, "a sidecar keeps its sessions")).is_ok()
+        notified.inspect_err(|error| tracing::debug!(%sidecar, error, "the shutdown notice failed")).is_ok()
     }
 }
 

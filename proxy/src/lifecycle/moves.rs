@@ -116,7 +116,7 @@ impl Moves<'_> {
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(%error, service = %self.service, "a session stays on its connection")
+                    tracing::debug!(%error, service = %self.service, "cannot move a session to a new connection")
                 }
             }
         }

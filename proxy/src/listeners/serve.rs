@@ -153,7 +153,7 @@ impl Listener {
                 self.for_service(plane, Peer::OwnWorkload, destination, accepted).await;
             }
             Lookup::NotRequested(_) if is_in_mesh => {
-                tracing::warn!(%original, "no gateway says how to reach this service: connection closed");
+                tracing::warn!(%original, "no gateway answered the lookup of this service: connection closed");
             }
             // A gateway that does not answer must not cut a workload off from everything else.
             Lookup::NotFound | Lookup::NotOurs | Lookup::NotRequested(_) => {
@@ -327,7 +327,7 @@ where
     plane.metrics().handshake_failed(error.reason());
     // A clean close shows the peer that none of its requests was read, so it may retry them elsewhere.
     if let Err(error) = tls.shutdown().await {
-        tracing::debug!(%error, peer = %address, "a refused session broke");
+        tracing::debug!(%error, peer = %address, "cannot close a refused session cleanly");
     }
     None
 }

@@ -137,7 +137,7 @@ impl ConnectionLimit {
                     of = &**name,
                     limit = each,
                     limit_for_all = all,
-                    "a share of the limit is used up: more is refused"
+                    "a share of the limit is used up: new connections or requests are refused"
                 );
             }
             return Err(Reason::Total);

@@ -165,7 +165,7 @@ impl<S: AsyncRead + Unpin> Leaving<S> {
             _ if old.is_pending() => Poll::Pending,
             _ => Poll::Ready(Err(io::Error::new(
                 io::ErrorKind::UnexpectedEof,
-                "a connection broke while its session moved",
+                "bytes were lost while the session moved to a new connection",
             ))),
         }
     }

@@ -121,7 +121,7 @@ impl CallerAddresses {
         }
         let last = self.0.lock().replace((Instant::now(), is_in_force));
         if !is_in_force && last.is_some_and(|(_, was_in_force)| was_in_force) {
-            tracing::warn!("the application sees its own address as its callers': the rules of `redirect` are gone");
+            tracing::warn!("the nftables rules of `redirect` are gone: the application cannot see caller addresses");
         }
         is_in_force
     }

@@ -64,7 +64,7 @@ fn find_tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec
                 continue;
             }
             if all.len() == TOKENS_MAX {
-                return Err(token_error(format_args!("the request has more than {TOKENS_MAX}")));
+                return Err(token_error(format_args!("the request has more than {TOKENS_MAX} tokens")));
             }
             all.push(Found { text, place });
         }

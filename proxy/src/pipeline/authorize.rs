@@ -300,5 +300,5 @@ fn only_requests(permitted: &Permitted) -> Result<(), Error> {
     if permitted.checks().is_empty() {
         return Ok(());
     }
-    Err(Error::denied("a CUSTOM authorization policy there needs HTTP requests, and this connection is not HTTP"))
+    Err(Error::denied("the destination's CUSTOM authorization policy needs HTTP, but this connection is not HTTP"))
 }

@@ -327,7 +327,7 @@ pub(super) fn detect_dry_run(scope: &Scope, request: &mut Request<Received>) -> 
 /// Answers an authorized dry run, with success if the application accepts a connection.
 pub(super) async fn answer_dry_run(plane: &DataPlane, endpoints: &LocalEndpoints) -> Result<Response<Body>, Error> {
     let connecting = async {
-        let mut last = Error::unavailable("no instance takes a connection");
+        let mut last = Error::unavailable("no instance of the service accepts a connection");
         for address in &endpoints.addresses {
             match plane.applications().try_connect(*address).await {
                 Ok(()) if endpoints.permitted.checks().is_empty() => return Ok(reply::empty(StatusCode::OK)),

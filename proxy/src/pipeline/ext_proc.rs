@@ -150,7 +150,7 @@ impl Stream {
     /// Handles a service's failure: returns an error unless the processor is `fail_open`.
     fn handle_failure(&self, reason: &str) -> Result<(), Error> {
         let Processor { service, fail_open, .. } = &self.processor;
-        tracing::debug!(%service, reason, passes = fail_open, "a service did not process a request");
+        tracing::debug!(%service, reason, passes = fail_open, "the external processor failed on a request");
         if *fail_open {
             return Ok(());
         }

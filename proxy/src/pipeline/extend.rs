@@ -79,7 +79,7 @@ async fn run_phase(
             if running.plugin.fails_open {
                 continue;
             }
-            return Err(plugin_error(&running, "it does not run"));
+            return Err(plugin_error(&running, "its process is not running"));
         };
         let (number, [of_request, of_response]) = link.begin(connection.clone());
         let (is_over, outcome) = Default::default();
@@ -158,7 +158,7 @@ impl Extensions {
 /// Returns the error for a request whose plug-in failed and does not fail open.
 fn plugin_error(running: &Running, reason: &str) -> Error {
     let name = &running.name;
-    tracing::debug!(plugin = %name, reason, "a plug-in failed at a request");
+    tracing::debug!(plugin = %name, reason, "a plug-in failed while processing a request");
     Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("the plug-in {name} failed: {reason}"))
 }
 

@@ -311,7 +311,7 @@ pub(super) async fn connect_to_address(
         Scope::Session(session, LandingSite::Gateway) => (None, Some(&session.service)),
         _ => (None, None),
     };
-    let mut last = Error::unavailable("no address");
+    let mut last = Error::unavailable("the destination has no address to connect to");
     for address in addresses {
         let stream = match connection.listener.callers.connect(caller, *address, tcp.keepalive, CONNECT_WITHIN).await {
             Ok(stream) => stream,

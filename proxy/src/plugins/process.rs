@@ -155,7 +155,7 @@ async fn run(
             Ok(End::Over)
         }
         (Err(_), None) => Err(format!(
-            "its process ended at the start ({status}): compiling it may need more than {} MiB of memory{}",
+            "its process ended during startup ({status}): compiling it may need more than {} MiB of memory{}",
             memory_max >> 20,
             if share.is_some() { ", its share of the container's memory limit" } else { "" },
         )),

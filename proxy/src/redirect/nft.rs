@@ -41,7 +41,7 @@ fn start(arguments: &[&str]) -> anyhow::Result<(Child, PipeReader)> {
 fn refusal(said: &str) -> String {
     let lacks_module = ["not supported", "No such file or directory", "Invalid argument"];
     let cause = if said.contains("not permitted") {
-        "are you root, with the capability NET_ADMIN? Does `redirect --hold` have the table?"
+        "are you root, with the capability NET_ADMIN? Does `redirect --hold` own the table?"
     } else if lacks_module.iter().any(|sign| said.contains(sign)) {
         "the kernel needs the modules nf_tables (with NF_TABLES_INET), nft_chain_nat, nft_nat, nft_redir and \
          nft_fib_inet: see docs/how-to/platforms.md."

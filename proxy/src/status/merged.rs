@@ -64,7 +64,7 @@ impl Scraper {
         let scraped =
             timeout(ANSWER_WITHIN, self.fetch(accept, turn)).await.map_err(|error| error.to_string()).flatten();
         scraped.unwrap_or_else(|error| {
-            tracing::debug!(error, address = %self.address, "the application's metrics are left out");
+            tracing::debug!(error, address = %self.address, "cannot scrape the application's metrics");
             Scraped { text: None, is_open: false }
         })
     }

@@ -248,7 +248,7 @@ impl Pool {
         for _ in 0..REFUSED_RETRIES_MAX {
             match self.try_http2(address, keepalive, body, attempt()).await {
                 Err(AppError::Exchange(_, SendError::NotSent(error))) if body.is_intact() => {
-                    tracing::debug!(%address, %error, "the application turned a request away; sent again");
+                    tracing::debug!(%address, %error, "the application refused an HTTP/2 stream; retrying");
                 }
                 done => return done,
             }

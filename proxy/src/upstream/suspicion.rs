@@ -2,9 +2,9 @@
 //!
 //! | state | since | effect |
 //! | --- | --- | --- |
-//! | doubt | a ping or a dial is unanswered for the path's patience | Unsent requests take the first way that opens. Safe ones are also sent there, within the retry budget. |
-//! | grave doubt | three times as long | The destination is ejected once another way is open. |
-//! | failure | 8 s for a dial, 60 s for a session | Requests that have found no other way fail. |
+//! | stall | a ping or a dial is unanswered for the path's hedge delay | Unsent requests use the first destination that connects. Safe requests are hedged there, within the retry budget. |
+//! | severe stall | three times as long | The destination is ejected once another one is connected. |
+//! | failure | 8 s for a dial, 60 s for a session | Requests that have found no other destination fail. |
 
 use std::future::poll_fn;
 use std::pin::Pin;

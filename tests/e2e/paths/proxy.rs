@@ -80,7 +80,7 @@ async fn the_proxy_of_the_environment_is_used_only_while_a_direct_connection_fai
         vec![format!("HTTPS_PROXY=http://ann:p%40ss%3Aword@{SQUID}"), "NO_PROXY=a.example,.test".to_owned()];
     let token = east.join_token("plant").await;
     let log = refused_join(&mut plant, &token).await;
-    assert!(log.contains("NO_PROXY keeps it from the proxy"), "{log}");
+    assert!(log.contains("NO_PROXY excludes this host from the proxy"), "{log}");
 
     plant.environment[1] = "NO_PROXY=a.example".to_owned();
     reconfigure(&plant, "{attempt: 1s, deadline: 1s}", "{}");

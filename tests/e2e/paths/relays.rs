@@ -90,7 +90,7 @@ async fn a_firewall_between_two_members_is_bypassed_only_if_relay_and_target_agr
     let mut east = found(&wan, "east_west: {relay: false}").await;
     let at_site = |name, site| Cluster::at_site(name, &wan, site, "");
     let (west, mut eu) = tokio::join!(join(at_site("us-west", 1), &east), join(at_site("eu", 2), &east));
-    has_problem(&west, &[&format!("Tried: {} (", eu.at(port::EAST_WEST)), "us-east hears it", "east_west.relay"]).await;
+    has_problem(&west, &[&format!("Tried: {} (", eu.at(port::EAST_WEST)), "us-east reaches the gateway", "east_west.relay"]).await;
 
     // `eu` is a member from before there were relays.
     eu.crash().await;

@@ -103,7 +103,7 @@ impl RootAuthority {
         key: &[u8],
         now: SystemTime,
     ) -> Result<Self, IdentityError> {
-        let unreadable = |_| IdentityError::Certificate { role: "root", reason: "it is not in PEM".to_owned() };
+        let unreadable = |_| IdentityError::Certificate { role: "root", reason: "it is not valid PEM".to_owned() };
         let certificate = CertificateDer::from_pem_slice(certificate).map_err(unreadable)?;
         let certificate = RootCertificate::new(certificate.to_vec(), &federation, now)?;
         let key = Zeroizing::new(PrivatePkcs8KeyDer::from_pem_slice(key).map_err(|_| IdentityError::Key)?);

@@ -1,9 +1,9 @@
 //! The one dialer of sessions, gateways' channels and joins. It staggers attempts over all ways to a peer, as RFC 8305
 //! does: an attempt that is overdue goes on, and another begins beside it.
 //!
-//! | state of a way | its next attempt begins |
+//! | state of a path | its next attempt begins |
 //! | --- | --- |
-//! | untried | 250 ms after the way before it, or when that has failed |
+//! | untried | 250 ms after the previous path, or as soon as that path fails |
 //! | no connection | after 2 s; at a load balancer after 250 ms, and then every 100 ms |
 //! | connected, no handshake | when the handshake is overdue, with small segments |
 //! | failed | never |
@@ -221,9 +221,9 @@ where
         }
     }
     Err(NotOpened::TimedOut(match progress.get() {
-        None => "it accepts no connection; check its address, routes and firewalls",
+        None => "the TCP connect timed out; check the peer's address, routes and firewalls",
         Some(_) => {
-            "it accepts connections, but does not answer the handshake; its process is frozen, or the path drops large \
+            "the peer accepts TCP, but does not answer the handshake; its process is frozen, or the path drops large \
              packets (check the MTU)"
         }
     }))
@@ -287,7 +287,7 @@ fn best_error<A, C, H>(mut attempts: Vec<Attempt<A, C, H>>) -> NotOpened {
         .into_iter()
         .rev()
         .find_map(|attempt| if let Stage::Ended(error) = attempt.stage { error } else { None });
-    last.unwrap_or_else(|| NotOpened::Connect(io::Error::other("it has no address")))
+    last.unwrap_or_else(|| NotOpened::Connect(io::Error::other("the peer has no address")))
 }
 
 /// Like [`dial`], for a connection whose handshake others make.

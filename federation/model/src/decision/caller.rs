@@ -1,11 +1,11 @@
 //! Turns a connection into a caller, and decides whether its statements about another client are believed.
 //!
-//! | certificate | caller | believed |
+//! | certificate | caller | trusted as a forwarder |
 //! | --- | --- | --- |
 //! | none | anonymous | as far as the listener trusts its proxies |
 //! | a workload's, of the federation | workload | never |
 //! | a workload's, of istiod | workload | if it has an account of Istio's ingress, in a trusted namespace |
-//! | a gateway's | gateway or ingress | if its cluster is the own one, or trusted |
+//! | a gateway's | gateway or ingress | if its cluster is local or trusted |
 
 use std::net::IpAddr;
 

@@ -236,13 +236,13 @@ mod tests {
                 (3, candidate(3, "r3", true, true)),
             ]
         };
-        assert_eq!(plan_of(&voters(false)), [1, 2, 3], "nobody else is there");
+        assert_eq!(plan_of(&voters(false)), [1, 2, 3], "there is no replacement");
         let with = |eligible, other: Candidate| [voters(eligible), vec![(4, other)]].concat();
         assert_eq!(plan_of(&with(true, candidate(4, "r4", false, true))), [1, 2, 3]);
         assert_eq!(plan_of(&with(false, candidate(4, "r4", false, true))), [1, 3, 4]);
-        assert_eq!(plan_of(&with(false, candidate(4, "r4", false, false))), [1, 2, 3], "that one is not in step");
+        assert_eq!(plan_of(&with(false, candidate(4, "r4", false, false))), [1, 2, 3], "the replacement is not eligible");
         assert_eq!(plan_of(&with(false, candidate(2, "r2", false, true))), [1, 3, 4], "its cluster's other gateway");
-        assert_eq!(plan_of(&with(false, candidate(1, "r1", false, true))), [1, 2, 3], "one of a cluster");
+        assert_eq!(plan_of(&with(false, candidate(1, "r1", false, true))), [1, 2, 3], "at most one voter per cluster");
     }
 
     #[test]
@@ -286,7 +286,7 @@ mod tests {
             prop_assert!(voters.len() <= voters_max);
             prop_assert_eq!(clusters_of(&voters, &candidates).len(), voters.len());
             for id in voters.difference(&voters_of(&candidates)) {
-                prop_assert!(candidates[id].eligible, "who comes in follows and answers");
+                prop_assert!(candidates[id].eligible, "a new voter must be eligible");
             }
         }
 
@@ -305,7 +305,7 @@ mod tests {
                 }
                 current = with_voters(&current, &after);
                 steps += 1;
-                prop_assert!(steps <= 16, "it does not come to rest");
+                prop_assert!(steps <= 16, "the voter set does not converge");
             }
             // Once the plan has converged, no unresponsive voter remains that could be replaced.
             let voters = voters_of(&current);

@@ -1,13 +1,13 @@
 //! Chooses the gateways that one gateway watches. It learns about all others from its hubs.
 //!
-//! | the other gateway | is watched |
+//! | the peer | heartbeats |
 //! | --- | --- |
-//! | is a sibling, or both vote | closely |
-//! | is of a cluster that is called, or would be next | closely |
-//! | counts against rate limits of the federation, as this one does | closely |
-//! | is a hub of this one | quietly, and closely while a call may depend on it |
-//! | has this one as a hub or relay, or one of the two leads | quietly |
-//! | is heard by no hub, or no hub relays | quietly, a few at a time |
+//! | is in the same cluster, or both are voters | fast |
+//! | is in a cluster that is called, or is next for failover | fast |
+//! | uses federation-wide rate limits, as this gateway does | fast |
+//! | is a hub of this gateway | slow, but fast while a call may depend on it |
+//! | uses this gateway as a hub or relay, or either is the Raft leader | slow |
+//! | is connected to no hub, or no hub relays | slow, for a few peers at a time |
 //!
 //! All gateways take their hubs from one order, so any two share one, and hubs need no protocol among themselves. A
 //! member that cannot use the first hubs makes its own a *rendezvous*, which all others then take as well.

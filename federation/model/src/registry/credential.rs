@@ -54,7 +54,7 @@ impl FromStr for Fingerprint {
             let digest = |text: &str| Digest::try_from(text.to_owned()).ok();
             Some(Self { id: id.parse().ok()?, secret_hash: digest(secret_hash)?, root: digest(root)? })
         };
-        read().ok_or("copy the fingerprint that `isthmus credential create` printed; the credential itself is secret")
+        read().ok_or("invalid fingerprint: copy the one that `isthmus credential create` printed; the credential itself is secret")
     }
 }
 
@@ -145,7 +145,7 @@ impl Registry {
         let has_changed = !changes.is_empty();
         self.tokens.extend(changes);
         if self.tokens.values().filter(|token| token.credential().is_some()).count() > RECORDS_MAX {
-            return Err(limit_reached("credentials, with the used and revoked ones,", RECORDS_MAX));
+            return Err(limit_reached("credentials (including used and revoked ones)", RECORDS_MAX));
         }
         Ok(has_changed)
     }

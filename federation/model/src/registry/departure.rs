@@ -121,7 +121,7 @@ impl Registry {
             return Err(Refusal::FencesItself);
         }
         if why.len() > WHY_LEN_MAX {
-            return Err(limit_reached("bytes of a reason", WHY_LEN_MAX));
+            return Err(limit_reached("bytes in a fence reason", WHY_LEN_MAX));
         }
         if !self.is_member(cluster) && self.was_fenced(cluster) {
             return Ok(Outcome::Unchanged);
@@ -286,7 +286,7 @@ impl Registry {
         if denied < DENIED_BY_ITSELF_MAX {
             return Ok(());
         }
-        Err(limit_reached("keys of one cluster that are not trusted any more", DENIED_BY_ITSELF_MAX))
+        Err(limit_reached("denied keys per cluster", DENIED_BY_ITSELF_MAX))
     }
 
     /// Denies a key. The list is full only if clusters fill it deliberately; the cluster with the most entries then

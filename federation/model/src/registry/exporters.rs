@@ -69,7 +69,7 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         }
         if known.is_none() && self.export_rules.len() >= RULES_MAX {
-            return Err(limit_reached("rules about who may export", RULES_MAX));
+            return Err(limit_reached("export rules", RULES_MAX));
         }
         if clusters.is_empty() {
             self.export_rules.remove(scope);

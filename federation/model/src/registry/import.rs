@@ -132,7 +132,7 @@ pub fn describe_conflicts(offers: &Offers) -> Option<(String, String)> {
     });
     let messages = messages.collect::<Vec<_>>().join("; ");
     (!reasons.is_empty())
-        .then(|| (reasons.join(","), format!("not as in {oldest}, whose export is the oldest and counts: {messages}")))
+        .then(|| (reasons.join(","), format!("conflicts with the oldest export (in {oldest}), which wins: {messages}")))
 }
 
 /// Returns a conflict's condition reason, and the name of the conflicting field in Kubernetes.

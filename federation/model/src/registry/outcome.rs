@@ -70,7 +70,7 @@ pub enum Refusal {
     },
     /// Presented for a member that has more rights than the token gives, or that it has neither named nor admitted.
     #[error(
-        "cluster {cluster} is a member already, and the token does not give the rights of that {present}: check `cluster` in the gateway's configuration, or create a token with --cluster {cluster}"
+        "cluster {cluster} is a member already, and the token may not add a gateway to it (its role is {present}): check `cluster` in the gateway's configuration, or create a token with --cluster {cluster}"
     )]
     TokenWrongRole {
         /// The cluster that presented it.
@@ -118,7 +118,7 @@ pub enum Refusal {
     },
     /// A credential was presented for a cluster that was heard lately.
     #[error(
-        "cluster {cluster} is a member, and its credential admits a gateway only after all former ones have been silent for {silence_secs} s"
+        "cluster {cluster} is a member, and its credential admits a gateway only after all its former gateways have been unreachable for {silence_secs} s"
     )]
     ClusterAnswers {
         /// The cluster.
@@ -128,7 +128,7 @@ pub enum Refusal {
     },
     /// A token that names no cluster was presented for a name that has rights, or had them.
     #[error(
-        "the name {cluster} is declared, invited, in a rule, or that of a former member: let it join with its credential, or with `isthmus token create --cluster {cluster}`"
+        "the cluster name {cluster} is reserved by a declaration, a token, a rule or a former member: join with the cluster's credential, or with `isthmus token create --cluster {cluster}`"
     )]
     NameDeclared {
         /// The cluster.
@@ -164,7 +164,7 @@ pub enum Refusal {
     },
     /// No remaining gateway could decrypt the root's key.
     #[error(
-        "cluster {cluster} is the last that keeps the root's key: let others keep it first (`isthmus ca show`, `isthmus cluster set-role NAME keeper`)"
+        "cluster {cluster} is the last that keeps the root's key: make another cluster a keeper first (`isthmus ca show`, `isthmus cluster set-role NAME keeper`)"
     )]
     LastKeeper {
         /// The last keeper.
@@ -273,7 +273,7 @@ pub enum Refusal {
     KeyOutdated,
     /// A gateway returns later than the leader's configuration allows.
     #[error(
-        "the certificate expired longer ago than `join.return_within` of the voters allows: join again with a new token"
+        "the gateway's certificate has been expired for longer than the voters' `join.return_within`: join again with a new token"
     )]
     ReturnsTooLate,
     /// A named bound was reached.

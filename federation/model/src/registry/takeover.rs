@@ -86,13 +86,13 @@ pub struct Fork {
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Objection {
     /// The other registry does not descend from this one.
-    #[error("both sides were taken over or restored")]
+    #[error("the registries have diverged: both sides were taken over or restored")]
     Diverged,
     /// The taker is not trusted with the key here.
-    #[error("cluster {0} is not a keeper of the root's key here")]
+    #[error("cluster {0} is not a keeper in this gateway's registry")]
     NotKeeper(ClusterName),
     /// Another root signs here.
-    #[error("the takeover is not signed by the root that signs here")]
+    #[error("the takeover is not signed by the current root CA of this gateway's registry")]
     OtherRoot,
 }
 

@@ -111,7 +111,7 @@ impl std::str::FromStr for ClusterRole {
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         let mut all = [Self::Keeper, Self::Voter, Self::Witness, Self::Guest, Self::Untrusted].into_iter();
-        all.find(|role| role.to_string() == text).ok_or("a role is keeper, voter, witness, guest or untrusted")
+        all.find(|role| role.to_string() == text).ok_or("expected keeper, voter, witness, guest or untrusted")
     }
 }
 

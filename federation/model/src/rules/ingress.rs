@@ -41,7 +41,7 @@ pub fn read_health_path(text: &str) -> Result<Arc<str>, String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
     let is_path = text.starts_with('/') && (2..=HEALTH_PATH_MAX).contains(&text.len()) && text.chars().all(is_plain);
     is_path.then(|| text.into()).ok_or_else(|| {
-        format!("{text:?} is no path for a health check: write one like /region-health, with up to {HEALTH_PATH_MAX} letters, digits and /-._~")
+        format!("{text:?} is not a valid health check path: use a path like /region-health, with up to {HEALTH_PATH_MAX} letters, digits and /-._~")
     })
 }
 

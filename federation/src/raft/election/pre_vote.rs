@@ -183,7 +183,7 @@ impl election_server::Election for ElectionService {
         if !self.0.clocks.is_in_sync() {
             return Err(Status::failed_precondition("this gateway's clock differs from the voters' clocks"));
         }
-        tracing::info!(from = candidacy.node, "this gateway is handed the registry's lead: it stands for election");
+        tracing::info!(from = candidacy.node, "leadership transfer requested: this gateway stands for election");
         self.0.start_election().await;
         Ok(Response::new(Standing {}))
     }

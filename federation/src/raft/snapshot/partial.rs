@@ -14,7 +14,7 @@ pub(crate) const SNAPSHOT_LEN_MAX: u64 = 512 << 20;
 /// The reason that a chunk is refused.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum Refused {
-    #[error("a snapshot of {0} bytes is larger than any registry: {SNAPSHOT_LEN_MAX} at most")]
+    #[error("a snapshot of {0} bytes exceeds the limit of {SNAPSHOT_LEN_MAX} bytes")]
     TooLong(u64),
     #[error("the chunk ends beyond the snapshot's announced length of {0} bytes")]
     Beyond(u64),

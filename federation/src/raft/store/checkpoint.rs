@@ -64,7 +64,7 @@ impl Checkpoint {
             })
         };
         if let Ok(Err(error)) = self.file.disk.run(write).await {
-            tracing::debug!(%error, "the next start replays the registry's log");
+            tracing::debug!(%error, "cannot write the checkpoint; the next start replays the registry's log");
         }
     }
 }

@@ -82,7 +82,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
             let returned = match ask(asker, cluster, &MembershipChange::Evacuate { percent }).await {
                 Ok(_) => format!("{cluster} is back at {percent} % evacuated"),
                 Err(error) => format!(
-                    "run `isthmus cluster evacuate {cluster} --undo`, because the calls did not return: {error}"
+                    "run `isthmus cluster evacuate {cluster} --undo`, because the rollback failed: {error}"
                 ),
             };
             return Err(CliError::Failed(format!("{reason}; {returned}")));
@@ -92,7 +92,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         100 => remaining(asker, &plan, changed_at).await,
         _ => format!("is {percent} % evacuated."),
     };
-    notify(format_args!("{cluster} {state}\nTo take that back: isthmus cluster evacuate {cluster} --undo"));
+    notify(format_args!("{cluster} {state}\nTo undo: isthmus cluster evacuate {cluster} --undo"));
     Ok(())
 }
 
@@ -104,7 +104,7 @@ async fn remaining(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) ->
         sleep(wait).await;
     }
     match traffic(asker).await.map(|report| (arrivals(&report, plan), report.silent_gateways.join(", "))) {
-        Err(error) => format!("is set to 100 % evacuated, and its calls cannot be read: {error}"),
+        Err(error) => format!("is set to 100 % evacuated, but its traffic report cannot be read: {error}"),
         Ok((Some(arrivals), _)) => format!("is set to 100 % evacuated, but {arrivals}"),
         Ok((None, silent)) if silent.is_empty() => {
             "is 100 % evacuated: no call of its exports was reported for the last 10 s.".to_owned()
@@ -214,7 +214,7 @@ impl Errors {
     fn summary(&self, cluster: &ClusterName) -> String {
         let [all, elsewhere] = &self.all;
         let here = 100.0 * (all.per_second - elsewhere.per_second) / all.per_second.max(f64::MIN_POSITIVE);
-        let silent = self.silent_gateways.iter().map(|gateway| format!("; no report of {gateway}")).collect::<String>();
+        let silent = self.silent_gateways.iter().map(|gateway| format!("; no report from {gateway}")).collect::<String>();
         format!("{} calls/s, {here:.0} % of them to {cluster}; errors: {}{silent}", all.rate(), all.errors())
     }
 

@@ -143,7 +143,7 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
 }
 
 async fn preflight(client: &Client) -> Result<Vec<Finding>, CliError> {
-    preflight::check(client).await.map_err(|error| super::failed("cannot look at the cluster", &error))
+    preflight::check(client).await.map_err(|error| super::failed("cannot inspect the cluster", &error))
 }
 
 /// Checks whether a cluster is fit for an installation. Prints the findings, and fails if one is an error.
@@ -258,7 +258,7 @@ impl Installation {
         let dns = ClusterDns::new(self.client.clone());
         if dns.is_loading(gateways_do).await {
             let what = format!("the cluster's DNS is being set up for {ZONE}, which usually takes a minute or two");
-            return Some(warning(what, "nothing to do: check again then"));
+            return Some(warning(what, "nothing to do: check again in two minutes"));
         }
         Some(match dns.remedy(&self.context, gateways_do).await {
             Ok(None) => {

@@ -82,7 +82,7 @@ async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
     if pod.metadata.deletion_timestamp.is_some() {
         return "stopping".to_owned();
     }
-    let Some(status) = &pod.status else { return "it was not seen by the cluster yet".to_owned() };
+    let Some(status) = &pod.status else { return "the pod has no status yet".to_owned() };
     let conditions = status.conditions.as_deref().unwrap_or_default();
     let unscheduled =
         conditions.iter().find(|condition| condition.type_ == "PodScheduled" && condition.status != "True");

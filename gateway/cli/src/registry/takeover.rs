@@ -91,13 +91,13 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     if let Some(out) = &args.out {
         write(out, &plan.takeover)?;
         notify(format_args!(
-            "Where the root's key is: isthmus registry sign --root-dir DIR --takeover {} --out FILE",
+            "On the machine with the root's key: isthmus registry sign --root-dir DIR --takeover {} --out FILE",
             out.display()
         ));
         return Ok(());
     }
     if plan.offline && request.signed.is_none() {
-        return Err(CliError::Failed("the root's key is offline, and has to sign: begin with --out FILE".to_owned()));
+        return Err(CliError::Failed("the root's key is offline: export the takeover for signing with --out FILE".to_owned()));
     }
     ask(args.yes, "Take over?")?;
     let answer = asker.client.at_gateway(&plan.gateway).post("/v1/registry/takeover", &request).await?;
@@ -130,7 +130,7 @@ pub(super) fn sign(args: &SignArgs) -> Result<(), CliError> {
     if root.digest() != takeover.root {
         return Err(failed(
             &args.takeover,
-            format_args!("it asks root {}, and this is {}", takeover.root, root.digest()),
+            format_args!("the takeover needs root {}, but --root-dir has root {}", takeover.root, root.digest()),
         ));
     }
     notify(format_args!(
@@ -153,7 +153,7 @@ pub(super) async fn follow(asker: &Asker, FollowArgs { cluster, yes }: FollowArg
 }
 
 fn ask(yes: bool, question: &str) -> Result<(), CliError> {
-    if yes || confirmed(question)? { Ok(()) } else { Err(CliError::Failed("nothing was done".to_owned())) }
+    if yes || confirmed(question)? { Ok(()) } else { Err(CliError::Failed("not confirmed: nothing was done".to_owned())) }
 }
 
 /// Reads a file that `command` has written. An editor on the way may have added a byte order mark.
@@ -163,7 +163,7 @@ fn read<T: DeserializeOwned>(path: &Path, command: &str) -> Result<T, CliError> 
         .and_then(|file| file.take(FILE_BYTES_MAX).read_to_string(&mut text))
         .map_err(|error| failed(path, error))?;
     serde_json::from_str(text.trim_start_matches('\u{feff}'))
-        .map_err(|error| failed(path, format_args!("it is not a file of `{command}`: {error}")))
+        .map_err(|error| failed(path, format_args!("not a valid output file of `{command}`: {error}")))
 }
 
 fn write(path: &Path, content: &impl Serialize) -> Result<(), CliError> {

@@ -125,7 +125,7 @@ impl Gateway {
             );
         } else {
             notify(
-                "nftables does not work here, so services take their ports from this machine's servers: install it, and run this again",
+                "nftables does not work here, so service ports can conflict with this machine's servers: install nftables, and run this again",
             );
         }
         plan.write(file, config);

@@ -75,7 +75,7 @@ impl Resolver {
                     gateways.iter().filter(|at| at.port() == PORT).map(SocketAddr::ip).collect();
                 if gateways.is_empty() {
                     return Some(
-                        "the gateways do not answer on port 53, the only one that /etc/resolv.conf can mean: see docs/how-to/dns.md",
+                        "the gateways do not answer on port 53, the only port that /etc/resolv.conf supports: see docs/how-to/dns.md",
                     );
                 }
                 plan.write(RESOLV_CONF, with_gateways(text, &gateways));

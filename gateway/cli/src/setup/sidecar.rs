@@ -99,7 +99,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let directory = Path::new(DIRECTORY).join(SIDECARS);
     if let Some(other) = other_sidecar(&directory, name) {
         let text = format!(
-            "this machine has a sidecar for {other}, and rules for one: docs/how-to/sidecars-on-machines.md says how to run another"
+            "this machine has a sidecar for {other}, and the redirection rules support only one: docs/how-to/sidecars-on-machines.md says how to run another"
         );
         return Err(CliError::Failed(text));
     }
@@ -115,7 +115,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         args.outbound_sources.iter().find(|network| network.addr().is_ipv4() != addresses.own.is_ipv4())
     {
         return Err(CliError::Usage(format!(
-            "--outbound-sources {other}: give the containers a network of the family of {}",
+            "--outbound-sources {other}: give the containers a network of the same IP family as {}",
             addresses.own
         )));
     }

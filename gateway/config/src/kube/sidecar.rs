@@ -80,5 +80,5 @@ pub fn unsuitable(spec: &Value) -> Option<String> {
     if spec["hostNetwork"] == true {
         return Some("the pod uses its node's network (hostNetwork)".to_owned());
     }
-    other_mesh(spec).map(|other| format!("the pod has another mesh's, {other}"))
+    other_mesh(spec).map(|other| format!("the pod has another mesh's sidecar, {other}"))
 }

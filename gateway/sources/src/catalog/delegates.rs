@@ -35,7 +35,7 @@ pub(super) fn resolve(routes: &mut Routes, grants: &Grants<'_>, errors: &mut Vec
         let mut resolve = |rules: &[Rule], is_at_gateway: bool| {
             let rules_of = |named: &NamespacedName| {
                 let Some((key, delegate)) = find_delegate(&written, name, named) else {
-                    return Err(format!("{named} is no VirtualService without hosts that is exported here"));
+                    return Err(format!("{named} must be a VirtualService without hosts, exported to this namespace"));
                 };
                 if !admitted.contains(name) {
                     return Err(COPIES.left_out(&name.name.namespace));
@@ -85,7 +85,7 @@ fn expand(
                     match merged(root, rule).filter(|rule| rule.delegate.is_none()) {
                         Some(rule) => resolved.push(rule),
                         None => drop(reasons.insert(format!(
-                            "delegate: http[{number}] of {name} is skipped: it delegates, or its match is not within this one's"
+                            "delegate: http[{number}] of {name} is skipped: it delegates again, or its match is not within the root rule's match"
                         ))),
                     }
                 }

@@ -45,7 +45,7 @@ impl<'a> Expansion<'a> {
     fn left_out(&self) -> ReferenceError {
         let reason = ENTRIES.left_out(self.namespace());
         let of_client =
-            self.client.map(|client| format!("a copy has the rules of {client} for its hosts, and {reason}"));
+            self.client.map(|client| format!("cannot apply the rules of namespace {client} to its hosts: {reason}"));
         ReferenceError::new(self.key.clone(), of_client.unwrap_or(reason))
     }
 }

@@ -133,7 +133,7 @@ impl Policies<'_> {
         let mut scopes = Vec::new();
         for (key, record) in &self.peers {
             if is_ignored(key, record) {
-                let reason = "it has no effect: in this namespace, a PeerAuthentication has no selector".to_owned();
+                let reason = "it has no effect: a PeerAuthentication in a root namespace must not have a selector".to_owned();
                 errors.push(ReferenceError::new((*key).clone(), reason));
                 continue;
             }

@@ -136,7 +136,7 @@ impl ServiceObjects<'_> {
             {
                 let name = ServiceSettings::BROWNOUT_FAILOVER;
                 let reason =
-                    format!("its Service's {name} has no effect, because {max} {what} are allowed: remove one");
+                    format!("its Service's {name} has no effect, because at most {max} {what} are allowed: remove one");
                 mismatches.push(ReferenceError::new(key.clone(), reason));
                 settings.annotations = export.annotations.clone();
             }

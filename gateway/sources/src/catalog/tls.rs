@@ -44,7 +44,7 @@ impl BackendTls<'_> {
                     (Some(_), None) if known.is_none() => {}
                     (Some(port), None) => report(None, format!("Service {service} has no port named {port}")),
                     _ if found.contains_key(&(service.clone(), number)) => {
-                        report(Some(Cause::TlsPolicyConflict), format!("{service} is called as an older policy says"));
+                        report(Some(Cause::TlsPolicyConflict), format!("an older policy already targets {service}"));
                     }
                     _ => drop(found.insert((service, number), (key, tls.clone()))),
                 }

@@ -75,8 +75,8 @@ impl Overflow {
     pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
         self.namespaces().into_iter().map(|(namespace, lacks_policies)| {
             let effect = match lacks_policies {
-                true => format!("it has more than {POLICIES_ASSURED} policies, and nobody may call it"),
-                false => "further ones are not used".to_owned(),
+                true => format!("it has more than {POLICIES_ASSURED} policies, so all calls to it are denied"),
+                false => "further objects are ignored".to_owned(),
             };
             format!("{}: {effect}; delete some, and restart the gateways", left_out(namespace))
         })

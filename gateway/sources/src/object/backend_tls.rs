@@ -99,7 +99,7 @@ pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Res
     let targets = targets.collect::<Result<_, _>>()?;
     let authorities = ca_certificate_refs.into_iter().map(|Reference { group, kind, name, .. }| {
         if (group.as_str(), kind.as_str()) != ("", "ConfigMap") {
-            return Err(FieldError::about(kind, "caCertificateRefs: name ConfigMaps").with_cause(Cause::AuthorityKind));
+            return Err(FieldError::about(kind, "caCertificateRefs: kind must be ConfigMap").with_cause(Cause::AuthorityKind));
         }
         check_name(Kind::ConfigMap, &name).map(|()| name)
     });

@@ -72,7 +72,7 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
         (None, None) => None,
         (Some(text), None) => Some(share(&text)?),
         (None, Some(text)) => Some(priority(&text)?),
-        (Some(_), Some(_)) => return Err(FieldError::about("priority", "state a share or a priority, and not both")),
+        (Some(_), Some(_)) => return Err(FieldError::about("priority", "set either a share or a priority, not both")),
     };
     let has_cluster_name = text(CLUSTER_NAME_ANNOTATION).is_some_and(|text| {
         let reason = format!("{CLUSTER_NAME_ANNOTATION}: {text:?} is not supported: write \"true\" or \"false\"");
@@ -111,7 +111,7 @@ fn export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
         }
     }
     if entries.next().is_some() {
-        warn(format!("only the first {EXPORT_TO_MAX} entries count: use prefixes"));
+        warn(format!("only the first {EXPORT_TO_MAX} entries are used: use prefixes"));
     } else if list.0.is_empty() {
         warn("no other cluster may call the service: list some, or write * for all".to_owned());
     }
@@ -124,7 +124,7 @@ fn share(text: &str) -> Result<Claim, FieldError> {
     let (whole, tenth) = number.split_once('.').unwrap_or((number, "0"));
     let digits = Some(format!("{whole}{tenth}")).filter(|_| !whole.is_empty() && tenth.len() == 1);
     let permille = digits.and_then(|digits| digits.parse().ok()).filter(|permille| *permille <= Claim::SHARE_MAX);
-    let reason = || format!("share: {text:?} is no percentage: write 0 to 100, with one decimal at most");
+    let reason = || format!("share: {text:?} is not a percentage: write 0 to 100, with one decimal at most");
     permille.map(Claim::Share).ok_or_else(|| FieldError::about("share", reason()))
 }
 

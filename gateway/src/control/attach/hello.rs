@@ -54,7 +54,7 @@ async fn by_service_account(
     source: Option<IpAddr>,
 ) -> Result<(WorkloadName, Credential), Status> {
     let reviewer = inputs.reviewer.as_ref().ok_or_else(|| {
-        Status::unimplemented("this gateway runs in no pod and cannot confirm service accounts: use a workload token")
+        Status::unimplemented("this gateway is not in a pod and cannot verify service accounts: use a workload token")
     })?;
     if !is_from(source, claimed) {
         return Err(Status::permission_denied(format!(

@@ -266,7 +266,7 @@ impl InPod {
         };
         let text = map.data.and_then(|mut data| data.remove("service"));
         let service = serde_saphyr::from_str(text.as_deref().unwrap_or("{}"));
-        Ok(Settings::read(&service.map_err(|_| unusable("the entry `service` is no YAML"))?)?)
+        Ok(Settings::read(&service.map_err(|_| unusable("the entry `service` is not valid YAML"))?)?)
     }
 }
 

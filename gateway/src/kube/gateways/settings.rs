@@ -29,7 +29,7 @@ const RANGES: [&str; 2] =
 /// The reason why settings cannot be used.
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
 pub(super) enum SettingError {
-    #[error("service.spec.{0} cannot be set so; these can: {fields}", fields = SPEC_FIELDS.join(", "))]
+    #[error("service.spec.{0} or its value is not supported; supported fields: {fields}", fields = SPEC_FIELDS.join(", "))]
     Unsupported(String),
     #[error("{0} has a value of the wrong type: write labels and annotations in quotes")]
     WrongType(String),

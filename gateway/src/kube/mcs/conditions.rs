@@ -46,7 +46,7 @@ pub(super) fn status(
             (false, "NoTcpPorts", "the federation carries only TCP, and the Service has no such port")
         }
         Exported::Drained => (false, "Drained", drained.as_str()),
-        _ => (false, "Pending", "the federation does not offer it"),
+        _ => (false, "Pending", "the export is not in the federation's registry"),
     };
     let (reason, message) = offers.and_then(describe_conflicts).unwrap_or_default();
     let conflict = if reason.is_empty() { (false, "NoConflicts".into()) } else { (true, reason.into()) };

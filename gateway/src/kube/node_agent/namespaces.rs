@@ -57,15 +57,15 @@ impl Holder {
 
     /// Runs `work` on a thread in the namespace, which belongs to the pod `uid`. Programs that it starts run there too.
     pub(super) fn enter(self, uid: &str, work: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
-        let namespace = File::open(path(self.pid, "ns/net")).context("its process has ended")?;
+        let namespace = File::open(path(self.pid, "ns/net")).context("the pod's process has exited")?;
         let is_same = namespace.metadata()?.ino() == self.namespace && self.is_there();
-        ensure!(is_same && pod_of(self.pid).as_deref() == Some(uid), "its process has ended");
+        ensure!(is_same && pod_of(self.pid).as_deref() == Some(uid), "the pod's process has exited");
         let inside = || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
                 .context("cannot enter its network namespace: the agent needs the capability SYS_ADMIN")?;
             work()
         };
-        std::thread::scope(|scope| scope.spawn(inside).join()).map_err(|_| anyhow!("the thread failed"))?
+        std::thread::scope(|scope| scope.spawn(inside).join()).map_err(|_| anyhow!("the thread in the pod's network namespace panicked"))?
     }
 }
 

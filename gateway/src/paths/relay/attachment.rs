@@ -160,8 +160,8 @@ impl Attachment {
         };
         let mut stream = match timeout(OPEN_WITHIN, hedged).await {
             Ok(Ok(stream)) => stream,
-            Ok(Err(_)) => return Err(io::Error::other("it is not attached any more")),
-            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "it is attached, but does not dial back")),
+            Ok(Err(_)) => return Err(io::Error::other("the target gateway has detached from this relay")),
+            Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the attached gateway did not dial back")),
         };
         stream.write_all(proxy_header(source).as_bytes()).await?;
         Ok(stream)

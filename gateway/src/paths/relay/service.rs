@@ -64,7 +64,7 @@ impl relay_server::Relay for RelayService {
             Principal::Gateway(gateway) => registry.member(caller.cluster(), gateway),
             Principal::Workload(_) => None,
         };
-        let (node, _) = member.ok_or_else(|| Status::failed_precondition("its registry does not have this gateway"))?;
+        let (node, _) = member.ok_or_else(|| Status::failed_precondition("this gateway is not in the relay's registry"))?;
         let (orders, stream) = mpsc::channel(TICKETS_MAX + 1);
         let expelled = self.relay.0.expulsions.lock().entry(node).or_default().clone();
         let attachment = Arc::new(Attachment::new(node, caller.cluster().clone(), expelled, orders.clone()));

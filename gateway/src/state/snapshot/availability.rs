@@ -55,7 +55,7 @@ impl GatewaySnapshot {
             problems.extend(down.map(|gateway| {
                 let severity = if self.status.voters.contains(&gateway.node) { "warning" } else { "notice" };
                 let tried = self.attempts_at(&[gateway.node]);
-                let why = format!("it does not answer: start it, or let a new gateway join under its name.{tried} If it is gone for good{when}: {isthmus} cluster remove-gateway {name}/{}", gateway.name);
+                let why = format!("the gateway does not answer: start it, or let a new gateway join under its name.{tried} If it is gone for good{when}: {isthmus} cluster remove-gateway {name}/{}", gateway.name);
                 Problem::about(format!("gateway {name}/{}", gateway.name), severity, &why)
             }));
         }
@@ -66,7 +66,7 @@ impl GatewaySnapshot {
         let (disk, directory) = ((self.replicas)(), self.config.data_dir.display());
         if disk.file_bytes > 0 && disk.disk_free_bytes < DISK_FREE_MIN {
             return Some(format!(
-                "the disk under {directory} is full: free space or enlarge it, and the registry goes on by itself"
+                "the disk under {directory} is full: free space or enlarge it, and the registry resumes automatically"
             ));
         }
         (self.status.role == Role::Stopped)
@@ -98,7 +98,7 @@ impl GatewaySnapshot {
             }
             None if registry.roles().is_some() => return None,
             None => {
-                ("notice", "since the upgrade, no further cluster gets the root's key or a vote".to_owned(), *first)
+                ("notice", "no roles were set since the upgrade, so no further cluster gets the root's key or a vote".to_owned(), *first)
             }
         };
         let why = format!(

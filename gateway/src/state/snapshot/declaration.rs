@@ -13,9 +13,9 @@ impl GatewaySnapshot {
             return Vec::new();
         };
         let reasons = match registry.differs_from((own, &self.config.gateway), &declared.0) {
-            Err(refusal) => vec![format!("the registry refuses it: {refusal}")],
+            Err(refusal) => vec![format!("the registry refuses this declaration: {refusal}")],
             Ok(_) if registry.declaration() != Some(&declared.0) => vec![
-                "it is not in force. The declaration that was changed last decides: give all administrators the same. To apply this one, change it, or start this gateway once without it"
+                "this declaration is not in force, because the most recently changed declaration wins: give all administrators the same `declare`. To apply this one, change it, or start this gateway once without it"
                     .to_owned(),
             ],
             Ok(_) => self.withheld_rights(&declared.0).chain(self.unusable_credentials(&declared.0)).collect(),
@@ -43,9 +43,9 @@ impl GatewaySnapshot {
             let is_trusted = self.registry.trust()?.roots().iter().any(|root| root.key == token.root);
             let why = match token.revoked_at {
                 Some(_) => "was revoked",
-                None if !is_trusted => "pins another root than the federation's",
+                None if !is_trusted => "pins a root CA that the federation does not trust",
                 None if token.credential() == Some((cluster, credential.role, credential.terms)) => return None,
-                None => "has other rights than its entry, because it gains none and loses those that its cluster loses",
+                None => "has other rights than declared (a credential never gains rights, and loses any that its cluster loses)",
             };
             Some(format!(
                 "credential {id} of {cluster} {why}: remove it, or replace it with `isthmus credential create`"

@@ -39,7 +39,7 @@ impl GatewaySnapshot {
         if self.registry.is_untrusted(own) {
             let problem = |name: &ServiceName| {
                 let why = format!(
-                    "an untrusted cluster exports it only if an export rule names that cluster: see `isthmus export-rule create {name} --help`"
+                    "an untrusted cluster exports a service only if an export rule names that cluster: see `isthmus export-rule create {name} --help`"
                 );
                 api::Problem::about(format!("service {name}"), "error", &why)
             };
@@ -54,7 +54,7 @@ impl GatewaySnapshot {
         let problem = |(name, exporters): (&ServiceName, &BTreeSet<_>)| {
             let exporters: Vec<String> = exporters.iter().map(ToString::to_string).collect();
             let reason = format!(
-                "it is not exported, because {} may: an administrator can change that with `{} export-rule create {name} {}`",
+                "the service is not exported, because {} may export it: an administrator can change that with `{} export-rule create {name} {}`",
                 if exporters.is_empty() { "no cluster".to_owned() } else { format!("only {}", exporters.join(", ")) },
                 self.isthmus_of_administrator(),
                 [&exporters[..], &[own.to_string()]].concat().join(" ")
@@ -66,7 +66,7 @@ impl GatewaySnapshot {
 
     /// Returns a problem for each export that lists its callers, while a gateway could not follow that.
     pub(super) fn withheld_exports(&self) -> impl Iterator<Item = api::Problem> {
-        let why = "it has export-to, and is withheld until every gateway has reported version 0.4.0";
+        let why = "the export uses export-to, and is withheld until every gateway has reported version 0.4.0";
         let services = (!self.is_spoken(TERMS)).then(|| self.source.catalog.services.iter()).into_iter().flatten();
         let listing =
             services.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.export_to.is_some()));
@@ -104,7 +104,7 @@ impl GatewaySnapshot {
         };
         let reason = format!(
             "other clusters export services that this one exported first, and get a part of their calls: {}{more}. \
-             If they may not: {} export-rule create SERVICE {own}",
+             To forbid that: {} export-rule create SERVICE {own}",
             named.join(", "),
             self.isthmus_of_administrator()
         );

@@ -26,8 +26,8 @@ impl GatewaySnapshot {
             reason: "has no address in this cluster",
             remedy: match is_on_kubernetes {
                 _ if one.ports.is_empty() => "list its TCP ports in the Service",
-                true => "if that lasts, see the gateways' log, and the limits in docs/reference/limits.md#pods-by-name",
-                false => "if that lasts, check that the registry has a quorum, and that `vip_range` has room",
+                true => "if this persists, see the gateways' log, and the limits in docs/reference/limits.md#pods-by-name",
+                false => "if this persists, check that the registry has a quorum, and that `vip_range` has room",
             }
             .to_owned(),
         });
@@ -36,7 +36,7 @@ impl GatewaySnapshot {
             format!("{apart} to give it an address in this cluster, or {flat} if pods reach each other")
         } else {
             format!(
-                "its export does not name it (docs/how-to/databases.md): list its network in `pod_networks`, or {flat}"
+                "the export omits the instance (docs/how-to/databases.md): list its network in `pod_networks`, or {flat}"
             )
         };
         // A cluster without virtual addresses calls by name only, through its forward proxies.

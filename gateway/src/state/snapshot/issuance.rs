@@ -44,7 +44,7 @@ impl GatewaySnapshot {
             }
         };
         let why = format!(
-            "the registry has an entry of {}, so this clock is behind, or one was ahead: set all by NTP. If this clock is right, {effect}",
+            "the registry has an entry dated {}, so this clock is behind, or a gateway's clock was ahead: set all by NTP. If this clock is right, {effect}",
             time::moment(self.registry.time())
         );
         Some(Problem::about("clock".to_owned(), severity, &why))

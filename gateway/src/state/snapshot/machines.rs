@@ -37,7 +37,7 @@ impl GatewaySnapshot {
             ));
         }
         // A range on loopback serves only trials on one machine, such as the demo.
-        let what = "without `vip_port`, any export takes its ports from this machine's servers, such as sshd";
+        let what = "without `vip_port`, any export can occupy a port of this machine's servers, such as sshd";
         (self.vips.bound > 0 && !is_loopback(range.addr())).then(|| ("warning", what.to_owned()))
     }
 }

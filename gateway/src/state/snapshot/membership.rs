@@ -32,7 +32,7 @@ impl GatewaySnapshot {
         let (cluster, stated) = (&self.config.cluster, &self.config.locality.region);
         let bound = self.registry.terms_of(cluster).region.filter(|bound| bound != stated)?;
         let why = format!(
-            "the other clusters take this one to be in {bound}, and not in {stated}: correct `locality`, or have an administrator \
+            "this cluster is registered in region {bound}, but configured for {stated}: correct `locality`, or have an administrator \
              run `{} cluster set-region {cluster} {stated}`",
             self.isthmus_of_administrator()
         );

@@ -59,7 +59,7 @@ impl GatewaySnapshot {
         let mut text = if tried.is_empty() { tried } else { format!(" Tried: {tried}.") };
         if let Some(other) = peers().find_map(|peer| self.cluster_of(peer.heard_by?)) {
             text += &format!(
-                " {other} hears it, but no relay leads there: that takes `east_west.relayed: true` there, and \
+                " {other} reaches the gateway, but no relay leads there: set `east_west.relayed: true` on it, and \
                  `east_west.relay: true` in a cluster that both can dial."
             );
         }
@@ -78,7 +78,7 @@ impl GatewaySnapshot {
         let own =
             if hosts.is_empty() { "any address".to_owned() } else { listed(hosts.iter().map(ToString::to_string)) };
         let remedy = format!("check the load balancer, firewalls and `advertise`. {}", self.attachments());
-        let why = format!("its gateways answer this one, and cannot connect to it at {own}: {remedy}");
+        let why = format!("its gateways are reachable, but cannot connect to this gateway at {own}: {remedy}");
         let unreaching = self.paths.unreaching.iter().map(|name| {
             let is_minor = self.registry.is_untrusted(name) || self.registry.terms_of(name).may_be_off;
             Problem::about(format!("cluster {name}"), if is_minor { "warning" } else { "error" }, &why)
@@ -100,7 +100,7 @@ impl GatewaySnapshot {
             Some(format!("{} ({})", self.cluster_of(*id)?, failure.as_deref().unwrap_or("attached")))
         });
         match listed(relays).as_str() {
-            "" => "It can dial no gateway that relays.".to_owned(),
+            "" => "This gateway cannot dial any relay.".to_owned(),
             relays => format!(
                 "Its relays are {relays}. They need `east_west.relay: true`, and callers need a path to one and version 0.3.0."
             ),

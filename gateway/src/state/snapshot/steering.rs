@@ -90,7 +90,7 @@ impl GatewaySnapshot {
         let steering = must_wait.then(|| catalog.services.iter()).into_iter().flatten();
         let waiting = steering.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.steers()));
         let reason =
-            "its share, priority or cluster name has no effect until every gateway has version 0.3.0, and was heard";
+            "its share, priority or cluster name has no effect until every gateway has reported version 0.3.0";
         let unsteered = self.registry.evacuated().keys().take(1).flat_map(|cluster| {
             let why = format!("its version 0.2.0 ignores the evacuation of {cluster}: restart it with this version");
             self.unsteered.iter().map(move |name| api::Problem::about(format!("sidecar of {name}"), "warning", &why))

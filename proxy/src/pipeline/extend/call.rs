@@ -78,12 +78,12 @@ fn parse_upstream(upstream: &str) -> Option<(&str, u16)> {
 
 async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer, BoxError> {
     let (host, port) = parse_upstream(&call.upstream)
-        .ok_or("its upstream is neither host:port nor a cluster as Istio names it, without a subset")?;
+        .ok_or("the upstream must be host:port or an Istio cluster name without a subset")?;
     let found = destination_of_host(plane, plane.find_host(host, port).await, host, port)?;
     let mut request = Request::new(Received::ended());
     request.headers_mut().insert(HOST, HeaderValue::from_str(host)?);
     for (name, value) in head::read(&call.headers) {
-        let bad = |_| format!("{} cannot be sent", String::from_utf8_lossy(name));
+        let bad = |_| format!("the header {} has an invalid value", String::from_utf8_lossy(name));
         match name {
             b":path" => *request.uri_mut() = PathAndQuery::try_from(value).map(Uri::from)?,
             b":method" => *request.method_mut() = Method::from_bytes(value)?,

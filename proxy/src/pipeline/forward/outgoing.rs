@@ -211,7 +211,7 @@ impl<'a> Outgoing<'a> {
             Ending::TimedOut
         };
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Unknown } else { Delivery::NotDelivered };
-        let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "it did not answer in time".to_owned());
+        let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "the upstream did not answer in time".to_owned());
         AttemptFailure { delivery, status, ending, reason, cause: Cause::Connection, is_session_over: false }
     }
 

@@ -62,14 +62,14 @@ impl Moves {
             };
             match timeout(OFFER_LASTS, Box::pin(self.open(offer))).await.unwrap_or_else(|late| Err(late.into())) {
                 Ok((stream, way)) => {
-                    tracing::debug!(service = %self.service, from = %self.way, to = %way, "a session moves");
+                    tracing::debug!(service = %self.service, from = %self.way, to = %way, "moving a session to a new connection");
                     (used, failures, self.way) = (Some(offer), 0, way);
                     if self.switch.to(stream).await {
                         on_move();
                     }
                 }
                 Err(error) => {
-                    tracing::debug!(service = %self.service, %error, "a session stays on its connection");
+                    tracing::debug!(service = %self.service, %error, "cannot move a session to a new connection");
                     failures = (failures + 1) % RETRIES_MAX;
                     sleep(RETRY_PAUSE).await;
                     if failures > 0 {

@@ -3,7 +3,7 @@
 //! | phase | finding | next |
 //! | --- | --- | --- |
 //! | trial | the other group is clearly better | moving |
-//! | trial | it is not, or the suspect is well | resting, twice as long each time |
+//! | trial | it is not, or the suspect is healthy | resting, twice as long each time |
 //! | moving | the other group has become worse than in its trial | the share is cut, and then grows slowly |
 //! | moving | the suspect's calls are still bad | the share grows, up to all but a few calls |
 //! | moving | they are good, or no worse than the other group's | the share shrinks; at 0, resting |

@@ -40,14 +40,14 @@ pub enum Conflict {
     #[error("the two registries have different root CAs")]
     RootChanged,
     /// The former registry restricted the cluster that took over.
-    #[error("this side has taken rights from cluster {0}")]
+    #[error("this gateway's registry has revoked rights of cluster {0}, which took over")]
     TakerRestricted(ClusterName),
     /// The asked cluster could not commit the changes.
-    #[error("this side has changes that only an administrator which is a keeper can take, and cluster {0} is none")]
+    #[error("cluster {0} cannot merge this registry's changes: it must be both an administrator and a keeper")]
     NotEntitled(ClusterName),
     /// The gateway's cluster is not trusted to report on others.
     #[error(
-        "this side has {0} restrictions that the other lacks, and only a keeper or an administrator can bring them there: wait for one, or promote this cluster there if it was one"
+        "this gateway's registry has {0} restrictions that the new registry lacks and accepts only from a keeper or an administrator: wait for such a cluster to rejoin, or restore this cluster's role in the new registry if it was one"
     )]
     Unconfirmed(usize),
 }

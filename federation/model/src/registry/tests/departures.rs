@@ -75,7 +75,7 @@ fn only_administrators_act_on_others_and_one_always_remains() {
     fed.refuses("us-east", administrator("nowhere", true), unknown.clone());
     fed.refuses("us-east", fence("nowhere"), unknown);
     let long = Command::Fence { cluster: cluster("us-west"), why: "x".repeat(WHY_LEN_MAX + 1) };
-    fed.refuses("us-east", long, limit_reached("bytes of a reason", WHY_LEN_MAX));
+    fed.refuses("us-east", long, limit_reached("bytes in a fence reason", WHY_LEN_MAX));
 
     fed.changes("us-east", administrator("us-west", true));
     fed.leaves_as_is("us-east", administrator("us-west", true));

@@ -48,7 +48,7 @@ fn a_cluster_cannot_push_denied_keys_out_by_asking_again_and_again() {
     let refused = (0..).map(ask).map(|ask| fed.apply("us-west", ask)).find_map(Result::err);
     assert_eq!(
         refused,
-        Some(limit_reached("keys of one cluster that are not trusted any more", departure::DENIED_BY_ITSELF_MAX))
+        Some(limit_reached("denied keys per cluster", departure::DENIED_BY_ITSELF_MAX))
     );
     for key in [of_stolen.gateway_key, of_stolen.authority_key] {
         assert!(fed.registry.denied().contains_key(&key));

@@ -58,7 +58,7 @@ pub enum Invalid {
     #[error("the status of a redirect must be 301, 302, 303, 307 or 308")]
     Status,
     /// Not a status that can be retried.
-    #[error("the status of a failure must be 400 to 599")]
+    #[error("a status code to retry on must be 400 to 599")]
     Failure,
     /// Too many retries.
     #[error("the number of retries is more than {}", RETRIES_MAX)]
@@ -67,7 +67,7 @@ pub enum Invalid {
     #[error(transparent)]
     Regex(#[from] RegexError),
     /// Not a method, the name of a header, or `*`.
-    #[error("the value is neither a name nor *")]
+    #[error("the value must be a method, a header name or *")]
     Token,
     /// An invalid port.
     #[error("the port must be a number from 1 to 65535")]

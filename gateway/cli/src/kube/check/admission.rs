@@ -69,6 +69,6 @@ pub(super) async fn selectors(client: &Client, namespace: &str) -> Option<Findin
     let model = specs.max_by_key(|spec| spec.selector.is_some())?;
     let spec = json!({ "selector": model.selector, "ports": [{ "port": model.ports?.first()?.port }] });
     let said = refusal::<Service>(client, namespace, spec, &["selector"]).await?;
-    let what = format!("the cluster refuses Services with equal selectors, as the gateways have: {said}");
+    let what = format!("the cluster refuses Services with equal selectors, which the gateways need: {said}");
     Some(warning(what, format!("exempt {NAMESPACE} from that policy: see docs/how-to/platforms.md")))
 }

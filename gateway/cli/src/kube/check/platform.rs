@@ -77,7 +77,7 @@ impl Platform {
 
     /// The hint of `isthmus install`.
     pub(super) fn hint(&self) -> Option<Finding> {
-        let what = format!("this is {}, which needs settings of its own", self.name);
+        let what = format!("this is {}, which needs platform-specific chart values", self.name);
         (!self.values.is_empty()).then(|| warning(what, "`isthmus check --pre` prints them"))
     }
 }

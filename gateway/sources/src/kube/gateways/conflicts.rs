@@ -96,7 +96,7 @@ impl Candidate<'_> {
         let (kind, name) =
             name.strip_prefix(SET).map_or(("Gateway", name.trim_start_matches(ISTIO)), |name| ("ListenerSet", name));
         let what = if reason == HOSTNAME_CONFLICT { "these hosts" } else { "this port" };
-        Refusal::new(reason, format!("the {kind} {namespace}/{name} has {what}: use others, or its listeners"))
+        Refusal::new(reason, format!("the {kind} {namespace}/{name} has {what}: change this listener, or attach routes to that {kind}"))
     }
 
     /// Whether the other listener is of another team, and has some of the same hosts. One team must not get the traffic

@@ -163,7 +163,7 @@ impl Pick {
             if target.is_marked() && target.update_record(change) {
                 target.begin_slow_start(now);
                 self.traffic.turn.fetch_add(1, Ordering::AcqRel);
-                tracing::info!(service = %self.traffic.service, destination = ?target.key, "answers again");
+                tracing::info!(service = %self.traffic.service, destination = ?target.key, "ejected upstream answers again");
             }
         }
     }
