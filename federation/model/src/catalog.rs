@@ -1,4 +1,4 @@
-//! The catalog of one cluster: its services and rules, as its source has them.
+//! The catalog of one cluster: its services and rules, as read from manifests or the API server.
 
 mod diff;
 
@@ -101,7 +101,8 @@ pub struct Import {
     /// Set for an alias: the arguments of [`ServiceName::alias`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub alias_of: Option<(ServiceName, Option<ClusterName>)>,
-    /// Whether the alias means one instance of that cluster. The keys of `ports` are then the instance's own ports.
+    /// Whether the alias refers to a single instance in the cluster of `alias_of`. If so, the keys of `ports` are the
+    /// instance's own ports.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_instance: bool,
 }
@@ -130,7 +131,7 @@ impl LocalCatalog {
         let local = self.services.get(name).filter(|local| local.exported)?;
         let mut export = Export { ports: self.ports_of(name, local), ..local.export() };
         if let Some(settings) = export.settings.as_mut().filter(|settings| settings.headless) {
-            // Pods without a host name get another name with each restart, which would use the addresses up.
+            // Skip pods without a host name: they get a new name with each restart, which would exhaust the addresses.
             let is_lasting = |address: &IpAddr| self.imports.is_none() || local.hostnames.contains_key(address);
             let addresses = local.endpoints.iter().map(|endpoint| endpoint.address).filter(is_lasting);
             let names: BTreeSet<Label> = addresses.filter_map(|address| local.hostname_of(address)).collect();
@@ -139,7 +140,8 @@ impl LocalCatalog {
         Some(export)
     }
 
-    /// Returns the export that a drain has withdrawn from this `cluster`. Its own workloads keep the name.
+    /// Returns the export of `name` that `cluster` has withdrawn because it is draining. The cluster's own workloads
+    /// can still call the service by that name.
     #[must_use]
     pub fn drained_export(&self, cluster: &ClusterName, registry: &Registry, name: &ServiceName) -> Option<Exported> {
         let since = registry.draining_since(cluster)?;

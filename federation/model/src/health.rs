@@ -19,7 +19,7 @@ use crate::value::time::UnixMillis;
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Reach {
-    /// Neither watched nor heard by a hub so far; assumed to be reachable until proven otherwise.
+    /// Not yet watched directly or reported by a hub; assumed to be reachable until proven otherwise.
     #[default]
     Unknown,
     /// Its health stream is live, to this gateway or to a hub.
@@ -38,7 +38,7 @@ pub struct PeerHealth {
     /// Whether it last reported that it has no contact with a registry quorum, and so cannot write to the registry.
     #[serde(default)]
     pub stale: bool,
-    /// Whether the gateway at its address belongs to another founding of the federation.
+    /// Whether the gateway at the peer's address belongs to a separately founded federation.
     #[serde(default)]
     pub is_foreign: bool,
     /// The capacity of the services that its cluster exports. Retained while the gateway is down.
@@ -65,103 +65,104 @@ pub struct PeerHealth {
     /// The milliseconds by which its clock was ahead at its last message, if it reports its time.
     #[serde(default)]
     pub clock_ahead: Option<i64>,
-    /// The usual round trip to it, at its last message.
+    /// The typical round-trip time to the peer, as of its last message.
     #[serde(skip)]
     pub round_trip: Option<Duration>,
-    /// Its report on the other gateways; `None` from version 0.2.0.
+    /// The peer's reachability report; `None` if the peer runs version 0.2.0.
     #[serde(skip)]
     pub links: Option<Arc<Links>>,
-    /// The source addresses of its sidecars, if it is a gateway of the local cluster.
+    /// The source addresses of the peer's sidecars, if the peer is in the local cluster.
     #[serde(skip)]
     pub sidecar_sources: Arc<BTreeSet<IpAddr>>,
-    /// The reasons that others have to contact it; `None` before version 0.4.0.
+    /// The peer's activity flags; `None` if the peer is older than version 0.4.0.
     #[serde(skip)]
     pub activity: Option<Activity>,
-    /// Its latest summary.
+    /// The peer's latest signed health summary.
     #[serde(skip)]
     pub summary: Option<SignedSummary>,
-    /// The hub that hears it, while this gateway does not watch it.
+    /// The hub that reports the peer's health, if this gateway does not watch the peer directly.
     #[serde(skip)]
     pub heard_through: Option<NodeId>,
 }
 
 impl PeerHealth {
-    /// Whether its health stream to this gateway is live.
+    /// Whether the peer has a live health stream directly to this gateway.
     #[must_use]
     pub fn is_heard(&self) -> bool {
         self.reach == Reach::Up && self.heard_through.is_none()
     }
 
-    /// Whether it has a version that watches all gateways, and knows no hubs.
+    /// Whether the peer runs an older version that watches all gateways and does not support hubs.
     #[must_use]
     pub fn is_outdated(&self) -> bool {
         self.heard_at.is_some() && self.activity.is_none()
     }
 }
 
-/// A gateway's encoded report with its signature, which hubs pass on unread.
+/// A gateway's encoded and signed health report, which hubs forward without decoding.
 pub type SignedSummary = Arc<[u8]>;
 
-/// The reasons to contact a gateway that one does not call.
+/// Flags by which a gateway advertises that peers may need to contact it even if they send it no calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Activity {
-    /// It is the first hub of some member, so that all members have to know it.
+    /// Whether the gateway is some member's first hub, so that all members must watch it.
     pub is_rendezvous: bool,
-    /// It has calls to show.
+    /// Whether the gateway has call statistics to report.
     pub has_calls: bool,
-    /// It counts requests against a rate limit of the whole federation.
+    /// Whether the gateway uses a federation-wide rate limit.
     pub uses_limits: bool,
 }
 
-/// The terms on which one gateway watches another.
+/// The settings with which one gateway watches another gateway's health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Watch {
     /// Whether heartbeats are frequent.
     pub is_close: bool,
-    /// Whether the watcher's cluster calls the other, or would next.
+    /// Whether the watcher's cluster calls the watched gateway's cluster, or would fail over to it next.
     pub is_calling: bool,
-    /// Whether the other is to watch back, and to pass summaries on.
+    /// Whether the watched gateway acts as a hub: it watches the watcher in return, and forwards summaries.
     pub is_hub: bool,
-    /// Whether it is the first hub that the watcher can use.
+    /// Whether the watched gateway is the watcher's first working hub.
     pub is_first_hub: bool,
 }
 
-/// A gateway's report on the other gateways, from which they find relays and learn that they need one.
+/// A gateway's report on which peers it can reach. Peers use it to find relays, and to learn that they need a relay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Links {
-    /// Whether it passes connections on to the gateways that attach to it.
+    /// Whether the reporter relays connections to the gateways that attach to it.
     pub relays: bool,
-    /// The gateways whose health streams to it are live.
+    /// The gateways that have a live health stream to the reporter.
     pub heard: OrdMap<NodeId, Heard>,
-    /// The members that it cannot dial.
+    /// The members that the reporter cannot dial.
     pub undialed: BTreeSet<NodeId>,
-    /// The members that are not up there. Only its siblings and earlier versions get these.
+    /// The members that the reporter does not see as up. Sent only to gateways of the same cluster and to older
+    /// versions.
     pub absent: BTreeSet<NodeId>,
 }
 
-/// A gateway, as another one hears it.
+/// A reachability report's entry for a peer that has a live health stream to the reporter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Heard {
-    /// The round trip to it, if the reporter passes connections on to it.
+    /// The round-trip time from the reporter to the peer, if the reporter relays connections to the peer.
     pub attached: Option<Duration>,
-    /// Whether the reporter dials it.
+    /// Whether the reporter can dial the peer.
     pub is_dialed: bool,
-    /// Whether the reporter is its hub.
+    /// Whether the peer uses the reporter as a hub.
     pub is_client: bool,
-    /// Whether one of the two has a version without summaries.
+    /// Whether the reporter or the peer runs a version without summaries.
     pub is_outdated: bool,
-    /// The summary of a client.
+    /// The peer's summary, if the peer uses the reporter as a hub.
     pub summary: Option<SignedSummary>,
 }
 
 impl Links {
-    /// The round trip to a gateway to which it passes connections on.
+    /// Returns the reporter's round-trip time to gateway `id`, if the reporter relays connections to that gateway.
     #[must_use]
     pub fn attached(&self, id: NodeId) -> Option<Duration> {
         self.heard.get(&id)?.attached
     }
 
-    /// The part of an untrusted gateway's report that is believed: the gateways that it cannot dial.
+    /// Returns the only part of a report that is accepted from an untrusted gateway: the members that it cannot dial.
     #[must_use]
     pub fn about_itself(&self) -> Self {
         Self { undialed: self.undialed.clone(), ..Self::default() }
@@ -171,9 +172,9 @@ impl Links {
 /// The addresses at which the local cluster's data planes reach one gateway of another cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct DialTargets {
-    /// The addresses that share the sessions. Not empty.
+    /// The addresses across which sessions are spread. Never empty.
     pub addresses: Vec<SocketAddr>,
-    /// The addresses to try if one of those does not accept a connection.
+    /// The addresses to try if one of `addresses` does not accept a connection.
     pub fallbacks: Vec<SocketAddr>,
     /// Whether sessions may pass a relay or a local gateway. True also for an untried direct address with such a fallback.
     pub is_indirect: bool,
@@ -182,7 +183,7 @@ pub struct DialTargets {
 /// The last known state of every remote gateway. Cheap to clone.
 pub type PeerTable = OrdMap<NodeId, PeerHealth>;
 
-/// A gateway's findings about the instances of its own cluster.
+/// A gateway's probe and health check results for the instances of its own cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalHealth {
     /// The addresses that fail their probes.

@@ -1,6 +1,6 @@
 //! The pure core of Isthmus: the model of a federation, without any I/O, clock or randomness.
 //!
-//! Each module uses only those of earlier rows:
+//! Each module depends only on the modules in earlier rows:
 //!
 //! | module | contents |
 //! | --- | --- |

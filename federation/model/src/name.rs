@@ -187,7 +187,8 @@ impl TrustDomain {
         sni.strip_suffix(&self.gateway_sni())?.strip_suffix('.')?.parse().ok()
     }
 
-    /// The SNI of a connection that a relay has asked for with `ticket`: `TICKET.isthmus-0.relay.us-east.acme.mesh`.
+    /// Returns the SNI for a dial-back connection that `relay` requested with `ticket`:
+    /// `TICKET.isthmus-0.relay.us-east.acme.mesh`.
     #[must_use]
     pub fn dial_back_sni(&self, relay: &Label, ticket: &Label) -> String {
         format!("{ticket}.{relay}.relay.{self}")

@@ -166,7 +166,7 @@ impl Registry {
         &self.nodes
     }
 
-    /// Whether this state is from before the admission of `node`.
+    /// Whether this registry state is older than the admission of `node`.
     #[must_use]
     pub fn predates(&self, node: NodeId) -> bool {
         self.next_node < node && !self.nodes.contains_key(&node)
@@ -253,7 +253,7 @@ impl Registry {
         self.revision
     }
 
-    /// The latest time of any entry. It never goes back, also if a clock does.
+    /// Returns the latest timestamp of any applied entry. It never decreases, even if a clock is set back.
     #[must_use]
     pub fn time(&self) -> UnixMillis {
         self.now

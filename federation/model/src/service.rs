@@ -1,4 +1,4 @@
-//! A service as its cluster has it and exports it: ports, endpoints and settings.
+//! Local services and their exports: ports, endpoints and settings.
 
 mod export_to;
 pub mod headless;
@@ -99,7 +99,7 @@ pub struct Endpoint {
     /// Its zone or node, depending on its service's [`Preference`].
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub place: Option<Box<str>>,
-    /// The labels by which other clusters select it; `None` if it has none.
+    /// The labels by which other clusters select the endpoint; `None` if it has none.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub labels: Option<Arc<Labels>>,
 }
@@ -111,13 +111,13 @@ impl Endpoint {
         self.ready && !self.secondary
     }
 
-    /// Whether it has the labels of `variant`. `None` stands for all instances.
+    /// Whether the endpoint has the labels of `variant`. `None` matches every endpoint.
     #[must_use]
     pub fn is_of(&self, variant: Option<VariantId>) -> bool {
         variant.is_none() || self.labels.as_deref().map(VariantId::of) == variant
     }
 
-    /// Whether it expects mutual TLS: it has a sidecar, ours or Istio's.
+    /// Whether the endpoint expects mutual TLS, because it has an Isthmus or Istio sidecar.
     #[must_use]
     pub fn is_in_mesh(&self) -> bool {
         self.sidecar_port.is_some() || !self.istio_ports.is_empty()
@@ -129,8 +129,8 @@ impl Endpoint {
         self.accepts_traffic() && self.ports.contains_key(&port) && !self.silent.contains(&port)
     }
 
-    /// Whether the endpoint accepts new traffic on any port. A failed probe concerns only its own port: a database serves
-    /// although its exporter has died.
+    /// Whether the endpoint accepts new traffic on any port. A failed probe affects only its own port: a database still
+    /// serves when its metrics exporter is down.
     #[must_use]
     pub fn answers_any(&self) -> bool {
         self.accepts_traffic() && !self.is_silent()
@@ -173,16 +173,16 @@ pub struct LocalService {
     /// The health check of its instances, in addition to connecting to their ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub health: Option<Arc<HealthCheck>>,
-    /// The unread bytes that its instances take.
+    /// The rules for opaque TCP connections and CONNECT tunnels to the service's instances.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub tunnels: Option<Arc<TunnelRules>>,
 }
 
-/// A Service's statements about bytes that pass unread. Only its own cluster knows them.
+/// A Service's rules for opaque TCP connections and CONNECT tunnels. They are not exported to other clusters.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TunnelRules {
-    /// The ports whose `appProtocol` is HTTP. A port's name is only a hint, but this field is a promise to the
-    /// application that every request was seen.
+    /// The ports whose `appProtocol` is HTTP. A port's name is only a hint, but `appProtocol` guarantees to the
+    /// application that the mesh has inspected every request.
     pub http_only: BTreeSet<u16>,
     /// Whether the instances are forward proxies, which open a tunnel when they accept a CONNECT.
     pub is_forward_proxy: bool,
@@ -321,7 +321,7 @@ impl Export {
         self.settings.as_ref().is_some_and(|settings| settings.headless)
     }
 
-    /// Whether the cluster's instances have a name and an address of their own.
+    /// Whether the export has a per-cluster name and virtual address, which reach only this cluster's instances.
     #[must_use]
     pub fn has_cluster_name(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.has_cluster_name)
@@ -342,19 +342,19 @@ impl Export {
         own.into_iter().chain(self.instances().map(|hostname| service.instance_alias(cluster, hostname)))
     }
 
-    /// The part of all calls that the export asks for.
+    /// Returns the traffic share or priority that the export requests.
     #[must_use]
     pub fn claim(&self) -> Option<Claim> {
         self.settings.as_ref()?.claim
     }
 
-    /// The clusters that may call it, if it lists them.
+    /// Returns the clusters that may call the export, if it has an allowlist.
     #[must_use]
     pub fn export_to(&self) -> Option<&ExportTo> {
         self.settings.as_ref()?.export_to.as_deref()
     }
 
-    /// Whether any setting needs protocol 5.
+    /// Whether any setting requires protocol version 5.
     #[must_use]
     pub fn steers(&self) -> bool {
         self.settings.as_ref().is_some_and(|settings| settings.steers())

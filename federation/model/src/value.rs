@@ -1,4 +1,4 @@
-//! Values that say nothing about a mesh: bytes, digests, points in time, round trips, and maps.
+//! General-purpose value types: bytes, digests, timestamps, round-trip times, and maps.
 
 pub mod blob;
 pub mod digest;

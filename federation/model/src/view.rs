@@ -115,7 +115,7 @@ pub struct View {
     pub local_instances: OrdMap<Home, ()>,
     /// The set of (address, service) pairs of headless services' instances in other clusters. Set only on gateways.
     pub remote_instances: OrdMap<Home, ()>,
-    /// The services with [aliased](Service::aliased) instances. Set only on gateways.
+    /// The services with [aliased instances](Service::aliased_instances). Set only on gateways.
     pub aliasing: OrdMap<ServiceName, ()>,
     /// Whether all instances of other clusters keep their real addresses. Set only on gateways.
     pub has_flat_network: bool,
@@ -145,7 +145,7 @@ pub struct View {
     pub egress: Option<Arc<Egress>>,
     /// The local cluster's authorization policies. A sidecar has those that select its workload.
     pub authorizations: OrdMap<NamespacedName, AuthorizationPolicy>,
-    /// The callers whose statements about another client are believed.
+    /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// The rules for the JWTs that local workloads accept. A sidecar has those that select its workload.
     pub authentications: OrdMap<NamespacedName, RequestAuthentication>,
@@ -206,7 +206,7 @@ impl View {
         }
     }
 
-    /// This view, with more services.
+    /// Returns this view with `services` added.
     #[must_use]
     pub fn with_services(mut self, services: impl IntoIterator<Item = Service>) -> Self {
         services.into_iter().for_each(|service| self.insert(Arc::new(service)));
@@ -219,7 +219,7 @@ impl View {
         *cluster == self.site.cluster || self.clusters.contains_key(cluster)
     }
 
-    /// The trust in the calls of a member. A cluster trusts its own.
+    /// Returns the trust level of callers from `cluster`. The local cluster is always trusted.
     #[must_use]
     pub fn trust_in(&self, cluster: &ClusterName) -> ClusterTrust {
         self.clusters.get(cluster).map(|other| other.trust).unwrap_or_default()
@@ -250,8 +250,8 @@ impl View {
         names_at(&self.local_instances, address).filter_map(|name| self.services.get(name))
     }
 
-    /// The HTTP that a Service's `appProtocol` promises to the application at `address`, a workload of `namespace`. It
-    /// holds for the calls of all Services that lead there.
+    /// Returns the HTTP protocol that a Service's `appProtocol` declares for the workload of `namespace` at `address`.
+    /// The declaration applies to calls through every Service that targets this address.
     #[must_use]
     pub fn promised_http(&self, address: SocketAddr, namespace: Option<&Label>) -> Option<AppProtocol> {
         let promised = |service: &Arc<Service>| {
@@ -262,7 +262,7 @@ impl View {
         };
         match self.coverage {
             Coverage::Complete => self.services_at(address.ip()).find_map(promised),
-            // A sidecar has no index, and few services.
+            // Scan all services: a sidecar has no address index, and knows few services.
             Coverage::Partial { .. } => self.services.values().find_map(promised),
         }
     }

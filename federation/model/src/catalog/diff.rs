@@ -114,7 +114,7 @@ mod tests {
         assert!(empty.diff(&agreed).is_empty());
     }
 
-    /// A service that is exported or not, with or without an instance, on one port or another.
+    /// Generates services by number, each as `(is exported, has an instance, port)`.
     fn any_services() -> impl Strategy<Value = BTreeMap<u8, (bool, bool, u16)>> {
         prop::collection::btree_map(0..40_u8, (any::<bool>(), any::<bool>(), 80..82_u16), 0..40)
     }

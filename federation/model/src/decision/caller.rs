@@ -1,4 +1,4 @@
-//! Turns a connection into a caller, and decides whether its statements about another client are believed.
+//! Identifies the caller on a connection, and decides whether to trust the client information that it forwards.
 //!
 //! | certificate | caller | trusted as a forwarder |
 //! | --- | --- | --- |
@@ -14,23 +14,23 @@ use crate::rules::authorization::{Caller, Client, Identity, has_ingress_account}
 use crate::service::ClusterTrust;
 use crate::view::View;
 
-/// The certificate that the other end of a connection has shown.
+/// The certificate that the peer of a connection presented.
 #[derive(Clone, Copy, Debug)]
 pub enum Credential<'a> {
-    /// None.
+    /// No certificate.
     None,
-    /// One of the federation.
+    /// A certificate issued by the federation.
     Federation(&'a SpiffeId),
-    /// One of the own cluster's istiod.
+    /// A certificate issued by the local cluster's istiod.
     Istio(&'a SpiffeId),
 }
 
-/// A caller's statement about the client for which it calls.
+/// Information that a proxying caller forwards about the original client.
 #[derive(Clone, Copy, Debug, Default)]
 pub struct Statement<'a> {
     /// The client's address.
     pub client: Option<IpAddr>,
-    /// The Gateway objects of its route, if it came to the ingress.
+    /// The Gateway objects of the request's route, if the request arrived through the ingress.
     pub ingress: Option<&'a str>,
 }
 
@@ -61,12 +61,12 @@ pub fn identify<'a>(
             )
         }
     };
-    // A connection from another cluster has the address of a gateway.
+    // Ignore the source address of a connection from another cluster: it is a gateway's address.
     let address = address.filter(|_| is_own);
     let client = match (identity, statement.client) {
         (Identity::Workload(_), None) => address.map_or(Client::Hidden, Client::At),
         (_, Some(client)) if is_believed => Client::At(client),
-        // A gateway that names no client still calls for one.
+        // A gateway always acts for some client, even if it forwards no client address.
         _ => Client::Unverified,
     };
     Caller { identity, trust, region: view.region_of(cluster), address, client, is_believed }

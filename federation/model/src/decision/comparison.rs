@@ -16,23 +16,25 @@ use tally::{TOLERATED_COST, UsualLatency, Window};
 
 use crate::name::{ClusterName, Label, ServiceName};
 
-/// The instances of one cluster; `None` is the caller's.
+/// Identifies the instances of one cluster; `None` is the caller's cluster.
 pub type Group = Option<ClusterName>;
 
-/// A group's first calls, and those of its first seconds, show how many late answers are usual there.
+/// The warm-up period of a group, in calls and in seconds. It sets the group's baseline for late responses.
 const WARM_UP_CALLS: f64 = 10.0;
 const WARM_UP_SECS: f64 = 5.0;
-/// The time constant with which a lasting change becomes the usual.
+/// The time constant with which the baselines adapt to a lasting change.
 const USUAL_AFTER_SECS: f64 = 300.0;
-/// A crash or a pause ends many calls at once. Bad calls that end this much later show that the fault lasts.
+/// A bad call confirms a fault if it ends this long after the group became suspect. The delay filters out a crash or a
+/// pause, which ends many calls at once.
 const LASTING_SECS: f64 = 0.5;
 /// The time after a caller's last bad call for which it exchanges results with other callers.
 const EXCHANGES_FOR_SECS: f64 = 300.0;
-/// The calls per exchange that suffice. A caller with fewer fills them up with those of other callers.
+/// The target sample size per exchange of results. A caller with fewer calls makes up the difference with other
+/// callers' results.
 const POOLED_CALLS: f64 = 40.0;
-/// The groups in one report. Few callers use more at once.
+/// The maximum number of groups in one report. Few callers use more at once.
 pub const REPORTED_MAX: usize = 16;
-/// The time after its last call for which a group or a service counts as in use.
+/// A group or a service is considered in use for this long after its last call.
 const IN_USE_SECS: f64 = 10.0;
 /// The usual age of other callers' results.
 const POOLED_AGE_SECS: f64 = 1.0;
@@ -40,36 +42,36 @@ const POOLED_AGE_SECS: f64 = 1.0;
 /// A call that has ended.
 #[derive(Clone, Copy, Debug)]
 pub struct Sample {
-    /// Its class among calls of similar latency.
+    /// The call's latency class. Calls of one class have similar latency.
     pub kind: u8,
-    /// The time at which it was sent.
+    /// The time at which the call was sent.
     pub began: f64,
-    /// Its result.
+    /// The call's result.
     pub outcome: Outcome,
 }
 
-/// Calls that go to another cluster at present, with the recent results of both.
+/// Traffic that is currently moved from one cluster to another, with the recent results of both clusters.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Moved {
-    /// The group that they would go to.
+    /// The group that the calls were planned for, and its results.
     pub from: (Group, Tally),
-    /// The group that they go to.
+    /// The group that receives the calls instead, and its results.
     pub to: (Group, Tally),
-    /// Their share of the first group's calls, from 0 to 1.
+    /// The moved share of the calls planned for `from`, from 0 to 1.
     pub share: f64,
 }
 
 /// The service, subset and port of a comparison.
 pub type Subject = (ServiceName, Option<Label>, u16);
 
-/// A caller's report to its gateway. The answer is one too, with the results of other callers.
+/// A caller's report to its gateway. The gateway replies with a `Report` that holds other callers' results.
 #[derive(Clone, Debug, PartialEq)]
 pub struct Report {
-    /// The calls that it is about.
+    /// The service, subset and port that the report covers.
     pub subject: Subject,
-    /// The results since the last report, of [`REPORTED_MAX`] groups at most.
+    /// The results since the last report, of at most [`REPORTED_GROUPS_MAX`] groups.
     pub results: Vec<(Group, Tally)>,
-    /// As many moves at most.
+    /// The traffic that is currently moved: at most [`REPORTED_GROUPS_MAX`] entries.
     pub moved: Vec<Moved>,
 }
 
@@ -78,10 +80,10 @@ pub struct Report {
 struct Record {
     first_at: f64,
     recent: Window<100, 2_000>,
-    /// The mean cost of late answers in good times.
+    /// The mean cost of late responses while no calls are being shifted.
     usual_lateness: f64,
     suspect_since: Option<f64>,
-    /// The last time that a call was meant for it, other than as a trial.
+    /// The last time that this group was chosen for a call, excluding trial calls.
     chosen_at: Option<f64>,
     /// A bit for each of this caller's last calls, which is set if the call was bad.
     own_history: u16,
@@ -91,14 +93,14 @@ struct Record {
 }
 
 impl Record {
-    /// Whether this caller sees the trouble itself. Only then do other callers' results count, so that a client with bad
-    /// requests moves nobody else.
+    /// Whether this caller itself has recently had bad calls to the group. Other callers' results are used only then,
+    /// so that one client's bad requests cannot move other clients' traffic.
     fn is_troubled(&self, now: f64) -> bool {
         self.own_history.count_ones() >= 2 && now < self.own_bad_at + EXCHANGES_FOR_SECS
     }
 
-    /// Adds the results of calls that `began` then. Returns whether they confirm a suspicion. While the caller
-    /// `is_shifting` calls, nothing becomes the usual.
+    /// Adds the results of calls that started at `began`. Returns whether they confirm that the suspect group is
+    /// faulty. The baseline is frozen while `is_shifting`.
     fn add(&mut self, results: &Tally, is_shifting: bool, began: f64, now: f64) -> bool {
         let elapsed = self.recent.add(results, now);
         let recent = self.recent.tally;
@@ -128,7 +130,7 @@ pub struct Comparison {
 }
 
 impl Comparison {
-    /// Sets the groups that may get moved calls, and forgets those that the service has lost.
+    /// Sets the groups that may receive moved calls, and drops the state of groups that no longer exist.
     pub fn set_groups(&mut self, receivers: Vec<Group>, exists: impl Fn(&Group) -> bool) {
         self.records.retain(|group, _| exists(group));
         self.shifts.retain(|shift| exists(&shift.from) && receivers.contains(&shift.to));
@@ -139,7 +141,7 @@ impl Comparison {
     pub fn redirect(&mut self, planned: Option<&ClusterName>, random: f64, now: f64) -> Option<Group> {
         self.shifts.retain_mut(|shift| shift.advance(now));
         let mut group = planned.cloned();
-        // A group that is better, and still bad, passes moved calls on to a third.
+        // Follow up to two shifts: a receiver that is better but still bad passes calls on to a third group.
         for _ in 0..2 {
             self.record_of(&group, now).chosen_at = Some(now);
             // Each shift takes its share of the calls that the earlier ones leave.
@@ -160,7 +162,7 @@ impl Comparison {
         if let Outcome::Answered(Some(took)) = outcome {
             self.usual.learn(kind, took, !self.is_shifting(), now);
         }
-        // The calls that start an exchange are no fair sample, and stay out of it.
+        // Do not report the calls that trigger an exchange of results: they are a biased sample.
         let is_exchanging = self.is_exchanging(now);
         let record = self.record_of(group, now);
         if is_exchanging {
@@ -190,13 +192,14 @@ impl Comparison {
         }
     }
 
-    /// Tries the nearest group that may still help the `suspect`, unless one is being tried or can take more.
+    /// Starts a trial from `suspect` to the nearest eligible group, unless a running shift from `suspect` can take more
+    /// calls.
     fn begin_trial(&mut self, suspect: &Group, recent: &Tally, now: f64) {
         if self.shifts.iter().any(|shift| shift.from == *suspect && shift.has_room(now)) {
             return;
         }
         for receiver in self.receivers.iter().filter(|receiver| *receiver != suspect) {
-            // Calls return by the shift that has moved them.
+            // Do not start a reverse shift: calls return when the existing shift reduces its share.
             if self.shifts.iter().any(|shift| shift.from == *receiver && shift.to == *suspect && !shift.is_resting()) {
                 continue;
             }
@@ -218,7 +221,7 @@ impl Comparison {
         self.records.values().any(|record| record.is_troubled(now))
     }
 
-    /// Whether there is anything to [report](Self::take_report). There is not while all is well.
+    /// Whether there is anything to [report](Self::take_report). False while all groups are healthy.
     #[must_use]
     pub fn has_news(&self, now: f64) -> bool {
         now < self.called_at + IN_USE_SECS && (self.is_exchanging(now) || self.is_shifting())

@@ -30,8 +30,8 @@ impl Shares {
     }
 }
 
-/// Limits the shares of the nearer levels in `plan` to the failback that `elapsed` allows: the time since `before` was
-/// computed if those shares are moving, and otherwise since the recovery. Returns the resulting shares.
+/// Limits how much traffic fails back to the nearer levels of `plan`, and returns the resulting shares. During a
+/// failback, `elapsed` is the time since `before` was computed; otherwise it is the time since the recovery.
 pub fn hold_back(plan: &mut LocalityPlan, before: &Shares, elapsed: Duration, warmup: &Warmup) -> Shares {
     let healthy_for = before.healthy_for.unwrap_or_default() + elapsed;
     let gain = if before.levels.is_empty() { WHOLE } else { allowed_gain(healthy_for, elapsed, warmup) };

@@ -1,4 +1,4 @@
-//! Chooses the paths from one gateway to the others, from the answers to its probes and from their reports.
+//! Chooses the paths from a gateway to its peers, based on probe results and the peers' reachability reports.
 //!
 //! | preference | path | condition |
 //! | --- | --- | --- |
@@ -16,13 +16,13 @@ use crate::name::ClusterName;
 use crate::name::host::HostPort;
 use crate::registry::node::{Contact, NodeId};
 
-/// The most gateways that one attaches itself to. Each costs a few idle connections on both sides.
+/// The most peers that a gateway attaches itself to. Each attachment costs a few idle connections on both sides.
 pub(super) const ATTACHMENTS_MAX: usize = 16;
-/// The most paths to one gateway that share its sessions.
+/// The most paths across which the sessions to one gateway are spread.
 const PREFERRED_MAX: usize = 8;
-/// The most further paths that are kept ready, and the most fallbacks of a data plane.
+/// The most standby paths to one gateway, and the most fallback addresses that a data plane gets.
 pub const STANDBY_MAX: usize = 4;
-/// A round trip is similar to another if it is longer by at most a quarter and this.
+/// A round-trip time is similar to another if it is longer by at most 25 % plus this margin.
 const SIMILAR_WITHIN: Duration = Duration::from_millis(10);
 
 /// A connection to a gateway's east-west port.
@@ -48,14 +48,14 @@ impl fmt::Display for Hop {
 pub enum Path {
     /// A connection to the gateway.
     Dial(Hop),
-    /// A connection that the gateway has opened to this one.
+    /// A connection that the target gateway has opened to the local gateway.
     DialBack,
-    /// A connection to the gateway with this id, which passes it on.
+    /// A connection to the relay with this id, which forwards it to the target gateway.
     Relay(NodeId, Hop),
 }
 
 impl Path {
-    /// The address at which a sidecar can take this path by itself.
+    /// Returns the address that a sidecar dials to use this path, or `None` if only a gateway can use it.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
@@ -64,7 +64,7 @@ impl Path {
         }
     }
 
-    /// The gateway that the target has attached itself to, for a path of gateway `own`.
+    /// Returns the gateway that the target is attached to: the relay, or the local gateway `own` for a dial-back.
     #[must_use]
     pub fn relay(&self, own: NodeId) -> Option<NodeId> {
         match self {
@@ -83,7 +83,7 @@ pub enum Verdict {
     Pending,
     /// The intended gateway answers.
     Answers,
-    /// It does not, for this reason.
+    /// The probe failed for this reason.
     Failed(String),
 }
 
@@ -92,7 +92,7 @@ pub enum Verdict {
 pub struct Probe {
     /// The hop.
     pub hop: Hop,
-    /// Its place in the order of preference. The addresses of one name have the same.
+    /// The hop's preference, lowest first. All addresses of one host name have the same rank.
     pub rank: usize,
     /// The result.
     pub verdict: Verdict,
@@ -101,14 +101,14 @@ pub struct Probe {
 /// The paths to one gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Paths {
-    /// The best ones, which share its sessions.
+    /// The best paths. Sessions to the gateway are spread across them.
     pub preferred: Vec<Path>,
-    /// The next best ones.
+    /// The next best paths, kept as fallbacks.
     pub standby: Vec<Path>,
 }
 
 impl Paths {
-    /// Adds an `address` that was not probed to these paths through relays: before them if it `is_likely` to work.
+    /// Adds an unprobed direct `address` to these relayed paths. The address is preferred if it `is_likely` to work.
     #[must_use]
     pub fn assuming(self, address: SocketAddr, is_likely: bool) -> Self {
         let (Self { preferred, standby }, direct) = (self, vec![Path::Dial(Hop::Direct(address))]);
@@ -128,11 +128,11 @@ impl Paths {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, serde::Serialize)]
 #[serde(rename_all = "lowercase")]
 pub enum SidecarPath {
-    /// By themselves, and through their own gateways if that fails.
+    /// Sidecars dial directly, and fall back to their own cluster's gateways.
     Auto,
-    /// By themselves, except where only their gateways have a path.
+    /// Sidecars dial directly, unless only their own cluster's gateways have a path.
     Direct,
-    /// Through their own gateways.
+    /// Sidecars always go through their own cluster's gateways.
     Gateway,
 }
 
@@ -140,17 +140,18 @@ pub enum SidecarPath {
 pub struct Observations<'a> {
     /// The gateway's id.
     pub own: NodeId,
-    /// Its cluster.
+    /// The gateway's cluster.
     pub cluster: &'a ClusterName,
     /// The other gateways.
     pub members: &'a BTreeMap<NodeId, Contact>,
-    /// Their reports.
+    /// The health and reports of the other gateways.
     pub peers: &'a PeerTable,
-    /// The probes of each one that is watched.
+    /// The probe results for each watched gateway.
     pub probes: &'a BTreeMap<NodeId, Vec<Probe>>,
     /// The gateways that have attached themselves to this one.
     pub attached: &'a BTreeSet<NodeId>,
-    /// Pairs of a gateway and a relay that has claimed to reach it and did not. This gateway is the relay of a dial-back.
+    /// `(target, relay)` pairs where the relay advertised the target but failed to reach it. For a dial-back, the relay
+    /// is this gateway.
     pub avoided: &'a BTreeSet<(NodeId, NodeId)>,
 }
 
@@ -171,7 +172,7 @@ impl Observations<'_> {
         self.peers.get(&id).and_then(|peer| peer.round_trip).unwrap_or_default()
     }
 
-    /// The last report of a gateway, also if it is down.
+    /// Returns a gateway's last reachability report, even if the gateway is down.
     fn last_links(&self, id: NodeId) -> Option<&Links> {
         self.peers.get(&id)?.links.as_deref()
     }
@@ -182,7 +183,7 @@ impl Observations<'_> {
         up.filter_map(|(id, peer)| Some((*id, peer.links.as_deref()?)))
     }
 
-    /// The hops to a gateway that answer, of the lowest rank.
+    /// Returns the best-ranked hops to a gateway among those whose probe succeeded.
     fn hops(&self, id: NodeId) -> impl Iterator<Item = &Hop> {
         let answering = self.probes.get(&id).into_iter().flatten().filter(|probe| probe.verdict == Verdict::Answers);
         let best = answering.clone().map(|probe| probe.rank).min();
@@ -225,14 +226,15 @@ impl Observations<'_> {
         Paths { preferred: near.take(PREFERRED_MAX).collect(), standby }
     }
 
-    /// Returns this gateway's report. A round trip stays as in `last` while it is similar, so that reports rarely change.
+    /// Returns this gateway's reachability report. Round-trip times keep their value from `last` unless they differ
+    /// significantly, so that reports rarely change.
     #[must_use]
     pub fn links(&self, relays: bool, is_client: impl Fn(NodeId) -> bool, last: &Links) -> Links {
         let round_trip = |id: NodeId| {
             let now = self.round_trip(id);
             last.attached(id).filter(|last| is_similar(now, *last) && is_similar(*last, now)).unwrap_or(now)
         };
-        // Unchanged entries stay shared with `last`, so that each stream finds the difference at once.
+        // Unchanged entries share memory with `last`, so that each stream can diff the two reports cheaply.
         let mut heard = last.heard.clone();
         for id in last.heard.keys().chain(self.probes.keys()).copied() {
             let next = self.peers.get(&id).filter(|peer| peer.is_heard()).map(|peer| Heard {
@@ -260,8 +262,9 @@ impl Observations<'_> {
             .is_some_and(|probes| probes.iter().all(|probe| matches!(probe.verdict, Verdict::Failed(_))))
     }
 
-    /// Whether a live gateway of another cluster cannot dial this one: it says so, or only others hear it. While this one
-    /// `is_attached`, reports of gateways that are down count too, so that their restart changes nothing.
+    /// Whether a live gateway of another cluster cannot dial this gateway: the peer reports so, or is connected only to
+    /// other gateways. While this gateway `is_attached`, reports of peers that are down also apply, so that a peer's
+    /// restart changes nothing.
     #[must_use]
     pub fn is_missed(&self, is_attached: bool) -> bool {
         let witnesses = self.witnesses();
@@ -278,14 +281,14 @@ impl Observations<'_> {
         self.probes.keys().filter(|id| self.members.get(id).is_some_and(|member| member.cluster != *self.cluster))
     }
 
-    /// The gateways that are attached to a relay which this one dials.
+    /// Returns the gateways that are attached to a relay which this gateway can dial.
     #[must_use]
     pub fn relayed(&self) -> BTreeSet<NodeId> {
         let dialed = self.live_links().filter(|(relay, _)| self.hops(*relay).next().is_some());
         dialed.flat_map(|(_, links)| &links.heard).filter_map(|(id, heard)| heard.attached.map(|_| *id)).collect()
     }
 
-    /// The gateways that others hear, each with the oldest that does.
+    /// Maps each gateway that a peer reports as connected to the oldest peer that reports it.
     #[must_use]
     pub fn witnesses(&self) -> BTreeMap<NodeId, NodeId> {
         let mut all = BTreeMap::new();
@@ -297,11 +300,11 @@ impl Observations<'_> {
         all
     }
 
-    /// Returns the gateways of other clusters that this one attaches itself to, hubs first. One that does not relay is useful
-    /// only for its own calls.
+    /// Returns the gateways of other clusters that this gateway attaches itself to, hubs first. An attachment to a peer
+    /// that does not relay serves only that peer's own calls.
     ///
-    /// A member that is not watched cannot say that it misses this gateway, and its first call has to arrive. So the hubs
-    /// are also wanted as soon as there is such a member.
+    /// An unwatched member cannot report that it fails to dial this gateway, yet its first call must succeed. So this
+    /// gateway also attaches to the hubs whenever such a member exists.
     #[must_use]
     pub fn attachments<'p>(
         &self,
@@ -360,7 +363,7 @@ impl Observations<'_> {
     }
 }
 
-/// The first different addresses, at most `most`.
+/// Returns the first `limit` distinct addresses.
 fn distinct(addresses: impl Iterator<Item = SocketAddr>, most: usize) -> Vec<SocketAddr> {
     let mut seen = BTreeSet::new();
     addresses.filter(|address| seen.insert(*address)).take(most).collect()

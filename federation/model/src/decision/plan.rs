@@ -81,7 +81,7 @@ impl UpstreamKey {
         }
     }
 
-    /// Returns the cluster of a destination that is not in the local one.
+    /// Returns the destination's cluster, or `None` for a local destination.
     #[must_use]
     pub fn cluster(&self) -> Option<&ClusterName> {
         if let Self::Remote(cluster, ..) = self { Some(cluster) } else { None }
@@ -150,7 +150,7 @@ impl Upstream {
         keeps_clients.then_some(Self::Remote { backend, node, east_west, selection, instances })
     }
 
-    /// Returns the cluster of a destination that is not in the local one.
+    /// Returns the destination's cluster, or `None` for a local destination.
     #[must_use]
     pub fn cluster(&self) -> Option<&ClusterName> {
         if let Self::Remote { backend, .. } = self { Some(&backend.cluster.name) } else { None }
@@ -224,8 +224,9 @@ impl LocalityPlan {
 /// all levels when nothing else is left. In that last case failed probes are ignored too: a request that may fail is
 /// better than one that must.
 ///
-/// If a policy divides the requests among localities, each locality is planned separately. Traffic that one cannot take
-/// goes to the others, and ejections apply as long as any destination is left. So it is with the service's steering.
+/// If a policy divides the requests among localities, each locality is planned separately. Traffic that a locality
+/// cannot take goes to the other localities, and ejections apply as long as any destination is left. The same holds for
+/// shares set by the service's steering.
 pub fn plan(service: &Service, port: u16, here: Option<&str>, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
     let plan = plan_by(service, port, &candidates(service, port, here, Probes::Count, &usable), &usable);
     if plan.levels.is_empty() {
@@ -241,7 +242,8 @@ pub fn has_healthy_instance(service: &Service, port: u16) -> bool {
     !plan_by(service, port, &candidates(service, port, None, Probes::Count, &|_| true), |_| true).levels.is_empty()
 }
 
-/// Whether the operators fix the shares of clusters or localities, so that these do not follow the failback's pace.
+/// Whether operators have configured the shares of clusters or localities. Gradual failback does not apply to such
+/// shares.
 #[must_use]
 pub fn has_fixed_shares(service: &Service, port: u16) -> bool {
     service.steering().is_some() || service.locality_shares(port).len() > 1
@@ -267,8 +269,8 @@ fn plan_by(
     distribute(service, port, candidates, &healthy_or_panicking).0
 }
 
-/// Distributes all requests among the candidates, of which `healthy` takes the index. Also returns whether the requests
-/// exceed their capacity.
+/// Distributes all requests among the candidates. `healthy` takes a candidate's index. Also returns whether the
+/// requests exceed the candidates' capacity.
 fn distribute(
     service: &Service,
     port: u16,
@@ -390,8 +392,8 @@ impl Pool<'_> {
         (levels, is_short)
     }
 
-    /// Distributes `whole` over the levels of some candidates, nearest first: each takes as much of the remainder as its
-    /// health allows. Returns the unassigned rest.
+    /// Distributes the share `whole` over the levels of the selected candidates, nearest first: each level takes as
+    /// much of the remainder as its health allows. Returns the unassigned share.
     fn fill_levels(&self, levels: &mut Vec<Priority>, whole: u32, is_meant: impl Fn(&Candidate) -> bool) -> u32 {
         let mut unassigned = whole;
         for proximity in Proximity::ALL {
@@ -403,7 +405,7 @@ impl Pool<'_> {
             let total: u64 = self.candidates.iter().filter(is_member).map(|candidate| candidate.total).sum();
             let ready: u64 = chosen.iter().map(|candidate| candidate.ready).sum();
             let able = u32::try_from(OVERPROVISIONING_PERMILLE * ready / total.max(1)).unwrap_or(WHOLE).min(WHOLE);
-            // At least something, however little of the level is left: it may be all that is left anywhere.
+            // Round up to 1, however degraded the level is: it may hold the last healthy instances.
             let able = (able * whole / WHOLE).max(1);
             let share = able.min(unassigned);
             unassigned -= share;

@@ -5,7 +5,7 @@
 //! cluster, and the registry is not involved, so the shares follow demand even without a quorum. The cost: after demand
 //! changes, the shares can exceed the limit for about a second.
 
-/// The whole of a limit, in the unit of [`QuotaShare::share`].
+/// 100 % of a rate limit, in the unit of [`QuotaShare::share`].
 const WHOLE: u64 = 1_000_000;
 /// One request per second, in the unit of [`Usage::wanted`].
 const ONE_A_SECOND: u64 = 1_000_000;
@@ -51,7 +51,7 @@ pub struct Usage {
 /// A data plane's allocation of a limit.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct QuotaShare {
-    /// Its share, in millionths.
+    /// The data plane's share of the limit, in millionths.
     pub share: u64,
     /// The index of the period that `elsewhere` refers to.
     pub index: u64,

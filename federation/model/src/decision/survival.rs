@@ -1,4 +1,4 @@
-//! Says which losses the registry would survive at present.
+//! Describes which gateway and cluster failures the registry can currently tolerate.
 
 use std::collections::BTreeSet;
 
@@ -7,16 +7,16 @@ use crate::name::ClusterName;
 use crate::registry::Registry;
 use crate::registry::node::NodeId;
 
-/// The most clusters that a sentence names.
+/// The most clusters that the description lists by name.
 const NAMED_MAX: usize = 3;
 
 /// The registry's voters, and the gateways that are up.
 pub struct Survival<'a> {
-    /// The members.
+    /// The registry, which lists the members.
     pub registry: &'a Registry,
     /// The voters.
     pub voters: BTreeSet<NodeId>,
-    /// The gateways that answer.
+    /// The gateways that are reachable.
     pub up: BTreeSet<NodeId>,
 }
 
@@ -29,7 +29,7 @@ impl Survival<'_> {
         is_majority(&self.voters, |voter| self.up.contains(voter) && !is_lost(voter))
     }
 
-    /// The clusters that could take over.
+    /// Returns the clusters that could take over the registry: keepers with a reachable gateway.
     pub fn takers(&self) -> impl Iterator<Item = &ClusterName> {
         self.registry
             .keeper_clusters()
@@ -37,7 +37,8 @@ impl Survival<'_> {
             .filter(|cluster| self.up.iter().any(|node| self.is_of(node, cluster)))
     }
 
-    /// One line, such as "any one gateway, and us-west; if us-east is lost, take over in us-west".
+    /// Describes the tolerated failures in one line, such as "any one gateway, and us-west; if us-east is lost, take
+    /// over in us-west".
     #[must_use]
     pub fn describe(&self) -> String {
         if !self.has_quorum_without(|_| false) {

@@ -31,9 +31,9 @@ pub struct VoterLimits {
 /// A member as the leader sees it.
 #[derive(Clone, Debug)]
 pub struct Candidate {
-    /// Its cluster.
+    /// The gateway's cluster.
     pub cluster: ClusterName,
-    /// Its locality.
+    /// The gateway's locality.
     pub locality: Locality,
     /// Whether its cluster is an administrator.
     pub is_administrator: bool,
@@ -42,12 +42,12 @@ pub struct Candidate {
     /// Whether it is eligible: its log is nearly up to date, and it responds. An ineligible voter is kept until there
     /// is a replacement.
     pub eligible: bool,
-    /// Its round-trip time; the maximum if that is unknown.
+    /// The round-trip time from the leader to the gateway; the maximum duration if unknown.
     pub distance: Duration,
 }
 
 impl Candidate {
-    /// An eligible candidate at distance zero.
+    /// Returns an eligible candidate with a round-trip time of zero.
     #[must_use]
     pub fn from_node(node: &Node, is_voter: bool) -> Self {
         let (cluster, locality) = (node.cluster.clone(), node.locality.clone());
@@ -70,7 +70,7 @@ pub fn next_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits
     leaving.sort_by_key(|id| candidates.get(id).is_some_and(|one| one.eligible));
     let moved = |comes: &NodeId, leaves: &NodeId| {
         let next: BTreeSet<NodeId> = current.iter().filter(|id| *id != leaves).chain([comes]).copied().collect();
-        // An intermediate step has no fewer clusters than the sets before and after it.
+        // An intermediate voter set must span at least as many clusters as either the current or the target set.
         let spread = |voters| clusters_of(voters, candidates).len();
         let is_spread = spread(&next) >= spread(&current).min(spread(&wanted));
         is_spread.then_some(next)
@@ -124,7 +124,8 @@ fn best_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits) ->
             .filter(|(_, (_, one))| may_share || chosen.in_cluster(&one.cluster) == 0)
             .min_by_key(|(_, (id, one))| {
                 let spread = (chosen.in_region(&one.locality), chosen.in_zone(&one.locality));
-                // The majority belongs with an administrator, so that one takeover makes up for the loss of both.
+                // If one cluster must hold the majority, prefer an administrator: a single takeover then recovers from
+                // losing both the quorum and the administrator.
                 let siblings = chosen.in_cluster(&one.cluster);
                 (
                     !one.eligible,
@@ -143,7 +144,7 @@ fn best_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits) ->
     chosen.members
 }
 
-/// Whether more than half of `voters` pass `counts`.
+/// Whether more than half of `voters` satisfy `predicate`.
 pub fn is_majority(voters: &BTreeSet<NodeId>, counts: impl Fn(&NodeId) -> bool) -> bool {
     voters.iter().filter(|voter| counts(voter)).count() > voters.len() / 2
 }

@@ -1,4 +1,4 @@
-//! Chooses the gateways that one gateway watches. It learns about all others from its hubs.
+//! Chooses the peers that a gateway watches over a health stream. Its hubs report the health of all other peers.
 //!
 //! | the peer | heartbeats |
 //! | --- | --- |
@@ -9,8 +9,9 @@
 //! | uses this gateway as a hub or relay, or either is the Raft leader | slow |
 //! | is connected to no hub, or no hub relays | slow, for a few peers at a time |
 //!
-//! All gateways take their hubs from one order, so any two share one, and hubs need no protocol among themselves. A
-//! member that cannot use the first hubs makes its own a *rendezvous*, which all others then take as well.
+//! All gateways pick their hubs from the same ordered list, so any two gateways share a hub, and hubs need no protocol
+//! among themselves. If a member cannot use the first hubs of the list, its first working hub becomes a *rendezvous*
+//! hub, which all other members then use as well.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -26,61 +27,63 @@ use crate::registry::token::ClusterRole;
 use crate::service::Capacity;
 use crate::view::{RemoteBackend, Service};
 
-/// The working hubs that a gateway wants.
+/// The target number of working hubs per gateway.
 const HUBS: usize = 2;
 
-/// The most first hubs of other members that a gateway takes. Any member can name one.
+/// The most rendezvous hubs (first hubs of other members) that a gateway uses. The limit is needed because any member
+/// can nominate such a hub.
 const RENDEZVOUS_MAX: usize = 5;
 
-/// The most called gateways that are watched closely. The failure of a further one shows in its sessions.
+/// The most gateways of called clusters that are watched with fast heartbeats. Failures of further gateways are
+/// detected through their sessions.
 const CLOSE_MAX: usize = 64;
 
-/// The most gateways that are watched because no hub hears them: those that answer or may, those among them whose first answer
-/// is awaited, and those that are down. The loss of all hubs must not start a full mesh.
+/// Limits on fallback watches of gateways that no hub reports, so that losing all hubs does not create a full mesh. In
+/// order: gateways that are up or pending, gateways whose first response is pending, and gateways that are down.
 const ASKED_MAX: usize = 16;
 const ASKED_AT_ONCE: usize = 4;
 const ASKED_DOWN_MAX: usize = 4;
 
-/// The clusters that are watched for a service besides those that answer its calls.
+/// The number of failover clusters that are watched per service, in addition to the clusters that serve its calls.
 const NEXT_CLUSTERS: usize = 3;
 
-/// The knowledge that hubs give about a gateway.
+/// How completely the hubs' reports cover a gateway.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Hearsay {
-    /// There is a valid summary and a path, or there may be soon.
+    /// The hubs provide a valid summary of the gateway and a path to it, or may do so soon.
     Sufficient,
-    /// A hub hears it, but one of the two is missing.
+    /// A hub is connected to the gateway, but a valid summary or a path is missing.
     Insufficient,
-    /// No hub hears it.
+    /// No hub is connected to the gateway.
     Missing,
 }
 
-/// A gateway of the federation, as the one that chooses knows it.
+/// A gateway of the federation, as seen by the local gateway.
 #[derive(Clone, Debug)]
 pub struct Member<'a> {
-    /// Its id.
+    /// The member's node id.
     pub id: NodeId,
-    /// Its cluster.
+    /// The member's cluster.
     pub cluster: &'a ClusterName,
-    /// That cluster's role.
+    /// The role of the member's cluster.
     pub role: ClusterRole,
-    /// The distance to it.
+    /// The member's proximity to the local gateway.
     pub proximity: Proximity,
-    /// Whether it votes.
+    /// Whether the member is a Raft voter.
     pub votes: bool,
-    /// Its last known state.
+    /// The member's last known health.
     pub health: &'a PeerHealth,
-    /// The word of the hubs.
+    /// How completely the hubs' reports cover the member.
     pub hearsay: Hearsay,
-    /// Whether any gateway could dial it when it was last heard.
+    /// Whether any gateway could dial the member when it was last connected.
     pub is_dialable: Option<bool>,
-    /// Whether the own probes of it fail.
+    /// Whether all of the local gateway's probes of the member fail.
     pub is_undialed: bool,
-    /// Its watch of the choosing gateway.
+    /// The member's watch on the local gateway, if any.
     pub watcher: Option<Watch>,
-    /// Whether it has attached itself to that one.
+    /// Whether the member has attached itself to the local gateway.
     pub is_attached: bool,
-    /// Whether the last choice included it.
+    /// Whether the member was in the previous set of watches.
     pub was_watched: bool,
 }
 
@@ -89,34 +92,36 @@ impl Member<'_> {
         self.health.activity.is_some_and(|activity| activity.is_rendezvous)
     }
 
-    /// Version 0.2.0 reports no links.
+    /// Whether the member may act as a relay. An outdated gateway without a reachability report (version 0.2.0) does
+    /// not.
     fn may_relay(&self) -> bool {
         self.health.links.as_ref().map_or(!self.health.is_outdated(), |links| links.relays)
     }
 }
 
-/// The inputs of the choice.
+/// The inputs for choosing the gateways to watch.
 pub struct Situation<'a> {
-    /// The gateway that chooses.
+    /// The local gateway.
     pub own: &'a Member<'a>,
-    /// All others.
+    /// All other gateways.
     pub others: &'a [Member<'a>],
     /// The registry's leader.
     pub leader: Option<NodeId>,
-    /// The needs of its data planes.
+    /// The needs of the local gateway's data planes.
     pub demand: &'a Demand,
-    /// Whether a member cannot dial it.
+    /// Whether some member cannot dial the local gateway.
     pub is_missed: bool,
-    /// Whether a sibling has just failed, which may be a fault of its own network.
+    /// Whether another gateway of the local cluster has just become unreachable. The cause may be the local gateway's
+    /// own network.
     pub has_lost_sibling: bool,
 }
 
 /// The needs of a gateway's data planes.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Demand {
-    /// The clusters that they call, or would next.
+    /// The clusters that the data planes call, or would fail over to next.
     pub clusters: BTreeSet<ClusterName>,
-    /// Whether they count requests against a rate limit of the federation.
+    /// Whether the data planes use a federation-wide rate limit.
     pub uses_limits: bool,
 }
 
@@ -140,7 +145,8 @@ impl Situation<'_> {
                 || other.watcher.is_some_and(|watch| watch.is_hub || other.health.reach == Reach::Down)
                 || self.leader.is_some_and(|leader| leader == other.id || leader == self.own.id)
                 || other.hearsay == Hearsay::Insufficient;
-            // Shares of limits depend on the quorum, and the fate of a lost sibling on whether any other gateway answers.
+            // Also use fast heartbeats for the leader, because rate limit shares depend on the quorum, and after losing
+            // a sibling, to learn whether any other gateway still responds.
             let is_close =
                 is_close || self.has_lost_sibling || (self.demand.uses_limits && self.leader == Some(other.id));
             is_wanted.then_some((
@@ -149,7 +155,8 @@ impl Situation<'_> {
             ))
         };
         let mut watches: BTreeMap<NodeId, Watch> = self.others.iter().filter_map(watch).collect();
-        // Without a relay, a member that cannot dial this one depends on a dial-back, and says so only on a stream.
+        // Without a relay, watch other members directly: a member that cannot dial this gateway needs a dial-back, and
+        // can report that only on a health stream.
         let has_relay = self.others.iter().chain([self.own]).any(|one| hubs.contains(&one.id) && one.may_relay());
         let unheard = self
             .others
@@ -176,7 +183,7 @@ impl Situation<'_> {
         self.demand.uses_limits && may_use && other.role != ClusterRole::Untrusted
     }
 
-    /// Whether the loss or the return of a hub has to show at once.
+    /// Whether a hub's failure or recovery must be detected immediately.
     fn is_alert(&self, hubs: &BTreeSet<NodeId>) -> bool {
         self.depends_on_relays()
             || self.others.iter().any(|other| other.is_undialed && self.demand.clusters.contains(other.cluster))
@@ -204,7 +211,7 @@ impl Situation<'_> {
         is_enough && member.health.reach != Reach::Down && !member.is_undialed
     }
 
-    /// Returns the hubs, with those that fail and would be preferred, and the first that works.
+    /// Returns the hubs to watch, including preferred hubs that currently fail, and the first working hub.
     fn hubs(&self) -> (BTreeSet<NodeId>, Option<NodeId>) {
         let (candidates, mut hubs, mut working) = (self.candidates(), BTreeSet::new(), Vec::<&Member<'_>>::new());
         let misses_rendezvous = candidates
@@ -212,7 +219,7 @@ impl Situation<'_> {
             .any(|one| one.role.may_vote() && one.is_undialed && one.health.is_heard() && one.is_rendezvous());
         for allows_siblings in [false, true] {
             for candidate in &candidates {
-                // A guest may be on a line that is paid by the byte.
+                // Use a guest as a hub only as a last resort: it may be on a metered link.
                 let is_needed = working.len() < HUBS
                     && (candidate.role.may_vote() || (self.is_missed && (working.is_empty() || misses_rendezvous)));
                 let is_apart = allows_siblings || working.iter().all(|hub| hub.cluster != candidate.cluster);
@@ -226,7 +233,7 @@ impl Situation<'_> {
         hubs.extend(
             nearest.filter(|near| working.iter().all(|hub| near.proximity < hub.proximity)).map(|near| near.id),
         );
-        // Earlier versions cannot name a rendezvous.
+        // Older versions cannot nominate a rendezvous hub, so use all voters as hubs while such a peer is up.
         if self.others.iter().any(|other| other.health.is_outdated() && other.health.reach == Reach::Up) {
             hubs.extend(voters().map(|voter| voter.id));
         }
@@ -235,7 +242,7 @@ impl Situation<'_> {
     }
 }
 
-/// Chooses among the gateways that no hub hears.
+/// Selects a bounded number of the gateways that no hub reports, to watch them directly.
 fn to_ask(mut unheard: Vec<&Member<'_>>) -> Vec<NodeId> {
     unheard.sort_by_key(|other| (!other.was_watched, Reverse(other.is_dialable), Reverse(other.health.heard_at)));
     let (down, others): (Vec<_>, Vec<_>) = unheard.into_iter().partition(|other| other.health.reach == Reach::Down);
@@ -244,7 +251,8 @@ fn to_ask(mut unheard: Vec<&Member<'_>>) -> Vec<NodeId> {
     alive.chain(down.into_iter().take(ASKED_DOWN_MAX)).map(|other| other.id).collect()
 }
 
-/// The clusters to watch for a service that is called: the next that would get its calls, and a few whose state is in doubt.
+/// Returns the clusters to watch for a called service: the first clusters in its failover order, and a few clusters
+/// with no gateway known to be up.
 #[must_use]
 pub fn clusters_in_line(service: &Service) -> BTreeSet<ClusterName> {
     if service.remotes.len() <= NEXT_CLUSTERS {

@@ -1,4 +1,4 @@
-//! Aliases: further addresses of a service, each for a part of its instances.
+//! Aliases: additional addresses of a service, each for a subset of its instances.
 //!
 //! The registry and Kubernetes assign addresses by service name. An alias gets its address under a name of its own, which
 //! is derived from the service's. The hash is SHA-256, so that no member can make two aliases share an address.
@@ -9,7 +9,7 @@ use sha2::{Digest, Sha256};
 
 use super::{CLUSTERSET_ZONE, ClusterName, Label, ServiceName};
 
-/// The label below the zone under which single clusters have their names. KEP-1645 reserves the names below `svc`.
+/// The DNS label for per-cluster names, as in `cluster.clusterset.local`. KEP-1645 reserves the names below `svc`.
 pub const CLUSTER_LABEL: &str = "cluster";
 const PREFIX: &str = "isthmus-alias-";
 
@@ -18,7 +18,8 @@ const PREFIX: &str = "isthmus-alias-";
 pub struct AliasId([u8; 16]);
 
 impl AliasId {
-    /// The alias for the instances in `cluster`. Without one, the alias for calls that are diverted from the ClusterIP.
+    /// Returns the alias for the instances in `cluster`, or, for `None`, the alias for calls that are diverted from the
+    /// ClusterIP.
     #[must_use]
     pub fn of(service: &ServiceName, cluster: Option<&ClusterName>) -> Self {
         Self::hash(&format!("{service} {}", cluster.map_or("", ClusterName::as_str)))

@@ -22,7 +22,7 @@ pub enum HostPort {
     Name(Arc<str>, u16),
 }
 
-/// A text that is no [`HostPort`].
+/// The error for a string that cannot be parsed as a [`HostPort`].
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error(
     "{0:?} is not an address: write an IP address or a host name, for example 10.0.0.5:15443 or gw.example.com:443"
@@ -30,7 +30,7 @@ pub enum HostPort {
 pub struct HostPortError(String);
 
 impl HostPort {
-    /// Reads a host with or without its port.
+    /// Parses `host:port`, or a bare host with `port` as the default.
     ///
     /// # Errors
     /// [`HostPortError`].
@@ -40,7 +40,7 @@ impl HostPort {
         bare.or_else(whole).ok_or_else(|| HostPortError(text.to_owned()))
     }
 
-    /// The address, unless this is a name.
+    /// Returns the socket address, or `None` for a host name.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
         match self {
@@ -50,7 +50,8 @@ impl HostPort {
     }
 }
 
-/// Resolvers read a name such as `0x7f.1` as an address, so the last label has to begin with a letter (RFC 1123 §2.1).
+/// Whether `name` is a valid host name. The last label must begin with a letter (RFC 1123 §2.1), because resolvers
+/// parse a name such as `0x7f.1` as an IP address.
 fn is_host_name(name: &str) -> bool {
     let labels = || name.strip_suffix('.').unwrap_or(name).rsplit('.');
     let is_number = labels().next().is_some_and(|last| last.starts_with(|first: char| first.is_ascii_digit()));

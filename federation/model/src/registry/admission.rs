@@ -39,7 +39,7 @@ impl Registry {
         match grant {
             Grant::Workload { cluster, .. } if cluster != minter => Err(Refusal::NotOwner { origin: minter.clone() }),
             Grant::Workload { .. } => Ok(()),
-            // A credential sets its cluster's rights.
+            // Only an administrator may issue a credential, because a credential sets its cluster's rights.
             Grant::Join(Invitation { lasting: Some(_), .. }) => self.check_administrator(minter),
             Grant::Join(Invitation { cluster: granted, .. }) => {
                 let own = newcomer.or(granted.as_ref()) == Some(minter);
@@ -56,7 +56,8 @@ impl Registry {
         let nodes = &self.nodes;
         let waits = |used: &Redemption| nodes.get(&used.node).is_some_and(|node| !node.is_certified());
         let retained = |token: &Token| {
-            // A later declaration must neither revive a revoked credential, nor exceed the rights of a used one.
+            // Keep revoked and used credentials on record, so that a later declaration can neither revive them nor
+            // extend their rights.
             let is_remembered =
                 token.credential().is_some() && (token.revoked_at.is_some() || !token.redemptions.is_empty());
             is_remembered
@@ -103,7 +104,8 @@ impl Registry {
                 }
                 clusters.clear();
             }
-            // These revocations also outlast a takeover by a registry that lacks them.
+            // Also record the revocation for the token's cluster, so that it survives a takeover by a replica that
+            // missed it.
             clusters.extend(token.lasts_for().cloned());
             changed = token.revoked_at.is_none();
             token.revoked_at.get_or_insert(at);
@@ -133,13 +135,13 @@ impl Registry {
             let is_current = self.nodes.contains_key(&node);
             return if is_current { Ok(Outcome::Admitted { node }) } else { Err(Refusal::TokenUsed) };
         }
-        // The contact has seen the secret, and reports the source address.
+        // The contacted cluster must be trusted, because it sees the token's secret and reports the source address.
         if *origin != newcomer.cluster {
             self.check_trusted(origin)?;
         }
         // Checked again: the cluster may have become a member since the token was minted.
         self.check_grantor(&token.minted_by, &token.grant, Some(&newcomer.cluster))?;
-        // Before protocol 6, only the leader checks it.
+        // Before protocol 6, only the leader checks the chosen cluster name.
         if self.terms().is_some() {
             self.check_chosen_name(token, newcomer)?;
         }
@@ -176,8 +178,9 @@ impl Registry {
         Ok(Outcome::Admitted { node })
     }
 
-    /// Checks the name that the holder of a token has chosen, if the token names no cluster. Rights go with names, so it
-    /// admits only new clusters, and further gateways of these until they are promoted.
+    /// Checks the cluster name that the holder of a token has chosen, if the token names no cluster. Rights are tied to
+    /// cluster names, so such a token admits only new clusters, and their additional gateways until the cluster is
+    /// promoted.
     ///
     /// # Errors
     /// [`Refusal::TokenWrongRole`] or [`Refusal::NameDeclared`].
@@ -197,7 +200,7 @@ impl Registry {
         if is_taken { Err(Refusal::NameDeclared { cluster }) } else { Ok(()) }
     }
 
-    /// Whether a present gateway of `cluster` has joined with `token`.
+    /// Whether a current gateway of `cluster` joined with `token`.
     pub(super) fn has_admitted(&self, token: &Token, cluster: &ClusterName) -> bool {
         token.redemptions.iter().filter_map(|used| self.nodes.get(&used.node)).any(|node| node.cluster == *cluster)
     }
@@ -226,8 +229,8 @@ impl Registry {
         all.try_for_each(|address| self.check_address(&address))
     }
 
-    /// The gateways that a gateway dials as long as it has no registry: `first`, and the oldest others that have an
-    /// address. Clusters that were never dialed come last.
+    /// Returns the peers that a gateway dials until it has a copy of the registry: `first`, then the oldest gateways
+    /// that have an address. Clusters that were never dialed come last.
     #[must_use]
     pub fn seeds(&self, first: NodeId) -> BTreeMap<NodeId, Contact> {
         let mut all: Vec<_> = self.members().map(|(id, node)| (*id, node.contact())).collect();
@@ -278,7 +281,7 @@ impl Registry {
         self.next_node
     }
 
-    /// Records a gateway under `new_id`, in place of any of the same name.
+    /// Records a gateway under `new_id`, replacing any gateway of the same name.
     pub(super) fn insert_gateway(&mut self, new_id: NodeId, mut admitted: Node, at: UnixMillis) {
         let keys: Vec<Digest> = admitted.keys().collect();
         let replaced: Vec<NodeId> =
@@ -365,7 +368,7 @@ impl Registry {
     }
 }
 
-/// Whether other machines can reach `address`. With `allows_loopback`, other processes of this one suffice.
+/// Whether other machines can reach `address`. Loopback addresses are accepted only with `allows_loopback`.
 #[must_use]
 pub fn is_dialable(address: &SocketAddr, allows_loopback: bool) -> bool {
     let ip = address.ip().to_canonical();

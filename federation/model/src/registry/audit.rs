@@ -35,10 +35,10 @@ pub enum Event {
     TakenOver {
         /// The gateway.
         node: NodeId,
-        /// The last revision that it knew to be committed.
+        /// The last revision that the gateway knew to be committed.
         revision: u64,
     },
-    /// A gateway gave up its registry for this one.
+    /// After a takeover, a gateway discarded its replaced registry and rejoined this registry.
     Returned {
         /// The gateway's cluster.
         cluster: ClusterName,
@@ -49,10 +49,10 @@ pub enum Event {
     RoleSet {
         /// The cluster.
         cluster: ClusterName,
-        /// Its role.
+        /// The cluster's new role.
         role: ClusterRole,
     },
-    /// Another declaration came into force. Since protocol 5.
+    /// A new declaration was applied. Since protocol 5.
     Declared,
     /// A token was minted.
     TokenMinted {
@@ -99,7 +99,7 @@ pub enum Event {
     },
     /// The clusters that keep the roots' keys were set.
     KeepersSet {
-        /// The clusters; empty if their roles decide.
+        /// The keeper clusters. If empty, the cluster roles determine the keepers.
         clusters: BTreeSet<ClusterName>,
     },
     /// An export rule was set or removed.
@@ -130,11 +130,11 @@ pub enum Event {
         /// Whether the drain began or ended.
         draining: bool,
     },
-    /// The evacuated part of a cluster's calls changed. Since protocol 5.
+    /// A cluster's evacuation percentage changed. Since protocol 5.
     Evacuated {
         /// The cluster.
         cluster: ClusterName,
-        /// The new part.
+        /// The new percentage of calls that go to other clusters.
         percent: u8,
     },
     /// The terms of a cluster were changed. Since protocol 6.
@@ -146,21 +146,21 @@ pub enum Event {
     },
     /// A gateway was removed. Since protocol 6.
     GatewayRemoved {
-        /// Its cluster.
+        /// The gateway's cluster.
         cluster: ClusterName,
-        /// Its name.
+        /// The gateway's name.
         gateway: Label,
     },
-    /// A gateway returned without a valid certificate. Since protocol 6.
+    /// A gateway without a valid certificate was readmitted. Since protocol 6.
     Readmitted {
-        /// Its cluster.
+        /// The gateway's cluster.
         cluster: ClusterName,
-        /// Its name.
+        /// The gateway's name.
         gateway: Label,
     },
-    /// A rotation went on without absent guests. Since protocol 6.
+    /// A root rotation proceeded without waiting for unreachable guests. Since protocol 6.
     GuestsSkipped {
-        /// Their clusters.
+        /// The skipped guest clusters.
         clusters: BTreeSet<ClusterName>,
     },
     /// A cluster left.

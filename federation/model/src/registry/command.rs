@@ -28,8 +28,8 @@ use crate::value::time::UnixMillis;
 /// A command with its authenticated author and the time at which the leader accepted it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Entry {
-    /// The cluster whose gateway proposed it. Set by the leader from the proposer's certificate; a
-    /// cluster's own records can be changed under no other origin.
+    /// The cluster whose gateway proposed the command. The leader sets it from the proposer's certificate. A cluster's
+    /// own records can be changed only by entries with that cluster as the origin.
     pub origin: ClusterName,
     /// The leader's clock when it accepted the command.
     pub at: UnixMillis,
@@ -65,7 +65,7 @@ pub struct Signature {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "kind", rename_all = "snake_case")]
 pub enum Command {
-    /// Starts the federation. Only the first entry of a registry can be this.
+    /// Creates the federation. Valid only as the registry's first entry.
     Found {
         /// The federation's domain.
         federation: FederationDomain,
@@ -135,17 +135,17 @@ pub enum Command {
     },
     /// Sets the clusters that keep the roots' keys.
     SetKeepers {
-        /// The clusters; empty if their roles decide.
+        /// The keeper clusters. If empty, the cluster roles determine the keepers.
         clusters: BTreeSet<ClusterName>,
     },
     /// Sets a cluster's role.
     SetRole {
         /// The cluster.
         cluster: ClusterName,
-        /// Its role.
+        /// The cluster's new role.
         role: ClusterRole,
     },
-    /// Reports that the origin has dialed a cluster, which then gets the role that waited for this.
+    /// Reports that the origin has successfully dialed a cluster, which then gets its pending role.
     ConfirmRole {
         /// The cluster.
         cluster: ClusterName,
@@ -154,7 +154,7 @@ pub enum Command {
     Declare {
         /// The declaration.
         declaration: Declaration,
-        /// The gateway whose configuration has it.
+        /// The gateway whose configuration contains the declaration.
         gateway: Label,
     },
     /// Carries changes over from a registry that this one has replaced.
@@ -206,11 +206,11 @@ pub enum Command {
         /// Whether to start or to end the drain.
         draining: bool,
     },
-    /// Moves a part of a cluster's calls to other clusters, for services that they have too. Since protocol 5.
+    /// Moves a percentage of a cluster's calls to other clusters that run the same services. Since protocol 5.
     Evacuate {
         /// The cluster.
         cluster: ClusterName,
-        /// The part, up to 100; 0 ends the evacuation.
+        /// The percentage of calls to move, up to 100; 0 ends the evacuation.
         percent: u8,
     },
     /// Ends a cluster's membership gracefully.
@@ -265,27 +265,28 @@ pub enum Command {
         /// The change.
         change: TermsChange,
     },
-    /// Removes gateways of clusters that have others. Since protocol 6.
+    /// Removes individual gateways. Each affected cluster must keep at least one gateway. Since protocol 6.
     RemoveGateways {
         /// The gateways.
         nodes: BTreeSet<NodeId>,
-        /// The seconds for which the workload certificates that they signed stay trusted.
+        /// The seconds for which workload certificates signed by these gateways stay trusted.
         grace_secs: u64,
     },
     /// Denies the keys whose grace period is over. Since protocol 6.
     DenyRetired,
-    /// Asks for new certificates for a gateway that cannot ask itself. Since protocol 6.
+    /// Requests new certificates on behalf of a gateway that cannot request them itself. Since protocol 6.
     Readmit {
-        /// Its request.
+        /// The gateway's readmission request.
         request: Readmission,
     },
-    /// Lets a rotation go on without absent gateways of guests. Since protocol 6.
+    /// Lets a root rotation proceed without unreachable guest gateways. Since protocol 6.
     SkipGuests {
         /// The digest of the new root's key.
         root: Digest,
         /// The gateways.
         nodes: BTreeSet<NodeId>,
-        /// The proof for their return; needed in the first phase.
+        /// The signed proof with which the skipped gateways verify the new root when they reconnect. Required in the
+        /// first phase.
         succession: Option<Succession>,
     },
     /// Withdraws an export of the origin.
@@ -296,14 +297,14 @@ pub enum Command {
 }
 
 impl Command {
-    /// Whether this is the last command of a gateway's return.
+    /// Whether this is the final merge command for a gateway that rejoins after a takeover.
     #[must_use]
     pub fn ends_return(&self) -> bool {
         matches!(self, Self::Merge { changes } if matches!(changes.last(), Some(Carried::Return { .. })))
     }
 }
 
-/// A change that was made in a replaced registry, and holds in this one too.
+/// A change that is carried over from a registry which a takeover has replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum Carried {
@@ -311,9 +312,9 @@ pub enum Carried {
     Fence(ClusterName, String),
     /// A cluster left.
     Leave(ClusterName),
-    /// A cluster is not an administrator.
+    /// A cluster lost its administrator rights.
     Dismissal(ClusterName),
-    /// A cluster has a lesser role.
+    /// A cluster was demoted to this role.
     Demotion(ClusterName, ClusterRole),
     /// A cluster has these terms. Since protocol 6.
     Terms(ClusterName, Terms),
@@ -329,15 +330,17 @@ pub enum Carried {
     Removal(NodeId),
     /// A gateway renewed its certificates.
     Renewal(NodeId, Issued),
-    /// Clients have resolved a service to the address of this number.
+    /// A service has this VIP number, which clients have already resolved.
     Address(ServiceName, VipNumber),
-    /// A gateway has given up its registry. Every replica builds a snapshot here, from which the gateway starts.
+    /// A gateway has discarded its replaced registry. Every replica builds a snapshot at this entry, from which the
+    /// gateway starts.
     Return {
         /// The gateway.
         node: NodeId,
         /// The lineage that a takeover began, and the revision up to which the replaced registry is merged.
         merged: Option<(Digest, u64)>,
-        /// Whether the gateway's sidecars know a later takeover than this registry's, whose epoch has to pass it.
+        /// Whether the gateway's sidecars have seen a later takeover than this registry's. If so, this registry's epoch
+        /// must advance past that takeover.
         is_later: bool,
     },
 }

@@ -1,10 +1,10 @@
 //! Credentials: join tokens that are made beforehand, and admit their cluster again whenever it is rebuilt.
 //!
-//! A [declaration](super::declaration) records each as a token. Its redemption replaces the whole cluster, which the
-//! registry's leader allows only after the cluster's silence.
+//! A [declaration](super::declaration) records each credential as a token. Redeeming it replaces the whole cluster,
+//! which the registry's leader allows only after the cluster has been unreachable for some time.
 //!
-//! A credential never gains a right, and loses those that a command takes from its cluster. A cluster could otherwise undo its
-//! demotion by falling silent.
+//! A credential never gains rights, and loses any right that a command takes from its cluster. A cluster could
+//! otherwise undo its demotion by going offline and rejoining.
 
 use std::fmt;
 use std::str::FromStr;
@@ -22,7 +22,7 @@ use crate::value::time::UnixMillis;
 
 /// The expiry of a credential while it is declared: the end of the year 9999.
 pub const NEVER: UnixMillis = UnixMillis(253_402_300_799_000);
-/// Maximum number of records of credentials. Used and revoked ones stay for good.
+/// Maximum number of credential records. Used and revoked credentials are never deleted.
 const RECORDS_MAX: usize = 2_000;
 /// Maximum number of redemptions on record for one credential.
 pub(super) const REDEMPTIONS_MAX: usize = 8;
@@ -33,9 +33,9 @@ pub(super) const REDEMPTIONS_MAX: usize = 8;
 pub struct Fingerprint {
     /// The token's id.
     pub id: TokenId,
-    /// SHA-256 of its secret.
+    /// SHA-256 of the token's secret.
     pub secret_hash: Digest,
-    /// The key digest of the root that it pins.
+    /// The key digest of the root that the token pins.
     pub root: Digest,
 }
 
@@ -75,18 +75,18 @@ impl From<Fingerprint> for String {
 /// A credential as it is declared.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Credential {
-    /// The cluster that it admits.
+    /// The cluster that the credential admits.
     pub cluster: ClusterName,
-    /// Its public part.
+    /// The credential's public part.
     pub fingerprint: Fingerprint,
     /// The role that the cluster gets.
     pub role: ClusterRole,
-    /// Its further terms.
+    /// Whether the cluster becomes an administrator, and how long it must be unreachable before it can be replaced.
     pub terms: Lasting,
 }
 
 impl Token {
-    /// Takes from a credential the rights beyond these.
+    /// Caps a credential's role at `role_max`, and removes its administrator right unless `administrator` is true.
     fn restrict(&mut self, most: ClusterRole, administrator: bool) {
         let Grant::Join(Invitation { role: Some(role), lasting: Some(terms), .. }) = &mut self.grant else { return };
         terms.administrator &= administrator;
@@ -97,7 +97,8 @@ impl Token {
 }
 
 impl Registry {
-    /// Records `credentials`, and lets all others expire. A revoked one stays revoked. Returns whether anything changed.
+    /// Records `credentials`, and expires all other credentials. A revoked credential stays revoked. Returns whether
+    /// anything changed.
     pub(super) fn declare_credentials(
         &mut self,
         (origin, gateway): (&ClusterName, &Label),
@@ -126,7 +127,8 @@ impl Registry {
             if self.is_withdrawn(&credential.cluster, id) {
                 token.revoked_at = Some(at);
             }
-            // Any member knows the id, and could have minted a token of its own under it.
+            // Ignore an existing token that is not a credential: any member knows the id, and could have minted a token
+            // with it.
             if let Some(known) = self.tokens.get(id).filter(|known| known.credential().is_some()) {
                 token.grant = known.grant.clone();
                 token.restrict(credential.role, credential.terms.administrator);
@@ -150,8 +152,8 @@ impl Registry {
         Ok(has_changed)
     }
 
-    /// Makes room for the first gateway of a cluster that presents its credential: removes the former gateways, denies
-    /// all their keys, and gives the cluster the credential's rights and no others.
+    /// Resets a cluster that redeems its credential: removes its former gateways, denies all their keys, and gives the
+    /// cluster exactly the credential's rights.
     pub(super) fn renew_cluster(
         &mut self,
         origin: &ClusterName,
@@ -190,14 +192,15 @@ impl Registry {
         self.tokens.iter().filter(|(_, token)| admits(token)).map(|(id, _)| id.clone()).collect()
     }
 
-    /// Takes from the credentials of `cluster` the rights beyond these.
+    /// Caps the credentials of `cluster` at `role`, and removes their administrator right unless `administrator` is
+    /// true.
     pub(super) fn restrict_credentials(&mut self, cluster: &ClusterName, role: ClusterRole, administrator: bool) {
         for id in self.credentials_of(cluster) {
             self.tokens.get_mut(&id).into_iter().for_each(|token| token.restrict(role, administrator));
         }
     }
 
-    /// Revokes the credentials of a fenced cluster, so that a takeover carries the revocations.
+    /// Revokes the credentials of a fenced cluster, and records the revocations so that they survive a takeover.
     pub(super) fn revoke_credentials(&mut self, cluster: &ClusterName, at: UnixMillis) {
         for id in self.credentials_of(cluster) {
             self.tokens.get_mut(&id).into_iter().for_each(|token| token.revoked_at = Some(at));

@@ -1,6 +1,7 @@
 //! Declarations: the credentials, export rules, keepers and administrators that an administrator's configuration lists.
 //!
-//! Applying one again brings the registry back to it, and gives clusters that have joined meanwhile their rights.
+//! Reapplying a declaration reverts any drift in the registry, and grants the declared rights to clusters that have
+//! joined since.
 
 mod history;
 
@@ -19,16 +20,16 @@ use crate::value::time::UnixMillis;
 
 pub use history::History;
 
-/// Complete lists. Commands decide about a list that is `None`.
+/// The desired state of the registry. Each list is exhaustive; a list that is `None` is managed by commands instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Declaration {
     /// The credentials that admit their clusters.
     pub credentials: Option<Vec<Credential>>,
     /// The clusters that may export, by scope. They need not be members yet.
     pub export_rules: Option<BTreeMap<ExportScope, BTreeSet<ClusterName>>>,
-    /// The clusters that keep the root's key; empty if their roles decide.
+    /// The clusters that keep the root's key. If empty, the cluster roles determine the keepers.
     pub keepers: Option<BTreeSet<ClusterName>>,
-    /// The clusters that administer the federation. The declaring one stays an administrator in any case.
+    /// The clusters that administer the federation. The declaring cluster always stays an administrator.
     pub administrators: Option<BTreeSet<ClusterName>>,
 }
 
@@ -47,10 +48,10 @@ pub enum Withheld {
     /// The cluster has joined again after a fence.
     #[error("it was fenced")]
     Fenced,
-    /// The cluster has the role of that name.
+    /// The cluster has the role `untrusted`.
     #[error("it is untrusted")]
     Untrusted,
-    /// The holder of a lesser credential must not get the right by the cluster's name.
+    /// The cluster joined with a credential that lacks the right. Its name alone must not grant the right.
     #[error("it joined with a credential that lacks this right")]
     Credential,
 }
@@ -65,12 +66,13 @@ impl Registry {
     /// Whether applying `declaration` would change anything.
     ///
     /// # Errors
-    /// The refusal that it would get.
+    /// The refusal that applying `declaration` would return.
     pub fn differs_from(&self, by: (&ClusterName, &Label), declaration: &Declaration) -> Result<bool, Refusal> {
         Ok(self.clone().declare(by, declaration, self.now)? == Outcome::Changed)
     }
 
-    /// Why a declaration does not give `right` to `cluster`. `None` if it does, or the cluster has the right.
+    /// Returns why a declaration cannot grant `right` to `cluster`; `None` if it can, or if the cluster already has the
+    /// right.
     #[must_use]
     pub fn withheld(&self, cluster: &ClusterName, right: Right) -> Option<Withheld> {
         let (is_keeper, is_administrator) =
@@ -89,7 +91,8 @@ impl Registry {
         (!includes(role == ClusterRole::Keeper, terms.administrator)).then_some(Withheld::Credential)
     }
 
-    /// Whether the declaration would give rights to a newcomer of this name, which therefore cannot choose it.
+    /// Whether the declaration grants rights to this name and no member has it yet. A joining cluster may not choose
+    /// such a name.
     pub(super) fn is_reserved(&self, cluster: &ClusterName) -> bool {
         let Some(Declaration { credentials, export_rules, keepers, administrators }) = self.declaration() else {
             return false;
@@ -139,7 +142,8 @@ impl Registry {
         named.iter().filter(is_eligible).cloned().collect()
     }
 
-    /// The origin stays: after a takeover, the listed administrators may all be lost.
+    /// Sets the administrators to the eligible `named` clusters, and returns whether they changed. `origin` always
+    /// stays an administrator, because all listed clusters may be lost after a takeover.
     fn declare_administrators(&mut self, origin: &ClusterName, named: &BTreeSet<ClusterName>, at: UnixMillis) -> bool {
         let mut wanted = self.eligible(named, Right::Administrator);
         wanted.insert(origin.clone());

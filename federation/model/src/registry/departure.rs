@@ -127,7 +127,8 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         }
         let manner = DepartureKind::Fenced { why: why.to_owned() };
-        // A cluster with a credential could leave before its fence, and return at any time.
+        // Also fence a departed cluster that has a credential: it could otherwise leave before the fence, and rejoin at
+        // any time.
         if self.is_member(cluster) || self.credentials_of(cluster).is_empty() {
             self.remove_cluster(origin, cluster, manner, at)?;
         } else {
@@ -201,15 +202,16 @@ impl Registry {
         self.withdraw_all(cluster);
         self.draining.remove(cluster);
         self.evacuated.remove(cluster);
-        // Lifting a fence does not hand out the root's key.
+        // Remember a fenced cluster's role without keeper rights, so that lifting the fence does not give it the root's
+        // key.
         let role = (manner != DepartureKind::Left).then(|| self.role_of(cluster).without_key());
         self.record_role(cluster, role);
         if let Some(federation) = self.federation_mut() {
             federation.administrators.remove(cluster);
             federation.trust.forget_cluster(cluster);
         }
-        // Workload tokens stay valid: the cluster manages them itself, even after its departure.
-        // The credentials that it declared for others need an administrator that declares them again.
+        // Workload tokens stay valid: the cluster manages them itself, even after its departure. Credentials that it
+        // declared for other clusters work only once an administrator declares them again.
         self.revoke_joins(at, |token| token.credential().is_none() && token.is_of(cluster));
         // Only a fence can be lifted, so the gateways of a cluster that left are not kept.
         let nodes = if manner == DepartureKind::Left { BTreeMap::new() } else { nodes };
@@ -230,7 +232,7 @@ impl Registry {
         self.departed.insert(cluster.clone(), departure);
     }
 
-    /// Whether other clusters can sign with all roots.
+    /// Whether the key of every root remains available if `cluster` is removed.
     pub(super) fn is_key_kept_without(&self, cluster: &ClusterName) -> bool {
         let kept_by_others = |root: &Root| match &root.custody {
             Custody::Offline => true,

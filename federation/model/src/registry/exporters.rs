@@ -81,7 +81,8 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// Replaces all rules at once, so that no export is judged by a mixture. Returns whether they have changed.
+    /// Replaces all rules atomically, so that no export is checked against a mix of old and new rules. Returns whether
+    /// any rule changed.
     pub(super) fn replace_export_rules(
         &mut self,
         origin: &ClusterName,

@@ -82,7 +82,7 @@ impl Offers {
         self.iter().min_by_key(|(cluster, offer)| (offer.since, *cluster)).map(|(_, offer)| offer)
     }
 
-    /// These exports, with that of `cluster` added or replaced.
+    /// Returns a copy in which the export of `cluster` is added or replaced.
     #[must_use]
     pub fn with_export(&self, cluster: &ClusterName, offer: Arc<Exported>) -> Self {
         let before = self.0.iter().take_while(|(known, _)| known < cluster).cloned();
@@ -270,7 +270,8 @@ impl Registry {
         open
     }
 
-    /// The exporters of a service that admit all `callers` that the export of `cluster` admits.
+    /// Returns the exporters of `service` that can replace `cluster`: they admit each of `callers` that `cluster`
+    /// admits.
     #[must_use]
     pub fn substitutes(
         &self,
@@ -284,7 +285,8 @@ impl Registry {
         };
         let Some(own) = offers.get(cluster) else { return Vec::new() };
         let open = offers.iter().filter(|(other, offer)| {
-            // Equal lists differ only for the exporters themselves. That spares large federations a check of each caller.
+            // Fast path for large federations: with equal `export-to` lists, access can differ only for the exporters
+            // themselves.
             if offer.export.export_to() == own.export.export_to() {
                 return !callers.contains(cluster) || admits((other, offer), cluster);
             }
@@ -293,7 +295,7 @@ impl Registry {
         open.map(|(other, _)| other).collect()
     }
 
-    /// Whether the `export-to` of any export has this very name.
+    /// Whether any export's `export-to` list names `cluster` explicitly.
     pub(super) fn is_named_by_export(&self, cluster: &ClusterName) -> bool {
         let mut all = self.exports.iter().flat_map(|(_, offers)| offers.values());
         all.any(|offer| ExportTo::admits(offer.export.export_to(), cluster, ClusterTrust::SelfNamed))
@@ -352,7 +354,8 @@ impl Registry {
         self.retire_aliases(origin, service);
         match self.exports.remove(origin, service) {
             None => return Outcome::Unchanged,
-            // An export under the name of an alias must not cost that its address. Earlier versions have no aliases.
+            // Withdrawing an export that is named like an alias must not retire the alias's address. Earlier versions
+            // have no aliases.
             Some(0) if service.is_alias() && self.exports.any_steers() => {}
             Some(0) => self.vips.retire(service),
             Some(_) => {}

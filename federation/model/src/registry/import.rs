@@ -98,7 +98,7 @@ impl Subject {
             Self::TrafficDistribution => a.traffic_distribution != b.traffic_distribution,
             Self::Labels => a.labels != b.labels,
             Self::Annotations => {
-                // One cluster sets this one for all.
+                // The brownout failover annotation is never a conflict: one cluster sets it for all exporters.
                 let [a, b] = [a, b]
                     .map(|one| one.annotations.iter().filter(|(name, _)| *name != ServiceSettings::BROWNOUT_FAILOVER));
                 a.ne(b)

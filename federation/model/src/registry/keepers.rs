@@ -13,8 +13,8 @@ use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
 impl Registry {
-    /// The gateways to seal a root's key to: those of the keeper clusters. If they are too many, each cluster has its
-    /// oldest among them.
+    /// Returns the gateways to seal a root's key to: the gateways of the keeper clusters. If there are too many, each
+    /// cluster's oldest gateway is chosen first.
     #[must_use]
     pub fn keepers(&self, voters: &BTreeSet<NodeId>) -> BTreeSet<NodeId> {
         let allowed = self.members().filter(|(_, node)| self.may_keep(&node.cluster));
@@ -24,7 +24,8 @@ impl Registry {
                 .map(|(id, node)| (*counts.entry(&node.cluster).and_modify(|rank| *rank += 1).or_default(), *id));
             return ranked.collect::<BTreeSet<_>>().into_iter().map(|(_, id)| id).take(ENVELOPES_MAX).collect();
         }
-        // Gateways of version 0.2.0 seal it to the voters, or to the named clusters, and would undo any other choice.
+        // Match version 0.2.0, whose gateways seal the key to the voters or to the named clusters, and would undo any
+        // other choice.
         let (voting, others): (Vec<NodeId>, Vec<NodeId>) =
             allowed.map(|(id, _)| *id).partition(|id| voters.contains(id));
         let others = others.into_iter().filter(|_| self.trust().and_then(Trust::keepers).is_some());
@@ -36,7 +37,7 @@ impl Registry {
         !is_decided || self.role_of(cluster) == ClusterRole::Keeper
     }
 
-    /// Sets the clusters that keep the keys. With an empty set, their roles decide.
+    /// Sets the clusters that keep the roots' keys. With an empty set, the cluster roles determine the keepers.
     pub(super) fn set_keepers(
         &mut self,
         origin: &ClusterName,
@@ -52,7 +53,7 @@ impl Registry {
         }
         let named = trust.keepers().cloned().unwrap_or_default();
         trust.set_keepers(keepers);
-        // The clusters with that role may have left meanwhile.
+        // If all clusters with the keeper role have left, give that role to the previously named keepers.
         if self.keeper_clusters().is_empty() {
             named.iter().for_each(|cluster| self.record_role(cluster, Some(ClusterRole::Keeper)));
         }

@@ -19,7 +19,7 @@ impl Registry {
         self.draining.get(cluster).copied()
     }
 
-    /// The beginning of the latest drain that is in force.
+    /// Returns the start time of the most recent active drain.
     #[must_use]
     pub fn latest_drain(&self) -> Option<UnixMillis> {
         self.draining.values().max().copied()
@@ -31,7 +31,8 @@ impl Registry {
         &self.evacuated
     }
 
-    /// The latest record about each cluster's drain, and about its evacuation, by the command that would end that.
+    /// Returns each cluster's latest drain record and latest evacuation record, each with the command that ends the
+    /// operation.
     fn maintenance_records(&self) -> Vec<(Command, &Record)> {
         let mut latest: Vec<(Command, &Record)> = Vec::new();
         for record in self.audit.iter().rev() {
@@ -51,8 +52,9 @@ impl Registry {
             .collect()
     }
 
-    /// The commands that end here what a returning gateway of `reporter` has seen end later than it began here. Beginnings
-    /// are not carried over: they could take the calls from the only side that is left.
+    /// Returns the commands that end each drain or evacuation for which `theirs`, the records of a rejoining gateway of
+    /// `reporter`, show a later end. Starts are not carried over: they could move traffic away from the only surviving
+    /// clusters.
     #[must_use]
     pub fn ended_elsewhere(&self, reporter: &ClusterName, theirs: &[Record]) -> Vec<Command> {
         let is_believed = |command: &Command| {

@@ -1,4 +1,4 @@
-//! Keeps in force what a replaced registry took away, when its gateways return after a takeover.
+//! Preserves the revocations and restrictions of a replaced registry when its gateways rejoin after a takeover.
 //!
 //! Logs are never mixed. A returning gateway sends a [`Report`], `plan` compares it with the new registry, and the
 //! differences are committed as commands of the cluster that took over.
@@ -26,10 +26,10 @@ use crate::name::{ClusterName, ServiceName};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-/// The part of a registry that must not be lost with it. Exports are not in it: each cluster writes its own again.
+/// The state of a replaced registry that must survive a takeover. It omits exports, which each cluster publishes again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Report {
-    /// The registry's lineage, and then those that it replaced, latest first.
+    /// The registry's lineage, followed by the lineages that it replaced, latest first.
     ancestry: Vec<Option<Lineage>>,
     restored_at: UnixMillis,
     revision: u64,
@@ -47,7 +47,8 @@ pub struct Report {
 }
 
 impl Registry {
-    /// The report with which a gateway gives this registry up, of which it knows revision `committed` to be committed.
+    /// Builds the report that a gateway sends before it discards this registry. `committed` is the last revision known
+    /// to be committed.
     #[must_use]
     pub fn report(&self, committed: u64) -> Report {
         let replaced = self.forks().iter().rev().map(|fork| fork.signed.takeover.replaces);
@@ -135,7 +136,7 @@ impl Registry {
                 }
                 self.insert_gateway(*id, Node::clone(node), at);
             }
-            // A gateway that has to stay has lost its keys all the same.
+            // Ignore a refusal: even if the gateway cannot be removed, its keys are still denied.
             Carried::Removal(id) => _ = self.remove_single_gateways(origin, &BTreeSet::from([*id]), GRACE_OF_LOST, at),
             Carried::Renewal(id, issued) => {
                 let node = self.nodes.get_mut(id).ok_or(Refusal::NodeUnknown { node: *id })?;

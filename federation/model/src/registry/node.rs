@@ -19,20 +19,20 @@ pub const ISSUED_MAX: usize = 8;
 
 /// Maximum number of names and addresses that one gateway advertises.
 pub const ADVERTISED_MAX: usize = 8;
-/// The east-west address of a gateway that has none. Gateways of version 0.2.0 need one, and packets to this one are
-/// discarded (RFC 6666).
+/// The placeholder for a gateway without an east-west address, because version 0.2.0 requires an address. It is in the
+/// discard prefix (RFC 6666).
 pub const NO_ADDRESS: SocketAddr = SocketAddr::new(IpAddr::V6(Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 0)), 15_443);
 
-/// The way to dial a gateway, as far as the registry knows it.
+/// A gateway's identity and the addresses at which to dial it, as recorded in the registry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Contact {
-    /// Its cluster.
+    /// The gateway's cluster.
     pub cluster: ClusterName,
-    /// Its name within the cluster.
+    /// The gateway's name within the cluster.
     pub gateway: Label,
     /// As in [`Node::east_west`].
     pub east_west: SocketAddr,
-    /// The names and addresses to try, in order. Empty if it has none.
+    /// The host names and addresses to try, in order. Empty if the gateway advertises no address.
     pub hosts: Vec<HostPort>,
 }
 
@@ -62,23 +62,24 @@ impl Requests {
     }
 }
 
-/// A gateway as it introduces itself when it founds or joins.
+/// The details that a gateway submits when it founds or joins a federation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Introduction {
-    /// Its cluster.
+    /// The gateway's cluster.
     pub cluster: ClusterName,
-    /// Its name within the cluster.
+    /// The gateway's name within the cluster.
     pub gateway: Label,
     /// The cluster's locality.
     pub locality: Locality,
     /// The address at which other gateways and sidecars reach its east-west port.
     pub east_west: SocketAddr,
-    /// All names and addresses of that port, in order; empty if `east_west` is the only one. Since protocol 5.
+    /// All host names and addresses of the east-west port, in order; empty if `east_west` is the only address. Since
+    /// protocol 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advertised: Vec<HostPort>,
     /// The public key to which secrets for this gateway are sealed.
     pub sealing_key: SealingKey,
-    /// Its certificate requests.
+    /// The gateway's certificate requests.
     pub requests: Requests,
 }
 
@@ -135,9 +136,10 @@ pub struct Node {
     pub gateway: Label,
     /// The cluster's locality.
     pub locality: Locality,
-    /// The address at which others reach its east-west port, or [`NO_ADDRESS`].
+    /// The address at which peers reach the gateway's east-west port, or [`NO_ADDRESS`].
     pub east_west: SocketAddr,
-    /// All names and addresses of that port, in order; empty if `east_west` is the only one. Since protocol 5.
+    /// All host names and addresses of the east-west port, in order; empty if `east_west` is the only address. Since
+    /// protocol 5.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub advertised: Vec<HostPort>,
     /// The address at which its cluster's sidecars reach its control port, once it has reported one.
@@ -171,7 +173,7 @@ impl Node {
         }
     }
 
-    /// The way to dial it.
+    /// Returns the identity and addresses needed to dial this gateway.
     #[must_use]
     pub fn contact(&self) -> Contact {
         let only = (self.advertised.is_empty() && self.east_west != NO_ADDRESS).then(|| self.east_west.into());
@@ -210,7 +212,7 @@ impl Node {
         self.issued.iter().rev().find(same)
     }
 
-    /// Whether it waits for certificates for the keys of `requests`, or has them.
+    /// Whether this gateway has pending or issued certificates for the keys of `requests`.
     #[must_use]
     pub fn has_requested(&self, requests: &Requests) -> bool {
         self.pending.as_ref().is_some_and(|pending| pending.requests.same_keys(requests))

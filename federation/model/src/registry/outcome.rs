@@ -68,14 +68,15 @@ pub enum Refusal {
         /// The region that presented it.
         presented: Label,
     },
-    /// Presented for a member that has more rights than the token gives, or that it has neither named nor admitted.
+    /// The token was presented for an existing member that has more rights than the token grants, or that the token
+    /// neither names nor has admitted.
     #[error(
         "cluster {cluster} is a member already, and the token may not add a gateway to it (its role is {present}): check `cluster` in the gateway's configuration, or create a token with --cluster {cluster}"
     )]
     TokenWrongRole {
-        /// The cluster that presented it.
+        /// The cluster that presented the token.
         cluster: ClusterName,
-        /// That cluster's role.
+        /// The cluster's current role.
         present: ClusterRole,
     },
     /// Presented from a source address that the token does not allow.
@@ -116,14 +117,14 @@ pub enum Refusal {
         /// The name.
         gateway: Label,
     },
-    /// A credential was presented for a cluster that was heard lately.
+    /// A credential was presented for a cluster that was recently reachable.
     #[error(
         "cluster {cluster} is a member, and its credential admits a gateway only after all its former gateways have been unreachable for {silence_secs} s"
     )]
     ClusterAnswers {
         /// The cluster.
         cluster: ClusterName,
-        /// The silence that the credential demands.
+        /// The seconds for which the cluster must be unreachable before the credential is accepted.
         silence_secs: u64,
     },
     /// A token that names no cluster was presented for a name that has rights, or had them.
@@ -266,12 +267,12 @@ pub enum Refusal {
         /// The cluster.
         cluster: ClusterName,
     },
-    /// A returning gateway has a key that the registry does not know as its newest.
+    /// A gateway that requests readmission did not sign with its newest recorded key.
     #[error(
         "the registry has another key for this gateway: its data directory is an old copy, or was copied; join again with a new token"
     )]
     KeyOutdated,
-    /// A gateway returns later than the leader's configuration allows.
+    /// A gateway requests readmission later than the leader's `join.return_within` allows.
     #[error(
         "the gateway's certificate has been expired for longer than the voters' `join.return_within`: join again with a new token"
     )]

@@ -1,7 +1,7 @@
-//! The return of a gateway whose certificate has expired, or whose root was replaced, while it was away.
+//! Readmits a gateway whose certificate expired, or whose root was replaced, while it was offline.
 //!
-//! It cannot write to the registry, so another gateway proposes its request. The certificate counts for nothing here: the
-//! gateway signs with the newest key that the registry has on record for it.
+//! Such a gateway cannot write to the registry, so another gateway proposes its request. Its certificate is ignored:
+//! the gateway authenticates by signing with the newest key that the registry has on record for it.
 
 use serde::{Deserialize, Serialize};
 
@@ -24,9 +24,9 @@ pub struct Readmission {
     pub requests: Requests,
     /// The digest of `public_key`.
     pub key: Digest,
-    /// The key that the gateway has (SubjectPublicKeyInfo, DER).
+    /// The gateway's current public key (SubjectPublicKeyInfo, DER).
     pub public_key: Blob,
-    /// The ECDSA signature, made with that key.
+    /// The ECDSA signature, which `public_key` verifies.
     pub signature: Blob,
 }
 
@@ -42,10 +42,11 @@ impl Registry {
         })
     }
 
-    /// Returns the gateway if its request has yet to be recorded.
+    /// Validates a readmission request. Returns the gateway's record, or `None` if the request is already recorded.
     ///
     /// # Errors
-    /// If it is no member, or does not sign with its newest key. The deny list alone would not do: it forgets expired keys.
+    /// If the gateway is not a member, or did not sign with its newest key. Checking the deny list is not enough,
+    /// because it drops expired keys.
     pub fn check_readmission(&self, request: &Readmission) -> Result<Option<&Node>, Refusal> {
         let Readmission { node: id, requests, key, .. } = request;
         self.expulsion(*id, key).map_or(Ok(()), Err)?;
@@ -70,7 +71,8 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         };
         self.request_certificates(&cluster, request.node, &request.requests, at)?;
-        // The new certificates push these off the record, and the site's sidecars need them for their own return.
+        // Keep the expired intermediate keys as retiring keys: the new certificates evict them from the gateway's
+        // record, but the cluster's sidecars need them for their own readmission.
         let expired =
             issued.iter().filter(|issued| issued.certificates.not_after <= at).map(|issued| issued.authority_key);
         let retiring = Retiring { cluster: cluster.clone(), due: at.saturating_add(GRACE_MAX), is_removed: false };

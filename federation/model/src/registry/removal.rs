@@ -1,7 +1,7 @@
 //! The removal of single gateways from a cluster that stays a member.
 //!
-//! A gateway's own keys are denied at once. Its intermediate has signed the certificates of running sidecars, whose
-//! connections would end with it, so that key *retires*: it is denied after a grace period.
+//! A gateway's own keys are denied at once. Denying its intermediate CA would end the connections of running sidecars
+//! whose certificates it signed, so that key *retires*: it is denied after a grace period.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -20,16 +20,18 @@ use crate::value::time::UnixMillis;
 
 /// The longest grace period, which is as long as a key stays on record after its usual renewal.
 pub(super) const GRACE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// The grace period for a gateway that is gone. Its sidecars find another one, and get new certificates, in half of it.
+/// The grace period for a lost gateway. Its sidecars need half of this time to find another gateway and get new
+/// certificates.
 pub const GRACE_OF_LOST: Duration = Duration::from_secs(30);
 
-/// The key of an intermediate that no gateway has any more.
+/// An intermediate CA's key that no gateway holds any more, and that is denied after a grace period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(super) struct Retiring {
     pub(super) cluster: ClusterName,
     /// The end of the grace period.
     pub(super) due: UnixMillis,
-    /// Whether its gateway was removed. Otherwise it has only expired, which a takeover need not carry over.
+    /// Whether the key's gateway was removed. If false, the key has merely expired, and need not be denied after a
+    /// takeover.
     pub(super) is_removed: bool,
 }
 
@@ -40,13 +42,13 @@ impl Registry {
         self.retiring.values().any(|key| key.cluster == *cluster)
     }
 
-    /// The next end of a grace period.
+    /// Returns the earliest time at which a retiring key's grace period ends.
     #[must_use]
     pub fn next_retirement(&self) -> Option<UnixMillis> {
         self.retiring.values().map(|key| key.due).min()
     }
 
-    /// Whether only these gateways hold the key of a root.
+    /// Whether the gateways `ids` are the only holders of some root's key.
     #[must_use]
     pub fn loses_key_without(&self, ids: &BTreeSet<NodeId>) -> bool {
         let is_lost = |root: &Root| match &root.custody {
@@ -58,7 +60,8 @@ impl Registry {
         self.trust().is_some_and(|trust| trust.roots().iter().any(is_lost))
     }
 
-    /// Checks that each cluster keeps a gateway without these, and each root a holder of its key.
+    /// Checks that, after removing the gateways `ids`, each cluster still has a gateway and each root key still has a
+    /// holder.
     ///
     /// # Errors
     /// [`Refusal::LastGateway`] or [`Refusal::LastKeeper`].
@@ -91,7 +94,8 @@ impl Registry {
         for id in ids {
             let Some(node) = self.remove_node(*id) else { continue };
             let signers: BTreeSet<Digest> = node.authority_keys().collect();
-            // Also expired keys: the denial is what shows the removal to the gateway, and after a takeover.
+            // Deny expired keys too: both the gateway and a merge after a takeover detect the removal from the deny
+            // list.
             for key in node.keys().filter(|key| !signers.contains(key)) {
                 self.deny_key(key, &node.cluster, at.saturating_add(PENDING_DENIED), at);
             }

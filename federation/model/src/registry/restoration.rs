@@ -53,7 +53,7 @@ impl Registry {
         self.federation()?.lineage.as_ref()
     }
 
-    /// The time of the founding, which begins the first lineage, and identifies it.
+    /// Returns the time at which the federation was founded. This time also identifies the first lineage.
     #[must_use]
     pub fn founded_at(&self) -> Option<UnixMillis> {
         Some(self.federation()?.founded_at)
@@ -110,7 +110,8 @@ impl Registry {
         Ok((self, id))
     }
 
-    /// Parts this registry from its source, and sets aside what the source may have handed out since this state.
+    /// Starts a new lineage. Skips the node ids and addresses, and revokes the join tokens, that the previous registry
+    /// may have used after this state.
     pub(super) fn begin_lineage(&mut self, lineage: Lineage, at: UnixMillis) -> Result<(), Refusal> {
         let federation = self.federation_mut().ok_or(Refusal::NotFounded)?;
         federation.lineage = Some(lineage);

@@ -16,9 +16,10 @@ use crate::name::ClusterName;
 use crate::service::ClusterTrust;
 use crate::value::time::UnixMillis;
 
-/// The clusters that get the root's key unless an operator says otherwise. Each further one is a place to steal it from.
+/// The default number of clusters that get the root's key. Each additional keeper increases the risk of key theft.
 const KEEPERS_DEFAULT: usize = 3;
-/// How long a cluster that waits to be dialed counts as the keeper that it would be. Load balancers take minutes.
+/// How long a new cluster that has not been dialed yet reserves its keeper slot. Load balancers take minutes to become
+/// ready.
 const DIALED_WITHIN: Duration = Duration::from_secs(600);
 
 /// The role of each member, and of each fenced cluster.
@@ -53,7 +54,7 @@ impl Registry {
         self.role_of(cluster) == ClusterRole::Untrusted
     }
 
-    /// The trust with which data planes judge the calls of a cluster.
+    /// Returns the trust level that data planes apply to calls from `cluster`.
     #[must_use]
     pub fn trust_in(&self, cluster: &ClusterName) -> ClusterTrust {
         match self.is_untrusted(cluster) {
@@ -78,7 +79,8 @@ impl Registry {
         self.promised_role(cluster).unwrap_or_else(|| self.role_of(cluster))
     }
 
-    /// Whether a gateway of `cluster` can open the signing root's key, or may import what an offline root signed.
+    /// Whether a gateway of `cluster` can decrypt the signing root's key, or may import certificates that an offline
+    /// root signed.
     pub(super) fn can_issue(&self, cluster: &ClusterName) -> bool {
         self.trust().is_some_and(|trust| match &trust.issuer().custody {
             Custody::Sealed { envelopes } => {
@@ -94,7 +96,8 @@ impl Registry {
         self.clusters().into_iter().filter(|cluster| self.role_of(cluster) == ClusterRole::Keeper).collect()
     }
 
-    /// The role for a new cluster whose token names none. Open tokens count as the keepers that they will admit.
+    /// Returns the role for a new cluster whose token specifies no role. Keepers that valid tokens may still admit
+    /// count towards [`KEEPERS_DEFAULT`].
     #[must_use]
     pub fn default_role(&self, invitation: &Invitation, now: UnixMillis) -> ClusterRole {
         let invited = self.tokens.values().filter(|token| token.is_open(now)).filter_map(|token| match &token.grant {
@@ -117,7 +120,7 @@ impl Registry {
         if is_decided || named.len() + unnamed > KEEPERS_DEFAULT { ClusterRole::Voter } else { ClusterRole::Keeper }
     }
 
-    /// Records the roles that the clusters of an upgraded registry have in fact.
+    /// Records each cluster's effective role, if this upgraded registry has no recorded roles yet.
     pub(super) fn begin_roles(&mut self) {
         if self.roles().is_none() {
             let fenced = self.departed.values().flat_map(|gone| gone.nodes.values());
@@ -129,7 +132,7 @@ impl Registry {
         }
     }
 
-    /// Records a role, if the registry has roles, or removes it with the terms.
+    /// Records the role of `cluster`, if the registry has roles. `None` removes the cluster's role and terms.
     pub(super) fn record_role(&mut self, cluster: &ClusterName, role: Option<ClusterRole>) {
         if role.is_none() {
             self.forget_terms(cluster);
@@ -142,8 +145,8 @@ impl Registry {
         };
     }
 
-    /// Gives a new cluster the role that its token names. A gateway of a member has that cluster's rights, so its token
-    /// must not name fewer: a token for a region lets the joining gateway choose its cluster's name.
+    /// Gives a new cluster the role that its token grants. For an existing member, the token must cover the member's
+    /// role: the gateway gets that cluster's rights, and a token for a region lets it choose any cluster name.
     pub(super) fn admit_in_role(
         &mut self,
         cluster: &ClusterName,
@@ -164,7 +167,8 @@ impl Registry {
         if is_covered { Ok(()) } else { Err(Refusal::TokenWrongRole { cluster: cluster.clone(), present }) }
     }
 
-    /// Gives a cluster its promised role. Others may have become keepers meanwhile.
+    /// Gives a cluster its promised role, but without the root's key if enough other clusters have become keepers
+    /// meanwhile.
     pub(super) fn confirm_role(
         &mut self,
         origin: &ClusterName,

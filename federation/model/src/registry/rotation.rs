@@ -72,7 +72,8 @@ impl Registry {
         Ok(Outcome::Changed)
     }
 
-    /// Only guests are skipped: a voter without a valid certificate would be missing from the quorum that its return needs.
+    /// Lets the rotation proceed without the guest gateways `ids`. Voters cannot be skipped: a voter without a valid
+    /// certificate would be missing from the quorum that must readmit it.
     pub(super) fn skip_guests(
         &mut self,
         origin: &ClusterName,

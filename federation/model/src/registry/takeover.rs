@@ -1,4 +1,4 @@
-//! A takeover: one gateway goes on with its copy of the registry, when most voters are lost.
+//! Takeovers: when a majority of voters is lost, one gateway promotes its replica to be the new registry.
 //!
 //! The registry gets a new lineage, as in a restore, so that its log never mixes with the former one. It records the
 //! takeover with the root's signature, by which other gateways decide whether to follow.
@@ -21,7 +21,7 @@ use crate::value::blob::Blob;
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-/// The takeovers on record. A gateway that was away for more has to discard its registry.
+/// The maximum number of recorded takeovers. A gateway that has missed more takeovers must discard its registry.
 pub const FORKS_MAX: usize = 8;
 
 /// The statement that the root signs.
@@ -36,7 +36,7 @@ pub struct Takeover {
     pub node: NodeId,
     /// The lineage of the registry that is replaced.
     pub replaces: Option<Lineage>,
-    /// The last revision of that registry that the gateway knows to be committed.
+    /// The last revision of the replaced registry that the gateway knows to be committed.
     pub revision: u64,
     /// The lineage of the new registry.
     pub lineage: Lineage,
@@ -65,33 +65,33 @@ pub(super) struct Rights {
     pub(super) export_rules: ExportRules,
     /// The time of each cluster's last departure.
     pub(super) departures: BTreeMap<ClusterName, UnixMillis>,
-    /// Since protocol 6.
+    /// The clusters' terms. Since protocol 6.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub(super) terms: Option<TermsByCluster>,
 }
 
-/// The point at which a takeover parted a registry from the former one.
+/// The point at which a takeover forked this registry from the replaced registry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Fork {
     /// The takeover.
     pub signed: SignedTakeover,
     pub(super) rights: Rights,
-    /// The highest node id at that point.
+    /// The highest node id at the time of the takeover.
     pub(super) last_node: NodeId,
-    /// The revision up to which this registry has the former one's changes.
+    /// The replaced registry's revision up to which its changes are merged into this registry.
     pub(super) merged: u64,
 }
 
-/// The reason why a gateway does not follow a takeover by itself.
+/// The reason why a gateway does not accept a takeover automatically.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Objection {
     /// The other registry does not descend from this one.
     #[error("the registries have diverged: both sides were taken over or restored")]
     Diverged,
-    /// The taker is not trusted with the key here.
+    /// The cluster that took over is not a keeper in the local registry.
     #[error("cluster {0} is not a keeper in this gateway's registry")]
     NotKeeper(ClusterName),
-    /// Another root signs here.
+    /// The takeover is not signed by the local registry's signing root.
     #[error("the takeover is not signed by the current root CA of this gateway's registry")]
     OtherRoot,
 }
@@ -127,15 +127,16 @@ impl Registry {
         Ok(Takeover { federation: federation.domain.clone(), cluster, node, replaces, revision, lineage, root })
     }
 
-    /// Turns this state into the new registry. It has the taker's whole log, whose last entries may have been committed
-    /// without its knowledge.
+    /// Turns this state into the new registry. The state includes the whole log of the gateway that takes over, because
+    /// the last entries may have been committed without that gateway's knowledge.
     ///
     /// # Errors
     /// As [`takeover_by`](Self::takeover_by).
     pub fn into_taken_over(mut self, signed: SignedTakeover, now: UnixMillis) -> Result<Self, Refusal> {
         let Takeover { cluster, node, lineage, .. } =
             self.takeover_by(signed.takeover.node, signed.takeover.lineage)?;
-        // Later than the last takeover, whatever the clocks say: sidecars order registries by this time.
+        // Keep the timestamp after the previous takeover's, even with clock skew: sidecars order registries by this
+        // time.
         let (at, revision) = (now.max(UnixMillis(self.now.0 + 1)), signed.takeover.revision);
         let fork = Fork { signed, rights: self.rights(), last_node: self.next_node, merged: revision };
         self.begin_roles();
@@ -148,20 +149,20 @@ impl Registry {
         Ok(self)
     }
 
-    /// Checks whether this registry yields to the one that `takeovers` led to, whose signatures are verified. Returns the
-    /// cluster that took over last.
+    /// Checks that the chain of `takeovers` validly replaces this registry. Their signatures must already be verified.
+    /// Returns the cluster that took over last.
     ///
     /// # Errors
-    /// The [`Objection`].
+    /// The [`TakeoverRejection`].
     pub fn yields_to<'a>(&self, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, Objection> {
         self.follow_chain(takeovers, None)
     }
 
-    /// Like [`yields_to`](Self::yields_to), for a guest that hears no quorum. Keepers and roots may have changed between this
-    /// state and a takeover. `successors` are the keys of the later roots.
+    /// Like [`check_takeovers`](Self::check_takeovers), for a guest that cannot reach a quorum. Allows for changes of
+    /// keepers and roots that the guest has missed. `successors` are the key digests of the later roots.
     ///
     /// # Errors
-    /// The [`Objection`].
+    /// The [`TakeoverRejection`].
     pub fn yields_after_absence<'a>(
         &self,
         takeovers: &'a [Takeover],

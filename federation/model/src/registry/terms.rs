@@ -1,4 +1,5 @@
-//! The terms on which a cluster is a member, beside its role. Its token or an administrator sets them, never the cluster itself.
+//! A cluster's terms: its membership settings other than its role. Its join token or an administrator sets them, never
+//! the cluster itself.
 //!
 //! A registry has terms from its first command of protocol 6 on. Until then, an upgrade can be rolled back.
 
@@ -16,14 +17,14 @@ use crate::name::locality::Locality;
 use crate::name::{ClusterName, Label};
 use crate::value::time::UnixMillis;
 
-/// The terms of one cluster.
+/// The membership settings of one cluster, other than its role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Terms {
-    /// The region of its gateways, whatever their configuration says.
+    /// The region of the cluster's gateways, which overrides their configuration.
     pub region: Option<Label>,
-    /// Whether it may be switched off without an alert.
+    /// Whether the cluster may be switched off without an alert.
     pub may_be_off: bool,
-    /// Whether an administrator is known to have chosen its name.
+    /// Whether an administrator is known to have chosen the cluster's name.
     pub is_named: bool,
 }
 
@@ -34,14 +35,14 @@ pub type TermsByCluster = BTreeMap<ClusterName, Terms>;
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum TermsChange {
-    /// Sets [`Terms::region`].
+    /// Sets [`MembershipTerms::region`].
     Region(Option<Label>),
-    /// Sets [`Terms::may_be_off`].
+    /// Sets [`MembershipTerms::may_be_off`].
     MayBeOff(bool),
 }
 
 impl Command {
-    /// Whether only gateways of protocol 6 can read it.
+    /// Whether a gateway needs protocol 6 to read this command.
     #[must_use]
     pub fn needs_protocol_6(&self) -> bool {
         match self {
@@ -73,7 +74,7 @@ impl Command {
 }
 
 impl Invitation {
-    /// The terms of a new cluster that joins with it.
+    /// Returns the terms of a new cluster that joins with this invitation.
     pub(super) fn terms(&self) -> Terms {
         let region = self.region.clone().filter(|_| self.binds_region);
         Terms { region, may_be_off: self.may_be_off, is_named: self.cluster.is_some() }
@@ -93,13 +94,15 @@ impl Registry {
         self.terms().and_then(|all| all.get(cluster)).cloned().unwrap_or_default()
     }
 
-    /// The locality that is recorded for a gateway of `cluster` which states this one.
+    /// Returns the locality to record for a gateway of `cluster`: `stated`, with the region from the cluster's terms if
+    /// they set a region.
     #[must_use]
     pub fn bound_locality(&self, cluster: &ClusterName, stated: &Locality) -> Locality {
         Locality { region: self.terms_of(cluster).region.unwrap_or_else(|| stated.region.clone()), ..stated.clone() }
     }
 
-    /// Records the terms that the members' tokens show, as far as these are still on record.
+    /// Initializes the members' terms from the join tokens that are still on record, unless the registry already has
+    /// terms.
     pub(super) fn begin_terms(&mut self) {
         if self.terms().is_some() {
             return;
@@ -125,7 +128,8 @@ impl Registry {
         }
     }
 
-    /// Removes the terms of a cluster that is `gone`, and of earlier ones. They stay while a credential can bring it back.
+    /// Removes the terms of `gone` and of clusters that left earlier. A cluster keeps its terms while it has a
+    /// credential with which to rejoin.
     pub(super) fn forget_terms(&mut self, gone: &ClusterName) {
         let Some(mut all) = self.terms().cloned() else { return };
         all.retain(|cluster, _| {

@@ -70,9 +70,10 @@ pub enum ClusterRole {
     Voter,
     /// May vote, and exports no services.
     Witness,
-    /// Gets neither the key nor a vote.
+    /// Neither keeps the root's key nor votes.
     Guest,
-    /// A guest that calls and exports only what it is given by name, and is not believed about others. Since protocol 6.
+    /// A guest that may call and export services only where a rule names it, and whose reports about other members are
+    /// ignored. Since protocol 6.
     Untrusted,
 }
 
@@ -120,7 +121,8 @@ impl std::str::FromStr for ClusterRole {
 pub struct Lasting {
     /// Whether the cluster administers the federation.
     pub administrator: bool,
-    /// The seconds for which all former gateways of the cluster must have been silent.
+    /// The seconds for which all former gateways of the cluster must have been unreachable before the credential is
+    /// accepted.
     pub silence_secs: u64,
 }
 
@@ -144,10 +146,10 @@ pub struct Invitation {
     /// Whether a gateway may replace a running one of the same name. Since protocol 5.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub replaces: bool,
-    /// The terms of a credential, which is never used up. Since protocol 5.
+    /// Set if the token is a credential, which has no limit on its uses. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub lasting: Option<Lasting>,
-    /// Whether a new cluster stays in `region`. Since protocol 6.
+    /// Whether a new cluster is pinned to `region` after it joins. Since protocol 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub binds_region: bool,
     /// Whether a new cluster may be switched off without an alert. Since protocol 6.
@@ -155,7 +157,7 @@ pub struct Invitation {
     pub may_be_off: bool,
 }
 
-/// One gateway of any cluster.
+/// The default invitation admits one gateway of any cluster.
 impl Default for Invitation {
     fn default() -> Self {
         Self {
@@ -314,7 +316,7 @@ impl Token {
         Some((cluster.as_ref()?, (*role)?, (*lasting)?))
     }
 
-    /// The cluster of a token that a takeover leaves valid: a workload token, or a credential.
+    /// Returns the token's cluster if the token survives a takeover, as workload tokens and credentials do.
     pub(super) fn lasts_for(&self) -> Option<&ClusterName> {
         match &self.grant {
             Grant::Workload { cluster, .. } => Some(cluster),

@@ -90,19 +90,20 @@ pub struct Rotation {
     pub started_at: UnixMillis,
     /// The gateways that have completed the phase, together with their sidecars.
     pub done: BTreeSet<NodeId>,
-    /// The absent gateways of guests, for which it does not wait. Since protocol 6.
+    /// The unreachable guest gateways that the rotation does not wait for. Since protocol 6.
     #[serde(default, skip_serializing_if = "BTreeSet::is_empty")]
     pub skipped: BTreeSet<NodeId>,
 }
 
-/// The proof, for a gateway that has missed a rotation, that a root is the next one.
+/// A signed statement that a new root replaces the previous root, for gateways that missed the rotation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Succession {
     /// The new root's certificate, DER.
     pub root: Blob,
-    /// The certificate of the old root, or of an administrator's gateway under it if its key is offline. DER.
+    /// The signer's certificate, DER: the old root or, if that root's key is offline, an administrator's gateway that
+    /// the root certified.
     pub signer: Blob,
-    /// The ECDSA signature, made with that certificate's key.
+    /// The ECDSA signature, made with the key of `signer`.
     pub signature: Blob,
 }
 
@@ -114,7 +115,7 @@ pub struct Trust {
     rotation: Option<Rotation>,
     /// The key digests of replaced roots, with the time of their retirement.
     retired: BTreeMap<Digest, UnixMillis>,
-    /// The clusters that may keep the roots' keys; `None` if their roles decide.
+    /// The clusters that may keep the roots' keys. If `None`, the cluster roles determine the keepers.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     keepers: Option<BTreeSet<ClusterName>>,
     /// The rotations that guests have missed, the oldest first. Since protocol 6.
@@ -166,7 +167,7 @@ impl Trust {
         }
     }
 
-    /// Adds a cluster to the keepers, if any are named.
+    /// Adds a cluster to the explicit list of keepers, if there is such a list.
     pub(super) fn add_keeper(&mut self, cluster: &ClusterName) {
         if let Some(keepers) = &mut self.keepers {
             keepers.insert(cluster.clone());
@@ -238,7 +239,8 @@ impl Trust {
         &self.successions
     }
 
-    /// Stops waiting for `nodes`. Before they know the new `root`, that takes a succession.
+    /// Lets the rotation to `root` proceed without `nodes`, and returns whether anything changed. The `Distribute`
+    /// phase requires a succession, because the gateways do not know the new root yet.
     pub(super) fn skip(
         &mut self,
         root: &Digest,

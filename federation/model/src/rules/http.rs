@@ -97,7 +97,7 @@ pub struct HttpRoute {
     /// The rules for ingress requests, if they differ from `rules`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ingress_rules: Option<Arc<[Rule]>>,
-    /// Whether it is a VirtualService that names gateways, whether or not they exist.
+    /// Whether the route is a VirtualService that lists gateways, even if they do not exist.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_gateways: bool,
     /// The namespaces whose clients use the route when they call a service; `None` for all.

@@ -26,9 +26,10 @@ pub struct IngressGateway {
     pub parent: Option<NamespacedName>,
     /// The reason why none of its listeners is served.
     pub refused: Option<Refusal>,
-    /// The settings of its own Service. `None` if it has only the address that gateways share.
+    /// The settings of the gateway's dedicated Service. `None` if it uses only the shared address.
     pub infrastructure: Option<Infrastructure>,
-    /// The path at which its listeners say whether the cluster should get a host's clients, or the reason why it is invalid.
+    /// The health check path, at which listeners report whether this cluster should receive a host's traffic. `Err`
+    /// says why the configured path is invalid.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub health_path: Option<Result<Arc<str>, String>>,
 }
@@ -36,7 +37,7 @@ pub struct IngressGateway {
 /// Reads the path of a gateway's health check.
 ///
 /// # Errors
-/// If it is no plain path. `/` is none either: it would hide every host's front page.
+/// If `text` is not a plain path, or is `/`, which would shadow every host's front page.
 pub fn read_health_path(text: &str) -> Result<Arc<str>, String> {
     let is_plain = |c: char| c.is_ascii_alphanumeric() || "/-._~".contains(c);
     let is_path = text.starts_with('/') && (2..=HEALTH_PATH_MAX).contains(&text.len()) && text.chars().all(is_plain);
@@ -54,10 +55,10 @@ pub struct Infrastructure {
     pub labels: BTreeMap<String, String>,
     /// Annotations of the Service.
     pub annotations: BTreeMap<String, String>,
-    /// The ConfigMap with the settings of its class.
+    /// The ConfigMap with the settings of the gateway's GatewayClass.
     #[serde(default)]
     pub class_parameters: Option<NamespacedName>,
-    /// Its own ConfigMaps with further settings.
+    /// The gateway's own ConfigMaps with further settings.
     pub parameters: Vec<NamespacedName>,
 }
 
@@ -70,9 +71,10 @@ pub struct IngressService {
     pub ports: BTreeMap<u16, u16>,
     /// Its addresses or host names.
     pub addresses: Vec<String>,
-    /// Whether it is reached at the addresses of nodes.
+    /// Whether the Service is reached at node addresses (`NodePort`).
     pub is_node_port: bool,
-    /// The [claims](IngressListener::claim) of the listeners behind it, as the gateways' leader last wrote them down.
+    /// The [claims](IngressListener::claim) of the listeners behind the Service, as last recorded by the gateways'
+    /// leader.
     #[serde(default)]
     pub claims: BTreeSet<String>,
 }
@@ -217,7 +219,7 @@ impl IngressListener {
         Some(format!("{}{}/{:?}", self.claim_to_host(namespace), self.port, self.protocol.as_ref().ok()?))
     }
 
-    /// Returns the beginning that its claim has in common with those to the same host at other ports.
+    /// Returns the prefix that the listener's claim shares with claims to the same host on other ports.
     #[must_use]
     pub fn claim_to_host(&self, namespace: &Label) -> String {
         match (&self.host, &self.protocol) {

@@ -89,8 +89,8 @@ pub fn after_segments<'a>(prefix: &str, written: &'a str) -> &'a str {
     rest
 }
 
-/// Returns the rest of `written` after the characters that stand for the canonical `start`. Its client may have escaped
-/// some of them, or repeated slashes.
+/// Strips the canonical prefix `start` from the raw path `written`, in which the client may have percent-encoded
+/// characters or repeated slashes. Returns the rest.
 #[must_use]
 pub fn after_characters<'a>(start: &str, written: &'a str) -> &'a str {
     let mut rest = written;

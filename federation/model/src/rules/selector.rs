@@ -20,9 +20,9 @@ pub enum Selector {
     Workload(WorkloadName),
     /// The instances of a service, regardless of the name by which they are called.
     Service(ServiceName),
-    /// The instances of a service, at the ports that its own lead to.
+    /// The instances of a service, only at the service's target ports.
     TargetPorts(ServiceName),
-    /// A sidecar's workload at these ports: the form in which it gets [`TargetPorts`](Self::TargetPorts).
+    /// A sidecar's workload at these ports. Sidecars receive [`TargetPorts`](Self::TargetPorts) resolved to this form.
     Ports(BTreeSet<u16>),
     /// The workloads of the inner selector, for a policy that Istio would apply in the waypoint with this account.
     Waypoint(WorkloadName, Box<Self>),
@@ -37,7 +37,7 @@ pub enum Selector {
 }
 
 impl Selector {
-    /// Returns the selector for a policy of `waypoint`, or unchanged if there is none.
+    /// Wraps the selector in [`Self::Waypoint`], or returns it unchanged if `waypoint` is `None`.
     #[must_use]
     pub fn behind(self, waypoint: Option<WorkloadName>) -> Self {
         match waypoint {

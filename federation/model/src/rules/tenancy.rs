@@ -35,37 +35,37 @@ pub fn is_exported(clients: Option<&[Label]>, client: Option<&Label>) -> bool {
     clients.is_none_or(|clients| client.is_some_and(|client| clients.contains(client)))
 }
 
-/// The most entries in a list of [`Trusted`] names.
+/// Maximum number of entries in a [`Trusted`] list.
 pub const TRUSTED_MAX: usize = 256;
 
 /// The namespaces or clusters that an operator trusts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "Vec<String>", bound = "T: Clone + ToString")]
 pub enum Trusted<T> {
-    /// All of them.
+    /// Every name is trusted.
     All,
-    /// The listed ones.
+    /// Only the listed names are trusted.
     Listed(BTreeSet<T>),
 }
 
-/// Namespaces whose objects may affect the clients of others: all ingress requests, and calls to external hosts. Root
-/// namespaces are always trusted.
+/// Namespaces whose objects may affect other namespaces' traffic: all ingress requests, and calls to external hosts.
+/// Root namespaces are always trusted.
 pub type TrustedNamespaces = Trusted<Label>;
 
-/// The callers, beside the own cluster's gateways, whose statements about another client are believed.
+/// The callers that are trusted to report a request's original client, in addition to the local cluster's gateways.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct TrustedForwarders {
-    /// The namespaces in which Istio's ingress is believed.
+    /// The namespaces in which Istio's ingress is a trusted forwarder.
     pub namespaces: TrustedNamespaces,
-    /// The clusters whose gateways are believed.
+    /// The clusters whose gateways are trusted forwarders.
     pub clusters: Trusted<ClusterName>,
 }
 
-/// The list entry that means all.
+/// The list entry that matches every name.
 const ALL: &str = "*";
 
 impl<T: FromStr> Trusted<T> {
-    /// Reads an entry of a list; `None` stands for all.
+    /// Parses a list entry. Returns `None` for the wildcard `*`.
     ///
     /// # Errors
     /// If it is neither `*` nor a name.
@@ -75,7 +75,7 @@ impl<T: FromStr> Trusted<T> {
 }
 
 impl TrustedNamespaces {
-    /// Whether the objects of a namespace may affect the clients of others.
+    /// Whether the objects of a namespace may affect other namespaces' traffic.
     #[must_use]
     pub fn contains(&self, namespace: &Label) -> bool {
         match self {
@@ -160,20 +160,20 @@ impl SharedLimit {
     }
 }
 
-/// A limit for things that cannot be taken back, such as connections. One user may have `each`, and all of them `all`.
+/// A per-user and total limit for resources that cannot be reclaimed, such as connections.
 ///
-/// The fuller it is, the less a user may have, so some room always remains for those that have little: the dynamic
-/// threshold of Choudhury and Hahne (1998). Below `each` in total, nobody is refused.
+/// The per-user limit shrinks as total usage grows, so light users always find room: the dynamic threshold of Choudhury
+/// and Hahne (1998). While total usage is below `per_user_max`, no user is refused.
 #[derive(Clone, Copy, Debug)]
 pub struct ElasticLimit {
-    /// The most for one user.
+    /// The limit for one user.
     pub each: usize,
-    /// The most for all users together.
+    /// The limit for all users together.
     pub all: usize,
 }
 
 impl ElasticLimit {
-    /// Whether a user that has `own` of the `total` may have one more.
+    /// Whether a user that holds `own` of the `total` resources in use may acquire another.
     #[must_use]
     pub fn has_room(&self, own: usize, total: usize) -> bool {
         let [own, total, each, all] = [own, total, self.each, self.all].map(|count| count as u64);

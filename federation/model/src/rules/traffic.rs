@@ -71,9 +71,9 @@ pub struct TrafficPolicy {
 /// The settings of the TCP connections to a service.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct TcpSettings {
-    /// The probes on connections to instances without a sidecar. Sessions between data planes have pings.
+    /// TCP keepalive for connections to instances without a sidecar. Sessions between data planes use pings instead.
     pub keepalive: Keepalive,
-    /// The time without a byte that ends a connection whose bytes pass unread; `None` for no limit.
+    /// The idle timeout of opaque TCP connections; `None` for no limit.
     pub idle_timeout: Option<Duration>,
 }
 
@@ -86,20 +86,20 @@ impl TcpSettings {
 /// TCP keepalive (RFC 9293 §3.8.4).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Keepalive {
-    /// The silence before the first probe.
+    /// The idle time before the first probe.
     pub time_secs: u16,
     /// The time between unanswered probes.
     pub interval_secs: u16,
-    /// The unanswered probes that end the connection.
+    /// The number of unanswered probes after which the connection is closed.
     pub probes: u8,
 }
 
 impl Keepalive {
-    /// Clouds forget an idle flow after 240 s or more. A machine that has vanished is noticed after 80 s, and a few lost
-    /// probes end nothing.
+    /// The default probes well before cloud networks drop an idle flow (240 s or more). It detects a dead peer after
+    /// 80 s, and tolerates a few lost probes.
     pub const DEFAULT: Self = Self { time_secs: 20, interval_secs: 5, probes: 12 };
 
-    /// The settings within Linux's limits (tcp(7)). A value of 0 means the default.
+    /// Creates the settings, clamped to Linux's limits (tcp(7)). A value of 0 selects the default.
     #[must_use]
     pub fn new(time_secs: u64, interval_secs: u64, probes: u64) -> Self {
         let seconds =
@@ -267,7 +267,8 @@ pub struct OutlierDetection {
     /// The maximum share of a service's destinations that may be ejected for their responses, in per mille. Ejections
     /// of unreachable destinations have no such limit.
     pub share_max_permille: u32,
-    /// Whether a rule states it. It then decides alone which destinations are bad.
+    /// Whether a rule configures outlier detection explicitly. If so, these settings alone decide which destinations
+    /// are unhealthy.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_stated: bool,
 }

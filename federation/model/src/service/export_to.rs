@@ -11,20 +11,20 @@ use crate::name::{ClusterName, NameError};
 /// Maximum number of entries of an [`ExportTo`]. Each call from another cluster is compared with them.
 pub const EXPORT_TO_MAX: usize = 256;
 
-/// The trust in a calling cluster, which decides the values that can admit it.
+/// The trust level of a calling cluster, which determines the patterns that can allow its calls.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum ClusterTrust {
-    /// Any value that matches admits it.
+    /// Any matching pattern allows the cluster.
     #[default]
     Trusted,
-    /// Only its name admits it, or a prefix of that.
+    /// Only the cluster's exact name, or a non-empty prefix of it, allows the cluster.
     Untrusted,
-    /// Only its name admits it: it is untrusted, and may have chosen that name to fit a prefix.
+    /// Only the exact name allows the cluster: it is untrusted, and may have chosen its name to match a prefix.
     SelfNamed,
 }
 
 impl ClusterTrust {
-    /// Whether `prefix` admits `cluster`, which has this trust.
+    /// Whether the pattern `prefix*` allows `cluster` at this trust level.
     #[must_use]
     pub fn accepts_prefix(self, cluster: &ClusterName, prefix: &str) -> bool {
         cluster.as_str().starts_with(prefix)
@@ -66,7 +66,7 @@ impl fmt::Display for ClusterPattern {
 pub struct ExportTo(pub BTreeSet<ClusterPattern>);
 
 impl ExportTo {
-    /// Whether another `cluster` may call an export with this `list`. Without one, all trusted clusters may.
+    /// Whether the remote `cluster` may call an export with this `list`. Without a list, all trusted clusters may.
     #[must_use]
     pub fn admits(list: Option<&Self>, cluster: &ClusterName, trust: ClusterTrust) -> bool {
         let matches = |ClusterPattern(text): &ClusterPattern| match text.strip_suffix('*') {

@@ -13,7 +13,7 @@ use crate::name::{CLUSTERSET_ZONE, ClusterName, Label, ServiceName};
 pub const INSTANCES_PER_SERVICE_MAX: usize = 1_000;
 /// Maximum number of headless instances that one cluster advertises to other clusters.
 pub const INSTANCES_PER_CLUSTER_MAX: usize = 10_000;
-/// Maximum number of instances that an export names. Each takes a number from every cluster's `vip_range`.
+/// Maximum number of named instances in an export. Each uses one address of every cluster's `vip_range`.
 pub const EXPORTED_INSTANCES_MAX: usize = 64;
 
 /// A ready instance of a headless service.

@@ -114,7 +114,7 @@ pub enum Selection {
         /// The variant.
         variant: Option<VariantId>,
     },
-    /// The instance with a specific sidecar, ready or not: a session that is open there goes on.
+    /// Only the instance with this sidecar, even if it is not ready, so that an open session can continue.
     Exactly(SidecarId),
     /// Like `Any`, but only instances without a sidecar.
     Plain {
@@ -129,11 +129,11 @@ pub enum Selection {
 const PREFIX: &str = "is--";
 /// The wildcard for the variant and for the client group.
 const ALL: &str = "all";
-/// Precedes the id of a sidecar.
+/// The label prefix before the id of a preferred sidecar.
 const ONE: &str = "one-";
-/// Precedes the id of a sidecar that no other may replace.
+/// The label prefix before the id of a required sidecar, for which there is no fallback.
 const SAME: &str = "same-";
-/// Follows the variant and clients of instances without a sidecar.
+/// The label suffix that selects only instances without a sidecar.
 const PLAIN: &str = "-plain";
 
 impl Selection {
@@ -155,7 +155,7 @@ impl Selection {
         }
     }
 
-    /// Widens the selection to any instance of the same variant, unless no other instance will do.
+    /// Widens the selection to any instance of the same variant. `Instance` and `Exactly` are returned unchanged.
     #[must_use]
     pub fn widened(&self) -> Self {
         match self {

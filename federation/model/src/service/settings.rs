@@ -41,10 +41,10 @@ pub struct ServiceSettings {
     /// Its `exportedAnnotations`.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub annotations: BTreeMap<String, String>,
-    /// The part of all calls that the export asks for. Since protocol 5.
+    /// The traffic share or priority that the export requests. Since protocol 5.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub claim: Option<Claim>,
-    /// Whether the cluster's instances have a name and an address of their own. Since protocol 5.
+    /// Whether the export has a per-cluster name and virtual address. Since protocol 5.
     #[serde(skip_serializing_if = "Not::not")]
     pub has_cluster_name: bool,
     /// The host names of a headless service's instances, ready or not, which get a virtual address in clusters without
@@ -56,21 +56,22 @@ pub struct ServiceSettings {
     pub export_to: Option<Arc<ExportTo>>,
 }
 
-/// An export's statement about the calls that it gets, from all clusters.
+/// The share or priority that an export requests for the service's traffic from all clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Claim {
     /// A share in per mille, up to [`Claim::SHARE_MAX`].
     Share(u16),
-    /// All calls while no export with a lower number has an instance. Exports without a priority stand between 1 and 2.
+    /// A failover priority: the export gets all calls while no export with a lower number has an instance. Exports
+    /// without a priority rank between 1 and 2.
     Priority(u8),
 }
 
 impl Claim {
-    /// All calls.
+    /// A share of 100 %, in per mille.
     pub const SHARE_MAX: u16 = 1_000;
 
-    /// The place in the order in which exports serve. One with a share of 0 is the last.
+    /// Returns the export's rank in the failover order, lowest first. An export with a share of 0 ranks last.
     #[must_use]
     pub fn rank(claim: Option<Self>) -> u16 {
         match claim {
@@ -147,11 +148,11 @@ pub enum Transport {
 }
 
 impl ServiceSettings {
-    /// The annotation of a Service whose value `false` turns the comparison of its clusters off. It reaches other clusters
-    /// among the exported annotations, which every released registry stores.
+    /// The Service annotation that disables brownout failover when set to `false`. It reaches other clusters as an
+    /// exported annotation, which the registry of every release stores.
     pub const BROWNOUT_FAILOVER: &str = "isthmus.dev/brownout-failover";
 
-    /// Whether that annotation is set.
+    /// Whether the annotation [`Self::BROWNOUT_FAILOVER`] is `false`.
     #[must_use]
     pub fn forbids_comparison(&self) -> bool {
         self.annotations.get(Self::BROWNOUT_FAILOVER).is_some_and(|value| value == "false")
@@ -165,7 +166,7 @@ impl ServiceSettings {
             + texts.chain(names).chain(self.export_to.as_deref().map(ExportTo::size)).sum::<usize>()
     }
 
-    /// Whether any setting needs protocol 5.
+    /// Whether any setting requires protocol version 5.
     #[must_use]
     pub fn steers(&self) -> bool {
         self.claim.is_some() || self.has_cluster_name || !self.instances.is_empty()

@@ -1,15 +1,15 @@
-//! The round trip of a network path, and the short timeout that follows from it.
+//! The round-trip time of a network path, and the hedge delay derived from it.
 
 use std::time::Duration;
 
-/// The number of measurements that count. Their median follows a change after four, and ignores three outliers.
+/// The number of samples kept. Their median follows a change after four samples, and ignores three outliers.
 const SAMPLES: usize = 7;
-/// The least patience: a process may get no CPU time for two of Linux's quota periods of 100 ms.
+/// The minimum hedge delay. A throttled process may get no CPU time for two of Linux's 100 ms quota periods.
 const PATIENCE_MIN: Duration = Duration::from_millis(300);
-/// The most patience. A longer round trip was an outage, and says nothing about the path.
+/// The maximum hedge delay. A longer round trip indicates an outage, not the path's latency.
 const PATIENCE_MAX: Duration = Duration::from_secs(5);
 
-/// The latest measurements of a path.
+/// The latest round-trip time samples of a network path.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct RoundTrip {
     /// Newest first.
@@ -17,7 +17,7 @@ pub struct RoundTrip {
 }
 
 impl RoundTrip {
-    /// A path with one measurement.
+    /// Creates an estimate from a single sample.
     #[must_use]
     pub fn of(sample: Duration) -> Self {
         let mut path = Self::default();
@@ -40,8 +40,8 @@ impl RoundTrip {
         sorted[(missing + SAMPLES - 1) / 2]
     }
 
-    /// How long an answer may take before another way is tried as well: twice the slowest measurement, so that it grows
-    /// with both distance and variation. It never ends an attempt.
+    /// Returns how long to wait for a response before trying another path in parallel: twice the slowest sample, so the
+    /// delay grows with both latency and jitter. The first attempt is not cancelled.
     #[must_use]
     pub fn patience(&self) -> Duration {
         let slowest = self.samples.iter().flatten().max().copied().unwrap_or_default();

@@ -26,7 +26,7 @@ use crate::service::headless::PodNetworks;
 use crate::service::selection::{Variant, VariantId, Variants};
 use crate::service::{Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
 
-/// The distance between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. No node id is as large.
+/// The offset between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. It exceeds every node id.
 const ADDRESS_STRIDE: NodeId = 1 << 48;
 
 /// The inputs from which a gateway builds its view. Cloning them is cheap.
@@ -40,7 +40,7 @@ pub struct Sources {
     pub catalog: Arc<LocalCatalog>,
     /// The peers' health reports.
     pub peers: Arc<PeerTable>,
-    /// The addresses that lead to the peers. One without an entry is dialed at its address in the registry.
+    /// The addresses at which to dial each peer. A peer without an entry is dialed at its address in the registry.
     pub targets: Arc<BTreeMap<NodeId, DialTargets>>,
     /// The results of probes and health checks.
     pub health: Arc<LocalHealth>,
@@ -48,15 +48,15 @@ pub struct Sources {
     pub vip_range: Option<IpNet>,
     /// The name by which routes refer to the gateways' ingress, if they accept requests from outside.
     pub ingress: Option<Arc<str>>,
-    /// The path of that ingress's health check.
+    /// The health check path of the gateways' ingress.
     pub health_path: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
     /// Whether all instances of other clusters keep their real addresses.
     pub has_flat_network: bool,
-    /// Whether calls may leave a cluster that is alive and worse than another.
+    /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
     pub compares_clusters: bool,
-    /// The callers whose statements about another client are believed.
+    /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
     pub agreement: Agreement,
@@ -233,7 +233,8 @@ impl Sources {
         }
     }
 
-    /// The exports of a service that the local cluster may call, including one that a drain has withdrawn from it.
+    /// Returns the exports of a service that the local cluster may call, including its own export if a drain has
+    /// withdrawn that from the registry.
     fn offers(&self, name: &ServiceName) -> Option<Offers> {
         let (offers, own) = (self.registry.offers_to(&self.site.cluster, name), &self.site.cluster);
         match self.catalog.drained_export(own, &self.registry, name) {
@@ -324,8 +325,9 @@ impl Sources {
         }
     }
 
-    /// The endpoints, with the ports that fail probes marked, and all ports of those that have not passed the service's
-    /// health check. Only one address of a dual-stack pod gets traffic, if possible one that passes its probes.
+    /// Returns the endpoints, with failing ports marked in `silent`. An endpoint that has not passed the service's
+    /// health check has all its ports marked. Only one address of a dual-stack pod gets traffic, preferably one that
+    /// passes its probes.
     fn probed_endpoints(&self, name: &ServiceName, local: &LocalService) -> Arc<[Endpoint]> {
         let has_failed =
             |endpoint: &Endpoint, port: &u16| self.health.silent.contains(&SocketAddr::new(endpoint.address, *port));
@@ -343,7 +345,8 @@ impl Sources {
         if local.dual_stack.is_empty() && endpoints.iter().all(|endpoint| silent(endpoint).is_empty()) {
             return endpoints.clone();
         }
-        // The check of such a service asks for a role. A standby is no last resort for the primary's connections.
+        // With `closes_connections`, the health check tests for a role, such as primary. A standby must not get the
+        // primary's connections, even as a last resort.
         let is_strict = local.tunnels.as_ref().is_some_and(|tunnels| tunnels.closes_connections);
         let probed = endpoints.iter().map(|endpoint| Endpoint {
             ready: endpoint.ready && (!is_strict || is_healthy(endpoint)),
@@ -386,7 +389,7 @@ fn merge_ports(offers: &Offers, own: &[ServicePort]) -> Vec<ServicePort> {
     ports.into_values().map(|port| ServicePort { protocol: protocol(port), ..port.clone() }).collect()
 }
 
-/// Returns the merged `ports`, for TCP or undeclared, that any cluster exports for HTTP.
+/// Returns the ports that are TCP or undeclared in the merged `ports`, but that some cluster exports as HTTP.
 fn contested_ports(offers: &Offers, ports: &[ServicePort]) -> Vec<u16> {
     let exported = || offers.values().flat_map(|offer| &offer.export.ports);
     let opaque = ports.iter().filter(|port| !port.protocol.is_http()).map(|port| port.port);

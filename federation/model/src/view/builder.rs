@@ -210,7 +210,7 @@ impl<'a> Change<'a> {
         self.touched_by_aliases(&mut touched);
         self.touched_by_steering(&mut touched);
         self.touched_by_peers(&mut touched);
-        // A service holds the clusters that it refers to.
+        // A service embeds its remote clusters, so rebuild the services of each changed cluster.
         for cluster in self.view.clusters.diff(clusters).map(key) {
             touched.extend(before.registry.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
             touched.extend(now.registry.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
@@ -218,8 +218,8 @@ impl<'a> Change<'a> {
         touched
     }
 
-    /// Adds the services whose aliases are among the `touched` names. An alias does not show its service, so all with
-    /// named clusters or aliased instances are added.
+    /// Adds the services whose aliases are among the `touched` names. An alias cannot be mapped back to its service, so
+    /// every service with named clusters or aliased instances is added.
     fn touched_by_aliases(&self, touched: &mut Touched<'a>) {
         if touched.iter().any(|name| name.is_alias()) {
             let named = self.view.services.iter().filter(|(_, service)| !service.named_clusters.is_empty());
@@ -227,7 +227,7 @@ impl<'a> Change<'a> {
         }
     }
 
-    /// Adds the services that an operator's change may steer differently.
+    /// Adds the services affected by a change of evacuations, trust, drains, export rules or gateways.
     fn touched_by_steering(&self, touched: &mut Touched<'a>) {
         let (before, now, own) = (&*self.before.registry, &*self.now.registry, &self.now.site.cluster);
         for cluster in before.evacuated().diff(now.evacuated()).map(key) {
@@ -236,7 +236,7 @@ impl<'a> Change<'a> {
         if before.trust_in(own) != now.trust_in(own) {
             touched.extend(now.exports().iter().map(|(name, _)| name).chain(self.now.catalog.services.keys()));
         }
-        // Both matter only for the local cluster's exports.
+        // Drains and export rules affect only the local cluster's exports.
         if before.draining_since(own) != now.draining_since(own) || !before.export_rules().ptr_eq(now.export_rules()) {
             touched.extend(self.now.catalog.services.iter().filter(|(_, local)| local.exported).map(|(name, _)| name));
             touched.extend(now.exports().of_cluster(own).into_iter().flat_map(Offered::keys));

@@ -25,8 +25,8 @@ pub enum Extent {
     Diverted,
 }
 
-/// A restricted form of a service. It is built once, because a balancer identifies a service by pointer. A copy of the
-/// service, which may be changed, builds its own.
+/// A cache for a restricted copy of a service. The copy is built once, because a balancer identifies a service by
+/// pointer. Cloning yields an empty cache, because the cloned service may be modified.
 #[derive(Debug, Default)]
 pub struct Derived(OnceLock<Arc<Service>>);
 
@@ -50,7 +50,7 @@ impl PartialEq for Derived {
 
 impl Eq for Derived {}
 
-/// The ClusterIPs of a service, and the service as calls to them see it.
+/// The ClusterIPs of a service, with a cached copy of the service restricted to the local cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterIps {
     /// The addresses.
@@ -64,27 +64,27 @@ impl From<Arc<[IpAddr]>> for ClusterIps {
     }
 }
 
-/// An exporting cluster whose instances have a name of their own.
+/// An exporting cluster with a per-cluster service name, which reaches only that cluster's instances.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NamedCluster {
     /// The cluster.
     pub cluster: ClusterName,
     /// Whether it is the local cluster.
     pub is_own: bool,
-    /// The virtual address of its name in the local cluster.
+    /// The virtual address of the per-cluster name in the local cluster.
     pub vip: Option<IpAddr>,
     id: AliasId,
     service: Derived,
 }
 
 impl NamedCluster {
-    /// The record of `cluster` for `service`.
+    /// Creates the entry for `cluster`'s export of `service`.
     #[must_use]
     pub fn new(service: &ServiceName, cluster: ClusterName, is_own: bool, vip: Option<IpAddr>) -> Self {
         Self { id: AliasId::of(service, Some(&cluster)), cluster, is_own, vip, service: Derived::default() }
     }
 
-    /// The extent of calls to its name.
+    /// Returns the [`Extent`] of calls to the per-cluster name: only this cluster's instances.
     #[must_use]
     pub fn extent(&self) -> Extent {
         Extent::Exporter(self.id)
@@ -92,13 +92,13 @@ impl NamedCluster {
 }
 
 impl Service {
-    /// Its virtual addresses and its ClusterIPs.
+    /// Returns the service's virtual addresses and ClusterIPs.
     pub fn addresses(&self) -> impl Iterator<Item = IpAddr> + '_ {
         let named = self.named_clusters.iter().filter_map(|named| named.vip);
         self.vip.into_iter().chain(self.cluster_ips.addresses.iter().copied()).chain(named)
     }
 
-    /// The extent of a call to one of its addresses.
+    /// Returns which of the service's instances a call to `address` may reach.
     #[must_use]
     pub fn extent_of(&self, address: IpAddr) -> Extent {
         let is_instance = || {
@@ -116,31 +116,31 @@ impl Service {
         }
     }
 
-    /// The record of `cluster`, if its instances have a name of their own.
+    /// Returns the entry of `cluster`, if its export has a per-cluster name.
     #[must_use]
     pub fn named_cluster(&self, cluster: &str) -> Option<&NamedCluster> {
         self.named_clusters.iter().find(|named| named.cluster.as_str() == cluster)
     }
 
-    /// Whether it fails over, and has no local instance that will go on serving.
+    /// Whether failover is enabled and every local instance is unready or terminating.
     #[must_use]
     pub fn has_failed_over(&self) -> bool {
         self.fails_over && (self.is_terminating || !self.endpoints.iter().any(|own| own.ready))
     }
 
-    /// Whether calls to its ClusterIPs may go to other clusters at present.
+    /// Whether calls to the service's ClusterIPs may currently go to other clusters.
     #[must_use]
     pub fn leaves_cluster(&self) -> bool {
         self.has_failed_over() || (self.fails_over && self.steering().is_some_and(Steering::moves_own_calls))
     }
 
-    /// The service with the clusters to which a comparison may send its calls.
+    /// Returns the service including the remote clusters that brownout failover may use.
     #[must_use]
     pub fn with_alternatives(&self) -> &Self {
         self.alternatives.as_deref().unwrap_or(self)
     }
 
-    /// The service as calls of that extent see it.
+    /// Returns the service restricted to the instances in `extent`.
     #[must_use]
     pub fn for_extent(self: &Arc<Self>, extent: Extent) -> Arc<Self> {
         match extent {
@@ -162,8 +162,8 @@ impl Service {
         }
     }
 
-    /// The service restricted to one cluster, or to no instance if that has given up its name. Routes do not apply,
-    /// because their backends mean all clusters.
+    /// Returns the service restricted to one cluster, or without instances if the per-cluster name no longer exists.
+    /// Routes are dropped, because their backends refer to all clusters.
     fn for_exporter(&self, extent: Extent, named: Option<&NamedCluster>) -> Self {
         let is_own = named.is_some_and(|named| named.is_own);
         let is_meant = |remote: &&RemoteBackend| named.is_some_and(|named| named.cluster == remote.cluster.name);
@@ -196,14 +196,15 @@ impl Service {
         rest
     }
 
-    /// Kubernetes divides the connections to a ClusterIP evenly among the ready pods and the gateways. The pods' part
-    /// counts towards the local cluster's share. Routes do not apply, as they do not to that part.
+    /// Returns the service for ClusterIP calls that Kubernetes sent to a gateway. Kubernetes spreads connections evenly
+    /// over the ready pods and the gateways, and the pods' connections count towards the local cluster's share. Routes
+    /// are dropped, because they do not apply to those connections either.
     fn for_diverted(&self) -> Self {
         let pods = self.endpoints.iter().filter(|own| own.accepts_traffic() && !self.is_terminating).count();
         let steering = self.steering.as_ref().filter(|_| self.leaves_cluster());
         Self {
             alias: Some(Extent::Diverted),
-            // A local name means the local instances first, exported or not.
+            // Calls to a cluster-local name prefer the local instances, exported or not.
             exported_here: true,
             steering: steering.map(|steering| Arc::new(steering.beside_pods(pods))),
             routes: ServiceRoutes::default(),

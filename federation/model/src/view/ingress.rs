@@ -129,7 +129,8 @@ pub(super) fn ingress_ports(catalog: &LocalCatalog) -> IngressPorts {
     Arc::new(ports)
 }
 
-/// Joins listeners that do not conflict. Those that terminate TLS agree about their clients.
+/// Merges non-conflicting listeners into one filter chain. All listeners that terminate TLS have the same client
+/// certificate settings.
 fn merge_listeners(name: String, served: &[Served<'_>]) -> FilterChain {
     let terminating = || served.iter().filter(|one| one.protocol.is_terminated());
     let protocol = terminating().chain(served).next().map_or(ListenerProtocol::Passthrough, |one| one.protocol);

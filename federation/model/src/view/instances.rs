@@ -1,7 +1,8 @@
 //! The instances of headless services, and their addresses in the local cluster.
 //!
-//! The real address of another cluster's instance may lead nowhere here, or to an unrelated pod. It therefore gets an
-//! [alias](crate::name::alias) with a virtual address, and data planes and DNS know only that one.
+//! The real address of another cluster's instance may be unroutable here, or belong to an unrelated pod. The instance
+//! therefore gets an [alias](crate::name::alias) with a virtual address, and data planes and DNS use only the virtual
+//! address.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -16,21 +17,22 @@ use crate::rules::external::is_metadata_service;
 use crate::service::headless::{EXPORTED_INSTANCES_MAX, NamedInstance};
 use crate::service::{Endpoint, Export, LocalService};
 
-/// An instance of another cluster that is known by a virtual address, or waits for one.
+/// An instance in another cluster that has, or is waiting for, a local virtual address.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct AliasedInstance {
     /// Its cluster.
     pub cluster: ClusterName,
-    /// Its name within service and cluster.
+    /// The instance's host name within its service and cluster.
     pub hostname: Label,
-    /// Its own ports.
+    /// The ports on which the instance listens.
     pub ports: BTreeSet<u16>,
-    /// Its virtual address. Without one, it has no name in the local cluster.
+    /// The virtual address. While it is `None`, the instance's name does not resolve in the local cluster.
     pub vip: Option<IpAddr>,
 }
 
 impl Sources {
-    /// The instances of a headless service in the clusters that export it, and those of them that have an alias.
+    /// Returns a headless service's instances by cluster, and the aliased instances among them. `None` if the service
+    /// is not headless.
     pub(super) fn headless_instances(
         &self,
         name: &ServiceName,
@@ -70,8 +72,9 @@ impl Sources {
 
     /// Whether the instance `hostname` of another cluster's `export` gets a virtual address.
     fn has_alias(&self, export: &Export, hostname: &Label) -> bool {
-        // Without Kubernetes, only the names in the registry do. A name that is missing from a list with room is on its way there,
-        // unless it is of a kind that the list lacks: Kubernetes leaves out pods that are named by their address.
+        // Without Kubernetes, only host names listed in the registry's export get an address. If the list is not full,
+        // a missing name is expected to be added soon. The exception is a name derived from an address, if the list has
+        // no such names: Kubernetes omits these pods.
         let is_named = || match export.instances().count() {
             EXPORTED_INSTANCES_MAX.. => export.instances().any(|named| named == hostname),
             _ => export.instances().any(|named| is_address(named) || !is_address(hostname)),
@@ -88,7 +91,7 @@ impl Sources {
             let mut networks = self.pod_networks.iter().filter(|(_, owner)| *owner == cluster.name);
             networks.any(|(network, _)| network.contains(&instance.address))
         };
-        // Reject the same addresses as for local endpoints, and those that belong to other clusters' instances here.
+        // Reject the addresses that are invalid for local endpoints, and addresses in the local virtual range.
         let is_possible = |NamedInstance { address, .. }: &&NamedInstance| {
             let is_virtual = self.vip_range.is_some_and(|range| range.contains(address));
             !address.is_unspecified() && !address.is_multicast() && !is_metadata_service(*address) && !is_virtual
@@ -100,7 +103,7 @@ impl Sources {
     }
 }
 
-/// Whether a name is an address with dashes.
+/// Whether a host name is an IP address written with dashes, such as `10-0-0-1`.
 fn is_address(name: &Label) -> bool {
     [".", ":"].into_iter().any(|separator| name.as_str().replace('-', separator).parse::<IpAddr>().is_ok())
 }

@@ -48,10 +48,11 @@ impl View {
             .flat_map(|policy| policy.rules.iter())
     }
 
-    /// Returns the selectors that mean the same to the sidecar at `target`. They are empty if none selects it.
+    /// Resolves `selectors` into equivalent selectors for the sidecar at `target`. The result is empty if none selects
+    /// that sidecar.
     #[must_use]
     pub fn selectors_for_sidecar(&self, selectors: &[Selector], target: PolicyTarget<'_>) -> Vec<Selector> {
-        // The ports by waypoint; `None` for all.
+        // The selected ports for each waypoint; a value of `None` selects all ports.
         let mut scopes: BTreeMap<Option<&WorkloadName>, Option<BTreeSet<u16>>> = BTreeMap::new();
         for selector in selectors.iter().filter(|selector| self.selects(std::slice::from_ref(selector), target)) {
             let (waypoint, inner) = selector.split_waypoint();
@@ -88,7 +89,7 @@ impl View {
         about.min_by_key(|policy| policy.rank()).map(|policy| &policy.egress)
     }
 
-    /// The ports of the instance at `target` that the ports of a service lead to.
+    /// Returns the service's target ports on the instance at `target`.
     fn target_ports(&self, service: &ServiceName, target: PolicyTarget<'_>) -> impl Iterator<Item = u16> + use<'_> {
         let endpoints = match (self.services.get(service), target) {
             (Some(service), PolicyTarget::Workload(_, address)) => service.endpoints_at(address),

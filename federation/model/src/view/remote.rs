@@ -17,11 +17,11 @@ use crate::service::{Capacity, ClusterTrust};
 pub struct Gateway {
     /// Its name, as in its SPIFFE ID.
     pub name: Label,
-    /// Its east-west address, or that of a gateway which passes sessions on to it.
+    /// The gateway's east-west address, or the address of a relay that forwards sessions to it.
     pub east_west: SocketAddr,
-    /// Whether sessions are passed on, or may have to be.
+    /// Whether sessions to this gateway go through a relay, or may have to.
     pub is_indirect: bool,
-    /// The addresses of gateways that pass a session on if `east_west` does not accept it.
+    /// The addresses of relays to try if `east_west` does not accept a session.
     pub fallbacks: Vec<SocketAddr>,
     /// Whether the local cluster's gateway can reach it.
     pub reach: Reach,
@@ -40,7 +40,7 @@ pub struct RemoteCluster {
     pub locality: Locality,
     /// Its proximity to the local cluster.
     pub proximity: Proximity,
-    /// The trust in its calls.
+    /// The trust level of callers from this cluster.
     pub trust: ClusterTrust,
     /// Its gateways, by id. Further addresses of a gateway have ids of their own, so that sidecars of version 0.2.0 use
     /// them too.

@@ -66,25 +66,25 @@ pub struct Service {
     pub vip: Option<IpAddr>,
     /// The addresses that select only its instances in the local cluster.
     pub cluster_ips: ClusterIps,
-    /// Set if this is the service as calls to one instance see it.
+    /// The instance's address, if this copy of the service is restricted to one instance.
     pub instance: Option<IpAddr>,
-    /// Set if this is the service as calls to an [alias](crate::name::alias) see it.
+    /// The reachable instances, if this copy of the service was built for calls to an [alias](crate::name::alias).
     pub alias: Option<Extent>,
-    /// The exporting clusters whose instances have a name of their own.
+    /// The exporting clusters that have a per-cluster name for this service.
     pub named_clusters: Vec<NamedCluster>,
     /// Its ports, merged over all exports and the local cluster. Where two clusters disagree on a port, the older
     /// export wins, except that a local port keeps its own protocol.
     pub ports: Vec<ServicePort>,
-    /// Its ports, for TCP or undeclared, that another cluster exports for HTTP, where they take only requests.
+    /// The ports that are TCP or undeclared here, but that another cluster exports as HTTP and so accepts only HTTP on.
     pub contested_ports: Vec<u16>,
-    /// Whether any cluster exports it, so that its global name exists.
+    /// Whether any cluster exports the service, so that its global name exists.
     pub federated: bool,
-    /// Whether the local cluster exports it, so that other clusters may call it here.
+    /// Whether the local cluster exports the service, so that other clusters may call the local instances.
     pub exported_here: bool,
     /// The clusters that may call the local instances, if the export lists them.
     pub export_to: Option<Arc<ExportTo>>,
-    /// Whether the local cluster has it and does not export it. Its local names and routes' backends then mean only the
-    /// local instances, even while there are none, whatever others export under its name.
+    /// Whether the service exists locally and is not exported. Its local names and route backends then resolve only to
+    /// local instances, even if there are none and other clusters export the same name.
     pub is_private: bool,
     /// Instances in the local cluster, ready or not, sorted by address.
     pub endpoints: Arc<[Endpoint]>,
@@ -108,17 +108,18 @@ pub struct Service {
     pub preference: Preference,
     /// Whether calls for the local instances go to other clusters while none of these is ready.
     pub fails_over: bool,
-    /// Whether it fails over, and its last ready local instances are terminating.
+    /// Whether failover is enabled and the last ready local instances are terminating.
     pub is_terminating: bool,
-    /// Whether calls may leave a cluster that is alive and worse than another.
+    /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
     pub compares_clusters: bool,
-    /// The whole service, if this is its local part and fails over. Only a comparison sends calls there.
+    /// The unrestricted service, if this copy has only the local instances and failover is enabled. Only brownout
+    /// failover uses it.
     pub alternatives: Option<Arc<Self>>,
     /// The shares, priorities and evacuations of the exporting clusters, if there are any.
     pub steering: Option<Arc<Steering>>,
-    /// The service as [`Extent::Diverted`] sees it.
+    /// The cached copy of the service for [`Extent::Diverted`].
     pub diverted: Derived,
-    /// The unread bytes that its local instances take; `None` for the defaults.
+    /// The rules for opaque TCP connections and CONNECT tunnels to local instances; `None` for the defaults.
     pub tunnels: Option<Arc<TunnelRules>>,
     /// Set if this is a subset of a service.
     pub subset: Option<Label>,
@@ -299,8 +300,8 @@ impl Service {
         Self { endpoints: self.endpoints.iter().filter(is_meant).cloned().collect(), ..self.clone() }
     }
 
-    /// Whether the instance at `address` of the local `cluster` has other labels than `selection` asks for, or that host
-    /// name has moved. An instance that is only not ready has not changed.
+    /// Whether the instance at `address` in the local `cluster` no longer matches `selection`: its labels differ, or
+    /// the selected host name has moved. Readiness is ignored.
     #[must_use]
     pub fn contradicts(&self, cluster: &ClusterName, selection: &Selection, address: IpAddr) -> bool {
         match selection {
@@ -379,7 +380,7 @@ impl Service {
         there.find(|(cluster, _)| *cluster != own)
     }
 
-    /// The instance of that name.
+    /// Returns the instance with `hostname` in `cluster`.
     #[must_use]
     pub fn instance_named(&self, cluster: &ClusterName, hostname: &Label) -> Option<&NamedInstance> {
         self.headless.as_ref()?.get(cluster)?.iter().find(|instance| instance.hostname == *hostname)
@@ -411,7 +412,7 @@ impl Service {
         if self.is_divided() { &self.traffic_policy(port).shares } else { &[] }
     }
 
-    /// The steering that applies to calls. `None` for calls to one cluster, or to one instance.
+    /// Returns the clusters' shares, priorities and evacuations. `None` for calls to one cluster, or to one instance.
     #[must_use]
     pub fn steering(&self) -> Option<&Steering> {
         self.steering.as_deref().filter(|_| self.is_divided())
@@ -421,8 +422,8 @@ impl Service {
         self.instance.is_none() && self.spans_clusters() && !matches!(self.alias, Some(Extent::Exporter(_)))
     }
 
-    /// The port `number` as the caller's side treats it. If the clusters disagree whether it carries HTTP, the client's
-    /// bytes decide: both kinds of port take requests.
+    /// Returns the port `number` as the caller's data plane handles it. If clusters disagree on whether it carries
+    /// HTTP, the protocol is detected per connection, because both TCP and HTTP ports accept HTTP requests.
     #[must_use]
     pub fn called_port(&self, number: u16) -> Option<ServicePort> {
         let port = self.port(number)?;
@@ -430,7 +431,7 @@ impl Service {
         Some(ServicePort { protocol, ..port.clone() })
     }
 
-    /// Whether a call to `port` may reach a cluster that takes only requests there, although this one does not say so.
+    /// Whether `port` is not HTTP here, but a call may reach a cluster that accepts only HTTP on it.
     #[must_use]
     pub fn is_contested(&self, port: u16) -> bool {
         self.contested_ports.contains(&port) && !self.remotes.is_empty()

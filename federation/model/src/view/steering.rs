@@ -1,4 +1,4 @@
-//! The operators' wishes for the division of a service's calls among clusters. `decision::plan` follows them.
+//! The shares, priorities and evacuations that split a service's calls among clusters. `decision::plan` applies them.
 
 use std::collections::BTreeMap;
 
@@ -8,24 +8,24 @@ use crate::registry::exports::Offers;
 use crate::rules::traffic::WHOLE_PERMILLE;
 use crate::service::Claim;
 
-/// The wishes for one exporting cluster.
+/// The traffic steering settings of one exporting cluster.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
     /// The share or priority that its export states.
     pub claim: Option<Claim>,
-    /// The part of its calls that an evacuation moves elsewhere, in per mille.
+    /// The fraction of the cluster's calls that an evacuation moves elsewhere, in per mille.
     pub evacuated: u32,
 }
 
-/// The wishes for one service, as one calling cluster follows them.
+/// The traffic steering settings of one service, as they apply to callers in the local cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Steering {
-    /// The local cluster, if it exports the service.
+    /// The local cluster's settings, if it exports the service.
     pub own: Option<Standing>,
-    /// The other clusters that have a claim or are evacuated.
+    /// The remote clusters that have a share or a priority, or are evacuated.
     pub others: BTreeMap<ClusterName, Standing>,
-    /// Whether the local instances come first, whatever the others claim. No member can take a cluster's calls away
-    /// from its own instances, unless that cluster or an export rule agrees.
+    /// Whether local instances are preferred regardless of other clusters' shares and priorities. No member can divert
+    /// a cluster's calls from its local instances, unless that cluster or an export rule allows it.
     pub keeps_own: bool,
     /// The number of the local cluster's gateways. Set only on gateways, for services that fail over.
     pub gateways: usize,
@@ -34,7 +34,7 @@ pub struct Steering {
 }
 
 impl Steering {
-    /// Returns the steering of a service for callers in `own`, or `None` if nobody steers it.
+    /// Returns the steering of a service for callers in `own`, or `None` if no share, priority or evacuation applies.
     pub(super) fn of(registry: &Registry, service: &ServiceName, offers: &Offers, own: &ClusterName) -> Option<Self> {
         let standings = offers.iter().map(|(cluster, offer)| {
             let percent = registry.evacuated().get(cluster).copied().unwrap_or(0);
@@ -46,12 +46,12 @@ impl Steering {
             return None;
         }
         let own = offers.get(own).map(|_| others.remove(own).unwrap_or_default());
-        // While a rule covers the service, it names every exporter.
+        // An export rule that covers the service lists every exporter, so their shares and priorities are honoured.
         let keeps_own = own.is_some_and(|own| own.claim.is_none()) && registry.exporters_of(service).is_none();
         Some(Self { own, others, keeps_own, ..Self::default() })
     }
 
-    /// The wishes for a cluster; `None` is the local one.
+    /// Returns the settings of `cluster`, or of the local cluster for `None`.
     #[must_use]
     pub fn standing(&self, cluster: Option<&ClusterName>) -> Standing {
         cluster.map_or(self.own, |cluster| self.others.get(cluster).copied()).unwrap_or_default()
@@ -69,7 +69,8 @@ impl Steering {
         self.own.is_some_and(|own| own.evacuated > 0 || (!self.keeps_own && self.has_claims()))
     }
 
-    /// The steering for gateways that get calls as endpoints of a Service, beside so many `pods`.
+    /// Returns the steering for gateways that are endpoints of a Service together with `pods` pods, whose calls bypass
+    /// the gateways.
     pub(super) fn beside_pods(&self, pods: usize) -> Self {
         let bypassing = pods * WHOLE_PERMILLE as usize / (pods + self.gateways.max(1));
         Self { bypassing: u32::try_from(bypassing).unwrap_or(0), ..self.clone() }

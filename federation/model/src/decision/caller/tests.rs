@@ -1,4 +1,4 @@
-//! Every kind of caller against every field of a source.
+//! Tests every kind of caller against every `Source` field of an authorization policy.
 
 use std::sync::Arc;
 
@@ -15,8 +15,8 @@ use crate::view::{Coverage, Site};
 const PEER: [u8; 4] = [10, 0, 0, 9];
 const CLIENT: [u8; 4] = [203, 0, 113, 7];
 
-/// The callers: a letter for the tables, the certificate, and whether it names a client and an ingress. The own cluster
-/// is `us`, and `eu` is trusted.
+/// Each caller as `(letter in expected results, certificate, forwards a client address, names an ingress)`. The local
+/// cluster is `us`, and `eu` is trusted.
 const CALLERS: [(char, &str, bool, bool); 12] = [
     ('a', "", false, false),
     ('w', "us.acme.mesh/ns/shop/sa/web", false, false),

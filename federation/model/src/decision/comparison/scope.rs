@@ -1,4 +1,5 @@
-//! The services and clusters that a comparison may move calls between. Whatever an operator has stated comes first.
+//! Selects the services and clusters between which a comparison may move calls. Explicit operator configuration takes
+//! precedence.
 
 use super::Group;
 use crate::decision::plan::{LocalityPlan, Priority, Upstream, follows_claims, plan};
@@ -6,10 +7,11 @@ use crate::name::ClusterName;
 use crate::service::Claim;
 use crate::view::{Service, Standing};
 
-/// The nearest clusters that are tried. If they are all bad, the cause is not in one region.
+/// The maximum number of clusters tried as receivers, nearest first. If all are bad, the fault is not regional.
 const RECEIVERS_MAX: usize = 4;
 
-/// Returns the service with all clusters that are compared for calls to `port`, if any are.
+/// Returns the service including its alternative clusters, or `None` if failover by comparison does not apply to
+/// `port`.
 #[must_use]
 pub fn compared(service: &Service, port: u16) -> Option<&Service> {
     let whole = service.with_alternatives();
@@ -43,7 +45,7 @@ fn rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
     Claim::rank(standing(service, cluster).claim.filter(|_| follows_claims(service, port)))
 }
 
-/// Returns the clusters whose priority puts them behind `active`, unless they have taken over.
+/// Returns the clusters that have a lower priority than `active` and currently receive no traffic.
 #[must_use]
 pub fn standbys(service: &Service, port: u16, active: Option<&ClusterName>) -> Vec<Group> {
     if !has_priorities(service, port) {
@@ -59,7 +61,7 @@ fn clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
     level.destinations.iter().map(Upstream::cluster)
 }
 
-/// The clusters that have a share.
+/// Returns the clusters to which `plan` assigns traffic.
 fn serving(plan: &LocalityPlan) -> impl Iterator<Item = Option<&ClusterName>> {
     plan.levels.iter().filter(|level| level.share > 0).flat_map(clusters)
 }
@@ -68,7 +70,7 @@ fn serving(plan: &LocalityPlan) -> impl Iterator<Item = Option<&ClusterName>> {
 #[must_use]
 pub fn receivers(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<Group> {
     let present = || plan.levels.iter().flat_map(clusters).filter(|cluster| standing(service, *cluster).evacuated == 0);
-    // The own cluster may keep its calls whatever its rank is.
+    // The local cluster may keep its own calls regardless of its priority.
     let active = serving(plan).chain(present()).map(|cluster| rank(service, port, cluster)).min();
     let keeps_own = service.steering().is_some_and(|steering| steering.keeps_own);
     let mut found: Vec<Group> = Vec::new();

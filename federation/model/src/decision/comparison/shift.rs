@@ -14,46 +14,50 @@
 use super::tally::{TOLERATED_COST, Tally, Window};
 use super::{Group, Moved};
 
-/// The share of a first trial, and of those that repeat one without a gain. It grows while the results look better.
+/// The initial share of calls for a first trial, and for a retry after an unsuccessful trial. The share grows while the
+/// far group's results look better.
 const TRIAL_SHARE: f64 = 0.2;
 const LEAST_SHARE: f64 = 0.04;
-/// A trial that has proven nothing with so many calls ends.
+/// A trial that is still inconclusive after this many calls ends.
 const TRIAL_CALLS_MAX: f64 = 200.0;
-/// Its least duration then, in which slow calls end, and its longest.
+/// The minimum and maximum duration of an inconclusive trial. The minimum lets slow calls finish.
 const TRIAL_SECS: (f64, f64) = (6.0, 300.0);
-/// Fewer bad calls prove nothing, because the z-test assumes many.
+/// The minimum number of bad calls for a decision, because the z-test assumes a large sample.
 const BAD_CALLS_MIN: f64 = 4.0;
-/// A group is better if its calls cost less than this part of the suspect's.
+/// A group is better if its mean cost is below this fraction of the suspect's.
 const BETTER: f64 = 0.75;
-/// The differences, in standard errors, that begin a move, and that keep it going.
+/// The z-scores of the cost difference that are needed to start moving calls, and to keep moving them.
 const PROVEN: f64 = 3.0;
 const LIKELY: f64 = 1.5;
 const REST_SECS: f64 = 4.0;
 const REST_SECS_MAX: f64 = 30.0;
 /// The time between changes of the share while moving.
 const STEP_SECS: f64 = 0.25;
-/// The change of the logarithm of the suspect's share for a call's cost, and the calls per second that count. More would
-/// change the share faster than a queue follows it.
+/// The controller's gain (change in the logarithm of the suspect's share per unit of cost), and the most calls per
+/// second that it considers. Higher values would change the share faster than a queue reacts.
 const EVIDENCE_WEIGHT: f64 = 2.5;
 const EVIDENCE_RATE: f64 = 5.0;
-/// The share that the suspect keeps, to show its recovery. The first is for one that fails all calls.
+/// The minimum share that the suspect keeps so that its recovery is detected: if it fails all calls, and if it fails
+/// none.
 const KEPT_MIN: (f64, f64) = (0.006, 0.02);
-/// The share that returns in a second: at most, just after bad results, and without any results.
+/// The failback rates, as the share that returns to the suspect per second: the maximum, the rate just after bad
+/// results, and the rate without any results.
 const RETURN_MAX: f64 = 0.1;
 const RETURN_CAREFULLY: f64 = 0.02;
 const RETURN_UNSEEN: f64 = 0.001;
 const CAREFUL_FOR_SECS: f64 = 15.0;
-/// Calls return at full speed until the suspect has this share, or this part of the one with which it last turned bad.
+/// Failback runs at full speed until the suspect has `FAST_FAILBACK_SHARE`, or `FAST_FAILBACK_RATIO` times the share at
+/// which it last degraded.
 const SAFE_KEPT: f64 = 0.35;
 const SAFE_PART: f64 = 0.7;
-/// The time for which late answers keep coming from a queue.
+/// A group is considered to be queueing once its responses have been late for this long.
 const QUEUEING_SECS: f64 = 0.2;
-/// The time after a cut in which the share regains its speed of growth.
+/// After the share is cut, its growth rate recovers over this period.
 const STRAINED_FOR_SECS: f64 = 120.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 enum Phase {
-    /// With the share at which it began.
+    /// Trial calls are being sent. Holds the trial's initial share.
     Trial(f64),
     Moving,
     Resting,
@@ -64,33 +68,34 @@ pub(super) struct Shift {
     pub(super) from: Group,
     pub(super) to: Group,
     share: f64,
-    /// The distance to the next call that goes the rarer way, in units of their mean distance.
+    /// The gap until the next call to the group with the smaller share, in units of the mean gap between such calls.
     due: Option<f64>,
     phase: Phase,
-    /// The beginning of the trial or of the rest.
+    /// The start time of the latest `Trial` or `Resting` phase.
     since: f64,
     rest_secs: f64,
     cut_at: f64,
-    /// The cost of the far group's distance.
+    /// The lowest lateness cost seen at the far group, which is attributed to network distance.
     least_lateness: f64,
     results: Results,
 }
 
-/// The results of the calls that began after the trial did. Earlier ones would be unfair: they raised the suspicion,
-/// and slow calls have had longer to end.
+/// The results of calls that began after the trial started. Earlier calls would bias the sample: they made the group
+/// suspect, and their slow calls have had longer to finish.
 #[derive(Debug, Default)]
 struct Results {
-    /// Both groups in the trial.
+    /// The results of the near and the far group during the trial.
     trial: (Tally, Tally),
     near: Window<60, 1_000>,
     far: Window<100, 2_000>,
-    /// The near group since the last step.
+    /// The near group's results since the share was last adjusted.
     step: Tally,
     stepped_at: f64,
-    /// The far group since the last cut: enough calls to show failures, and few enough to show a queue early.
+    /// The far group's results since the share was last cut. This window is long enough to detect failures;
+    /// `far_latest` is short enough to detect queueing early.
     uncut: Window<40, 1_000>,
     last: Window<6, 200>,
-    /// The time since which those last calls are late.
+    /// The time since which the calls in `far_latest` have been late.
     late_since: Option<f64>,
     /// The share that the near group had when it last turned bad, and the time of its last bad step.
     turned_at: Option<f64>,
@@ -122,8 +127,9 @@ impl Shift {
         self.phase == Phase::Moving
     }
 
-    /// Whether the next call moves. Independent draws would come in bursts, which make a busy group queue. A fixed pattern
-    /// could match that of the client's requests. So the gaps vary by half.
+    /// Returns whether the next call goes to the far group. The gaps between such calls have 50 % jitter: independent
+    /// draws would cause bursts that make a busy group queue, and a fixed pattern could align with the client's
+    /// requests.
     pub(super) fn takes(&mut self, random: f64) -> bool {
         let due = self.due.get_or_insert(random);
         *due -= self.share.min(1.0 - self.share);
@@ -139,7 +145,7 @@ impl Shift {
         !self.is_resting() && now > self.cut_at + REST_SECS_MAX
     }
 
-    /// Begins another trial if it is time for one. `recent` are the suspect's results.
+    /// Starts another trial if one is due, and returns whether it did. `recent` holds the suspect's results.
     pub(super) fn try_again(&mut self, recent: &Tally, now: f64) -> bool {
         let is_worse = recent.worse_than(&self.results.near.tally) >= PROVEN
             && self.results.near.tally.mean() < BETTER * recent.mean();
@@ -177,7 +183,7 @@ impl Shift {
         }
     }
 
-    /// Updates the share. Returns whether the shift is still worth remembering.
+    /// Updates the share. Returns `false` once the shift has been inactive long enough to be dropped.
     pub(super) fn advance(&mut self, now: f64) -> bool {
         match self.phase {
             Phase::Trial(share) => self.judge_trial(share, now),
@@ -193,9 +199,10 @@ impl Shift {
         let far = self.results.trial.1.with_refusals_beyond(&near);
         let is_better = far.mean() < BETTER * near.mean();
         let certainty = if is_better && far.calls >= 3.0 { near.worse_than(&far) } else { 0.0 };
-        // Calls lose nothing by leaving a group that fails them all, and need not wait for the share to grow.
+        // If the near group fails every call, moving cannot make things worse, so skip the gradual ramp-up.
         let fails_all = near.failed >= near.total().max(BAD_CALLS_MIN) && far.bad() == 0.0 && self.has_room(now);
-        // A queue that grows delays the proof, and so do rare calls. A flawless far group gets more meanwhile.
+        // A growing queue or a low call rate delays a significant result. Meanwhile, raise the share of a far group
+        // that has no bad calls.
         let is_unrivalled = (near.bad() >= near.total() || certainty >= LIKELY && now > self.since + 2.0)
             && far.calls >= 3.0
             && far.bad() == 0.0;
@@ -232,7 +239,7 @@ impl Shift {
 
     fn cut(&mut self, now: f64) {
         if self.share <= LEAST_SHARE {
-            // Another trial finds out whether so few calls were the cause.
+            // The share is already minimal, so stop. A later trial shows whether so few calls overloaded the far group.
             return self.rest(true, now);
         }
         let rise = (self.results.last.tally.lateness() - self.least_lateness).max(0.0);
@@ -247,7 +254,8 @@ impl Shift {
         results.stepped_at = now;
         let near = results.near.tally;
         let far = results.far.tally.with_refusals_beyond(&near);
-        // Close to the load that was too much, callers that all return at full speed would overshoot together.
+        // Slow the failback near the share that last overloaded the group: at full speed, all callers would overshoot
+        // together.
         let kept = 1.0 - self.share;
         let speed = if kept < results.turned_at.map_or(SAFE_KEPT, |kept| SAFE_PART * kept) {
             RETURN_MAX
@@ -256,7 +264,8 @@ impl Shift {
         };
         // Each call is evidence for one of two claims: the group is as bad as it has been, or as good as the other.
         let between = far.mean() + ((near.mean() - far.mean()) / 2.0).max(2.0 * TOLERATED_COST);
-        // Rare callers share their results, and one lucky series would bring them all back. So good news counts less.
+        // Give good results less weight at low call rates: such callers pool their results, so one lucky streak would
+        // make them all fail back.
         let is_rare = elapsed > 3.0 * STEP_SECS;
         let counted_secs = if is_rare && step.mean() < between { STEP_SECS / 3.0 } else { elapsed };
         let evidence = EVIDENCE_WEIGHT * step.calls.min(EVIDENCE_RATE * counted_secs) * (between - step.mean());
@@ -281,22 +290,24 @@ impl Shift {
     /// Whether the far group's last calls were late, and later than its distance explains.
     fn is_late(&self) -> bool {
         let (last, near) = (self.results.last.tally, self.results.near.tally);
-        // Late answers are a smaller evil the more certainly the calls would fail otherwise.
+        // Tolerate more lateness at the far group the more calls the near group fails.
         let tolerated = TOLERATED_COST + 0.2 * near.per_call(near.failed).powi(4);
         last.late >= (0.7 * last.calls).max(3.0) && last.lateness() > 2.0 * self.least_lateness + tolerated
     }
 
-    /// Whether that lasts. After a pause, as for garbage collection, the late calls all end at once.
+    /// Whether the far group's responses have been late for [`QUEUEING_SECS`]. This excludes a pause, as for garbage
+    /// collection, after which all late calls end at once.
     fn is_queueing(&self) -> bool {
         self.results.late_since.is_some_and(|since| self.results.last.at >= since + QUEUEING_SECS)
     }
 
-    /// Whether the far group fails more calls than in its trial. It may still be the better one for the moved calls, but
-    /// its own callers pay for them.
+    /// Whether the far group fails more calls than during its trial. It may still be better for the moved calls, but
+    /// the extra load harms its own callers.
     fn is_failing(&self) -> bool {
         let Results { trial, uncut, near, .. } = &self.results;
         let [before, lately] = [trial.1, uncut.tally].map(|far| far.with_refusals_beyond(&near.tally));
-        // A trial can prove a gain by chance. A near group that has recovered gets its calls back more slowly.
+        // Recheck the gain, because the trial may have succeeded by chance. The floor from the trial keeps the failback
+        // to a recovered near group gradual.
         let has_lost_gain =
             lately.calls >= 20.0 && lately.mean() > (BETTER * near.tally.mean()).max(trial.0.mean() / 4.0);
         let enough = if before.cost < 2.0 && before.calls >= 10.0 { 2.0 } else { PROVEN };

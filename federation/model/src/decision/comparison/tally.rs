@@ -1,18 +1,18 @@
-//! The cost of a call, sums of costs, and the tests that tell a difference between sums from chance.
+//! Call costs, their sums, and significance tests for differences between the sums.
 //!
-//! A failure costs 1. An answer costs nothing up to its limit, a quarter at twice the limit, and nearly 1 if it is very
-//! late. The limit is the same for all clusters, so a cluster's distance counts against it.
+//! A failure costs 1. A response costs 0 up to the latency limit, 0.25 at twice the limit, and nearly 1 if it is very
+//! late. The limit is the same for all clusters, so network latency penalizes a distant cluster.
 
 use std::ops::AddAssign;
 
 use super::USUAL_AFTER_SECS;
 
-/// The mean cost that moves nothing: two failures in a hundred calls.
+/// The mean cost up to which no calls are moved: two failures in a hundred calls.
 pub(super) const TOLERATED_COST: f64 = 0.02;
-/// An answer is late at twice the usual latency, but no sooner than this after it. Less is not worth the price of
-/// traffic between regions, and busy machines cause it all the time.
+/// A response is late if it takes twice the usual latency, and at least this much longer than usual. Smaller delays are
+/// common on busy machines, and do not justify the cost of cross-region traffic.
 const MARGIN_SECS: f64 = 0.2;
-/// The number of answers that a kind of call needs before any can count as late.
+/// The number of responses that a latency class needs before any response is classified as late.
 const JUDGED_AFTER: u8 = 4;
 /// The number of answers after which the usual latency changes from a plain mean to a moving average.
 const LEARNED_AFTER: u8 = 16;
@@ -20,34 +20,36 @@ const LEARNED_AFTER: u8 = 16;
 /// The result of a call.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub enum Outcome {
-    /// A good answer began after so many seconds. The time of an upload says nothing.
+    /// A successful response began after this many seconds. `None` for an upload or a stream, whose latency is not
+    /// meaningful.
     Answered(Option<f64>),
-    /// The client gave up after so many seconds.
+    /// The client cancelled the call after this many seconds.
     Abandoned(f64),
     /// The client may be to blame, as with 404 and 429.
     Refused,
-    /// The server closed a connection without a byte. That is a failure if its servers usually answer.
+    /// The server closed the connection without sending data. This is a failure only if such calls usually get a
+    /// response.
     Closed,
     /// The server is to blame.
     Failed,
 }
 
-/// The sum of some calls' results. Old calls count in part.
+/// Aggregated call results. Older calls have less weight, so the counts are fractional.
 #[derive(Clone, Copy, Debug, Default, PartialEq)]
 pub struct Tally {
-    /// The calls that have a cost.
+    /// The number of calls, excluding refused calls.
     pub calls: f64,
     /// The calls that failed.
     pub failed: f64,
     /// The calls that were late.
     pub late: f64,
-    /// The sum of their costs.
+    /// The sum of the calls' costs.
     pub cost: f64,
-    /// The sum of the squares of their costs.
+    /// The sum of the squared costs of the calls.
     pub squares: f64,
-    /// The sum of the latencies of those that did not fail.
+    /// The total latency of the calls that did not fail.
     pub seconds: f64,
-    /// Further calls, which were refused.
+    /// The number of refused calls, which `calls` does not include.
     pub refused: f64,
 }
 
@@ -67,12 +69,12 @@ impl Tally {
         Self { calls, failed, late, cost, squares, seconds, refused }
     }
 
-    /// One call, which is late after `limit` seconds, if that is known.
+    /// Returns the tally of one call. `limit` is the latency in seconds above which the call is late, if known.
     pub(super) fn of(outcome: Outcome, limit: Option<f64>) -> Self {
         let one = Self { calls: 1.0, ..Self::default() };
         match (outcome, limit) {
             (Outcome::Answered(Some(seconds)) | Outcome::Abandoned(seconds), Some(limit)) if seconds > limit => {
-                // The answer that a client did not wait for would have come later still.
+                // Double the latency of an abandoned call: its response would have arrived even later.
                 let took = if outcome == Outcome::Abandoned(seconds) { 2.0 * seconds } else { seconds };
                 let cost = (1.0 - limit / took).powi(2);
                 Self { late: 1.0, cost, squares: cost * cost, seconds, ..one }
@@ -89,7 +91,7 @@ impl Tally {
         Self::from_array(self.to_array().map(|sum| sum * weight))
     }
 
-    /// The number of calls, with those that were refused.
+    /// Returns the number of calls, including refused calls.
     #[must_use]
     pub fn total(&self) -> f64 {
         self.calls + self.refused
@@ -128,7 +130,7 @@ impl Tally {
         Self { late: 0.0, cost: self.failed, squares: self.failed, ..*self }
     }
 
-    /// Whether the mean cost is three standard errors above `mean`, and rests on several bad calls.
+    /// Whether the mean cost is three standard errors above `mean`, with at least three bad calls.
     pub(super) fn exceeds(&self, mean: f64) -> bool {
         let expected = mean * self.calls;
         self.bad() >= 3.0 && self.cost > expected + 3.0 * (expected * self.cost_of_bad()).sqrt()
@@ -146,8 +148,8 @@ impl Tally {
         difference / (variance * (self.calls.recip() + other.calls.recip())).sqrt()
     }
 
-    /// Counts refusals as failures as far as they are more frequent than at `other`. A cluster that denies this caller,
-    /// or sheds load with 429, is quick and no better. The fewer answers `other` has given, the more refusals may be usual.
+    /// Returns the tally with refusals above the rate of `other` added as failures: a cluster that denies this caller,
+    /// or sheds load with 429, is fast but no better. The fewer responses `other` has, the more refusals are tolerated.
     pub(super) fn with_refusals_beyond(&self, other: &Self) -> Self {
         let expected = self.total() * (other.refused + 1.0) / (other.total() - other.failed + 1.0);
         let mut all =
@@ -157,7 +159,7 @@ impl Tally {
     }
 }
 
-/// The results of about the last `CALLS` calls, or of the last `MILLIS` if those are more.
+/// The results of about the last `CALLS` calls or the last `MILLIS` milliseconds, whichever covers more calls.
 #[derive(Clone, Copy, Debug, Default)]
 pub(super) struct Window<const CALLS: u32, const MILLIS: u32> {
     pub(super) tally: Tally,
@@ -166,13 +168,13 @@ pub(super) struct Window<const CALLS: u32, const MILLIS: u32> {
 }
 
 impl<const CALLS: u32, const MILLIS: u32> Window<CALLS, MILLIS> {
-    /// Returns the seconds since the last results.
+    /// Decays the window and adds `results`. Returns the seconds since the previous update.
     pub(super) fn add(&mut self, results: &Tally, now: f64) -> f64 {
         let elapsed = (now - std::mem::replace(&mut self.at, now)).max(0.0);
         let by_time = (1.0 + elapsed * 1_000.0 / f64::from(MILLIS)).recip();
         let by_count = (f64::from(CALLS) - results.total()) / self.tally.total().max(1.0);
         self.tally = self.tally.scaled(by_time.max(by_count).min(1.0));
-        // Sums that only decay would become subnormal numbers, with which processors are very slow.
+        // Round tiny sums to zero: they would decay into subnormal numbers, which processors handle very slowly.
         self.tally = Tally::from_array(self.tally.to_array().map(|sum| if sum < 1e-9 { 0.0 } else { sum }));
         self.tally += results;
         elapsed
@@ -187,7 +189,7 @@ pub(super) struct UsualLatency(Vec<Usual>);
 struct Usual {
     kind: u8,
     answers: u8,
-    /// A geometric mean, which few slow answers hardly move.
+    /// The geometric mean of the latency, which is robust against a few slow responses.
     seconds: f64,
     first_at: f64,
     at: f64,
@@ -200,7 +202,8 @@ impl UsualLatency {
         Some(usual.seconds + usual.seconds.max(MARGIN_SECS))
     }
 
-    /// Learns from an answer. Unless all `is_calm`, a fault must not become the usual.
+    /// Updates the baseline with a response's latency. An established baseline changes only if `is_healthy`, so that it
+    /// does not adapt to a fault.
     pub(super) fn learn(&mut self, kind: u8, seconds: f64, is_calm: bool, now: f64) {
         let (seconds, is_late) = (seconds.max(0.001), self.limit(kind).is_some_and(|limit| seconds > limit));
         let Some(usual) = self.0.iter_mut().find(|usual| usual.kind == kind) else {

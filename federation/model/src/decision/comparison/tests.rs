@@ -1,11 +1,12 @@
-//! Single rules, with calls that end at once. The scenarios with queues and many callers are in `tests/calls/brownout`.
+//! Tests of individual comparison rules, with calls that complete instantly. Scenarios with queues and many callers are
+//! in `tests/calls/brownout`.
 
 use super::*;
 
 const GOOD: Outcome = Outcome::Answered(Some(0.02));
 const SLOW: Outcome = Outcome::Answered(Some(1.0));
 
-/// A caller with 40 calls a second, and three groups that have been well so far.
+/// A caller that makes 40 calls a second, with three groups that have been healthy so far.
 struct Caller {
     comparison: Comparison,
     groups: Vec<Group>,

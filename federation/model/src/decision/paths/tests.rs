@@ -20,7 +20,7 @@ fn hears_target(attached: Option<Duration>) -> Links {
     Links { relays: true, heard: OrdMap::unit(TARGET, Heard { attached, ..Heard::default() }), ..Links::default() }
 }
 
-/// Gateway 1 of the cluster `c1`, and its knowledge.
+/// The network as observed by gateway 1 of cluster `c1`.
 #[derive(Default)]
 struct World {
     members: BTreeMap<NodeId, Contact>,
@@ -48,7 +48,8 @@ impl World {
         self
     }
 
-    /// Adds a relay of the target, with the milliseconds to it and beyond.
+    /// Adds a relay for the target. `to` and `beyond` are the round trips to the relay and from there to the target, in
+    /// milliseconds.
     fn relay(&mut self, id: u8, to: u64, beyond: u64) -> &mut Self {
         let links = hears_target(Some(Duration::from_millis(beyond)));
         self.member(id.into(), &[(0, direct(id), true)]).reports(id.into(), to, links)

@@ -1,4 +1,4 @@
-//! Explains a plan to people.
+//! Human-readable explanations of a routing plan.
 
 use std::collections::BTreeMap;
 
@@ -35,7 +35,8 @@ pub fn deciding_rule(service: &Service, port: u16, own: &ClusterName) -> String 
     std::iter::once(rule).chain(overruled).chain(evacuated).collect::<Vec<_>>().join("; ")
 }
 
-/// Returns the clusters that get calls for `port` from `own`, with their shares in per mille. Ejections do not count.
+/// Returns the clusters that get calls for `port` from the cluster `own`, with their shares in per mille. Ejections are
+/// ignored.
 #[must_use]
 pub fn cluster_shares(service: &Service, port: u16, own: &ClusterName) -> BTreeMap<ClusterName, u32> {
     let mut shares = BTreeMap::new();

@@ -75,7 +75,8 @@ impl View {
         }
     }
 
-    /// Returns the service narrowed to one cluster, if that has a name of its own.
+    /// Looks up the service restricted to `cluster`. Returns `NotFound` unless the service has a host name for that
+    /// cluster.
     fn find_in_cluster(&self, name: &ServiceName, cluster: &ClusterName, port: u16) -> Lookup {
         let found = self.find_service(name, port);
         let (Lookup::Service(service, _) | Lookup::NoSuchPort(service)) = found else { return found };

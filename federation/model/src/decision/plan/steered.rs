@@ -1,7 +1,8 @@
 //! Divides the requests of a service whose exports state shares or priorities, or whose clusters are evacuated.
 //!
-//! The clusters of the first rank that has a healthy instance get all requests, and divide them by their shares. An
-//! evacuation puts a cluster behind all others for a part of the requests, so it keeps those that nobody else can take.
+//! The best-ranked clusters that have a healthy instance get all requests, and divide them by their shares. An
+//! evacuation ranks a cluster last for a fraction of the requests, so the cluster still gets requests that no other
+//! cluster can take.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -22,7 +23,7 @@ struct Division<'a> {
     keeps_own: bool,
 }
 
-/// Returns the levels with a share, followed by those of the other clusters in the order of their ranks.
+/// Returns the priority levels that receive traffic, followed by the standby clusters' levels in rank order.
 pub(super) fn levels(pool: &Pool<'_>, steering: &Steering, localities: &[u32], follows_claims: bool) -> Vec<Priority> {
     let is_listed = |candidate: &Candidate| localities[candidate.share] > 0;
     let serving = pool.serving().filter(|candidate| is_listed(candidate)).map(|candidate| {
@@ -52,13 +53,14 @@ pub(super) fn levels(pool: &Pool<'_>, steering: &Steering, localities: &[u32], f
     levels
 }
 
-/// The place of a cluster for the requests that evacuations of at least `bound` per mille move.
+/// Returns a cluster's sort key, lowest first. Clusters that are evacuated by at least `bound` per mille rank last.
 fn rank(standing: &Standing, bound: u32) -> (bool, u16) {
     (standing.evacuated >= bound, Claim::rank(standing.claim))
 }
 
 impl<'a> Division<'a> {
-    /// Distributes `whole` of the requests, which evacuations of at least `bound` move.
+    /// Distributes a slice of `whole` per mille of the requests, avoiding clusters that are evacuated by at least
+    /// `bound` per mille.
     fn part(&self, whole: u32, bound: u32) -> Vec<Priority> {
         let mut levels = Vec::new();
         let is_own_first = self.keeps_own && self.serving.get(&None).is_some_and(|own| own.evacuated < bound);
@@ -76,8 +78,9 @@ impl<'a> Division<'a> {
         levels
     }
 
-    /// Distributes all requests among the clusters of one rank. Those without a share get the rest and the parts that others
-    /// cannot serve, nearest first. Any remainder goes to the clusters that serve their whole share.
+    /// Distributes all requests among the clusters of one rank. Clusters without a configured share get the unassigned
+    /// requests and the overflow of unhealthy clusters, nearest first. Any remainder goes to the clusters that can
+    /// serve their whole share.
     fn by_shares(&self, members: &BTreeMap<Exporter<'a>, Option<Claim>>) -> Vec<Priority> {
         let stated = members.iter().filter_map(|(exporter, claim)| match claim {
             Some(Claim::Share(permille @ 1..)) => Some((*exporter, u32::from(*permille))),
@@ -105,7 +108,7 @@ impl<'a> Division<'a> {
     }
 }
 
-/// Takes the requests that local instances get anyway off their share.
+/// Subtracts `bypassing`, the per mille of requests that reach local instances directly, from the local levels' share.
 fn deduct_local(levels: &mut [Priority], mut bypassing: u32) {
     let is_local = |level: &&mut Priority| level.destinations.iter().all(|one| one.cluster().is_none());
     for level in levels.iter_mut().filter(is_local) {

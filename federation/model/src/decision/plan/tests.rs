@@ -83,7 +83,7 @@ pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready:
     }
 }
 
-/// `ready` of `total` local endpoints, then the remotes.
+/// Returns a service with `total` local endpoints, of which `ready` are ready, and with `remotes`.
 pub(super) fn service(ready: u8, total: u8, remotes: Vec<RemoteBackend>) -> Service {
     Service {
         vip: Some([127, 11, 0, 1].into()),

@@ -3,7 +3,8 @@ use std::sync::Arc;
 use super::*;
 use crate::health::{Activity, Links};
 
-/// A federation of one gateway for each cluster: three voters, two others that may vote, and guests. The last one chooses.
+/// A federation with one gateway per cluster: three voters, two more gateways that may vote, and guests. The last
+/// gateway is the one under test.
 struct World {
     clusters: Vec<ClusterName>,
     health: Vec<PeerHealth>,
@@ -17,7 +18,7 @@ impl World {
         Self { clusters, health: vec![up; size], demand: Demand::default() }
     }
 
-    /// The watched gateways: `!` for a close watch, `*` for the first hub.
+    /// Formats the ids of the watched gateways: `!` marks fast heartbeats, and `*` the first hub.
     fn watches(&self, change: impl Fn(&mut Member<'_>)) -> String {
         let member = |(id, (cluster, health))| Member {
             id,

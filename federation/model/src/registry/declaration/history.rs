@@ -1,7 +1,7 @@
-//! Decides whether a gateway's declaration replaces the one in force.
+//! Decides whether a gateway's configured declaration should replace the registry's current declaration.
 //!
-//! Declarations have no order of their own: a revert in git looks like a site that has missed a change. So a gateway
-//! remembers what became of its own.
+//! Declarations are not versioned, so a revert in git looks the same as a site that has missed a change. Each gateway
+//! therefore records whether its own declaration was changed, applied or replaced.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,7 @@ use crate::registry::node::NodeId;
 use crate::registry::restoration::Lineage;
 use crate::value::time::UnixMillis;
 
-/// The declaration in a gateway's configuration, and its fate.
+/// The declaration in a gateway's configuration, and whether it has been applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct History {
     /// The declaration; `None` if the configuration has none.
@@ -23,13 +23,13 @@ pub struct History {
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Fate {
-    /// The gateway began with it, so its age is unknown.
+    /// The declaration was already configured at the gateway's first start, so its age is unknown.
     Brought,
-    /// An operator has changed it, and it has not been in force since.
+    /// An operator has changed the declaration, and it has not been applied since.
     Changed,
-    /// It was in force in this lineage, from this time on.
+    /// The declaration was applied in this lineage at this time.
     Applied(Option<Lineage>, UnixMillis),
-    /// A later one has replaced it.
+    /// A later declaration has replaced this declaration.
     Replaced,
 }
 
@@ -44,7 +44,8 @@ impl History {
         }
     }
 
-    /// The next history, if `registry` shows that the declaration has come into force, or was replaced.
+    /// Returns the updated history if `registry` shows that the declaration has been applied or replaced; otherwise
+    /// `None`.
     #[must_use]
     pub fn seen_in(&self, registry: &Registry) -> Option<Self> {
         let before = if let Fate::Applied(_, since) = self.fate { Some(since) } else { None };
@@ -59,8 +60,8 @@ impl History {
         (fate != self.fate).then(|| Self { fate, ..self.clone() })
     }
 
-    /// Whether a takeover or a restore has gone back to an earlier declaration. The audit trail forgets records, so
-    /// the lack of one proves nothing.
+    /// Whether a takeover or a restore has rolled back to an earlier declaration. A missing audit record is no evidence
+    /// of a rollback, because old records are dropped.
     fn was_lost_by(&self, registry: &Registry) -> bool {
         matches!(self.fate, Fate::Applied(lineage, since)
             if lineage != registry.lineage().copied() && last_declared(registry).is_some_and(|record| record.at < since))
@@ -79,7 +80,8 @@ impl History {
             Fate::Changed => true,
             Fate::Replaced => false,
             Fate::Applied(..) => self.was_lost_by(registry),
-            // The cluster that declared last was rebuilt or upgraded with it.
+            // Apply an initial declaration only if this cluster also made the last declaration: it was rebuilt or
+            // upgraded with the new one.
             Fate::Brought => {
                 let is_oldest = registry.nodes().range(..own).all(|(_, older)| older.cluster != node.cluster);
                 is_oldest

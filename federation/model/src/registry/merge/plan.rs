@@ -1,4 +1,5 @@
-//! Compares a returning gateway's registry with the new one, and with their common state at the takeover.
+//! Plans a three-way merge after a takeover, from a rejoining gateway's registry, the new registry, and their common
+//! state at the takeover.
 
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
@@ -18,34 +19,34 @@ use crate::registry::voucher::WITHDRAWN_PER_CLUSTER_MAX;
 use crate::registry::{NODES_MAX, Registry};
 use crate::value::digest::Digest;
 
-/// The author of the decision that a gateway gives up its registry.
+/// Whether a gateway discards its registry automatically or on an operator's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Consent {
-    /// The gateway itself. Nothing that took trust away may be lost.
+    /// The gateway decides by itself. The merge must not lose any revocation or restriction.
     Automatic,
-    /// Its operator. What conflicts with the new registry is dropped.
+    /// An operator decides. Changes that conflict with the new registry are dropped.
     Operator,
 }
 
-/// The reason why a gateway cannot return.
+/// The reason why a gateway cannot rejoin after a takeover.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 pub enum Conflict {
-    /// No takeover on record parted the two registries.
+    /// No recorded takeover links the two registries.
     #[error("no takeover links the two registries: stop the gateway, and run `isthmus registry discard`")]
     Unrelated,
     /// The gateway is not in the new registry, and cannot be carried over.
     #[error("the gateway is not a member of the other registry: let it join again, with an empty data directory")]
     NotMember,
-    /// The return could undo a rotation, or its abort.
+    /// Rejoining could undo a root rotation, or the abort of a rotation.
     #[error("the two registries have different root CAs")]
     RootChanged,
     /// The former registry restricted the cluster that took over.
     #[error("this gateway's registry has revoked rights of cluster {0}, which took over")]
     TakerRestricted(ClusterName),
-    /// The asked cluster could not commit the changes.
+    /// The contacted cluster lacks the rights to commit the changes.
     #[error("cluster {0} cannot merge this registry's changes: it must be both an administrator and a keeper")]
     NotEntitled(ClusterName),
-    /// The gateway's cluster is not trusted to report on others.
+    /// The gateway's cluster is not trusted to report restrictions on other clusters. Holds their number.
     #[error(
         "this gateway's registry has {0} restrictions that the new registry lacks and accepts only from a keeper or an administrator: wait for such a cluster to rejoin, or restore this cluster's role in the new registry if it was one"
     )]
@@ -53,7 +54,8 @@ pub enum Conflict {
 }
 
 impl Registry {
-    /// The changes with which `host` lets gateway `node` of `cluster` return with `report`.
+    /// Returns the changes that the cluster `host` must commit so that gateway `node` of `cluster`, which sent
+    /// `report`, can rejoin.
     ///
     /// # Errors
     /// The [`Conflict`].
@@ -106,7 +108,7 @@ impl Registry {
     }
 }
 
-/// The new registry, the replaced one, and the point at which they parted.
+/// The new registry (`ours`), the replaced registry (`theirs`), and the point at which they diverged.
 struct Sides<'a> {
     ours: &'a Registry,
     theirs: &'a Report,
@@ -119,22 +121,25 @@ impl Sides<'_> {
     /// Whether the replaced registry may have changed the roots in a way that the new one lacks.
     fn have_roots_diverged(&self, cluster: &ClusterName) -> bool {
         let (ours, theirs, takeover) = (self.ours, self.theirs, &self.fork.signed.takeover);
-        // `Fork::merged` would also cover a rotation that an operator has dropped.
+        // Compare with the takeover's revision, not `Fork::merged`, which would also cover a rotation that an operator
+        // has dropped.
         let is_only_behind =
             theirs.ancestry.first() == Some(&takeover.replaces) && theirs.revision <= takeover.revision;
-        // A rotation from before the takeover may have been aborted there.
+        // Tolerate only a rotation that began after the takeover: the replaced registry may have aborted an earlier
+        // rotation.
         let is_new = |rotation: &Rotation| {
             rotation.phase == Phase::Distribute && rotation.started_at >= ours.epoch().restored_at
         };
         let lacks_only_new_root = ours.trust().is_some_and(|trust| {
             trust.rotation().is_some_and(is_new) && theirs.roots == BTreeSet::from([trust.issuer().key])
         });
-        // Rotations here have skipped such a guest.
+        // A guest that knows only the takeover's root was skipped by the new registry's rotations.
         let was_skipped = !ours.role_of(cluster).may_vote() && theirs.roots == BTreeSet::from([takeover.root]);
         theirs.roots != ours.root_keys() && !is_only_behind && !was_skipped && !lacks_only_new_root
     }
 
-    /// Whether a cluster is believed about others: it could act on them at the takeover, and still can.
+    /// Whether a cluster's reports about other clusters are trusted: it was an administrator or a keeper at the
+    /// takeover, and still is.
     fn is_trusted(&self, cluster: &ClusterName) -> bool {
         let before = &self.fork.rights;
         (before.administrators.contains(cluster) || before.roles.get(cluster) == Some(&ClusterRole::Keeper))
@@ -154,12 +159,13 @@ impl Sides<'_> {
         self.fork.last_node + 1..=self.fork.last_node + NODES_MAX as NodeId
     }
 
-    /// Whether a cluster came with an earlier return.
+    /// Whether an earlier merge added a gateway of `cluster` to the new registry.
     fn was_carried(&self, cluster: &ClusterName) -> bool {
         self.ours.nodes.range(self.skipped_ids()).any(|(_, node)| node.cluster == *cluster)
     }
 
-    /// Whether what the replaced registry granted can be trusted: all who could grant it still are administrators here.
+    /// Whether the replaced registry's grants can be trusted: all administrators from the time of the takeover are
+    /// still administrators in the new registry.
     fn may_widen(&self) -> bool {
         self.fork
             .rights
@@ -183,11 +189,12 @@ impl Sides<'_> {
         }
     }
 
-    /// Whether a change concerns no cluster but this one.
+    /// Whether `change` affects only `cluster`.
     fn is_own_affair(&self, change: &Carried, cluster: &ClusterName) -> bool {
         match change {
             Carried::Revocation(owner, _) => owner == cluster,
-            // A full list would drop a valid key, which a fence could then not deny.
+            // The renewals must fit within `ISSUED_MAX`: an overflow would evict a valid key, which a fence could then
+            // not deny.
             Carried::Renewal(id, _) => {
                 self.ours.nodes.get(id).zip(self.theirs.nodes.get(id)).is_some_and(|(ours, theirs)| {
                     ours.cluster == *cluster && ours.issued.len() + theirs.issued.len() <= ISSUED_MAX
@@ -197,7 +204,7 @@ impl Sides<'_> {
         }
     }
 
-    /// Whether dropping a change would give trust back, or let an address mean another service.
+    /// Whether dropping `change` would restore revoked trust, or let an address be reassigned to another service.
     fn must_be_carried(&self, change: &Carried) -> bool {
         match change {
             Carried::Gateway(..) | Carried::Renewal(..) => false,
@@ -209,7 +216,8 @@ impl Sides<'_> {
         }
     }
 
-    /// The new registry's record of a gateway. Two takeovers may have given its id to two.
+    /// Returns the new registry's record for `id`, if it is the same gateway as `theirs`. After two takeovers, the id
+    /// may belong to different gateways.
     fn same_gateway(&self, id: NodeId, theirs: &Node) -> Option<&Node> {
         self.ours.nodes.get(&id).filter(|ours| ours.has_name_of(theirs) && ours.sealing_key == theirs.sealing_key)
     }
@@ -241,7 +249,7 @@ impl Sides<'_> {
         let may_widen = self.may_widen();
         changes.extend(scopes.into_iter().filter_map(|scope| merged_rule(rules, scope, may_widen)));
         let addresses = theirs.addresses.iter().filter(|(service, number)| !ours.vips.has_adopted(service, **number));
-        // Free numbers first, so that none of them goes to a service that loses its own.
+        // Adopt free VIP numbers first, so that they are not given to a service that loses its number in a conflict.
         let taken: BTreeSet<_> = ours.vips.services().map(|(_, number)| number).collect();
         let (contested, free): (Vec<_>, Vec<_>) = addresses.partition(|(_, number)| taken.contains(number));
         changes.extend(
@@ -250,7 +258,7 @@ impl Sides<'_> {
         changes
     }
 
-    /// The rights that the replaced registry took from a cluster that both had.
+    /// Returns the changes by which the replaced registry took rights from `cluster`, which both registries knew.
     fn lost_rights(&self, cluster: &ClusterName) -> Vec<Carried> {
         let (before, after) = (&self.fork.rights, &self.theirs.rights);
         if self.has_departed_there(cluster) {
@@ -273,7 +281,7 @@ impl Sides<'_> {
         [dismissal, demotion, self.changed_terms(cluster)].into_iter().flatten().collect()
     }
 
-    /// The terms of a cluster, if only the replaced registry has bound it to a region or marked it.
+    /// Returns the merged terms of `cluster`, if only the replaced registry has changed its `region` or `may_be_off`.
     fn changed_terms(&self, cluster: &ClusterName) -> Option<Carried> {
         let [before, theirs] =
             [&self.fork.rights, &self.theirs.rights].map(|rights| rights.terms.as_ref()?.get(cluster).cloned());
@@ -301,8 +309,8 @@ impl Sides<'_> {
         self.theirs.rights.departures.get(cluster) > self.fork.rights.departures.get(cluster)
     }
 
-    /// Records or denies the keys that the replaced registry certified for a gateway. A key that is neither would stay
-    /// trusted, and no fence would reach it.
+    /// Returns changes that record or deny each key that the replaced registry certified for a gateway. An unrecorded
+    /// key would stay trusted, and a fence could not deny it.
     fn keys_of(&self, id: NodeId, node: &Node) -> Vec<Carried> {
         let ours = self.ours;
         let is_unknown = |key| !self.keys.contains(&key);
@@ -332,8 +340,8 @@ impl Sides<'_> {
         new.flat_map(deny).collect()
     }
 
-    /// Whether a gateway that joined the replaced registry becomes a member of the new one. Its id and its names must
-    /// mean nothing else here, and its token must not be one that the takeover revoked.
+    /// Whether a gateway that joined the replaced registry becomes a member of the new registry. Its id and names must
+    /// not conflict with the new registry, and the takeover must not have revoked its token.
     fn may_stay(&self, id: NodeId, node: &Node) -> bool {
         let (ours, skipped, cluster) = (self.ours, self.skipped_ids(), &node.cluster);
         let mut siblings = ours.nodes.iter().filter(|(_, known)| known.cluster == *cluster);
@@ -348,8 +356,8 @@ impl Sides<'_> {
     }
 }
 
-/// The rule for `scope`, if the replaced registry has changed it. If both sides have, a cluster that either excluded
-/// stays excluded.
+/// Returns the merged export rule for `scope`, if the replaced registry has changed it. If both registries have changed
+/// it, a cluster that either excluded stays excluded.
 fn merged_rule(
     rules @ [base_rules, our_rules, their_rules]: [&ExportRules; 3],
     scope: &ExportScope,

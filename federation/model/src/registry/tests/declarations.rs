@@ -26,7 +26,7 @@ fn with(credentials: impl Into<Vec<Credential>>) -> Declaration {
 }
 
 impl Federated {
-    /// Has `by` admit a gateway with the credential `number`.
+    /// Redeems the credential `number` through the cluster `by`, certifies the new gateway, and returns its id.
     #[track_caller]
     fn rebuilds(&mut self, by: &str, number: u8, name: &str, key: u8) -> NodeId {
         self.now += 1;
@@ -201,7 +201,7 @@ fn lists_follow_the_members_within_the_rights_of_their_credentials() {
     assert_eq!(fed.registry.withheld(&cluster("shop"), Right::Administrator), Some(Withheld::Credential));
 }
 
-/// Starts gateway `node` with `declaration`. Returns whether it has applied that.
+/// Simulates the start of gateway `node` with `declaration`. Returns whether the gateway applied the declaration.
 fn starts(fed: &mut Federated, node: NodeId, stored: &mut Option<History>, declaration: &Declaration) -> bool {
     fed.now += 1;
     let history = History::at_start(stored.take(), Some(declaration.clone()));

@@ -42,7 +42,7 @@ fn rich() -> Registry {
         at: UnixMillis(30),
     };
     let seal = |_: NodeId, _: &Root| Ok(Envelope { encapsulated: vec![1].into(), ciphertext: vec![2].into() });
-    // The version that wrote the file reserved no addresses in a restore.
+    // Keep the VIP table unchanged: the version that wrote the stored fixture reserved no addresses in a restore.
     let vips = fed.registry.vips.clone();
     let restored: Result<_, Refusal> = fed.registry.into_restored(&restoration, seal);
     Registry { vips, ..restored.expect("restored").0 }

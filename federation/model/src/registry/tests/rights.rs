@@ -1,4 +1,5 @@
-//! Everything that a member can say or ask, against every role. The member `m` is no administrator.
+//! Tests the permission matrix: every action of a member against every role. The member under test, `m`, is not an
+//! administrator.
 
 use super::members::{bind, readmit, remove, skip};
 use super::roles::set_role;
@@ -19,19 +20,19 @@ use crate::rules::tenancy::{Trusted, TrustedForwarders};
 use crate::service::{ExportTo, LocalService, ServiceSettings};
 use crate::view::{Site, Sources, View};
 
-/// The columns. `s` is untrusted too, and has chosen its own name.
+/// The roles, each with its letter in the expected results. `s` is an untrusted cluster that has chosen its own name.
 const ROLES: [(char, ClusterRole); 6] =
     [('k', Keeper), ('v', Voter), ('w', Witness), ('g', Guest), ('u', Untrusted), ('s', Untrusted)];
 const ALL: &str = "kvwgus";
 const TRUSTED: &str = "kvwg";
 const NONE: &str = "";
 
-/// Something that the member does.
+/// An action that the member attempts.
 enum Deed {
     Proposes(Box<Command>),
-    /// It resolves and calls an export with this `export-to`.
+    /// The member resolves and calls an export with this `export-to`.
     Calls(Option<&'static str>),
-    /// Its workload `shop/web` passes a policy with these fields.
+    /// The member's workload `shop/web` is checked against an authorization policy with these fields.
     Passes(Action, &'static str),
     Is(fn(&Registry, &ClusterName) -> bool),
 }
@@ -148,7 +149,8 @@ fn each_role_gets_only_what_it_was_given() {
             members.iter().filter(|(_, fed)| is_allowed(fed.clone(), deed)).map(|(letter, _)| letter).collect();
         assert_eq!(allowed, *expected, "{what:?}");
     }
-    // The error lists all kinds of commands. The leader takes these four from no member.
+    // Check that every command kind has a row, using the list of kinds in serde's error. The four exceptions are
+    // commands that the leader accepts from no member.
     let all = serde_json::from_str::<Command>(r#"{"kind":"?"}"#).expect_err("no such kind").to_string();
     let has_row = |kind: &&str| {
         rows.iter()
@@ -162,7 +164,8 @@ fn gives(namespace: &str) -> Command {
     Command::SetExporters { scope: namespace.parse().expect("valid"), clusters: [cluster("m")].into() }
 }
 
-/// The gateways 3 and 4 are those of `m`, and 5 waits for its role and its certificates.
+/// Returns a federation in which `m` has `role` and the gateways 3 and 4. Gateway 5, of another cluster, waits for its
+/// role and certificates.
 fn with_member(role: ClusterRole, is_named: bool) -> Federated {
     let mut fed = Federated::of_keepers();
     let invitation =

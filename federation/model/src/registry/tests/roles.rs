@@ -10,7 +10,7 @@ pub(super) fn set_role(name: &str, role: ClusterRole) -> Command {
 }
 
 impl Federated {
-    /// The keepers `us-east` (node 1) and `us-west` (node 2).
+    /// Returns a federation of the keepers `us-east` (node 1) and `us-west` (node 2).
     pub(super) fn of_keepers() -> Self {
         let mut fed = Self::of_two();
         fed.changes("us-east", set_role("us-west", Keeper));
@@ -18,7 +18,7 @@ impl Federated {
         fed
     }
 
-    /// Has `by` admit the gateway `gw-KEY` of a cluster.
+    /// Joins and certifies the gateway `gw-KEY` of cluster `name` through the cluster `by`, and returns its id.
     #[track_caller]
     pub(super) fn admits(&mut self, by: &str, name: &str, key: u8, role: ClusterRole) -> NodeId {
         self.changes(by, mint(key, invite(name, |invitation| invitation.role = Some(role))));

@@ -1,4 +1,4 @@
-//! The right to take over, and the changes that stay in force when the other side returns.
+//! Tests which clusters may take over, and which changes are merged when gateways of the replaced registry rejoin.
 
 use proptest::prelude::*;
 
@@ -45,7 +45,7 @@ impl Federated {
         Self { registry: registry.expect("taken over"), now: self.now + 100 }
     }
 
-    /// Has us-west take a gateway of `old` back.
+    /// Lets a gateway of the replaced registry `old` rejoin through us-west.
     pub(super) fn takes_back(
         &mut self,
         (name, node): (&str, NodeId),
@@ -114,7 +114,8 @@ fn what_the_former_side_took_away_stays_in_force() {
     assert!(registry.exports().is_empty());
     new.refuses("us-west", redeem(21, introduction("late", 21)), Refusal::TokenRevoked);
 
-    // The next gateway of that side does not repeat what an operator has undone since.
+    // When a second gateway of the replaced registry rejoins, a fence that an operator has lifted since is not
+    // reapplied.
     new.changes("us-west", Command::Unfence { cluster: cluster("shop") });
     assert_eq!(new.takes_back(("eu", 3), &old, Consent::Automatic), Ok(()));
     assert!(!new.denies(4));

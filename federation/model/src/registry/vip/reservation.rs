@@ -1,20 +1,22 @@
-//! Keeps an address from meaning one service in a lost registry, and another in the one that replaces it.
+//! Prevents a VIP that a lost registry assigned to one service from being assigned to another service after a restore
+//! or a takeover.
 
 use std::collections::BTreeSet;
 
 use super::{Held, RANGES, VIP_COUNT_MAX, VipNumber, VipTable};
 use crate::name::ServiceName;
 
-/// The fewest numbers that a restore or a takeover reserves.
+/// The minimum count of VIP numbers that a restore or a takeover reserves.
 const RESERVED_MIN: u32 = 32;
 
-/// The name under which a number is reserved. As a withdrawn service, it is released after the usual quarantine, and
-/// earlier versions can read the table.
+/// Returns the placeholder service name that reserves `number`. The placeholder is stored as a withdrawn service, so it
+/// is released after the usual quarantine, and earlier versions can read the table.
 fn reservation(number: VipNumber) -> ServiceName {
     format!("isthmus-system/reserved-{}", number.0).parse().expect("a number is valid in a label")
 }
 
-/// The name that blocks a resolved number which its service cannot keep. A new name restarts the quarantine.
+/// Returns the placeholder service name that blocks a conflicting `number` which clients may have resolved. It differs
+/// from the reservation's name, so that the quarantine restarts.
 fn contested(number: VipNumber) -> ServiceName {
     format!("isthmus-system/contested-{}", number.0).parse().expect("a number is valid in a label")
 }
@@ -45,7 +47,7 @@ impl VipTable {
         self.get(&reservation(number)) == Some(number)
     }
 
-    /// Whether [`adopt`](Self::adopt) has nothing to do.
+    /// Whether `number` is already assigned to `service` or blocked, so that [`adopt`](Self::adopt) would do nothing.
     pub(crate) fn has_adopted(&self, service: &ServiceName, number: VipNumber) -> bool {
         self.get(service) == Some(number) || self.get(&contested(number)).is_some()
     }
@@ -56,8 +58,8 @@ impl VipTable {
         all.filter(|(_, number)| !self.is_reserved(*number))
     }
 
-    /// Makes `number` mean `service`, or nothing if that has another number. If the number means another service here, it
-    /// is taken from both, because clients may have resolved either.
+    /// Assigns `number` to `service`, or blocks it if `service` already has another number. If a different service has
+    /// `number` in this table, neither keeps it, because clients may have resolved either service to that address.
     pub(crate) fn adopt(&mut self, service: &ServiceName, number: VipNumber) {
         if self.has_adopted(service, number) || !(1..=VIP_COUNT_MAX).contains(&number.0) {
             return;

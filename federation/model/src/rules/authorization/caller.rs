@@ -1,10 +1,10 @@
-//! The caller of a request, and the conditions of a source on its identity.
+//! The caller of a request, and how a rule's `source` is matched against the caller's identity.
 //!
-//! A gateway calls for clients that nobody vouches for. A value that admits callers therefore applies to it only if the
-//! value names it, and a rule that refuses callers without an identity refuses it too.
+//! A gateway forwards calls from unauthenticated clients. An `ALLOW` rule's identity conditions therefore match a
+//! gateway only if they name it explicitly, and a rule that denies anonymous callers denies gateways too.
 //!
-//! An untrusted cluster gives its workloads any namespace and account. Only values that name the cluster admit them, or
-//! exempt them from a denial.
+//! An untrusted cluster can give its workloads any namespace and service account. Only patterns that name that cluster
+//! explicitly can allow these workloads, or exempt them from a `DENY`.
 //!
 //! In Istio the ingress is a workload, and policies name it by its service account. Here it is a part of the gateway,
 //! so its requests have all the names that Istio's installers give it.
@@ -16,27 +16,28 @@ use crate::name::spiffe::{SpiffeId, WorkloadName};
 use crate::rules::pattern::Pattern;
 use crate::service::ClusterTrust;
 
-/// The namespaces of Istio's ingress: istioctl's, and that of the Helm instructions.
+/// The namespaces in which istioctl and Istio's Helm instructions install Istio's ingress.
 const NAMESPACES: [&str; 2] = ["istio-system", "istio-ingress"];
-/// Its service accounts, from Istio's `manifests/charts/gateways` and `manifests/charts/gateway`.
+/// The service accounts of Istio's ingress, from its `manifests/charts/gateways` and `manifests/charts/gateway`.
 const ACCOUNTS: [&str; 3] = ["istio-ingressgateway-service-account", "istio-ingressgateway", "istio-ingress"];
 /// Istio runs a Gateway of the Gateway API with the account `<name>-<class>`.
 const CLASS_SUFFIX: &str = "-istio";
 
-/// A caller as policies see it. [`identify`](crate::decision::caller::identify) makes one of a connection.
+/// The caller's attributes that policies match. [`identify`](crate::decision::caller::identify) derives them from a
+/// connection.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Caller<'a> {
     /// Its kind and identity.
     pub identity: Identity<'a>,
-    /// The trust in its cluster.
+    /// The trust level of the caller's cluster.
     pub trust: ClusterTrust,
     /// The region of its cluster.
     pub region: Option<&'a str>,
     /// Its address; `None` if it is hidden behind gateways.
     pub address: Option<IpAddr>,
-    /// The client for which it calls, or else the caller itself.
+    /// The original client's address if the caller forwards for a client, otherwise the caller's own.
     pub client: Client,
-    /// Whether its statements about another client are believed.
+    /// Whether the caller is trusted to report the original client of a request.
     pub is_believed: bool,
 }
 
@@ -46,17 +47,18 @@ pub enum Identity<'a> {
     /// A client without a certificate.
     #[default]
     Anonymous,
-    /// A workload that calls for itself.
+    /// A workload that calls on its own behalf.
     Workload(&'a SpiffeId),
-    /// A gateway that calls for a client without a sidecar.
+    /// A gateway that calls on behalf of a client without a sidecar.
     Gateway(&'a SpiffeId),
-    /// A gateway that calls for a client of its ingress.
+    /// A gateway that calls on behalf of an ingress client.
     Ingress {
         /// The gateway.
         gateway: &'a SpiffeId,
         /// The Gateway objects that accept the request's route, as `namespace/name`, separated by commas.
         objects: &'a str,
-        /// Whether it is of the own cluster. Istio's names can deny the ingress of another cluster, but not allow it.
+        /// Whether the gateway is in the local cluster. Istio's ingress names match another cluster's ingress in `DENY`
+        /// policies, but not in `ALLOW` policies.
         is_own: bool,
     },
 }
@@ -64,12 +66,12 @@ pub enum Identity<'a> {
 /// The address of the original client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Client {
-    /// It is known.
+    /// The client's address is known.
     At(IpAddr),
     /// The client is a workload in another cluster, so no listed network contains it.
     #[default]
     Hidden,
-    /// The caller speaks for another client, and is not believed: any network may contain it.
+    /// An untrusted forwarder reported the client, so the real address could be in any network.
     Unverified,
 }
 
@@ -80,7 +82,7 @@ pub fn has_ingress_account(workload: &WorkloadName) -> bool {
     ACCOUNTS.contains(&account) || account.ends_with(CLASS_SUFFIX)
 }
 
-/// A service account that stands for the ingress.
+/// A service account by which Istio policies refer to the ingress.
 struct Account<'a> {
     namespace: &'a str,
     name: String,
@@ -88,8 +90,8 @@ struct Account<'a> {
 }
 
 impl Account<'_> {
-    /// Whether a pattern of principals spells out this account, or its namespace if that is Istio's. A Gateway's own
-    /// namespace does not count: a policy that admits a team's workloads would admit the internet.
+    /// Whether a principal pattern explicitly names this account, or its namespace if that is one of Istio's. Naming a
+    /// Gateway's own namespace is not enough: a policy that allows a team's workloads would then allow the internet.
     fn is_named_by(&self, pattern: &Pattern) -> bool {
         let path = path_of(pattern);
         let has_namespace = NAMESPACES.contains(&self.namespace) && path.contains(self.namespace);
@@ -97,7 +99,7 @@ impl Account<'_> {
     }
 }
 
-/// Returns the part of a pattern of principals that follows the trust domain, whose name could be any word.
+/// Returns the path of a principal pattern. The trust domain is cut off, because it could contain any word.
 fn path_of(pattern: &Pattern) -> &str {
     let text = pattern.text();
     let Some(rest) = text.strip_prefix("spiffe://") else { return text };
@@ -123,7 +125,7 @@ impl<'a> Names<'a> {
         Some(Self { identity, id, principal: id.to_string(), accounts })
     }
 
-    /// Whether the conditions on the caller's identity hold, in a policy that `denies` or allows.
+    /// Whether the caller's identity matches `source`. `denies` is false for a policy that allows.
     pub(super) fn matches(&self, source: &Source, denies: bool) -> bool {
         let Source { principals, namespaces, .. } = source;
         let accounts = match self.identity {
@@ -150,7 +152,7 @@ impl<'a> Names<'a> {
             && !self.is_cluster_named(&source.principals.none_of, &source.clusters.none_of, trust)
     }
 
-    /// Whether any of the values matches the caller, and spells out its cluster.
+    /// Whether any of the patterns matches the caller and explicitly names the caller's cluster.
     pub(super) fn is_cluster_named(&self, principals: &[Pattern], clusters: &[Pattern], trust: ClusterTrust) -> bool {
         let cluster = &self.id.trust_domain.cluster;
         let spells_out = |pattern: &Pattern| match pattern {
@@ -165,19 +167,19 @@ impl<'a> Names<'a> {
             || clusters.iter().any(|one| one.matches(cluster.as_str()) && spells_out(one))
     }
 
-    /// Whether the conditions hold for the caller's own certificate, whichever client it calls for.
+    /// Whether the caller's own certificate matches `source`, regardless of the original client.
     pub(super) fn matches_certificate(&self, source: &Source) -> bool {
         self.compare(source, &[]).is_match()
     }
 
-    /// Whether the conditions hold for a workload, and one of the principals spells out its account.
+    /// Whether the workload matches `source`, and a principal there explicitly names its service account.
     pub(super) fn is_spelt_out(&self, source: &Source) -> bool {
         let account = self.principal.find("/ns/").map_or(self.principal.as_str(), |start| &self.principal[start..]);
         let is_named = |one: &Pattern| one.text().ends_with(account) && one.matches(&self.principal);
         source.principals.any_of.iter().any(is_named) && self.matches_certificate(source)
     }
 
-    /// Whether any of the values spells out the gateway, or one of `accounts`.
+    /// Whether any of the patterns explicitly names the gateway, or one of `accounts`.
     fn is_named(&self, accounts: &[Account<'_>], principals: &[Pattern], namespaces: &[Pattern]) -> bool {
         let names_gateway = |one: &Pattern| path_of(one).contains("/gateway") && one.matches(&self.principal);
         let names_account = |one: &Pattern| accounts.iter().any(|account| account.is_named_by(one));
@@ -213,7 +215,7 @@ fn ingress_accounts<'a>(gateway: &SpiffeId, objects: &'a str) -> Vec<Account<'a>
     installed.chain(deployed).map(account).collect()
 }
 
-/// The result of comparing names with the two lists of a condition.
+/// The result of matching names against a condition's `any_of` and `none_of` lists.
 struct Comparison {
     is_included: bool,
     is_excluded: bool,

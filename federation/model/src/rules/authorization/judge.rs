@@ -43,7 +43,7 @@ pub struct AppliedPolicy<'a> {
     pub name: &'a NamespacedName,
     /// Its action and rules.
     pub says: &'a AccessRules,
-    /// The waypoint in which Istio would apply it; `None` for a policy of the workload.
+    /// The waypoint at which Istio would enforce the policy; `None` if the workload enforces it.
     pub waypoint: Option<SpiffeId>,
 }
 
@@ -98,7 +98,7 @@ impl Permitted {
         &self.checks
     }
 
-    /// Whether the request is a CONNECT whose tunnel would hide further requests from policies that compare them.
+    /// Whether the request is a CONNECT whose tunnel would let further requests bypass policies with HTTP conditions.
     #[must_use]
     pub fn hides_requests(&self) -> bool {
         self.hides_requests
@@ -205,7 +205,7 @@ struct Request<'a> {
     access: &'a AccessRequest<'a>,
     /// The caller's names; `None` if it is anonymous.
     names: Option<&'a Names<'a>>,
-    /// Whether the policy is about the connection, on which a gateway shows its own certificate.
+    /// Whether the policy checks the connection's peer certificate, so that a gateway is matched by its own identity.
     is_about_connection: bool,
     /// The waypoint whose policy has admitted the request. In Istio, that is the caller which the workload sees.
     waypoint: Option<&'a Names<'a>>,
@@ -228,7 +228,8 @@ impl Request<'_> {
         Some(Audited { policy: policy.name.clone(), would_deny: dry_run.is_some() })
     }
 
-    /// Returns the first policy of a layer in which no policy with this `action` admits the request.
+    /// Checks the waypoint's policies with this `action`, then the workload's. Returns the first policy of the first of
+    /// these groups in which no policy matches; `None` if the request passes both.
     fn missed_allow<'p>(&self, policies: &'p [AppliedPolicy<'p>], action: &Action) -> Option<&'p AppliedPolicy<'p>> {
         let layer = |of_waypoint: bool| {
             policies
@@ -256,7 +257,8 @@ impl Request<'_> {
             && when.iter().all(|condition| self.matches_condition(condition, denies))
     }
 
-    /// Whether the caller's cluster is trusted, or the conditions of a rule on its identity name that cluster, or there are none.
+    /// Whether a rule may allow callers from this cluster: the cluster is trusted, the rule names it explicitly, or the
+    /// rule has no identity conditions.
     fn is_vouched(&self, from: Option<&Source>, when: &[Condition]) -> bool {
         let trust = self.access.caller.trust;
         let Some(names) = self.names.filter(|_| trust != ClusterTrust::Trusted) else { return true };
@@ -295,7 +297,7 @@ impl Request<'_> {
         let is_there = is_known(wanted, region, denies);
         match identity {
             Identity::Workload(_) if trust == ClusterTrust::Trusted => is_there,
-            // A gateway's client may be anywhere, and a region names no untrusted cluster.
+            // A gateway's client may be in any region, and a region condition cannot allow an untrusted cluster.
             _ => matches_unknown(wanted, denies) || (denies && is_there),
         }
     }

@@ -50,7 +50,7 @@ impl Match {
     }
 }
 
-/// Returns the first version that is needed, of a list with the newest first.
+/// Returns the first version whose flag is set, or 0. `versions` must be sorted newest first.
 fn newest_needed<const N: usize>(versions: [(bool, u32); N]) -> u32 {
     versions.into_iter().find(|(is_needed, _)| *is_needed).map_or(0, |(_, version)| version)
 }

@@ -14,7 +14,7 @@ pub enum PathMatch {
     Prefix(String),
     /// A plain string prefix, as in Istio.
     Start(String),
-    /// A plain string prefix in any case of its ASCII letters: Istio's `ignoreUriCase`.
+    /// A plain string prefix that ignores ASCII case: Istio's `ignoreUriCase`.
     StartInAnyCase(String),
     /// A regular expression that must match the whole path.
     Regex(Regex),

@@ -63,7 +63,7 @@ pub struct ServiceRoute {
 }
 
 impl ServiceRoute {
-    /// Splits the route, because sidecars accept at most [`PARENTS_MAX`] ports in one.
+    /// Splits the route, because sidecars accept at most [`PARENTS_MAX`] ports per route.
     fn split_by_ports(self) -> Vec<Self> {
         if self.ports.len() <= PARENTS_MAX {
             return vec![self];

@@ -24,9 +24,9 @@ struct Hosts {
     any: Vec<Sectioned>,
     /// Rules for connections, by their server name.
     connections: Vec<(HostPattern, ForConnections)>,
-    /// The oldest rule for connections that name no server.
+    /// The oldest rule for connections without a TLS server name.
     stream: Option<ForConnections>,
-    /// The health paths of all sections, so that other requests need not search those.
+    /// The health check paths of all sections. Requests for other paths skip the search of the sections.
     health_paths: BTreeSet<Arc<str>>,
 }
 
@@ -130,7 +130,7 @@ pub(crate) struct Attached<'a> {
     pub(crate) has_names: bool,
     /// Whether it gets connections whatever their server name is.
     pub(crate) has_streams: bool,
-    /// The ports that its rules for connections can ask for; empty if they do not count.
+    /// The ports that the route's connection rules can match; empty if port conditions are ignored.
     pub(crate) ports: Vec<u16>,
     /// The health path of the listener's gateway.
     pub(crate) health_path: Option<&'a Arc<str>>,
@@ -245,8 +245,8 @@ impl Routes {
         Some((entry.to_matched(), &entry.part.gateways))
     }
 
-    /// Returns the rules for `host`, if `path` is the health path of a gateway that serves it. At a shared address, a gateway
-    /// thus takes no path away from the hosts of others.
+    /// Returns the rules for `host`, if `path` is the health check path of a gateway that serves this host. At a shared
+    /// address, one gateway's health check thus never shadows a path on another gateway's hosts.
     #[must_use]
     pub fn checked_rules(&self, scheme: Scheme, host: &str, path: &str) -> Option<Vec<&Rule>> {
         self.0.health_paths.get(path)?;

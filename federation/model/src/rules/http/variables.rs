@@ -36,7 +36,7 @@ pub enum Part<'a> {
     Unknown(&'a str),
 }
 
-/// Splits a value. `%%` is a percent sign, and so is one that begins no variable.
+/// Splits a header value into text and variables. `%%` is a literal percent sign, as is a `%` that starts no variable.
 pub fn split_value(value: &str) -> impl Iterator<Item = Part<'_>> {
     let mut rest = value;
     std::iter::from_fn(move || {

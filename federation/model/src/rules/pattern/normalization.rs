@@ -6,7 +6,7 @@
 
 use std::borrow::Cow;
 
-/// All interpretations. The first leaves a canonical path unchanged.
+/// All normalizations that an application may apply to a path. The first leaves a canonical path unchanged.
 pub(super) const NORMALIZATIONS: [Normalization; 8] = {
     const fn nth_normalization(number: u8) -> Normalization {
         Normalization { decodes: number & 2 != 0, cuts: number & 1 != 0, merges: number & 4 == 0 }
@@ -28,7 +28,7 @@ pub(super) fn is_plain(path: &str) -> bool {
     !path.contains(['%', '\\', ';']) && !path.contains("//")
 }
 
-/// One interpretation of a path.
+/// One way in which an application may normalize a path.
 pub(super) struct Normalization {
     /// Percent-encoding is decoded, and a backslash is a slash.
     decodes: bool,
@@ -39,13 +39,13 @@ pub(super) struct Normalization {
 }
 
 impl Normalization {
-    /// Whether this interpretation strips parameters from the last segment of `text`.
+    /// Whether this normalization strips `;` parameters from the last segment of `text`.
     pub(super) fn cuts_end_of(&self, text: &str) -> bool {
         let whole = Self { cuts: false, ..*self }.normalize(text);
         self.cuts && whole.rsplit(|byte| *byte == b'/').next().is_some_and(|segment| segment.contains(&b';'))
     }
 
-    /// Applies this interpretation to `text`, which is a path or a part of one.
+    /// Normalizes `text`, which is a whole or partial path.
     pub(super) fn normalize(&self, text: &str) -> Vec<u8> {
         let text =
             if self.decodes { Cow::Owned(percent_decoded(text.as_bytes())) } else { Cow::Borrowed(text.as_bytes()) };

@@ -43,7 +43,8 @@ fn name(number: u8) -> ServiceName {
     service(&format!("shop/s{number}"))
 }
 
-/// Some services are headless and some are steered, wherever they run.
+/// Returns the settings of service `number`, which are the same in every cluster. Some services are headless, and some
+/// have a share.
 fn settings(number: u8) -> Option<Arc<ServiceSettings>> {
     let (headless, has_cluster_name) = (number.is_multiple_of(3), number.is_multiple_of(5));
     let claim = number.is_multiple_of(4).then_some(Claim::Share(300));

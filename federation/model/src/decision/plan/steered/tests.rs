@@ -1,4 +1,5 @@
-//! Shares, priorities and evacuations among the local cluster and three others, of which the first two are in one zone.
+//! Tests shares, priorities and evacuations with the local cluster and three remote clusters. The first two remote
+//! clusters are in the local zone.
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ fn evacuated(percent: u32) -> Standing {
     Standing { evacuated: 10 * percent, ..NONE }
 }
 
-/// A service with `ready` of four instances in each cluster.
+/// Returns a service with four instances in each cluster, of which `ready` are ready.
 fn steered(standings: [Standing; 4], ready: [u8; 4]) -> Service {
     let proximities = [Proximity::SameZone, Proximity::SameZone, Proximity::OtherRegion];
     let remotes =
