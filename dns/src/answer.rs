@@ -130,7 +130,7 @@ pub fn answer(view: &View, has_namespace: impl FnOnce(&str) -> bool, name: &Lowe
     }
 }
 
-/// Answers for `<service>.<namespace>.<cluster>`, and the names above it.
+/// Answers a query for `<service>.<namespace>.<cluster>` or for one of its parent domains.
 fn answer_cluster(
     view: &View,
     has_namespace: impl FnOnce(&str) -> bool,
@@ -195,7 +195,7 @@ fn answer_service(
         _ => return Answer::NxDomain,
     };
     let targets = match (&service.headless, service.vip) {
-        // Without Kubernetes, a headless service has an address besides.
+        // Without Kubernetes, a headless service also has a virtual address.
         (headless, Some(vip)) if headless.is_none() || kind != RecordType::SRV => {
             vec![Target { host: service.name.host(), address: vip, ports: named_ports(service, wanted).collect() }]
         }

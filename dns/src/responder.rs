@@ -200,8 +200,8 @@ impl Responder {
         Response { code: message.metadata.response_code, authoritative: false, sections }
     }
 
-    /// Adds our own answer to a chain of aliases that ends in our zone, which the upstream server does not know. The
-    /// last name decides the response code (RFC 6604 §3).
+    /// If the upstream's CNAME chain ends in our zone, appends our records for the final name, which the upstream does
+    /// not know. The final name decides the response code (RFC 6604 §3).
     fn completed(&self, mut response: Response, Question { query, .. }: &Question) -> Response {
         let answers = &response.sections.answers;
         let target = |name: &Name| {
@@ -210,7 +210,7 @@ impl Responder {
                 _ => None,
             })
         };
-        // The limit ends a loop of aliases.
+        // `take` bounds the walk in case the CNAMEs form a loop.
         let last = std::iter::successors(target(query.name()), target).take(answers.len()).last();
         let is_followed = !matches!(query.query_type(), RecordType::CNAME | RecordType::ANY);
         let last = last.filter(|last| is_followed && self.zone.contains(last));

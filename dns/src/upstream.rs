@@ -47,7 +47,7 @@ pub(crate) enum UpstreamError {
 #[derive(Debug)]
 pub(crate) struct Upstream {
     pub(crate) address: SocketAddr,
-    /// While it is silent: the earliest time for the next probe.
+    /// The earliest time for the next probe. `Some` only while the server is unresponsive.
     probe_at: Mutex<Option<Instant>>,
 }
 
@@ -74,7 +74,8 @@ impl Upstream {
         asked
     }
 
-    /// Asks a silent server in the background, once per `timeout`, so that no client waits to see whether it is back.
+    /// Queries an unresponsive server in the background, at most once per `timeout`, to detect its recovery without
+    /// delaying a client.
     pub(crate) fn probe(self: &Arc<Self>, question: &Question, timeout: Duration) {
         let now = Instant::now();
         if let Some(due) = self.probe_at.lock().as_mut().filter(|due| **due <= now) {

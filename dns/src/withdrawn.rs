@@ -1,8 +1,8 @@
-//! The names that existed lately. Only their NXDOMAIN may be cached.
+//! Tracks recently withdrawn names. Resolvers may cache NXDOMAIN only for these names.
 //!
 //! CoreDNS with `serve_stale` answers from an expired entry, and refreshes it afterwards. A cached NXDOMAIN would thus
-//! fail the first lookup after an export, however late that comes. But CoreDNS drops a stale address only for an answer
-//! that it may cache (`plugin/cache/cache.go`, `WriteMsg`), so a withdrawn name needs one.
+//! fail the first lookup after an export, however late that lookup is. But CoreDNS replaces a stale address only with a
+//! cacheable answer (`plugin/cache/cache.go`, `WriteMsg`), so the NXDOMAIN for a withdrawn name must be cacheable.
 
 use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
@@ -22,7 +22,7 @@ const KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// The most names that are remembered. At the limit, all names count as withdrawn.
 const NAMES_MAX: usize = 20_000;
 
-/// The host names that were withdrawn within [`KEPT_FOR`].
+/// The host names that were withdrawn within [`RETENTION`].
 #[derive(Debug, Default)]
 pub(crate) struct Withdrawn(Mutex<Table>);
 
@@ -42,7 +42,7 @@ impl Withdrawn {
         table.hosts.get(&host).into_iter().chain(&table.overflowed_at).any(|at| at.elapsed() < KEPT_FOR)
     }
 
-    /// Records the names that each new view has lost, until the sender is dropped.
+    /// Records the names that each view update removes, until the view's sender is dropped.
     pub(crate) async fn follow(&self, mut views: watch::Receiver<Arc<View>>) {
         let mut before = views.borrow_and_update().clone();
         while views.changed().await.is_ok() {

@@ -19,7 +19,8 @@ const QUARANTINE: Duration = Duration::from_secs(3600);
 /// Addresses that are assigned before any is released: those of a /24, the smallest useful range. After a release,
 /// earlier versions cannot read the registry.
 const RELEASE_FROM: usize = 200;
-/// How long after a drain no address is released: the cluster goes on using those of the services that it has withdrawn.
+/// How long after a drain no virtual address is released: the drained cluster still uses the addresses of its withdrawn
+/// services.
 const HELD_FOR_DRAIN: Duration = Duration::from_secs(7 * 24 * 3600);
 const LOOK_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of services in one command.

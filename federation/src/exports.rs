@@ -31,7 +31,7 @@ const WRITES_AT_ONCE: usize = 16;
 /// Pause after an unconfirmed or refused write, and between checks of the time while draining.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
-/// Syncs the exports until shutdown, whenever gateway `own` is its cluster's speaker.
+/// Syncs the exports to the registry until shutdown, while gateway `own` is its cluster's designated writer (speaker).
 pub async fn sync(
     handle: Handle,
     own: NodeId,
@@ -57,7 +57,8 @@ pub async fn sync(
             let drained = draining.is_some_and(|since| drain::is_over(since, SystemTime::now().into()));
             let offered = if drained { &nothing } else { &catalog };
             let record = registry.exports_of(&cluster);
-            // Version 0.2.0 cannot read the names. The operator gives that up by choosing roles, not by exporting a service.
+            // Version 0.2.0 cannot read instance names, so they are exported only once the registry has roles.
+            // Exporting a service alone must not break compatibility with that version.
             if std::mem::replace(&mut names_instances, registry.roles().is_some()) != names_instances {
                 agreed = None;
             }
@@ -103,7 +104,7 @@ pub async fn sync(
     }
 }
 
-/// Removes the settings that the `spoken` protocol lacks.
+/// Removes the settings that protocol version `spoken` does not support.
 fn keep_spoken(settings: &mut ServiceSettings, spoken: Option<u32>) {
     match spoken {
         Some(STEERING) => {}
@@ -112,7 +113,8 @@ fn keep_spoken(settings: &mut ServiceSettings, spoken: Option<u32>) {
     }
 }
 
-/// Returns the same export with changed settings, or `None` if the registry already has that.
+/// Applies `change` to the settings of a `SetExport` command. Returns `None` if the registry already has the resulting
+/// export.
 fn with_settings(command: Command, record: &Offered, change: impl Fn(&mut ServiceSettings)) -> Option<Command> {
     let Command::SetExport { service, mut export } = command else { return Some(command) };
     export.settings.iter_mut().for_each(|settings| change(Arc::make_mut(settings)));

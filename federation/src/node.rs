@@ -1,7 +1,7 @@
 //! A gateway's running replica of the registry.
 //!
-//! `supervisor` runs one `instance` of Raft at a time. `takeover` and `follow` replace the registry between two of them,
-//! while the rest of the gateway keeps its [`Handle`].
+//! `supervisor` runs one Raft `instance` at a time. `takeover` and `follow` stop the instance, replace the registry and
+//! start a new instance. The gateway's [`Handle`] stays valid throughout.
 
 mod announce;
 mod context;
@@ -104,15 +104,17 @@ impl Handle {
         self.0.running().ok_or(NotHandedOver::DoesNotLead)?.election.hand_over().await
     }
 
-    /// Has this gateway's vote given to a sibling before it stops. Returns whether that has happened.
+    /// Asks the leader to move this gateway's vote to a sibling gateway before shutdown. Returns whether the vote was
+    /// moved.
     pub async fn hand_over_vote(&self) -> bool {
         announce::hand_over_vote(&self.0.context).await
     }
 
-    /// Says what a takeover by this gateway would do. With `despite_quorum`, the loss of all administrators justifies one.
+    /// Previews a takeover by this gateway. With `despite_quorum`, a takeover is allowed even with a quorum, if all
+    /// administrators are lost.
     ///
     /// # Errors
-    /// [`TakeoverError`], if it would be refused.
+    /// [`TakeoverError`], if the takeover would be refused.
     pub async fn plan_takeover(&self, despite_quorum: bool) -> Result<TakeoverPlan, TakeoverError> {
         takeover::plan(&self.0, despite_quorum).await
     }
@@ -123,13 +125,14 @@ impl Handle {
     /// [`TakeoverError`].
     pub async fn take_over(&self, signed: Option<SignedTakeover>, despite_quorum: bool) -> Result<(), TakeoverError> {
         let supervisor = self.0.clone();
-        // In a task, so that a caller that gives up does not leave the replica stopped.
+        // Spawn a task, so that a cancelled caller does not leave the replica stopped.
         tokio::spawn(async move { takeover::take_over(&supervisor, signed, despite_quorum).await })
             .await
             .map_err(file::start_error)?
     }
 
-    /// Gives up this gateway's registry for that of `cluster`. Its siblings do the same.
+    /// Replaces this gateway's registry with the registry of `cluster`. The local cluster's other gateways then do the
+    /// same.
     ///
     /// # Errors
     /// [`FollowError`].
@@ -140,7 +143,7 @@ impl Handle {
             .map_err(file::start_error)?
     }
 
-    /// Checks the time of the founding that a caller names.
+    /// Checks that the caller's federation founding time, `theirs`, matches the local one.
     ///
     /// # Errors
     /// `FAILED_PRECONDITION` if the caller belongs to another founding, which is also reported as a problem.
@@ -148,12 +151,12 @@ impl Handle {
         self.0.check_founding(theirs, caller)
     }
 
-    /// Stops taking the leader's silence for a sign that all is well, because it does not answer.
+    /// Reports that the leader is unresponsive, so that missing heartbeats are no longer treated as a deliberate pause.
     pub fn doubt_leader(&self) {
         self.0.running().inspect(|instance| instance.quorum.end_pause());
     }
 
-    /// The replicas' progress.
+    /// Returns the replication progress of all replicas.
     #[must_use]
     pub fn replicas(&self) -> Replicas {
         self.0.running().map(|instance| instance.replicating.current_state()).unwrap_or_else(|| {
@@ -168,7 +171,7 @@ impl Handle {
         &self.0.context.name.cluster
     }
 
-    /// The protocols that the other gateways spoke last.
+    /// Returns the last known protocol versions of the other gateways.
     #[must_use]
     pub fn last_spoken(&self) -> &LastSpoken {
         &self.0.context.last_spoken
@@ -224,7 +227,7 @@ impl Replica {
             )
     }
 
-    /// The gRPC services for newcomers and for gateways that were away, to be served under the federation's join SNI.
+    /// The gRPC services for joins and readmissions, to be served under the federation's join SNI.
     #[must_use]
     pub fn join_services(&self) -> Routes {
         Routes::new(self.handle.0.service::<JoinServer<JoinService>>())

@@ -119,8 +119,9 @@ impl OwnIdentity {
 
     /// Applies the registry's roots and denied keys.
     ///
-    /// A replica that catches up passes through old states. Their trust can exclude the leader, which then could never
-    /// send the rest. So a state from before this gateway's admission is ignored, and so are roots that lack its own.
+    /// A replica that catches up replays old states, whose roots may not trust the current leader and so would block
+    /// replication. States from before this gateway's admission are therefore ignored, as are root sets that lack this
+    /// gateway's root.
     fn apply_trust(&mut self, registry: &Registry) {
         let committed = (registry.root_certificates(), registry.denied_in(&self.cluster));
         if committed.0.is_empty() || registry.predates(self.node) || committed == self.applied {
@@ -193,7 +194,8 @@ impl OwnIdentity {
         self.authority.replace(credentials.authority().clone());
         self.next = None;
         self.standing.send_replace(Standing { is_checked: true, ..Standing::until(self.lifetime.1) });
-        // Roots that lacked the previous certificate's root may fit this one.
+        // Reapply the roots: a set that was ignored for lacking the old certificate's root may contain the new
+        // certificate's.
         self.applied.0.clear();
         self.apply_trust(registry);
         tracing::info!(root = %certificates.root, "this gateway has new certificates");
@@ -225,11 +227,11 @@ impl OwnIdentity {
             .await;
     }
 
-    /// Follows one state of the registry. Returns the request to propose, if any.
+    /// Applies the registry's roots and any issued certificates. Returns the renewal request to propose, if any.
     fn follow(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         self.apply_trust(registry);
         let request = self.renewal_request(registry);
-        // It asks again with new keys.
+        // If the installation fails, restart the renewal with new keys.
         self.install_issued(registry).inspect_err(|_| self.start_over())?;
         request
     }
@@ -243,7 +245,8 @@ impl OwnIdentity {
     }
 }
 
-/// The identity, for two tasks: an inquiry takes seconds, and must not delay a fence.
+/// The identity, shared by the registry watcher and the membership inquiry. They run concurrently, because an inquiry
+/// takes seconds and must not delay a fence.
 struct Shared(Mutex<OwnIdentity>);
 
 impl Shared {

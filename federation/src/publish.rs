@@ -24,15 +24,15 @@ pub struct Inputs {
     pub vip_range: Option<IpNet>,
     /// The name by which routes refer to the ingress gateways, if ingress is enabled.
     pub ingress: Option<Arc<str>>,
-    /// The path of that ingress's health check.
+    /// The health check path of the ingress gateways.
     pub health_path: Option<Arc<str>>,
     /// The pod networks of other clusters.
     pub pod_networks: PodNetworks,
     /// Whether all instances of other clusters keep their real addresses.
     pub has_flat_network: bool,
-    /// Whether calls may leave a cluster that is alive and worse than another.
+    /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
     pub compares_clusters: bool,
-    /// The callers whose statements about another client are believed.
+    /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// The committed state.
     pub registry: watch::Receiver<Arc<Registry>>,
@@ -40,7 +40,7 @@ pub struct Inputs {
     pub catalog: watch::Receiver<Arc<LocalCatalog>>,
     /// The latest reports of peer gateways.
     pub peers: watch::Receiver<Arc<PeerTable>>,
-    /// The addresses that lead to them.
+    /// The addresses at which to dial each peer gateway.
     pub targets: watch::Receiver<Arc<BTreeMap<NodeId, DialTargets>>>,
     /// The results of probes and health checks.
     pub health: watch::Receiver<Arc<LocalHealth>>,

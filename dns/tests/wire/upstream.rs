@@ -232,7 +232,7 @@ async fn an_alias_of_a_global_name_resolves() {
         (REVIEWS, ResponseCode::NoError, &["10.96.0.1"][..]),
         ("gone.shop.svc.clusterset.local.", ResponseCode::NXDomain, &[]),
     ] {
-        // A recursive server knows the alias, and not its target.
+        // The upstream returns the CNAME, but cannot resolve its target.
         let upstream = Upstream::start(move |_, _, question| {
             let mut response = failure(&question, ResponseCode::NXDomain);
             let alias = RData::CNAME(CNAME(Name::from_ascii(target).expect("a domain name")));

@@ -29,8 +29,8 @@ use crate::request::requested_key;
 /// The tolerated clock difference between two machines. Certificates are backdated by this much, and the verifier
 /// extends a leaf's validity by this much at both ends. Five minutes is familiar to operators from Kerberos.
 pub const CLOCK_SKEW: Duration = Duration::from_secs(5 * 60);
-/// The furthest that a clock can be set back without harm to a new federation: more than a wrong time zone. A root is
-/// backdated by this much, because it cannot be renewed like the certificates below it.
+/// The largest backward clock correction that a new federation tolerates, enough to fix a wrong time zone. A root
+/// certificate is backdated by this much, because it cannot be renewed like the certificates that it issues.
 pub const CLOCK_CORRECTION_MAX: Duration = Duration::from_secs(24 * 60 * 60);
 
 /// The lifetime of a federated root: 10 years of 365 days.

@@ -21,7 +21,7 @@ thread_local! {
     pub static SKIPPED: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
 }
 
-/// The date by which the federation's certificates are signed and judged.
+/// Returns the wall-clock time used to issue and verify the federation's certificates.
 #[must_use]
 pub fn now() -> SystemTime {
     let now = SystemTime::now();
@@ -30,7 +30,7 @@ pub fn now() -> SystemTime {
     now
 }
 
-/// Compares the two clocks for ever, and wakes the timers after each step.
+/// Compares the wall clock with the monotonic clock, and wakes the timers whenever the wall clock jumps. Never returns.
 pub async fn watch() {
     let mut last = (Instant::now(), SystemTime::now());
     loop {

@@ -1,4 +1,4 @@
-//! The signatures that lead a gateway from the root that it knows to the one that replaced it.
+//! Successions: signed statements that let a gateway which trusts an old root CA verify its replacement.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -13,12 +13,13 @@ use crate::error::IdentityError;
 use crate::key::{PrivateKey, has_signed, sha256};
 use crate::verify::{PeerUsage, TrustBundle};
 
-/// The signed text, which neither a certificate nor a handshake begins like. Two federations may have the same root.
+/// Returns the text to sign. Its prefix distinguishes it from certificates and handshakes. It names the federation,
+/// because two federations may share a root.
 fn text(federation: &FederationDomain, root: &[u8]) -> String {
     format!("isthmus succession\n{federation}\n{}", sha256(root))
 }
 
-/// Signs that `root` is the next one, with the `key` of the certificate `signer`.
+/// Signs a statement that `root` is the next root CA. `key` is the private key of the certificate `signer`.
 ///
 /// # Errors
 /// [`IdentityError::Crypto`].
@@ -32,7 +33,7 @@ pub fn sign(
     Ok(Succession { root: root.to_vec().into(), signer: signer.to_vec().into(), signature })
 }
 
-/// A gateway's last knowledge of its federation.
+/// A gateway's last known state of its federation, against which successions are verified.
 pub struct Known<'a> {
     /// The federation.
     pub federation: &'a FederationDomain,
@@ -40,12 +41,13 @@ pub struct Known<'a> {
     pub signers: BTreeSet<&'a ClusterName>,
     /// The denied keys.
     pub denied: Arc<BTreeSet<Digest>>,
-    /// The time of this knowledge. Certificates that had expired by then sign nothing: their keys are on no deny list.
+    /// The time at which this state was current. Signers whose certificates had expired by then are rejected, because
+    /// the deny list omits their keys.
     pub at: SystemTime,
 }
 
 impl Known<'_> {
-    /// Appends to `roots` those that `successions` lead to.
+    /// Appends to `roots` each new root whose succession verifies against a root already in the list.
     pub fn follow(&self, roots: &mut Vec<Vec<u8>>, successions: &[Succession]) {
         for succession in successions.iter().take(SUCCESSIONS_MAX) {
             if !roots.contains(&succession.root.0) && roots.iter().any(|root| self.is_signed_under(root, succession)) {
@@ -59,7 +61,7 @@ impl Known<'_> {
         let is_deputy = || {
             let trust =
                 TrustBundle::new(self.federation.clone(), vec![old.to_vec()]).ok()?.with_denied(self.denied.clone());
-            // The certificate may have expired during the absence.
+            // Verify at `not_before`: the signer's certificate may have expired while this gateway was offline.
             let verified =
                 trust.verify(&[signer.0.as_slice().into()], PeerUsage::Server, Window::of(&parsed).not_before).ok()?;
             Some(verified.not_after() > self.at && self.signers.contains(&verified.id().trust_domain.cluster))

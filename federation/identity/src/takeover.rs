@@ -1,11 +1,12 @@
-//! The root's signature of a takeover.
+//! Signs registry takeovers with the root CA's key, and verifies them.
 
 use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
 
 use crate::error::IdentityError;
 use crate::key::{PrivateKey, has_signed, sha256};
 
-/// The signed text. Certificates, which the same key signs, begin with the tag of a DER sequence.
+/// Returns the text to sign. The same key signs certificates, but the text cannot be mistaken for a certificate, which
+/// begins with a DER sequence tag.
 fn text(Takeover { federation, cluster, node, replaces, revision, lineage, root }: &Takeover) -> String {
     let replaces = replaces.map(|lineage| lineage.to_string()).unwrap_or_default();
     format!("isthmus takeover\n{federation}\n{cluster}\n{node}\n{replaces}\n{revision}\n{lineage}\n{root}")

@@ -32,7 +32,7 @@ const VERSION_WITH_NAMES: u8 = 2;
 const CHECKSUM_LEN: usize = 4;
 /// The most addresses in a token. The gateways of a few clusters are enough to find a live one.
 pub const CONTACTS_MAX: usize = 16;
-/// The most bytes of a token's contacts, which only long host names reach.
+/// The maximum encoded size of a token's contacts, in bytes. Only long host names reach this limit.
 const CONTACTS_LEN_MAX: usize = 560;
 /// The longest token in characters. The longest possible with [`CONTACTS_MAX`] IP addresses has 679.
 const TOKEN_LEN_MAX: usize = 1024;
@@ -142,7 +142,7 @@ impl BearerToken {
         Self { federation, cluster: cluster.into(), contacts, root, id: TokenId::from_random(id), secret }
     }
 
-    /// The contacts that are IP addresses. Those of a workload token all are.
+    /// Returns the contacts that are IP addresses. A workload token has no other contacts.
     pub fn addresses(&self) -> impl Iterator<Item = SocketAddr> {
         self.contacts.iter().filter_map(HostPort::address)
     }
@@ -218,7 +218,7 @@ impl FromStr for BearerToken {
             return Err(TokenParseError::Damaged);
         }
         let token = Self::decode_fields(fields).ok_or(TokenParseError::Malformed)?;
-        // The checksum does not cover the version, which follows from the fields.
+        // The checksum does not cover the version byte, so compare it with the version that the fields imply.
         if token.version() == *version { Ok(token) } else { Err(TokenParseError::Damaged) }
     }
 }

@@ -2,7 +2,7 @@
 
 use clap::Command;
 
-/// The heading in a command's `after_help` from which on no line may be wrapped.
+/// The heading of the examples in a command's `after_help`. Lines after it are never wrapped.
 const EXAMPLES: &str = "Examples:\n";
 /// clap's default layout.
 const TEMPLATE: &str = "{before-help}{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}{after-help}";

@@ -1,4 +1,4 @@
-//! The section `istio`, which sidecars and gateways have.
+//! The `istio` section of the sidecar and gateway configuration.
 
 use std::fmt;
 use std::path::{Path, PathBuf};
@@ -8,7 +8,7 @@ use serde::Serialize;
 
 use super::section::{Section, text};
 
-/// The default of [`IstioConfig::directory`], where pods have the volume.
+/// The default of [`IstioConfig::directory`]: the volume's mount path in pods.
 pub const DIRECTORY: &str = "/var/run/secrets/isthmus-istio";
 /// The default of [`IstioConfig::trust_domain`], as in Istio.
 pub const TRUST_DOMAIN: &str = "cluster.local";
@@ -17,22 +17,22 @@ pub const TOKEN_FILE: &str = "token";
 /// The file with the roots of istiod's own certificate, as the ConfigMap `istio-ca-root-cert` names it.
 pub const ROOTS_FILE: &str = "root-cert.pem";
 
-/// The way to istiod.
+/// The settings for connecting to istiod.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct IstioConfig {
-    /// Its host and port. The host is the name in its certificate.
+    /// istiod's host and port. The host must be the name in istiod's certificate.
     pub address: String,
     /// Istio's name for this cluster, which an istiod in another cluster needs to check the token.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub cluster_id: Option<String>,
-    /// Istio's trust domain, for the name in the request; [`TRUST_DOMAIN`] if `None`.
+    /// Istio's trust domain, for the identity in the certificate request; [`TRUST_DOMAIN`] if `None`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub trust_domain: Option<String>,
     /// The directory of [`TOKEN_FILE`] and [`ROOTS_FILE`].
     pub directory: PathBuf,
 }
 
-/// Reads the section of a file in the directory `base`.
+/// Reads the `istio` section. A relative `directory` is resolved against `base`, the configuration file's directory.
 pub fn read(section: &mut Section<'_>, base: &Path) -> Option<IstioConfig> {
     let address = section.required("address", |text| match text.parse::<Authority>() {
         Ok(address) if address.port_u16().is_some() => Ok(text.to_owned()),

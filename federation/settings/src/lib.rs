@@ -1,8 +1,8 @@
 //! The settings that commands, gateways and sidecars share: their types, defaults and bounds, the reader of their files,
 //! and the layout of help and logs.
 //!
-//! The commands know the data plane only through this crate, which makes no calls that are special to Linux. That lets
-//! them build for macOS.
+//! The CLI commands depend on this crate instead of the data plane. It makes no Linux-specific calls, so they build for
+//! macOS.
 
 pub mod help;
 pub mod istio;

@@ -5,15 +5,14 @@ use std::time::Duration;
 use ipnet::IpNet;
 use serde::Serialize;
 
-/// The most connections at a listener that anyone can reach.
+/// Maximum number of connections at a publicly reachable listener.
 pub const PUBLIC_CONNECTIONS_MAX: usize = 16_384;
-/// Default drain time for open connections on shutdown: together with the time in which a gateway hands over its
-/// leadership, below the 30 s that Kubernetes grants.
+/// Default drain timeout for open connections on shutdown. Together with a gateway's leadership transfer, it stays
+/// below Kubernetes' 30 s grace period.
 pub const DRAIN_WITHIN: Duration = Duration::from_secs(20);
 /// The longest drain time allowed. A draining gateway does not follow the registry, so it misses revocations meanwhile.
 pub const DRAIN_WITHIN_MAX: Duration = Duration::from_secs(600);
-/// How long a stream from outside may be idle, in its request and its response, unless the operator configures another
-/// bound: Envoy's `stream_idle_timeout`.
+/// Default idle timeout for the request and response of an external client's stream, as Envoy's `stream_idle_timeout`.
 pub const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 /// The longest path of a Unix socket, in bytes. The system's own limit is 107; the rest is for the
 /// temporary name that a socket has before it is renamed.
@@ -31,8 +30,8 @@ pub struct ClientLimits {
 }
 
 impl ClientLimits {
-    /// An office behind one translated address, or an HTTP load balancer with its pools, needs some thousands. Four clients at their
-    /// limit can fill a listener.
+    /// The default allows for an office behind one NAT address, or an HTTP load balancer, which need thousands of
+    /// connections. Four clients at this limit can fill a listener.
     pub const DEFAULT: Self = Self { connections: 4_096, requests: 4_096 };
 }
 
@@ -43,8 +42,8 @@ pub fn is_one_user(uid: u32) -> bool {
     uid != OVERFLOW_UID && uid != u32::MAX
 }
 
-/// Networks that the Internet does not route, so that no query from outside can come from one: loopback, private (RFC 1918,
-/// RFC 4193), shared (RFC 6598, which clouds give to pods) and link-local ones.
+/// Returns the networks that are not routed on the Internet, so no external query can come from them: loopback, private
+/// (RFC 1918, RFC 4193), shared (RFC 6598, which clouds give to pods) and link-local.
 #[must_use]
 pub fn private_networks() -> Vec<IpNet> {
     const V4: [&str; 6] =

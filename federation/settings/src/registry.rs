@@ -10,9 +10,11 @@ use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NO_ADDRESS;
 
-/// The default time after the expiry of its certificate in which a gateway returns by itself. Sidecars have the same.
+/// By default, a gateway is readmitted automatically for this long after its certificate expires. Sidecars have the
+/// same default.
 pub const RETURN_WITHIN_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
-/// Bytes per second: two thirds of a link of 100 Mbit/s. A registry of 50,000 exports takes a few seconds.
+/// The default snapshot transfer rate, in bytes per second: two thirds of a 100 Mbit/s link. A registry of 50,000
+/// exports takes a few seconds.
 pub const SNAPSHOT_RATE_DEFAULT: NonZeroU64 = NonZeroU64::new(8 << 20).expect("not zero");
 
 /// A gateway's names and addresses, from its configuration.
@@ -28,7 +30,7 @@ pub struct GatewayName {
     pub locality: Locality,
     /// The east-west address, for other gateways.
     pub east_west: SocketAddr,
-    /// All names and addresses of that port; empty if `east_west` is the only one.
+    /// All advertised host names and addresses of the east-west port; empty if `east_west` is the only one.
     pub advertised: Vec<HostPort>,
     /// The control address for the cluster's sidecars, if it is known.
     pub control: Option<SocketAddr>,
@@ -43,7 +45,7 @@ pub struct Patience {
     pub deadline: Duration,
 }
 
-/// A gateway's addresses, as its record in the registry has them.
+/// A gateway's addresses, as recorded in the registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Addresses {
     /// The one address that gateways of every version dial.
@@ -53,7 +55,7 @@ pub struct Addresses {
 }
 
 impl Addresses {
-    /// The addresses of a gateway that advertises `hosts`, among which is `east_west` unless there is none.
+    /// Creates the addresses of a gateway that advertises `hosts`. `east_west`, if set, is one of `hosts`.
     #[must_use]
     pub fn new(east_west: Option<SocketAddr>, mut hosts: Vec<HostPort>) -> Self {
         if matches!(hosts.as_slice(), [HostPort::Address(_)]) {
@@ -63,7 +65,7 @@ impl Addresses {
     }
 }
 
-/// Raft's timeouts on a fast network. They grow with round trips of more than half a heartbeat.
+/// Raft's timeouts on a fast network. They are scaled up when the round-trip time exceeds half of `heartbeat`.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Timing {
     /// The time within which a replica should respond. Heartbeats are sent every 1.5 times this duration.
@@ -75,7 +77,7 @@ pub struct Timing {
 }
 
 impl Default for Timing {
-    /// A lost leader is replaced within four seconds.
+    /// With these defaults, a failed leader is replaced within four seconds.
     fn default() -> Self {
         Self {
             heartbeat: Duration::from_millis(500),

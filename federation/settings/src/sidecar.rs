@@ -1,4 +1,4 @@
-//! A sidecar's listeners, which commands read from its configuration too.
+//! A sidecar's listener settings. CLI commands also read them from the sidecar's configuration.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
@@ -9,13 +9,13 @@ use crate::section::{self, ConfigError, Dialect, Section, read_text};
 
 /// Default port for applications' connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
-/// The port for `outbound_sources`, if the outbound listener is on loopback. A gateway on the machine has 15001.
+/// The port for `outbound_sources`, if the outbound listener is on loopback. A gateway on the same machine uses 15001.
 const SOURCES_PORT: u16 = 15_004;
 /// The default port on which a sidecar accepts sessions.
 pub const INBOUND_PORT: u16 = 15_006;
 /// Default port of `/metrics` and `/readyz`. Gateways, which may share the address, use 15020 and 15021.
 pub const METRICS_PORT: u16 = 15_022;
-/// The most networks in `outbound_sources`. Each is compared with the source of every new connection.
+/// Maximum number of networks in `outbound_sources`. Each is compared with the source of every new connection.
 const OUTBOUND_SOURCES_MAX: usize = 64;
 
 /// The addresses at which a sidecar listens, and the clients of its outbound listener.
@@ -57,10 +57,11 @@ impl Listeners {
         (!self.outbound_sources.is_empty()).then_some(address)
     }
 
-    /// Reads only these fields of a configuration. The token is not needed, and other fields may be invalid.
+    /// Reads only the listener fields of a configuration file. The token is not needed, and other fields may be
+    /// invalid.
     ///
     /// # Errors
-    /// The problems of these fields.
+    /// If the file cannot be read, or a listener field is invalid.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
         let read = |top: &mut Section<'_>| {
             let own = top.required("workload_address", str::parse);
@@ -77,7 +78,7 @@ impl Listeners {
 /// Parses a network, or a single address.
 ///
 /// # Errors
-/// The form to write.
+/// A message that shows the expected format.
 pub fn network(text: &str) -> Result<IpNet, &'static str> {
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     network.map_err(|_| "write networks or addresses, like 172.17.0.0/16")

@@ -46,7 +46,7 @@ pub(super) const SIGNED_WITHIN: Duration = Duration::from_secs(2);
 /// A CSR for a P-256 key is under 300 bytes.
 const CSR_LEN_MAX: usize = 4 << 10;
 
-/// The answer to a valid token while nothing can be committed.
+/// The error for a join with a valid token while the registry cannot commit.
 const NO_QUORUM: &str = "the registry has no quorum, and the join waits for one. If its voters are lost, as when their cluster was \
                          rebuilt, it waits for `isthmus registry takeover` in a keeper";
 
@@ -56,7 +56,7 @@ pub(crate) struct JoinService {
     proposer: Proposer,
     registry: watch::Receiver<Arc<Registry>>,
     status: watch::Receiver<RegistryStatus>,
-    /// This gateway's own.
+    /// The reason why this gateway may use relays by default, if any. New gateways may inherit it.
     indirect_paths: Option<IndirectPaths>,
     at_once: Semaphore,
     attempts: Mutex<Attempts>,
@@ -89,11 +89,12 @@ impl JoinService {
         let leader = self.proposer.local.raft.metrics().borrow().current_leader;
         let lacks_paths = |leader| self.proposer.local.protocols.lacks(leader, ADDRESS_LISTS) == Some(true);
         if introduction.east_west == NO_ADDRESS && leader.is_some_and(lacks_paths) {
-            // Version 0.2.0 answers the same. The gateway could not even record an address that it gets later.
+            // Version 0.2.0 refuses such a join too. Under this leader, the gateway could not record an address later
+            // either.
             return Err(Status::invalid_argument("the registry's leader cannot reach a gateway without an address"));
         }
         if protocol::in_use(&registry) < ADDRESS_LISTS {
-            // The gateway records them itself, once all others can read them.
+            // The new gateway records its advertised addresses itself, once all gateways support address lists.
             introduction.advertised.clear();
         }
         let requests = introduction.requests.clone();
@@ -152,8 +153,9 @@ impl JoinService {
         }
     }
 
-    /// Refuses to replace a running gateway, unless the token is meant for that. A credential would replace all of its
-    /// cluster's. The leader checks their silence too, but does not hear one whose replica has stopped.
+    /// Refuses a join that would replace a running gateway, unless the token allows replacement. A join with a
+    /// credential replaces all gateways of its cluster. The leader also checks that they are unresponsive, but cannot
+    /// detect a running gateway whose Raft replica has stopped.
     async fn check_name(&self, registry: &Registry, token: &Token, newcomer: &Introduction) -> Result<(), Refusal> {
         if matches!(&token.grant, Grant::Join(invitation) if invitation.replaces) {
             return Ok(());
@@ -179,12 +181,13 @@ impl JoinService {
         self.proposer.local.raft.metrics().borrow().id
     }
 
-    /// The reason that a newcomer may be relayed. A further gateway of an upgraded cluster has none.
+    /// Returns why the new gateway `id` may use relays by default. `None` for an additional gateway of a cluster that
+    /// joined before relays existed.
     fn indirect_paths_of(&self, registry: &Registry, id: NodeId) -> Option<IndirectPaths> {
         let node = registry.nodes().get(&id)?;
         let is_sibling = node.cluster == self.proposer.cluster;
         let inherited = self.indirect_paths.filter(|own| is_sibling || *own == IndirectPaths::NewFederation);
-        // Upgraded clusters have an address, and no promised role.
+        // A cluster upgraded from an older version always has an address, and never a promised role.
         let is_new = registry.is_first_of_cluster(id)
             || node.east_west == NO_ADDRESS
             || registry.promised_role(&node.cluster).is_some();

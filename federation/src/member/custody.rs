@@ -70,7 +70,7 @@ impl Seen {
 /// Returns the tasks of `keeper`, given the current voters.
 fn keeper_tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Task> {
     let Some(trust) = registry.trust() else { return Vec::new() };
-    // Only for keepers, because it reads all members.
+    // Computed lazily, because it scans all members and only keepers need the result.
     let keepers = LazyCell::new(|| registry.keepers(voters));
     let mut tasks = Vec::new();
     for root in trust.roots() {

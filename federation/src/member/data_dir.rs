@@ -53,25 +53,25 @@ pub struct NodeFile {
     /// Whether the directory was rolled back, and lacks registry entries that the gateway had acknowledged. It has to join again.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub rolled_back: bool,
-    /// The reason that it may be relayed without a setting; `None` if its cluster was a member before there were relays.
+    /// The reason why the gateway may use relays by default; `None` if its cluster joined before relays existed.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub indirect_paths: Option<IndirectPaths>,
-    /// The facts about its federation that it needs without a registry.
+    /// The federation metadata that the gateway needs while it has no registry.
     #[serde(default)]
     pub origin: Origin,
-    /// The keys of the roots that have followed those of its registry, while that is behind.
+    /// The key digests of roots that are newer than those in the local registry, kept until the registry catches up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub successors: Vec<Digest>,
 }
 
-/// The reason that a gateway may use relays, and its sidecars their own gateway, without a setting. Such a path leads past
-/// firewalls that were set up without it in mind, so an upgrade gives it to no member.
+/// The reason why indirect paths are enabled by default: the gateway may use relays, and its sidecars may connect
+/// through it. Such paths can bypass existing firewall rules, so an upgrade never enables them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub enum IndirectPaths {
-    /// The federation was founded with such paths.
+    /// The federation was founded by a version that supports indirect paths.
     NewFederation,
-    /// The cluster has joined with them.
+    /// The cluster joined with a version that supports indirect paths.
     NewCluster,
 }
 
@@ -142,7 +142,7 @@ impl DataDir {
         self.path.join("registry.redb")
     }
 
-    /// The registry of a recovery that is under way, sealed to the gateway itself.
+    /// The path of the registry's backup during a recovery, encrypted to the gateway's own key.
     #[must_use]
     pub fn recovery_path(&self) -> PathBuf {
         self.path.join("recovery.backup")
@@ -205,12 +205,12 @@ impl DataDir {
         self.path.join("seeds.json")
     }
 
-    /// The protocols that the other gateways spoke last.
+    /// The path of the file with the last known protocol versions of the other gateways.
     pub(crate) fn protocols_path(&self) -> PathBuf {
         self.path.join("protocols.json")
     }
 
-    /// The history of the section `declare`.
+    /// The path of the file with the history of the configuration's `declare` section.
     pub(crate) fn declaration_path(&self) -> PathBuf {
         self.path.join("declaration.json")
     }
@@ -374,7 +374,7 @@ impl NodeFile {
         Self { roots: roots.iter().map(|root| BASE64.encode(root)).collect(), ..self }
     }
 
-    /// Replaces the successors.
+    /// Sets [`Self::successors`], the key digests of the newer roots.
     #[must_use]
     pub fn with_successors(self, successors: Vec<Digest>) -> Self {
         Self { successors, ..self }
@@ -418,7 +418,7 @@ impl NodeFile {
     /// The roots, DER.
     ///
     /// # Errors
-    /// If one is not base64.
+    /// If a stored root is not valid base64.
     pub fn roots(&self) -> Result<Vec<Vec<u8>>, DecodeError> {
         self.roots.iter().map(|root| BASE64.decode(root.as_bytes())).collect()
     }

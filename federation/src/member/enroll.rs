@@ -43,7 +43,8 @@ pub(super) struct NewGateway {
 impl NewGateway {
     /// Loads the keys of an earlier attempt, or generates new ones.
     pub(super) fn load_or_generate(name: &GatewayName, data: &DataDir) -> Result<Self, EnrollError> {
-        // After a crash between the last two steps, the installed keys are the ones that were admitted.
+        // A crash between installing the keys and writing `node.json` leaves the admitted keys installed. Move them
+        // back for reuse.
         keyring::set_back(&data.identity_path(), &data.next_identity())?;
         let keys = GatewayKeys::load_or_generate(&data.next_identity())?;
         let opening_key = if data.sealing_key().exists() {
@@ -182,7 +183,7 @@ pub enum EnrollError {
 }
 
 impl EnrollError {
-    /// Whether the token is of no use any more, so that a further attempt would be refused too.
+    /// Whether the token is used, expired, revoked or unknown, so that a retry would be refused too.
     #[must_use]
     pub fn is_final(&self) -> bool {
         matches!(
@@ -191,7 +192,8 @@ impl EnrollError {
         )
     }
 
-    /// Whether a credential only has to wait: for its federation, its declaration, or the silence of its cluster.
+    /// Whether a join with a credential may succeed later: once the federation is reachable, the credential is
+    /// declared, or the cluster's old gateways stop responding.
     #[must_use]
     pub fn is_early(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Refused(Refusal::TokenUnknown | Refusal::ClusterAnswers { .. }))

@@ -36,7 +36,8 @@ const NEXT_CONTACT_AFTER: Duration = Duration::from_secs(2);
 /// Pause before an admitted gateway polls for its certificates again. With an offline root, an operator has to sign
 /// them by hand.
 const SIGNED_PAUSE: Duration = Duration::from_secs(2);
-/// The time in which a token may still reach a contact that has not minted it, and whose registry lags.
+/// How long a join is retried at a contact that does not know the token, because its replica may lag behind the
+/// issuer's.
 const TOKEN_ARRIVES_WITHIN: Duration = Duration::from_secs(10);
 /// After this long without an answer, a progress message is logged.
 const PROGRESS_AFTER: Duration = Duration::from_secs(2);
@@ -92,7 +93,7 @@ pub async fn join(
         root: token.root,
         not_after: verified.not_after().into(),
     };
-    // Gateways of version 0.2.0 send neither.
+    // Gateways of version 0.2.0 send neither `seeds` nor `indirect_paths`.
     if let Ok(seeds) = serde_json::from_slice::<BTreeMap<NodeId, Contact>>(&admission.seeds) {
         data.write_json(&data.seeds_path(), &seeds)?;
     }
@@ -223,7 +224,8 @@ enum Answer {
     Waiting {
         offline: bool,
     },
-    /// The first contact is slow or busy, and a later one does not know the token.
+    /// The first contact is slow or busy, and a later contact does not know the token, perhaps because its replica
+    /// lags.
     MayLag,
 }
 
@@ -252,7 +254,7 @@ async fn request_admission(
                 "version 0.2.0 needs an address of this gateway: upgrade the federation, or set `advertise`".to_owned();
             EnrollError::Unreachable { last }
         } else if was_closed(&status) {
-            // A gateway does not answer to the name of another federation.
+            // A gateway closes a connection whose SNI names another federation.
             let federation = &token.federation;
             EnrollError::Unreachable { last: format!("it closed the connection: is it a gateway of {federation}?") }
         } else {

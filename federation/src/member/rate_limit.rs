@@ -29,7 +29,7 @@ struct Failures {
 }
 
 impl Failures {
-    /// Returns the failures that still count at `now`.
+    /// Returns the failure count after its decay up to `now`.
     fn decayed_at(self, now: Instant) -> Self {
         let forgiven = now.saturating_duration_since(self.since).as_secs() / FORGIVEN_EVERY.as_secs();
         match u32::try_from(forgiven) {
@@ -41,7 +41,7 @@ impl Failures {
     }
 }
 
-/// A host has an IPv4 address, or a whole /64 of IPv6 (RFC 6177).
+/// Returns the rate limit key of a client: its IPv4 address, or its IPv6 /64, which one host can own (RFC 6177).
 fn source_key(from: IpAddr) -> IpAddr {
     match from.to_canonical() {
         IpAddr::V6(six) => Ipv6Addr::from(u128::from(six) & !u128::from(u64::MAX)).into(),

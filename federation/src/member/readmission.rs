@@ -1,4 +1,4 @@
-//! Answers gateways that were away: whether they are still members, and with new certificates.
+//! Serves gateways that have been offline: confirms their membership, and issues new certificates.
 //!
 //! The callers are not authenticated. The answers are public, and only a request that a member has signed costs a write.
 
@@ -21,17 +21,17 @@ use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::signature::verify_readmission;
 use crate::raft::status::{QuorumAck, RegistryWatch};
 
-/// The oldest contact with a quorum with which a gateway still says who is a member: a few elections.
+/// A gateway answers membership inquiries only if its last quorum contact is at most this old: a few election timeouts.
 const FRESH_FOR: Duration = Duration::from_secs(15);
 
-/// The pause between two writes for one gateway, which count against this cluster's quota.
+/// The minimum interval between readmission writes for one gateway. The writes count against this cluster's quota.
 const WRITE_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) struct ReadmissionService {
     pub(crate) proposer: Proposer,
     pub(crate) registry: RegistryWatch,
     pub(crate) quorum: QuorumAck,
-    /// The times of the writes whose pause lasts.
+    /// The time of the last write for each gateway that is still rate limited.
     pub(crate) written: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
@@ -42,7 +42,7 @@ impl ReadmissionService {
         !written.contains_key(&node) && written.insert(node, Instant::now()).is_none()
     }
 
-    /// Has the request recorded, and returns its certificates if they are issued in time.
+    /// Commits the readmission request, and returns the certificates if they are issued in time.
     async fn readmit(&self, registry: &Registry, request: Readmission) -> Result<Option<Certificates>, ProposeError> {
         verify_readmission(&request)?;
         if registry.check_readmission(&request)?.is_some() && self.may_write(request.node) {

@@ -241,7 +241,7 @@ mod tests {
         let (member, registry) = founded(&dir);
         seeded(&member, &registry);
         save(&member, &member.data, UnixMillis(1)).expect("saved");
-        // Killed after the registry was put aside.
+        // Simulate a crash after the registry file was moved away.
         fs::remove_file(member.data.registry_path()).expect("there");
         let recovered = recover(&name(), &member.data).expect("goes on");
         assert!(recovered.registry.lineage().is_some());

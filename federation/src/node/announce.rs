@@ -1,4 +1,4 @@
-//! A gateway's announcements outside the registry: that it has a new address, that it hears no leader, and that it stops.
+//! Notifies peers outside Raft when this gateway has a new address, receives no heartbeats, or is shutting down.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -13,15 +13,16 @@ use crate::raft::status::{RegistryStatus, Role};
 
 /// The pause between two announcements.
 const REPEAT_EVERY: Duration = Duration::from_secs(1);
-/// The longest pause between two announcements that have no effect.
+/// The maximum backoff between announcements that have no effect.
 const PAUSE_MAX: Duration = Duration::from_secs(20);
 
-/// The heartbeats in which the leader changes the voters, if it is going to.
+/// How many heartbeats a vote handover waits for the leader to start changing the voters.
 const BEGINS_WITHIN: u32 = 3;
-/// The time for the rest of a handover: an election, and a keeper's standby before it seals the key.
+/// The timeout for completing a vote handover. It covers an election, and a keeper's standby delay before resealing the
+/// root key.
 const ENDS_WITHIN: Duration = Duration::from_secs(6);
 
-/// Repeats the announcements for as long as they hold.
+/// Repeats the announcement while this gateway's new address is not in the registry, or while it is shutting down.
 pub(super) async fn repeat(context: Arc<Context>) {
     let mut unchanged = (None, Instant::now());
     let mut due_at = Instant::now();
@@ -41,7 +42,8 @@ fn pause_after(first: Instant) -> Duration {
     (first.elapsed() / 4).clamp(REPEAT_EVERY, PAUSE_MAX)
 }
 
-/// Greets the last leader when this learner starts, and the voters while it hears no leader. The leader may have backed off.
+/// Prompts the leader to resume heartbeats to this learner, in case it has backed off. Sends a `Greeting` to the last
+/// leader at startup, and to all voters while no heartbeats arrive.
 pub(super) async fn ask_for_heartbeats(context: Arc<Context>) {
     let is_left_out = |status: &RegistryStatus| status.role == Role::Learner && status.stale_since.is_some();
     let mut status = context.status.subscribe();
@@ -71,14 +73,14 @@ async fn announce(context: &Context) {
     if context.moved_to().is_some() {
         context.greet(|_, _| true).await;
     } else if is_stopping {
-        // Any of these may lead next.
+        // Notify the voters and the local cluster's gateways, because any of them may become leader.
         let voters = context.status.borrow().voters.clone();
         context.greet(|id, node| voters.contains(&id) || node.cluster == context.name.cluster).await;
     }
 }
 
-/// Asks the leader to give this gateway's vote to another, and returns whether it has. A gateway cannot know whether it
-/// will be back: its volume may be bound to a node that is being drained.
+/// Asks the leader to move this gateway's vote to another gateway, and returns whether that succeeded. A stopping
+/// gateway may not restart: its volume may be bound to a node that is being drained.
 pub(super) async fn hand_over_vote(context: &Arc<Context>) -> bool {
     context.is_stopping.store(true, Ordering::Relaxed);
     let (own, mut status, announcer) = (context.node, context.status.subscribe(), context.clone());
@@ -93,7 +95,7 @@ pub(super) async fn hand_over_vote(context: &Arc<Context>) -> bool {
     if timeout(context.options.timing.heartbeat * BEGINS_WITHIN, has_begun).await.is_err() {
         return false;
     }
-    // Without roles, the key follows the vote.
+    // In a registry without roles, the voters hold the root key, so wait until another gateway has it.
     let is_key_elsewhere = || {
         context.committed().trust().is_none_or(|trust| match &trust.issuer().custody {
             Custody::Sealed { envelopes } => envelopes.0.keys().any(|keeper| *keeper != own),

@@ -23,7 +23,7 @@ use crate::rpc::dial::Dialer;
 use crate::rpc::greet::{Answer, greet};
 use crate::rpc::peer::PeerAddress;
 
-/// Concurrent greetings: one round reaches the 200 gateways that are planned for.
+/// Maximum number of concurrent `Greet` calls. One round covers the design target of 200 gateways.
 const GREETINGS_AT_ONCE: usize = 256;
 
 pub(super) struct Context {
@@ -39,12 +39,12 @@ pub(super) struct Context {
     pub(super) resignations: Resignations,
     pub(super) last_spoken: LastSpoken,
     pub(super) is_stopping: AtomicBool,
-    /// The registry that an operator last chose at this gateway.
+    /// The operator's last choice of a registry to follow (`isthmus registry follow`) at this gateway.
     pub(super) choice: watch::Sender<Option<Choice>>,
     pub(super) shutdown: CancellationToken,
 }
 
-/// A member, with its answer to a greeting.
+/// A member and its response to a `Greet` call.
 pub(super) struct Greeted {
     pub(super) node: NodeId,
     pub(super) peer: PeerAddress,
@@ -54,7 +54,7 @@ pub(super) struct Greeted {
 impl Context {
     pub(super) fn new(member: &Member, identity: LiveIdentity, options: Options, shutdown: CancellationToken) -> Self {
         let dialer = Dialer::new(member.name.federation.clone(), identity.clone(), options.connect.clone());
-        // A damaged file is written again.
+        // Ignore a damaged file: it is rewritten later.
         let last_spoken = member.data.read_json(&member.data.protocols_path()).ok().flatten().unwrap_or_default();
         Self {
             node: member.node,
@@ -78,7 +78,7 @@ impl Context {
         self.registry.borrow().clone()
     }
 
-    /// `cluster/gateway`.
+    /// Returns this gateway's name as `cluster/gateway`.
     pub(super) fn own_name(&self) -> String {
         format!("{}/{}", self.name.cluster, self.name.gateway)
     }
@@ -91,13 +91,13 @@ impl Context {
         }
     }
 
-    /// This gateway's address, if the registry has another.
+    /// Returns this gateway's current address, if it differs from the address in the registry.
     pub(super) fn moved_to(&self) -> Option<SocketAddr> {
         let recorded = self.committed().nodes().get(&self.node)?.east_west;
         self.addresses().map(|present| present.east_west).filter(|present| *present != recorded)
     }
 
-    /// Greets the other members that pass `is_meant`.
+    /// Sends a `Greeting` to each other member that matches `is_selected`, and returns the responses.
     pub(super) async fn greet(&self, is_meant: impl Fn(NodeId, &Node) -> bool) -> Vec<Greeted> {
         let moved_to = self.moved_to().map(|address| address.to_string()).unwrap_or_default();
         let registry = self.committed();

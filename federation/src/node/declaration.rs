@@ -12,15 +12,16 @@ use super::context::Context;
 
 /// How often the registry is compared with the declaration.
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
-/// The pause after a failure. Each attempt may be an entry of the log.
+/// The retry delay after a failure. Each attempt may add an entry to the Raft log.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
-/// How long another gateway's repair of the former declaration may still be on its way: a write waits for ten seconds.
-/// That repair would undo this gateway's declaration, and the merge after a takeover causes both at once.
+/// How long another gateway's write that reapplies the previous declaration may remain in flight: writes time out after
+/// ten seconds. Such a write would undo this gateway's declaration, and the merge after a takeover triggers both writes
+/// at once.
 const REPAIR_LANDS_WITHIN: Duration = Duration::from_secs(12);
 
 impl Handle {
-    /// Applies `configured` unless it may be older than the declaration in force, and again whenever the registry departs
-    /// from it. Returns only if there is none.
+    /// Applies `configured` unless it may be older than the registry's declaration, and reapplies it whenever the
+    /// registry drifts. Runs forever unless `configured` is `None`.
     pub async fn keep_declared(self, configured: Option<Declaration>) {
         let context = &self.0.context;
         let stored = context.data.read_json(&context.data.declaration_path()).ok().flatten();
@@ -59,7 +60,8 @@ impl Handle {
         }
     }
 
-    /// Whether the replica has all that was committed before this call. One that was away passes through old declarations.
+    /// Waits until the replica has applied everything committed before this call, and returns whether that succeeded. A
+    /// lagging replica would show outdated declarations.
     async fn catch_up(&self) -> bool {
         let Some(instance) = self.0.running() else { return false };
         instance.stop.run_until_cancelled(instance.proposer.read_barrier()).await == Some(true)

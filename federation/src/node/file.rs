@@ -12,7 +12,8 @@ use super::context::Context;
 use crate::member::data_dir::DataDirError;
 use crate::raft::store::{self, LogStore, OpenError, SeedError, StateMachine, Survey};
 
-/// How long a gateway that is being replaced, or a request to a stopped replica, may hold on to the file.
+/// How long to wait for the registry file's lock, which the previous gateway process, or a request to a stopped
+/// replica, may still hold.
 const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(5);
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
@@ -25,7 +26,7 @@ pub enum StartError {
     /// A new registry file could not be written.
     #[error(transparent)]
     Seed(#[from] SeedError),
-    /// The registry file that this gateway had is missing.
+    /// The registry file recorded in `node.json` is missing.
     #[error(
         "the registry at {path}, which this gateway had, is gone. If a restore or a recovery was interrupted, run it again. \
          If the disk was lost and most voters are up, move the data directory away and join again with a new token. If most \
@@ -36,7 +37,7 @@ pub enum StartError {
         /// The file's path.
         path: String,
     },
-    /// The registry file is not the one that this gateway had.
+    /// The registry file's id differs from the id in `node.json`.
     #[error(
         "the registry at {path} is not the one that this gateway had: restore the data directory's original files"
     )]
@@ -77,7 +78,7 @@ pub(super) async fn open(
     if let Some(found) = found {
         data.update_node(|file| file.with_registry(found))?;
     }
-    // Left over if a recovery was killed in its last step.
+    // Remove the backup that remains if a recovery was killed in its last step.
     data.remove(&data.recovery_path())?;
     Ok((log, machine.with_interval(options.entries_per_snapshot).with_mirror(registry.clone())))
 }
@@ -87,7 +88,7 @@ pub(super) async fn survey(context: &Context) -> Result<Survey, StartError> {
     Ok(when_free(|| store::inspect_file(&context.data.registry_path())).await?)
 }
 
-/// Waits a little for a predecessor that is still finishing its requests.
+/// Retries `open` while the file is locked, for up to [`FILE_LOCK_TIMEOUT`].
 async fn when_free<T>(open: impl Fn() -> Result<T, OpenError>) -> Result<T, OpenError> {
     let deadline = Instant::now() + PREDECESSOR_PATIENCE;
     loop {
@@ -98,8 +99,8 @@ async fn when_free<T>(open: impl Fn() -> Result<T, OpenError>) -> Result<T, Open
     }
 }
 
-/// Has `seed` replace the file of the stopped replica by one with the lineage `mark`. The new file keeps the id, so that
-/// one rename decides which registry the gateway has after a crash. The former one stays as `registry.redb.lost`.
+/// Calls `seed` to replace the stopped replica's file with a registry of lineage `mark`. The new file keeps the id, so
+/// a single rename decides which registry survives a crash. The old file is kept as `registry.redb.lost`.
 pub(super) async fn replace(
     context: &Context,
     mark: Blob,

@@ -1,8 +1,8 @@
-//! Gives up this gateway's registry for one that was taken over. `peering` is the other side.
+//! Replaces this gateway's registry with the registry that a takeover created. `peering` is the server side.
 //!
-//! The new leader's Raft messages show that there is such a registry. The gateway asks the members for the signed
-//! takeovers, which any member could repeat. So it takes the registry from the cluster that took over. If that is gone,
-//! a keeper will do, and for a guest any cluster that could have become its leader.
+//! The gateway detects the new registry from its leader's Raft messages, and asks the members for the signed takeovers.
+//! Any member could replay these, so the gateway downloads the registry from the cluster that took over. If that
+//! cluster is unreachable, it uses a keeper; a guest also accepts any cluster that may vote.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -29,23 +29,24 @@ use crate::raft::types::Encoded;
 use crate::rpc::greet::Answer;
 use crate::rpc::peer::PeerAddress;
 
-/// How often a gateway checks whether it has heard from another registry.
+/// How often a gateway checks whether it has received messages from a registry of another lineage.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after it has not followed one. A conflict can end, as when a keeper has returned meanwhile.
+/// The delay before trying again to follow a takeover. A conflict can resolve itself, for example when a keeper
+/// rejoins.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
-/// The time for the other side's writes, and then for each piece of its snapshot.
+/// The timeout for the peer to commit the rejoin, and then for each snapshot chunk.
 const ANSWER_WITHIN: Duration = Duration::from_secs(15);
 
-/// The reason why a gateway keeps its registry.
+/// An error in switching to another cluster's registry.
 #[derive(Debug, thiserror::Error)]
 pub enum FollowError {
-    /// There is nothing to follow.
+    /// No gateway of the cluster offers a different registry with a quorum.
     #[error("no gateway of cluster {0} answers with another registry that has a quorum: see `isthmus cluster list`")]
     NoSource(ClusterName),
-    /// The other registry was not taken over, or this gateway has left it.
+    /// The other registry does not come from a takeover, or this gateway has already abandoned it.
     #[error("this gateway can only follow a new takeover: run `isthmus registry takeover` in cluster {0} first")]
     NoTakeover(ClusterName),
-    /// An operator has to decide.
+    /// The registries conflict, so an operator has to choose between them.
     #[error("{0}")]
     Conflict(String),
     /// The exchange failed, and can be repeated.
@@ -75,7 +76,7 @@ pub(super) fn verified_takeovers(state: &ReplicaState) -> Vec<Takeover> {
         .unwrap_or_default()
 }
 
-/// Follows takeovers where that needs no operator, and reports the others.
+/// Follows takeovers automatically where possible, and reports conflicts that need an operator.
 pub(super) async fn follow_takeovers(supervisor: Arc<Supervisor>) {
     loop {
         sleep(LOOK_INTERVAL).await;
@@ -86,7 +87,7 @@ pub(super) async fn follow_takeovers(supervisor: Arc<Supervisor>) {
     }
 }
 
-/// The gateways of the clusters that pass `is_meant`, if they have another registry.
+/// Returns the gateways in the selected clusters whose registry has a different lineage and a quorum.
 async fn rivals(context: &Context, is_meant: impl Fn(&ClusterName) -> bool) -> Vec<(PeerAddress, ReplicaState)> {
     let greeted = context.greet(|_, node| is_meant(&node.cluster)).await;
     let own = lineage_mark(&context.committed());
@@ -97,7 +98,7 @@ async fn rivals(context: &Context, is_meant: impl Fn(&ClusterName) -> bool) -> V
     greeted.into_iter().filter_map(rival).collect()
 }
 
-/// Returns the cluster that took over, if this gateway yields to it.
+/// Returns the cluster that took over if this gateway accepts its takeover, and otherwise the objection.
 fn judge<'a>(context: &Context, registry: &Registry, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, Objection> {
     if registry.role_of(&context.name.cluster).may_vote() || context.status.borrow().stale_since.is_none() {
         return registry.yields_to(takeovers);
@@ -118,7 +119,7 @@ async fn examine_rivals(supervisor: &Supervisor) {
         let choice =
             state.choice.as_ref().filter(|choice| peer.cluster == *own && choice.lineage == lineage_mark(&registry).0);
         let Some(last) = takeovers.last().filter(|_| !has_replaced(&registry, &state.lineage)) else { continue };
-        // Any member can sign with a key of its own making.
+        // Require a known root, because any member could sign a takeover with a self-generated key.
         let is_genuine = registry.trust().is_some_and(|trust| trust.roots().iter().any(|root| root.key == last.root))
             || successors(context).contains(&last.root);
         let (role, taker_answers) =
@@ -162,7 +163,8 @@ pub(super) async fn follow_chosen(supervisor: &Supervisor, cluster: &ClusterName
     Ok(())
 }
 
-/// Gives up `own` for the registry of `peer`. The replica stops first, so that its report has all that it acknowledged.
+/// Replaces the registry `own` with the registry of `peer`. The replica stops first, so that its report includes every
+/// entry that it acknowledged.
 async fn follow(
     supervisor: &Supervisor,
     own: &Registry,
@@ -186,7 +188,7 @@ async fn follow(
             dry_run,
         })
     };
-    // A conflict must not stop a registry that works.
+    // Dry run: detect conflicts before stopping Raft.
     rejoin(context, peer, request(own, true)?).await?;
     let replace = async {
         let whole = file::survey(context).await?.registry;
@@ -206,7 +208,7 @@ async fn follow(
     supervisor.restart(replace).await
 }
 
-/// Sends the report, and returns the other side's snapshot.
+/// Sends this gateway's registry report to `peer`, and returns the peer's snapshot.
 async fn rejoin(context: &Context, peer: &PeerAddress, request: RejoinRequest) -> Result<Vec<u8>, FollowError> {
     let mut client = PeeringClient::new(context.dialer.channel(peer));
     let mut pieces = timeout(ANSWER_WITHIN, client.rejoin(request)).await.map_err(failed)??.into_inner();

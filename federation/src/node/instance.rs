@@ -56,7 +56,7 @@ pub(super) struct Instance {
     /// The state of the latest snapshot.
     pub(super) snapshot: watch::Receiver<Image>,
     pub(super) services: Routes,
-    /// Cancelled when it stops.
+    /// Cancelled when the replica stops.
     pub(super) stop: CancellationToken,
     tasks: TaskTracker,
     checkpoint: Checkpoint,
@@ -152,7 +152,7 @@ impl Instance {
             context.registry.subscribe(),
             stop(),
         ));
-        // It ends the heartbeats when it is stopped.
+        // Not cancelled like the other tasks: this task must stop the heartbeats itself on shutdown.
         self.tasks.spawn(self.election.clone().run(stop()));
     }
 
@@ -191,7 +191,7 @@ impl Instance {
     }
 }
 
-/// The way to the other replicas, with what the data directory records of this one.
+/// Builds the Raft network layer, with the lineage and rollback state from the data directory.
 fn network(
     context: &Context,
     registry: watch::Receiver<Arc<Registry>>,

@@ -1,4 +1,4 @@
-//! Answers greetings, and takes gateways of a replaced registry into this one.
+//! The `Peering` gRPC service: reports this replica's state, and lets gateways rejoin after a takeover.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
@@ -28,20 +28,21 @@ use crate::raft::types::{Encoded, Image};
 use crate::rpc::caller::{self, GatewayCaller};
 use crate::rpc::peer::PeerAddress;
 
-/// The clusters that return at the same time, beside keepers. Each has a snapshot in memory; further ones try again.
+/// Maximum number of clusters that rejoin concurrently; keepers are exempt. Each rejoin holds a snapshot in memory.
+/// Refused clusters retry.
 const RETURNS_AT_ONCE: usize = 4;
-/// How long a returning gateway may take to read a piece of the snapshot.
+/// How long a rejoining gateway may take to read one snapshot chunk.
 const PIECE_WITHIN: Duration = Duration::from_secs(15);
-/// The bytes of a snapshot in one message, which take 2 s on a link of 1 Mbit/s.
+/// The size of a snapshot chunk in bytes. A chunk takes 2 s on a 1 Mbit/s link.
 const PIECE_LEN: usize = 256 << 10;
 
 type Piece = Result<RejoinPiece, Status>;
 
 pub(super) struct PeeringService {
     supervisor: Arc<Supervisor>,
-    /// The stream of each cluster of which a gateway is returning.
+    /// The snapshot stream of each cluster with a rejoin in progress.
     returns: Mutex<BTreeMap<ClusterName, mpsc::WeakSender<Piece>>>,
-    /// Held from a plan to its last write, so that the next plan sees these changes.
+    /// Locked from planning a merge until its last write, so that the next merge is planned on the updated registry.
     merging: Mutex<RepeatedReturns>,
 }
 
@@ -50,7 +51,7 @@ impl PeeringService {
         Self { supervisor, returns: Mutex::default(), merging: Mutex::default() }
     }
 
-    /// Notes what a member says about itself.
+    /// Records the shutdown or address change that a member announces in its greeting.
     fn hear(&self, caller: &GatewayCaller, greeting: &Greeting) {
         let (context, registry) = (&self.supervisor.context, self.supervisor.context.committed());
         let Principal::Gateway(name) = &caller.id().principal else { return };
@@ -59,7 +60,7 @@ impl PeeringService {
         if greeting.stopping {
             context.resignations.record(Resignation::Stopping, id);
         }
-        // Only an address that the registry would accept.
+        // Accept the new address only if the registry would accept it.
         let is_valid =
             |address: &SocketAddr| registry.check_address(address).is_ok() && !is_metadata_service(address.ip());
         if let Some(east_west) = greeting.moved_to.parse().ok().filter(is_valid) {
@@ -67,7 +68,8 @@ impl PeeringService {
         }
     }
 
-    /// Opens the stream for a return, which counts until its sender is dropped. No cluster can keep a keeper out.
+    /// Opens the snapshot stream for a rejoin, which occupies a slot until the sender is dropped. Keepers are exempt
+    /// from the limit, so other clusters cannot block them.
     async fn admit(&self, cluster: &ClusterName) -> Result<(mpsc::Sender<Piece>, ReceiverStream<Piece>), Status> {
         let is_keeper = self.supervisor.context.committed().keeper_clusters().contains(cluster);
         let mut returns = self.returns.lock().await;
@@ -80,7 +82,7 @@ impl PeeringService {
         Ok((sender, receiver.into()))
     }
 
-    /// Commits what the caller's registry has to add, and returns the snapshot after that; none for a dry run.
+    /// Commits the changes from the caller's registry, and returns the resulting snapshot; `None` for a dry run.
     async fn merge(&self, caller: &GatewayCaller, request: RejoinRequest) -> Result<Option<Image>, Status> {
         let (context, mut repeats) = (&self.supervisor.context, self.merging.lock().await);
         if let Some(wait) = repeats.wait_of(request.node, Instant::now()) {
@@ -106,7 +108,8 @@ impl PeeringService {
             }
         }
         let mut before = 0;
-        // Only a keeper can record a return. The caller of another cluster has nothing to add, and starts from the last snapshot.
+        // Only a keeper can commit a rejoin. A gateway that rejoins through a non-keeper has no changes to merge, and
+        // gets the latest snapshot.
         let is_keeper = context.committed().keeper_clusters().contains(&context.name.cluster);
         for changes in if is_keeper { in_batches(changes) } else { Vec::new() } {
             before = context.committed().revision();

@@ -17,7 +17,7 @@ use crate::raft::propose::{ProposeError, Proposer};
 
 /// How often the gateway's address is compared with its record, while the registry does not change.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// The pause after the registry has refused an address. Each attempt is an entry of the log.
+/// The retry delay after the registry refuses an address. Each attempt adds an entry to the Raft log.
 const REFUSED_PAUSE: Duration = Duration::from_secs(30);
 
 /// Records in the data directory that it was rolled back, so that the gateway knows after a restart.
@@ -48,7 +48,7 @@ pub(super) async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Ar
     }
 }
 
-/// Records the protocols of the members in the data directory whenever one changes.
+/// Saves the members' protocol versions in the data directory whenever they change.
 pub(super) async fn keep_protocols(context: Arc<Context>) {
     let (spoken, mut written) = (&context.last_spoken.0, BTreeMap::new());
     while spoken.subscribe().wait_for(|all| *all != written).await.is_ok() {
@@ -64,7 +64,7 @@ pub(super) async fn keep_protocols(context: Arc<Context>) {
     }
 }
 
-/// Has the keys of removed gateways denied when their grace period ends, while this gateway leads.
+/// While this gateway is the leader, proposes denying the keys of removed gateways once their grace period ends.
 pub(super) async fn deny_retired(context: Arc<Context>, proposer: Proposer) {
     let mut registry = context.registry.subscribe();
     while registry.wait_for(|registry| registry.next_retirement().is_some()).await.is_ok() {
@@ -107,7 +107,8 @@ pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer)
             let addresses = Addresses { east_west: known.east_west, advertised: known.advertised.clone() };
             (addresses, known.control, &known.locality)
         });
-        // A gateway without an address may listen on loopback only.
+        // Omit a control address that the registry would refuse: a gateway without an external address may listen only
+        // on loopback.
         let control = context.name.control.filter(|control| agreed.check_address(control).is_ok());
         let present =
             known.as_ref().map(|(known, ..)| (context.addresses().unwrap_or_else(|| known.clone()), control, locality));

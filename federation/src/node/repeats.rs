@@ -1,7 +1,7 @@
-//! Slows down a gateway that returns again and again.
+//! Exponential backoff for a gateway that rejoins repeatedly after a takeover.
 //!
-//! A return is a write in the name of the cluster that took over, a record in its audit trail, and a snapshot. Each gateway
-//! needs one, and more only if the transfer fails.
+//! Each rejoin costs a write on behalf of the cluster that took over, a record in its audit trail, and a snapshot. A
+//! gateway needs only one rejoin, unless the transfer fails.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -9,23 +9,23 @@ use std::time::Duration;
 use isthmus_model::registry::node::NodeId;
 use tokio::time::Instant;
 
-/// The pause after a gateway's first return. It doubles with each further one.
+/// The backoff after a gateway's first rejoin. It doubles with each further rejoin.
 const PAUSE_FIRST: Duration = Duration::from_millis(500);
-/// The longest pause, with which one gateway needs a week to fill the audit trail.
+/// The maximum backoff. At this rate, one gateway needs a week to fill the audit trail.
 const PAUSE_MAX: Duration = Duration::from_secs(600);
 
-/// The gateways that have returned lately: the time of the last return, and the pause after it.
+/// The time of the last rejoin and the current backoff, for each gateway that rejoined recently.
 #[derive(Default)]
 pub(super) struct RepeatedReturns(BTreeMap<NodeId, (Instant, Duration)>);
 
 impl RepeatedReturns {
-    /// The time until `node` may return, if it has to wait.
+    /// Returns how long `node` must wait before rejoining, or `None` if it may rejoin now.
     pub(super) fn wait_of(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let (last, pause) = self.0.get(&node)?;
         (*last + *pause).checked_duration_since(now).filter(|wait| !wait.is_zero())
     }
 
-    /// Counts a return of a member, and forgets gateways that have been quiet for long.
+    /// Records a rejoin of `node`, and drops the entries of gateways that have not rejoined for a long time.
     pub(super) fn record(&mut self, node: NodeId, now: Instant) {
         self.0.retain(|_, (last, pause)| now < *last + 4 * *pause + PAUSE_MAX);
         let pause = self.0.get(&node).map_or(PAUSE_FIRST, |(_, pause)| (2 * *pause).min(PAUSE_MAX));

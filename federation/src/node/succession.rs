@@ -1,4 +1,4 @@
-//! Lets a rotation go on without absent guests, and leaves them a proof of the new root.
+//! Lets a root rotation proceed without offline guests, and stores a signed proof of the new root for them.
 
 use std::collections::BTreeSet;
 
@@ -14,7 +14,7 @@ use super::context::Context;
 use crate::raft::propose::ProposeError;
 
 impl Handle {
-    /// Has the rotation to `root` skip these gateways.
+    /// Proposes that the rotation to `root` proceed without the gateways `nodes`.
     ///
     /// # Errors
     /// [`ProposeError`].
@@ -23,7 +23,8 @@ impl Handle {
     }
 }
 
-/// Signs with the old root's key, which every guest believes. Without that, signs with this gateway's.
+/// Signs the new root with the old root's key, which every guest trusts. Falls back to this gateway's key if the root
+/// key is unavailable.
 fn sign(context: &Context) -> Option<Succession> {
     let (registry, federation) = (context.committed(), &context.name.federation);
     let trust = registry

@@ -24,16 +24,16 @@ use crate::raft::replicas::{DISK_FREE_MIN, disk_usage};
 use crate::raft::status::Role;
 use crate::rpc::caller::GatewayCaller;
 
-/// How often a stopped replica is tried again.
+/// The interval between attempts to restart a stopped replica.
 const RESUME_EVERY: Duration = Duration::from_secs(2);
 const STOPPED: &str = "this gateway's replica of the registry is stopped";
 
 pub(super) struct Supervisor {
     pub(super) context: Arc<Context>,
-    /// The founding, for a replica that stops before it is committed.
+    /// The command that founds the federation, kept in case the replica restarts before committing it.
     founding: Option<Command>,
     running: watch::Sender<Option<Arc<Instance>>>,
-    /// Held from a stop to the next start.
+    /// Serializes restarts: held from stopping the replica until it has started again.
     restarting: Mutex<()>,
 }
 
@@ -55,7 +55,8 @@ impl Supervisor {
         self.running().map_or(Ok(()), |instance| instance.lineage().check_founding(theirs, caller))
     }
 
-    /// Proposes a command. One that is under way when the replica stops is not repeated in another registry.
+    /// Proposes a command. A proposal that is in flight when the replica stops is not retried, because the registry may
+    /// be replaced.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
         let stopped = || ProposeError::NoQuorum { last: STOPPED.to_owned() };
         if !self.context.shutdown.is_cancelled() {
@@ -65,7 +66,7 @@ impl Supervisor {
         instance.stop.run_until_cancelled(instance.proposer.propose(command)).await.ok_or_else(stopped)?
     }
 
-    /// Stops the replica, awaits `meanwhile`, and starts it with the file that is there then.
+    /// Stops the replica, awaits `while_stopped`, which may replace the registry file, and starts the replica again.
     pub(super) async fn restart<E: From<StartError>>(
         &self,
         meanwhile: impl Future<Output = Result<(), E>>,
@@ -97,7 +98,7 @@ impl Supervisor {
         self.stop_instance().await;
     }
 
-    /// Starts a replica again that an error of its disk has stopped. Both Raft and redb refuse all work after one.
+    /// Restarts the replica after a disk error has stopped it. Both Raft and redb refuse all work after such an error.
     pub(super) async fn resume_after_errors(self: Arc<Self>) {
         loop {
             sleep(RESUME_EVERY).await;
@@ -111,7 +112,8 @@ impl Supervisor {
         }
     }
 
-    /// The gRPC service `S` of whichever replica runs. Connections outlive a replica.
+    /// Returns a proxy for the gRPC service `S` of the currently running replica, because connections outlive replica
+    /// restarts.
     pub(super) fn service<S>(&self) -> Current<S> {
         Current(self.running.subscribe(), PhantomData)
     }

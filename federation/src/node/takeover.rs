@@ -26,7 +26,7 @@ pub struct TakeoverPlan {
     pub takeover: Takeover,
     /// The gateways that do not answer.
     pub silent: Vec<NodeId>,
-    /// The gateways that answer, and have changes that this one lacks.
+    /// The reachable gateways whose registry revision is newer than this gateway's.
     pub ahead: Vec<NodeId>,
 }
 
@@ -41,19 +41,19 @@ pub enum TakeoverError {
         "a majority of the voters answers, so the registry needs no takeover. If all administrators are lost for good, add --despite-quorum to become one"
     )]
     OnlyAdministratorsLost,
-    /// Another gateway was first.
+    /// Another cluster has already taken over.
     #[error("cluster {0} has taken over already, and this gateway is about to follow: see `isthmus problem list`")]
     TakenOver(ClusterName),
-    /// A gateway could not read the new registry.
+    /// A gateway runs a version that could not read the new registry.
     #[error("a gateway of cluster {0} has a version that cannot follow a takeover: upgrade it, or stop it")]
     Outdated(ClusterName),
-    /// This gateway has no right to.
+    /// This gateway is not allowed to take over.
     #[error("{0}: take over in a cluster that `isthmus cluster list` shows as a keeper, or restore a backup")]
     Refused(#[from] Refusal),
     /// The root is offline.
     #[error("the root's key is offline, so its operator has to sign: see `isthmus registry takeover --help`")]
     Unsigned,
-    /// The signature is not for this gateway's registry as it is.
+    /// The signature does not match this gateway and its current registry.
     #[error("the takeover was not signed by the root for this gateway and its present registry: begin again")]
     WrongSignature,
     /// The root's key cannot be used here.
@@ -64,32 +64,34 @@ pub enum TakeoverError {
     Store(#[from] StartError),
 }
 
-/// Asks all members, and refuses if the registry can go on without a takeover.
+/// Queries all members and returns the takeover plan. Fails if the registry can continue without a takeover.
 pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Result<TakeoverPlan, TakeoverError> {
     let context = &supervisor.context;
     let greeted = context.greet(|_, _| true).await;
     let (registry, status) = (context.committed(), context.status.borrow().clone());
     let lineage = supervisor.running().map(|instance| instance.lineage().clone());
-    // With a conflict, a takeover is how an operator chooses this side.
+    // If two registries conflict, allow the takeover: that is how an operator chooses the local registry.
     let has_conflict = lineage.as_ref().is_some_and(|lineage| lineage.conflict().is_some());
     let takes_part = lineage.is_some_and(|lineage| lineage.may_participate());
     let voters: BTreeSet<NodeId> = status.voters.into_iter().collect();
     let (mut answering, mut silent, mut ahead) =
         (Vec::from_iter(takes_part.then_some(context.node)), Vec::new(), Vec::new());
-    // A learner hears its leader rarely, and may not have missed it yet.
+    // A learner receives heartbeats rarely, so its status may not yet show that the leader is down.
     let misses_leader = !voters.contains(&context.node)
         && greeted.iter().any(|one| Some(one.node) == status.leader && matches!(one.answer, Answer::Silence));
     let mut has_quorum = takes_part && status.stale_since.is_none() && !misses_leader;
     for Greeted { node, peer, answer } in greeted {
         match answer {
             Answer::Silence => silent.push(node),
-            // A registry with roles has no such member, and a guest must not be able to block a takeover.
+            // Treat the member as unresponsive: a registry with roles has no outdated members, and a guest must not
+            // block a takeover by posing as one.
             Answer::Outdated if registry.roles().is_some() => silent.push(node),
             Answer::Outdated => return Err(TakeoverError::Outdated(peer.cluster)),
             Answer::State(state) if state.lineage == lineage_mark(&registry).0 => {
                 answering.extend(state.takes_part.then_some(node));
                 ahead.extend((state.revision > registry.revision()).then_some(node));
-                // One voter's word, which an operator can overrule.
+                // A single voter's report of a quorum is enough, unless the operator overrides it with
+                // `despite_quorum`.
                 has_quorum |= state.has_quorum && voters.contains(&node) && !despite_quorum;
             }
             Answer::State(state) => {
@@ -120,7 +122,7 @@ pub(super) async fn take_over(
     let signed = signed.map_or_else(|| sign(context, planned), Ok)?;
     check_signature(context, &signed)?;
     let replace = async {
-        // Again, now that the registry cannot change.
+        // Check the signature again, now that the replica is stopped and the registry cannot change.
         check_signature(context, &signed)?;
         let (whole, now) = (file::survey(context).await?.registry, context.options.clocks.local_time());
         let (registry, node) = (whole.into_taken_over(signed.clone(), now)?, context.node);

@@ -1,7 +1,7 @@
-//! Finds out what a gateway has missed while it was away, and gets it new certificates.
+//! Checks a gateway's membership after it has been offline, and obtains new certificates if needed.
 //!
-//! The other gateways refuse an expired or denied certificate in the handshake, which says nothing of the cause. So a gateway
-//! asks where newcomers do: at its start, and while it hears no quorum.
+//! Peers reject an expired or denied certificate in the TLS handshake without giving a reason. The gateway therefore
+//! asks at their join endpoint: at startup, and while it has no contact with a quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -37,25 +37,27 @@ use crate::raft::signature::sign_readmission;
 use crate::rpc::dial::{ALPN_H2, root_cause, tls_channel};
 use crate::rpc::route::Connect;
 
-/// The addresses that one round asks at once. The next round asks others.
+/// The number of addresses queried concurrently in one round. The next round continues with the following addresses.
 const HOSTS_PER_ROUND: usize = 8;
-/// The time for a connection and an answer, also over a satellite.
+/// The timeout for connecting and receiving a response, long enough for a satellite link.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
-/// The pause between rounds doubles between these: a lost quorum makes all gateways ask.
+/// The initial delay between rounds. It doubles up to the maximum, because all gateways send inquiries when the quorum
+/// is lost.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
 const PAUSE_MAX: Duration = Duration::from_secs(30);
-/// The pause while all seems well. The quorum that this gateway hears may be one that was taken over.
+/// The inquiry interval of a healthy gateway. It still checks, because a takeover may have superseded the quorum that
+/// it follows.
 const IDLE_PAUSE: Duration = Duration::from_secs(3600);
 
-/// The ways to other gateways, beside the addresses in the registry.
+/// The connectors and extra addresses for reaching other gateways.
 pub struct Ways {
-    /// Each address is tried with each of these.
+    /// The connectors to try for each address.
     pub connectors: Vec<Connect>,
-    /// Further addresses.
+    /// Addresses to try in addition to those in the registry.
     pub peers: Vec<HostPort>,
 }
 
-/// The task that asks.
+/// The task that asks peers whether this gateway is still a member, and renews its lapsed certificates.
 pub(super) struct Inquirer<'a> {
     pub(super) own: &'a Shared,
     pub(super) handle: &'a Handle,
@@ -82,18 +84,18 @@ enum Setback {
 /// A gateway that has answered.
 struct Contact {
     client: ReadmissionClient<Channel>,
-    /// The roots that it trusts, as far as this gateway has reason to.
+    /// The roots that both the contact and this gateway trust.
     roots: Vec<Vec<u8>>,
-    /// The keys of the roots to which its successions lead.
+    /// The key digests of the new roots that the contact's signed successions prove.
     successors: Vec<Digest>,
-    /// Whether a rotation has gone on without this gateway.
+    /// Whether this gateway has missed a root rotation.
     has_rotated: bool,
 }
 
 impl Inquirer<'_> {
     pub(super) async fn run(self) {
         let (mut status, mut pause) = (self.handle.status(), PAUSE_MIN);
-        // A gateway that stopped right after its join may never get a registry.
+        // Bound the wait: a gateway that stopped right after joining may never receive the registry.
         let _ = timeout(ANSWER_WITHIN, self.handle.registry().wait_for(|registry| !registry.predates(self.node))).await;
         for round in 0.. {
             let (refusal, obstacle) = self.ask_around(round).await;
@@ -111,7 +113,7 @@ impl Inquirer<'_> {
                     () = clock::pause(IDLE_PAUSE) => {}
                 }
             }
-            // A lifted fence shows as the return of the quorum.
+            // Retry as soon as quorum contact resumes, which may mean that a fence was lifted.
             let was_stale = status.borrow().stale_since.is_some();
             tokio::select! {
                 _ = status.wait_for(|status| was_stale && status.stale_since.is_none()) => {}
@@ -121,7 +123,8 @@ impl Inquirer<'_> {
         }
     }
 
-    /// The addresses of siblings and of the gateways that may vote. Guests are many, and seldom dialed.
+    /// Returns the addresses of the local cluster's other gateways and of gateways that may vote. Guests are skipped:
+    /// they are numerous and rarely dialed.
     fn hosts(&self, registry: &Registry) -> BTreeSet<HostPort> {
         let of = |node: &Node| match node.cluster == *self.handle.cluster() {
             true => vec![self.handle.dialer().usual_address(&node.into()).into()],
@@ -135,8 +138,8 @@ impl Inquirer<'_> {
         known.chain(seeds).chain(self.ways.peers.clone()).filter(|host| host.address() != Some(NO_ADDRESS)).collect()
     }
 
-    /// Returns a refusal, or the obstacle to certificates that are needed. A confirmation does not end the round: it may
-    /// come from a side that has missed a takeover.
+    /// Queries one round of peers. Returns the federation's refusal, or the reason why needed certificates were not
+    /// issued. A confirmation does not end the round, because that peer may have missed a takeover.
     async fn ask_around(&self, round: usize) -> (Option<Refusal>, Option<String>) {
         let registry = self.handle.registry().borrow().clone();
         let (hosts, mut asked) = (self.hosts(&registry), FuturesUnordered::new());
@@ -226,7 +229,7 @@ impl Inquirer<'_> {
     ) -> Result<Contact, Setback> {
         let (anonymous, known, own) = (LiveIdentity::new(), registry.clone(), self.handle.cluster().clone());
         anonymous.set_trust(self.bundle(registry, roots.clone())?);
-        // The word of a lesser member does not count against a quorum that this gateway hears.
+        // While this gateway has quorum contact, accept answers only from its own cluster, administrators and keepers.
         let is_cut_off = self.is_cut_off(registry);
         let expected = move |id: &SpiffeId| {
             let cluster = &id.trust_domain.cluster;
@@ -278,11 +281,13 @@ impl Inquirer<'_> {
         let former = own.trusted_roots();
         let has_signed = |root: &&Vec<u8>| certificate_key_digest(root).is_ok_and(|key| key == certificates.root);
         let root = roots.iter().chain(&former).find(has_signed).ok_or(Setback::Unsigned)?;
-        // Certificates that were issued just before the absence may have expired too. The next round signs with their key.
+        // Verify at the expiry time at the latest: certificates issued just before the gateway went offline may have
+        // expired too. The next round signs its request with their key.
         let at = clock::now().min(UNIX_EPOCH + Duration::from_millis(certificates.not_after.0));
         check_issued(root, &own.federation, &requests, &id, &certificates, at)?;
         let current = self.handle.registry().borrow().clone();
-        // After a crash from here on, the gateway finds that its own root is not among these, and asks again.
+        // Saving the roots first is crash-safe: after a restart, the gateway finds its own root missing from them and
+        // asks again.
         own.data.update_node(|file| file.with_roots(&roots).with_successors(successors))?;
         live.set_trust(self.bundle(&current, roots)?);
         Ok(own.install(&current, &certificates)?)

@@ -1,4 +1,4 @@
-//! A gateway's knowledge of whether it can take part in its federation.
+//! A gateway's membership status: whether it can participate in its federation.
 
 use std::time::SystemTime;
 
@@ -8,11 +8,11 @@ use isthmus_model::value::time::UnixMillis;
 /// The state of a gateway's certificates, and the result of its last inquiry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Standing {
-    /// Whether the inquiry at its start is over.
+    /// Whether the membership check at startup has finished.
     pub is_checked: bool,
-    /// The reason why the federation does not take it back.
+    /// The reason why the federation refuses to readmit this gateway.
     pub refusal: Option<Refusal>,
-    /// The reason why it has not got the new certificates that it needs.
+    /// The reason why this gateway could not obtain the new certificates that it needs.
     pub obstacle: Option<String>,
     pub(super) expires_at: Option<UnixMillis>,
 }
@@ -22,19 +22,19 @@ impl Standing {
         Self { expires_at: Some(not_after.into()), ..Self::default() }
     }
 
-    /// Whether its certificates have expired.
+    /// Whether the gateway's certificates have expired.
     #[must_use]
     pub fn is_expired(&self, now: UnixMillis) -> bool {
         self.expires_at.is_some_and(|end| end <= now)
     }
 
-    /// Whether its own cluster can use it. A cluster that has left, or is fenced, goes on working within itself.
+    /// Whether the gateway can serve its own cluster. A cluster that has left, or is fenced, keeps working internally.
     #[must_use]
     pub fn can_serve(&self, now: UnixMillis) -> bool {
         !self.is_expired(now) && !matches!(self.refusal, Some(Refusal::NodeUnknown { .. }))
     }
 
-    /// Says why it takes no part, and what helps.
+    /// Returns a message that explains why the gateway cannot participate and how to fix that; `None` if it can.
     #[must_use]
     pub fn problem(&self, now: UnixMillis) -> Option<String> {
         if let Some(refusal) = &self.refusal {

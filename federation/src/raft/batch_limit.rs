@@ -1,17 +1,19 @@
-//! Fits the number of entries in one message to a replica's link and speed.
+//! Adapts the number of entries per AppendEntries message to a replica's link and speed.
 //!
-//! A replica gets no heartbeat while a message is on its way, so a message is late if it takes more than one. The Raft
-//! library drops a very late one, and repeats it unchanged: a replica that is too slow for a full batch would never catch up.
+//! A replica gets no heartbeat while a message is in flight, so a message is late if it takes longer than one
+//! heartbeat. The Raft library times out a very late message and resends it unchanged, so a replica too slow for a full
+//! batch would never catch up.
 
-/// The fewest entries that a message may always have, some 10 kB. A replica that was only unreachable then needs few round
-/// trips for the entries that it missed.
+/// The lowest batch limit, in entries (about 10 kB). A replica that was unreachable rather than slow then catches up in
+/// few round trips.
 const LEN_MIN: usize = 16;
 
-/// The limit for one replica. It halves with each late message, and grows with each full one that is in time.
+/// The batch size limit for one replica. It halves after a late message, and grows after a full batch is acknowledged
+/// in time.
 #[derive(Debug)]
 pub(super) struct BatchLimit {
     len_max: usize,
-    /// The limit for the case that the present message is in time.
+    /// The next limit if the message in flight is acknowledged in time.
     if_in_time: usize,
 }
 
@@ -26,7 +28,8 @@ impl BatchLimit {
         self.len_max
     }
 
-    /// Counts a message of `len` entries as late until it ends in time, because the library drops a late call.
+    /// Lowers the limit before `len` entries are sent, because the library cancels a late call. `record_timely_ack`
+    /// raises it again.
     pub(super) fn begin(&mut self, len: usize) {
         self.if_in_time = self.len_max.max(len + len / 2);
         if len > LEN_MIN {

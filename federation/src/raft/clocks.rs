@@ -5,9 +5,9 @@
 //! Every Raft request and response therefore carries its sender's clock. A leader whose clock disagrees with the
 //! voters' refuses writes, and yields to a voter whose clock agrees.
 //!
-//! Only voters count, and those of one cluster count as one, because they share their source of time. The system
-//! clock may jump at any moment: samples are extrapolated with the monotonic clock, so that a jump is detected at the
-//! next entry.
+//! Only voters' clocks are compared, and the voters of one cluster count as one clock, because they share a time
+//! source. The system clock may jump at any moment: samples are extrapolated with the monotonic clock, so that a jump
+//! is detected at the next entry.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -35,9 +35,9 @@ const LOOK_INTERVAL: Duration = Duration::from_millis(250);
 pub struct Clocks {
     own: Arc<dyn Fn() -> SystemTime + Send + Sync>,
     others: Arc<Mutex<BTreeMap<NodeId, ClockSample>>>,
-    /// The last verdict on the local clock.
+    /// Whether the local clock was in sync at the last check.
     in_sync: Arc<AtomicBool>,
-    /// The instant since which this replica leads, and so hears all others.
+    /// When this replica became leader. Only a leader receives responses from all replicas.
     leading_since: Arc<Mutex<Option<Instant>>>,
 }
 
@@ -46,7 +46,7 @@ pub struct Clocks {
 struct ClockSample {
     clock: UnixMillis,
     at: Instant,
-    /// The last time that the replica answered, or was spared a heartbeat.
+    /// The last time that the replica responded, or that the leader deliberately skipped its heartbeat.
     excused_at: Instant,
     /// The round-trip time of the last request that the replica answered.
     round_trip: Option<Duration>,
@@ -88,11 +88,12 @@ fn clocks_agree(one: UnixMillis, other: UnixMillis) -> bool {
     one.since(other).max(other.since(one)) <= CLOCK_SKEW
 }
 
-/// Judges a voter's clock by the median of all `voters`, of which `others` were heard.
+/// Compares a voter's clock with the median. `others` are the available samples, and `voters` is the total number of
+/// voters.
 fn compare_with_median(own: UnixMillis, others: &[UnixMillis], voters: usize) -> Verdict {
     let mut clocks: Vec<UnixMillis> = others.iter().copied().chain([own]).collect();
     if voters <= 1 {
-        // No other replica could lead.
+        // A single voter is always in sync, because no other replica could lead.
         return Verdict::InSync;
     }
     if clocks.len() * 2 <= voters {
@@ -109,8 +110,9 @@ fn compare_with_median(own: UnixMillis, others: &[UnixMillis], voters: usize) ->
     }
 }
 
-/// Judges the clock of a gateway of `cluster` by the other `voters`, each with its cluster, and its time if it was heard.
-/// A cluster counts with its slowest clock. Siblings are compared only while no other cluster is heard.
+/// Compares the clock of a gateway in `cluster` with the other `voters`, given as their cluster and sampled time, if
+/// any. Each cluster is represented by its slowest clock. Voters of the same cluster are used only if no other cluster
+/// has a sample.
 fn compare_with_clusters<C: Ord>(own: UnixMillis, cluster: &C, voters: &[(C, Option<UnixMillis>)]) -> Verdict {
     let mut others: BTreeMap<&C, Option<UnixMillis>> = BTreeMap::new();
     for (other, time) in voters.iter().filter(|(other, _)| other != cluster) {
@@ -125,7 +127,7 @@ fn compare_with_clusters<C: Ord>(own: UnixMillis, cluster: &C, voters: &[(C, Opt
     compare_with_median(own, &Vec::from_iter(times.iter().flatten().copied()), times.len() + 1)
 }
 
-/// The reason for which a leader's clock may not date an entry.
+/// The reason why the leader's clock must not timestamp a log entry.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum UntrustedClock {
     #[error("{0}")]
@@ -142,7 +144,7 @@ impl Clocks {
         Self { own: Arc::new(own), others: Arc::default(), in_sync, leading_since: Arc::default() }
     }
 
-    /// This replica's time, as it is sent to others.
+    /// Returns this replica's time, as sent to other replicas.
     #[must_use]
     pub fn local_time(&self) -> UnixMillis {
         (self.own)().into()
@@ -165,17 +167,17 @@ impl Clocks {
         others.insert(replica, ClockSample { clock, at: now, excused_at: now, round_trip });
     }
 
-    /// How long ago a replica was heard, if ever.
+    /// Returns the age of a replica's last clock sample, if there is one.
     pub(crate) fn last_heard(&self, replica: NodeId) -> Option<Duration> {
         self.others.lock().get(&replica).map(|sample| sample.at.elapsed())
     }
 
-    /// Records that a learner was spared a heartbeat, so that its silence means nothing.
+    /// Records that the leader skipped a heartbeat to a learner, so that the learner is not considered unresponsive.
     pub(crate) fn excuse(&self, replica: NodeId) {
         self.others.lock().entry(replica).and_modify(|sample| sample.excused_at = Instant::now());
     }
 
-    /// How long a replica has left heartbeats unanswered; `None` if it was never heard.
+    /// Returns how long a replica has left heartbeats unanswered; `None` if it has never responded.
     pub(crate) fn unanswered_for(&self, replica: NodeId) -> Option<Duration> {
         self.others.lock().get(&replica).map(|sample| sample.excused_at.elapsed())
     }
@@ -186,7 +188,7 @@ impl Clocks {
         *since = leads.then(|| since.unwrap_or_else(Instant::now));
     }
 
-    /// How long a replica has been silent to this leader. The time before it led does not count.
+    /// Returns how long a replica has been unresponsive, at most the time since this replica became leader.
     pub(crate) fn silence_of(&self, replica: NodeId) -> Duration {
         let since = *self.leading_since.lock();
         let led_for = since.map(|since| since.elapsed()).unwrap_or_default();
@@ -198,14 +200,13 @@ impl Clocks {
         self.others.lock().get(&replica)?.round_trip
     }
 
-    /// Returns the current time according to a replica, if it was heard recently.
+    /// Returns the current time by a replica's clock, if there is a recent sample.
     fn time_of(&self, replica: NodeId) -> Option<UnixMillis> {
         self.others.lock().get(&replica)?.carried_to(Instant::now())
     }
 
-    /// Compares a leader's clock with the voters', and a follower's with that of the leader, which the voters accept. A
-    /// follower is also in sync if it agrees with the voters that it hears: there may be no leader until it becomes a
-    /// candidate.
+    /// Compares a leader's clock with the voters' clocks, and a follower's with the leader's. A follower is also in
+    /// sync if it agrees with the sampled voters, because there may be no leader until it becomes a candidate.
     fn check_clock(&self, raft: &Raft) -> Verdict {
         let metrics = raft.metrics().borrow().clone();
         let (own, leads) = (self.local_time(), metrics.state.is_leader());
@@ -314,7 +315,7 @@ mod tests {
             (right, [("other", ahead), ("other", ahead)], Verdict::InSync),
             (ahead, [("other", ahead), ("other", right)], outvoted),
             (ahead, [("own", right), ("own", right)], outvoted),
-            // While the other cluster is down, the siblings go on alone.
+            // While the other cluster is down, only the local cluster's voters are compared.
             (right, [("own", right), ("other", None)], Verdict::InSync),
             (ahead, [("own", right), ("other", None)], outvoted),
         ] {

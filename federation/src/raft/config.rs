@@ -24,7 +24,7 @@ pub struct Options {
     pub timing: Timing,
     /// The voter settings that apply while this replica leads.
     pub voting: Voting,
-    /// The time after the expiry of its certificate in which a gateway is readmitted, while this replica leads.
+    /// How long after its certificate expires a gateway can be readmitted. Applies while this replica leads.
     pub return_within: Duration,
     /// The local clock, and readings of other replicas' clocks.
     pub clocks: Clocks,
@@ -32,8 +32,8 @@ pub struct Options {
     pub connect: Connect,
     /// Addresses of the local cluster's other gateways, if they differ from those in the registry.
     pub siblings: Option<Siblings>,
-    /// The gateway's addresses, if they are found at run time. While they are unknown, the registry keeps the last ones.
-    /// `None`: those in the member's name.
+    /// The gateway's addresses, if they are discovered at run time. While they are unknown, the registry keeps the
+    /// previous addresses. With `None`, the addresses in `GatewayName` are used.
     pub outside: Option<watch::Receiver<Option<Addresses>>>,
     /// The disk that holds the registry file.
     pub disk: Disk,
@@ -99,7 +99,7 @@ pub(crate) fn raft_config(
         election_timeout_min: lease - 1,
         election_timeout_max: lease,
         enable_elect: false,
-        // Without its heartbeats, this is how long the library waits for the answer to entries.
+        // With the library's heartbeats disabled, this value is only its AppendEntries timeout.
         heartbeat_interval: millis(timing.heartbeat.max(ROUND_TRIP_MAX)),
         enable_heartbeat: false,
         ..config.validate()?

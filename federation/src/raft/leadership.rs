@@ -173,7 +173,7 @@ impl Leadership {
         (confirmed + denied > 0).then_some(confirmed >= denied)
     }
 
-    /// The first answer of one cluster's gateways.
+    /// Asks all gateways of one cluster to confirm the claim, and returns the first answer.
     async fn ask_cluster(&self, siblings: Vec<&PeerAddress>, claim: &Claim) -> Option<bool> {
         let answers: FuturesUnordered<_> =
             siblings.into_iter().map(|witness| self.ask_witness(witness, claim.clone())).collect();
@@ -210,7 +210,7 @@ fn by_cluster(gateways: &[PeerAddress]) -> impl Iterator<Item = Vec<&PeerAddress
     clusters.into_values()
 }
 
-/// Whether a claim is true as far as `members` say.
+/// Whether `members` lists the claimed node as a voter, under the claimed gateway name.
 pub(super) fn confirms_claim(claim: &Claim, members: &Membership<NodeId, Peer>) -> bool {
     members.voter_ids().any(|voter| voter == claim.node)
         && peer_name(claim.node, members.get_node(&claim.node)) == claim.gateway

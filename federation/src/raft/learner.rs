@@ -1,7 +1,8 @@
-//! Thins a leader's messages to a learner. The Raft library has one heartbeat interval, and one backoff, for all replicas.
+//! Throttles a leader's heartbeats and retries to a learner. The Raft library has only one heartbeat interval, and one
+//! backoff, for all replicas.
 //!
-//! An empty message is left out if the learner has acknowledged the same one on the connection that is still open. No
-//! quorum counts a learner, so the answer that the library gets in its place commits nothing.
+//! A heartbeat is skipped if the learner has acknowledged an identical heartbeat on the current connection. The library
+//! gets a synthetic success instead, which cannot commit anything, because learners are not part of any quorum.
 
 use std::time::Duration;
 
@@ -13,22 +14,23 @@ use tokio::time::Instant;
 use super::types::{LogId, RegistryRaft};
 use crate::rpc::link::{Backoff, Link, QUIET_HEARTBEAT};
 
-/// The longest pause between attempts at a learner that does not answer. One that returns greets the voters.
+/// The maximum backoff for an unresponsive learner. A learner that comes back notifies the voters, which ends the
+/// backoff.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
 type Append = AppendEntriesRequest<RegistryRaft>;
 
-/// The state of a learner that has taken a message: the leader, the last entry, and the last commit.
+/// A learner's state after accepting a message: the leader's vote, the last entry, and the last committed entry.
 type Progress = (Vote<NodeId>, Option<LogId>, Option<LogId>);
 
 fn progress(rpc: &Append) -> Progress {
     (rpc.vote, rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id), rpc.leader_commit)
 }
 
-/// The fate of a message.
+/// Whether to send a message to a learner.
 pub(super) enum Turn {
     Send,
-    /// It would tell the learner nothing.
+    /// Skip the message: the learner has already acknowledged the same state.
     Redundant,
     /// The learner does not answer, and the next attempt is not due.
     Deferred,
@@ -39,11 +41,11 @@ enum Last {
     Unanswered,
 }
 
-/// The pace of the messages to one learner.
+/// Throttles the AppendEntries messages to one learner.
 pub(super) struct Thinning {
     link: Link,
     backoff: Backoff,
-    /// The outcome of the last message, and the time until which it counts.
+    /// The outcome of the last message, and when that outcome expires.
     last: Option<(Last, Instant)>,
 }
 
@@ -52,7 +54,8 @@ impl Thinning {
         Self { backoff: link.backoff(), link, last: None }
     }
 
-    /// Decides about a message. One that is sent counts as unanswered, because the library drops a call that takes too long.
+    /// Decides whether to send `rpc`. A sent message is recorded as unanswered up front, because the library cancels
+    /// slow calls.
     pub(super) fn turn(&mut self, rpc: &Append, has_quorum: bool) -> Turn {
         let (is_woken, open) = (self.backoff.take_wake(), self.link.connection());
         match self.last.as_ref().filter(|(_, until)| !is_woken && Instant::now() < *until) {
@@ -69,7 +72,8 @@ impl Thinning {
         }
     }
 
-    /// Records an answer. `is_quiet` is whether the learner has taken all of `rpc`, and accepts a pause.
+    /// Records a response. `may_pause` is true if the learner accepted all of `rpc` and agreed to a pause in
+    /// heartbeats.
     pub(super) fn record_answer(&mut self, rpc: &Append, is_quiet: bool) {
         self.backoff.reset();
         let last = self

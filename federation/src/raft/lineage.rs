@@ -4,8 +4,8 @@
 //! at the same log positions. Raft cannot detect this, so every message carries the sender's lineage, and a replica
 //! refuses messages of another lineage. A replica with an empty registry accepts any lineage, and thereby adopts it.
 //!
-//! A second founding under the same root begins another lineage too. Its time tells it from the first: every registry has
-//! that, whichever version founded it.
+//! Founding the federation again under the same root also starts a new lineage. The founding time distinguishes the
+//! two, because registries of every version record it.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -27,19 +27,19 @@ use tonic::Status;
 use super::problems::{Direction, ReplicationProblems};
 use crate::rpc::caller::GatewayCaller;
 
-/// The byte after the lineage in the mark of a registry that was taken over.
+/// The byte appended to the lineage mark of a registry that a takeover created.
 pub(crate) const TAKEN_OVER: u8 = 1;
-/// How long a rival counts after its last message. A leader that is refused sends one every 5 s at least.
+/// How long a competing registry is remembered after its last message. Its leader retries at least every 5 s.
 const RIVAL_FOR: Duration = Duration::from_secs(15);
 
-/// A registry that was taken over, and that is neither this one nor one that this one replaced.
+/// A registry from another gateway's takeover, which the local registry has not superseded.
 struct Rival {
     heard: Instant,
-    /// Why this replica does not follow it, with the remedy.
+    /// The reason why this replica does not switch to the competing registry, with the remedy.
     conflict: Option<String>,
 }
 
-/// The facts by which a replica judges its first leader, while its registry is empty.
+/// The federation metadata that a replica uses to validate its first leader, while its registry is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct Origin {
@@ -51,7 +51,7 @@ pub struct Origin {
 }
 
 impl Origin {
-    /// `None` while `registry` is empty.
+    /// Extracts the metadata from `registry`. Returns `None` while the registry is empty.
     pub(crate) fn of(registry: &Registry) -> Option<Self> {
         let clusters = registry.nodes().values().map(|node| &node.cluster);
         let untrusted = clusters.filter(|cluster| registry.is_untrusted(cluster)).cloned().collect();
@@ -104,19 +104,20 @@ impl LineageCheck {
         lineage_mark(&registry).0
     }
 
-    /// The time of the founding, as messages carry it.
+    /// Returns the federation's founding time in Unix milliseconds, as sent in messages.
     pub(crate) fn founded_at(&self) -> Option<u64> {
         self.registry.borrow().founded_at().or(self.origin.founded_at).map(|at| at.0)
     }
 
-    /// Whether a cluster is untrusted, as far as this gateway has ever heard.
+    /// Whether a cluster is untrusted according to the registry or, if it has no role there, the stored [`Origin`].
     pub(crate) fn is_untrusted(&self, cluster: &ClusterName) -> bool {
         let registry = self.registry.borrow().clone();
         let is_known = registry.roles().is_some_and(|roles| roles.contains_key(cluster));
         if is_known { registry.is_untrusted(cluster) } else { self.origin.untrusted.contains(cluster) }
     }
 
-    /// Reports `why`, unless it rests on the word of an untrusted caller: the remedies give up data.
+    /// Returns `FAILED_PRECONDITION` with `why`. Also records it as a problem, unless the caller is untrusted: the
+    /// suggested remedies discard data.
     fn refuse(&self, caller: &GatewayCaller, why: String) -> Status {
         if !self.is_untrusted(caller.cluster()) {
             self.problems.record(Direction::Incoming, &caller.name(), &why);
@@ -124,7 +125,8 @@ impl LineageCheck {
         Status::failed_precondition(why)
     }
 
-    /// Refuses a caller of another founding, with `FAILED_PRECONDITION` and the remedy. Before protocol 6, callers name none.
+    /// Refuses a caller whose federation has a different founding time, with `FAILED_PRECONDITION` and the remedy.
+    /// Callers before protocol 6 send no founding time.
     pub(crate) fn check_founding(&self, theirs: Option<u64>, caller: &GatewayCaller) -> Result<(), Status> {
         let ours = self.founded_at();
         if ours.is_none() && self.origin.is_founder {
@@ -162,7 +164,8 @@ impl LineageCheck {
         Err(self.refuse(caller, why))
     }
 
-    /// Refuses a registry that a takeover has parted from this one. That needs no operator unless there is a conflict.
+    /// Refuses messages from a registry that diverged from the local registry in a takeover. This resolves
+    /// automatically unless there is a conflict.
     fn check_takeover(&self, theirs: &[u8]) -> Result<(), Status> {
         let registry = self.registry.borrow().clone();
         if is_same_lineage(&registry, theirs) {
@@ -187,17 +190,17 @@ impl LineageCheck {
         rival
     }
 
-    /// Whether a registry that was taken over sends messages to this replica.
+    /// Whether this replica recently received messages from a registry that another takeover created.
     pub(crate) fn has_rival(&self) -> bool {
         self.lock_rival().is_some()
     }
 
-    /// Why this replica does not follow that registry.
+    /// Returns the reason why this replica does not switch to the competing registry, if any.
     pub(crate) fn conflict(&self) -> Option<String> {
         self.lock_rival().as_ref()?.conflict.clone()
     }
 
-    /// Records why this replica does not follow that registry, and logs a new reason.
+    /// Records why this replica does not switch to the competing registry, and logs the reason if it changed.
     pub(crate) fn record_conflict(&self, conflict: String) {
         if self.conflict().as_ref() != Some(&conflict) {
             tracing::error!("{conflict}");
@@ -205,7 +208,7 @@ impl LineageCheck {
         *self.lock_rival() = Some(Rival { heard: Instant::now(), conflict: Some(conflict) });
     }
 
-    /// Whether this gateway has given up the registry with this mark, and with it what it acknowledged there.
+    /// Whether this gateway has discarded the registry of lineage `mark`, including the entries that it acknowledged.
     pub(crate) fn has_discarded(&self, mark: &[u8]) -> bool {
         self.discarded.iter().any(|discarded| discarded.0 == mark)
     }
@@ -239,7 +242,7 @@ impl LineageCheck {
     }
 }
 
-/// The problem of a `gateway` whose cluster has founded the federation a second time.
+/// Returns the problem message for a `gateway` whose cluster has founded the federation a second time.
 #[must_use]
 pub fn second_founding(gateway: &str) -> String {
     format!(
@@ -276,13 +279,13 @@ fn two_registries(one: Side<'_>, other: Side<'_>) -> String {
     )
 }
 
-/// The mark of a registry's lineage in messages and files.
+/// Returns the bytes that identify a registry's lineage in messages and files.
 pub(crate) fn lineage_mark(registry: &Registry) -> Blob {
     let lineage = registry.lineage().into_iter().flat_map(|lineage| lineage.0);
     Blob(lineage.chain(registry.forks().last().map(|_| TAKEN_OVER)).collect())
 }
 
-/// Whether `own` has taken the registry with this mark over.
+/// Whether a takeover in the history of `own` replaced the registry of lineage `theirs`.
 pub(crate) fn has_replaced(own: &Registry, theirs: &[u8]) -> bool {
     let theirs = theirs.first_chunk().copied().map(Digest);
     own.forks().iter().any(|fork| fork.signed.takeover.replaces == theirs)

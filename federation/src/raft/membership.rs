@@ -32,12 +32,14 @@ use crate::rpc::peer::Peer;
 const PROMOTION_LAG_MAX: u64 = 64;
 /// A step that is not committed in this time is abandoned and planned again.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
-/// The longest time for which new members wait while other replicas catch up: for each replica, and in all.
+/// How long adding learners is deferred while a replica catches up: this much per replica, up to [`CATCH_UP_MAX`] in
+/// total.
 const CATCH_UP_PER_NODE: Duration = Duration::from_millis(200);
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
-/// The silence after which a replica that lags is not waited for. A few of its messages may time out.
+/// A lagging replica that has not responded for this long no longer delays new learners. This allows for a few message
+/// timeouts.
 const CATCH_UP_SILENCE_MAX: Duration = Duration::from_secs(10);
-/// The distance of a member that never answered: greater than that of any other.
+/// The round-trip time assumed for a member that has never responded, so that it ranks last.
 const FAR: Duration = Duration::MAX;
 /// Polling interval while the registry does not change: replication progress has no event of its own.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
@@ -71,13 +73,13 @@ struct View {
     distance: BTreeMap<NodeId, Duration>,
     /// Whether joint consensus is in effect, in which every commit needs a majority of both voter sets.
     joint: bool,
-    /// Nodes whose process ends.
+    /// Nodes that are shutting down.
     stopping: BTreeSet<NodeId>,
     /// Nodes that are about to be removed from the registry.
     departing: BTreeSet<NodeId>,
     /// Whether a replica is catching up.
     has_laggard: bool,
-    /// The time since this leader's last step.
+    /// The time since this leader's last membership change.
     unchanged_for: Duration,
 }
 
@@ -147,7 +149,7 @@ impl View {
 struct Electorate<'a> {
     clusters: BTreeSet<&'a ClusterName>,
     administrators: BTreeSet<&'a ClusterName>,
-    /// The clusters that each need a candidate before the voters change.
+    /// The voters change only once each of these clusters has a candidate.
     awaited: BTreeSet<&'a ClusterName>,
     /// The clusters that administrators named to keep the root key.
     trusted: Option<&'a BTreeSet<ClusterName>>,
@@ -162,10 +164,12 @@ impl<'a> Electorate<'a> {
             clusters.retain(|cluster| registry.role_of(cluster).may_vote());
             true
         } else if lacking().any(|lacks| lacks == Some(true)) {
-            // The next leader may be of version 0.2.0, and would undo what its rule does not allow.
+            // Allow only one voter per cluster: the next leader may run version 0.2.0, which would demote the
+            // additional voters.
             false
         } else {
-            // A vote brings the key until there are roles. No further cluster gets one, unless all voting ones go.
+            // Without roles, every voter receives the root key. So no new cluster gets a vote, unless all voting
+            // clusters depart.
             let voting = view.voting_clusters();
             let is_known = |cluster: &ClusterName| {
                 voting.contains(cluster)
@@ -177,7 +181,8 @@ impl<'a> Electorate<'a> {
             if registry.members().any(|(id, node)| is_known(&node.cluster) && !view.departing.contains(id)) {
                 clusters.retain(|cluster| is_known(cluster));
             }
-            // A cluster that lost its vote would not get it back, so it goes neither to a sibling nor with a replaced gateway.
+            // A cluster that lost its vote would never regain it. So its vote must neither move to a second gateway of
+            // another cluster, nor be lost when its gateway is replaced.
             awaited = voting
                 .iter()
                 .filter_map(|cluster| {
@@ -233,7 +238,7 @@ fn next_step(members: &BTreeMap<NodeId, Node>, electorate: &Electorate<'_>, view
     gone.map(|id| Step::Remove(*id))
 }
 
-/// The next voters. Empty if the present ones have to stay.
+/// Returns the desired voter set. Empty if the current voters must stay.
 fn wanted_voters(
     mut candidates: BTreeMap<NodeId, Candidate>,
     electorate: &Electorate<'_>,
@@ -247,7 +252,7 @@ fn wanted_voters(
     }
     let stays = |id: &NodeId| view.answering.contains(id) && !view.stopping.contains(id);
     let mut stopping = view.voters.intersection(&view.stopping).peekable();
-    // Siblings stop together when their cluster is scaled down.
+    // Scaling a cluster down stops several of its voters at once, which can break the quorum.
     let takes_quorum = stopping.peek().is_some() && view.has_sibling_voters() && !is_majority(&view.voters, stays);
     let handover = stopping.find_map(|voter| {
         let cluster = &candidates.get(voter)?.cluster;
@@ -263,7 +268,7 @@ fn wanted_voters(
     }
     let named = electorate.trusted.and_then(|trusted| trusted_voters(&candidates, trusted, view, electorate.limits));
     let wanted = named.unwrap_or_else(|| voters::next_voters(&candidates, electorate.limits));
-    // A change to voters that do not answer could neither be finished nor undone.
+    // Require a responsive majority of the new voters, or joint consensus could be neither completed nor undone.
     if is_majority(&wanted, |id| view.answering.contains(id)) { wanted } else { BTreeSet::new() }
 }
 
@@ -298,7 +303,8 @@ async fn apply_step(raft: &Raft, step: Step) -> Result<(), RaftError<NodeId, Cli
     raft.change_membership(change, true).await.map(drop)
 }
 
-/// Whether all learners that `step` promotes have answered `lately`. The others were spared heartbeats, and get one.
+/// Whether all learners that `step` promotes have responded within `response_window`. Triggers a heartbeat to learners
+/// whose heartbeats were skipped.
 async fn is_ready_for(step: &Step, local: &Local, dialer: &Dialer, lately: Duration) -> bool {
     let Step::SetVoters(wanted) = step else { return true };
     let (members, mut is_ready) = (local.raft.metrics().borrow().membership_config.clone(), true);
@@ -325,7 +331,7 @@ pub(crate) async fn reconcile_membership(
     shutdown: CancellationToken,
 ) {
     let (metrics, mut state) = (local.raft.metrics(), local.raft.server_metrics());
-    // The clocks outlast a takeover, and this instance has not led yet.
+    // Reset the leader state in `clocks`, which survives a takeover: this Raft instance has not led yet.
     local.clocks.record_leading(false);
     let patience = Patience { replace_after: voting.replace_after, lately };
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
@@ -345,7 +351,7 @@ pub(crate) async fn reconcile_membership(
             local.clocks.record_leading(leads);
             leads.then(|| View::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(|mut view| {
                 if registry.roles().is_none() {
-                    // Only a role gives a vote to a gateway that cannot be dialed.
+                    // Without roles, a gateway that is reachable only through a relay is never promoted to voter.
                     let is_relayed = |peer: &Peer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));
                     view.in_step.retain(|id| !view.nodes.get(id).is_some_and(is_relayed));
                 }

@@ -42,7 +42,8 @@ use crate::rpc::peer::{Peer, peer_name};
 pub const MESSAGE_LEN_MAX: usize = 8 << 20;
 /// Backoff for an unreachable replica. Short, so that a returning replica catches up soon.
 const UNREACHABLE_PAUSE: Duration = Duration::from_millis(200);
-/// The longest backoff for a learner. The library reads the missing entries for each attempt, also for one that is deferred.
+/// The maximum backoff for a learner. The Raft library reads the missing entries for every attempt, even a deferred
+/// attempt.
 const LEARNER_PAUSE_MAX: Duration = Duration::from_secs(1);
 
 /// The longest pause between messages to a replica that refuses them.
@@ -70,12 +71,12 @@ pub struct Network {
     pub(crate) peer_states: PeerStates,
     pub(crate) log: LogStore,
     pub(crate) pace: Pace,
-    /// The library's state, once it runs.
+    /// The Raft library's server metrics, set once Raft has started.
     pub(crate) state: Arc<OnceLock<watch::Receiver<RaftServerMetrics<NodeId, Peer>>>>,
 }
 
 impl Network {
-    /// Whether a replica is a member, and in no set of voters, also of a joint configuration.
+    /// Whether a replica is a member but not a voter, in either half of a joint configuration.
     fn is_learner(&self, replica: NodeId) -> bool {
         let Some(state) = self.state.get() else { return false };
         let members = state.borrow().membership_config.clone();
@@ -89,9 +90,10 @@ pub struct Replica {
     peer: Peer,
     thinning: Option<Thinning>,
     network: Network,
-    /// Whether its last request timed out, which is logged only once.
+    /// Whether the last request to the replica timed out. Consecutive timeouts are logged only once.
     late: AtomicBool,
-    /// The index before which it may have all entries, from an earlier leader. `None` once it has lacked one.
+    /// The replica may already have all entries before this index, from an earlier leader. `None` once a probe has
+    /// found an entry missing.
     may_have_before: Option<u64>,
     peer_state: PeerState,
 }
@@ -158,7 +160,7 @@ impl From<Failure> for TransferError {
 }
 
 impl Replica {
-    /// Returns the answer, and whether the replica accepts a pause of the heartbeats.
+    /// Sends `rpc`. Returns the response, and whether the replica accepts a pause in heartbeats.
     async fn call<Q, A>(&self, call: Call<'_>, rpc: &Q, patience: Duration) -> Result<(A, bool), Failure>
     where
         Q: Serialize + Voted,
@@ -195,8 +197,9 @@ impl Replica {
         Ok((answer, reply.quiet_for_ms > 0))
     }
 
-    /// Returns the answer to `rpc` if an empty message shows that the replica has its older entries, or cannot take any. The library
-    /// searches for the end of each log with whole batches, after an election and for a newcomer.
+    /// Probes the replica's log with empty messages; the library would probe with full batches, after an election and
+    /// for a new member. Returns a response for `rpc` if the replica already has its older entries or would reject it,
+    /// and `None` if `rpc` must be sent.
     async fn search_log(
         &mut self,
         rpc: &AppendEntriesRequest<RegistryRaft>,
@@ -217,7 +220,8 @@ impl Replica {
         let answer = self.ask_for(rpc.prev_log_id, rpc, patience).await?;
         match rpc.prev_log_id.filter(|_| answer.is_success()) {
             Some(last) => {
-                // The question is not repeated if the library drops this call, as it may on a long link.
+                // Record the match now, so that the probe is not repeated if the library cancels this call on a
+                // high-latency link.
                 self.peer_state.record_acknowledged(rpc.vote.leader_id, last.index);
                 Ok(None)
             }
@@ -264,7 +268,7 @@ impl Replica {
     fn classify_failure(&self, status: Status) -> Failure {
         let (replica, peer) = (self.id, peer_name(self.id, Some(&self.peer)));
         match status.code() {
-            // Another version or another registry: an operator has to act.
+            // The peer has an incompatible version or a different registry, so an operator has to act.
             Code::FailedPrecondition => {
                 self.network.protocols.forget_range(replica);
                 self.peer_state.set_refuses(true);

@@ -1,4 +1,4 @@
-//! Stretches Raft's timeouts to the round trips between the voters.
+//! Scales Raft's timeouts with the round-trip times between the voters.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -6,15 +6,15 @@ use std::time::Duration;
 use isthmus_settings::registry::Timing;
 use parking_lot::Mutex;
 
-/// The most that a round trip stretches the timeouts, and the least time that the Raft library waits for the answer to
-/// entries. Its timers are fixed at its start.
+/// The longest round trip for which timeouts are scaled. It is also the minimum AppendEntries timeout of the Raft
+/// library, whose timers are fixed at startup.
 pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_secs(3);
 
 /// The timeouts of one replica. Clones share them.
 #[derive(Clone)]
 pub(crate) struct Pace {
     configured: Timing,
-    /// The part of the round trip that the configured timeouts have no room for.
+    /// The amount by which the round-trip time exceeds half of the configured heartbeat.
     excess: Arc<Mutex<Duration>>,
 }
 
@@ -28,8 +28,8 @@ impl Pace {
         self.configured
     }
 
-    /// Follows the round trips to the other voters. The longest counts that a majority needs when the nearest voter is
-    /// lost. Up to half a heartbeat, it changes nothing.
+    /// Adapts the timeouts to the round trips to the other voters. Uses the longest round trip that a majority needs if
+    /// the nearest voter fails. Round trips of up to half a heartbeat have no effect.
     pub(crate) fn follow(&self, mut round_trips: Vec<Duration>) {
         round_trips.sort_unstable();
         let round_trip = round_trips.get(round_trips.len() / 2).copied().unwrap_or_default();
@@ -37,8 +37,8 @@ impl Pace {
         *self.excess.lock() = excess;
     }
 
-    /// The timeouts for the present network. An election takes two round trips, for pre-vote and vote. The range of the
-    /// election timeout grows by as much, or candidates would overtake each other.
+    /// Returns the timeouts scaled for the current round trips. An election takes two round trips, for pre-vote and
+    /// vote. The election timeout's range widens by the same amount, or candidates would preempt each other.
     pub(crate) fn timing(&self) -> Timing {
         let excess = *self.excess.lock();
         let Timing { heartbeat, election_min, election_max } = self.configured;

@@ -22,7 +22,7 @@ pub(crate) struct PeerState(Arc<Inner>);
 struct Inner {
     /// Whether it refused the last message with `FAILED_PRECONDITION`.
     refuses: AtomicBool,
-    /// The highest log index that it acknowledged, and the leader to which it did. A new leader may truncate its log.
+    /// The highest log index that the peer acknowledged, and to which leader. A new leader may truncate the peer's log.
     acknowledged: Mutex<Option<(LeaderId<NodeId>, u64)>>,
     batch: Mutex<BatchLimit>,
 }
@@ -41,7 +41,7 @@ impl PeerState {
         self.0.refuses.swap(refuses, Ordering::Relaxed)
     }
 
-    /// The highest log index that it acknowledged to `leader`.
+    /// Returns the highest log index that the peer acknowledged to `leader`.
     pub(crate) fn acknowledged_index(&self, leader: &LeaderId<NodeId>) -> Option<u64> {
         let acknowledged = self.0.acknowledged.lock();
         acknowledged.filter(|(to, _)| to == leader).map(|(_, index)| index)

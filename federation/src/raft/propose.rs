@@ -41,7 +41,7 @@ use crate::rpc::peer::Peer;
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Pause between attempts: a fraction of an election.
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-/// The timeout for one attempt that is forwarded to the leader, besides its round trips.
+/// The timeout for forwarding one attempt to the leader. Network round trips are added to it.
 const FORWARD_TIMEOUT: Duration = Duration::from_secs(3);
 /// How long the local replica may take to apply a forwarded write. The write's response waits for that, so that a list
 /// after a create shows the new item.
@@ -121,7 +121,8 @@ impl Proposer {
 
     /// Commits an entry without effect, and returns whether the local replica has applied it.
     pub(crate) async fn read_barrier(&self) -> bool {
-        // It changes nothing for an administrator, and is refused for others. Leaders of all versions know it.
+        // This command serves as a no-op that leaders of all versions understand: it changes nothing for an
+        // administrator, and is refused for other clusters.
         let command = Command::SetAdministrator { cluster: self.cluster.clone(), administrator: true };
         let attempt = tokio::time::timeout(PROPOSE_TIMEOUT, self.try_propose(&command, &[])).await;
         matches!(attempt, Ok(Attempt::Settled(_, index @ 1..)) if self.catch_up(index).await)
@@ -167,7 +168,7 @@ impl Proposer {
         let mut request = Request::new(ProposeRequest { command, token_secret: token_secret.to_vec(), signature });
         let within = self.dialer.link(&peer).allow(FORWARD_TIMEOUT);
         let mut client = RegistryClient::new(self.dialer.channel(&peer));
-        // The header ends the leader's work, and starts only once there is a connection.
+        // Set both timeouts: `grpc-timeout` cancels the leader's work, but does not cover connecting.
         request.set_timeout(within);
         let reply = tokio::time::timeout(within, client.propose(request)).await;
         match reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))).map(Response::into_inner) {
@@ -228,7 +229,7 @@ impl Local {
         // Gateways of earlier versions do not understand signed entries.
         let signature = signature.filter(|_| registry.requires_signatures());
         let entry = Entry { origin, at, command, signature };
-        // Refused here too, so that it does not fill the log.
+        // Refuse a badly signed entry before appending it, so that such entries cannot fill the log.
         let signed = signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry));
         if let Err(refusal) = signed
             .and_then(|()| self.check_redemption(&registry, &entry, metrics.id))
@@ -249,7 +250,8 @@ impl Local {
         }
     }
 
-    /// Refuses a gateway that has been away for too long. The leader's setting counts, because any member can propose this.
+    /// Refuses to readmit a gateway whose certificate expired more than `return_within` ago. The leader enforces its
+    /// own setting, because any member can propose a readmission.
     fn check_absence(&self, registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
         let Command::Readmit { request } = &entry.command else { return Ok(()) };
         let latest = registry.check_readmission(request)?.and_then(Node::latest);
@@ -257,14 +259,15 @@ impl Local {
         if is_late { Err(Refusal::ReturnsTooLate) } else { Ok(()) }
     }
 
-    /// Refuses a credential unless all gateways of its cluster have been silent for as long as it demands. Only the
-    /// leader, `own`, hears them all. Also refuses a name that the token does not give, which older replicas would accept.
+    /// Refuses a join with a credential unless all gateways of its cluster have been unresponsive for the credential's
+    /// `silence_secs`. Only the leader, `own`, is in contact with all of them. Also refuses a name that the token does
+    /// not permit, which older replicas would accept.
     fn check_redemption(&self, registry: &Registry, entry: &Entry, own: NodeId) -> Result<(), Refusal> {
         let Command::RedeemToken { id, newcomer, .. } = &entry.command else { return Ok(()) };
         let Ok(token) = registry.token(id) else { return Ok(()) };
         let Some((cluster, _, terms)) = token.credential() else { return registry.check_chosen_name(token, newcomer) };
         let silence = Duration::from_secs(terms.silence_secs);
-        // A repeated redemption finds its own gateway.
+        // Ignore the joining gateway itself, which is already registered if this redemption is a retry.
         let is_former =
             |node: &Node| node.cluster == *cluster && node.keys().all(|key| key != newcomer.requests.gateway_key);
         let was_heard = |(id, node): (&NodeId, &Node)| {
@@ -277,8 +280,8 @@ impl Local {
     }
 }
 
-/// The gateways that `entry` removes, if the other voters are no majority, and so could not even replace them.
-/// The removal of single gateways is not urgent, and always waits for their votes to move.
+/// Returns the gateways that `entry` removes, if their votes must move first: the remaining voters would have no
+/// majority to replace them. `RemoveGateways` is not urgent, so it waits whenever it removes a voter.
 fn depart_with_quorum(registry: &Registry, entry: &Entry, replicas: &Membership<NodeId, Peer>) -> Option<Vec<NodeId>> {
     if !matches!(
         entry.command,

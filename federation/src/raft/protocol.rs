@@ -38,7 +38,7 @@ pub const EARLIEST: u32 = 3;
 /// The latest protocol that this version speaks.
 pub const LATEST: u32 = 6;
 
-/// The protocol that added the terms of clusters, and [further commands](Command::needs_protocol_6).
+/// The protocol version that added per-cluster terms (`SetTerms`), and [further commands](Command::needs_protocol_6).
 pub const TERMS: u32 = 6;
 /// The protocol that added roles and takeovers, and lets several gateways of one cluster vote.
 pub(crate) const ROLES: u32 = 5;
@@ -71,7 +71,7 @@ pub struct Spoken {
 }
 
 impl Spoken {
-    /// The range of this version.
+    /// Returns the range of protocol versions that this build supports.
     #[must_use]
     pub fn supported() -> Self {
         Self { earliest: EARLIEST, latest: LATEST, software: env!("CARGO_PKG_VERSION").to_owned() }
@@ -91,7 +91,7 @@ impl Spoken {
         peer::Spoken { earliest, latest, capabilities, software }
     }
 
-    /// The latest protocol that both speak.
+    /// Returns the latest protocol version that both sides support, if any.
     pub(crate) fn latest_common(&self, other: &Self) -> Option<u32> {
         let common = self.latest.min(other.latest);
         (common >= self.earliest.max(other.earliest)).then_some(common)
@@ -230,13 +230,14 @@ pub fn in_use(registry: &Registry) -> u32 {
     if exports.any(|offer| offer.export.settings.is_some()) { SETTINGS } else { EARLIEST }
 }
 
-/// Whether every gateway speaks a protocol, as far as gateway `own` has heard.
+/// Whether every gateway supports `protocol`, according to the reports that gateway `own` has received.
 #[must_use]
 pub fn is_spoken(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> bool {
     held_back_by(protocol, registry, own, known).is_empty()
 }
 
-/// The gateways because of which a protocol cannot be used: they lack it, or gateway `own` has never heard them.
+/// Returns the gateways that block the use of `protocol`: they do not support it, or have never reported to gateway
+/// `own`.
 #[must_use]
 pub fn held_back_by(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> Vec<NodeId> {
     let lacks = |id: &NodeId| *id != own && known.get(id).is_none_or(|peer| peer.protocol < protocol);
@@ -245,13 +246,13 @@ pub fn held_back_by(protocol: u32, registry: &Registry, own: NodeId, known: &Pee
     if lacking.is_empty() || in_use(registry) >= protocol { Vec::new() } else { lacking }
 }
 
-/// The latest protocol that each gateway spoke when it was last heard. It outlasts a restart, so that an upgraded gateway
-/// holds nothing back while it is switched off. Clones share it.
+/// The latest protocol version that each gateway has reported. It is persisted, so that an upgraded gateway does not
+/// block new features while it is offline. Clones share the state.
 #[derive(Clone, Debug, Default)]
 pub struct LastSpoken(pub(crate) watch::Sender<BTreeMap<NodeId, u32>>);
 
 impl LastSpoken {
-    /// The protocol of a gateway; 0 if it was never heard.
+    /// Returns a gateway's last reported protocol version; 0 if it has never reported.
     #[must_use]
     pub fn of(&self, gateway: NodeId) -> u32 {
         self.0.borrow().get(&gateway).copied().unwrap_or(0)
@@ -271,7 +272,7 @@ pub struct Protocols {
     registry: watch::Receiver<Arc<Registry>>,
 }
 
-/// A replica that may not understand a command.
+/// The error when a replica does not, or may not, support the protocol version that a command needs.
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum Unsupported {
     #[error("this needs protocol {needed} on every gateway, and {gateway} {spoken}: upgrade it")]
@@ -309,7 +310,8 @@ impl Protocols {
         self.reported.lock().remove(&replica);
     }
 
-    /// Records that a replica has asked for its readmission. Without a certificate, it cannot show its version otherwise.
+    /// Records that a replica requested readmission, which implies protocol 6. Without a valid certificate, it cannot
+    /// report its version.
     pub(crate) fn record_readmission(&self, replica: NodeId) {
         self.forget_range(replica);
         self.last.record(replica, self.last.of(replica).max(TERMS));
@@ -332,7 +334,7 @@ impl Protocols {
     /// Checks that every replica supports `command`.
     ///
     /// # Errors
-    /// The first replica that does not, or whose range is unknown.
+    /// Names the first replica that does not support the command, or whose protocol range is unknown.
     pub(crate) fn check_command(
         &self,
         command: &Command,
@@ -344,12 +346,12 @@ impl Protocols {
         if needed > EARLIEST && needed <= in_use(&registry) {
             return Ok(());
         }
-        // A gateway that is removed need not read that.
+        // A gateway that the command removes does not need to understand the command.
         let is_subject = |id| matches!(command, Command::RemoveGateways { nodes, .. } if nodes.contains(&id));
         self.check_replicas(needed, |id| id == own || is_subject(id), replicas)
     }
 
-    /// Whether a replica lacks a protocol; `None` until it was heard.
+    /// Whether a replica's latest version is older than `protocol`; `None` until it has reported its range.
     pub(crate) fn lacks(&self, replica: NodeId, protocol: u32) -> Option<bool> {
         self.reported.lock().get(&replica).map(|spoken| spoken.latest < protocol)
     }

@@ -20,7 +20,7 @@ use crate::rpc::peer::Peer;
 const HEARD_WITHIN: Duration = Duration::from_secs(60);
 /// The free space below which a disk counts as full: room for a few batches of entries.
 pub const DISK_FREE_MIN: u64 = 1 << 20;
-/// Samples of the log's length that are kept: over a minute at one per 100 ms.
+/// Maximum number of samples of the log's length: more than a minute's worth at one sample per 100 ms.
 const STEPS_MAX: usize = 1_024;
 
 /// The history of the log's length. Clones share it.
@@ -40,7 +40,7 @@ impl Growth {
         steps.push_back((last, Instant::now()));
     }
 
-    /// For how long the log has been longer than `matched`; zero while it is not.
+    /// Returns how long the log has had entries beyond index `matched`; zero if it has none.
     fn lag_of(&self, matched: u64) -> Duration {
         let steps = self.0.lock();
         let first_after = steps.iter().find(|(last, _)| *last > matched);

@@ -1,4 +1,4 @@
-//! The gateways that are about to go, and whose votes the leader moves first.
+//! Tracks gateways that are about to stop or be removed, so that the leader can move their votes first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -8,19 +8,20 @@ use isthmus_model::registry::node::NodeId;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long a resignation counts unless it is repeated. By then, a gateway that has stopped is known to be silent.
+/// How long a resignation stays valid unless it is repeated. By then, the leader has detected that a stopped gateway is
+/// unresponsive.
 const VALID_FOR: Duration = Duration::from_secs(5);
 
-/// The reason why a gateway goes.
+/// The reason why a gateway gives up its vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Resignation {
-    /// Its process ends, and may not come back.
+    /// The gateway is shutting down, and may not restart.
     Stopping,
-    /// It is replaced, or its cluster leaves or is fenced.
+    /// The gateway is being replaced, or its cluster is leaving or being fenced.
     Departing,
 }
 
-/// The resignations of members. Clones share them.
+/// The gateways that are giving up their votes, with the reason and time. Clones share the state.
 #[derive(Clone, Default)]
 pub(crate) struct Resignations(Arc<Mutex<BTreeMap<(Resignation, NodeId), Instant>>>);
 

@@ -145,7 +145,7 @@ impl RaftService {
         Ok(())
     }
 
-    /// The protocol to answer in.
+    /// Returns the protocol version for the response.
     fn negotiate_protocol(&self, spoken: &Spoken, format: u32, caller: &GatewayCaller) -> Result<u32, Status> {
         let metrics = self.raft.metrics().borrow().clone();
         let own_name = peer_name(metrics.id, metrics.membership_config.membership().get_node(&metrics.id));
@@ -156,7 +156,8 @@ impl RaftService {
         if (protocol::OPENING..=LATEST).contains(&format) {
             return Ok(common);
         }
-        // The sender last saw a later version here. It retries with the earliest protocol that it speaks.
+        // The sender assumes that this gateway runs a newer version. After this error, it retries with its earliest
+        // protocol.
         let own = Spoken::supported();
         Err(Status::failed_precondition(format!("the message is in protocol {format}, and {own_name} {own}")))
     }

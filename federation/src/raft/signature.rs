@@ -68,7 +68,8 @@ fn readmission_bytes(node: NodeId, requests: &Requests) -> Vec<u8> {
     format!("isthmus readmission\n{node}\n{}", serde_json::to_string(requests).unwrap_or_default()).into_bytes()
 }
 
-/// Signs the request of gateway `node`. A replay asks for the same keys, and changes nothing.
+/// Signs the readmission request of gateway `node`. A replay is harmless, because it requests certificates for the same
+/// keys.
 pub(crate) fn sign_readmission(
     key: &PrivateKey,
     node: NodeId,

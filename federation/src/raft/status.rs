@@ -125,7 +125,7 @@ pub(crate) struct StatusSources {
     pub(crate) growth: Growth,
     pub(crate) clocks: Clocks,
     pub(crate) lineage: LineageCheck,
-    /// The state is stale after a silence of one election timeout.
+    /// Provides the election timeout. The state is stale when no quorum has acknowledged for that long.
     pub(crate) pace: Pace,
 }
 
@@ -185,7 +185,8 @@ struct Inner {
     started: Instant,
     /// The last acknowledgement, in milliseconds after `started`; 0 before the first.
     last: AtomicU64,
-    /// The end of the pause that the leader has announced to this learner, and the connection on which it did.
+    /// The end of the heartbeat pause that the leader announced to this learner, and the connection that carried the
+    /// announcement.
     pause: Mutex<Option<(Instant, Proof)>>,
 }
 
@@ -205,8 +206,8 @@ impl QuorumAck {
         u64::try_from(self.0.started.elapsed().saturating_sub(age).as_millis()).unwrap_or(u64::MAX)
     }
 
-    /// Records that the leader is silent for `pause`, unless it loses its quorum. The `age` that it reports replaces the one that
-    /// was assumed during the last pause.
+    /// Records that the leader will send no heartbeats for `pause`, unless it loses its quorum. `age` is the leader's
+    /// reported time since the last quorum acknowledgement, and replaces the age assumed during the previous pause.
     pub(crate) fn begin_pause(&self, pause: Duration, connection: Proof, age: Option<Duration>) {
         let next = (!pause.is_zero()).then(|| (Instant::now() + pause.min(QUIET_HEARTBEAT), connection));
         let last = std::mem::replace(&mut *self.0.pause.lock(), next);

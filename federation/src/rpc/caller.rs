@@ -76,7 +76,7 @@ impl Proof {
     }
 }
 
-/// A member gateway that made a request. Only [`calling_gateway`] makes one.
+/// An authenticated member gateway that made a request. Only [`calling_gateway`] constructs this type.
 pub struct GatewayCaller(Verified);
 
 impl GatewayCaller {
@@ -126,7 +126,8 @@ pub fn verified_peer<T>(request: &Request<T>) -> Result<Verified, Status> {
     peer.verified().ok_or_else(|| Status::unauthenticated(format!("{} is no longer trusted", peer.id())))
 }
 
-/// The identity in the peer's certificate, if that is not valid. It does not authenticate the peer.
+/// Returns the identity in the peer's certificate if the certificate is not valid. The result does not authenticate the
+/// peer.
 #[must_use]
 pub fn former_identity<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
     request.extensions().get::<Caller>().and_then(|caller| caller.former.clone())

@@ -40,12 +40,13 @@ use super::peer::PeerAddress;
 use super::route::{Connect, Route, Wire};
 use super::serve::GATEWAY_WINDOW;
 
-/// How long the answer to a ping may take while other bytes arrive. A silent connection ends much sooner ([`Watched`]).
+/// The timeout of an HTTP/2 ping while other bytes still arrive. [`Watched`] closes a connection that receives nothing
+/// much sooner.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum of cached channels: twice the gateways that a federation may have, to allow for changed addresses.
 const CHANNELS_MAX: usize = 2 * isthmus_model::registry::NODES_MAX;
 
-/// How long an announced address is used. The gateway repeats it until the registry has it.
+/// How long a peer's announced address is used. The peer repeats the announcement until the registry has the address.
 const ANNOUNCED_FOR: Duration = Duration::from_secs(30);
 /// The ALPN protocol of gRPC.
 pub const ALPN_H2: &[u8] = b"h2";
@@ -54,7 +55,7 @@ pub const ALPN_H2: &[u8] = b"h2";
 /// from inside.
 pub type Siblings = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
 
-/// The addresses that replace those in the registry. Clones share them.
+/// Overrides for the gateway addresses in the registry. Clones share the overrides.
 #[derive(Clone, Default)]
 struct Addresses {
     /// The local cluster, and the internal addresses of its gateways.
@@ -82,7 +83,7 @@ impl Addresses {
 
 const ORIGIN: &str = "http://gateway";
 
-/// The settings for the channel of one caller.
+/// Returns the endpoint settings, with HTTP/2 keep-alive, for a channel that is dedicated to one caller.
 fn pinging_endpoint() -> Endpoint {
     Endpoint::from_static(ORIGIN)
         .http2_keep_alive_interval(PING_AFTER)
@@ -90,7 +91,7 @@ fn pinging_endpoint() -> Endpoint {
         .keep_alive_while_idle(true)
 }
 
-/// The means to open channels.
+/// Opens gRPC channels to other gateways over mutual TLS.
 #[derive(Clone)]
 struct Connector {
     federation: FederationDomain,
@@ -128,33 +129,36 @@ impl Dialer {
         &self.connector.federation
     }
 
-    /// Dials a member at the address in `peer` for a while, whatever the registry says.
+    /// Records the new address that `peer` has announced. It overrides the registry's address for `ANNOUNCEMENT_TTL`.
     pub(crate) fn record_move(&self, peer: PeerAddress) {
         let mut all = self.connector.addresses.announced.lock();
         all.retain(|_, known| known.at.elapsed() < ANNOUNCED_FOR);
         all.insert((peer.cluster, peer.gateway), Announcement { address: peer.east_west, at: Instant::now() });
     }
 
-    /// The address that is dialed while no route is set: a sibling's internal one, an announced one, or that in `peer`.
+    /// Returns the address to dial while no route is set. In order of preference: the gateway's cluster-internal
+    /// address, its announced address, or the address in `peer`.
     #[must_use]
     pub fn usual_address(&self, peer: &PeerAddress) -> SocketAddr {
         self.connector.addresses.of(peer)
     }
 
-    /// Moves the channels to a gateway to `route`, or back to its usual address. Their open calls fail.
+    /// Switches all channels to `peer` over to `route`, or back to the default address for `None`. Calls in flight on
+    /// these channels fail.
     pub fn set_route(&self, peer: &PeerAddress, route: Option<Route>) {
         if self.route_of(peer).send_if_modified(|known| std::mem::replace(known, route).is_some() || known.is_some()) {
             self.link(peer).wake();
         }
     }
 
-    /// Whether the channels to a gateway take a connection that it has opened, to this gateway or a relay.
+    /// Whether the channels to `peer` use a reverse connection, which the peer has opened to this gateway or to a
+    /// relay.
     #[must_use]
     pub fn is_relayed(&self, peer: &PeerAddress) -> bool {
         self.route_of(peer).borrow().as_ref().is_some_and(|route| route.is_relayed)
     }
 
-    /// A further link to a gateway, which keeps to `route`.
+    /// Returns a new, uncached link to `peer` that always uses `route`.
     #[must_use]
     pub fn link_by(&self, peer: &PeerAddress, route: Route) -> Link {
         self.new_link(peer, watch::channel(Some(route)).1)
@@ -255,12 +259,13 @@ pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tl
 
 /// Opens the connections of one channel.
 struct Opener {
-    /// Asked for each attempt, because a gateway may announce another address meanwhile.
+    /// Returns the default route. Called for each connection attempt, because the peer may announce a new address.
     usual: Box<dyn Fn() -> Route + Send + Sync>,
-    /// The route that replaces the usual one. A change ends the connection.
+    /// The route that overrides the default route. A change closes the connection.
     route: watch::Receiver<Option<Route>>,
-    /// Relays pass on only the name of a single gateway. An address that happens to be a relay's then fails as a direct
-    /// route, instead of working for as long as the gateway is attached there.
+    /// The SNI for relayed routes. It names a single gateway, and relays forward no other SNI. A direct route to an
+    /// address that happens to be a relay's therefore fails, instead of working only while the gateway is attached
+    /// there.
     relayed_sni: Option<String>,
     tls: Arc<ClientConfig>,
     monitor: Monitor,
@@ -315,7 +320,8 @@ impl Opener {
     }
 }
 
-/// The message of the error that has caused a call to fail. The layers above it only repeat it, or say "transport error".
+/// Returns the message of the innermost cause of a failed call. The outer errors only repeat that message, or say
+/// "transport error".
 #[must_use]
 pub fn root_cause(status: &Status) -> String {
     // rustls shows this error only in its debug format.

@@ -10,15 +10,15 @@ use tonic::Code;
 use super::dial::Dialer;
 use super::peer::PeerAddress;
 
-/// The time for a new connection and an answer, besides their round trips.
+/// The timeout for connecting and receiving the response, excluding network round trips.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
-/// The largest answer: a kilobyte for each takeover on record, with room.
+/// The maximum response size, in bytes: one kilobyte for each recorded takeover, plus a margin.
 const ANSWER_LEN_MAX: usize = 32 << 10;
 
 /// The result of a greeting.
 pub(crate) enum Answer {
     State(ReplicaState),
-    /// The gateway runs, with a protocol before 5.
+    /// The gateway is up, but its protocol version is below 5 and has no `Greet` call.
     Outdated,
     Silence,
 }

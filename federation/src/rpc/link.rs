@@ -26,31 +26,33 @@ use tonic::{Code, Status};
 
 use super::route::Wire;
 
-/// The interval of heartbeats on which no call depends. Many NATs and load balancers forget a flow after 30 or 60 s.
+/// The heartbeat interval while no calls depend on a link. Many NATs and load balancers drop an idle flow after 30 or
+/// 60 s.
 pub const QUIET_HEARTBEAT: Duration = Duration::from_secs(15);
 
-/// The silence after which a ping is sent for a waiting caller.
+/// How long a caller waits without receiving any bytes before the peer is pinged.
 pub(super) const PING_AFTER: Duration = Duration::from_secs(1);
 
-/// The least time for the answer to a ping. A new connection costs little, and its calls are repeated.
+/// The minimum timeout of a ping. It can be short, because reconnecting is cheap and failed calls are retried.
 const PONG_WITHIN_MIN: Duration = Duration::from_secs(2);
 
-/// The multiple of the link's patience that the answer may take.
+/// The ping timeout as a multiple of the link's hedge delay, which is twice its slowest measured round trip.
 const PATIENCES: u32 = 4;
 
 /// The time after which an unused connection is closed: two quiet heartbeats.
 const IDLE_TIMEOUT: Duration = QUIET_HEARTBEAT.saturating_mul(2);
 
-/// The time that a call has after that. The longest waits for a snapshot to be installed.
+/// How long calls in flight may continue after `IDLE_TIMEOUT`. The slowest call waits for a snapshot to be installed.
 const LAST_CALL_WITHIN: Duration = Duration::from_secs(45);
 
 /// The round trips that a call may need: TCP, TLS, the call itself, and a lost packet.
 const ROUND_TRIPS_PER_CALL: u32 = 4;
 
-/// The least pause before a failed attempt is repeated.
+/// The minimum delay before a failed attempt is retried.
 const RETRY_PAUSE_MIN: Duration = Duration::from_millis(250);
 
-/// The pause is the duration of the outage divided by this, up to that: on an urgent link, and on any other.
+/// The backoff as (divisor, maximum delay), for urgent and for idle links. The retry delay is the duration of the
+/// outage divided by the divisor.
 const URGENT_RETRIES: (u32, Duration) = (32, Duration::from_secs(10));
 const IDLE_RETRIES: (u32, Duration) = (4, Duration::from_secs(300));
 
@@ -74,7 +76,8 @@ struct Shared {
 struct State {
     round_trips: RoundTrip,
     used_at: Instant,
-    /// The time of the first call since which nothing was received. On an urgent link, the health stream waits all the time.
+    /// The start of the first call since bytes were last received. On an urgent link, the health stream is always
+    /// waiting.
     waiting_since: Option<Instant>,
     /// The number of the latest connection, and whether it is open.
     connection: (u64, bool),
@@ -98,7 +101,8 @@ impl Link {
         Self { shared: Shared::new(seed), channel: Arc::default(), open: Arc::new(open) }
     }
 
-    /// Returns the channel for one call, which begins at once.
+    /// Returns the channel for one call. The caller must start the call at once, because the liveness check starts
+    /// here.
     #[must_use]
     pub fn channel(&self) -> Channel {
         self.keep_open();
@@ -107,23 +111,24 @@ impl Link {
         self.channel.lock().get_or_insert_with(|| (self.open)(monitor())).clone()
     }
 
-    /// Restarts the idle timeout, for a stream that goes on.
+    /// Restarts the idle timeout, to keep the connection open for a long-lived stream.
     pub fn keep_open(&self) {
         self.shared.state.lock().used_at = Instant::now();
     }
 
-    /// Lets the connection end with its last call.
+    /// Drops the cached channel, so that the connection closes when its last call ends.
     pub fn release(&self) {
         self.channel.lock().take();
     }
 
-    /// Breaks the connection unless the peer shows that it lives.
+    /// Starts a liveness check, which closes the connection unless the peer responds in time.
     fn check(&self) {
         self.shared.state.lock().waiting_since.get_or_insert_with(Instant::now);
         self.shared.asked.notify_one();
     }
 
-    /// Notes that the peer may have gone or returned. Checks the connection, and ends every [`Backoff`].
+    /// Signals that the peer may have gone down or recovered. Checks the connection's liveness, and interrupts every
+    /// [`Backoff`].
     pub fn wake(&self) {
         self.check();
         self.shared.wakes.send_replace(());
@@ -142,14 +147,14 @@ impl Link {
         self.shared.state.lock().is_urgent
     }
 
-    /// The number of the open connection.
+    /// Returns the sequence number of the open connection, or `None` if no connection is open.
     #[must_use]
     pub fn connection(&self) -> Option<u64> {
         let (number, is_open) = self.shared.state.lock().connection;
         is_open.then_some(number)
     }
 
-    /// Whether a dial has failed since the last call of this.
+    /// Returns whether a dial has failed, and clears that flag.
     #[must_use]
     pub fn take_failure(&self) -> bool {
         std::mem::take(&mut self.shared.state.lock().has_failed)
@@ -172,18 +177,19 @@ impl Link {
         Ok(took)
     }
 
-    /// Adds a measurement.
+    /// Records a round-trip time sample.
     pub fn record(&self, round_trip: Duration) {
         self.shared.state.lock().round_trips.record(round_trip);
     }
 
-    /// The latest measurements.
+    /// Returns the latest round-trip time samples.
     #[must_use]
     pub fn round_trip(&self) -> RoundTrip {
         self.shared.state.lock().round_trips
     }
 
-    /// The timeout of a call that may take `near` on a fast network.
+    /// Returns the timeout of a call on this link: `base`, the timeout on a fast network, plus the round trips that a
+    /// call may need.
     #[must_use]
     pub fn allow(&self, near: Duration) -> Duration {
         near + self.round_trip().usual().unwrap_or_default() * ROUND_TRIPS_PER_CALL
@@ -195,14 +201,14 @@ impl Link {
         pause.mul_f64(self.shared.state.lock().chance.gen_range(0.875..=1.0))
     }
 
-    /// Returns the timer for one kind of repeated attempts.
+    /// Returns a new backoff timer for one retry loop.
     #[must_use]
     pub fn backoff(&self) -> Backoff {
         Backoff { link: self.clone(), wakes: self.shared.wakes.subscribe(), failing_since: None }
     }
 }
 
-/// Spaces attempts by the duration of their outage, until the link is [woken](Link::wake).
+/// A retry timer whose delay grows with the duration of the outage. [Waking](Link::wake) the link resets the delay.
 pub struct Backoff {
     link: Link,
     wakes: watch::Receiver<()>,
@@ -235,7 +241,7 @@ impl Backoff {
         self.pause(pause).await;
     }
 
-    /// Waits for `most`, or until the link is woken.
+    /// Waits for `delay`, or until the link is woken.
     pub async fn pause(&mut self, most: Duration) {
         let (_, woken) = tokio::join!(sleep(most.min(RETRY_PAUSE_MIN)), timeout(most, self.wakes.changed()));
         self.failing_since.take_if(|_| woken.is_ok());
@@ -249,22 +255,23 @@ impl Backoff {
 pub async fn ping(channel: Channel) -> Result<Duration, Status> {
     let sent = Instant::now();
     match LinkClient::new(channel).ping(Filler::default()).await {
-        // A gateway of protocol 4 takes as long to say that it knows no pings.
+        // A gateway of protocol 4 responds with UNIMPLEMENTED, which measures the round trip just as well.
         Err(status) if status.code() != Code::Unimplemented => Err(status),
         _ => Ok(sent.elapsed()),
     }
 }
 
-/// The part of a link that its channel holds.
+/// Monitors the liveness of a channel's connections, and records the results in the link's shared state.
 #[derive(Clone)]
 pub(super) struct Monitor {
     shared: Arc<Shared>,
-    /// `None` for the channel of one caller, which waits all the time, and lets the gRPC library ping.
+    /// The link's channel, for pings. `None` for a dedicated channel: its caller is always waiting, and the gRPC
+    /// library sends the pings.
     channel: Option<Weak<Slot>>,
 }
 
 impl Monitor {
-    /// The monitor for the channel of one caller.
+    /// Returns the monitor for a channel that is dedicated to one caller.
     pub(super) fn of_one_caller(round_trips: RoundTrip) -> Self {
         let shared = Shared::new(0);
         shared.state.lock().round_trips = round_trips;
@@ -275,7 +282,8 @@ impl Monitor {
         self.shared.state.lock().round_trips.record(took);
     }
 
-    /// Takes a handshake for the first measurement. A connect says nothing about the path beyond a relay.
+    /// Records the TLS handshake time as the first round-trip sample, if there is none. The TCP connect time does not
+    /// cover the path beyond a relay.
     pub(super) fn record_handshake(&self, took: Duration) {
         let round_trips = &mut self.shared.state.lock().round_trips;
         if round_trips.usual().is_none() {
@@ -306,7 +314,8 @@ impl Monitor {
         take(&mut self.channel.as_ref()?.upgrade()?.lock())
     }
 
-    /// Resolves when the peer has left a caller waiting for longer than the link explains.
+    /// Completes when the connection must close: a ping has timed out while a caller was waiting, or the connection was
+    /// idle and its drain time is over.
     async fn until_silent(self) {
         loop {
             let State { waiting_since, used_at, round_trips, .. } = *self.shared.state.lock();
@@ -318,7 +327,8 @@ impl Monitor {
                     continue;
                 }
                 None => {
-                    // The connection ends with its last call, which nothing monitors from here on.
+                    // Drop the idle channel, so that the connection closes after its last call. That call is no longer
+                    // monitored.
                     self.with_channel(Option::take);
                     return sleep(LAST_CALL_WITHIN).await;
                 }
@@ -340,7 +350,7 @@ impl Monitor {
     }
 }
 
-/// A connection whose reads fail once its monitor gives up.
+/// A connection whose reads fail with `TimedOut` once its monitor has timed out.
 pub(super) struct Watched {
     wire: Box<dyn Wire>,
     monitor: Monitor,

@@ -1,4 +1,4 @@
-//! The byte streams below the channels between gateways, and the ways to open them.
+//! Connectors and routes, which open the byte streams that carry gRPC channels between gateways.
 
 use std::io;
 use std::net::SocketAddr;
@@ -54,7 +54,8 @@ impl Connect {
         Self { open, resolve: None }
     }
 
-    /// Has the dialer try all addresses that `resolve` returns for a name, and take each for a load balancer's.
+    /// Sets the resolver for host names. The dialer tries every resolved address, and assumes that each belongs to a
+    /// load balancer.
     #[must_use]
     pub fn resolving<F>(self, resolve: impl Fn(HostPort) -> F + Send + Sync + 'static) -> Self
     where
@@ -64,12 +65,12 @@ impl Connect {
     }
 }
 
-/// The way in which the connections to one gateway are opened.
+/// The connector and the host through which connections to one gateway are opened.
 #[derive(Clone)]
 pub struct Route {
     connect: Connect,
     pub(super) host: HostPort,
-    /// Whether the time to connect says nothing about the round trip.
+    /// Whether the route passes a relay. The connect time then does not measure the round trip to the gateway.
     pub(super) is_relayed: bool,
 }
 
@@ -80,13 +81,14 @@ impl Route {
         Self { connect, host: host.into(), is_relayed: false }
     }
 
-    /// A route on which the relay at `host` passes connections on.
+    /// A route through the relay at `host`.
     #[must_use]
     pub fn relayed(connect: Connect, host: impl Into<HostPort>) -> Self {
         Self { is_relayed: true, ..Self::new(connect, host) }
     }
 
-    /// Returns the addresses of the route's name. `None` if it has an address, or its connector takes names.
+    /// Resolves the route's host name. Returns `None` if the host is already an IP address, or the connector resolves
+    /// names itself.
     pub(super) async fn resolve(&self) -> io::Result<Option<Vec<SocketAddr>>> {
         match (self.host.address(), &self.connect.resolve) {
             (Some(NO_ADDRESS), _) => Err(io::Error::new(io::ErrorKind::HostUnreachable, "it advertises no address")),

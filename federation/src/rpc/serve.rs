@@ -30,12 +30,12 @@ use super::caller::{Caller, Proof};
 
 /// Connections queued for the server. It takes them at once, so the queue is usually empty.
 const WAITING_MAX: usize = 64;
-/// The receive window of a connection between gateways, in bytes, for `isthmus cluster test`: as much as a session's
-/// may grow to. Every call is read at once.
+/// The HTTP/2 receive window between gateways, in bytes. It equals a session's maximum window, for the throughput
+/// measurement of `isthmus cluster test`. Every call's data is read at once.
 pub(super) const GATEWAY_WINDOW: u32 = 16 << 20;
 /// Header bytes of one call, decoded.
 const HEADERS_LEN_MAX: u32 = 16 << 10;
-/// Streams reset by the peer that may wait to be noticed (rapid reset, CVE-2023-44487).
+/// The maximum number of streams that the peer has reset before the server accepted them (rapid reset, CVE-2023-44487).
 const RESETS_PENDING_MAX: usize = 20;
 /// How long a peer may leave sent data unread: longer than a ping may wait. A peer that does not read never receives
 /// the close of its connection either, and would keep its slot.
@@ -48,22 +48,23 @@ pub struct Limits {
     calls: u32,
     /// The receive window, in bytes; `None` for the library's 1 MiB.
     window: Option<u32>,
-    /// The silence after which an HTTP/2 ping is sent.
+    /// The idle time after which an HTTP/2 ping is sent.
     ping_after: Duration,
-    /// The time for the answer to a ping.
+    /// The timeout for the acknowledgement of a ping.
     pong_within: Duration,
 }
 
 impl Limits {
-    /// For other gateways. Raft pipelines a handful of calls, and the health stream holds one. On a slow link, a ping
-    /// waits behind a piece of a snapshot. Pings only free the slots of dead callers, and a relay passes thousands.
+    /// The limits for other gateways. Raft pipelines a few calls, and the health stream uses one. The ping timeout is
+    /// long, because a ping can queue behind a snapshot chunk on a slow link. Pings are rare: they only free the slots
+    /// of dead callers, and a relay forwards thousands.
     pub const GATEWAYS: Self = Self {
         calls: 64,
         window: Some(GATEWAY_WINDOW),
         ping_after: Duration::from_secs(60),
         pong_within: Duration::from_secs(20),
     };
-    /// For gateways that join.
+    /// The limits for gateways that are joining the federation.
     pub const NEWCOMERS: Self = Self::for_anyone(Self::GATEWAYS.calls);
 
     /// For clients that need no certificate, with at most `calls` concurrent calls.

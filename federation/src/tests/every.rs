@@ -221,7 +221,8 @@ pub(super) fn signed() -> LogEntry {
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch)) }
 }
 
-/// An entry with the commands of protocol 5, and each kind of change that a return carries.
+/// Returns a log entry with the commands of protocol 5, including each kind of change that is merged when a gateway
+/// rejoins after a takeover.
 pub(super) fn roles_and_returns() -> LogEntry {
     let (west, node) = (|| valid::<ClusterName>("us-west"), fixture::member("us-west", "us-west-1", 2));
     let (token, mut vips) = (TokenId::from_random([1; 8]), VipTable::default());

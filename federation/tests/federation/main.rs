@@ -70,7 +70,8 @@ async fn writes_go_on_without_one_and_staleness_shows_without_two() {
     for gateway in [&east, &west, &eu] {
         gateway.stands("three voters", |status| status.voters == [1, 2, 3]).await;
     }
-    // A joint configuration lists the same voters, and still needs the first. It ends before the second write.
+    // Write twice to wait for the end of joint consensus, which lists the same voters but still needs the first gateway
+    // for a quorum.
     for _ in 0..2 {
         east.mint(&east_place, Duration::from_secs(60)).await;
     }

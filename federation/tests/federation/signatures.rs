@@ -37,7 +37,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
     let (west_place, west) = joined("us-west", &east).await;
     west.sees("that a new federation signs", |registry| registry.requires_signatures()).await;
 
-    // Many writes of one gateway overtake each other.
+    // Concurrent writes from one gateway arrive out of order.
     let set = |number: usize| {
         let command =
             Command::SetExport { service: format!("shop/s{number}").parse().expect("valid"), export: export(9080) };

@@ -42,8 +42,8 @@ fn begin_roles() -> Command {
     Command::SetRole { cluster: "us-east".parse().expect("valid"), role: ClusterRole::Keeper }
 }
 
-/// A founder whose registry has the exports already. They are put into its JSON, because proposing them takes longer than
-/// the test may.
+/// Starts a founding gateway whose registry already has `EXPORTS` exports. They are inserted into the registry's JSON,
+/// because proposing them through Raft is too slow for a test.
 async fn large_founder() -> (Place, Gateway) {
     let (place, listener) = Place::new("us-east").await;
     let mut member = member::found(&place.name, &place.data()).expect("founds");

@@ -73,7 +73,8 @@ async fn the_previous_version_is_served_and_an_incompatible_one_gets_a_remedy() 
 async fn an_entry_that_only_a_newer_version_knows_is_not_taken() {
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
-    // After a join, the leader writes by itself until the root's key is sealed to the new gateway.
+    // Wait for the log to settle: after a join, the leader appends entries until the root's key is sealed to the new
+    // gateway.
     west.sees("the root's key", |registry| {
         registry.trust().is_some_and(|trust| trust.is_keeper(&trust.issuer().key, 2))
     })

@@ -6,9 +6,11 @@ use crate::error::WireError;
 use crate::field;
 use crate::observe::{ClusterResults, Comparison, Move};
 
-/// The comparisons in one message. A data plane with more bad services judges the others alone.
+/// The maximum number of comparisons in one message. A data plane evaluates any further degraded services from its own
+/// results alone.
 pub const REPORTS_MAX: usize = 64;
-/// More than any sum in a report, and so small that no sum of them is infinite.
+/// The upper bound for each total in a report: above any real value, but low enough that adding totals never reaches
+/// infinity.
 const SUM_MAX: f64 = 1e12;
 
 /// Encodes reports.
@@ -71,7 +73,7 @@ fn decode_results(record: &ClusterResults) -> Result<(Group, Tally), WireError> 
     Ok((group, Tally { calls, failed, late, cost, squares: at_most(record.squares, cost), seconds, refused }))
 }
 
-/// A NaN would stay in every sum that it is added to.
+/// Clamps `number` to `0..=max`. NaN becomes 0, because it would propagate through every sum.
 fn at_most(number: f64, most: f64) -> f64 {
     if number > 0.0 { number.min(most) } else { 0.0 }
 }

@@ -88,10 +88,10 @@ pub enum WireError {
     /// More routes than a service can have.
     #[error("services.routes: {0}: check the peer's version")]
     Routes(#[from] TooLarge),
-    /// Bytes that are no protobuf.
+    /// The bytes are not a valid protobuf message.
     #[error("{field} is not a valid protobuf message: check the peer's version")]
     Malformed {
-        /// The message.
+        /// The name of the malformed message.
         field: &'static str,
     },
     /// A required field is missing.

@@ -115,7 +115,8 @@ pub fn apply(offered: &mut Offered, update: &HealthUpdate) -> Result<(), WireErr
     Ok(())
 }
 
-/// Returns the state of a gateway after a message that was `heard_at` that time. Links and the summary stay as they are `known`.
+/// Applies an `update` that arrived at `heard_at` to a peer's `known` state, and returns the new state. Links and the
+/// summary are unchanged.
 ///
 /// # Errors
 /// When the message is invalid.

@@ -13,17 +13,17 @@ use crate::error::WireError;
 use crate::health::summary;
 use crate::{field, peer};
 
-/// The most source addresses of one gateway's sidecars: twice the connections of its control port.
+/// The maximum number of sidecar source addresses per gateway: twice the connection limit of its control port.
 pub const SIDECAR_SOURCES_MAX: usize = 32_768;
 
-/// The gateway that gets a stream.
+/// The gateway that receives a health stream.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Watcher {
-    /// Its id.
+    /// The watcher's node id.
     pub node: NodeId,
-    /// Whether it is of the sender's cluster.
+    /// Whether the watcher is in the sender's cluster.
     pub is_sibling: bool,
-    /// Whether the sender is its hub.
+    /// Whether the sender is the watcher's hub.
     pub is_client: bool,
 }
 
@@ -42,7 +42,8 @@ fn micros(round_trip: Duration) -> u32 {
     u32::try_from(round_trip.as_micros()).unwrap_or(u32::MAX)
 }
 
-/// Returns the message that brings a watcher from the links that it got `before` to the present ones, if it needs one.
+/// Returns the incremental update from the links that the watcher received `before` to `links`, or `None` if nothing
+/// changed for the watcher.
 #[must_use]
 pub fn changes(before: Option<(&Links, Watcher)>, links: &Links, watcher: Watcher) -> Option<peer::Links> {
     let head = |links: &Links| {
@@ -84,7 +85,7 @@ pub fn are_alike(old: &Links, new: &Links) -> bool {
         && old.heard.diff(&new.heard).map(key).all(|id| timeless(old, id) == timeless(new, id))
 }
 
-/// Returns the links after a message.
+/// Applies an incremental update to the `known` links, and returns the result.
 ///
 /// # Errors
 /// If a list has more entries than a federation has gateways.
@@ -101,7 +102,7 @@ pub fn apply(known: &Links, message: &peer::Links) -> Result<Links, WireError> {
     Ok(Links { relays: message.relays, heard, undialed, absent })
 }
 
-/// Converts to the whole lists of protocol 5.
+/// Encodes `links` for protocol 5, which sends full lists instead of changes.
 #[must_use]
 pub fn encode_lists(links: &Links, watcher: Watcher) -> peer::Links {
     let attached =

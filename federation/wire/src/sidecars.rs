@@ -26,6 +26,6 @@ pub(crate) fn decode(records: &[peer::SidecarGroup]) -> Result<Sidecars, WireErr
         ids.shrink_to_fit();
         SidecarGroup { variant: record.variant.map(VariantId), ids }
     };
-    // Only sidecars count against the limits, so neither repeated ones nor a group without any may take memory.
+    // Drop duplicate ids and empty groups: the limits count only distinct sidecars, so nothing else may use memory.
     Ok(records.iter().filter(|record| !record.ids.is_empty()).map(group).collect())
 }

@@ -84,7 +84,7 @@ pub struct Asked {
     pub addresses: HashSet<IpAddr>,
     /// The workload's address. Services with an instance there need no subscription.
     pub own_address: Option<IpAddr>,
-    /// Its address of the other family, for which the same holds.
+    /// The workload's address of the other IP family. Services with an instance there need no subscription either.
     pub second_address: Option<IpAddr>,
     /// The workload's name, by which policies may select it.
     pub workload: Option<WorkloadName>,
@@ -99,12 +99,13 @@ impl Asked {
         self.own_address.into_iter().chain(self.second_address)
     }
 
-    /// The workload as policies see it, at each of its addresses: a Service may list only one.
+    /// Returns a policy target for each of the workload's addresses, because a Service may list only one address.
     fn targets(&self) -> impl Iterator<Item = PolicyTarget<'_>> {
         self.own_addresses().map(|own| PolicyTarget::Workload(self.workload.as_ref(), own))
     }
 
-    /// Returns the selectors that mean the same to the sidecar. They are empty if none selects it.
+    /// Translates a policy's `selectors` for the sidecar's view. Returns an empty list if none selects the sidecar's
+    /// workload.
     fn selectors(&self, full: &View, selectors: &[Selector]) -> Vec<Selector> {
         let mut all: Vec<_> = self.targets().flat_map(|own| full.selectors_for_sidecar(selectors, own)).collect();
         all.dedup();

@@ -93,7 +93,7 @@ impl RootAuthority {
         Self::new(federation, PrivateKey::load(key)?, certificate.der().to_vec())
     }
 
-    /// As [`adopt`](Self::adopt), from the contents of the two files.
+    /// Like [`adopt`](Self::adopt), but takes the PEM contents of the certificate and key files.
     ///
     /// # Errors
     /// As [`adopt`](Self::adopt).
@@ -261,12 +261,12 @@ impl RootAuthority {
     /// Signs a takeover of the registry.
     ///
     /// # Errors
-    /// [`IdentityError::KeyMismatch`] if it names another root.
+    /// [`IdentityError::KeyMismatch`] if `takeover` names another root.
     pub fn sign_takeover(&self, takeover: Takeover) -> Result<SignedTakeover, IdentityError> {
         crate::takeover::sign(&self.key, takeover)
     }
 
-    /// Signs that the root with the certificate `next` replaces this one.
+    /// Signs a statement that the root certificate `next` replaces this root.
     ///
     /// # Errors
     /// [`IdentityError::Crypto`].

@@ -1,5 +1,5 @@
-//! The one dialer of sessions, gateways' channels and joins. It staggers attempts over all ways to a peer, as RFC 8305
-//! does: an attempt that is overdue goes on, and another begins beside it.
+//! The dialer for sessions, gateway channels and joins. It staggers attempts over all paths to a peer, as in RFC 8305:
+//! an overdue attempt keeps running, and another starts in parallel.
 //!
 //! | state of a path | its next attempt begins |
 //! | --- | --- |
@@ -8,9 +8,9 @@
 //! | connected, no handshake | when the handshake is overdue, with small segments |
 //! | failed | never |
 //!
-//! Until its health checks notice, a load balancer sends connections to a machine without power too, and repeated SYNs go
-//! the same way. A handshake has a connection's first full-size packets, and some tunnels drop those without telling the
-//! sender (RFC 2923 §2.1).
+//! Until its health checks fail, a load balancer also sends connections to a dead machine, and retransmitted SYNs go to
+//! the same machine. The handshake carries a connection's first full-size packets, which some tunnels drop without
+//! notifying the sender (RFC 2923 §2.1).
 
 use std::fmt::Display;
 use std::future::poll_fn;
@@ -24,26 +24,27 @@ use parking_lot::Mutex;
 use tokio::sync::SetOnce;
 use tokio::time::{Instant, timeout_at};
 
-/// The most sockets that one dial opens. The last is kept for a way that becomes known late.
+/// The most sockets that one dial opens. The last socket is reserved for a path that is discovered during the dial.
 pub const SOCKETS_MAX: usize = 10;
-/// How many of them may follow each other quickly at a load balancer. If one of two machines is dead, all of these fail
-/// once in 128 times.
+/// The most sockets that a dial opens to load balancers in quick succession. If one of two backends is dead, all these
+/// attempts fail in 1 of 128 dials.
 const QUICK_SOCKETS_MAX: usize = 7;
-/// The quick attempts of a way, also if other ways have used those up.
+/// The number of quick attempts that a path gets even if other paths have used up [`QUICK_SOCKETS_MAX`].
 const QUICK_PER_WAY_MIN: usize = 3;
-/// The usual and the least time between two attempts (RFC 8305 §5).
+/// The default and the minimum delay between two connection attempts (RFC 8305 §5).
 const NEXT_AFTER: Duration = Duration::from_millis(250);
 const NEXT_AFTER_MIN: Duration = Duration::from_millis(100);
-/// The time after which opening a connection has failed: enough for three lost SYNs, and less than the 10 s after which
-/// many clients give up without learning why.
+/// The timeout for opening a connection. It allows for three lost SYNs, and expires before the 10 s timeout of many
+/// clients, so that they receive the reason.
 pub const OPEN_WITHIN: Duration = Duration::from_secs(8);
-/// The least patience for a handshake that a gateway passes on. The connect to that gateway does not measure the path.
+/// The minimum delay before a relayed handshake is hedged. The TCP connect measures only the round trip to the relay,
+/// not the whole path.
 pub const RELAYED_PATIENCE_MIN: Duration = Duration::from_secs(1);
-/// The round trips to a relay that a connection through it may take, up to twice [`OPEN_WITHIN`]. It takes seven if the peer is
-/// as far from the relay, and has to dial back.
+/// The timeout of a relayed dial, in round trips to the relay, capped at twice [`DIAL_TIMEOUT`]. A dial takes seven
+/// round trips if the peer is equally far from the relay and has to dial back.
 const RELAYED_ROUND_TRIPS: u32 = 10;
-/// The least time for a connection that only a gateway can pass on. Beyond a near one, the path may be long: two links of 1.2 s
-/// with a dial-back take 8.4 s.
+/// The minimum dial timeout for a peer that is reachable only through a relay. The path beyond a nearby relay may be
+/// slow: two links of 1.2 s with a dial-back take 8.4 s.
 const RELAYED_OPEN_WITHIN: Duration = Duration::from_millis(9_500);
 /// The payload of a small segment, in bytes. With all headers it fits the least MTU of IPv6, 1,280 (RFC 8200 §5).
 pub const SMALL_SEGMENT: u32 = 1_200;
@@ -62,27 +63,28 @@ pub enum Segments {
     Small,
 }
 
-/// One way to a peer.
+/// One network path to a peer.
 #[derive(Clone, Debug)]
 pub struct Way<A> {
-    /// The address, which also identifies the way.
+    /// The address to dial, which also identifies the path.
     pub address: A,
-    /// Whether a further connection may reach another machine.
+    /// Whether the address is a load balancer, so that a new connection may reach another machine.
     pub is_balanced: bool,
-    /// The least time after which a handshake is overdue.
+    /// The minimum delay before a pending handshake is hedged with another attempt.
     pub patience_min: Duration,
-    /// For a detour, the time for which it waits while a direct way is being tried.
+    /// Set for a fallback path: the delay before its first attempt while a direct path is being tried.
     pub detour_after: Option<Duration>,
 }
 
 impl<A> Way<A> {
-    /// A direct way.
+    /// Creates a direct path.
     pub fn new(address: A, is_balanced: bool) -> Self {
         Self { address, is_balanced, patience_min: Duration::ZERO, detour_after: None }
     }
 }
 
-/// The duration of the first TCP connect on a direct way, which is a round trip. The caller of a dial can watch it.
+/// The duration of the first successful TCP connect on a direct path: one round trip. The caller can read it while the
+/// dial is running.
 pub type Progress = SetOnce<Duration>;
 
 /// The reason why a dial has failed.
@@ -92,7 +94,7 @@ pub enum NotOpened {
     Connect(io::Error),
     /// The handshake failed.
     Handshake(io::Error),
-    /// [`OPEN_WITHIN`] has passed. The text says how far the dial got, and what to check.
+    /// [`DIAL_TIMEOUT`] has passed. The text says how far the dial got, and what to check.
     TimedOut(&'static str),
 }
 
@@ -108,7 +110,7 @@ impl From<NotOpened> for io::Error {
 enum Stage<C, H> {
     Connecting(Pin<Box<C>>),
     Handshake(Pin<Box<H>>),
-    /// Failed, or closed because another attempt has shown what the way does.
+    /// The attempt failed, or was cancelled (`None`) because another TCP connect on the same path finished first.
     Ended(Option<NotOpened>),
 }
 
@@ -125,14 +127,14 @@ impl<A, C, H> Attempt<A, C, H> {
         !matches!(self.stage, Stage::Ended(_))
     }
 
-    /// Whether a router has reported a dead machine behind a load balancer. Another attempt may reach one that lives.
+    /// Whether the connect to a load balancer failed with "host unreachable". Another attempt may reach a live backend.
     fn has_missed(&self) -> bool {
         let Stage::Ended(Some(NotOpened::Connect(error))) = &self.stage else { return false };
         self.way.is_balanced && error.kind() == io::ErrorKind::HostUnreachable
     }
 }
 
-/// Returns the time and the segments of the next attempt on `way`, in a dial that `began` then.
+/// Returns the start time and segment size of the next attempt on a path, if any. `began` is the start of the dial.
 fn schedule<A: PartialEq, C, H>(way: &Way<A>, all: &[Attempt<A, C, H>], began: Instant) -> Option<(Instant, Segments)> {
     let own = || all.iter().filter(|attempt| attempt.way.address == way.address);
     let Some(last) = own().next_back() else {
@@ -162,7 +164,7 @@ fn schedule<A: PartialEq, C, H>(way: &Way<A>, all: &[Attempt<A, C, H>], began: I
     is_open.then_some((at, if handshake_overdue.is_some() { Segments::Small } else { Segments::Full }))
 }
 
-/// Returns the attempt that is due first. Repeats leave a socket for each untried way.
+/// Returns the attempt that is due first. Retries must leave one socket for each untried path.
 fn next_attempt<A: PartialEq, C, H>(
     mut ways: Vec<Way<A>>,
     all: &[Attempt<A, C, H>],
@@ -175,7 +177,7 @@ fn next_attempt<A: PartialEq, C, H>(
     ways.into_iter().filter_map(|way| Some((schedule(&way, all, began)?, way))).min_by_key(|((at, _), _)| *at)
 }
 
-/// Returns the time after which a dial with these attempts has failed.
+/// Returns the dial's overall timeout, which relayed attempts may extend.
 fn time_for<A, C, H>(all: &[Attempt<A, C, H>]) -> Duration {
     let relayed = all.iter().filter(|attempt| attempt.way.patience_min >= RELAYED_PATIENCE_MIN);
     let time = |attempt: &Attempt<A, C, H>| {
@@ -185,12 +187,12 @@ fn time_for<A, C, H>(all: &[Attempt<A, C, H>]) -> Duration {
     relayed.filter_map(time).max().unwrap_or(OPEN_WITHIN)
 }
 
-/// Returns the first connection whose handshake succeeds, with its address. `ways` returns the ways, best first. It is
-/// asked again and again, because they may change during the dial.
+/// Returns the first connection whose handshake succeeds, with its address. `ways` returns the paths, best first, and
+/// is called repeatedly because the paths may change during the dial.
 ///
 /// # Errors
-/// When all ways have failed, the error of the direct attempt that got furthest and began last: a server ends handshakes
-/// that take long.
+/// When all paths have failed, the error of the direct attempt that got furthest. Ties go to the latest attempt,
+/// because the server may have timed out earlier handshakes.
 pub async fn dial<A, S, T, C, H>(
     ways: impl Fn() -> Vec<Way<A>>,
     connect: impl Fn(A, Segments) -> C,
@@ -229,7 +231,7 @@ where
     }))
 }
 
-/// Ready when an attempt has reached its next stage, with the connection if that is open.
+/// Polls the attempts until one changes its stage. Returns the connection if its handshake has succeeded.
 fn advance<
     A: Clone + Display + PartialEq,
     S,
@@ -248,7 +250,7 @@ fn advance<
             Stage::Connecting(connecting) => match connecting.as_mut().poll(cx) {
                 Poll::Ready(Ok(socket)) => {
                     let took = *attempt.connected_in.insert(attempt.began.elapsed());
-                    // Fails for all but the first.
+                    // Only the first `set` succeeds, so later connect times are ignored.
                     let _ = attempt.way.detour_after.is_none().then(|| progress.set(took));
                     Stage::Handshake(Box::pin(handshake(socket)))
                 }
@@ -290,10 +292,10 @@ fn best_error<A, C, H>(mut attempts: Vec<Attempt<A, C, H>>) -> NotOpened {
     last.unwrap_or_else(|| NotOpened::Connect(io::Error::other("the peer has no address")))
 }
 
-/// Like [`dial`], for a connection whose handshake others make.
+/// Like [`dial`], but only opens the TCP connection, without a handshake.
 ///
 /// # Errors
-/// As there.
+/// The same as for [`dial`].
 pub async fn dial_tcp<A: Clone + Display + PartialEq, S, C: Future<Output = io::Result<S>>>(
     ways: Vec<Way<A>>,
     connect: impl Fn(A) -> C,
@@ -322,11 +324,12 @@ mod tests {
 
     use super::*;
 
-    /// The ways, the fate of each attempt in turn, the attempts with their times, and the result.
+    /// Columns: the paths, the outcome of each attempt in turn, the expected attempts with their start times, and the
+    /// expected result.
     ///
-    /// A capital letter is a load balancer, and `x` and `y` are detours; `z` becomes known after 6 s. A fate is the
-    /// milliseconds of the connect and of the handshake, where `-` never ends, `!` fails, and `?` is an unreachable host. The
-    /// last fate repeats. `s` marks small segments. `r` is a relay.
+    /// A capital letter is a load balancer, `r` is a relay, and `x` and `y` are fallback paths; `z` is discovered after
+    /// 6 s. An outcome is `connect/handshake` in milliseconds, where `-` never ends, `!` fails, and `?` is an
+    /// unreachable host. The last outcome repeats. `s` marks small segments.
     const TABLE: &str = "
         a   | 800/800         | a0                                            | a
         a   | 1080/80         | a0                                            | a

@@ -23,8 +23,8 @@ use crate::error::{IdentityError, VerifyError};
 use crate::file::encode_pem;
 use crate::key::PrivateKey;
 
-/// Returns the certificate request for `key`. istiod takes the name from the caller's token; cert-manager's istio-csr
-/// also wants it in the request, as the SPIFFE ID `name`, and nothing else.
+/// Returns a CSR for `key` in PEM. istiod takes the identity from the caller's token, but cert-manager's istio-csr also
+/// requires the SPIFFE ID `name` as the only name in the CSR.
 ///
 /// # Errors
 /// [`IdentityError::Crypto`] when signing fails.

@@ -31,8 +31,8 @@ pub fn pinned_client_config(
     client_config(Arc::new(PinnedServer { root, federation, expected }), own, alpn)
 }
 
-/// Returns a client configuration that accepts any server, for fetching [successions](crate::succession), which prove
-/// themselves. Nothing else may be sent or believed on such a connection.
+/// Returns a client configuration that accepts any server, for fetching [successions](crate::succession), which carry
+/// their own signatures. No other data may be sent or trusted on such a connection.
 #[must_use]
 pub fn unverified_client_config(alpn: &[&[u8]]) -> Arc<ClientConfig> {
     client_config(Arc::new(AnyServer), None, alpn)

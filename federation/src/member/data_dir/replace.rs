@@ -1,7 +1,7 @@
 //! Replaces the membership in a data directory.
 //!
-//! A gateway that joins again does so in a subdirectory, and gives nothing up until that has worked. `node.json` always moves
-//! last, so that each step can be repeated after a crash.
+//! A gateway joins again in a subdirectory, and keeps its current files until that join succeeds. `node.json` is always
+//! moved last, so that each step can be repeated after a crash.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -14,7 +14,7 @@ use super::{DataDir, DataDirError};
 const NEXT: &str = "membership.next";
 const REPLACED: &str = "membership.old";
 
-/// Accepts the failure of an operation on a `path` that does not exist.
+/// Treats `NotFound` as success, and adds `path` to any other error.
 fn unless_missing(path: &Path, result: std::io::Result<()>) -> Result<(), DataDirError> {
     match result {
         Err(source) if source.kind() != ErrorKind::NotFound => {
@@ -33,7 +33,7 @@ impl DataDir {
         self.move_membership(&self.path.join(format!("lost-{}", now.0)))
     }
 
-    /// The directory in which a member joins again.
+    /// Opens the staging subdirectory that a gateway uses when it joins again.
     ///
     /// # Errors
     /// [`DataDirError::Io`].
@@ -41,7 +41,7 @@ impl DataDir {
         Self::open(&self.path.join(NEXT))
     }
 
-    /// Puts the next membership in place, if its join is complete. Keeps the one that it replaces, and no earlier one.
+    /// Installs the staged membership, if its join is complete. Only the most recently replaced membership is kept.
     ///
     /// # Errors
     /// [`DataDirError::Io`].

@@ -86,7 +86,7 @@ impl Election {
         match answer {
             Ok(opinion) => {
                 let opinion = opinion.into_inner();
-                // A leader's appends would not do, because they wait for disks.
+                // Measure the round trip on pre-votes, because AppendEntries latency includes disk writes.
                 self.dialer.link(address).record(asked.elapsed());
                 self.clocks.record_sample(voter, opinion.clock_ms, Some(asked.elapsed()));
                 if let Some(micros) = opinion.distance_us {
@@ -135,7 +135,7 @@ impl ElectionService {
         Self(election, leadership)
     }
 
-    /// Checks that a candidacy comes from the member that it names.
+    /// Checks that a pre-vote or transfer request comes from the member that it names.
     fn check_candidacy(&self, request: Request<Candidacy>) -> Result<(GatewayCaller, Candidacy), Status> {
         let caller = caller::calling_gateway(&request)?;
         let candidacy = request.into_inner();
@@ -164,7 +164,7 @@ impl election_server::Election for ElectionService {
         let election = &self.0;
         let has_all = last_of(&candidacy) >= election.last_entry().await;
         let metrics = election.raft.metrics().borrow().clone();
-        // Start the check during the pre-vote, so that it does not delay the vote itself.
+        // Start verifying that the candidate is a voter during the pre-vote, so that the real vote is not delayed.
         let votes = self.1.is_voter(&caller, candidacy.node, &metrics);
         let distance = election.own_distance(metrics.id, &voters(&metrics));
         Ok(Response::new(Opinion {

@@ -1,5 +1,5 @@
-//! State shared by the election modules: when a leader was last heard, the voters' distances, and whether heartbeats
-//! are enabled.
+//! State shared by the election modules: the last leader contact, the voters' median round trips, and whether
+//! heartbeats are enabled.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -39,14 +39,14 @@ pub(crate) struct Election {
     pub(super) clocks: Clocks,
     pub(super) quorum: QuorumAck,
     pub(super) writer: Writer,
-    /// While it is set, no entries are sent.
+    /// While the suspension is active, the leader sends no entries.
     rest: Suspension,
     pub(super) pace: Pace,
     pub(super) shared: Arc<ElectionState>,
 }
 
 pub(super) struct ElectionState {
-    /// The time at which a leader was last heard, or a vote granted.
+    /// When this replica last received a leader's message or granted a vote.
     heard: Mutex<Instant>,
     /// The distance that each voter reported: its median round trip to the others.
     pub(super) distances: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
@@ -69,7 +69,7 @@ impl Election {
         Self { raft, log, dialer, lineage, clocks, quorum, writer, rest, pace, shared: Arc::new(shared) }
     }
 
-    /// Notes that a leader was heard just now, or a vote given.
+    /// Resets the election timer, after a leader's message or a granted vote.
     pub(crate) fn record_contact(&self) {
         *self.shared.heard.lock() = Instant::now();
     }
@@ -109,7 +109,7 @@ impl Election {
         }
     }
 
-    /// The usual round trip to each other voter; `None` where none is measured.
+    /// Returns the median round-trip time to each other voter; `None` for a voter without samples.
     pub(super) fn round_trips(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Option<Duration>> {
         let members = self.raft.metrics().borrow().membership_config.clone();
         let usual = |voter| self.dialer.link(members.membership().get_node(voter)?.0.as_ref()?).round_trip().usual();

@@ -134,13 +134,14 @@ impl Election {
     }
 }
 
-/// The candidate with the shortest distance to the others; any candidate if none reported a distance.
+/// Returns the candidate with the lowest median round trip to the other voters; any candidate if none has reported it.
 fn nearest_candidate(candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
     let distance = |candidate: &(&NodeId, &Option<Duration>)| candidate.1.unwrap_or(Duration::MAX);
     candidates.iter().min_by_key(distance).map(|(candidate, _)| *candidate)
 }
 
-/// The candidate to which a leader with distance `own` yields: one that is nearer by a third, and by [`GAIN_MIN`].
+/// Returns the candidate to transfer leadership to, if its median round trip is below the leader's `own` by a third,
+/// and by at least [`GAIN_MIN`].
 fn nearer_candidate(own: Duration, candidates: &BTreeMap<NodeId, Option<Duration>>) -> Option<NodeId> {
     let candidate = nearest_candidate(candidates)?;
     let distance = (*candidates.get(&candidate)?)?;

@@ -1,4 +1,4 @@
-//! The leader's next step, for given members and replicas.
+//! Tests of the leader's next membership change, for given members and replicas.
 
 use isthmus_model::fixture;
 
@@ -124,7 +124,7 @@ fn a_new_address_is_written_to_the_membership() {
     assert!(matches!(step, Some(Step::Readdress(1, _))), "{step:?}");
 }
 
-/// Gateways 1, 2, … of the clusters with these numbers, all up to date.
+/// Builds up-to-date gateways with ids 1, 2, …, one for each cluster number in `clusters`.
 fn in_clusters(clusters: &[u8], voters: &[NodeId]) -> (BTreeMap<NodeId, Node>, View) {
     let member =
         |(key, cluster): (u8, &u8)| (key.into(), fixture::member(&format!("c{cluster}"), &format!("r{cluster}"), key));

@@ -72,7 +72,7 @@ pub(crate) struct Agreement {
     registry: watch::Receiver<Arc<Registry>>,
     /// The maximum number of voters.
     voters_max: usize,
-    /// The last snapshot that others were asked about, whether it is accepted, and when that was.
+    /// The digest of the last snapshot checked with witnesses, whether it was accepted, and the time of the check.
     judged: Arc<Mutex<Option<(Digest, bool, Instant)>>>,
     asked: Arc<AtomicUsize>,
 }
@@ -101,7 +101,8 @@ impl Agreement {
     /// ask.
     ///
     /// # Errors
-    /// `UNAVAILABLE`, after which the leader tries again: others may have it by then.
+    /// `UNAVAILABLE` if the snapshot is not confirmed. The leader retries, and the witnesses may have the snapshot by
+    /// then.
     pub(super) async fn verify_with_witnesses(
         &self,
         raft: &Raft,
@@ -147,7 +148,7 @@ impl Agreement {
         let mut answers: FuturesUnordered<_> = witnesses
             .map(|witness| async move { Some((&witness.cluster, self.ask_witness(witness, head).await?)) })
             .collect();
-        // Siblings count once: they are stolen together.
+        // Count each cluster once, because its gateways would be compromised together.
         let mut all = BTreeSet::new();
         while let Some(answer) = answers.next().await {
             all.extend(answer);

@@ -8,7 +8,8 @@ use tonic::Status;
 use crate::raft::message::Head;
 use crate::raft::types::Encoded;
 
-/// The largest snapshot: a registry of 50,000 exports has some 10 MB, and a federation a few times as much.
+/// The maximum snapshot size, in bytes. A registry with 50,000 exports takes about 10 MB, and a federation a few times
+/// as much.
 pub(crate) const SNAPSHOT_LEN_MAX: u64 = 512 << 20;
 
 /// The reason that a chunk is refused.

@@ -18,7 +18,8 @@ use crate::raft::codec;
 use crate::raft::protocol::LATEST;
 use crate::raft::types::{Image, LogId, StoredMembership};
 
-/// The protocol of the version that wrote it → the checkpoint. That version has understood all entries up to it.
+/// Stores the checkpoint under the protocol version of its writer. That version has understood all entries that the
+/// checkpoint covers.
 const CHECKPOINT: TableDefinition<'_, u32, &[u8]> = TableDefinition::new("checkpoint");
 
 /// The state after the last applied entry. Cheap to clone.
@@ -47,11 +48,13 @@ pub(crate) struct Checkpoint {
 
 impl Checkpoint {
     pub(crate) async fn write(&self) {
-        // In this order: a snapshot is due before its entry counts as applied.
+        // Read `applied` first: the state machine schedules a snapshot before it publishes the snapshot's last entry as
+        // applied.
         let (file, image) = (self.file.clone(), self.applied.borrow().to_image());
         let due = self.due.borrow().meta.last_log_id;
         let write = move || -> Result<(), Failure> {
-            // Only a replay brings back the state of a snapshot that is not built yet.
+            // Skip the checkpoint while a snapshot is pending: only a log replay can recreate the state for that
+            // snapshot.
             let snapshot = last_covered(&file)?;
             if snapshot < due || snapshot >= image.meta.last_log_id {
                 return Ok(());

@@ -27,11 +27,12 @@ const PURGED: &str = "purged";
 /// response arrives before the next heartbeat.
 const BATCH_LEN_MAX: usize = 256 << 10;
 
-/// The most batches that are cached, and the time for which one of several entries is.
+/// The maximum number of cached batches, and how long a batch with more than one entry stays cached.
 const CACHED_MAX: usize = 32;
 const CACHED_FOR: Duration = Duration::from_secs(2);
 
-/// The entries of a batch that is read again. The library reads one for each attempt at a replica that is away.
+/// The maximum number of entries in a retried batch. The Raft library rereads the batch for each attempt to send it to
+/// an unreachable replica.
 const REPEATED_MAX: u64 = 4;
 
 type Batch = OnceCell<Vec<LogEntry>>;
@@ -40,9 +41,9 @@ type Batch = OnceCell<Vec<LogEntry>>;
 #[derive(Clone)]
 pub struct LogStore {
     file: File,
-    /// The batches that were read lately, by range. A leader reads the same ones for each learner.
+    /// Recently read batches, by index range. A leader reads the same batches for each learner.
     batches: Arc<Mutex<HashMap<Range<u64>, Weak<Batch>>>>,
-    /// The start of the last batch. Each replica's sender has a clone of its own.
+    /// The first index of the last batch read, to detect retries. Each replication task has its own clone of the store.
     last_start: Option<u64>,
 }
 

@@ -51,7 +51,7 @@ impl StateMachine {
         Ok(machine)
     }
 
-    /// The writer of its checkpoint.
+    /// Returns the writer of this state machine's checkpoint.
     pub(crate) fn checkpoint(&self) -> Checkpoint {
         Checkpoint { file: self.snapshots.file.clone(), applied: self.applied.subscribe(), due: self.due() }
     }
@@ -69,7 +69,8 @@ impl StateMachine {
         Self { interval, ..self }
     }
 
-    /// Also publishes to `mirror`, except states that are older than the one there: a reopened replica replays its log.
+    /// Also publishes each state to `mirror`, unless the mirror already has a newer state, as it does while a reopened
+    /// replica replays its log.
     #[must_use]
     pub(crate) fn with_mirror(self, mirror: watch::Sender<Arc<Registry>>) -> Self {
         let machine = Self { mirror, ..self };
@@ -125,7 +126,8 @@ impl StateMachine {
                     Applied::Each(results)
                 }
             });
-            // Before commands were signed, replicas may have built their snapshots of different states.
+            // Also take a snapshot when signing begins: before that, replicas may have built their snapshots from
+            // different states.
             if index % self.interval == 0 || registry.requires_signatures() != was_signed || is_return {
                 self.due.send_replace(
                     AppliedState { last, membership: membership.clone(), registry: registry.clone() }.to_image(),

@@ -23,10 +23,12 @@ use crate::field;
 use crate::peer::{HealthRequest, HealthUpdate};
 use crate::quota::LIMITS_PER_GATEWAY_MAX;
 
-/// A repeated field: its name, its path of field numbers in `peer.proto`, and its most entries in one message.
+/// A repeated field: its name, its path of field numbers in `peer.proto`, and its maximum number of entries in one
+/// message.
 struct Repeated(&'static str, &'static [u32], usize);
 
-/// A message can withdraw all entries of some services, and name as many others.
+/// The entry limit of each repeated field. Service lists get twice the limit, because one message can withdraw all
+/// services and add as many new ones.
 const REPEATED: [Repeated; 18] = [
     Repeated("health.services", &[1], EXPORTS_PER_CLUSTER_MAX),
     Repeated("health.removed", &[2], EXPORTS_PER_CLUSTER_MAX),
@@ -39,7 +41,7 @@ const REPEATED: [Repeated; 18] = [
     Repeated("health.limits", &[8], LIMITS_PER_GATEWAY_MAX),
     Repeated("health.sidecars.service", &[10], 2 * SIDECARS_PER_CLUSTER_MAX),
     Repeated("health.sidecars.groups", &[10, 2], SIDECARS_PER_CLUSTER_MAX),
-    // Its numbers take as much memory as on the wire.
+    // The packed ids need not be counted singly: they take as much memory as on the wire.
     Repeated("health.sidecars", &[10, 2, 2], SIDECARS_PER_CLUSTER_MAX),
     Repeated("health.links", &[12], 1),
     Repeated("health.links.attached", &[12, 2], NODES_MAX),

@@ -1,4 +1,5 @@
-//! Summaries: the health reports that hubs pass on. Their origin signs them, so a hub can withhold one, but not change it.
+//! Summaries: the health reports that hubs forward. The originating gateway signs each summary, so a hub can withhold
+//! but not alter it.
 
 use isthmus_model::decision::plan::OVERPROVISIONING_PERMILLE;
 use isthmus_model::health::{PeerHealth, SignedSummary};
@@ -11,13 +12,15 @@ use prost::Message;
 use super::{Offered, advance, stream};
 use crate::peer::{self, HealthUpdate};
 
-/// The largest summary, in bytes: a few hundred services. Every change sends all of it, so a larger report is cheaper on a stream.
+/// The maximum size of a summary, in bytes: enough for a few hundred services. Every change resends the whole summary,
+/// so a larger report is cheaper on a health stream.
 pub const SUMMARY_BYTES_MAX: usize = 16 << 10;
 
-/// Begins every signed text, and no other that a gateway's key signs.
+/// The domain separation prefix of summary signatures. No other message that a gateway's key signs begins with it.
 const CONTEXT: &[u8] = b"isthmus health summary\0";
 
-/// The number of steps in a cluster's share of calls. A change of the step renews the summary at once.
+/// The number of steps to which a cluster's share of calls is quantized. The summary is renewed at once when the share
+/// reaches another step.
 const SHARE_STEPS: u64 = 4;
 
 /// A summary whose signature is valid.
@@ -25,7 +28,7 @@ const SHARE_STEPS: u64 = 4;
 pub struct Summary {
     /// The gateway's state. `heard_at` is the time of the signature.
     pub health: PeerHealth,
-    /// The end of its validity.
+    /// The time at which the summary expires.
     pub expires_at: UnixMillis,
 }
 
@@ -46,7 +49,7 @@ pub fn seal(
     (signed.len() <= SUMMARY_BYTES_MAX).then(|| signed.into())
 }
 
-/// Decodes a summary, if `is_genuine` accepts its key, its text and its signature.
+/// Decodes a summary. Returns `None` unless `verify` accepts its public key, signed bytes and signature.
 pub fn open(signed: &SignedSummary, is_genuine: impl FnOnce(&[u8], &[u8], &[u8]) -> bool) -> Option<Summary> {
     let peer::SignedSummary { update, expires_at, key, signature } = Message::decode(&**signed).ok()?;
     is_genuine(&key, &signed_bytes(&update, expires_at), &signature).then_some(())?;
@@ -58,13 +61,15 @@ pub fn open(signed: &SignedSummary, is_genuine: impl FnOnce(&[u8], &[u8], &[u8])
     })
 }
 
-/// Returns the summary after a message's `field`. One that is too large counts as none.
+/// Applies an update's summary `field` to the `known` summary. An absent field keeps the summary; an empty or oversized
+/// field clears it.
 #[must_use]
 pub fn after(known: Option<&SignedSummary>, field: Option<&[u8]>) -> Option<SignedSummary> {
     field.map_or_else(|| known.cloned(), |bytes| (1..=SUMMARY_BYTES_MAX).contains(&bytes.len()).then(|| bytes.into()))
 }
 
-/// Returns the field that turns one summary into another.
+/// Returns the update field that replaces the summary `from` with `to`: `None` if they are equal, and empty if `to` is
+/// `None`.
 #[must_use]
 pub fn change(from: Option<&SignedSummary>, to: Option<&SignedSummary>) -> Option<Vec<u8>> {
     (from != to).then(|| to.map(|bytes| bytes.to_vec()).unwrap_or_default())

@@ -69,7 +69,8 @@ pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
         about(full, asked).map(|(name, policy)| (name.clone(), adapted(policy))).collect();
     policies.extend(export_to::as_policies(full, asked));
     if policies.len() > AUTHORIZATIONS_MAX {
-        // The sidecar would refuse the whole message, and later denials with it.
+        // Send one deny-all policy instead: the sidecar would refuse the oversized message, and so miss later deny
+        // policies.
         let says = Arc::new(AccessRules { action: Action::Deny, rules: vec![Rule::default()] });
         let deny_all = AuthorizationPolicy { selects: vec![Selector::All], says };
         policies = policies.keys().next().cloned().zip(Some(deny_all)).into_iter().collect();

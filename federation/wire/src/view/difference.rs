@@ -107,7 +107,8 @@ fn part(from: &View, full: &View, asked: &Asked) -> View {
     }
 }
 
-/// The Kubernetes API and the cluster's DNS. A sidecar gets them unasked, because it cannot ask while no gateway runs.
+/// Returns the services of the Kubernetes API and the cluster's DNS. A sidecar gets them without a subscription,
+/// because it cannot subscribe while no gateway runs.
 fn essential_services(full: &View) -> OrdMap<ServiceName, Arc<Service>> {
     const DNS: [&str; 3] = ["kube-dns", "coredns", "rke2-coredns-rke2-coredns"];
     let names = DNS.map(|name| ("kube-system", name)).into_iter().chain([("default", "kubernetes")]);

@@ -1,4 +1,5 @@
-//! The clusters that may call a service, for sidecars that know `export-to` and untrusted clusters, and for older ones.
+//! Conversion of `export-to`, the list of clusters that may call a service. Sidecars without support for `export-to`
+//! and untrusted clusters get deny policies instead.
 
 use std::sync::Arc;
 
@@ -15,7 +16,7 @@ use super::Asked;
 use crate::error::WireError;
 use crate::{control, field};
 
-/// The first version of the rule format that has both.
+/// The first version of the rule format that supports `export-to` and untrusted clusters.
 pub const FORM: u32 = 7;
 
 pub(super) fn encode(list: &ExportTo) -> control::ExportTo {
@@ -29,8 +30,8 @@ pub(super) fn decode(record: &control::ExportTo) -> Result<Arc<ExportTo>, WireEr
     Ok(Arc::new(ExportTo(patterns.collect::<Result<_, _>>()?)))
 }
 
-/// Returns the policies with which an older sidecar refuses the clusters that its services do not list, and all untrusted
-/// ones: it would let these pass its other policies.
+/// Returns deny policies that enforce `export-to` in an older sidecar. They also deny all untrusted clusters, which
+/// that sidecar's other policies would admit.
 pub(super) fn as_policies<'a>(
     full: &'a View,
     asked: &'a Asked,
@@ -51,7 +52,7 @@ fn denial(full: &View, service: &Service) -> Option<(NamespacedName, Authorizati
         to: vec![Operation { services: ValueMatch::any_of([service.name.clone()]), ..Operation::default() }],
         when: Vec::new(),
     };
-    // No object has a slash in its name. Callers see this one.
+    // The slash prevents a collision with the name of a real object. Denied callers see this name.
     let name = NamespacedName {
         namespace: service.name.namespace.clone(),
         name: format!("export-to-for-old-sidecars/{}", service.name.name),

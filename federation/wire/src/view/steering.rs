@@ -1,4 +1,4 @@
-//! The steering of a service, and the clusters that have a name of their own.
+//! Conversion of a service's steering (shares, priorities and evacuations), and of its cluster-specific host names.
 
 use std::sync::Arc;
 

@@ -204,7 +204,7 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
     )
 }
 
-/// Derives claims, names of clusters and contested ports from the random parts of a service.
+/// Fills in `steering`, `named_clusters` and `contested_ports` from the randomly generated fields of `service`.
 fn steer(service: &mut Service, shift: u8) {
     let steered = || service.remotes.iter().filter(|remote| remote.terminated);
     let standing = |remote: &RemoteBackend| {
