@@ -68,7 +68,7 @@ const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
 /// The reason why the gateway did not start.
 pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
     let config = Arc::new(config);
-    // Each membership has a runtime of its own, so that no task of the last one is left.
+    // Start a new runtime after each rejoin, so that no task of the previous membership survives.
     loop {
         let serving = serve_membership(config.clone(), join.clone(), pod.clone());
         if isthmus_proxy::app::workers().enable_all().build()?.block_on(serving)?.is_break() {
@@ -77,7 +77,8 @@ pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -
     }
 }
 
-/// Serves until a signal, or until the gateway has joined again and continues as that member.
+/// Runs the gateway. Returns `Break` after a shutdown signal, or `Continue` if the gateway has rejoined and must
+/// restart as a new member.
 async fn serve_membership(
     config: Arc<GatewayConfig>,
     join: Option<BearerToken>,
@@ -115,8 +116,8 @@ async fn serve_membership(
     Ok(ControlFlow::Break(()))
 }
 
-/// Starts to watch the other gateways, and to keep the registry in step with `config` and `catalog`. Returns the quotas and the health that
-/// the others report.
+/// Starts the tasks that watch the other gateways and sync `config` and `catalog` to the registry. Returns the quotas
+/// and the peers' health.
 fn take_part(
     handle: &Handle,
     own: NodeId,

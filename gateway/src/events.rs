@@ -23,22 +23,23 @@ use crate::state::AdminState;
 
 /// The journal's file in the data directory.
 const FILE: &str = "events.json";
-/// Nothing is recorded for this long after the start, while the gateway first hears from peers and instances.
+/// Nothing is recorded for this long after startup, while the first reports of peers and instances arrive.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
-/// The least time between two looks at the view. A shorter state can go unnoticed.
+/// The minimum interval between checks of the view. A state that lasts less than this can be missed.
 const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(500);
-/// The longest wait for a new view. Sidecars' reports change none.
+/// The maximum interval between checks. Polling is needed because sidecar reports do not change the view.
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(5);
-/// The least time between two writes of the file, and so the most that a crash loses.
+/// The minimum interval between saves of the journal. A crash loses at most this much history.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
-/// The longest time between two writes while an event goes on, and so the most that a crash takes off its duration.
+/// The maximum interval between saves during an ongoing event. A crash shortens the event's recorded duration by at
+/// most this much.
 const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(300);
-/// The most events that wait for the Kubernetes API.
+/// The maximum number of events queued for the Kubernetes API.
 const UNWRITTEN_MAX: usize = 2_500;
 
 type Observations = BTreeMap<EventKey, Observation>;
 
-/// Loads the journal, and returns the task that keeps it until `shutdown`.
+/// Loads the journal, and returns the task that updates and saves it until `shutdown`.
 pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Future<Output = ()> {
     match load(&state.config.data_dir) {
         Ok(journal) => *state.live.journal() = journal,
@@ -55,7 +56,8 @@ pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Fut
             log(&event);
             unsaved.notify_one();
             if state.pod.is_some() {
-                // While the API server is away, the journal still has the event.
+                // If the queue is full because the API server is unavailable, skip the Kubernetes Event. The journal
+                // still has the event.
                 let _ = written.try_send(event);
             }
         });
@@ -75,7 +77,7 @@ async fn follow(state: &AdminState, report: impl Fn(Event)) {
         let now = state.read(SystemTime::now().into());
         let mut changes = services.update(&before, &now);
         changes.extend(federation.since(&before, &now));
-        // The view knows the better cause, so its observations replace those of callers.
+        // Observations from the view override observations from callers, because they name a more precise cause.
         let mut states = callers.states(state, &now);
         states.extend(services.states().chain(federation::states(&now)));
         let news = state.live.journal().update(now.now, states, changes);
@@ -88,7 +90,7 @@ async fn follow(state: &AdminState, report: impl Fn(Event)) {
     }
 }
 
-/// Saves the journal after each change. While an event goes on, it is also saved now and then, and at the shutdown.
+/// Saves the journal after each change. During an ongoing event, also saves it periodically and at shutdown.
 async fn keep_saved(state: &AdminState, unsaved: &Notify, shutdown: &CancellationToken) {
     loop {
         let has_changed = tokio::select! {

@@ -40,7 +40,7 @@ pub(crate) struct Facts<'a> {
     pub(crate) no_names: Option<String>,
     /// The result of the dry run. `None` if the sidecar did not answer.
     pub(crate) dry_run_result: Option<DryRunResult>,
-    /// The calls to its backend that the sidecar moves by comparison.
+    /// The calls to the backend that the sidecar's brownout failover shifts to other clusters.
     pub(crate) moved: Vec<MovedCalls>,
 }
 
@@ -152,7 +152,8 @@ impl Facts<'_> {
         }
     }
 
-    /// A further cause of a failed connection. A policy that admits an application's port does not admit its sidecar's.
+    /// Returns a hint that a NetworkPolicy may block the connection; empty outside Kubernetes. A policy that allows an
+    /// application's port does not allow its sidecar's port.
     fn network_policies(&self) -> &'static str {
         match self.now.is_in_pod {
             true => "; a NetworkPolicy at either end can cause a timeout: see docs/reference/ports.md#networkpolicies",
@@ -180,7 +181,8 @@ impl Facts<'_> {
             .is_some_and(|dry_run_result| matches!(dry_run_result.cause(), Cause::Connection | Cause::Instance));
         if fails && !has_instance && remotes().next().is_some() && remotes().all(is_down) {
             let clusters = listed(remotes().map(|remote| &remote.cluster.name));
-            // The view has the next hop, which can be a relay or this gateway.
+            // Take the addresses from the registry: the view has only the next hop, which can be a relay or this
+            // gateway.
             let gateways = remotes().flat_map(|remote| remote.cluster.gateways.keys());
             let nodes = gateways.filter_map(|id| self.now.registry.nodes().get(id));
             let hosts = BTreeSet::from_iter(nodes.flat_map(|node| node.contact().hosts).map(|host| host.to_string()));
@@ -335,7 +337,7 @@ impl Facts<'_> {
                     format!("run and export {service} in another cluster, with the same namespace, ports and subsets");
                 return Bad(format!("without {lost}, no instance would take the call; ready: {}", ready()), remedy);
             }
-            // A caller or a gateway may still know an instance that has just left.
+            // A caller or gateway with a stale view may still route to an instance that was just removed.
             let has_left = dry_run_result.reason.contains(&NotHere(service.clone()).to_string());
             if self.now.is_in_pod && (has_left || self.backend().is_some_and(is_deserted)) {
                 let (namespace, name) = (&service.namespace, &service.name);

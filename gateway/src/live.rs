@@ -73,7 +73,7 @@ impl Live {
         self.journal.lock()
     }
 
-    /// Returns the events that go on.
+    /// Returns the events that have not ended.
     pub(crate) fn ongoing_events(&self) -> Vec<Event> {
         self.journal().list(UnixMillis(u64::MAX), SystemTime::now().into())
     }
@@ -105,12 +105,12 @@ impl Live {
         }
     }
 
-    /// Returns the destinations of the calls within `time`, and forgets earlier ones.
+    /// Returns the destinations that were called within the last `time`, and removes older entries.
     pub(crate) fn called_within(&self, time: Duration) -> Vec<Destination> {
         self.called.lock().within(time)
     }
 
-    /// Whether the history has calls.
+    /// Whether any call was reported in the period that the history covers.
     pub(crate) fn has_calls(&self) -> bool {
         self.called.lock().last_at.is_some_and(|at| at.elapsed() < STEP * STEPS as u32)
     }

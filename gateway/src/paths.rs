@@ -1,13 +1,15 @@
-//! The paths from this gateway to the others: direct, through an HTTP proxy, over a connection that the other has opened,
-//! or through a relay.
+//! The paths from this gateway to other gateways: direct, through an HTTP proxy, over a connection that the peer has
+//! opened (dial-back), or through a relay.
 //!
-//! `finder` gathers what `probe` and `resolver` observe and what other gateways report, and
-//! [`isthmus_model::decision::paths`] chooses. The result moves this gateway's channels, and gives data planes their addresses.
-//! The finder also chooses the gateways to watch ([`isthmus_model::decision::watches`]), because hubs are relays too. `watchers`
-//! has those that watch this one, and `hearsay` the word of hubs about all others.
+//! `finder` collects the results of `probe` and `resolver` and the reports of other gateways, and
+//! [`isthmus_model::decision::paths`] selects the paths. The selection routes this gateway's gRPC channels, and gives
+//! data planes the addresses to dial. The finder also selects the gateways to watch
+//! ([`isthmus_model::decision::watches`]), because hubs are relays too. `watchers` tracks the gateways that watch this
+//! one, and `hearsay` holds the hubs' reports about all other gateways.
 //!
-//! `attachments` keeps this gateway attached (`attach`) to the `relay` of others. `outbound` passes the sessions of
-//! sidecars on, `advertise` finds this gateway's own addresses, and `roles` confirms clusters that can be dialed.
+//! `attachments` keeps this gateway attached (`attach`) to the `relay` of other gateways. `outbound` forwards sidecars'
+//! sessions, `advertise` finds this gateway's own addresses, and `roles` confirms the roles of clusters that can be
+//! dialed.
 
 pub(crate) mod advertise;
 mod attach;
@@ -47,7 +49,7 @@ pub(crate) use settings::Settings;
 use tokio::sync::{Notify, watch};
 pub(crate) use watchers::Watchers;
 
-/// The results of the search for paths, and the operator's input to it. Clones share them.
+/// The results of path discovery, and the operator's address hints. Clones share the state.
 #[derive(Clone, Default)]
 pub struct PathState(Arc<Shared>);
 
@@ -60,15 +62,15 @@ struct Shared {
     demand: watch::Sender<Arc<Demand>>,
     watchers: Watchers,
     addresses: watch::Sender<Option<Addresses>>,
-    /// Addresses that an operator has named, until the finder takes them.
+    /// Addresses supplied by an operator, queued for the path finder.
     hints: Mutex<BTreeMap<ClusterName, Vec<HostPort>>>,
-    /// Whether this gateway stops, and so is no way out for its sidecars.
+    /// Whether this gateway is shutting down, so that sidecars must not reach other clusters through it.
     is_withdrawn: watch::Sender<bool>,
     /// Wakes the finder.
     news: Arc<Notify>,
 }
 
-/// The source of the knowledge about one gateway.
+/// Where another gateway's health comes from: a direct stream, a hub's summary, or nowhere.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) enum Source {
     Stream(Watch),
@@ -76,17 +78,17 @@ pub(crate) enum Source {
     None,
 }
 
-/// The paths to all other gateways, and this one's attachments.
+/// The paths to all other gateways, and this gateway's relay attachments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(crate) struct Report {
     pub(crate) peers: BTreeMap<NodeId, PeerPaths>,
-    /// The gateways that this one attaches itself to, each with the reason if that fails.
+    /// The relays that this gateway attaches to, each with the error if attaching fails.
     pub(crate) attachments: BTreeMap<NodeId, Option<String>>,
-    /// Whether this gateway may attach itself.
+    /// Whether this gateway may attach to relays.
     pub(crate) is_relayed: bool,
-    /// Whether it has joined, and has waited for the registry for long.
+    /// Whether this gateway has joined, but its first copy of the registry is overdue.
     pub(crate) is_stranded: bool,
-    /// The clusters that answer this gateway, and cannot connect to it.
+    /// The clusters that this gateway reaches, but that cannot connect back to it.
     pub(crate) unreaching: BTreeSet<ClusterName>,
 }
 
@@ -95,18 +97,18 @@ pub(crate) struct Report {
 pub(crate) struct PeerPaths {
     pub(crate) contact: Arc<Contact>,
     pub(crate) paths: Paths,
-    /// The path of this gateway's own channel.
+    /// The path that this gateway's gRPC channel to the peer uses.
     pub(crate) current: Path,
-    /// Whether one of its addresses answers.
+    /// Whether one of the peer's addresses answers.
     pub(crate) is_dialed: bool,
     /// The addresses that fail, each with its error.
     pub(crate) failures: Vec<String>,
-    /// Another gateway that hears it while this one does not.
+    /// A third gateway that receives the peer's health reports while this gateway does not.
     pub(crate) heard_by: Option<NodeId>,
 }
 
 impl Report {
-    /// Says for operators which way a path takes: "direct", or "through us-east".
+    /// Describes a path for operators, such as "direct" or "through us-east".
     pub(crate) fn describe(&self, path: &Path) -> String {
         let (way, hop) = match path {
             Path::DialBack => return "direct (dial-back)".to_owned(),
@@ -125,12 +127,12 @@ impl PathState {
         self.0.report.borrow().clone()
     }
 
-    /// Watches this gateway's report to the others.
+    /// Subscribes to the reachability report that this gateway sends to other gateways.
     pub(crate) fn links(&self) -> watch::Receiver<Arc<Links>> {
         self.0.links.subscribe()
     }
 
-    /// Watches the source for each other gateway.
+    /// Subscribes to the source of each other gateway's health: a stream or a hub.
     pub(crate) fn sources(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, Source>>> {
         self.0.sources.subscribe()
     }
@@ -153,7 +155,7 @@ impl PathState {
         self.0.addresses.subscribe()
     }
 
-    /// Also tries `hosts` for each gateway of `cluster`, until its record in the registry changes.
+    /// Adds `hosts` to the addresses tried for each gateway of `cluster`, until that gateway's registry record changes.
     pub(crate) fn suggest(&self, cluster: ClusterName, hosts: Vec<HostPort>) {
         self.0.hints.lock().insert(cluster, hosts);
         self.0.news.notify_one();

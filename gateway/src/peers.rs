@@ -1,8 +1,8 @@
 //! Direct exchange between gateways: liveness, and the capacity of their clusters.
 //!
-//! None of this needs the registry's quorum. A gateway watches a few others over a stream each, and takes the state of the rest
-//! from summaries that its hubs pass on (`table`). A stream that breaks or falls silent marks its gateway down, until the next
-//! update on it or on a new stream (`watch`). Its last known services are kept meanwhile.
+//! None of this needs the registry's quorum. A gateway watches a few peers over one health stream each, and takes the
+//! state of the rest from summaries that its hubs forward (`table`). When a stream breaks or times out, the peer is
+//! marked down until its next update arrives (`watch`). The peer's last known services are kept meanwhile.
 
 mod demand;
 mod link;
@@ -24,11 +24,13 @@ pub use successor::wait_for_successor;
 pub(crate) use table::{PeerWatcher, doubt_lost_leader};
 pub use traffic::{Answers, OtherGateways, TrafficService};
 
-/// The heartbeat interval of a close watch.
+/// The heartbeat interval for a closely watched gateway, whose failure must be detected quickly.
 const HEARTBEAT: Duration = Duration::from_millis(400);
-/// The shortest interval of a quiet stream, for NATs that forget a flow after seconds. Changes are sent at once there too.
+/// The minimum heartbeat interval of a quiet (low-rate) stream, for NATs that drop an idle flow after seconds. Quiet
+/// streams still send changes immediately.
 const QUIET_HEARTBEAT_MIN: Duration = Duration::from_secs(3);
 
-/// The silence after which a gateway counts as down, besides the patience of its path: three heartbeats may be late. On
-/// a fast link that is 1.4 s in all. Its stream stays open, and requests still go there if no other gateway is up.
+/// The base time without updates after which a gateway is marked down: three heartbeats may be late. The path's
+/// round-trip allowance is added, for a total of 1.4 s on a fast link. The stream stays open, and the gateway still
+/// gets requests if no other gateway is up.
 const SILENCE_MIN: Duration = Duration::from_millis(1_100);

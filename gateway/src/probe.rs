@@ -123,9 +123,9 @@ pub fn without_probes(shutdown: CancellationToken) -> watch::Receiver<Arc<LocalH
     watch
 }
 
-/// Runs probes and health checks until `shutdown`. Returns their results, and the catalog for the view, which follows
-/// `catalog` once its new checks have run. A gateway that served earlier would tell its sidecars and peers that no instance
-/// is healthy.
+/// Runs probes and health checks until `shutdown`. Returns the catalog for the view, and the results. Each version of
+/// `catalog` is passed on only after its new checks have run; otherwise the gateway would report to its sidecars and
+/// peers that no instance is healthy.
 pub async fn start(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     shutdown: CancellationToken,

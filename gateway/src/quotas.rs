@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a silent sidecar's demand counts. Sidecars report every second.
+/// How long a sidecar's demand stays valid after its last report. Sidecars report every second.
 const SIDECAR_COUNTS_FOR: Duration = Duration::from_secs(3);
 /// How long a silent gateway's demand counts. Without a quorum it does not expire, because the other side of a
 /// partition still uses its share.
@@ -42,7 +42,7 @@ pub struct PlaneId(u64);
 struct Table {
     limits: HashMap<u64, Limit>,
     gateways: HashMap<NodeId, Heard>,
-    /// The last time that a local data plane had a demand, and the end of the last period in which one has counted.
+    /// When a local data plane last reported demand, and the end of the latest rate limit period with such demand.
     wanted_at: Option<Instant>,
     counts_until: UnixMillis,
 }
@@ -119,8 +119,8 @@ impl Quotas {
         shares.collect()
     }
 
-    /// Returns the local data planes' total usage, for other gateways. A `new_watcher` also gets the limits without a
-    /// present demand, whose period goes on.
+    /// Returns the local data planes' total usage, for other gateways. With `new_watcher`, it includes limits that have
+    /// no demand now but were used in the current period.
     #[must_use]
     pub fn local_usage(&self, new_watcher: bool) -> Vec<(u64, Usage)> {
         let now = Instant::now();
@@ -134,7 +134,7 @@ impl Quotas {
         self.0.table.lock().wanted_at.is_some_and(|at| at.elapsed() < time)
     }
 
-    /// Whether a period in which one has counted goes on, or has ended within `time`.
+    /// Whether a rate limit period with local demand is still running, or ended within the last `time`.
     pub(crate) fn has_counted_within(&self, time: Duration) -> bool {
         UnixMillis::from(SystemTime::now()).since(self.0.table.lock().counts_until) < time
     }

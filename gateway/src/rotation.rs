@@ -110,7 +110,7 @@ impl OwnRotation {
     pub async fn run(self, shutdown: CancellationToken) {
         let started = Instant::now();
         let mut registry: watch::Receiver<Arc<Registry>> = self.handle.registry();
-        // New certificates set the trust bundle again.
+        // Wake on certificate renewal, which also signals a change of the trust bundle.
         let mut renewed = self.identity.trust_changes();
         let mut asked: Option<(Requirement, Instant)> = None;
         loop {
@@ -120,7 +120,8 @@ impl OwnRotation {
             // Require renewal even after this gateway has acknowledged: sidecars may move here from another gateway.
             self.attached.ask_for(match &wanted {
                 Some(Requirement::CertifiedBy(key)) => Some(*key),
-                // A removed gateway may have certified them.
+                // Also require renewal while keys are retiring: a removed gateway may have issued the sidecars'
+                // certificates.
                 _ => current.has_retiring_keys(self.handle.cluster()).then(|| self.authority.current().key_digest()),
             });
             let open = present.as_ref().filter(|present| !present.acknowledged);

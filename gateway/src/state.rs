@@ -76,9 +76,9 @@ pub struct AdminState {
     pub live: Live,
     /// The client for the other gateways' calls and sidecars. `None` in tests, which have no federation.
     pub others: Option<OtherGateways>,
-    /// This gateway's replica, for takeovers. `None` in tests too.
+    /// This gateway's Raft replica, for takeovers. `None` in tests.
     pub replica: Option<Handle>,
-    /// This gateway's data plane, for dry runs. `None` in tests too.
+    /// This gateway's data plane, for dry runs. `None` in tests.
     pub plane: Option<DataPlane>,
     /// The plaintext clients of workloads.
     pub plaintext: PlaintextCalls,

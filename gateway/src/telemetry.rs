@@ -220,7 +220,8 @@ impl Gauges {
                 event.key
             {
                 let labels = FailoverLabels { service: service.to_string(), failed_cluster: cluster.to_string() };
-                // Callers of several clusters can have left the same one. The oldest failover counts.
+                // Callers in several clusters may have failed over from the same cluster. Report the age of the oldest
+                // failover.
                 let age = self.failovers.get_or_create(&labels);
                 age.set(age.get().max(long(now.now.since(event.last_at).as_secs())));
             }
@@ -244,7 +245,7 @@ async fn exposition(State(Exposition(gauges)): State<Exposition>, asked: HeaderM
 async fn readyz(State(state): State<AdminState>) -> (StatusCode, &'static str) {
     let is_first = state.pod.as_ref().is_some_and(|pod| pod.ready_siblings.borrow().is_empty());
     let standing = state.standing.borrow().clone();
-    // A kept volume may be that of a gateway which was removed.
+    // A pod is ready only once its membership is checked, because a retained volume may belong to a removed gateway.
     let is_checked = standing.is_checked || state.pod.is_none();
     if !standing.can_serve(SystemTime::now().into()) {
         (

@@ -36,7 +36,7 @@ use tokio_util::task::TaskTracker;
 const LISTENERS_MAX: usize = 8_192;
 /// The time that a cancelled listener takes to close its socket.
 const CLOSED_AFTER: Duration = Duration::from_millis(50);
-/// The pause before addresses that could not be bound are retried, and between two tests of the rules.
+/// The interval for retrying addresses that could not be bound, and for checking the redirection rules.
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 /// Consecutive bind failures that end a round of retries. A range that is not routed fails at every address alike.
 const RETRIES_MAX: usize = 64;
@@ -341,7 +341,8 @@ impl Vips {
         self.tasks.spawn(async move {
             tokio::select! {
                 () = serving => {}
-                // An instance has no address while it is not ready, which ends no connection to it.
+                // Keep connections to a single instance open: its address is also withdrawn while it is merely not
+                // ready.
                 () = withdrawn, if !matches!(extent, Extent::Instance(_)) => {}
             }
         });
@@ -375,7 +376,7 @@ impl Vips {
     }
 }
 
-/// Publishes whether connections reach `port`.
+/// Periodically checks that the redirection rules for `port` are installed, and publishes the result.
 async fn watch_rules(port: Arc<RedirectedPort>, served: watch::Sender<Arc<BoundListeners>>) {
     loop {
         let lacks_rules = !port.has_rules().await;

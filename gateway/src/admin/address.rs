@@ -1,4 +1,5 @@
-//! Tries an address that an operator names for another cluster. No quorum is needed: without the address there may be none.
+//! Dials another cluster at an address that an operator supplies. This needs no Raft quorum, because the quorum may
+//! depend on that address.
 
 use std::time::Duration;
 
@@ -19,7 +20,7 @@ use tokio::time::{Instant, sleep};
 use super::failure::{Failure, read_json};
 use crate::state::AdminState;
 
-/// The time for a lookup, and for a connection that fails silently. The command line waits 20 s.
+/// Allows for a DNS lookup and a connection attempt that times out. The CLI waits 20 s.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
 

@@ -42,7 +42,7 @@ fn bad(text: String) -> Failure {
     Failure::new(StatusCode::BAD_REQUEST, text)
 }
 
-/// The events of the last day: first those that go on, then the latest.
+/// Returns the events of the last 24 hours: ongoing events first, then newest first.
 async fn latest_events(state: &AdminState) -> Vec<api::Event> {
     let mut events = super::events::of_cluster(state, 86_400_000).await;
     events.sort_by_key(|event| (event.ended_at.is_some(), std::cmp::Reverse(event.last_at)));

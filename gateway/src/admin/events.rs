@@ -1,4 +1,5 @@
-//! The events of all gateways of this cluster. Each knows only its own sidecars, and nothing of the time when it was down.
+//! Merges the events of all gateways of this cluster. A single gateway sees only its own sidecars, and misses events
+//! while it is down.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, SystemTime};
@@ -9,16 +10,16 @@ use isthmus_model::value::time::UnixMillis;
 use super::remote::Question;
 use crate::state::AdminState;
 
-/// The most that two gateways' times of one event differ by.
+/// The maximum difference between two gateways' timestamps for the same event.
 const SLACK: Duration = Duration::from_secs(30);
 
-/// Returns this gateway's events that go on, or have ended within the last milliseconds.
+/// Returns this gateway's events that are ongoing or ended within the last `within_ms` milliseconds.
 pub(super) fn own(state: &AdminState, within_ms: u64) -> Vec<Event> {
     let now = UnixMillis::from(SystemTime::now());
     state.live.journal().list(UnixMillis(now.0.saturating_sub(within_ms)), now)
 }
 
-/// Returns such events of the whole cluster, the earliest first.
+/// Returns the cluster's events that are ongoing or ended within the last `within_ms` milliseconds, oldest first.
 pub(super) async fn of_cluster(state: &AdminState, within_ms: u64) -> Vec<Event> {
     let others =
         Question::Events { within_ms }.ask::<Vec<Event>>(state, |_, cluster| *cluster == state.config.cluster).await;
@@ -28,7 +29,8 @@ pub(super) async fn of_cluster(state: &AdminState, within_ms: u64) -> Vec<Event>
     )
 }
 
-/// Drops each record whose time an earlier one of the same event covers. Every gateway chooses the same.
+/// Drops each record whose time span is covered by another record of the same event. Every gateway gets the same
+/// result.
 fn merged(mut all: Vec<Event>, now: UnixMillis) -> Vec<Event> {
     all.sort_by_key(|event| event.at);
     let end = |event: &Event| event.ended_at.unwrap_or(now);
@@ -36,7 +38,7 @@ fn merged(mut all: Vec<Event>, now: UnixMillis) -> Vec<Event> {
     for event in all {
         let same = kept.entry(event.key.clone()).or_default();
         if same.iter().all(|known| end(&event).since(end(known)) > SLACK) {
-            // The earlier record is that of a gateway which stopped meanwhile.
+            // Replace a record with the same start and an earlier end: its gateway stopped during the event.
             same.retain(|known| event.at.since(known.at) > SLACK);
             same.push(event);
         }

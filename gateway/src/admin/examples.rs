@@ -18,7 +18,7 @@ use tokio::time::{Instant, timeout_at};
 use super::remote::Question;
 use crate::state::AdminState;
 
-/// The most calls that one gateway lists, and the most of one caller.
+/// The maximum number of example calls that a gateway lists, in total and per caller.
 const CALLS_MAX: usize = 2_000;
 const CALLS_PER_CALLER_MAX: usize = 500;
 /// The number of sidecars that are asked at once.
@@ -26,7 +26,7 @@ const ASKED_AT_ONCE: usize = 32;
 /// The time in which all sidecars have to answer.
 const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
 
-/// Returns the examples of this cluster, and at an administrator those of all trusted clusters.
+/// Returns this cluster's example calls. An administrator cluster also collects the examples of all trusted clusters.
 pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
     let now = state.read(SystemTime::now().into());
     let (registry, here) = (&now.registry, &now.config.cluster);
@@ -39,7 +39,8 @@ pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
     });
     for (cluster, theirs) in others.entries {
         unheard.remove(&cluster);
-        // A gateway speaks only for its own cluster, and cannot have a request sent.
+        // Override `cluster` and `send`: a peer may report only its own cluster's calls, and must not trigger a real
+        // request.
         let calls = theirs.calls.into_iter().take(CALLS_MAX);
         all.calls.extend(calls.map(|call| ExplainRequest { cluster: Some(cluster.clone()), send: false, ..call }));
         for workload in theirs.workloads.into_keys() {
@@ -67,7 +68,8 @@ pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
 pub(super) async fn own(state: &AdminState) -> CallExamples {
     let view = state.snapshots.borrow().clone();
     let (cluster, deadline) = (&state.config.cluster, Instant::now() + ANSWERS_WITHIN);
-    // A sidecar that does not know `wants_calls` must not take the question for a request.
+    // Also set `wants_view`, so that an older sidecar without `wants_calls` does not treat the query as a request to
+    // dry-run.
     let question = &DryRun { wants_calls: true, wants_view: true, ..DryRun::default() };
     let mut gathered = Gathered::default();
     let mut running: Vec<WorkloadName> =
@@ -88,7 +90,7 @@ pub(super) async fn own(state: &AdminState) -> CallExamples {
             }
             None => gathered.lacks(&view, &from, "its sidecar does not answer, or has a version before 0.4.0"),
         }
-        // Unrelated workloads share that account.
+        // Skip the `default` service account, which unrelated workloads share.
         running.extend(Some(from).filter(|from| from.service_account.as_str() != "default"));
     }
     if let Some(plane) = &state.plane {
@@ -155,7 +157,7 @@ impl Gathered {
     }
 }
 
-/// Returns the same text for the same call from any instance of a workload.
+/// Returns a deduplication key that is equal for the same call from any instance of a workload.
 fn likeness(ExplainRequest { from, to, port, local, method, path, entry, .. }: &ExplainRequest) -> String {
     let entry = match entry {
         Some(EntryPoint::Sidecar(_)) | None => None,
@@ -165,7 +167,7 @@ fn likeness(ExplainRequest { from, to, port, local, method, path, entry, .. }: &
     format!("{from} {entry:?} {to} {port:?} {local} {method} {}", beginning(path))
 }
 
-/// Names a caller by its service, which has the same name in other clusters.
+/// Returns the caller at `address`, named after its service because service names are the same in all clusters.
 fn caller_at(view: &View, address: IpAddr) -> Option<WorkloadName> {
     view.services_at(address).next().map(|service| as_caller(service))
 }

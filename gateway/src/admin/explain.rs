@@ -26,7 +26,7 @@ use crate::state::AdminState;
 /// The timeout for the sidecar's result; longer than the sidecar's own.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 
-/// The time in which a pod of this cluster refuses a connection.
+/// How long to wait for a pod of this cluster to accept or refuse a test connection.
 const REFUSED_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) async fn answer(
@@ -99,10 +99,10 @@ pub(super) async fn here(state: &AdminState, asked: &ExplainRequest) -> Explanat
     explain::explain(&Facts { now: &now, asked, caller: &caller, proxies: &proxies, no_names, dry_run_result, moved })
 }
 
-/// Completes the result of a direct call, by a connection to its instance.
+/// Connects to the instance of a pod-to-pod call, and returns `result` as a failure if the connection fails.
 async fn try_instance(result: DryRunResult) -> DryRunResult {
     let (Cause::None, Ok(address)) = (result.cause(), result.upstream.parse::<SocketAddr>()) else { return result };
-    // Only a refusal counts: a NetworkPolicy may admit the caller, and drop the gateway's packets.
+    // A timeout is not a failure: a NetworkPolicy may admit the caller but drop the gateway's packets.
     match timeout(REFUSED_WITHIN, TcpStream::connect(address)).await {
         Ok(Err(error)) => {
             DryRunResult { cause: Cause::Instance.into(), reason: format!("{address}: {error}"), ..result }
@@ -121,7 +121,7 @@ fn dry_run(asked: &ExplainRequest, port: u16) -> DryRun {
         port: port.into(),
         method: asked.method.clone(),
         path: asked.path.clone(),
-        // If a cluster is assumed to be lost, the dry run may go to several others.
+        // Send no real request when simulating a lost cluster, because the dry run may then go to several clusters.
         is_sent: asked.send && asked.without.is_none(),
         is_local: asked.local,
         host: asked.host.clone().unwrap_or_default(),

@@ -17,7 +17,7 @@ use super::failure::Failure;
 use crate::peers::test_link;
 use crate::state::{AdminState, GatewaySnapshot};
 
-/// The time for both transfers and a dozen slow round trips. The command line waits 20 s.
+/// Allows for the test's two transfers and a dozen slow round trips. The CLI waits 20 s.
 const TEST_WITHIN: Duration = Duration::from_secs(19);
 
 pub(super) async fn answer(

@@ -1,4 +1,4 @@
-//! The parts of the admin API that other gateways may ask for. They change nothing, and send no application a request.
+//! The admin queries that other gateways may send. They are read-only, and never send a request to an application.
 
 use std::time::Duration;
 
@@ -17,9 +17,9 @@ use super::{events, examples, explain};
 use crate::peers::Answers;
 use crate::state::AdminState;
 
-/// The timeout for events, which `status` waits for.
+/// The timeout for event queries. It is short because `isthmus status` waits for them.
 const EVENTS_WITHIN: Duration = Duration::from_millis(1_500);
-/// The timeout for answers that need sidecars. A command waits for 20 s.
+/// The timeout for queries that involve sidecars. The CLI waits 20 s.
 const DRY_RUNS_WITHIN: Duration = Duration::from_secs(15);
 
 /// A question to another gateway.
@@ -47,7 +47,7 @@ impl Question {
     }
 }
 
-/// Answers the gateways of this cluster, and those of administrators.
+/// Serves diagnostic queries from the gateways of this cluster and of administrator clusters.
 pub(crate) struct DiagnosisService(pub(crate) AdminState);
 
 #[tonic::async_trait]

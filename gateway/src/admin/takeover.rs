@@ -1,4 +1,4 @@
-//! Takes the registry over, or gives it up for another.
+//! Admin endpoints to take over the registry, or to abandon it and follow another cluster's registry.
 
 use std::time::SystemTime;
 

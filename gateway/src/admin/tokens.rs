@@ -72,7 +72,7 @@ pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duratio
 /// Refuses join tokens while no gateway has an address that other clusters can reach.
 fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), Failure> {
     let (own, present) = (reading.status.node, state.paths.addresses().borrow().clone());
-    // A founder in a pod records the pod's address at first.
+    // A founding gateway in a pod first registers its pod IP, so use a registered address only if it is still current.
     let is_outdated = |id: &NodeId, node: &Node| {
         let is_present = |present: &Addresses| present.east_west == node.east_west;
         state.pod.is_some() && node.cluster == reading.config.cluster && !(*id == own && present.iter().any(is_present))
@@ -103,7 +103,8 @@ struct Minted {
     role: Option<ClusterRole>,
 }
 
-/// Settles the role of the cluster that an invitation admits, so that the answer to the operator stays true.
+/// Determines and returns the invited cluster's role at minting time, so that the role shown to the operator is the
+/// role granted at join.
 fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result<Option<ClusterRole>, Failure> {
     let registry = &reading.registry;
     let refuse = |why: &str| Err(Failure::new(StatusCode::CONFLICT, why));
@@ -127,7 +128,8 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
             refuse("keepers are listed explicitly: let the cluster join, and add it with `isthmus ca set-keepers`")
         }
         (None, asked) => {
-            // A vote that is often missing would put the quorum at risk.
+            // A cluster that may be switched off defaults to guest: a voter that is often offline would endanger the
+            // quorum.
             let asked = asked.or(invitation.may_be_off.then_some(ClusterRole::Guest));
             invitation.if_dialed = asked.is_none();
             invitation.role = asked.or_else(|| Some(registry.default_role(invitation, reading.now)));
@@ -178,7 +180,7 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
         Grant::Workload { .. } => control_contacts(reading, &root),
     };
     let token = BearerToken::mint(federation.domain.clone(), cluster, contacts, root);
-    // The registry judges a join token by its own time.
+    // The registry checks a join token's expiry against its own clock, so add the amount by which that clock is ahead.
     let lead = reading.registry_lead().filter(|_| matches!(grant, Grant::Join(_))).unwrap_or_default();
     if let Some(problem) = reading.clock_correction().filter(|_| lead > CLOCK_CORRECTION_MAX) {
         return Err(Failure::new(StatusCode::CONFLICT, problem.reason));
@@ -195,8 +197,9 @@ fn shown_root(registry: &Registry, node: NodeId) -> Option<Digest> {
     Some(registry.nodes().get(&node)?.latest()?.certificates.root)
 }
 
-/// Returns the addresses that a joining gateway tries, in order: the minting gateway, then others that present the same
-/// root. Clusters that were never dialed come last. An untrusted one must not see the token's secret.
+/// Returns the addresses that a joining gateway tries, in order: the minting gateway, then other gateways that present
+/// the same root. Clusters that were never dialed come last. Untrusted clusters are omitted, because they must not see
+/// the token's secret.
 fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<HostPort> {
     let shows = |id: &NodeId| shown_root(registry, *id).is_some_and(|shown| shown == *root);
     let mut members: Vec<(&NodeId, &Node)> = registry

@@ -41,7 +41,8 @@ pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::Traf
     api::TrafficReport { silent_gateways: others.silent, ..joined(own.into_iter().chain(others.entries)) }
 }
 
-/// Sums up the calls to a port that the cluster's data planes move by comparison, or only the sidecar at `caller`.
+/// Sums the calls to a service port that brownout failover shifts to other clusters: for all data planes of this
+/// cluster, or only for the sidecar at `caller`.
 pub(super) async fn moved_calls(
     state: &AdminState,
     service: &ServiceName,

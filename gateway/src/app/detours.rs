@@ -1,4 +1,4 @@
-//! Starts the parts that find and serve the paths between clusters.
+//! Starts path discovery and relaying between clusters.
 
 use std::net::SocketAddr;
 
@@ -13,7 +13,7 @@ use crate::kube::InPod;
 use crate::paths::advertise::{self, Advertised};
 use crate::paths::{Attacher, Connector, DialedBack, Finder, Inputs, Outbound, Relay, Settings, roles};
 
-/// The parts that the listeners need.
+/// The relay and forwarding components that the east-west and control listeners need.
 pub(super) struct Detours {
     pub(super) relay: Relay,
     pub(super) dialed: DialedBack,
@@ -21,7 +21,7 @@ pub(super) struct Detours {
 }
 
 impl GatewayContext {
-    /// Starts the search for paths. `bound` has the addresses of the east-west and the control port.
+    /// Starts path discovery. `east_west` and `control` are the bound addresses of those ports.
     pub(super) fn find_paths(
         &self,
         (member, handle): (&Member, &Handle),

@@ -1,4 +1,4 @@
-//! A gateway's ways into its federation: at its start, and again when the federation does not take it back.
+//! Enrolls a gateway in its federation: at startup, and again if the federation refuses to readmit it.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -17,7 +17,7 @@ use crate::paths::Connector;
 use crate::paths::advertise::first_address;
 use crate::state::AdminState;
 
-/// The pause after a member has failed to join again.
+/// The delay before a failed rejoin is retried.
 const AGAIN_PAUSE: Duration = Duration::from_secs(15);
 
 /// Resumes the membership in the data directory, or founds or joins a federation.
@@ -65,7 +65,8 @@ pub(super) async fn enroll(
     }
 }
 
-/// Joins with a token. A credential, which has no contacts of its own, waits for as long as it is too early.
+/// Joins with a token. If the token is a credential (it lists no contacts), retries until the credential becomes
+/// usable.
 async fn join_with(
     token: BearerToken,
     (name, data): (&GatewayName, &DataDir),
@@ -83,11 +84,11 @@ async fn join_with(
     }
 }
 
-/// Joins again whenever this gateway cannot return by itself, with `token` or with one from its pod's Secrets. Completes
-/// when the data directory has the next membership.
+/// Waits until this gateway cannot be readmitted, then rejoins with `token` or a token from its pod's Secrets. Returns
+/// once the new membership is stored in the data directory.
 pub(super) async fn join_again(state: &AdminState, mut token: Option<BearerToken>) {
     let mut standing = state.standing.clone();
-    // New keys could not open the root's key.
+    // The last holder of the root key avoids rejoining: its new keys could not unseal the root key.
     let is_last_holder = || {
         let own = state.status.borrow().node;
         state.registry.borrow().loses_key_without(&[own].into())
@@ -98,9 +99,11 @@ pub(super) async fn join_again(state: &AdminState, mut token: Option<BearerToken
     };
     while (token.is_some() || state.pod.is_some()) && standing.wait_for(is_out).await.is_ok() {
         let refusal = standing.borrow().refusal.clone();
-        // A credential must not undo an operator's removal, nor take the place back from a rebuilt cluster.
+        // Allow a credential only after too long an absence. It must not undo an operator's removal or displace a
+        // rebuilt cluster.
         let means = if refusal == Some(Refusal::ReturnsTooLate) { Means::TokenOrCredential } else { Means::Token };
-        // The join itself replaces this gateway.
+        // Do not cancel the join on `NodeUnknown`: the join itself causes that refusal when it replaces this gateway's
+        // node.
         let has_changed = |now: &Standing| {
             !is_out(now) || (now.refusal != refusal && !matches!(now.refusal, Some(Refusal::NodeUnknown { .. })))
         };
@@ -118,7 +121,7 @@ pub(super) async fn join_again(state: &AdminState, mut token: Option<BearerToken
 
 async fn join_next(state: &AdminState, token: Option<&BearerToken>, means: Means) -> Result<Member, EnrollError> {
     let (config, registry, own) = (&state.config, state.registry.borrow().clone(), state.status.borrow().node);
-    // The token with which it joined is no operator's wish that it joins again.
+    // Ignore a token that this gateway has already redeemed: it does not show that the operator wants a rejoin.
     let is_meant = |token: &&BearerToken| match token.contacts.is_empty() {
         true => means == Means::TokenOrCredential,
         false => !registry.token(&token.id).is_ok_and(|known| known.redemptions.iter().any(|used| used.node == own)),

@@ -1,4 +1,4 @@
-//! The inputs of a gateway's parts, from its configuration: options of the replica, services and the data plane.
+//! Builds the inputs of the replica, the service source and the data plane from the gateway's configuration.
 
 use std::sync::Arc;
 
@@ -36,7 +36,8 @@ use crate::{plugins, probe, token_keys};
 /// The file in the data directory that caches the services last read from the Kubernetes API.
 const CATALOG_FILE: &str = "catalog.json";
 
-/// A gateway without an address has no open port, unless it is in a pod, whose siblings dial it.
+/// Binds the east-west port. The port stays closed if the gateway advertises no address, except in a pod, where the
+/// cluster's other gateways dial it.
 pub(super) fn bind_east_west(config: &GatewayConfig, is_in_pod: bool) -> Result<EastWestListener, BindError> {
     let load_balancers = LoadBalancers::new(&config.proxy_protocol.east_west, "proxy_protocol.east_west");
     let listener = EastWestListener::bind(config.listen.east_west, load_balancers)?;
@@ -62,7 +63,7 @@ pub(super) fn options(
     }
 }
 
-/// The ways on which a gateway asks for its readmission.
+/// Returns the connectors and peer addresses through which a gateway requests readmission.
 pub(super) fn ways(config: &GatewayConfig, member: &Member, connector: &Connector) -> Result<Ways, DataDirError> {
     let connector =
         if member.data.is_new_installation()? { connector.clone() } else { connector.clone().without_environment() };

@@ -68,7 +68,7 @@ pub struct Inputs {
     pub view: watch::Receiver<Arc<View>>,
     /// The attached sidecars.
     pub attached: Attached,
-    /// Their source addresses.
+    /// The source addresses of the attached sidecars.
     pub sources: SidecarSources,
     /// Verifies service account tokens. `None` outside Kubernetes.
     pub reviewer: Option<Reviewer>,
@@ -357,7 +357,8 @@ async fn serve(
     send(outgoing, ToSidecar::Welcome(welcome)).await?;
     let asked = Asked {
         own_address: Some(own_address),
-        // Unverified, because it adds only policies and the services of the workload's own namespace.
+        // This address needs no verification: it only adds policies, and services of the workload's own namespace, to
+        // the view.
         second_address: hello.second_address.parse().ok(),
         workload: identity.as_workload().cloned(),
         rules_form: hello.rules_form,

@@ -1,4 +1,5 @@
-//! The control port's listener: TLS, then gRPC. It is also the way out for sidecars that cannot leave the cluster.
+//! The control port's listener: TLS, then gRPC. It also forwards cross-cluster sessions for sidecars that cannot reach
+//! other clusters directly.
 
 use std::net::SocketAddr;
 
@@ -81,7 +82,7 @@ impl ControlListener {
     }
 }
 
-/// The other cluster whose service a server name means.
+/// Returns the remote cluster if `sni` names a service of another cluster.
 fn other_cluster(sni: &str, site: &Site) -> Option<ClusterName> {
     let domain = site.federation.trust_domain_of_sni(sni).filter(|domain| domain.cluster != site.cluster)?;
     domain.service_of_sni(sni).map(|_| domain.cluster)

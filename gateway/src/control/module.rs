@@ -12,7 +12,7 @@ const PART_LEN: usize = 256 * 1024;
 
 pub(super) type ChunkSender = mpsc::Sender<Result<ModulePart, Status>>;
 
-/// Sends a program to an attached sidecar.
+/// Streams a Wasm module to an attached sidecar.
 pub(super) async fn send(inputs: &Inputs, request: &ModuleRequest, chunks: &ChunkSender) -> Result<(), Status> {
     if !inputs.attached.has_ticket(&request.ticket) {
         return Err(Status::unauthenticated("unknown ticket: no attached sidecar has it"));

@@ -144,7 +144,8 @@ fn record_report(inputs: &Inputs, identity: &SpiffeId, report: &Report) -> Resul
     Ok(())
 }
 
-/// Returns other data planes' results for the services whose calls go badly at this sidecar.
+/// Records this sidecar's call statistics, and returns other data planes' statistics for the services that are slow or
+/// failing for it.
 fn exchange_results(
     inputs: &Inputs,
     view: &View,

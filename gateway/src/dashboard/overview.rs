@@ -50,7 +50,7 @@ pub(crate) fn overview(
     }
 }
 
-/// Returns the command that explains these calls, if it can: the caller needs a sidecar in this cluster.
+/// Returns the CLI command that explains these calls, or `None` if the caller has no sidecar in this cluster.
 fn explain(now: &GatewaySnapshot, sidecars: &[Proxy], calls: &WorstCalls) -> Option<String> {
     let (from, to): (ServiceName, ServiceName) = (calls.source.parse().ok()?, calls.service.parse().ok()?);
     let instances = now.snapshot.services.get(&from).map(|service| &service.endpoints[..]).unwrap_or_default();

@@ -47,10 +47,10 @@ const ATTEMPTS_MAX: usize = 3;
 /// How often a stopping gateway asks sidecars to end its sessions. A sidecar may not have answered, or its caller may
 /// have reconnected.
 const RETIRE_EVERY: Duration = Duration::from_secs(1);
-/// The most sidecars that are asked concurrently.
+/// The maximum number of sidecars that are asked concurrently to end their sessions.
 const RETIRED_AT_ONCE: usize = 64;
-/// How long a session to an instance stays when that has left a service which closes its connections. The gateway cannot tell
-/// them from requests, which get this time to finish.
+/// How long a session stays open after its instance leaves a service with `close-connections`. The gateway cannot
+/// distinguish TCP connections from HTTP requests in a session, so requests get this time to finish.
 const DEPARTED_FOR: Duration = Duration::from_secs(1);
 /// The ALPN protocol of gRPC, and of sessions between data planes.
 const ALPN_H2: &[u8] = b"h2";
@@ -82,8 +82,8 @@ struct Admitted {
     peer: SocketAddr,
     /// The permit that counts the connection against that client's limit until dropped.
     entry: ConnectionPermit,
-    /// Set if a relay has passed it on; cancelled when its session should move. The relay's word on `peer` counts only for
-    /// limits and logs.
+    /// `Some` if the connection came through a relay; cancelled when its session should move to another path. `peer` is
+    /// then reported by the relay, and is trusted only for limits and logs.
     relayed: Option<CancellationToken>,
 }
 
@@ -92,7 +92,7 @@ struct ListenerState {
     plane: DataPlane,
     targets: Targets,
     load_balancers: LoadBalancers,
-    /// Relays, which all send a PROXY header.
+    /// The PROXY protocol settings for relayed connections, which always start with a PROXY header.
     relays: LoadBalancers,
     load: Load,
     /// TLS that requires a client certificate: for other gateways, and for sessions that are terminated here.
@@ -166,7 +166,8 @@ impl EastWestListener {
 }
 
 impl ListenerState {
-    /// Serves the connections that relays use, within the port's `limit`. After shutdown, waits for them to end.
+    /// Serves the connections that arrive through relays, within the port's `limit`. After shutdown, waits for them to
+    /// end.
     async fn serve_relayed(
         self: Arc<Self>,
         mut used: mpsc::Receiver<(TcpStream, CancellationToken)>,
@@ -199,7 +200,8 @@ impl ListenerState {
             SniTarget::GatewayNamed(gateway) if gateway == *own => {
                 Box::pin(self.hand_over(admitted, bytes, &self.known, gateway_server, pending)).await;
             }
-            // A connection passes one relay at most, and no relay serves a join.
+            // Refuse all other targets on a relayed connection: it may pass through only one relay, and joins are never
+            // relayed.
             _ if admitted.relayed.is_some() => self.metrics().handshake_failed(Reason::Name),
             SniTarget::Gateway => Box::pin(self.hand_over(admitted, bytes, &self.known, gateway_server, pending)).await,
             SniTarget::Newcomer => {
@@ -225,7 +227,7 @@ impl ListenerState {
         }
     }
 
-    /// Passes a connection on to `cluster`, or to one `gateway` of it, if that has attached itself.
+    /// Relays a connection to `cluster`, or to a specific `gateway` of it, if the target is attached to this relay.
     async fn relay_to(&self, cluster: &ClusterName, gateway: Option<&Label>, mut admitted: Admitted, read: Bytes) {
         let next = self.targets.relay.next(&self.plane.view().site.cluster, cluster, gateway);
         let Some(next) = next else { return self.metrics().handshake_failed(Reason::Name) };
@@ -237,7 +239,7 @@ impl ListenerState {
             Next::Attached(attachment) => {
                 let client = (admitted.stream, admitted.peer, admitted.entry);
                 let passing = self.targets.relay.pass_on(attachment, client, read, &self.shutdown);
-                // Gateways reconnect by themselves, and would never end their channels.
+                // Close gateway-to-gateway channels at shutdown: they never end by themselves, and gateways reconnect.
                 let stop = if gateway.is_some() { self.shutdown.clone() } else { CancellationToken::new() };
                 stop.run_until_cancelled(passing).await;
             }
@@ -299,7 +301,8 @@ impl ListenerState {
         pending: PendingConnection,
     ) {
         let Admitted { stream: client, peer, entry, relayed } = admitted;
-        // Only this end sees the link: the sidecar cannot tell a dead caller from a slow one.
+        // Detect dead callers here: the sidecar behind this gateway cannot distinguish a dead caller from a slow
+        // caller.
         set_user_timeout(&client, SESSION_SILENCE_MAX);
         let mut landings = self.load.least_loaded_first(&service.endpoints);
         if let Some(clients) = selection.clients() {
@@ -341,13 +344,15 @@ impl ListenerState {
         self.metrics().handshake_failed(Reason::Connect);
     }
 
-    /// Has `sidecar` end its sessions when it loses the host name or the labels for which one was passed to it. The caller
-    /// would go on using that session, and sidecars do not know their labels. Resolves if the sidecar cannot be told.
+    /// Asks `sidecar` to end its sessions once its host name or labels stop matching `selection`. Otherwise the caller
+    /// would keep using the session, because sidecars do not know their labels. Returns only if the sidecar cannot be
+    /// notified.
     async fn retire_when_outdated(&self, service: &ServiceName, selection: &Selection, sidecar: SocketAddr) {
         let is_outdated = |view: &Arc<View>| {
             view.services.get(service).is_some_and(|now| now.contradicts(&view.site.cluster, selection, sidecar.ip()))
         };
-        // A notice misses a session whose handshake has not ended.
+        // Repeat the request until the handshake timeout has passed, because it does not affect a session that is still
+        // in its handshake.
         let is_open_at = Instant::now() + handshake::HANDSHAKE_WITHIN + RETIRE_EVERY;
         let may_change = !matches!(selection.widened(), Selection::Any { variant: None, .. } | Selection::Exactly(_));
         if may_change && self.plane.watch_view().wait_for(is_outdated).await.is_ok() {
@@ -386,13 +391,15 @@ impl ListenerState {
         relayed: Option<CancellationToken>,
         pending: PendingConnection,
     ) {
-        // Plug-ins and services that decide about requests get this address, so it is not the relay's word.
+        // Use the socket's peer address, not the address that a relay reports: plug-ins and external authorizers rely
+        // on it.
         let Ok(peer) = (if relayed.is_some() { client.peer_addr() } else { Ok(peer) }) else { return };
         let mut client = Refilled::new(client);
         client.tune();
         let stream = Prefixed::new(read, client);
         let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await else { return };
-        // Policies see the address of a caller of the own cluster, and no such caller needs a relay.
+        // Refuse relayed callers from the local cluster: policies rely on their source address, and they never need a
+        // relay.
         let is_own = |caller: Peer| caller.id().trust_domain.cluster == self.plane.view().site.cluster;
         if relayed.is_some() && self.plane.identity().peer(tls.get_ref().1).is_some_and(is_own) {
             return self.metrics().handshake_failed(Reason::Identity);

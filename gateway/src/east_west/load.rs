@@ -58,7 +58,7 @@ impl Load {
         landings
     }
 
-    /// Counts a session.
+    /// Counts a session to `address` until the returned guard is dropped.
     pub(super) fn count_session(&self, address: SocketAddr) -> Session {
         *self.sessions.lock().entry(address).or_default() += 1;
         Session { load: self.clone(), address }

@@ -21,9 +21,9 @@ pub(super) enum SniTarget {
         service: Arc<Service>,
         selection: Selection,
     },
-    /// A member cluster that may be attached to this gateway, and the one gateway of it that is meant.
+    /// Another member cluster, to which this gateway may relay, and optionally a specific gateway of that cluster.
     Elsewhere(ClusterName, Option<Label>),
-    /// The relay with this name, which has asked for the connection with this ticket.
+    /// A dial-back connection: the name of the relay that requested it, and the request's ticket.
     DialBack(Label, Label),
     /// No target: a service that is not exported, or a name outside the federation.
     Unknown,

@@ -1,4 +1,5 @@
-//! The states that only this gateway's data planes show: silent sidecars, and calls that avoid instances which count as ready.
+//! Detects events from this gateway's data planes: unresponsive sidecars, and callers that avoid instances which are
+//! reported as ready.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -15,14 +16,15 @@ use super::services::{Move, failover, joined};
 use crate::live::Observation;
 use crate::state::{AdminState, GatewaySnapshot};
 
-/// How long most calls must contradict the plan. After a recovery, the failback and its reports take up to 50 s.
+/// How long most calls must go to unplanned clusters before a failover is recorded. After a recovery, the failback and
+/// its reports take up to 50 s.
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
-/// The least time between two looks at all reports.
+/// The minimum interval between scans of the data planes' reports.
 const LOOK_INTERVAL: Duration = Duration::from_secs(2);
 
 #[derive(Default)]
 pub(super) struct Callers {
-    /// The time since which most calls of a service go to clusters that have no share.
+    /// For each service, the time since which most calls have gone to clusters without a planned traffic share.
     avoided_since: BTreeMap<ServiceName, Instant>,
     last: Option<(Instant, Observations)>,
 }
@@ -57,13 +59,15 @@ impl Callers {
     }
 }
 
-/// Describes the failover if clusters without a share gave most `answers`: callers have ejected the others.
+/// Returns a failover event if most responses came from clusters without a planned share, which means that callers have
+/// ejected the planned clusters.
 fn avoided(
     service: &Service,
     own: &ClusterName,
     answers: &BTreeMap<ClusterName, u64>,
 ) -> Option<(EventKey, Observation)> {
-    // Such callers choose a cluster on purpose.
+    // Skip services whose callers may choose a cluster deliberately: by instance name, cluster name or their own
+    // traffic policy.
     let has_parts =
         service.headless.is_some() || !service.named_clusters.is_empty() || !service.consumer_traffic.is_empty();
     if has_parts || answers.keys().all(|cluster| cluster == own) {

@@ -1,4 +1,4 @@
-//! The states and changes of clusters, paths and the registry. Pure.
+//! Derives events about clusters, paths and the registry from gateway snapshots. Does no I/O.
 
 use std::collections::BTreeMap;
 
@@ -16,7 +16,7 @@ use super::services::joined;
 use crate::live::Observation;
 use crate::state::GatewaySnapshot;
 
-/// Returns an observation whose sentence is also its identity.
+/// Builds an observation and its key. The message is part of the key, so different messages are different events.
 fn observed(
     kind: EventKind,
     cluster: Option<&ClusterName>,
@@ -62,7 +62,7 @@ pub(super) fn states(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
     states
 }
 
-/// The last known values. Between two paths or leaders, there is a time without any.
+/// The last known paths and leader. They are kept because snapshots have no path or leader during a switch.
 #[derive(Default)]
 pub(super) struct Changes {
     paths: BTreeMap<ClusterName, String>,
@@ -75,7 +75,7 @@ impl Changes {
         let mut add = |kind, cluster: &ClusterName, severity, what| {
             changes.extend([observed(kind, Some(cluster), severity, what, None)])
         };
-        // A gateway that has just joined gets all members at once.
+        // Report no joins if the previous registry was empty: a newly joined gateway receives all members at once.
         for cluster in are.difference(&were).filter(|_| !were.is_empty()) {
             add(MembershipChanged, cluster, Good, format!("{cluster} joined the federation"));
         }

@@ -17,19 +17,21 @@ use super::Observations;
 use crate::live::Observation;
 use crate::state::GatewaySnapshot;
 
-/// The most clusters that one sentence names.
+/// The maximum number of clusters that an event's message lists.
 const NAMED_MAX: usize = 3;
 
-/// How long the instances of a new export may take to become ready. A first deployment is no failover.
+/// The grace period for a new export's instances to become ready, so that a first deployment is not reported as a
+/// failover.
 const STARTS_WITHIN: Duration = Duration::from_secs(120);
-/// The time in which a new export's capacity is reported.
+/// How long to wait for the first capacity report of a new export.
 const REPORTED_WITHIN: Duration = Duration::from_secs(3);
 
-/// The states of the services that are not served as usual.
+/// Tracks the services that have failed over or are unavailable.
 #[derive(Default)]
 pub(super) struct Services {
     states: BTreeMap<ServiceName, Observations>,
-    /// The time at which each export was made whose instances still start. `None` stands for a new service as a whole.
+    /// The creation time of each export whose instances are still starting. The cluster is `None` if the whole service
+    /// is new.
     starting: BTreeMap<(ServiceName, Option<ClusterName>), UnixMillis>,
 }
 
@@ -40,9 +42,9 @@ impl Services {
         services
     }
 
-    /// Looks at the services that have changed, and returns the changes of their exports.
+    /// Re-evaluates the services that changed between the snapshots, and returns events for their changed exports.
     pub(super) fn update(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
-        // The states are still those of the last look, which have held until now.
+        // Do this before updating `states`: it needs the previous states, which were valid until now.
         self.forget_started(now.now);
         before.snapshot.services.diff(&now.snapshot.services).for_each(|change| self.look_at(now, key(change)));
         let (were, are, mut changes) = (before.registry.exports(), now.registry.exports(), Observations::new());
@@ -87,7 +89,7 @@ impl Services {
 struct Offer<'a> {
     cluster: &'a ClusterName,
     capacity: Capacity,
-    /// The port that `capacity` is for, if others have more.
+    /// The port that `capacity` refers to, if that port has fewer ready instances than the service as a whole.
     port: Option<u16>,
     is_down: bool,
 }
@@ -111,7 +113,8 @@ fn is_down(remote: &RemoteBackend) -> bool {
     remote.cluster.gateways.values().all(|gateway| gateway.reach == Reach::Down)
 }
 
-/// Probes judge each port of a local instance, so the port with the fewest counts.
+/// Returns the local cluster's capacity. Each port is probed separately, so the port with the fewest healthy instances
+/// is used.
 fn own_offer<'a>(service: &Service, cluster: &'a ClusterName) -> Offer<'a> {
     let count = |is_meant: &dyn Fn(&Endpoint) -> bool| {
         u32::try_from(service.endpoints.iter().filter(|one| is_meant(one)).count()).unwrap_or(u32::MAX)
@@ -158,7 +161,8 @@ fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
         service.steering().map(|all| all.standing((cluster != own).then_some(cluster))).unwrap_or_default()
     };
     let state = |offer: &Offer<'_>| {
-        // A lost cluster has an event as a whole. Unless calls from here went there, its last report stays in force.
+        // An unreachable cluster has its own event. Treat it as down for this service only if local calls went to it;
+        // otherwise use its last reported capacity.
         let offer = Offer { is_down: offer.is_down && usual.contains_key(offer.cluster), ..*offer };
         let (left, percent, Standing { claim, evacuated }) = (offer.cluster, offer.spill(), standing(offer.cluster));
         if percent == 0 || evacuated == WHOLE {
@@ -174,7 +178,7 @@ fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
         let (from, to) = if left == own || offer.is_down {
             (own, joined(others.filter(|other| shares.contains_key(*other)), " and "))
         } else {
-            // Its own rules decide among those that it may call.
+            // The remote cluster's own rules choose the destination, so list every cluster that it may call.
             let open = now.registry.offers_to(left, &service.name)?;
             (left, joined(others.filter(|other| open.get(other).is_some()), " or "))
         };
@@ -208,9 +212,9 @@ fn with_gateways_up(service: &Service) -> Service {
     service
 }
 
-/// Calls `from` a cluster that have `left` one, and go `to` others.
+/// A failover: calls that originate in cluster `from` avoid cluster `left`, and go to the clusters in `to`.
 pub(super) struct Move<'a> {
-    /// The words before "calls", unless all have moved.
+    /// The quantifier before "calls" in the message, such as "most ". Empty if all calls have moved.
     pub(super) part: &'a str,
     pub(super) from: &'a ClusterName,
     pub(super) left: &'a ClusterName,
@@ -233,7 +237,8 @@ pub(super) fn failover(
     )
 }
 
-/// A service's first export moves no calls, and is no event.
+/// Returns an event for each changed export of a service. The service's first export is skipped, because it moves no
+/// calls.
 fn export_changes(before: &GatewaySnapshot, now: &GatewaySnapshot, name: &ServiceName) -> Observations {
     let claims = |at: &GatewaySnapshot| -> BTreeMap<_, _> {
         let offers = at.registry.exports().get(name).into_iter().flat_map(|offers| offers.iter());
@@ -260,7 +265,7 @@ fn event_key(service: &ServiceName, kind: EventKind, cluster: Option<&ClusterNam
     EventKey { service: Some(service.clone()), kind, cluster: cluster.cloned(), detail: String::new() }
 }
 
-/// Joins the first few texts.
+/// Joins the first `LISTED_CLUSTERS_MAX` items, and appends "others" if there are more.
 pub(super) fn joined(mut all: impl Iterator<Item = impl ToString>, between: &str) -> String {
     let mut named: Vec<String> = all.by_ref().take(NAMED_MAX).map(|one| one.to_string()).collect();
     named.extend(all.next().map(|_| "others".to_owned()));
@@ -274,7 +279,8 @@ mod tests {
     use super::*;
     use crate::state::fixture::World;
 
-    /// The sentences for `shop/reviews`, with so many ready of 2 instances in us-east, and of 4 in us-west.
+    /// Returns the event messages for `shop/reviews` when `east` of 2 instances are ready in us-east and `west` of 4 in
+    /// us-west.
     fn sentences(east: usize, west: u32, reach: Reach) -> Vec<String> {
         changed(east, west, reach, |_| {})
     }

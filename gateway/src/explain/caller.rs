@@ -1,4 +1,4 @@
-//! Finds the caller, and the data plane that takes its calls.
+//! Finds the calling workload, and the data plane that handles its calls.
 
 use isthmus_api::time::span;
 use isthmus_api::{EntryPoint, ExplainRequest, Proxy};
@@ -10,7 +10,7 @@ use super::{Facts, listed};
 use crate::kube::CallerInstance;
 use crate::state::GatewaySnapshot;
 
-/// The way on which a call leaves its caller.
+/// The first hop of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Way {
     Sidecar,
@@ -23,14 +23,15 @@ pub(crate) enum Way {
 /// The workload whose call is explained.
 pub(crate) struct Caller<'a> {
     pub(crate) way: Way,
-    /// Its attached sidecars. The first one makes the dry run.
+    /// The caller's attached sidecars. The first sidecar performs the dry run.
     pub(crate) sidecars: Vec<&'a Proxy>,
-    /// Its instances, as far as they are known.
+    /// The caller's known instances.
     pub(crate) instances: Vec<CallerInstance>,
 }
 
 impl<'a> Caller<'a> {
-    /// Finds the caller by its service or service account. `pods` are further ones that have its name.
+    /// Finds the caller by its service or service account. `pods` are additional instances that match the caller's
+    /// name.
     pub(crate) fn find(
         now: &GatewaySnapshot,
         asked: &ExplainRequest,
@@ -78,7 +79,8 @@ fn is_direct(now: &GatewaySnapshot, asked: &ExplainRequest, to: &Service) -> boo
 }
 
 impl Facts<'_> {
-    /// Says which way a caller without a sidecar takes. A client that is no instance of anything is unknown here.
+    /// Describes how the calls of a caller without a sidecar are routed. A client that belongs to no service is unknown
+    /// to the gateway.
     fn without_sidecar(&self) -> Finding {
         let from = &self.asked.from;
         let address = self.called().and_then(|service| service.vip).zip(super::called_port(self.now, self.asked));

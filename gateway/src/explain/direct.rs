@@ -1,4 +1,5 @@
-//! Judges a call that Kubernetes sends from pod to pod. No data plane could make its dry run, so the view decides.
+//! Evaluates a call that Kubernetes routes from pod to pod. No data plane can dry-run such a call, so the result is
+//! computed from the view.
 
 use std::borrow::Cow;
 use std::net::SocketAddr;
@@ -39,7 +40,7 @@ impl HttpRequest for BareRequest<'_> {
     }
 }
 
-/// Returns the result that a dry run would have by the policies, with the address of an instance to connect to.
+/// Simulates a dry run by evaluating the access policies. The result includes the address of an instance to probe.
 pub(crate) fn direct_call(now: &GatewaySnapshot, asked: &ExplainRequest, caller: &Caller<'_>) -> Option<DryRunResult> {
     let (view, (port, protocol), client) = (&now.snapshot, called_port(now, asked)?, caller.instances.first());
     let id = client.and_then(|one| Some(SpiffeId::workload(view.site.trust_domain(), one.istio.clone()?)));
@@ -66,7 +67,7 @@ pub(crate) fn direct_call(now: &GatewaySnapshot, asked: &ExplainRequest, caller:
             port,
             http: (protocol != AppProtocol::Tcp).then_some(&request as &dyn HttpRequest),
         };
-        // Only a sidecar enforces policies on this way.
+        // On a pod-to-pod call, policies are enforced only if the destination has a sidecar.
         let policies = view.access_rules_for(PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address), port);
         result.upstream = SocketAddr::new(endpoint.address, port).to_string();
         match evaluate_policies(policies.filter(|_| endpoint.is_in_mesh()), &access) {

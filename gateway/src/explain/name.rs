@@ -11,7 +11,7 @@ use super::Finding::{self, Bad, Good};
 use super::{Facts, listed};
 use crate::state::GatewaySnapshot;
 
-/// Returns the instance that is called by its own name.
+/// Returns the target instance if the request uses a per-instance host name.
 fn called_instance<'a>(service: &'a Service, asked: &ExplainRequest) -> Option<&'a NamedInstance> {
     let name = InstanceName::from_host(asked.host.as_ref()?)?;
     service.instance_named(&name.cluster, &name.hostname)
@@ -26,7 +26,8 @@ pub(crate) fn called_port(now: &GatewaySnapshot, asked: &ExplainRequest) -> Opti
     Some((port, service.port(instance.and_then(|one| one.service_port(port)).unwrap_or(port))?.protocol))
 }
 
-/// Returns the `namespace/name` that `written` most likely means: with a typo, two in a long name, or in another namespace.
+/// Returns the known `namespace/name` closest to `written`: within one typo (two for a long name), or the same name in
+/// another namespace.
 pub(super) fn nearest(written: &str, known: impl Iterator<Item = String>) -> Option<String> {
     let known = known.map(|name| (strsim::damerau_levenshtein(written, &name), name));
     let typos_max = if written.rsplit('/').next().is_some_and(|name| name.len() >= 6) { 2 } else { 1 };
@@ -72,7 +73,7 @@ impl Facts<'_> {
         }
         if self.asked.local || !service.federated {
             let text = format!("{} in {own}", to.name);
-            // On machines, only a forward proxy knows local names.
+            // Outside Kubernetes, only the forward proxy resolves cluster-local names.
             let catalog = &self.now.source.catalog;
             let has_local_name =
                 if catalog.imports.is_some() { catalog.services.contains_key(to) } else { self.asked.local };
@@ -116,7 +117,7 @@ impl Facts<'_> {
         let object = format!(
             "{{apiVersion: multicluster.x-k8s.io/v1beta1, kind: ServiceExport, metadata: {{name: {name}, namespace: {namespace}}}}}"
         );
-        // kubectl takes a document that begins with a brace for JSON.
+        // Prepend `---`, because kubectl parses input that starts with a brace as JSON.
         let apply = |kubectl: &str| format!("`printf '%s\\n' --- '{object}' | {kubectl} apply -f -`");
         match (self.now.is_in_pod, self.called()) {
             (true, Some(_)) => apply("kubectl"),
@@ -130,7 +131,7 @@ impl Facts<'_> {
         let (host, to) = (self.asked.host.as_deref().unwrap_or_default(), &service.name);
         let (instance, cluster) =
             (InstanceName::from_host(host), ServiceName::from_host_in(host).map(|(_, cluster)| cluster));
-        // Without an address of its own, a name has those of all of its instances.
+        // A service without a virtual IP resolves to all its instances, so each instance must be reachable.
         let astray = self.now.unreachable_instances(service).find(|one| match &instance {
             Some(name) => (one.cluster, one.hostname) == (&name.cluster, &name.hostname),
             None => service.vip.is_none() && cluster.as_ref().is_none_or(|cluster| cluster == one.cluster),

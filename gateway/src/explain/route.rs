@@ -1,4 +1,4 @@
-//! Names the route that applies to a call, and the rule that divides it among clusters.
+//! Finds the route that applies to a call, and the rule that splits traffic among clusters.
 
 use isthmus_api::{EntryPoint, ExplainRequest};
 use isthmus_model::decision::plan::deciding_rule;
@@ -72,7 +72,8 @@ impl Facts<'_> {
         })
     }
 
-    /// Finds the object whose rule matches the call. Data planes get rules without their names.
+    /// Returns the name of the route that matches the call. The dry run cannot report it, because data planes receive
+    /// rules without names.
     fn applied_route(&self) -> Option<String> {
         let (service, (port, protocol), to) = (self.called()?, called_port(self.now, self.asked)?, &self.asked.to);
         let is_of_ingress = matches!(self.asked.entry, Some(EntryPoint::Ingress { .. }));
@@ -92,13 +93,15 @@ impl Facts<'_> {
             let mut all = self.now.source.catalog.routes.iter();
             all.find(|(_, route)| route.parent_services().any(|parent| parent == to) && route.all_rules().any(is_same))
         };
-        // The rules for selected callers are copies with fewer matches.
+        // Fall back to comparing actions: a caller-specific rule is a copy with fewer matches, so it does not equal the
+        // original.
         let (name, _) =
             with_rule(&|known| known == rule).or_else(|| with_rule(&|known| known.action == rule.action))?;
         Some(route_object(name))
     }
 
-    /// The rule that divides the calls of `backend` (`namespace/name:port`), if they may go to several clusters.
+    /// Describes the rule that splits the calls to `backend` (`namespace/name:port`) among clusters. Returns `None`
+    /// unless several clusters are eligible.
     fn deciding_rule(&self, backend: &str) -> Option<String> {
         let (service, port) = (self.backend()?, backend.rsplit_once(':')?.1.parse().ok()?);
         let own_rules = service.for_clients_in(self.caller.sidecars.first().map(|_| &self.asked.from.namespace));

@@ -32,19 +32,21 @@ pub(super) const REQUEST_LABEL: &str = "isthmus.dev/join-request";
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a refused join, because the contacted gateway counts failed attempts.
 const REFUSED_PAUSE: Duration = Duration::from_secs(15);
-/// The pause before a credential that came too early is presented again. The contact allows a failure every 6 s.
+/// The delay before retrying a credential that is not usable yet. The contacted gateway allows one failed attempt every
+/// 6 s.
 pub(crate) const EARLY_PAUSE: Duration = Duration::from_secs(6);
-/// How long a join waits for the load balancer's address. Without one, the gateway is reached through relays for a start.
+/// How long a join waits for the load balancer's address. Without an address, the gateway is initially reached through
+/// relays.
 const ADDRESS_WITHIN: Duration = Duration::from_secs(5);
 /// The lifetime of a token that one gateway creates for another.
 pub(super) const TOKEN_TTL: Duration = Duration::from_secs(600);
 /// The time after which an unanswered request is recreated: the other gateways had no quorum when they saw it.
 pub(super) const ANSWER_WITHIN: Duration = Duration::from_secs(30);
 
-/// The means by which a gateway may become a member.
+/// The enrollment methods that a gateway may use.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Means {
-    /// A founding too.
+    /// Join with a token or a credential, or found a new federation.
     Any,
     TokenOrCredential,
     Token,
@@ -52,18 +54,20 @@ pub(crate) enum Means {
 
 /// The next step of enrollment.
 pub(super) enum Step {
-    /// Found under this root, or under a new one.
+    /// Create the federation with this root CA, or with a new root if `None`.
     Found(Option<Box<RootAuthority>>),
     /// Join with the token from the named Secret.
     Join(String, BearerToken),
     Wait(String),
 }
 
-/// An operator's join token that has failed. Git may keep restoring its Secret, so it must not hide other ways to join.
+/// An operator's join token that has failed. GitOps may keep restoring its Secret, so the token is remembered and
+/// skipped in favor of other enrollment methods.
 struct Failed {
     token: BearerToken,
     reason: String,
-    /// `None` after its second refusal for good. The first may have come from a replica that lags.
+    /// When to retry the token; `None` after a second, permanent refusal. The first refusal may come from a lagging
+    /// replica.
     again_at: Option<Instant>,
 }
 
@@ -144,7 +148,8 @@ impl InPod {
             {
                 return Ok(step);
             }
-            // A credential would replace the whole cluster, and is refused while a sibling runs.
+            // Use the credential only if no other gateway of this cluster is ready: it replaces the whole cluster, and
+            // would be refused.
             let may_replace = means != Means::Token && self.ready_siblings.borrow().is_empty();
             for name in [JOIN_SECRET].into_iter().chain(may_replace.then_some(CREDENTIAL_SECRET)) {
                 match self.secrets().get_opt(name).await?.map(|secret| with_token(name.to_owned(), &secret)) {
@@ -211,7 +216,8 @@ pub(super) fn request_name(gateway: &Label) -> String {
     format!("{JOIN_SECRET}-{gateway}")
 }
 
-/// Returns a request for a token. Nobody answers one in a cluster that has left, so it has to end with its `owners`.
+/// Builds the Secret that requests a token. `owners` lets Kubernetes garbage-collect it, because no gateway answers the
+/// request once the cluster has left the federation.
 fn request(name: &str, owners: Vec<OwnerReference>) -> Secret {
     let labels = Some(BTreeMap::from([(REQUEST_LABEL.to_owned(), "true".to_owned())]));
     let metadata =

@@ -1,7 +1,7 @@
 //! Writes events as Kubernetes Events: on the Service or ServiceImport that they are about, or else on the gateways' Service.
 //!
-//! Every gateway writes, also without the Lease, because some events only one of them sees. They give an event the same
-//! name, so it appears once.
+//! Every gateway writes Events, not only the Lease holder, because some events are visible to only one gateway. All
+//! gateways derive the same name for an event, so it appears once.
 
 use std::time::{Duration, SystemTime};
 
@@ -21,13 +21,13 @@ use super::leader::{Backoff, OWNER};
 use super::status::served;
 use crate::live::Live;
 
-/// The interval at which events that go on are written again. Kubernetes deletes an Event after an hour.
+/// The interval at which ongoing events are rewritten, because Kubernetes deletes an Event after an hour.
 const RENEW_EVERY: Duration = Duration::from_secs(1_800);
-/// The pause after each write, for the API server's sake.
+/// The delay after each write, which limits the load on the API server.
 const PAUSE: Duration = Duration::from_millis(100);
 
 impl InPod {
-    /// Writes the `news` until their sender is dropped.
+    /// Writes each event from `queue` to Kubernetes, until the channel closes.
     pub(crate) async fn write_events(&self, mut news: mpsc::Receiver<Event>, live: &Live) {
         let mut renewal = interval_at(Instant::now() + RENEW_EVERY, RENEW_EVERY);
         loop {
@@ -41,7 +41,8 @@ impl InPod {
             for event in &events {
                 let mut backoff = Backoff::default();
                 while let Err(error) = self.write_event(event).await {
-                    // A quota or a namespace that is being deleted must not hold up the other events.
+                    // Do not retry client errors, such as an exceeded quota or a terminating namespace: that would
+                    // block the other events.
                     if matches!(&error, Error::Api(status) if (400..429).contains(&status.code)) {
                         tracing::warn!(%error, "the Kubernetes API refuses an Event");
                         break;
@@ -56,7 +57,8 @@ impl InPod {
     async fn write_event(&self, event: &Event) -> Result<(), Error> {
         let (namespace, name) =
             event.key.service.as_ref().map_or((NAMESPACE, OWNER), |one| (one.namespace.as_str(), one.name.as_str()));
-        // `kubectl describe` finds Events by the object's UID. Gateways may list these kinds, and not get them.
+        // Look up the object, because `kubectl describe` finds Events by UID. RBAC grants gateways `list` on these
+        // kinds, but not `get`.
         let find = async |kind: ApiResource| {
             let objects = Api::<DynamicObject>::namespaced_with(self.client.clone(), namespace, &kind);
             let found = objects.list(&ListParams::default().fields(&format!("metadata.name={name}"))).await?;

@@ -1,7 +1,7 @@
 //! Decides whether the first gateway of a cluster with `found: true` founds the federation, and under which root.
 //!
-//! A ConfigMap records the decision, so that a gateway that lost its volume does not found a second federation. A cluster
-//! that is rebuilt has lost that too, and asks its peers.
+//! A ConfigMap records the decision, so that a gateway that lost its volume does not found a second federation. A
+//! rebuilt cluster has lost the ConfigMap too, so it first asks its peers whether the federation exists.
 
 use std::collections::BTreeMap;
 use std::time::SystemTime;
@@ -60,7 +60,8 @@ fn record(founder: String) -> ConfigMap {
     ConfigMap { metadata, data: Some(BTreeMap::from([(FOUNDER_KEY.to_owned(), founder)])), ..ConfigMap::default() }
 }
 
-/// Returns the root in `secret`. Declared credentials pin a root, which a new one would not be.
+/// Returns the root CA in `secret`, or `None` if a new root should be generated. Fails if the declared credentials pin
+/// a root that `secret` does not hold.
 fn root(secret: Option<Secret>, config: &GatewayConfig) -> Result<Option<RootAuthority>, String> {
     let credentials = config.declare.iter().flat_map(|declare| declare.0.credentials.iter().flatten());
     let pinned: Vec<_> = credentials.map(|credential| credential.fingerprint.root).collect();

@@ -91,7 +91,7 @@ impl Listeners {
             let bind = |ip| {
                 self.proxies.bind(SocketAddr::new(ip, target), &self.plane, security.clone(), IDLE_TIMEOUT_DEFAULT)
             };
-            // `kubectl port-forward` connects to the pod's loopback, also in a cluster with only IPv6.
+            // Also bind 127.0.0.1, which `kubectl port-forward` connects to even in an IPv6-only cluster.
             let addresses = BTreeSet::from([self.pod.pod.ip, Ipv4Addr::LOCALHOST.into()]);
             match addresses.into_iter().map(bind).collect::<Result<Vec<_>, _>>() {
                 Ok(listeners) => {

@@ -51,8 +51,9 @@ const CONTROL: &str = "isthmus-control.isthmus-system.svc:15012";
 
 /// The annotation by which Kiali recognizes pods with a sidecar.
 const KIALI_MARK: &str = "sidecar.istio.io/status";
-/// The annotations for which the webhooks of Istio and Linkerd leave a pod alone. The API server calls webhooks in the
-/// order of their names, and so this one first. A namespace then moves by one label, and keeps the other mesh's.
+/// The annotations that disable injection by Istio and Linkerd. The API server calls webhooks in name order, so the
+/// Isthmus webhook runs first. A namespace can therefore migrate by adding one label, without removing the other mesh's
+/// label.
 const DECLINING: [(&str, &str); 2] = [(ISTIO_INJECT, "false"), (LINKERD_INJECT, "disabled")];
 /// The annotation whose value `none` omits the redirection.
 const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
@@ -78,11 +79,11 @@ pub(super) struct Sidecars {
     pub(super) networks: super::networks::Networks,
     /// Whether pods are marked for Kiali.
     pub(super) kiali_mark: bool,
-    /// The installer of the redirection rules.
+    /// The component that installs the traffic redirection rules.
     pub(super) redirect_by: RedirectBy,
-    /// Whether they serve their application's metrics with their own.
+    /// Whether sidecars merge their application's metrics into their own metrics endpoint.
     pub(super) merges_metrics: bool,
-    /// The way to istiod, if the cluster also runs Istio.
+    /// The settings for connecting to istiod, if the cluster also runs Istio.
     pub(super) istio: Option<IstioConfig>,
 }
 
@@ -155,7 +156,8 @@ impl Sidecars {
             containers.insert(0, self.redirect(&metadata["annotations"], sidecar.user));
         }
         let mut labels = vec![(SIDECAR_LABEL, INBOUND_PORT.to_string())];
-        // Istio's clients call the application's port, so only a redirection leads their TLS to the sidecar.
+        // Advertise Istio mTLS only for redirected pods: Istio clients dial the application's port, so their TLS
+        // reaches the sidecar only through redirection.
         let (name, value) = ISTIO_TLS_LABEL;
         if self.istio.is_some() && sidecar.redirect_by.is_some() && metadata["labels"][name].is_null() {
             labels.push((name, value.to_owned()));

@@ -49,9 +49,9 @@ pub struct LeaderInputs {
     pub(crate) fetch_problems: FetchProblems,
     /// The `parentRefs` name of the ingress in the gateway's configuration.
     pub ingress: Option<String>,
-    /// The limits for the objects of teams.
+    /// The restrictions on objects in untrusted namespaces.
     pub objects: Arc<ObjectSettings>,
-    /// Whether the cluster's DNS is to forward the federation's names.
+    /// Whether to configure the cluster's DNS to forward the federation's names.
     pub configures_dns: bool,
     /// This gateway's replica of the registry.
     pub replica: Handle,

@@ -4,8 +4,9 @@
 //! unchanged for its duration, and a holder that cannot renew it stops earlier than that. The crates for this purpose
 //! compare dates, and go on leading while the API server is silent.
 //!
-//! A candidate does not wait for a holder whose node is [unreachable](super::unreachable). The Lease names the gateways that
-//! its holder cannot reach, and those do wait: of two that cannot reach each other, only one takes the other out.
+//! A candidate takes the Lease immediately if the holder's node is [unreachable](super::unreachable), unless the holder
+//! has listed that candidate as unreachable on the Lease. If two gateways cannot reach each other, only one can
+//! therefore mark the other as not ready.
 
 use std::time::Duration;
 
@@ -80,7 +81,8 @@ impl Seen {
     }
 }
 
-/// Whether the holder is among the `lost` pods, and has not said the same of gateway `own` first.
+/// Whether gateway `own` may take the Lease before it expires: the holder is among the `lost` pods, and has not listed
+/// `own` as unreachable.
 fn may_seize(lease: &Lease, own: &str, lost: &[Pod]) -> bool {
     let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref());
     let is_named = lease.annotations().get(UNREACHABLE).is_some_and(|names| names.split(',').any(|name| name == own));

@@ -39,10 +39,11 @@ const AGAIN_EVERY: Duration = Duration::from_secs(600);
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);
 /// The most concurrent requests to the API server.
 const WRITES_AT_ONCE: usize = 16;
-/// How long a service's address stays after its last export: a client that still calls it must not reach another service.
-/// The cluster's DNS may serve it for 50 minutes.
+/// How long a service's address stays reserved after its last export is removed, so that stale clients do not reach
+/// another service. The cluster's DNS may serve the address for 50 minutes.
 const ADDRESS_REST: Duration = Duration::from_secs(3600);
-/// The most addresses of instances that stay so, besides those that an export names. Pods without a host name leave one behind with each restart.
+/// The maximum number of retained addresses of instances that no export lists. A pod without a host name leaves such an
+/// address behind at each restart.
 const RESTING_INSTANCES_MAX: usize = 256;
 
 /// The objects that were written, and those to delete.
@@ -110,7 +111,7 @@ fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
     headless.collect()
 }
 
-/// The Services that fail over, in the namespaces where the operator lets gateways add themselves to their endpoints.
+/// Returns the Services with failover enabled, in namespaces that allow gateways to add themselves as endpoints.
 fn diverted(view: &View, catalog: &LocalCatalog, has_standby: bool) -> BTreeMap<ServiceName, Diverted> {
     let Some(imports) = catalog.imports.as_ref().filter(|imports| !imports.divertible.is_empty()) else {
         return BTreeMap::new();
@@ -132,7 +133,7 @@ fn diverted(view: &View, catalog: &LocalCatalog, has_standby: bool) -> BTreeMap<
     diverted.collect()
 }
 
-/// The exports that this cluster may call, and those that a drain has withdrawn from it.
+/// Returns the exports that this cluster may call, plus its own exports that are withdrawn while it is drained.
 fn with_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
     let mut exports = registry.exports_to(cluster);
     if registry.draining_since(cluster).is_some() {
@@ -291,7 +292,8 @@ impl InPod {
         object["spec"].take();
         object["status"] = status.clone();
         match api.patch_status(&place.name, &params, &Patch::Apply(&object)).await {
-            // Helm upgrades no definitions, and other software may own them.
+            // Retry without the field that an older CRD lacks: Helm does not upgrade CRDs, and other software may own
+            // them.
             Err(Error::Api(answer)) if answer.message.contains(objects::SLICE_OBJECTS) => {
                 object["status"].as_object_mut().map(|status| status.remove(objects::SLICE_OBJECTS));
                 api.patch_status(&place.name, &params, &Patch::Apply(object)).await.map(drop)

@@ -1,4 +1,4 @@
-//! Follows the address ranges of the cluster's Services and pods. Sidecars need them while no gateway answers.
+//! Polls the cluster's Service and pod CIDRs. Sidecars need them while no gateway is reachable.
 
 use std::time::Duration;
 
@@ -16,9 +16,9 @@ use tokio::time::sleep;
 /// The interval of polling, and the pause after a failure.
 const INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
-/// The nodes of one response. Each lists its images, in some 20 kB.
+/// The page size for listing nodes. A Node takes about 20 kB, because it lists its images.
 const NODES_PER_PAGE: u32 = 100;
-/// The most ranges of pods, after adjacent ones are joined. They are written into every pod.
+/// The maximum number of pod CIDRs after aggregation. The list is written into every injected pod.
 const POD_CIDRS_MAX: usize = 256;
 
 /// The address ranges, as far as they are known.
@@ -29,7 +29,7 @@ pub(super) struct Networks {
     pub(super) pods: Vec<String>,
 }
 
-/// Publishes the ranges for ever.
+/// Polls and publishes the CIDRs. Never returns.
 pub(super) async fn follow(client: Client, publish: watch::Sender<Networks>) {
     let services = async {
         loop {
@@ -56,8 +56,8 @@ async fn of_services(client: &Client) -> Result<Vec<String>, Error> {
     }
 }
 
-/// Finds the ranges without ServiceCIDR, which Kubernetes 1.33 brought. The API server names a range when it refuses an
-/// address outside of it, also in a dry run (`pkg/registry/core/service/ipallocator`).
+/// Finds the Service CIDRs on Kubernetes before 1.33, which has no ServiceCIDR API. Dry-runs a Service with an
+/// out-of-range ClusterIP, and reads the valid range from the error (`pkg/registry/core/service/ipallocator`).
 async fn from_refusals(client: &Client) -> Result<Vec<String>, Error> {
     let (services, mut ranges) = (Api::<Service>::namespaced(client.clone(), NAMESPACE), Vec::new());
     // Addresses for documentation (RFC 5737, RFC 3849).
@@ -96,7 +96,7 @@ mod tests {
 
     use super::*;
 
-    /// Answers as Kubernetes 1.30 with only IPv4 does.
+    /// Mocks the API server of an IPv4-only Kubernetes 1.30 cluster.
     async fn old_server(request: Request<Body>) -> Result<Response<Body>, http::Error> {
         if request.method() == Method::GET {
             return Response::builder().status(404).body(Body::empty());

@@ -1,8 +1,8 @@
 //! `isthmus node-agent`: installs the redirection rules in the pods of one node, so that they need no privilege.
 //!
-//! The agent is not in the way of a pod's start, as a CNI plug-in would be, and need not be in time: the sidecar waits
-//! for the rules (`isthmus_proxy::net::redirect_test`), and the pod's containers wait for the sidecar. The agent keeps
-//! no state, only reads pods, and opens no port.
+//! Unlike a CNI plug-in, the agent takes no part in creating a pod, and may safely be late: the sidecar waits for the
+//! rules (`isthmus_proxy::net::redirect_test`), and the pod's containers wait for the sidecar. The agent keeps no
+//! state, only reads pods, and opens no port.
 
 mod namespaces;
 
@@ -24,8 +24,8 @@ use tokio::time::{Instant, timeout};
 use super::LastFailure;
 use super::inject::redirect::arguments;
 
-/// The bounds of the pause between two searches. It grows to a tenth of the time since a pod changed: a new pod's
-/// network is found at once, and a pod that cannot start costs little.
+/// The bounds of the interval between scans for network namespaces. The interval is a tenth of the time since the last
+/// pod change, so a new pod is found quickly, and a pod that cannot start costs little.
 const PAUSE_MIN: Duration = Duration::from_millis(100);
 const PAUSE_MAX: Duration = Duration::from_secs(1);
 
@@ -72,7 +72,8 @@ struct Redirected {
     name: String,
     /// The rules, or why the pod's annotations are invalid.
     rules: Result<RedirectArgs, String>,
-    /// A process in the network namespace that has the rules. A pod gets a new one when its sandbox is made again.
+    /// A process in the network namespace where the rules were installed. A pod gets a new namespace when its sandbox
+    /// is recreated.
     holder: Option<Holder>,
     failure: LastFailure,
 }
@@ -94,7 +95,7 @@ impl Pods {
         for (uid, Redirected { name, rules, holder, failure }) in pods {
             let installed = rules.as_ref().map_err(String::clone).and_then(|rules| {
                 let found = holders.get_or_insert_with(|| namespaces::by_pod(self.host)).get(uid).copied();
-                // Rules that exist stay: annotations can be edited while a pod runs.
+                // Never replace installed rules: editing a running pod's annotations must not change its redirection.
                 let install = || if redirect::is_installed() { Ok(()) } else { redirect::run(rules) };
                 found
                     .map(|found| found.enter(uid, install).map(|()| found))
@@ -116,7 +117,7 @@ impl Pods {
     }
 }
 
-/// Returns the rules for `pod`, or `None` if it is not this agent's to redirect.
+/// Returns the redirection rules for `pod`, or `None` if the pod does not use the node agent.
 fn rules(pod: &Pod) -> Option<Result<RedirectArgs, String>> {
     let (name, value) = REDIRECTED_BY_NODE;
     let spec = pod.spec.as_ref().filter(|spec| spec.host_network != Some(true))?;

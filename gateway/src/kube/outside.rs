@@ -15,13 +15,14 @@ use super::LastFailure;
 
 /// The Service for connections from other clusters.
 pub const SERVICE: &str = "isthmus-eastwest";
-/// The polling interval while a load balancer may be about to get its first address, and for how long that is.
+/// The interval and the duration of fast polling after startup, while the load balancer has no address yet.
 const FIRST_INTERVAL: Duration = Duration::from_secs(1);
 const FIRST_FOR: Duration = Duration::from_secs(300);
-/// The polling interval afterwards.
+/// The polling interval once there is an address, or fast polling has ended.
 const NEXT_INTERVAL: Duration = Duration::from_secs(30);
 
-/// Publishes the names and addresses whenever they change. Without the Service there are none.
+/// Publishes the external names and addresses of [`SERVICE`] whenever they change. The list is empty if the Service
+/// does not exist.
 pub(super) async fn follow(client: Client, node: IpAddr, publish: watch::Sender<Option<Vec<HostPort>>>) {
     let services: Api<Service> = Api::namespaced(client, NAMESPACE);
     let (mut last, began) = (LastFailure::default(), Instant::now());

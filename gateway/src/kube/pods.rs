@@ -1,4 +1,4 @@
-//! Finds the pods that an operator means by a name.
+//! Finds the pods that match a name given by an operator.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -12,16 +12,16 @@ use tokio::time::timeout;
 
 use super::InPod;
 
-/// The most pods of a namespace that are read, and the time for that.
+/// The maximum number of pods listed in a namespace, and the timeout of the list request.
 const PODS_MAX: u32 = 1_000;
 const LISTED_WITHIN: Duration = Duration::from_secs(3);
 
 /// A pod or machine of a caller.
 pub(crate) struct CallerInstance {
     pub(crate) address: IpAddr,
-    /// Whether it is meant to have a sidecar of ours.
+    /// Whether the instance is configured to have an Isthmus sidecar.
     pub(crate) has_sidecar: bool,
-    /// Its identity, if it has a sidecar of Istio.
+    /// The instance's identity, if it has an Istio sidecar.
     pub(crate) istio: Option<WorkloadName>,
 }
 
@@ -34,7 +34,7 @@ impl InPod {
         let pods = timeout(LISTED_WITHIN, pods.list(&running)).await.into_iter().flatten().flatten();
         let instance = |pod: Pod| {
             let (account, labels) = (pod.spec.as_ref()?.service_account_name.as_ref()?, pod.labels());
-            // A ReplicaSet has the name of its Deployment, and this hash.
+            // A ReplicaSet's name is its Deployment's name followed by the pod template hash.
             let hash = labels.get("pod-template-hash").map(|hash| format!("-{hash}")).unwrap_or_default();
             let owners = pod.owner_references().iter().filter_map(|owner| owner.name.strip_suffix(&hash));
             let own = [pod.metadata.name.as_ref(), Some(account), labels.get("app")].into_iter().flatten();

@@ -137,7 +137,8 @@ fn targets(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObjec
         .collect()
 }
 
-/// Returns the Gateways whose routes lead to the Services of a BackendTLSPolicy, and these Services for calls in the mesh.
+/// Returns the ancestors of a BackendTLSPolicy: the Gateways that route to its target Services and, for calls within
+/// the mesh, the Services themselves.
 fn callers(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
     let targets = targets(catalog, policy, known);
     let is_target = |backend: &Backend| {

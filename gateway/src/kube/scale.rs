@@ -1,4 +1,4 @@
-//! Removes the gateways that a smaller StatefulSet has no place for.
+//! Removes gateways from the registry after their StatefulSet is scaled down.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -17,7 +17,7 @@ use super::{InPod, LastFailure, LeaderInputs};
 
 /// The chart's StatefulSet.
 const STATEFUL_SET: &str = "isthmus";
-/// How often the API server is asked while a sibling is down.
+/// How often the API server is polled while another gateway of this cluster is down.
 const LOOK_INTERVAL: Duration = Duration::from_secs(3);
 
 fn ordinal(pod: &str) -> Option<i32> {
@@ -25,7 +25,7 @@ fn ordinal(pod: &str) -> Option<i32> {
 }
 
 impl InPod {
-    /// Runs for as long as this gateway leads.
+    /// Periodically removes scaled-down gateways from the registry, for as long as this gateway is the leader.
     pub(super) async fn follow_scale(&self, inputs: &LeaderInputs) {
         let mut last = LastFailure::default();
         loop {
@@ -51,11 +51,11 @@ impl InPod {
             return Ok(());
         }
         let set = Api::<StatefulSet>::namespaced(self.client.clone(), NAMESPACE).get(STATEFUL_SET).await?;
-        // With 0, the cluster is only switched off.
+        // Zero replicas mean that the cluster is switched off, so no gateway is removed.
         let Some(replicas) = set.spec.and_then(|spec| spec.replicas).filter(|replicas| *replicas > 0) else {
             return Ok(());
         };
-        // A pod that terminates still passes sessions on.
+        // Keep gateways whose pods still exist: a terminating pod still forwards sessions.
         let pods = Api::<Pod>::namespaced(self.client.clone(), NAMESPACE)
             .list(&ListParams::default().labels(GATEWAY_PODS))
             .await?;
@@ -65,9 +65,9 @@ impl InPod {
         if nodes.is_empty() {
             return Ok(());
         }
-        // A refusal would be an entry of the log.
+        // Check before proposing, because even a refused proposal adds an entry to the Raft log.
         registry.check_removal(&nodes)?;
-        // No connection of a sidecar ends early for this.
+        // The grace period is one certificate lifetime, so that the removal closes no sidecar connection early.
         let grace_secs = inputs.certificate_ttl.as_secs();
         inputs.replica.propose(Command::RemoveGateways { nodes, grace_secs }).await?;
         tracing::info!(replicas, "removed scaled-down gateways from the registry");

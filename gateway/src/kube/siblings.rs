@@ -1,4 +1,5 @@
-//! Watches the pods of the cluster's other gateways, and answers their [roll call](super::unreachable).
+//! Watches the pods of the cluster's other gateways (siblings), and answers their [liveness
+//! checks](super::unreachable).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
@@ -20,9 +21,10 @@ use serde_json::json;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-/// The condition of a gateway's pod that a sibling clears, and the gateway sets again.
+/// The pod condition for liveness checks: another gateway sets it to `Unknown`, and the pod's gateway sets it back to
+/// `True`.
 const PRESENT: &str = "isthmus.dev/Present";
-/// The timeout of an answer, which holds up the watch. A later one would not count.
+/// The timeout for answering a liveness check, which blocks the pod watch. A later answer would be ignored.
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 
 /// A gateway's address and whether it takes new connections.
@@ -102,12 +104,12 @@ pub(super) fn is_ready(pod: &Pod) -> bool {
     pod.metadata.deletion_timestamp.is_none() && has_condition(pod, "Ready", "True")
 }
 
-/// Whether the pod's gateway has a roll call to answer.
+/// Whether the pod's gateway has an unanswered liveness check.
 pub(super) fn is_called(pod: &Pod) -> bool {
     has_condition(pod, PRESENT, "Unknown")
 }
 
-/// Calls the gateway in the pod `name`, or answers for it.
+/// Sets [`PRESENT_CONDITION`] on the pod `name`: `false` starts a liveness check, and `true` answers it.
 pub(super) async fn set_present(pods: &Api<Pod>, name: &str, is_present: bool) -> Result<(), Error> {
     let condition = json!({ "type": PRESENT, "status": if is_present { "True" } else { "Unknown" } });
     let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));

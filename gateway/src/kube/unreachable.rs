@@ -1,11 +1,13 @@
 //! Takes a gateway whose node has lost its power out of the cluster's Services, a minute before Kubernetes would.
 //!
-//! The holder of the Lease marks the pod as not ready, as the node controller does later. That reaches every Service that
-//! selects gateways, including the webhook and those of Gateways, and a kubelet that is alive undoes it. Slices of our own
-//! would need Services without selectors, which have no endpoints while an earlier version is upgraded or restored.
+//! The holder of the Lease marks the pod as not ready, as the node controller does later. This affects every Service
+//! that selects gateway pods, including the Services of the webhook and of Gateways, and a live kubelet reverts it.
+//! Managing EndpointSlices directly would need Services without selectors, which have no endpoints while an earlier
+//! version is upgraded or restored.
 //!
-//! A gateway that hears no sibling may be cut off itself. It therefore calls the roll through the Kubernetes API: it
-//! clears a condition of the sibling's pod, which a gateway that is alive sets again.
+//! A gateway that reaches no other gateway of its cluster (sibling) may itself be partitioned. It therefore runs a
+//! liveness check through the Kubernetes API: it clears a condition of the sibling's pod, which a live sibling sets
+//! again.
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
@@ -31,11 +33,11 @@ use tokio::time::{sleep, timeout};
 use super::InPod;
 use super::siblings::{is_called, is_ready, publish, set_present};
 
-/// The pause between two looks at the siblings' health.
+/// How often the health of the cluster's other gateways is read.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
-/// The timeout of a probe, in which Linux repeats a lost SYN once.
+/// The timeout of a TCP probe: long enough for Linux to retransmit a lost SYN once.
 const PROBE_WITHIN: Duration = Duration::from_millis(1_200);
-/// The timeout of a roll call, with its two requests to the API server.
+/// The timeout of a liveness check, including its two requests to the API server.
 const ROLL_CALL_WITHIN: Duration = Duration::from_secs(5);
 /// The pause between two probes of a sibling that stays down.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
@@ -44,8 +46,8 @@ const PROBE_PAUSE: Duration = Duration::from_secs(1);
 pub(super) type Unreachable = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
 
 impl InPod {
-    /// Probes the siblings whose health stream has ended, for as long as the result is watched. A gateway that is only
-    /// busy or restarting passes, because its kernel accepts or refuses the connection.
+    /// Probes the siblings whose health stream has ended, until the returned receiver is dropped. A gateway that is
+    /// only busy or restarting passes the probe, because its kernel accepts or refuses the connection.
     pub(super) fn find_unreachable(
         &self,
         cluster: ClusterName,
@@ -64,7 +66,8 @@ impl InPod {
                 let pause = if down.is_empty() { LOOK_INTERVAL } else { PROBE_PAUSE };
                 let probes = down.into_iter().map(|sibling| own.if_lost(sibling, has_witness));
                 let mut silent: BTreeMap<_, _> = join_all(probes).await.into_iter().flatten().collect();
-                // A gateway is more likely cut off itself if it misses most of its cluster, or every other gateway of several.
+                // Report nothing if most of the cluster is unreachable, or all of several peers are: this gateway is
+                // then more likely partitioned itself.
                 let is_alone = peers.len() > 1 && !peers.values().any(|peer| peer.is_heard());
                 if is_alone || 2 * silent.len() > siblings.len() + 1 {
                     silent.clear();
@@ -76,7 +79,8 @@ impl InPod {
         unreachable
     }
 
-    /// Returns `sibling` if its node does not answer. Without a witness, it also has to miss the roll call.
+    /// Returns `sibling` if its node does not answer a TCP probe. If no other sibling is up, it must also fail the
+    /// liveness check.
     async fn if_lost(&self, sibling: (Label, SocketAddr), has_witness: bool) -> Option<(Label, SocketAddr)> {
         let (pods, name) = (self.pods(), sibling.0.as_str());
         let roll_call = async {
@@ -94,7 +98,8 @@ impl InPod {
         (is_silent && is_absent).then_some(sibling)
     }
 
-    /// The pods of `unreachable` that still count as ready. None if this gateway's own is not: one has to stay.
+    /// Returns the pods in `unreachable` that are still marked ready. Empty if this gateway's own pod is not ready,
+    /// because one ready pod must remain.
     pub(super) async fn pods_to_remove(&self, unreachable: &BTreeMap<Label, SocketAddr>) -> Result<Vec<Pod>, Error> {
         if unreachable.is_empty() {
             return Ok(Vec::new());

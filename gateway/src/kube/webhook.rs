@@ -258,7 +258,7 @@ async fn inject(State(injector): State<Injector>, request: Request) -> Result<Js
     Ok(Json(answer(&injector, &review["request"], &constraints)))
 }
 
-/// Reads the quotas, LimitRanges and users of a namespace, from the API server's cache.
+/// Reads a namespace's ResourceQuotas, LimitRanges and UID range from the API server's cache.
 async fn constraints(client: &Client, namespace: &str) -> Option<Constraints> {
     let (namespace, cached) = (namespace.parse::<Label>().ok()?, ListParams::default().match_any());
     let quotas: Api<ResourceQuota> = Api::namespaced(client.clone(), namespace.as_str());

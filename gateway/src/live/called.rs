@@ -7,10 +7,10 @@ use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::telemetry::Edge;
 use tokio::time::Instant;
 
-/// The most destinations that are kept. Calls to further ones go by the summaries of hubs.
+/// The maximum number of tracked destinations. Calls to further destinations rely on the health summaries from hubs.
 const DESTINATIONS_MAX: usize = 16_384;
 
-/// A service, and the cluster that has answered.
+/// A called service, and the cluster that answered the call.
 pub(super) type Destination = (ServiceName, Option<ClusterName>);
 
 #[derive(Default)]

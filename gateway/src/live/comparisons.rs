@@ -1,5 +1,5 @@
-//! Pools the results of data planes whose calls go badly, so that rare callers can judge as soon as frequent ones. It
-//! also knows the calls that they move.
+//! Pools the call results of data planes whose calls are degraded, so that low-traffic callers can compare destinations
+//! as quickly as busy callers. Also records which calls each data plane diverts.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -13,19 +13,20 @@ use isthmus_proxy::DataPlane;
 use parking_lot::Mutex;
 use tokio::time::{Instant, sleep};
 
-/// The time between the reports of a data plane that has news.
+/// The interval between a data plane's reports while it has new results.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
-/// The time for which a report counts. With the limits on a sidecar's reports, it bounds the table.
+/// How long a report stays valid. Together with the limits on a sidecar's reports, this bounds the table's size.
 const KEPT_FOR: Duration = Duration::from_secs(3);
-/// The reports that one answer sums up: enough for callers with a call every five seconds.
+/// The maximum number of reports summed into one response: enough for callers that make one call every five seconds.
 const POOLED_MAX: usize = 200;
-/// The calls that one report counts as at most, so that a frequent caller with bad requests does not outweigh all others.
+/// The maximum weight of one report, in calls, so that a busy caller with bad requests does not outweigh all other
+/// callers.
 const REPORT_WEIGHT: f64 = 4.0;
 
-/// A data plane. The default is the gateway's own.
+/// Identifies a reporting data plane. The default value is the gateway's own data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Reporter {
-    /// Its namespace, if that is not trusted. Its results then stay there, and it gets no others.
+    /// The data plane's namespace, if untrusted. The data plane then exchanges results only within that namespace.
     pub(crate) tenant: Option<Label>,
     pub(crate) workload: Option<WorkloadName>,
     pub(crate) address: Option<IpAddr>,
@@ -42,7 +43,8 @@ struct Table {
 }
 
 impl ComparisonPool {
-    /// Takes a data plane's reports, and returns the results that others have reported since its last ones.
+    /// Stores a data plane's reports, and returns the summed results that other data planes have reported since its
+    /// previous exchange.
     pub(crate) fn exchange(&self, reporter: &Reporter, reports: Vec<Report>) -> Vec<Report> {
         let (mut table, now) = (self.0.lock(), Instant::now());
         if table.swept_at.is_none_or(|at| now > at + KEPT_FOR) {
@@ -74,7 +76,8 @@ impl ComparisonPool {
         answers.collect()
     }
 
-    /// Lists the calls to a port that data planes move, or only the sidecar at `caller`.
+    /// Lists the calls to a service port that data planes divert. `caller` restricts the list to the sidecar at that
+    /// address.
     pub(crate) fn moved(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Vec<Moved> {
         let table = self.0.lock();
         let all = table.reports.iter().filter(|((name, _, number), _)| name == service && *number == port);
@@ -84,7 +87,7 @@ impl ComparisonPool {
         meant.flat_map(|(_, (_, report))| report.moved.clone()).collect()
     }
 
-    /// Lists all calls that data planes move. An untrusted namespace speaks only about its own services.
+    /// Lists all calls that data planes divert. Reports from an untrusted namespace are used only for its own services.
     pub(crate) fn all_moved(&self) -> Vec<(ServiceName, Moved)> {
         let table = self.0.lock();
         let mut moved = Vec::new();

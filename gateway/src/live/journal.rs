@@ -1,4 +1,4 @@
-//! The history of events: a week long, and bounded. Pure: the time is an argument.
+//! The bounded history of the last week's events. It reads no clock: callers pass the time.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -10,21 +10,24 @@ use serde::{Deserialize, Serialize};
 
 /// How long an event is kept after its end.
 const KEPT_FOR: Duration = Duration::from_secs(7 * 86_400);
-/// An event that begins again within this time after its end is counted, and not listed again.
+/// An event that recurs within this time after its end increments the existing entry's count instead of adding an
+/// entry.
 const FLAPS_WITHIN: Duration = Duration::from_secs(3_600);
-/// A shorter pause does not reset an event's age, so that a pod in a crash loop raises the alert.
+/// The minimum gap between occurrences that resets an event's age. Shorter gaps do not, so that a crash-looping pod
+/// raises the alert.
 const PAUSE_MIN: Duration = Duration::from_secs(120);
-/// The most events, about 2 MB. At the limit, the namespace or cluster with the most loses its oldest.
+/// The maximum number of stored events, about 2 MB. At the limit, the namespace or cluster with the most events loses
+/// its oldest event.
 const EVENTS_MAX: usize = 5_000;
-/// The most states that are followed at a time, and the most changes that are recorded at once.
+/// The maximum numbers of ongoing states that are tracked, and of changes that one update records.
 const STATES_MAX: usize = 2_000;
 const CHANGES_MAX: usize = 200;
 
-/// A state or a change, in words.
+/// The description of an ongoing state or of a one-time change.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct Observation {
     pub(crate) severity: Severity,
-    /// The sentence, in the past tense.
+    /// A sentence that describes the event, in the past tense.
     pub(crate) what: String,
     pub(crate) cause: Option<String>,
 }
@@ -35,28 +38,29 @@ impl Observation {
     }
 }
 
-/// The events. This is also the format of their file.
+/// The event history. Its serialized form is also the on-disk format.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Journal {
-    /// The oldest first.
+    /// The events, oldest first.
     entries: Vec<Entry>,
-    /// The time of the last update. A state that has ended while the gateway was down ends then.
+    /// The time of the last update. It is used as the end time of states that ended while the gateway was down.
     updated_at: UnixMillis,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
 struct Entry {
     key: EventKey,
-    /// The observation that has held longest, with its milliseconds. It describes the event after its end.
+    /// The longest-lasting observation and its duration in milliseconds. It describes the event once the event has
+    /// ended.
     typical: (Observation, u64),
     /// The observation since `changed_at`; `None` after the end.
     present: Option<Observation>,
     at: UnixMillis,
     last_at: UnixMillis,
-    /// The last time that it began, changed or ended.
+    /// When the event last began, changed or ended.
     changed_at: UnixMillis,
     count: u32,
-    /// The milliseconds for which it has lasted until `changed_at`; `None` for a change.
+    /// The event's total duration up to `changed_at`, in milliseconds; `None` for a one-time change.
     lasted_ms: Option<u64>,
 }
 
@@ -96,7 +100,7 @@ impl Entry {
 }
 
 impl Journal {
-    /// Returns the events that go on, or have ended `since` then.
+    /// Returns the events that are ongoing, or that ended at or after `since`.
     pub(crate) fn list(&self, since: UnixMillis, now: UnixMillis) -> Vec<Event> {
         let meant = self.entries.iter().filter(|entry| entry.present.is_some() || entry.changed_at >= since);
         meant.map(|entry| entry.event(now)).collect()
@@ -162,7 +166,8 @@ impl Journal {
     }
 }
 
-/// Orders `all` so that namespaces and clusters take turns. None can then crowd out the events of another.
+/// Orders `all` round-robin by namespace and cluster, so that no namespace or cluster can crowd out the events of
+/// another.
 fn in_turns<T>(all: &mut Vec<T>, key: impl Fn(&T) -> &EventKey) {
     let mut turns: BTreeMap<_, usize> = BTreeMap::new();
     let with_turn = |one: T| {
@@ -176,7 +181,7 @@ fn in_turns<T>(all: &mut Vec<T>, key: impl Fn(&T) -> &EventKey) {
     all.extend(numbered.into_iter().map(|(_, one)| one));
 }
 
-/// Keeps `max` of the observations, and one that says so.
+/// Truncates `all` to `max` observations. If any are dropped, adds a notice about the overflow.
 fn limited(all: BTreeMap<EventKey, Observation>, max: usize, what: &str) -> BTreeMap<EventKey, Observation> {
     if all.len() <= max {
         return all;

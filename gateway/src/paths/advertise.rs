@@ -17,20 +17,22 @@ use super::PathState;
 use super::connect::resolve;
 
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
-/// The interval at which names are resolved for gateways of version 0.2.0, and that while none has an address.
+/// How often the advertised names are resolved for gateways of version 0.2.0, and the retry delay while no name
+/// resolves.
 const RESOLVE_EVERY: Duration = Duration::from_secs(30);
 const RESOLVE_AGAIN: Duration = Duration::from_secs(2);
 
 /// The names and addresses to advertise.
 pub(crate) struct Advertised {
-    /// `None` while they are unknown.
+    /// The hosts, or `None` while they are unknown.
     pub(crate) hosts: watch::Receiver<Option<Vec<HostPort>>>,
-    /// Whether an operator has listed them. A list that was only found must not keep an upgrade from being rolled back.
+    /// Whether an operator configured the hosts. An auto-discovered list must not prevent the rollback of an upgrade.
     pub(crate) is_configured: bool,
     pub(crate) allows_loopback: bool,
 }
 
-/// Returns the first address of `hosts`. DNS lists those of a name in any order, so `known` stays while it is among them.
+/// Returns an address of the first host that resolves. Prefers `known` if it is among the results, because DNS returns
+/// addresses in any order.
 pub(crate) async fn first_address(
     hosts: &[HostPort],
     known: Option<SocketAddr>,

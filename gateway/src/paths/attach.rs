@@ -32,14 +32,14 @@ use tonic::{Code, Status};
 use super::Connector;
 use super::task::Outlet;
 
-/// The interval of heartbeats to a relay on which calls depend, or that has an earlier version.
+/// The heartbeat interval to a relay that calls depend on, or that runs an earlier version.
 pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
 
-/// The probes on a waiting connection. Some NATs forget a flow after seconds.
+/// TCP keepalive for an unused dial-back connection. Some NATs drop an idle flow after seconds.
 const KEEP_ALIVE: Keepalive = Keepalive { time_secs: 3, interval_secs: 3, probes: 3 };
-/// The most unused connections to one relay: twice its tickets.
+/// The maximum number of unused connections to one relay: twice the relay's limit on outstanding tickets.
 const WAITING_MAX: usize = 256;
-/// The most connections that wait for the listener, which takes them at once.
+/// The capacity of the connection queue to the east-west listener, which drains it immediately.
 const QUEUED_MAX: usize = 64;
 
 /// Opens connections to relays, and hands them to the east-west listener once they are used. Cheap to clone.
@@ -49,8 +49,8 @@ pub(crate) struct Attacher {
     connector: Connector,
     tls: Arc<ClientConfig>,
     used: mpsc::Sender<(TcpStream, CancellationToken)>,
-    /// A token for each cluster, cancelled and replaced when one of its relays stops. Behind a load balancer, a connection may
-    /// pass any of them.
+    /// A token for each cluster, cancelled and replaced when any relay of the cluster stops. Behind a load balancer, a
+    /// connection may go through any of these relays.
     epochs: Arc<Mutex<HashMap<ClusterName, CancellationToken>>>,
     stops: watch::Sender<()>,
     shutdown: CancellationToken,
@@ -58,7 +58,8 @@ pub(crate) struct Attacher {
 
 /// The listener's end of an [`Attacher`].
 pub(crate) struct DialedBack {
-    /// The connections on which a relay has begun to send, each with a token that asks its session to move.
+    /// The connections on which a relay has begun to send, each with a token that is cancelled when its session should
+    /// move to another connection.
     pub(crate) used: mpsc::Receiver<(TcpStream, CancellationToken)>,
     /// Changes when a relay stops.
     pub(crate) stops: watch::Receiver<()>,
@@ -82,7 +83,8 @@ impl Attacher {
         self.epochs.lock().retain(|cluster, _| is_member(cluster));
     }
 
-    /// Stays attached to `relay`, which `hop` leads to. `outlet` gets the reason of each failure, and `None` on success.
+    /// Keeps this gateway attached to `relay`, and dials back through `hop`. Reports each error to `outlet`, and `None`
+    /// on success.
     pub(super) async fn stay_attached(
         self,
         relay: PeerAddress,
@@ -109,7 +111,7 @@ impl Attacher {
         outlet: &Outlet<Option<String>>,
         backoff: &mut Backoff,
     ) -> Result<(), Status> {
-        // Ends the heartbeats, which the channel would otherwise go on sending.
+        // Dropping the guard ends the heartbeat stream, which the channel would otherwise keep sending.
         let attached = CancellationToken::new();
         let _detach = attached.clone().drop_guard();
         let heartbeats = stream::unfold((outlet.pauses(), Duration::ZERO), |(mut pauses, last)| async move {
@@ -156,9 +158,11 @@ impl Attacher {
         }
     }
 
-    /// Opens a connection, and returns it when the relay sends; `None` if it closes it instead.
+    /// Opens a connection to the relay, and returns it when the first data arrives. Returns `None` if the relay closes
+    /// it unused.
     async fn wait_for_use(&self, hop: &Hop, name: String) -> io::Result<Option<TcpStream>> {
-        // The caller cannot ask for small segments on this leg, and the lines of such sites often need them.
+        // Always use small TCP segments: the links of relayed sites often need them, and the caller cannot request them
+        // for this leg.
         let mut stream = timeout(OPEN_WITHIN, self.connector.open(hop, Segments::Small)).await??;
         stream.write_all(&self.client_hello(name)?).await?;
         stream.kernel().inspect(|socket| keep_alive(socket, KEEP_ALIVE));
@@ -167,7 +171,8 @@ impl Attacher {
         Ok(is_used.then_some(stream))
     }
 
-    /// A ClientHello, which load balancers and the relay's port route by. No handshake follows.
+    /// Builds a TLS ClientHello with the SNI `name`, by which load balancers and the relay route the connection. No
+    /// handshake follows.
     fn client_hello(&self, name: String) -> io::Result<Vec<u8>> {
         let name = ServerName::try_from(name).map_err(io::Error::other)?;
         let mut hello = Vec::new();

@@ -12,17 +12,18 @@ use super::attach::HEARTBEAT;
 use super::task::Task;
 use super::{Attacher, PathState};
 
-/// How long this gateway is missed before it attaches. Others need that long to find a gateway that has just started, or to
-/// notice that one is dead.
+/// How long a peer must be unable to dial this gateway before it attaches to relays. Peers need this long to find a
+/// gateway that has just started, or to detect a dead gateway.
 const ATTACH_AFTER: Duration = Duration::from_secs(2);
-/// How long it stays attached when it is not missed any more, so that a path that flaps does not take the relays along.
+/// How long this gateway stays attached once all peers can dial it again, so that a flapping path does not make the
+/// attachments flap.
 const DETACH_AFTER: Duration = Duration::from_secs(30);
 
 pub(super) struct Attachments {
     attacher: Attacher,
     /// The task for each relay, with the reason of its last failure.
     tasks: BTreeMap<NodeId, (PeerAddress, Task<Option<String>>)>,
-    /// Whether this gateway is missed, and since when that is so.
+    /// Whether some peer cannot dial this gateway, and when that last changed.
     missed: (bool, Instant),
     counts_as_missed: bool,
 }
@@ -36,7 +37,8 @@ impl Attachments {
         &self.attacher
     }
 
-    /// Whether the next [`note`](Self::note) may come to another result only because time has passed.
+    /// Whether [`ATTACH_DELAY`] is running, so that [`needs_relays`](Self::needs_relays) may change without a new
+    /// event.
     pub(super) fn is_pending(&self) -> bool {
         self.missed.0 && !self.counts_as_missed
     }
@@ -45,7 +47,7 @@ impl Attachments {
         self.counts_as_missed
     }
 
-    /// Notes whether this gateway is missed. One without an address is `certain` to be.
+    /// Records whether some peer cannot dial this gateway. A gateway without an address needs relays at once.
     pub(super) fn note(&mut self, is_missed: bool, is_certain: bool) {
         if self.missed.0 != is_missed {
             self.missed = (is_missed, Instant::now());
@@ -55,7 +57,7 @@ impl Attachments {
         }
     }
 
-    /// Attaches to those of `relays` that are new, and detaches from all others.
+    /// Attaches to each new relay in `relays`, and detaches from the relays that are not listed.
     pub(super) fn keep(
         &mut self,
         relays: BTreeMap<NodeId, PeerAddress>,

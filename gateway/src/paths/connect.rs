@@ -18,16 +18,17 @@ use tokio::sync::Semaphore;
 
 use super::http_proxy::HttpProxy;
 
-/// The most addresses of one name that are used. Each is probed.
+/// The maximum number of addresses used per DNS name. Each address is probed.
 const ADDRESSES_PER_NAME_MAX: usize = 8;
-/// Limits concurrent lookups. Each blocks a thread that the disk needs too, for seconds while DNS is down.
+/// Limits concurrent DNS lookups. Each occupies a blocking thread, which disk I/O also needs, for seconds while DNS is
+/// down.
 static LOOKUPS: Semaphore = Semaphore::const_new(32);
 
 /// Opens connections to other gateways. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Connector {
     proxy: Option<Arc<HttpProxy>>,
-    /// Whether names may lead to this machine: they may if the gateway itself listens on loopback.
+    /// Whether DNS names may resolve to loopback addresses. True if the gateway itself listens on loopback.
     pub(crate) allows_loopback: bool,
 }
 
@@ -38,7 +39,7 @@ impl Connector {
         Self { proxy: proxy.map(Arc::new), allows_loopback: is_loopback(config.listen.east_west.ip()) }
     }
 
-    /// Returns this connector without a proxy that only the environment names.
+    /// Returns this connector without its proxy, if the proxy comes only from environment variables.
     pub(crate) fn without_environment(self) -> Self {
         Self { proxy: self.proxy.filter(|proxy| proxy.is_configured()), ..self }
     }
@@ -52,7 +53,7 @@ impl Connector {
         self.proxy.as_ref().is_some_and(|proxy| proxy.serves(host))
     }
 
-    /// Connects as data planes do: any gateway's address may be a load balancer's.
+    /// Opens a connection through `hop`. Like data planes, it assumes that any gateway address may be a load balancer.
     pub(crate) async fn open(&self, hop: &Hop, segments: Segments) -> io::Result<TcpStream> {
         match (hop, &self.proxy) {
             (Hop::Direct(address), _) => {
@@ -63,7 +64,7 @@ impl Connector {
         }
     }
 
-    /// Connects without a proxy, to the first address of a name that accepts.
+    /// Returns a connector that bypasses the proxy, and uses the first resolved address that accepts the connection.
     pub(crate) fn direct(&self) -> Connect {
         let allows_loopback = self.allows_loopback;
         by_address().resolving(move |host| async move { resolve(&host, allows_loopback).await })
@@ -109,8 +110,8 @@ fn by_address() -> Connect {
     })
 }
 
-/// Returns the addresses of a host, at least one. Those of a name are checked as the registry checks addresses, because its
-/// owner can change them at any time.
+/// Resolves a host to at least one address. DNS results are validated like addresses in the registry, because the
+/// name's owner can change them at any time.
 pub(crate) async fn resolve(host: &HostPort, allows_loopback: bool) -> io::Result<Vec<SocketAddr>> {
     let (name, port) = match host {
         HostPort::Address(address) => return Ok(vec![*address]),

@@ -1,4 +1,5 @@
-//! The task that chooses the gateways to watch, finds the paths to all, and puts them to use.
+//! The task that selects the gateways to watch, finds paths to all gateways, and applies the paths to channels and data
+//! planes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -26,27 +27,29 @@ use super::watchers::{Streams, Unreaching, watch_of};
 use super::{Attacher, Connector, PathState, PeerPaths, Relay, Report, Settings, Source, hearsay, publish};
 use crate::sidecars::SidecarSources;
 
-/// The pause between two rounds, so that a burst of changes costs one. A round takes about 15 µs for each member.
+/// The delay between two rounds of path selection, so that a burst of changes causes only one round. A round takes
+/// about 15 µs per member.
 const PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(250);
 
-/// The pauses after which round trips, announced addresses and timers are read, which have no event of their own.
+/// The polling interval, as a multiple of the round delay, for inputs without change notifications: round-trip times,
+/// announced addresses and timers.
 const LOOK_AFTER_PAUSES: u32 = 25;
 
-/// The longest time until then while calls, votes or an attachment depend on it.
+/// The maximum polling interval while calls, votes or a relay attachment depend on the polled inputs.
 const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
-/// How long the loss of a sibling makes all watches close.
+/// How long all health watches use fast heartbeats after another gateway of this cluster goes down.
 const ALERT_FOR: Duration = Duration::from_secs(10);
 
-/// How long a gateway that has joined waits for the registry before that is a problem.
+/// How long a newly joined gateway waits for its first copy of the registry before it reports a problem.
 const STRANDED_AFTER: Duration = Duration::from_secs(8);
 
-/// The round trip that is assumed of a dial-back before it has worked.
+/// The round-trip time assumed for a dial-back path until it is measured.
 const UNMEASURED_DIAL_BACK: Duration = Duration::from_millis(1_500);
 
-/// The gateway that a finder works for.
+/// The identity and state of the local gateway, as the path finder needs them.
 pub(crate) struct Inputs {
     pub(crate) own: NodeId,
     pub(crate) cluster: ClusterName,
@@ -70,11 +73,11 @@ pub(crate) struct Finder {
     /// The other gateways, and the registry that they were read from.
     members: Arc<BTreeMap<NodeId, Contact>>,
     read_from: Option<Arc<Registry>>,
-    /// The seeds in the data directory.
+    /// The gateway contacts stored in the data directory, used until the registry is available.
     seeds: BTreeMap<NodeId, Contact>,
     peers: BTreeMap<NodeId, Peer>,
     watched: BTreeMap<NodeId, Watch>,
-    /// The streams of other gateways at the last round.
+    /// The health streams that other gateways had open to this gateway in the last round.
     streams: Streams,
 }
 
@@ -111,7 +114,7 @@ impl Finder {
         }
     }
 
-    /// Runs for ever.
+    /// Repeats path selection whenever an input changes or the polling interval ends. Never returns.
     pub(crate) async fn run(mut self) {
         let (mut attached, mut demand, mut watchers) =
             (self.relay.changes(), self.state.0.demand.subscribe(), self.state.watchers().0.subscribe());
@@ -164,7 +167,7 @@ impl Finder {
                 )
             });
         if std::mem::replace(&mut self.watched, watched) != self.watched {
-            // The next round starts and ends their probes.
+            // Trigger another round, which starts and stops probes for the changed set of watched gateways.
             self.state.0.news.notify_one();
         }
         let owes_stream = |(id, watch): (&NodeId, &Watch)| {
@@ -173,14 +176,15 @@ impl Finder {
             members.get(id).map(|member| &member.cluster).filter(|other| tries && *other != cluster)
         };
         self.unreaching.follow(self.watched.iter().filter_map(owes_stream).collect(), &self.streams);
-        // Before the channels move and attach: both read the report.
+        // Publish before rerouting channels and attaching to relays, because both read the report.
         self.publish(&seen, &registry, &watchers);
         let may_attach = self.settings.is_relayed || self.settings.has_no_address;
         let relays = seen
             .attachments(self.attachments.counts_as_missed(), &self.watched, |id| Some(&self.peers.get(&id)?.paths));
         let relays =
             relays.into_iter().filter(|_| may_attach).filter_map(|id| Some((id, self.peers.get(&id)?.address())));
-        // A quick heartbeat orders spare connections, so it waits for the relay's first report. All guests may start at once.
+        // Fast heartbeats make the relay request spare connections, so wait for its first health report before sending
+        // them: all guests may start at once.
         let needs_haste = |relay: &PeerHealth| relay.reach == Reach::Down || relay.is_outdated();
         let is_quiet = |id| has_registry && !depends_on_relays && !health.get(&id).is_some_and(needs_haste);
         self.attachments.keep(relays.collect(), is_quiet, &self.state);
@@ -210,7 +214,8 @@ impl Finder {
         }
     }
 
-    /// Returns the watches of other gateways. One that opens a stream may have restarted, or got its network back.
+    /// Returns the other gateways' watches of this gateway. Wakes the link to a peer that opened a new stream, because
+    /// the peer may have restarted or regained its network.
     fn follow_watchers(&mut self) -> BTreeMap<NodeId, Watch> {
         let before = std::mem::replace(&mut self.streams, self.state.watchers().0.borrow().clone());
         let watch = |(id, peer): (&NodeId, &Peer)| {
@@ -224,7 +229,8 @@ impl Finder {
         self.peers.iter().filter_map(watch).collect()
     }
 
-    /// Probes the watched gateways. Without a word of others, `is_doubted` says whether one may be behind NAT.
+    /// Probes the watched gateways, and returns the results. `may_be_behind_nat` is used for gateways about which no
+    /// hub reports.
     fn probe(&mut self, health: &PeerTable, is_doubted: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Vec<Probe>> {
         let mut probes = BTreeMap::new();
         for (id, peer) in &mut self.peers {
@@ -260,9 +266,10 @@ impl Finder {
         avoided
     }
 
-    /// Gives each gateway its paths, and returns the channels that have to move.
+    /// Stores the selected paths of each gateway, and returns the channels that must be rerouted.
     fn adopt_paths(&mut self, seen: &Observations<'_>) -> Vec<(NodeId, Way)> {
-        // The way out tries one path at a time, so it must not begin with a guess.
+        // Do not assume unprobed direct paths if this gateway forwards sidecars' sessions, because forwarding tries one
+        // path at a time.
         let dials_freely = self.settings.sidecars != SidecarPath::Gateway
             && !self.peers.values().any(|peer| matches!(peer.paths.hop(), Some(Hop::Proxy(_))));
         let (chosen, relayed) = (seen.choose(|id| Some(&self.peers.get(&id)?.paths)), seen.relayed());
@@ -346,7 +353,8 @@ impl Finder {
         publish(&self.state.0.sources, self.peers.iter().filter_map(source).collect());
     }
 
-    /// Takes the members from the registry, or from the seeds until there is one, and an operator's hints.
+    /// Updates the members from the registry, or from the seeds until the registry is available. Also applies the
+    /// operator's address hints.
     fn follow_members(&mut self, registry: &Arc<Registry>) {
         let last = self.read_from.replace(registry.clone());
         if last.is_none_or(|last| !last.nodes().ptr_eq(registry.nodes())) {
@@ -374,8 +382,8 @@ impl Finder {
         }
     }
 
-    /// Returns the seeds, with those of `join.peers` that none of them advertises. A load balancer can pass a join on before the
-    /// gateways behind it know its address. The handshake shows which seed it leads to.
+    /// Returns the seeds, extended by the `join.peers` addresses that no seed advertises. A load balancer can forward a
+    /// join before the gateways behind it know its address. The TLS handshake shows which seed an address belongs to.
     fn seeds_with_join_peers(&self) -> BTreeMap<NodeId, Contact> {
         let unknown =
             self.settings.join_peers.iter().filter(|host| self.seeds.values().all(|seed| !seed.hosts.contains(host)));
@@ -386,7 +394,7 @@ impl Finder {
         seeds
     }
 
-    /// Writes the seeds down, for a start after `isthmus registry discard`.
+    /// Saves the seeds to disk, for a start after `isthmus registry discard`.
     fn keep_seeds(&mut self, registry: &Registry) {
         let seeds = registry.seeds(self.inputs.own);
         if !registry.predates(self.inputs.own) && seeds != self.seeds {
@@ -433,9 +441,9 @@ impl Finder {
         let controls: Vec<_> =
             own.into_iter().chain(siblings.filter_map(|(id, node)| Some((*id, node.control?)))).collect();
         let targets = self.peers.iter().filter(|(_, peer)| peer.contact.cluster != *seen.cluster).map(|(id, peer)| {
-            // Without a path, requests still try the one that the channel tries.
+            // If no path works, requests still try the channel's current path.
             let mut targets = seen.dial_targets(*id, &peer.paths_or_current(), sidecars, &controls);
-            // A direct path that nobody has tried may turn out to need its relay.
+            // An unprobed direct path may fail and fall back to a relay, so mark it as indirect.
             targets.is_indirect |= !seen.probes.contains_key(id) && !peer.paths.standby.is_empty();
             (*id, targets)
         });

@@ -1,4 +1,4 @@
-//! The word of other gateways about one that this gateway may not watch.
+//! The hubs' reports about a gateway, which this gateway does not necessarily watch directly.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,35 +12,37 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::health::summary::{self, Summary};
 use tokio::time::Instant;
 
-/// The wait for a hub's report before a gateway is watched directly. It grows with the members, because all would connect.
+/// How long to wait for a hub's report before watching a gateway directly. The wait grows with the member count,
+/// because every member would connect to that gateway.
 const GRACE_PER_MEMBER: Duration = Duration::from_millis(100);
 const GRACE_MAX: Duration = Duration::from_secs(30);
 
-/// The grace of a gateway that was never heard, among more than a few members. A newcomer has to get the registry before it
-/// takes hubs, and a handshake with every member would slow it down.
+/// The grace period for a gateway that has never reported, if there are more than [`SMALL_FEDERATION_MAX`] members. A
+/// new gateway must receive the registry before it selects hubs, and a handshake with every member would slow it down.
 const NEWCOMER_GRACE_PER_MEMBER: Duration = Duration::from_secs(3);
 const NEWCOMER_GRACE_MAX: Duration = Duration::from_secs(300);
 const FEW_MEMBERS: u32 = 10;
 
-/// The most grace after a start.
+/// The maximum grace period right after this gateway starts.
 const GRACE_AT_START: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
 pub(super) struct Testimony {
-    /// The summaries that hubs offer. `None` for one that is forged.
+    /// The signed summaries that hubs offer, each with its verified content, or `None` if it is forged.
     checked: Vec<(SignedSummary, Option<Arc<Summary>>)>,
-    /// The latest valid one, with its hub.
+    /// The latest valid summary, and the hub that supplied it.
     pub(super) latest: Option<(NodeId, Arc<Summary>)>,
-    /// Whether any gateway that hears it dials it.
+    /// Whether any reporting hub can dial the gateway. `None` without reports.
     pub(super) is_dialed: Option<bool>,
     has_hub: bool,
-    /// Whether its hubs have no summary to wait for.
+    /// Whether the gateway has hubs, but none offers a summary, so that waiting is pointless.
     lacks_summary: bool,
-    /// The time since which hubs have not supplied a summary and a path.
+    /// Since when a valid summary or a path has been missing.
     lacking_since: Option<Instant>,
 }
 
-/// Returns `None` for a key that the registry may not have yet, and otherwise the summary if gateway `id` has signed it.
+/// Verifies that gateway `id` signed a summary. Returns `None` if the registry does not have the key, which may still
+/// arrive. The inner `Option` is `None` if verification fails.
 fn check(signed: &SignedSummary, id: NodeId, registry: &Registry) -> Option<(SignedSummary, Option<Arc<Summary>>)> {
     let (node, mut is_known) = (registry.nodes().get(&id)?, true);
     let opened = summary::open(signed, |key, text, signature| {
@@ -52,7 +54,7 @@ fn check(signed: &SignedSummary, id: NodeId, registry: &Registry) -> Option<(Sig
 }
 
 impl Testimony {
-    /// Takes the `reports` of the gateways that hear gateway `id`. Returns whether they show that it has returned.
+    /// Applies the hubs' `reports` about gateway `id`. Returns whether they show that it has become reachable again.
     pub(super) fn follow(
         &mut self,
         id: NodeId,
@@ -72,13 +74,14 @@ impl Testimony {
         self.latest = valid.max_by_key(|(_, summary)| summary.health.heard_at);
         self.has_hub = reports.iter().any(|(_, heard)| heard.is_client);
         self.lacks_summary = self.has_hub && offered().next().is_none();
-        // Earlier versions only say whether it is attached to them.
+        // Prefer reports from current versions: earlier versions only report whether the gateway is attached to them.
         let best = reports.iter().map(|(_, heard)| (!heard.is_outdated, heard.is_dialed)).max();
         let before = std::mem::replace(&mut self.is_dialed, best.map(|(_, is_dialed)| is_dialed));
         before < self.is_dialed
     }
 
-    /// Judges the word of hubs. A gateway that `is_watched` stays so until that suffices.
+    /// Returns whether the hubs' reports can replace a direct watch. A gateway that `is_watched` gets no grace period,
+    /// so it stays watched until they can.
     pub(super) fn judge(
         &mut self,
         has_path: bool,
@@ -98,7 +101,8 @@ impl Testimony {
     }
 }
 
-/// The grace among so many `members`. A gateway with a short `uptime` has no earlier report to go by.
+/// Returns how long to wait for a hub's report among `members` gateways. A short `uptime` shortens the wait, because
+/// there is no earlier report to rely on.
 pub(super) fn grace(members: usize, uptime: Duration, is_newcomer: bool) -> Duration {
     let members = u32::try_from(members).unwrap_or(u32::MAX);
     if is_newcomer && members > FEW_MEMBERS {

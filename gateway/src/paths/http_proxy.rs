@@ -15,10 +15,10 @@ use isthmus_proxy::net::tcp::TcpStream;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::lookup_host;
 
-/// The longest head of a proxy's response, in bytes, and its most fields.
+/// The limits on a proxy's response head: its size in bytes, and its number of header fields.
 const HEAD_LEN_MAX: usize = 16 << 10;
 const FIELDS_MAX: usize = 64;
-/// The most bytes that are read of a file with credentials.
+/// The maximum number of bytes read from a credentials file.
 const CREDENTIALS_LEN_MAX: u64 = 4 << 10;
 
 /// A proxy, and the hosts that it is for.
@@ -49,7 +49,7 @@ impl HttpProxy {
     }
 
     fn of_variables(proxy: &str, exceptions: &str) -> Option<Self> {
-        // The library applies `*` only to names.
+        // Handle `*` here, because `Matcher` applies it only to host names, not to IP addresses.
         let excepts_all = exceptions.split(',').any(|exception| exception.trim() == "*");
         let rules = Matcher::builder().https(proxy).no(exceptions).build();
         (!excepts_all).then_some(Self { rules, origin: Origin::Environment })
@@ -119,7 +119,8 @@ async fn read_credentials(file: &Path) -> io::Result<String> {
     Ok(format!("Basic {}", BASE64.encode(login.as_bytes())))
 }
 
-/// Reads the head of the response. Nothing follows a successful one, because the gateway behind it waits for TLS.
+/// Reads the CONNECT response head, and returns its status. No data follows a successful response, because the target
+/// gateway waits for the TLS handshake.
 async fn read_status(stream: &mut TcpStream) -> io::Result<u16> {
     let mut head = Vec::with_capacity(1024);
     while head.len() < HEAD_LEN_MAX && stream.read_buf(&mut head).await? > 0 {

@@ -1,7 +1,7 @@
-//! The way out: passes the sessions of this cluster's data planes on to other clusters, unopened.
+//! Outbound forwarding: passes the sessions of this cluster's data planes to other clusters, without terminating TLS.
 //!
-//! It is on the control port, which sidecars reach anyway, and serves only this machine and the addresses from which sidecars
-//! have authenticated at a gateway of the cluster.
+//! Forwarding uses the control port, which sidecars already reach. It serves only this machine and the addresses from
+//! which sidecars have authenticated at a gateway of the cluster.
 
 use std::io;
 use std::net::SocketAddr;
@@ -29,7 +29,8 @@ use tokio::time::{sleep, timeout};
 use super::{Connector, PathState, Relay, Settings};
 use crate::sidecars::SidecarSources;
 
-/// How long a session waits for a sibling's report that its sidecar has attached there: more than two heartbeats.
+/// How long a session from an unknown address waits for another gateway of the cluster to report a sidecar at that
+/// address: more than two heartbeats.
 const REPORTED_WITHIN: Duration = Duration::from_secs(1);
 const LOOK_INTERVAL: Duration = Duration::from_millis(50);
 /// The most paths that one session tries.
@@ -37,7 +38,7 @@ const ATTEMPTS_MAX: usize = 3;
 /// The time for a view to reach the sidecars.
 const VIEW_SENT_WITHIN: Duration = Duration::from_millis(200);
 
-/// The way out. Clones share it.
+/// Forwards the sessions of local data planes to other clusters. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Outbound(Arc<OutboundState>);
 
@@ -49,7 +50,7 @@ struct OutboundState {
     connector: Connector,
     relay: Relay,
     metrics: Metrics,
-    /// The sessions so far, which also makes the paths take turns.
+    /// The number of sessions so far, also used as the round-robin counter over paths.
     sessions: AtomicUsize,
 }
 
@@ -65,7 +66,7 @@ impl Outbound {
         Self(Arc::new(OutboundState { sidecars, sources, peers, paths, connector, relay, metrics, sessions }))
     }
 
-    /// Takes this gateway's address out of the views, so that data planes end the sessions that pass it.
+    /// Removes this gateway's address from the views, so that data planes close the sessions that it forwards.
     pub(crate) async fn withdraw(&self) {
         if self.0.sessions.load(Ordering::Relaxed) > 0 {
             self.0.paths.0.is_withdrawn.send_replace(true);
@@ -74,7 +75,7 @@ impl Outbound {
         }
     }
 
-    /// Passes the session of `client`, of which `read` was read, on to `cluster`.
+    /// Forwards the session of `client` to `cluster`. `read` holds the bytes already read from `client`.
     pub(crate) async fn pass_on(
         &self,
         cluster: &ClusterName,
@@ -111,12 +112,14 @@ impl Outbound {
         }
     }
 
-    /// The paths to the gateways of `cluster` that are up, or else to all, beginning with the one whose turn it is.
+    /// Returns the paths to the gateways of `cluster` in round-robin order. Gateways that are down are omitted unless
+    /// all are down.
     fn paths_to(&self, cluster: &ClusterName) -> Vec<(NodeId, Path)> {
         let (report, peers) = (self.0.paths.report(), self.0.peers.borrow().clone());
         let gateways = report.peers.iter().filter(|(_, peer)| peer.contact.cluster == *cluster);
         let paths = gateways.flat_map(|(id, peer)| peer.paths.preferred.iter().map(|path| (*id, path.clone())));
-        // The way out must not lead sidecars past a firewall if they are set to dial by themselves.
+        // If sidecars are configured to dial directly, omit the paths that they could dial themselves: forwarding must
+        // not bypass a firewall.
         let is_offered = |path: &Path| self.0.sidecars != SidecarPath::Direct || path.address().is_none();
         let mut paths: Vec<_> = paths.filter(|(_, path)| is_offered(path)).collect();
         let is_down = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Down);
@@ -131,7 +134,7 @@ impl Outbound {
     async fn open(&self, cluster: &ClusterName) -> Option<TcpStream> {
         for (id, path) in self.paths_to(cluster).into_iter().take(ATTEMPTS_MAX) {
             let opened: io::Result<TcpStream> = match &path {
-                // A data plane can ask for small segments only on its own leg.
+                // Always use small TCP segments, because a data plane can request them only for its own leg.
                 Path::Dial(hop) | Path::Relay(_, hop) => self.0.connector.open(hop, Segments::Small).await,
                 Path::DialBack => self.0.relay.open(id).await,
             };
@@ -146,7 +149,7 @@ impl Outbound {
 
 #[cfg(test)]
 impl Outbound {
-    /// A way out that leads nowhere.
+    /// Returns a forwarder that has no path to any cluster.
     pub(crate) fn without_paths(metrics: &Metrics) -> Self {
         let config = "federation: acme.mesh\ncluster: us-east\nlocality: r1\ndata_dir: data\nmanifests: manifests\n";
         let config = isthmus_config::GatewayConfig::parse(config, std::path::Path::new("")).expect("valid");

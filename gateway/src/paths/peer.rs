@@ -22,23 +22,24 @@ use super::probe::{self, NO_ANSWER};
 use super::resolver::Resolver;
 use super::task::{Task, URGENT_PAUSE, USUAL_PAUSE};
 
-/// How long paths stay in use when none works any more. A full link fails them all for a moment.
+/// How long the last paths stay in use after all have failed. A saturated link makes all paths fail briefly.
 const KEPT_FOR: Duration = Duration::from_secs(10);
-/// How long a gateway is down although its relay hears it, before that relay is avoided, and for how long it is then. Probes
-/// only show that a relay answers, not that it passes connections on.
+/// A relay is avoided for [`RELAY_AVOID_DURATION`] if a gateway that it claims to reach stays down for this long.
+/// Probes only show that a relay answers, not that it forwards connections.
 const STUCK_AFTER: Duration = Duration::from_secs(3);
 const AVOIDED_FOR: Duration = Duration::from_secs(60);
 
-/// The round trips that come on top of [`STUCK_AFTER`]: for a dial-back, the handshake and the first report, and one to spare.
+/// The round trips added to [`RELAY_STALL_TIMEOUT`]: for a dial-back, the handshake and the first report, and one to
+/// spare.
 const STUCK_ROUND_TRIPS: u32 = 6;
 
-/// The time in which a new watch has to succeed on a direct path that was only assumed, before it moves to a relay.
+/// How long a new health watch tries an unprobed direct path before it falls back to a relay.
 const TRIAL_FOR: Duration = Duration::from_secs(1);
 
-/// The longest pause between two lookups of a name on which no call depends.
+/// The maximum interval between DNS lookups of a name that no call depends on.
 const IDLE_LOOKUP_PAUSE: Duration = Duration::from_secs(60);
 
-/// The means to probe.
+/// The dependencies that the probes of all peers share.
 pub(super) struct Prober {
     pub(super) cluster: ClusterName,
     pub(super) dialer: Dialer,
@@ -51,26 +52,26 @@ pub(super) struct Peer {
     pub(super) contact: Arc<Contact>,
     /// The addresses that an operator has named.
     pub(super) hints: Vec<HostPort>,
-    /// The address that the channel dials without a route.
+    /// The address that the channel dials unless a route overrides it.
     usual: SocketAddr,
     probes: BTreeMap<Hop, Task<Verdict>>,
     pub(super) failures: Vec<String>,
     pub(super) paths: Paths,
     /// The last time that one of `paths` worked.
     worked_at: Instant,
-    /// The last time that it was not watched.
+    /// The last time that the peer was not watched.
     rested_at: Instant,
     has_path: bool,
     current: Option<Way>,
-    /// The last time that the channel worked, moved, or had no path.
+    /// The last time that the channel worked, changed its path, or had no path.
     unstuck_at: Instant,
-    /// The relays on which it was stuck, and when.
+    /// The relays through which the channel stalled, each with the time of the stall.
     avoided: BTreeMap<NodeId, Instant>,
     pub(super) link: Link,
     pub(super) testimony: Testimony,
-    /// Whether any gateway could dial it when it was last heard.
+    /// Whether any gateway could dial the peer when it last reported.
     pub(super) is_dialable: Option<bool>,
-    /// Whether this gateway has failed to dial it, although it was heard.
+    /// Whether this gateway has failed to dial the peer although the peer was up.
     is_blocked: bool,
     /// Whether a path is likely to work without probes.
     pub(super) needs_no_probe: bool,
@@ -80,7 +81,7 @@ pub(super) struct Peer {
 #[derive(Clone, PartialEq, Eq)]
 pub(super) struct Way {
     pub(super) path: Path,
-    /// Whether the channel takes it without a route.
+    /// Whether this is the channel's default path, which needs no route override.
     pub(super) is_usual: bool,
 }
 
@@ -114,7 +115,7 @@ impl Peer {
         }
     }
 
-    /// Takes a changed record of the registry.
+    /// Applies the peer's changed registry record, and resets its hints and probes.
     pub(super) fn readdress(&mut self, contact: Contact, dialer: &Dialer) {
         (self.link, self.is_blocked) = (dialer.link(&PeerAddress::from(&contact)), false);
         (self.contact, self.hints, self.probes) = (Arc::new(contact), Vec::new(), BTreeMap::new());
@@ -124,7 +125,8 @@ impl Peer {
         PeerAddress::from(&*self.contact)
     }
 
-    /// The names and addresses to try. A sibling's internal address replaces the others, and an announced one precedes them.
+    /// Returns the names and addresses to try. A gateway of the same cluster is tried at its internal address instead
+    /// of its registered hosts. An address that a peer has announced precedes its registered hosts.
     fn hosts(&self, own: &ClusterName) -> Vec<HostPort> {
         let Contact { cluster, east_west, hosts, .. } = &*self.contact;
         let newer = (self.usual != *east_west).then(|| HostPort::from(self.usual));
@@ -133,7 +135,7 @@ impl Peer {
         hosts.filter(|host| host.address() != Some(NO_ADDRESS)).collect()
     }
 
-    /// Returns the hops to try first, and those to try once all of them have failed. Notes the names that do not resolve.
+    /// Returns the preferred hops, and the fallback hops for when all of them fail. Records DNS errors in `failures`.
     fn tiers(&mut self, prober: &mut Prober) -> [Tier; 2] {
         let hosts = self.hosts(&prober.cluster);
         let (mut direct, mut proxied, prefers_proxy) = (Tier::new(), Tier::new(), prober.connector.prefers_proxy());
@@ -162,13 +164,15 @@ impl Peer {
         self.probes.clear();
     }
 
-    /// The time left for an assumed direct path that has relays as fallbacks. `None` for all other paths.
+    /// Returns the time left for an unprobed direct path to succeed before it falls back to relays. `None` for all
+    /// other paths.
     pub(super) fn trial(&self) -> Option<Duration> {
         let is_assumed = self.paths.hop().is_some() && !self.paths.standby.is_empty();
         is_assumed.then(|| self.link.allow(TRIAL_FOR).saturating_sub(self.rested_at.elapsed()))
     }
 
-    /// Notes whether the gateway can be dialed. `is_undialed` is the result of its probes, while it is heard.
+    /// Records whether the peer can be dialed. `is_undialed` is whether all its probes fail, or `None` unless the peer
+    /// is probed and reports its health.
     pub(super) fn note_reach(&mut self, is_undialed: Option<bool>) {
         let (has_failed, by_others) = (self.link.take_failure(), self.testimony.is_dialed);
         self.is_blocked = is_undialed.unwrap_or(by_others.is_some() && (self.is_blocked || has_failed));
@@ -177,21 +181,21 @@ impl Peer {
             if self.contact.hosts.is_empty() { Some(false) } else { by_this.max(by_others).or(self.is_dialable) };
     }
 
-    /// Whether its one address is likely to work. Names and lists need probes.
+    /// Whether the peer has a single IP address that is likely to work. DNS names and address lists need probes.
     pub(super) fn is_plain(&self) -> bool {
         !self.is_blocked
             && self.testimony.is_dialed == Some(true)
             && matches!(self.contact.hosts[..], [HostPort::Address(_)])
     }
 
-    /// Returns the paths to a gateway that is not probed, from those through relays.
+    /// Returns the paths to an unprobed peer: the `relayed` paths, plus its default address if a hub can dial the peer.
     pub(super) fn assume(&self, relayed: Paths, is_direct: bool) -> Paths {
         let may_answer = self.usual != NO_ADDRESS && self.testimony.is_dialed == Some(true);
         if may_answer { relayed.assuming(self.usual, is_direct) } else { relayed }
     }
 
-    /// Starts and ends probes, and returns their results. A gateway with one address needs none while its health stream
-    /// runs there. With `is_doubted`, that address does not count as working before the stream does.
+    /// Starts and stops probes, and returns their results. A peer with one address needs no probe while its health
+    /// stream uses that address. With `may_be_behind_nat`, the address is not assumed to work until the stream is up.
     pub(super) fn probe(&mut self, prober: &mut Prober, reach: Reach, is_doubted: bool) -> Vec<Probe> {
         self.usual = prober.dialer.usual_address(&self.address());
         let [first, second] = self.tiers(prober);
@@ -229,8 +233,8 @@ impl Peer {
         tier.into_iter().map(run).collect()
     }
 
-    /// Returns the relays to avoid, with that of the channel if it is stuck. `own` is the id of this gateway, and `through`
-    /// returns the round trip through a relay.
+    /// Returns the relays to avoid, including the current relay if the channel has stalled. `own` is the id of this
+    /// gateway, and `rtt_through` returns the round-trip time through a relay.
     pub(super) fn avoided_relays(
         &mut self,
         own: NodeId,
@@ -242,7 +246,8 @@ impl Peer {
             Some(relay) if self.unstuck_at.elapsed() < STUCK_AFTER + through(relay) * STUCK_ROUND_TRIPS => {}
             stuck => {
                 self.unstuck_at = Instant::now();
-                // An avoided relay is in use only if all are avoided. The others then get another turn.
+                // An avoided relay is in use only if all relays are avoided. Clear the list, so that the other relays
+                // are retried.
                 if stuck.is_some_and(|relay| self.avoided.contains_key(&relay)) {
                     self.avoided.clear();
                 }
@@ -252,7 +257,7 @@ impl Peer {
         self.avoided.keys().copied()
     }
 
-    /// Takes the chosen paths. Returns the channel's path if it has to change.
+    /// Stores the selected paths. Returns the channel's new path if it has to change.
     pub(super) fn adopt(&mut self, paths: Paths) -> Option<Way> {
         if !std::mem::replace(&mut self.has_path, !paths.preferred.is_empty()) && self.has_path {
             self.link.wake();
@@ -275,7 +280,7 @@ impl Peer {
         next
     }
 
-    /// The paths, or else the usual address if there is one.
+    /// Returns the selected paths or, if there are none, the path to the peer's default address if it has one.
     pub(super) fn paths_or_current(&self) -> Paths {
         let usual = (self.paths.preferred.is_empty() && self.usual != NO_ADDRESS).then(|| self.current());
         usual.map_or_else(|| self.paths.clone(), |usual| Paths { preferred: vec![usual], standby: Vec::new() })

@@ -1,4 +1,4 @@
-//! Finds out whether a gateway answers at one address, by pings on a connection of their own.
+//! Probes one address of a gateway with pings on a dedicated connection.
 
 use std::pin::pin;
 use std::time::Duration;
@@ -10,16 +10,17 @@ use tokio::time::timeout;
 
 use super::task::Outlet;
 
-/// The pause between urgent pings, and the least time for an answer besides the patience of the path. Together they are
-/// shorter than the silence after which a gateway is down, so that another address can take over first.
+/// The ping interval on an urgent link, and the base ping timeout, to which the path's round-trip allowance is added.
+/// Their sum is below the timeout that marks a gateway down, so that another address can take over first.
 const PING_PAUSE: Duration = Duration::from_millis(300);
 const ANSWER_WITHIN: Duration = Duration::from_millis(400);
-/// The further time for a ping that opens the connection.
+/// The extra timeout for a ping that has to open the connection.
 const CONNECTED_WITHIN: Duration = Duration::from_secs(1);
 
 pub(super) const NO_ANSWER: &str = "no answer";
 
-/// Pings for ever, at the pace of the gateway's `main` link. `has_failed` is whether the address counts as failed to begin with.
+/// Pings `probed` forever, with the urgency and backoff of the gateway's `main` link. `has_failed` is whether the
+/// address starts as failed.
 pub(super) async fn run(probed: Link, main: Link, mut has_failed: bool, verdict: Outlet<Verdict>) {
     let (mut was_open, mut backoff) = (false, main.backoff());
     loop {
@@ -41,7 +42,8 @@ pub(super) async fn run(probed: Link, main: Link, mut has_failed: bool, verdict:
                 backoff.reset();
                 backoff.pause(if main.is_urgent() { PING_PAUSE } else { main.jitter(QUIET_HEARTBEAT) }).await;
             }
-            // One connection has ended, as it does with a certificate. The next one decides.
+            // An open connection has closed, as happens when its certificate ends. Report a failure only if
+            // reconnecting fails too.
             (true, Err(_)) => {}
             (false, Err(status)) => {
                 has_failed = true;

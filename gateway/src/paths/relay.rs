@@ -34,33 +34,34 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
-/// The relayed connections, which do not count against the limits of the gateway's own cluster.
+/// The limits on relayed connections, separate from the limits for the gateway's own cluster.
 const LIMITS: Limits = Limits { total: 32_768, ..Limits::PUBLIC };
-/// The share of one target cluster, and that of one source address at one target.
+/// The connection limits per target cluster, and per pair of source address and target cluster.
 const OF_TARGET: ElasticLimit = ElasticLimit { each: 16_384, all: LIMITS.total };
 const OF_SOURCE_AT_TARGET: ElasticLimit = ElasticLimit { each: 8_192, all: LIMITS.total };
-/// How long the connections to a former member stay open, so that the registry's leader can tell it.
+/// How long connections to a removed member stay open, so that the registry's leader can notify it of the removal.
 const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
 
-/// The attached gateways. Clones share them.
+/// Forwards connections to the gateways that are attached to this gateway. Clones share the state.
 #[derive(Clone)]
 pub(crate) struct Relay(Arc<RelayState>);
 
 struct RelayState {
-    /// Whether connections of other clusters are passed on. The own cluster's always are.
+    /// Whether connections from other clusters are forwarded. Connections from this cluster always are.
     is_open: bool,
     registry: watch::Receiver<Arc<Registry>>,
     peers: watch::Receiver<Arc<PeerTable>>,
     metrics: Metrics,
     limit: ConnectionLimit,
     attachments: watch::Sender<BTreeMap<NodeId, Arc<Attachment>>>,
-    /// A token for each member that has been attached, cancelled when it is none any more. Its connections outlive an attachment.
+    /// A token for each member that has ever attached, cancelled when its membership ends. Relayed connections outlive
+    /// an attachment.
     expulsions: Mutex<HashMap<NodeId, CancellationToken>>,
     /// The round-robin counter among a cluster's gateways.
     turn: AtomicUsize,
 }
 
-/// The next step of a connection for another cluster.
+/// The next hop of a connection to another cluster.
 pub(crate) enum Next {
     Attached(Arc<Attachment>),
     /// The target is attached to this other gateway of the own cluster, which may share a load balancer with this one.
@@ -74,7 +75,8 @@ impl Relay {
         peers: watch::Receiver<Arc<PeerTable>>,
         metrics: &Metrics,
     ) -> Self {
-        // Each connection takes two files. A sixteenth of them stays for the gateway's own work.
+        // Each relayed connection uses two file descriptors. A sixteenth of the descriptor limit is reserved for the
+        // gateway's own work.
         let files = getrlimit(Resource::Nofile).maximum.and_then(|files| usize::try_from(files).ok());
         let total = files.map_or(LIMITS.total, |files| LIMITS.total.min(files / 32 * 15));
         let limit = ConnectionLimit::with_gauge(Limits { total, ..LIMITS }, Direction::Relay, metrics);
@@ -96,7 +98,7 @@ impl Relay {
         self.0.attachments.borrow().keys().copied().collect()
     }
 
-    /// Changes when a gateway attaches itself, or is gone.
+    /// Returns a receiver that is notified when a gateway attaches or detaches.
     pub(super) fn changes(&self) -> watch::Receiver<BTreeMap<NodeId, Arc<Attachment>>> {
         self.0.attachments.subscribe()
     }
@@ -130,7 +132,7 @@ impl Relay {
         attachment.is_some_and(|attachment| attachment.redeem(ticket, stream, permit))
     }
 
-    /// Finds the way from a gateway of `own` to `cluster`, or to one `gateway` of it.
+    /// Returns the next hop from this gateway, in cluster `own`, to any gateway of `cluster` or to the given `gateway`.
     pub(crate) fn next(&self, own: &ClusterName, cluster: &ClusterName, gateway: Option<&Label>) -> Option<Next> {
         let (registry, peers) = (self.0.registry.borrow().clone(), self.0.peers.borrow().clone());
         let targets = registry.members().filter(|(_, node)| {
@@ -162,7 +164,7 @@ impl Relay {
         self.0.limit.with_shares(shares).try_admit(source)
     }
 
-    /// Joins `client`, of which `read` was read, to a connection of the attached gateway.
+    /// Splices `client` to a connection from the attached gateway. `read` holds the bytes already read from `client`.
     pub(crate) async fn pass_on(
         &self,
         attachment: Arc<Attachment>,

@@ -15,17 +15,17 @@ use super::task::{Outlet, Task};
 /// The addresses of a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub(super) struct Resolved {
-    /// The last ones that were found. They stay while DNS fails.
+    /// The addresses from the last successful lookup. They are kept while DNS fails.
     pub(super) addresses: Vec<SocketAddr>,
     /// The error of the last lookup.
     pub(super) error: Option<String>,
-    /// Whether the name leads only to addresses that no gateway may have.
+    /// Whether the name resolves only to addresses that are forbidden for gateways.
     pub(super) is_refused: bool,
 }
 
-/// The names that are in use. Gateways behind one load balancer share one.
+/// Resolves the DNS names in use. Gateways behind the same load balancer share an entry.
 pub(super) struct Resolver {
-    /// With each, the shortest pause that was asked for since the last sweep.
+    /// Each name's lookup task, and the shortest lookup interval requested since the last sweep.
     names: HashMap<HostPort, (Task<Resolved>, Option<Duration>)>,
     allows_loopback: bool,
     news: Arc<Notify>,

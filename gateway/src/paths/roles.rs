@@ -1,5 +1,5 @@
-//! Gives a cluster its default role once the registry's leader has dialed it. One that cannot be dialed stays a guest: it is
-//! often a shop or a laptop, and its vote would depend on its relays.
+//! Gives a cluster its default role once the registry's leader has dialed it. A cluster that cannot be dialed stays a
+//! guest: it is often a retail site or a laptop, and its vote would depend on its relays.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -15,13 +15,14 @@ use tokio::time::{sleep, timeout};
 
 use super::{PathState, PeerPaths};
 
-/// The interval at which leadership and paths are read, and the pause after a refusal.
+/// The polling interval for leadership and paths, and the retry delay after a refused proposal.
 const LOOK_INTERVAL: Duration = Duration::from_millis(500);
 
-/// Runs for ever.
+/// While this gateway is the leader, confirms the pending role of each cluster that it dials. Never returns.
 pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerTable>>, state: PathState) {
     loop {
-        // In this order, a gateway that is up through a relay is never seen with the path that it had before.
+        // Read health before paths, so that a gateway that is up through a relay is never paired with its previous
+        // path.
         let (health, report) = (peers.borrow_and_update().clone(), state.report());
         let (registry, leads) = (handle.registry().borrow().clone(), handle.status().borrow().role == Role::Leader);
         let is_due = |(id, peer): &(&NodeId, &PeerPaths)| {

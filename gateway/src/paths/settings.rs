@@ -13,9 +13,11 @@ pub(crate) struct Settings {
     pub(super) is_relayed: bool,
     pub(super) has_no_address: bool,
     pub(super) sidecars: SidecarPath,
-    /// Whether the cluster has joined with version 0.3.0 or later. An upgrade opens no way past a firewall.
+    /// Whether the cluster joined with version 0.3.0 or later. Only then are indirect paths on by default, so that an
+    /// upgrade never bypasses a firewall.
     pub(crate) is_new: bool,
-    /// The address at which the cluster's data planes reach the control port. Unspecified if only their connections tell.
+    /// The address at which the cluster's data planes reach the control port. The IP is unspecified if it must be
+    /// derived from their connections.
     pub(super) control: SocketAddr,
     /// The addresses of `join.peers`.
     pub(super) join_peers: Vec<HostPort>,

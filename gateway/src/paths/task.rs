@@ -10,7 +10,7 @@ use tokio_util::task::AbortOnDropHandle;
 
 /// The pause before a failed probe or lookup is repeated, while its gateway has no path.
 pub(super) const URGENT_PAUSE: Duration = Duration::from_secs(1);
-/// The pause otherwise. A direct path that calls need is found within this time.
+/// The retry delay while the gateway has a path. A direct path that calls need is found within this time.
 pub(super) const USUAL_PAUSE: Duration = Duration::from_secs(10);
 
 /// A task that ends when this is dropped.
@@ -19,7 +19,7 @@ pub(super) struct Task<T> {
     _running: AbortOnDropHandle<()>,
 }
 
-/// The task's end of a [`Task`].
+/// The handle with which a running [`Task`] reports results and reads its interval.
 pub(super) struct Outlet<T>(Arc<State<T>>);
 
 struct State<T> {
@@ -29,7 +29,7 @@ struct State<T> {
 }
 
 impl<T: Clone + PartialEq> Task<T> {
-    /// Starts a task, whose results wake `news`.
+    /// Spawns a task whose initial result is `first`. Each changed result notifies `wake_finder`.
     pub(super) fn start<F>(first: T, news: &Arc<Notify>, run: impl FnOnce(Outlet<T>) -> F) -> Self
     where
         F: Future<Output = ()> + Send + 'static,
@@ -68,7 +68,7 @@ impl<T: PartialEq> Outlet<T> {
         }
     }
 
-    /// Watches the pause that the finder asks for.
+    /// Subscribes to the interval between attempts, which the path finder sets.
     pub(super) fn pauses(&self) -> watch::Receiver<Duration> {
         self.0.pause.subscribe()
     }

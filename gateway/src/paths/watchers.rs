@@ -10,20 +10,20 @@ use isthmus_wire::peer::{HealthRequest, Interest};
 use tokio::sync::watch;
 use tokio::time::Instant;
 
-/// How long a cluster may take to open its stream before it is reported.
+/// How long a cluster may take to open its health stream to this gateway before a problem is reported.
 const REACHES_WITHIN: Duration = Duration::from_secs(30);
 
 /// A gateway, as its certificate names it.
 type Name = (ClusterName, Label);
 
-/// The terms of each gateway's latest stream.
+/// The request parameters of each gateway's latest health stream.
 pub(super) type Streams = OrdMap<Name, watch::Sender<HealthRequest>>;
 
 /// The open streams. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Watchers(pub(super) watch::Sender<Streams>);
 
-/// One stream, which counts until this is dropped.
+/// Keeps one health stream registered until dropped.
 pub(crate) struct Watching {
     all: Watchers,
     name: Name,
@@ -37,18 +37,19 @@ impl Watchers {
         Watching { all: self.clone(), name, terms }
     }
 
-    /// Changes the terms of a gateway's stream, and returns whether it has one.
+    /// Updates the request parameters of a gateway's health stream. Returns `false` if the gateway has no stream.
     pub(crate) fn tune(&self, name: &Name, request: HealthRequest) -> bool {
         self.0.send_if_modified(|all| all.get(name).map(|terms| terms.send_replace(request)).is_some())
     }
 
-    /// Whether this gateway is the first hub of any other.
+    /// Whether any other gateway uses this gateway as its first hub.
     pub(crate) fn is_rendezvous(&self) -> bool {
         self.0.borrow().values().any(|terms| watch_of(terms).is_first_hub)
     }
 }
 
-/// Earlier versions expect to be watched back, and do not say when they call.
+/// Converts a stream's request to a `Watch`. Earlier versions expect to be watched back and do not report when they
+/// call, so they get `is_hub` and `is_calling`.
 pub(super) fn watch_of(terms: &watch::Sender<HealthRequest>) -> Watch {
     let HealthRequest { is_quiet, interest, .. } = *terms.borrow();
     let Interest { is_calling, is_hub, is_first_hub, .. } =
@@ -71,7 +72,8 @@ impl Drop for Watching {
     }
 }
 
-/// The clusters that answer and owe a stream: their return path is blocked, or this gateway advertises the wrong address.
+/// The reachable clusters that have not opened their expected health stream: their return path is blocked, or this
+/// gateway advertises the wrong address.
 #[derive(Default)]
 pub(super) struct Unreaching {
     since: BTreeMap<ClusterName, Instant>,

@@ -15,13 +15,14 @@ use crate::live::Live;
 use crate::paths::PathState;
 use crate::quotas::Quotas;
 
-/// How long a call counts: as long as its idle session stays open.
+/// How long a call keeps its destination watched: as long as an idle session stays open.
 const IN_USE_FOR: Duration = Duration::from_secs(60);
 
-/// Runs for ever.
+/// Periodically publishes the clusters that local data planes call or would fail over to. Never returns.
 pub(crate) async fn follow_demand(live: Live, quotas: Quotas, view: watch::Receiver<Arc<View>>, paths: PathState) {
     let (mut known, mut clusters) = (None, BTreeSet::new());
-    // A cluster that fails leaves the line. Unwatched, the word of its hubs would bring it back at once.
+    // Keep watching a failed cluster after it stops being a failover candidate. Otherwise its hubs' reports would make
+    // it a candidate again at once.
     let mut dropped = BTreeMap::<ClusterName, Instant>::new();
     loop {
         let (view, called) = (view.borrow().clone(), live.called_within(IN_USE_FOR));

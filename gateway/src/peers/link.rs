@@ -17,15 +17,16 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore};
 use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 
-/// How long a test sends in each direction. Only the second half counts, after TCP's slow start.
+/// How long a test sends in each direction. Only the second half is measured, to exclude TCP slow start.
 const TRANSFER_FOR: Duration = Duration::from_secs(4);
 /// How long a gateway sends to a peer that does not end the download itself.
 const SEND_FOR_MAX: Duration = Duration::from_secs(10);
 /// The bytes of one message: 0.13 s at 1 Mbit/s.
 const PIECE: usize = 16 * 1024;
-/// The transfers that a gateway serves at once. Each fills the link, and the last of a test may not have ended yet.
+/// The maximum number of concurrent transfers that a gateway serves. Each saturates the link, and a test's previous
+/// transfer may not have ended yet.
 const TRANSFERS_MAX: usize = 4;
-/// The pings of a test, and the time after which it sends no further one.
+/// The maximum number of pings in a test, and the time limit for starting them.
 const TEST_PINGS: (usize, Duration) = (7, Duration::from_secs(1));
 
 /// Measures the link to `peer`. Each direction gets a connection of its own, so that Raft does not wait behind it.
@@ -54,7 +55,7 @@ fn filler() -> impl Stream<Item = Filler> + Send + 'static {
     stream::repeat_with(|| Filler { data: vec![0; PIECE] }).take_until(sleep(SEND_FOR_MAX))
 }
 
-/// Reads for [`TRANSFER_FOR`], and returns the rate of the second half.
+/// Reads for [`TRANSFER_DURATION`], and returns the throughput during the second half.
 async fn measure(pieces: impl Stream<Item = Result<Filler, Status>>) -> Result<Throughput, Status> {
     let (mut pieces, end) = (pin!(pieces), Instant::now() + TRANSFER_FOR);
     let (half, mut bytes) = (TRANSFER_FOR / 2, 0);
@@ -68,7 +69,7 @@ async fn measure(pieces: impl Stream<Item = Result<Filler, Status>>) -> Result<T
     Ok(Throughput { bits_per_second: bytes * 8 / half.as_secs() })
 }
 
-/// Answers the measurements of other gateways.
+/// Serves other gateways' pings and throughput tests.
 pub struct LinkService(Arc<Semaphore>);
 
 impl Default for LinkService {

@@ -27,19 +27,20 @@ use crate::live::Live;
 use crate::paths::Watchers;
 use crate::quotas::Quotas;
 
-/// The mean pause between summaries that only correct numbers, for each cluster, and the time that may be spent in advance.
-/// Every gateway gets every summary, so their rate in the whole federation is constant.
+/// The rate limit for summaries that only correct numbers: the mean interval, multiplied by the cluster count, and the
+/// burst allowance. Every gateway receives every summary, so the federation-wide rate is kept constant.
 const CORRECTION_PAUSE_PER_CLUSTER: Duration = Duration::from_secs(5);
 const CORRECTION_CREDIT: Duration = Duration::from_secs(120);
 
-/// The age at which a summary is signed again, for each cluster, and at most. It expires at twice that age.
+/// A summary is signed again at this age times the cluster count, capped at [`RENEW_AFTER_MAX`]. It expires at twice
+/// the resulting age.
 const RENEW_AFTER_PER_CLUSTER: Duration = Duration::from_secs(300);
 const RENEW_AFTER_MAX: Duration = Duration::from_secs(12 * 3600);
 
-/// The most services for which a summary is tried.
+/// No summary is built if the cluster offers more services than this.
 const SUMMARIZED_MAX: usize = summary::SUMMARY_BYTES_MAX / 16;
 
-/// How long others are told that this gateway uses rate limits, after the last period in which it did.
+/// How long this gateway keeps reporting `uses_limits` after the last rate limit period in which it had demand.
 const USES_LIMITS_FOR: Duration = Duration::from_secs(600);
 
 /// The part of a health report that all watchers get.
@@ -64,7 +65,7 @@ pub(super) fn stamped(change: HealthUpdate, activity: Activity) -> HealthUpdate 
     }
 }
 
-/// The sources of the report.
+/// Builds this gateway's health report from these inputs.
 pub(crate) struct Reporter {
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) identity: LiveIdentity,
@@ -79,7 +80,7 @@ struct Summarized {
     at: UnixMillis,
     renew_after: Duration,
     renewals: u64,
-    /// The time until which corrections have used their budget.
+    /// The rate limiter's state: each correcting summary advances this time by one interval.
     spent_until: Instant,
 }
 
@@ -96,12 +97,12 @@ impl Summarized {
 }
 
 impl Reporter {
-    /// Keeps the report up to date, for as long as there are views and readers.
+    /// Spawns a task that updates the report until the view channel closes or all receivers are dropped.
     pub(crate) fn start(mut self) -> watch::Receiver<Arc<OwnReport>> {
         let mut last = Summarized::never();
         let (publish, report) = watch::channel(Arc::new(self.next(None, &mut last)));
         tokio::spawn(async move {
-            // Activity and a drain change without a new view.
+            // Also wake on a timer, because activity and drain progress change without a new view.
             while let waited @ (Ok(Ok(())) | Err(_)) = timeout(HEARTBEAT, self.view.changed()).await
                 && !publish.is_closed()
             {
@@ -129,7 +130,8 @@ impl Reporter {
         let is_urgent = activity != last.report.activity
             || renewals != last.renewals
             || now.since(last.at).max(last.at.since(now)) >= last.renew_after
-            // A newcomer signs its first summary before it knows the size of the federation.
+            // Sign again when the federation has doubled: a new gateway signs its first summary before it knows the
+            // federation's size.
             || renew_after >= 2 * last.renew_after
             || summary::misleads(&last.report.offered, &offered);
         let is_corrected =

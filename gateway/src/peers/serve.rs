@@ -30,7 +30,7 @@ use crate::sidecars::SidecarSources;
 /// The most updates queued for a slow peer. Further changes are merged while the queue is full.
 const WAITING_MAX: usize = 4;
 
-/// The quiet heartbeat that version 0.3.0 expects.
+/// The heartbeat interval that version 0.3.0 expects on a quiet (low-rate) stream.
 const OUTDATED_QUIET_HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// Reports this cluster's capacity, and this gateway's links, to other gateways.
@@ -42,12 +42,12 @@ pub(crate) struct HealthService {
     pub(crate) report: watch::Receiver<Arc<OwnReport>>,
     pub(crate) quotas: Quotas,
     pub(crate) paths: PathState,
-    /// Reported only to the gateways of this cluster.
+    /// The sidecars' source addresses, reported only to the gateways of this cluster.
     pub(crate) sources: SidecarSources,
     pub(crate) shutdown: CancellationToken,
 }
 
-/// The state that one watcher has.
+/// The state last sent to one watcher, from which the next delta is computed.
 #[derive(Default)]
 struct Sent {
     request: Option<HealthRequest>,
@@ -57,7 +57,8 @@ struct Sent {
     has_usage: bool,
 }
 
-/// The next whole second of the clock. Quiet streams of version 0.3.0 look for usage then, all in one wake-up.
+/// Returns the next whole second of the wall clock. Quiet streams of version 0.3.0 all poll rate limit usage at that
+/// instant, so they share one wake-up.
 fn next_second() -> Instant {
     let millis = UnixMillis::from(SystemTime::now()).0;
     Instant::now() + Duration::from_millis(1_000 - millis % 1_000)
@@ -75,8 +76,9 @@ impl HealthService {
         }
     }
 
-    /// Returns the next update, if there is news or a heartbeat `is_due`. Sources, round trips, and the whole lists of version
-    /// 0.3.0 are no news, so that many changes of them cost one message.
+    /// Returns the next update, if the state has changed or a heartbeat `is_due`. Changes to sidecar addresses,
+    /// round-trip times and the full lists for version 0.3.0 trigger no update, so that they are batched into one
+    /// message.
     fn next_update(
         &mut self,
         sent: &mut Sent,

@@ -18,7 +18,7 @@ use super::watch::Peer;
 use crate::paths::Source;
 use crate::quotas::Quotas;
 
-/// Fills the table for gateway `own` of `cluster`.
+/// Maintains the peer health table of the local gateway, `own` in `cluster`.
 pub(crate) struct PeerWatcher {
     pub(crate) own: NodeId,
     pub(crate) cluster: ClusterName,
@@ -27,7 +27,7 @@ pub(crate) struct PeerWatcher {
     pub(crate) last_spoken: LastSpoken,
     /// Receives the other gateways' usage of limits.
     pub(crate) quotas: Quotas,
-    /// A mere heartbeat is stored but not signalled.
+    /// The health of all peers. A heartbeat without changes is stored, but does not notify receivers.
     pub(crate) table: watch::Sender<Arc<PeerTable>>,
 }
 
@@ -38,7 +38,7 @@ struct Stream {
 }
 
 impl PeerWatcher {
-    /// Follows `sources` until dropped.
+    /// Opens and closes health streams, and applies hub summaries, as `sources` changes. Runs until dropped.
     pub(crate) async fn run(self, mut sources: watch::Receiver<Arc<BTreeMap<NodeId, Source>>>) {
         let (mut registry, watcher) = (self.registry.clone(), Arc::new(self));
         let (mut streams, mut before) = (BTreeMap::<NodeId, Stream>::new(), Arc::<BTreeMap<_, _>>::default());
@@ -51,7 +51,7 @@ impl PeerWatcher {
             let ended =
                 streams.extract_if(.., |id, stream| wanted(id).is_none_or(|(address, _)| address != stream.address));
             for (_, Stream { task, address, .. }) in Vec::from_iter(ended) {
-                // It must not write to the table afterwards.
+                // Wait for the aborted task, so that it cannot write to the table later.
                 task.abort();
                 let _ = task.await;
                 watcher.dialer.link(&address).release();
@@ -75,7 +75,8 @@ impl PeerWatcher {
         }
     }
 
-    /// Updates the gateways that are not watched, and returns whether there were any. Their last reports stay.
+    /// Updates the entries of gateways that are not watched directly, keeping their last reports. Returns whether any
+    /// entry was updated.
     fn take_hearsay(
         &self,
         table: &mut Arc<PeerTable>,
@@ -97,11 +98,13 @@ impl PeerWatcher {
                 Source::Stream(_) => continue,
                 Source::Hub(hub, summary) => {
                     self.last_spoken.record(*id, summary.health.protocol);
-                    // A stream may have brought changes since that summary.
+                    // Keep the known state if the summary is unchanged, because a direct stream may have delivered
+                    // newer data.
                     let latest = if known.summary == summary.health.summary { known } else { summary.health.clone() };
                     PeerHealth { reach: Reach::Up, heard_through: Some(*hub), is_foreign: false, ..latest }
                 }
-                // Only the own attempt shows that a gateway is down: this one may have a path that hubs lack.
+                // Only a failed direct watch marks a peer down, because this gateway may have a path that the hubs
+                // lack.
                 Source::None => {
                     let reach = if known.reach == Reach::Down { Reach::Down } else { Reach::Unknown };
                     PeerHealth { reach, heard_through: None, protocol: self.last_spoken.of(*id), ..known }
@@ -114,7 +117,8 @@ impl PeerWatcher {
     }
 }
 
-/// Tells a learner when its leader is down. It would otherwise wait for the next of its rare heartbeats.
+/// Notifies the local Raft learner when its leader is down. The learner would otherwise wait for the next of its
+/// infrequent heartbeats.
 pub(crate) async fn doubt_lost_leader(handle: Handle, mut peers: watch::Receiver<Arc<PeerTable>>) {
     let mut doubted = None;
     while peers.changed().await.is_ok() {

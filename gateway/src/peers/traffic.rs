@@ -48,7 +48,8 @@ const ANSWER_BYTES_MAX: usize = 16 << 20;
 /// The most entries that are kept of all answers together.
 const CALLS_MAX: usize = 50_000;
 
-/// The most gateways that are all asked for their calls. Among more, only those are that say they have some, which can take ten seconds.
+/// Up to this many gateways, all are queried for their calls. Above it, only gateways that report having calls are
+/// queried; that report can lag by ten seconds.
 const ALL_ASKED_MAX: usize = 16;
 
 /// Answers other gateways' queries about calls and sidecars.
@@ -267,7 +268,8 @@ impl OtherGateways {
         self.query_gateways(|_, cluster| *cluster == self.cluster, question).await
     }
 
-    /// Returns the calls to a port that the data planes of this cluster's other gateways move, or the sidecar at `caller`.
+    /// Queries this cluster's other gateways for the calls to a service port that their data planes divert. `caller`
+    /// restricts the result to the sidecar at that address.
     pub async fn sibling_moves(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Answers<Moved> {
         let question = |mut client: TrafficClient<Channel>, _| {
             let caller = caller.map(|address| address.to_string()).unwrap_or_default();

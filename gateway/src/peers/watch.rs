@@ -22,9 +22,11 @@ use tonic::Code;
 
 use super::{PeerWatcher, QUIET_HEARTBEAT_MIN, SILENCE_MIN};
 
-/// The silence after which a stream is given up although its connection lives. A large update on a slow link takes long.
+/// The time without a message after which a stream is abandoned, even if its connection is alive. A large update on a
+/// slow link takes long.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
-/// The further pause after an invalid update. The next stream is likely to begin with the same, of up to 32 MiB.
+/// The extra reconnect delay after an invalid update. The next stream is likely to begin with the same update, of up to
+/// 32 MiB.
 const INVALID_PAUSE: Duration = Duration::from_secs(2);
 
 /// The retries for reopening a broken stream before the gateway counts as down. A gRPC channel may need one failure to
@@ -33,38 +35,38 @@ const REOPENINGS: u32 = 2;
 /// The pause between those retries.
 const REOPENING_PAUSE: Duration = Duration::from_millis(20);
 
-/// The pause between two measurements of the round trip: under a close watch, and otherwise at most. The last is the most
-/// after one that is shorter than usual.
+/// The intervals between round-trip measurements: for a closely watched peer, the maximum for other peers, and the
+/// maximum after an unusually fast sample.
 const PING_PAUSE: Duration = Duration::from_secs(1);
 const QUIET_PING_PAUSE_MAX: Duration = Duration::from_secs(300);
 const UNCONFIRMED_PING_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-/// The deviation that confirms any round trip, as a quarter of it does.
+/// A sample is unusually fast if it is below the usual round-trip time by more than a quarter plus this margin.
 const NOISE: Duration = Duration::from_millis(2);
 
-/// The pauses that a stream has to outlive after one broke in a pause. Another such break before that makes the heartbeat
-/// quicker. Not every pause is too long for a forgetful NAT, because other heartbeats share the connection.
+/// After a stream breaks while idle, a second such break within this many heartbeat intervals shortens the interval. A
+/// NAT with a short timeout does not drop the flow in every interval, because other heartbeats share the connection.
 const PROBATION_PAUSES: u32 = 20;
 
-/// The rate at which one gateway's summaries are passed on, 50 bytes a second, and the time that may be spent in advance.
+/// The rate limit for forwarding one gateway's summaries, 50 bytes a second, and its burst allowance.
 const TIME_PER_SUMMARY_BYTE: Duration = Duration::from_millis(20);
 const SUMMARY_CREDIT: Duration = Duration::from_secs(1_800);
 
-/// How long a summary beyond that has to stay the latest before it is passed on.
+/// A summary that exceeds the rate limit is forwarded only after no newer summary has arrived for this long.
 const WITHHELD_FOR: Duration = Duration::from_secs(300);
 
-/// The round trip that is assumed of a relayed path before its first measurement, if a hub hears the gateway.
+/// The round-trip time assumed for an unmeasured relayed path, if a hub reports the gateway as up.
 const UNMEASURED_ROUND_TRIP: Duration = Duration::from_secs(3);
 
-/// The further time for the first answer of a gateway that a hub hears. A firewall may block only the direct path, and the
-/// watch then moves to a relay.
+/// The extra timeout for the first response of a gateway that a hub reports as up. A firewall may block only the direct
+/// path, and the watch then falls back to a relay.
 const DETOUR_WITHIN: Duration = Duration::from_secs(2);
 
 /// The end of a health stream.
 enum Ended {
     /// The connection broke; `after_update` is whether an update had arrived.
     Broken { why: String, after_update: bool },
-    /// The gateway ended the stream, or fell silent.
+    /// The gateway ended the stream, or the stream timed out.
     Over(String),
     /// The gateway sent an invalid update.
     Invalid(WireError),
@@ -78,15 +80,15 @@ pub(super) struct Peer {
     link: Link,
 }
 
-/// The state that outlasts a stream.
+/// A peer's heartbeat and rate limit state, which is kept across reconnects.
 struct Pace {
     terms: watch::Receiver<Watch>,
     quiet_heartbeat: Duration,
-    /// The rest of [`PROBATION_PAUSES`].
+    /// How many of the [`PROBATION_INTERVALS`] remain.
     probation: u32,
-    /// The time until which summaries have used their rate.
+    /// The rate limiter's state: each forwarded summary advances this time in proportion to its size.
     spent_until: Instant,
-    /// The latest summary beyond the rate, and its time.
+    /// The latest summary that exceeded the rate limit, and its arrival time.
     withheld: Option<(Vec<u8>, Instant)>,
 }
 
@@ -95,7 +97,7 @@ impl Peer {
         Self { link: watcher.dialer.link(&address), watcher, id, address }
     }
 
-    /// Watches for ever.
+    /// Reads the peer's health stream, and reopens it with backoff. Never returns.
     pub(super) async fn watch(self, terms: watch::Receiver<Watch>) {
         let mut pace = Pace::new(terms, self.link.jitter(QUIET_HEARTBEAT));
         // `lenient` counts the attempts to open the stream that may fail before the gateway counts as down.
@@ -112,7 +114,8 @@ impl Peer {
                         never = self.measure_round_trips() => match never {},
                     };
                     match ended {
-                        // A gateway closes connections with a certificate of a retired root, but accepts new ones.
+                        // Reconnect at once: a gateway closes connections whose certificate is from a retired root CA,
+                        // but accepts new connections.
                         Ended::Broken { after_update: true, .. } => {
                             lenient = REOPENINGS;
                             continue;
@@ -148,7 +151,8 @@ impl Peer {
         HealthRequest { node: self.watcher.own, is_quiet: !is_close, founded_at, interest: Some(interest) }
     }
 
-    /// Measures for ever. The health stream and Raft derive their timeouts from the round trip.
+    /// Measures the round-trip time periodically, and never returns. The health stream and Raft derive their timeouts
+    /// from it.
     async fn measure_round_trips(&self) -> Infallible {
         let (mut backoff, mut quiet_since) = (self.link.backoff(), Instant::now());
         loop {
@@ -158,8 +162,8 @@ impl Peer {
             if self.link.is_urgent() {
                 quiet_since = Instant::now();
             }
-            // A quiet link is measured ever more rarely, however noisy it is. An early answer suggests that the usual
-            // round trip was measured under load.
+            // The ping interval of a quiet link grows regardless of jitter. It stays shorter after an unusually fast
+            // sample, which suggests that the usual round-trip time was measured under load.
             let pause = match took.zip(round_trip) {
                 Some((took, usual)) if took + usual / 4 + NOISE < usual => {
                     (quiet_since.elapsed() / 8).min(UNCONFIRMED_PING_PAUSE_MAX)
@@ -170,8 +174,8 @@ impl Peer {
         }
     }
 
-    /// Waits for `answer`, which takes a pause and some round trips, and marks the gateway down if it is overdue. `None` if it
-    /// does not come.
+    /// Waits for `answer`, which is expected after `pause` plus `round_trips` round trips, and marks the gateway down
+    /// if it is overdue. Returns `None` after [`STREAM_IDLE_TIMEOUT`].
     async fn wait_for<T>(
         &self,
         answer: impl Future<Output = T>,
@@ -179,7 +183,8 @@ impl Peer {
         why: &str,
     ) -> Option<T> {
         let (mut answer, began) = (pin!(answer), Instant::now());
-        // The first connect measures a direct path meanwhile.
+        // The deadline is recomputed, because the first connect measures a direct path's round-trip time during the
+        // wait.
         let overdue_at = || {
             let path = self.link.round_trip();
             let is_hearsay = self.known().heard_through.is_some();
@@ -221,7 +226,8 @@ impl Peer {
                     .await
                 {
                     Some(Ok(_)) => continue,
-                    // The silence of a hub changes the terms before its stream breaks.
+                    // This is also a break while idle: an unresponsive hub changes the watch mode before its stream
+                    // fails.
                     _ if has_paused => pace.record_break(),
                     _ => {}
                 }
@@ -233,7 +239,7 @@ impl Peer {
                 _ => {}
             }
             match message {
-                // The next stream begins with the whole report.
+                // The peer's trust has changed. Reopen the stream to get a full report.
                 Some(Ok(Some(_))) if self.is_believed() != is_believed => return reopen(),
                 Some(Ok(Some(update))) => {
                     if let Err(error) =
@@ -254,7 +260,7 @@ impl Peer {
         self.address.cluster == self.watcher.cluster
     }
 
-    /// Whether the gateway is believed about others.
+    /// Whether the peer's reports about other gateways are trusted.
     fn is_believed(&self) -> bool {
         self.is_sibling() || !self.watcher.registry.borrow().is_untrusted(&self.address.cluster)
     }
@@ -266,7 +272,7 @@ impl Peer {
     fn apply_update(&self, update: &HealthUpdate, first: bool, is_believed: bool) -> Result<(), WireError> {
         let (known, now) = (self.known(), UnixMillis::from(SystemTime::now()));
         let mut health = health::advance(if first { PeerHealth::default() } else { known.clone() }, update, now)?;
-        // Its usage would come out of the others' shares.
+        // Ignore an untrusted peer's rate limit usage, which would reduce the other gateways' shares.
         let limits = if is_believed { &update.limits[..] } else { &[] };
         self.watcher.quotas.record_peer_usage(self.id, quota::decode(limits, LIMITS_PER_GATEWAY_MAX)?);
         if let Some(message) = &update.links {
@@ -320,19 +326,20 @@ impl Pace {
         Self { terms, quiet_heartbeat, probation: 0, spent_until: Instant::now(), withheld: None }
     }
 
-    /// Notes that a quiet stream outlived a pause.
+    /// Records that a quiet stream survived the idle interval between two heartbeats.
     fn record_pause(&mut self) {
         self.probation = self.probation.saturating_sub(1);
     }
 
-    /// Notes that a quiet stream broke in a pause.
+    /// Records that a quiet stream broke while idle. A second break during probation shortens the heartbeat interval.
     fn record_break(&mut self) {
         if std::mem::replace(&mut self.probation, PROBATION_PAUSES) > 0 {
             self.quiet_heartbeat = QUIET_HEARTBEAT_MIN;
         }
     }
 
-    /// Withholds the summary of a gateway that sends too many. The others then get the differences on streams of their own.
+    /// Removes the summary from `update` if the peer exceeds its rate limit. Other gateways then get the peer's changes
+    /// over direct streams.
     fn ration(&mut self, mut update: HealthUpdate) -> HealthUpdate {
         let now = Instant::now();
         match &mut update.summary {

@@ -18,13 +18,14 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 const ANSWER_WITHIN: Duration = Duration::from_secs(2);
 /// The longest wait of a starting gateway for health checks: enough for a thousand instances that do not answer.
 const FIRST_CHECKS_WITHIN: Duration = Duration::from_secs(10);
-/// The longest wait of a later catalog for its new checks. Without it, editing a check would close all connections.
+/// How long a catalog update waits for the results of its new checks. Without this wait, editing a check would close
+/// all connections.
 const NEW_CHECKS_WITHIN: Duration = Duration::from_millis(500);
-/// The time for which the results of removed checks stay, while the view takes up the next catalog.
+/// How long the results of removed checks are kept, so that the view can apply the next catalog first.
 const REMOVED_AFTER: Duration = Duration::from_millis(100);
 /// The most concurrent checks.
 const AT_ONCE: usize = 256;
-/// The most checks, counted by instance and service.
+/// The maximum number of checks. Each pair of service and instance is one check.
 const CHECKS_MAX: usize = 4_096;
 
 /// Returns the checks that run, with their settings.
@@ -67,8 +68,8 @@ struct Health {
 }
 
 impl Health {
-    /// Records a result. The first one decides at once, and so does one after a pause of this process, during which the
-    /// instance may have changed its role.
+    /// Returns the state after a new result. The thresholds do not apply to the first result, nor to the first after
+    /// this process was suspended, because the instance may have changed its role meanwhile.
     fn record_result(known: Option<Self>, check: &HealthCheck, is_good: bool, at: Instant) -> Self {
         let valid_for = (check.every + ANSWER_WITHIN).saturating_mul(check.unhealthy);
         let needed = if is_good { check.healthy } else { check.unhealthy };
@@ -102,7 +103,7 @@ impl Check {
                 if first_round.is_none() || !health.is_healthy {
                     tracing::info!(%service, %address, passes = health.is_healthy, "a health check has a new result");
                 }
-                // Tested under the lock, so that the result of a removed check cannot follow its removal.
+                // Test for removal under the lock, so that a removed check cannot publish a late result.
                 self.publish.send_if_modified(|all| {
                     self.settings.has_changed().is_ok() && set_passed(all, &self.key, health.is_healthy)
                 });
@@ -125,14 +126,14 @@ impl Check {
     }
 }
 
-/// Returns whether that is a change.
+/// Records whether the check `key` passes. Returns whether `health` changed.
 fn set_passed(health: &mut Arc<LocalHealth>, key: &CheckKey, has_passed: bool) -> bool {
     let passed = Arc::make_mut(health).passed.get_or_insert_default();
     if has_passed { passed.insert(key.clone(), ()).is_none() } else { passed.remove(key).is_some() }
 }
 
-/// Runs the checks of `catalog`, and publishes those that pass. Each catalog goes to `release` when its new checks
-/// have a result.
+/// Runs the checks of `catalog`, and publishes the set of passing checks. Each catalog version is sent to `release`
+/// once its new checks have a result.
 pub(super) async fn run_checks(
     mut catalog: watch::Receiver<Arc<LocalCatalog>>,
     publish: watch::Sender<Arc<LocalHealth>>,

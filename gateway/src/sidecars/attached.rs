@@ -132,7 +132,7 @@ struct Sidecar {
     clock_ahead: Option<i64>,
     plugins: Vec<PluginState>,
     redirection_lost: bool,
-    /// The channel for dry runs, once it has an `Observe` stream.
+    /// The channel for dry runs, once the sidecar has an `Observe` stream.
     dry_runs: Option<mpsc::Sender<Question>>,
     detach: CancellationToken,
 }
@@ -242,7 +242,7 @@ impl Attached {
             .collect()
     }
 
-    /// Returns the workloads whose machines have lost the rules of their redirection.
+    /// Returns the addresses of the sidecars whose machines have lost their traffic redirection rules.
     pub(crate) fn bypassed(&self) -> Vec<IpAddr> {
         self.table
             .lock()

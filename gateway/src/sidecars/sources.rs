@@ -1,4 +1,5 @@
-//! The addresses from which sidecars are attached. Only those may leave the cluster through a control port.
+//! The source addresses of attached sidecars. A control port forwards sessions to other clusters only from these
+//! addresses.
 
 use std::collections::{BTreeSet, HashMap};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
@@ -8,23 +9,24 @@ use std::time::Duration;
 use isthmus_wire::links::SIDECAR_SOURCES_MAX;
 use parking_lot::{Mutex, MutexGuard};
 
-/// How long an address counts after its sidecar has detached, which may be on its way to another gateway.
+/// How long an address stays allowed after its sidecar detaches, because the sidecar may be reconnecting to another
+/// gateway.
 const LINGER: Duration = Duration::from_secs(60);
 
-/// The addresses. Clones share them.
+/// The source addresses of attached sidecars. Clones share the state.
 #[derive(Clone, Default)]
 pub struct SidecarSources(Arc<Mutex<Sources>>);
 
 #[derive(Default)]
 struct Sources {
     sidecars: HashMap<IpAddr, usize>,
-    /// The keys of `sidecars`, if they were asked for since they changed.
+    /// The cached keys of `sidecars`; `None` after they change.
     all: Option<Arc<BTreeSet<IpAddr>>>,
     /// This machine's address on the route to the first sidecar of another machine.
     facing: Option<IpAddr>,
 }
 
-/// Counts one sidecar until some time after it is dropped.
+/// Keeps a sidecar's address registered until [`ADDRESS_RETENTION`] after this guard is dropped.
 pub(crate) struct Source(SidecarSources, IpAddr);
 
 impl SidecarSources {
@@ -32,7 +34,7 @@ impl SidecarSources {
         self.0.lock()
     }
 
-    /// Counts a sidecar that has authenticated from `address`.
+    /// Registers a sidecar that has authenticated from `address`.
     pub(crate) fn register(&self, address: IpAddr) -> Source {
         let (mut sources, address) = (self.lock(), address.to_canonical());
         if !sources.sidecars.contains_key(&address) {
@@ -52,7 +54,7 @@ impl SidecarSources {
         self.lock().sidecars.contains_key(&address)
     }
 
-    /// All addresses. The allocation stays the same while they do.
+    /// Returns all addresses. The same `Arc` is returned until they change.
     pub(crate) fn all(&self) -> Arc<BTreeSet<IpAddr>> {
         let Sources { sidecars, all, .. } = &mut *self.lock();
         all.get_or_insert_with(|| Arc::new(sidecars.keys().copied().take(SIDECAR_SOURCES_MAX).collect())).clone()

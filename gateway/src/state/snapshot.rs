@@ -76,9 +76,9 @@ pub(crate) struct GatewaySnapshot {
     plugins: BTreeMap<NamespacedName, PluginState>,
     /// The number of attached sidecars that run plug-ins without Landlock.
     sidecars_without_landlock: usize,
-    /// The workloads whose sidecars have lost their redirection.
+    /// The addresses of the sidecars that have lost their traffic redirection rules.
     bypassed: Vec<IpAddr>,
-    /// The workloads with sidecars that know no evacuations.
+    /// The workloads whose sidecars are too old to support evacuations.
     unsteered: BTreeSet<WorkloadName>,
     replicas: ReplicasReader,
 }
@@ -299,7 +299,7 @@ impl GatewaySnapshot {
         }
     }
 
-    /// Returns the beginning of a command that has to run in `cluster`.
+    /// Returns the command prefix that runs `program` against `cluster`, with `--context` if needed.
     pub(crate) fn command_in(&self, program: &str, cluster: &str) -> String {
         match self.is_in_pod && cluster != self.config.cluster.as_str() {
             true => format!("{program} --context {}{cluster}", api::CONTEXT_OF),
@@ -307,10 +307,10 @@ impl GatewaySnapshot {
         }
     }
 
-    /// Returns the beginning of a command that only an administrator may run.
+    /// Returns the `isthmus` command prefix that targets a reachable administrator cluster.
     fn isthmus_of_administrator(&self) -> String {
         let own = &self.config.cluster;
-        // If none answers, a takeover makes this cluster one.
+        // If no administrator is reachable, use this cluster, which a takeover makes an administrator.
         let reached = self.registry.members().filter(|(id, _)| self.reach_of(**id) != Reach::Down);
         let mut candidates = std::iter::once(own).chain(reached.map(|(_, node)| &node.cluster));
         self.command_in(

@@ -1,5 +1,5 @@
-//! The locality of each cluster, as an info metric. Queries join with it, so other metrics need no locality labels.
-//! And the round trip to each.
+//! Metrics for each cluster's locality and round-trip time. The locality is an info metric that queries join with, so
+//! other metrics need no locality labels.
 
 use std::sync::atomic::AtomicU64;
 

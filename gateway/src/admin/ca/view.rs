@@ -81,7 +81,8 @@ impl GatewaySnapshot {
         Some(api::Rotation { root: root.key, phase, started_at, clusters: clusters.collect() })
     }
 
-    /// Returns the clusters that `phase` of the rotation to `root` waits for; none in another phase.
+    /// Returns the clusters that have not completed `phase` of the rotation to `root`. Empty if that is not the current
+    /// phase.
     pub(super) fn waited_for(&self, root: &Digest, phase: Phase) -> Vec<api::ClusterProgress> {
         let rotation = self.rotation().filter(|rotation| (rotation.root, rotation.phase) == (*root, phase));
         rotation.iter().flat_map(api::Rotation::waits_for).cloned().collect()

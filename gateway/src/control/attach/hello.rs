@@ -1,4 +1,5 @@
-//! Authenticates the `Hello` of a sidecar: by its pod's service account, or by the credentials of other workloads.
+//! Authenticates a sidecar's `Hello`: by service account token in a pod, otherwise by workload token, certificate or
+//! Unix user.
 
 use std::net::IpAddr;
 use std::time::SystemTime;
@@ -33,7 +34,8 @@ pub(super) async fn authenticate_client(
         } else {
             tracing::warn!(%own_address, why, "refused a sidecar");
         }
-        // Record only if the address is the client's own: it could claim another workload's.
+        // Record the refusal only if the client connects from the address that it claims, which could be another
+        // workload's.
         if is_from(source, own_address) {
             inputs.refused.record(own_address, why);
         }

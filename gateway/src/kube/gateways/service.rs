@@ -31,7 +31,8 @@ const TARGETS: RangeInclusive<u16> = 11_000..=14_999;
 const USUAL: [(u16, u16); 2] = [(80, 8080), (443, 8443)];
 /// The interval for reading ConfigMaps with parameters again.
 const LOOK_INTERVAL: Duration = Duration::from_secs(10);
-/// The most bytes of claims that a Service records. All its annotations together can have 256 KiB.
+/// The maximum size of a Service's listener claims annotation. Kubernetes limits all annotations of an object to
+/// 256 KiB.
 const CLAIMS_BYTES_MAX: usize = 200 << 10;
 /// Characters of a Service's name before its digest.
 const NAME_LEN_MAX: usize = 50;
@@ -91,7 +92,8 @@ impl Targets {
     }
 }
 
-/// Returns a Service without its owners and its own annotations. Later `settings` replace earlier ones.
+/// Builds a Service manifest without owner references or Isthmus annotations. Later `settings` override earlier
+/// settings.
 fn manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[Settings]) -> Value {
     let metadata = json!({ "name": name, "labels": {}, "annotations": {} });
     let mut service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "type": kind } });
@@ -118,7 +120,8 @@ fn manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[Settings])
     service
 }
 
-/// Returns as many claims as an annotation takes. For the others, a gateway that starts goes by the age of objects.
+/// Joins as many listener claims as fit into the annotation. For omitted claims, a starting gateway resolves conflicts
+/// by object age.
 fn recorded(claims: Option<&BTreeSet<String>>) -> String {
     let mut length = 0;
     let fitting = claims.into_iter().flatten().take_while(|claim| {
@@ -220,7 +223,7 @@ impl InPod {
                 }
                 Ok(())
             };
-            // Whatever the API server answers for one Gateway, the Services of the others are written.
+            // If the API server rejects one Gateway's Service, continue with the remaining Gateways.
             let refusal = match (writing.await, gateway) {
                 (Ok(()), _) => continue,
                 (Err(Failure::Parameters(reason)), _) => Refusal::new(INVALID_PARAMETERS, reason),
@@ -238,7 +241,7 @@ impl InPod {
         Ok(troubles)
     }
 
-    /// Returns the settings of a Gateway's class and its own. The shared Service has none.
+    /// Returns the Service settings of the GatewayClass, then of the Gateway. Empty for the shared Service.
     async fn settings(
         &self,
         gateway: Option<&NamespacedName>,

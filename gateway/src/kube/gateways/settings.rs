@@ -1,7 +1,7 @@
-//! The settings of a Gateway's Service: those of its class, and those that its team may add.
+//! The settings of a Gateway's Service, from the GatewayClass and from the team that owns the Gateway.
 //!
-//! The Service lies in the operator's namespace, and its annotations order load balancers, addresses and DNS records. A
-//! field that is not permitted is refused and never left out: without it, an internal Gateway could become public.
+//! The Service is in the operator's namespace, and its annotations provision load balancers, addresses and DNS records.
+//! A forbidden field is an error rather than ignored, because ignoring it could make an internal Gateway public.
 
 use std::collections::BTreeMap;
 
@@ -12,8 +12,8 @@ use k8s_openapi::api::core::v1::ServiceSpec;
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-/// The fields of a Service's `spec` that parameters may set. Others could take the traffic of the whole cluster
-/// (`externalIPs`), or open other ports of the gateways.
+/// The fields of a Service's `spec` that parameters may set. Other fields could intercept the whole cluster's traffic
+/// (`externalIPs`), or expose more ports of the gateways.
 const SPEC_FIELDS: [&str; 6] = [
     "allocateLoadBalancerNodePorts",
     "externalTrafficPolicy",
@@ -77,7 +77,7 @@ impl Settings {
     }
 
     fn add_text(&mut self, part: &str, key: &str, text: &str) {
-        // The gateways find their own objects by such names.
+        // Ignore Isthmus labels and annotations, which gateways use to identify their own objects.
         if !key.contains("isthmus.dev") && text != "isthmus.dev" {
             self.0.insert(format!("{part}/{key}"), text.into());
         }
@@ -109,8 +109,8 @@ impl Settings {
     }
 }
 
-/// Removes the fields that the API server refuses in a Service of the type `ClusterIP`. A class may have set them for the
-/// load balancer that a team does without.
+/// Removes the load balancer fields that the API server rejects in a `ClusterIP` Service. The GatewayClass may have set
+/// them before a team changed the type.
 pub(super) fn remove_external_fields(service: &mut Value) {
     if let Some(spec) = service["spec"].as_object_mut() {
         spec.retain(|field, _| field == "type" || !SPEC_FIELDS.contains(&field.as_str()));
@@ -120,7 +120,7 @@ pub(super) fn remove_external_fields(service: &mut Value) {
     }
 }
 
-/// Whether a value lets fewer clients reach the Service than the class's does.
+/// Whether `value` restricts access to the Service at least as much as the GatewayClass's value.
 fn narrows(name: &str, value: &Value, of_class: Option<&Value>) -> bool {
     if !RANGES.contains(&name) {
         return name == "spec/type" && *value == "ClusterIP";
@@ -131,7 +131,7 @@ fn narrows(name: &str, value: &Value, of_class: Option<&Value>) -> bool {
     own.is_some_and(|own| !own.is_empty() && own.iter().all(is_within))
 }
 
-/// Reads networks from a list, or from a text with commas.
+/// Parses CIDRs from a list or a comma-separated string. Returns `None` if any is invalid.
 fn networks(value: &Value) -> Option<Vec<IpNet>> {
     let texts = value.as_array().map_or(std::slice::from_ref(value), Vec::as_slice);
     texts

@@ -124,7 +124,7 @@ impl Inputs<'_> {
         (addresses, refusal)
     }
 
-    /// Returns the status of a Gateway or ListenerSet; `None` if it is of other software.
+    /// Returns the status of a Gateway or ListenerSet; `None` if another controller manages it.
     pub(super) fn status(&self, name: &NamespacedName, known: &WatchedObject) -> Option<Value> {
         let (gateway, before) = (self.catalog.gateways.get(name)?, &known.data["status"]);
         let listeners = gateway.listeners.iter().map(|listener| {

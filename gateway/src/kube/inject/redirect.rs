@@ -6,7 +6,8 @@ use isthmus_config::kube::{INCLUDED_NETWORKS, SKIPPED};
 use isthmus_sources::INCLUDED_PORTS;
 use serde_json::Value;
 
-/// Returns the arguments. The program refuses invalid values, so the pod does not start with less protection.
+/// Returns the arguments of `isthmus redirect` for a pod. That command rejects invalid values, so the pod cannot start
+/// with less protection.
 pub(in crate::kube) fn arguments(annotations: &Value, user: u32) -> Vec<String> {
     let list = |name: &str| {
         let entries = annotations[name].as_str().filter(|text| text.trim() != "*")?.split(',').map(str::trim);

@@ -27,9 +27,9 @@ const SUFFIXES: [(&str, f64); 9] = [
 pub(in crate::kube) struct Constraints {
     /// Whether no ResourceQuota counts `limits.cpu`.
     pub(in crate::kube) is_cpu_unlimited: bool,
-    /// The items of its LimitRanges that are about containers.
+    /// The namespace's LimitRange items for containers.
     pub(in crate::kube) ranges: Vec<LimitRangeItem>,
-    /// The range of users that OpenShift has given it.
+    /// The UID range that OpenShift has assigned to the namespace.
     pub(in crate::kube) users: Option<String>,
 }
 

@@ -1,4 +1,4 @@
-//! Prometheus's annotations of a pod with a sidecar. Pure.
+//! Computes the Prometheus scrape annotations of a pod with a sidecar. Does no I/O.
 
 use isthmus_proxy::status::{ApplicationMetrics, MERGED_PATH};
 use isthmus_settings::sidecar::METRICS_PORT;
@@ -10,7 +10,7 @@ const SCHEME: &str = "prometheus.io/scheme";
 const PORT: &str = "prometheus.io/port";
 const PATH: &str = "prometheus.io/path";
 const DEFAULT_PATH: &str = "/metrics";
-/// The annotations whose value `false` keeps the application's metrics apart: the own one, and Istio's.
+/// The Isthmus and Istio annotations that disable metrics merging when set to `false`.
 const MERGE: [&str; 2] = ["isthmus.dev/merge-metrics", "prometheus.istio.io/merge-metrics"];
 
 fn names(annotations: &Value) -> impl Iterator<Item = &str> {
@@ -18,7 +18,7 @@ fn names(annotations: &Value) -> impl Iterator<Item = &str> {
     names.filter(|name| name.starts_with(PREFIX))
 }
 
-/// Returns the application's metrics, if the sidecar can fetch them as Prometheus would.
+/// Returns the application's metrics endpoint, if merging is enabled and the sidecar can scrape it as Prometheus would.
 pub(super) fn to_merge(annotations: &Value) -> Option<ApplicationMetrics> {
     let is_plain = annotations[SCRAPE] == "true"
         && annotations[SCHEME].as_str().is_none_or(|scheme| scheme == "http")
@@ -30,7 +30,8 @@ pub(super) fn to_merge(annotations: &Value) -> Option<ApplicationMetrics> {
     Some(ApplicationMetrics { port, path: format!("/{}", path.trim_start_matches('/')) })
 }
 
-/// Returns the annotations to set. Those about metrics that are not merged stay.
+/// Returns the scrape annotations to set. Empty if the pod has its own scrape annotations and its metrics are not
+/// merged.
 pub(super) fn annotations(known: &Value, is_merged: bool) -> Vec<(&'static str, String)> {
     if !is_merged && names(known).next().is_some() {
         return Vec::new();

@@ -1,16 +1,18 @@
-//! The sidecar's user. Its connections are not redirected, so no other container of the pod may have it. Pure.
+//! Chooses the sidecar's UID. Connections from that UID bypass redirection, so no other container of the pod may use
+//! it. Does no I/O.
 
 use std::ops::RangeInclusive;
 
 use serde_json::Value;
 
-/// OpenShift's annotation of a namespace: `START/LENGTH` or `START-END`.
+/// The namespace annotation with OpenShift's UID range: `START/LENGTH` or `START-END`.
 pub(in crate::kube) const USER_RANGE: &str = "openshift.io/sa.scc.uid-range";
-/// The users elsewhere. An image's own user is unknown here, and images do not use the last of these. A pod with a user
-/// namespace has 65,536 users.
+/// The UID range outside OpenShift. The webhook cannot see an image's UID, but images do not use the top of this range.
+/// The range fits the 65,536 UIDs of a pod with a user namespace.
 const DEFAULT: RangeInclusive<u32> = 1..=61_337;
 
-/// Returns the highest user of the namespace's `range` that `spec` does not name. OpenShift gives applications the lowest.
+/// Returns the highest UID in the namespace's `range` that `spec` does not use. OpenShift assigns the lowest UID to
+/// applications.
 pub(super) fn choose(spec: &Value, range: Option<&str>) -> u32 {
     let containers = ["containers", "initContainers"].into_iter().filter_map(|list| spec[list].as_array()).flatten();
     let taken: Vec<&Value> = containers.chain([spec]).map(|owner| &owner["securityContext"]["runAsUser"]).collect();

@@ -11,19 +11,20 @@ use crate::kube::status::{Condition, written};
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(super) enum Exported {
     Service,
-    /// The Service has neither TCP ports, nor pods that are called by their addresses.
+    /// The Service has no TCP ports and is not headless.
     WithoutTcp,
     /// The cluster is drained.
     Drained,
     /// An annotation cannot be read, for this reason.
     Invalid(String),
-    /// There is no Service of its name.
+    /// No Service has the export's name.
     Nothing,
     /// The Service is an alias for a name elsewhere.
     ExternalName,
 }
 
-/// Returns the conditions of an export of `cluster`. Those in `known` with an unchanged status keep their time.
+/// Returns the conditions of an export of `cluster`. A condition whose status is the same as in `known` keeps its
+/// transition time.
 pub(super) fn status(
     exported: &Exported,
     offers: Option<&Offers>,

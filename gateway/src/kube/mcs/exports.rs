@@ -22,7 +22,7 @@ const ABSENT_FOR: Duration = Duration::from_secs(30);
 /// The exports without a service, each with the time of the lookup and its result.
 type Absent = BTreeMap<ServiceName, (Instant, Exported)>;
 
-/// The state of an export, unless the catalog lacks its Service.
+/// Returns the state of an export, or `None` if the catalog has no such exported Service.
 fn local_state(name: &ServiceName, source: &SourceState, is_drained: bool) -> Option<Exported> {
     let key =
         Some(ObjectKey { kind: Kind::ServiceExport, namespace: name.namespace.clone(), name: name.name.to_string() });

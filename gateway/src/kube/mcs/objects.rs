@@ -51,22 +51,22 @@ impl Family {
     }
 }
 
-/// The port's name in objects that need one for each.
+/// Returns a generated port name, for objects whose ports must be named.
 pub(super) fn port_name(port: u16) -> String {
     format!("p-{port}")
 }
 
-/// The instances that an address leads to.
+/// The instances that a derived Service's address routes to.
 #[derive(Clone, Copy)]
 pub(super) enum Meant<'a> {
     Service,
-    /// The instances of one cluster, or without one, the calls that are diverted from the ClusterIP.
+    /// `Some`: the instances of one cluster. `None`: the target of calls diverted from the local Service's ClusterIP.
     Alias(Option<&'a ClusterName>),
     Instance(&'a AliasedInstance),
 }
 
 impl Meant<'_> {
-    /// The name under which the address is known, for the service `name`.
+    /// Returns the name under which this target of the service `name` is imported.
     pub(super) fn import_name(self, name: &ServiceName) -> ServiceName {
         match self {
             Self::Service => name.clone(),
@@ -76,7 +76,7 @@ impl Meant<'_> {
     }
 }
 
-/// Returns the Service `derived`, which gives an address to the `meant` instances of the service `name`.
+/// Builds the Service named `derived`, which provides the address for a `target` of the service `name`.
 pub(super) fn service(
     name: &ServiceName,
     meant: Meant<'_>,
@@ -115,7 +115,7 @@ pub(super) fn service(
 pub(super) struct GatewaySlice<'a> {
     pub(super) namespace: &'a str,
     pub(super) service: &'a str,
-    /// The gateways' port for each name of the Service's ports.
+    /// Maps each port name of the Service to the port on the gateways.
     pub(super) ports: BTreeMap<String, u16>,
     /// If false, the gateways are listed as terminating. kube-proxy then uses them at once when no endpoint is ready, and
     /// never before (KEP-1669).

@@ -39,11 +39,11 @@ use super::objects::{
 const PORTS: RangeInclusive<u16> = 16_384..=32_767;
 /// The ports of OpenShift's machine config server, which it closes to pods.
 const BLOCKED_PORTS: [u16; 2] = [22_623, 22_624];
-/// The most instances of other clusters that get an address, and the most ports of them together: a quarter of a /20, the usual
-/// range of Services in GKE, and of the ports that a gateway listens on.
+/// The maximum number of remote instances that get a ClusterIP, and of their ports in total. The limits are a quarter
+/// of a /20 (GKE's usual Service range) and a quarter of the ports that a gateway listens on.
 pub(super) const INSTANCES_MAX: usize = 1_024;
 const INSTANCE_PORTS_MAX: usize = 2_048;
-/// The start of the names of their Services.
+/// The name prefix of the Services for remote instances.
 pub(super) const INSTANCE_PREFIX: &str = "i-pod-";
 
 /// An object's kind, namespace and name.
@@ -78,7 +78,7 @@ pub(super) struct Assigned {
     last: u16,
     /// Whether the last plan left instances without an address.
     pub(super) is_crowded: bool,
-    /// The names of the Services of the instances that exports list, ready or not.
+    /// The Service names of all instances that an export lists, whether ready or not.
     pub(super) named: BTreeSet<String>,
 }
 
@@ -127,13 +127,14 @@ pub(super) struct Headless {
     pub(super) aliased: Arc<[AliasedInstance]>,
 }
 
-/// A local Service whose calls the gateways take too, because they may have to leave the cluster.
+/// A local Service to which the gateways are added as endpoints, so that its calls can go to other clusters.
 #[derive(Clone, Debug, PartialEq)]
 pub(super) struct Diverted {
     pub(super) ports: Vec<ServicePort>,
-    /// Whether any calls are to leave at present.
+    /// Whether any calls should currently go to other clusters.
     pub(super) is_active: bool,
-    /// Whether the Service lists the gateways at all. Cilium up to 1.17 never lets a terminating endpoint become ready.
+    /// Whether the gateways are listed as endpoints at all. Listing them on standby is optional, because Cilium up to
+    /// 1.17 never lets a terminating endpoint become ready.
     pub(super) is_listed: bool,
 }
 
@@ -164,7 +165,7 @@ pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMa
                 assigned.named.extend(aliases.map(|alias| instance_name(&alias)));
             }
             for instance in addressed.get(name).into_iter().flatten() {
-                // The ServiceImport says how many instances have no address.
+                // Ignore a failure: the ServiceImport's status reports how many instances have no address.
                 let _ = add_address(&mut objects, (name, Meant::Instance(instance)), &imported, known, assigned);
             }
             add_headless(
@@ -182,7 +183,8 @@ pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMa
     objects
 }
 
-/// Returns the instances that get an address. Services take turns, so that a large one displaces no database.
+/// Returns the instances that get an address. They are chosen round-robin across services, so that a large service
+/// cannot starve a small one.
 fn within_limits<'a>(
     headless: &'a BTreeMap<ServiceName, Headless>,
     assigned: &mut Assigned,
@@ -216,10 +218,11 @@ fn add_import(objects: &mut BTreeMap<Place, Wanted>, name: &ServiceName, object:
     objects.insert(place, Wanted { object, status: Some(status) });
 }
 
-/// The gateways have no port for any of a service's.
+/// None of a service's ports could be assigned a gateway port.
 struct NoPorts;
 
-/// Adds the objects that give a service or one of its aliases an address. Returns that once the cluster has assigned it.
+/// Adds the objects that give a service or one of its aliases an address. Returns the import once Kubernetes has
+/// assigned its ClusterIP.
 fn add_address<'a>(
     objects: &mut BTreeMap<Place, Wanted>,
     (of, meant): (&ServiceName, Meant<'_>),
@@ -264,7 +267,8 @@ fn add_slices(
     }
 }
 
-/// Adds the addresses of the clusters that have a name of their own, and the gateways to a Service that is diverted.
+/// Adds an address for each cluster-specific name of a service. If the Service is diverted, also adds the gateways as
+/// its endpoints.
 fn add_aliases(
     objects: &mut BTreeMap<Place, Wanted>,
     name: &ServiceName,

@@ -1,6 +1,7 @@
 //! Finds the network namespaces of pods in the node's `/proc`, and enters them.
 //!
-//! The kubelet names a pod's control group after its UID, whatever the container runtime, and a process cannot leave it.
+//! Processes are mapped to pods by cgroup: with every container runtime, the kubelet names a pod's cgroup after the
+//! pod's UID, and a process cannot leave its cgroup.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -18,7 +19,7 @@ const UID_LEN: usize = 36;
 #[derive(Clone, Copy, Debug)]
 pub(super) struct Holder {
     pid: u32,
-    /// Its start, in clock ticks since the boot. The kernel reuses the numbers of processes and of namespaces.
+    /// The process's start time, in clock ticks since boot. It detects reuse of PIDs and namespace inodes.
     started: u64,
     /// The namespace's inode.
     namespace: u64,
@@ -35,8 +36,8 @@ pub(super) fn of_host() -> anyhow::Result<u64> {
     Ok(namespace.context("cannot see the node's network namespace: the pod needs the capability SYS_PTRACE")?.ino())
 }
 
-/// Returns, by the UID of each pod, its oldest process outside the namespace `host`. Later processes may have made
-/// namespaces of their own, and those of the container runtime are in the node's.
+/// Maps each pod UID to the pod's oldest process outside the network namespace `host`. Newer processes may have created
+/// their own namespaces, and the container runtime's processes are in `host`.
 pub(super) fn by_pod(host: u64) -> BTreeMap<String, Holder> {
     let pids =
         fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
@@ -69,7 +70,8 @@ impl Holder {
     }
 }
 
-/// Field 22 of `stat`, counted from behind the program's name, which may contain anything (proc_pid_stat(5)).
+/// Returns a process's start time: field 22 of `stat` (proc_pid_stat(5)). Fields are counted from the end of the
+/// program name, which may contain any character.
 fn started(pid: u32) -> Option<u64> {
     let stat = fs::read(path(pid, "stat")).ok()?;
     String::from_utf8_lossy(&stat).rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
@@ -79,8 +81,8 @@ fn pod_of(pid: u32) -> Option<String> {
     pod_in(&String::from_utf8_lossy(&fs::read(path(pid, "cgroup")).ok()?))
 }
 
-/// Returns the first pod's UID in the paths of control groups: `pod<uid>`, with underscores under systemd. A container
-/// may name groups below its own as it likes.
+/// Returns the first pod UID in cgroup paths: `pod<uid>`, with underscores under systemd. Later matches are ignored,
+/// because a container can name its child cgroups freely.
 fn pod_in(groups: &str) -> Option<String> {
     let is_uid = |text: &&str| text.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'-' | b'_'));
     let uid = groups.split("pod").skip(1).find_map(|rest| rest.get(..UID_LEN).filter(is_uid))?;

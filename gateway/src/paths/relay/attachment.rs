@@ -1,4 +1,5 @@
-//! One attached gateway at its relay: the connections that it has opened in advance, and the tickets for further ones.
+//! The relay's state for one attached gateway: the spare connections that the gateway has opened, and the single-use
+//! tickets for further connections.
 
 use std::collections::{HashMap, VecDeque};
 use std::io;
@@ -22,14 +23,16 @@ use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-/// The connections that wait while the gateway is called, so that a few callers at once need no further round trip.
+/// The number of idle connections kept while the gateway receives calls, so that a few concurrent callers need no extra
+/// round trip.
 const SPARES: usize = 4;
-/// The age at which one is replaced. Load balancers and proxies close connections that are idle for a minute.
+/// The age at which a spare connection is replaced. Load balancers and proxies close connections that are idle for a
+/// minute.
 const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
-/// The most tickets that are not redeemed yet.
+/// The maximum number of outstanding dial-back tickets.
 pub(super) const TICKETS_MAX: usize = 128;
-/// The pauses after which a waiting caller orders a further connection. The relay cannot tell that a dial-back has failed, as
-/// at a load balancer or a full port, and its ticket counts until it expires.
+/// The delays after which a waiting caller requests another dial-back. The relay cannot detect a failed dial-back, such
+/// as at a load balancer or an overloaded port, and its ticket stays outstanding until it expires.
 const HEDGE_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 /// The random bytes of a ticket.
 const SECRET_LEN: usize = 16;
@@ -40,7 +43,7 @@ pub(super) type Orders = mpsc::Sender<Result<DialBack, Status>>;
 pub(crate) struct Attachment {
     pub(super) node: NodeId,
     pub(super) cluster: ClusterName,
-    /// Cancelled when the gateway is no member any more.
+    /// Cancelled when the gateway's membership ends.
     pub(super) expelled: CancellationToken,
     /// `None` once the attachment has ended.
     pool: Mutex<Option<Pool>>,
@@ -51,9 +54,9 @@ struct Pool {
     tickets: HashMap<Label, Instant>,
     /// The number of spares to keep.
     stock: usize,
-    /// The oldest first.
+    /// Idle connections, oldest first.
     spares: VecDeque<Spare>,
-    /// Callers that found no spare. The limits of their listeners bound them.
+    /// Callers that wait for a connection. The listeners' connection limits bound this queue.
     waiting: VecDeque<oneshot::Sender<TcpStream>>,
 }
 
@@ -64,7 +67,8 @@ struct Spare {
 }
 
 impl Spare {
-    /// The gateway sends nothing before the connection is used, so anything to read is its end.
+    /// Whether the connection is still open. The gateway sends nothing on an unused connection, so a readable socket
+    /// means that it has closed.
     fn is_open(&self) -> bool {
         let read = self.stream.kernel().map(|socket| socket.try_read(&mut [0]));
         read.is_none_or(|read| read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
@@ -80,7 +84,7 @@ fn new_ticket(node: NodeId) -> Option<Label> {
     format!("{node}-{}", HEXLOWER.encode(&random_digest().ok()?.0[..SECRET_LEN])).parse().ok()
 }
 
-/// A header of version 1 of the PROXY protocol. The gateway has no use for the destination.
+/// Returns a PROXY protocol v1 header. The destination is left unspecified, because the gateway ignores it.
 fn proxy_header(source: Option<SocketAddr>) -> String {
     match source.map(|source| (source.ip().to_canonical(), source.port())) {
         Some((IpAddr::V4(ip), port)) => format!("PROXY TCP4 {ip} 0.0.0.0 {port} 0\r\n"),
@@ -101,7 +105,8 @@ impl Attachment {
         *self.pool.lock() = None;
     }
 
-    /// Replaces spares that are closed, and the oldest if it is due. Returns whether the attachment still lasts.
+    /// Replaces closed spare connections, and the oldest spare if it has expired. Returns `false` if the attachment has
+    /// ended.
     pub(super) fn maintain(&self, is_called: bool) -> bool {
         let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut() else { return false };
@@ -134,7 +139,7 @@ impl Attachment {
         true
     }
 
-    /// Returns a connection to the gateway, which attributes it to `source`.
+    /// Returns a connection to the gateway, after sending a PROXY header with `source` as the client address.
     pub(super) async fn take(&self, source: Option<SocketAddr>) -> io::Result<TcpStream> {
         let (caller, mut connection) = oneshot::channel();
         if let Some(pool) = self.pool.lock().as_mut() {
@@ -169,7 +174,7 @@ impl Attachment {
 }
 
 impl Pool {
-    /// Asks for as many connections as the callers and the stock of spares lack.
+    /// Requests enough dial-backs to serve the waiting callers and to refill the spare connections.
     fn order(&mut self, node: NodeId) {
         self.tickets.retain(|_, ordered| ordered.elapsed() < OPEN_WITHIN);
         self.waiting.retain(|caller| !caller.is_closed());
@@ -194,7 +199,7 @@ mod tests {
 
     use super::*;
 
-    /// An attachment, its orders, and a port to dial back to.
+    /// An attachment, the receiver of its dial-back requests, and a listener to dial back to.
     struct Attached(Attachment, mpsc::Receiver<Result<DialBack, Status>>, TcpListener);
 
     impl Attached {

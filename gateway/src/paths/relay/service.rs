@@ -16,7 +16,7 @@ use tonic::{Request, Response, Status, Streaming};
 use super::Relay;
 use super::attachment::{Attachment, Orders, TICKETS_MAX};
 
-/// The silence that ends an attachment, besides the pause that the gateway has announced.
+/// An attachment ends if a heartbeat is this much later than the interval that the gateway has announced.
 const SILENCE_MAX: Duration = Duration::from_secs(5);
 
 pub(crate) struct RelayService {
@@ -43,7 +43,7 @@ impl Relay {
             }
         };
         if shutdown.run_until_cancelled(lasts).await.is_none() {
-            // A full queue loses only the notice.
+            // An empty request announces the shutdown. If the queue is full, only this notice is lost.
             let _ = orders.try_send(Ok(DialBack::default()));
         }
         attachment.close();

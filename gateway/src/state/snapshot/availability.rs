@@ -16,16 +16,17 @@ impl GatewaySnapshot {
         Survival { registry: &self.registry, voters: self.status.voters.iter().copied().collect(), up: up.collect() }
     }
 
-    /// The failures of this gateway's disk, of the quorum, and of other gateways. The texts contain no ages, because a
-    /// problem is dated by its text.
+    /// Returns the failures of this gateway's disk, of the quorum, and of other gateways. The messages contain no
+    /// durations, because a problem's first-seen time is keyed by its message.
     pub(super) fn outages(&self) -> Vec<Problem> {
-        // All others seem to be down then, and the advice for that would do harm.
+        // If this gateway cannot take part in the federation, report only that: all peers then appear down, and the
+        // advice for lost peers would do harm.
         if let Some(why) = self.standing.problem(self.now) {
             return vec![Problem::about("registry".to_owned(), "error", &why)];
         }
         let registry = self.disk_failure().or_else(|| self.lost_quorum());
         let mut problems = Vec::from_iter(registry.map(|why| Problem::about("registry".to_owned(), "error", &why)));
-        // `cluster leave` is a write.
+        // The advised commands write to the registry, so they need a quorum.
         let when = if self.status.stale_since.is_some() { ", once there is a quorum again" } else { "" };
         let isthmus = self.isthmus_of_administrator();
         for cluster in self.clusters().clusters {
@@ -46,7 +47,8 @@ impl GatewaySnapshot {
                      this one.{tried} If it has a new address: isthmus cluster set-address {name} ADDRESS. \
                      If it is gone for good{when}: {isthmus} cluster leave {name} --now"
                 );
-                // A shop or a laptop may be switched off.
+                // Only a warning for a non-voting cluster, such as a retail site or a laptop, which may just be
+                // switched off.
                 let severity = if self.registry.role_of(name).may_vote() { "error" } else { "warning" };
                 problems.push(Problem::about(format!("cluster {name}"), severity, &why));
                 continue;
@@ -86,7 +88,8 @@ impl GatewaySnapshot {
         ))
     }
 
-    /// Warns if only one cluster could go on alone, and names the command that an upgraded federation waits for.
+    /// Returns a warning if only one cluster is a keeper, or a notice if an upgraded federation has not set roles yet.
+    /// Both name the command to run.
     pub(super) fn missing_keepers(&self) -> Option<Problem> {
         let (registry, keepers) = (&self.registry, self.registry.keeper_clusters());
         let first = keepers.first()?;

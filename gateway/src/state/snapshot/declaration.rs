@@ -6,7 +6,8 @@ use isthmus_model::registry::declaration::{Declaration, Right};
 use super::GatewaySnapshot;
 
 impl GatewaySnapshot {
-    /// Returns them in clusters that administer the federation. In others, `declare` waits for a takeover.
+    /// Returns the problems with `declare`, if this cluster is an administrator. In other clusters, `declare` has no
+    /// effect until a takeover.
     pub(super) fn declaration_problems(&self) -> Vec<api::Problem> {
         let (registry, own) = (&self.registry, &self.config.cluster);
         let Some(declared) = self.config.declare.as_ref().filter(|_| registry.is_administrator(own)) else {

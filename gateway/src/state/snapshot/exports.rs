@@ -64,7 +64,7 @@ impl GatewaySnapshot {
         forbidden.map(problem).collect()
     }
 
-    /// Returns a problem for each export that lists its callers, while a gateway could not follow that.
+    /// Returns a problem for each export with `export-to`, while some gateway may be too old to enforce it.
     pub(super) fn withheld_exports(&self) -> impl Iterator<Item = api::Problem> {
         let why = "the export uses export-to, and is withheld until every gateway has reported version 0.4.0";
         let services = (!self.is_spoken(TERMS)).then(|| self.source.catalog.services.iter()).into_iter().flatten();

@@ -1,4 +1,4 @@
-//! The instances of headless services whose names do not lead to them from this cluster.
+//! Finds the instances of headless services that this cluster cannot reach by their DNS names.
 
 use std::collections::BTreeSet;
 
@@ -8,7 +8,7 @@ use isthmus_model::view::Service;
 
 use super::GatewaySnapshot;
 
-/// An instance of another cluster, with the reason why its name does not lead to it, and the remedy.
+/// An instance in another cluster that cannot be reached by its DNS name, with the reason and the remedy.
 pub(crate) struct Unreachable<'a> {
     pub(crate) cluster: &'a ClusterName,
     pub(crate) hostname: &'a Label,
@@ -39,7 +39,7 @@ impl GatewaySnapshot {
                 "the export omits the instance (docs/how-to/databases.md): list its network in `pod_networks`, or {flat}"
             )
         };
-        // A cluster without virtual addresses calls by name only, through its forward proxies.
+        // A cluster without virtual addresses is unaffected: it calls by name only, through its forward proxies.
         let is_doubtful =
             self.config.flat_network != Some(true) && (is_on_kubernetes || self.config.vip_range.is_some());
         let real =
@@ -53,7 +53,7 @@ impl GatewaySnapshot {
         }))
     }
 
-    /// Returns one problem for each service with such instances.
+    /// Returns one problem for each service with instances that cannot be reached by their DNS names.
     pub(super) fn instance_problems(&self) -> impl Iterator<Item = api::Problem> {
         let view = &self.snapshot;
         let elsewhere = view.remote_instances.keys().filter_map(|(_, name)| name.as_ref());

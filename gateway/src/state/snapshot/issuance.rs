@@ -1,4 +1,4 @@
-//! The certificate requests that wait for the root, and clocks that keep it from signing.
+//! The certificate requests that wait for the root CA, and the clock errors that prevent signing.
 
 use std::time::Duration;
 
@@ -29,7 +29,7 @@ impl GatewaySnapshot {
         waiting
     }
 
-    /// The time by which the registry is ahead of this gateway's clock, if a skew does not explain it.
+    /// Returns how far the registry's time is ahead of this gateway's clock, if that exceeds [`CLOCK_SKEW`].
     pub(crate) fn registry_lead(&self) -> Option<Duration> {
         Some(self.registry.time().since(self.now)).filter(|lead| *lead > CLOCK_SKEW)
     }

@@ -36,7 +36,7 @@ impl GatewaySnapshot {
                 format!("calls to {address} reach a server of this machine that has the same port"),
             ));
         }
-        // A range on loopback serves only trials on one machine, such as the demo.
+        // No warning for a loopback range, which is used only for trials on one machine, such as the demo.
         let what = "without `vip_port`, any export can occupy a port of this machine's servers, such as sshd";
         (self.vips.bound > 0 && !is_loopback(range.addr())).then(|| ("warning", what.to_owned()))
     }

@@ -1,4 +1,5 @@
-//! The problems of membership: this gateway's own, and members that hold an upgrade back.
+//! Membership problems: this cluster's region differs from its registered region, or outdated gateways block an
+//! upgrade.
 
 use std::collections::BTreeSet;
 
@@ -13,12 +14,12 @@ use super::GatewaySnapshot;
 const NAMED_MAX: usize = 20;
 
 impl GatewaySnapshot {
-    /// Whether every gateway speaks a protocol.
+    /// Whether every gateway supports this protocol version.
     pub(crate) fn is_spoken(&self, protocol: u32) -> bool {
         protocol::is_spoken(protocol, &self.registry, self.status.node, &self.peers)
     }
 
-    /// Whether a gateway does not answer, and its cluster may be off.
+    /// Whether a gateway is down, and its cluster is allowed to be switched off.
     pub(crate) fn is_off(&self, id: NodeId) -> bool {
         let may_be_off = |node: &Node| self.registry.terms_of(&node.cluster).may_be_off;
         self.reach_of(id) == Reach::Down && self.registry.nodes().get(&id).is_some_and(may_be_off)

@@ -1,4 +1,4 @@
-//! The paths to other gateways, and the reasons that there are none, in the operator's words.
+//! Describes for operators the paths to other gateways, and why a gateway has no path.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -51,8 +51,8 @@ impl GatewaySnapshot {
         Some(&self.paths.peers.get(&id)?.contact.cluster)
     }
 
-    /// The addresses of these gateways that fail, with their errors, and whether another gateway hears one. Empty or
-    /// whole sentences, each after a space.
+    /// Describes the failing addresses of `gateways` with their errors, and whether a third gateway reaches any of
+    /// them. The result is empty, or consists of sentences that each begin with a space.
     pub(super) fn attempts_at(&self, gateways: &[NodeId]) -> String {
         let peers = || gateways.iter().filter_map(|id| self.paths.peers.get(id));
         let tried = listed(peers().flat_map(|peer| peer.failures.iter().cloned()));
@@ -66,7 +66,8 @@ impl GatewaySnapshot {
         text
     }
 
-    /// The problems of this gateway not being reached: by the registry's leader after its join, or by whole clusters.
+    /// Returns a problem if the registry's leader has not reached this gateway since it joined, and for each cluster
+    /// that cannot connect to it.
     pub(super) fn unreached(&self) -> Vec<Problem> {
         if !self.paths.is_stranded && self.paths.unreaching.is_empty() {
             return Vec::new();
@@ -91,7 +92,7 @@ impl GatewaySnapshot {
         stranded.into_iter().chain(unreaching).collect()
     }
 
-    /// Says why relays do not help.
+    /// Explains why this gateway is not reachable through a relay either.
     fn attachments(&self) -> String {
         if !self.paths.is_relayed {
             return format!("Behind NAT, {}.", self.advise_setting("east_west.relayed", true));

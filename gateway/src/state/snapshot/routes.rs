@@ -1,4 +1,5 @@
-//! The routes whose backends do not exist. A source cannot tell: a backend may be another cluster's export.
+//! Finds routes whose backends do not exist. The catalog source cannot check this, because a backend may be another
+//! cluster's export.
 
 use std::collections::BTreeSet;
 
@@ -17,7 +18,7 @@ pub(crate) fn route_object(name: &RouteName) -> String {
 impl GatewaySnapshot {
     /// Returns a problem for each backend that names an unknown service or port.
     pub(super) fn missing_backends(&self) -> impl Iterator<Item = Problem> {
-        // A route without parents is another controller's.
+        // Skip routes without parents, which belong to another controller.
         let routes = self.source.catalog.routes.iter().filter(|(_, route)| !route.parents.is_empty());
         let missing = routes.flat_map(|(name, route)| {
             let backends = route.all_rules().flat_map(Rule::backends);
@@ -31,7 +32,7 @@ impl GatewaySnapshot {
 
     fn why_missing(&self, backend: &Backend) -> Option<String> {
         let (view, name) = (&self.snapshot, &backend.service);
-        // The source reports an invalid backend and an undefined subset.
+        // The catalog source already reports invalid backends and undefined subsets.
         if backend.external.is_some() || *backend == Backend::invalid(backend.weight) {
             return None;
         }

@@ -1,4 +1,4 @@
-//! The effects of a cluster's evacuation or loss, and the problems with wishes for where calls go.
+//! The effects of a cluster's evacuation or loss, and the problems with traffic steering settings.
 
 use std::collections::BTreeSet;
 
@@ -12,8 +12,8 @@ use isthmus_sources::{Kind, ObjectKey};
 use super::GatewaySnapshot;
 
 impl GatewaySnapshot {
-    /// Compares the instances that `cluster` has of each of its exports with those that could take their calls. `None`
-    /// if it is no member.
+    /// For each export of `cluster`, compares its ready instances with the instances elsewhere that could take over the
+    /// calls. Returns `None` if `cluster` is not a member.
     pub(crate) fn evacuation_plan(&self, cluster: &ClusterName) -> Option<api::EvacuationPlan> {
         let evacuated = |cluster: &ClusterName| self.registry.evacuated().get(cluster).copied().unwrap_or(0);
         let services = self.exports_without(cluster, &self.registry.clusters(), |other| evacuated(other) < 100);
@@ -21,11 +21,11 @@ impl GatewaySnapshot {
         self.snapshot.is_member(cluster).then_some(plan)
     }
 
-    /// Says for each cluster with ready instances which of its exports would suffer from its loss.
+    /// Returns, for each cluster with ready instances, the exports that its loss would leave unavailable or overloaded.
     pub(crate) fn losses(&self) -> Vec<api::ClusterLoss> {
         let members = self.registry.clusters();
         let loss = |cluster: &&ClusterName| {
-            // An evacuated cluster takes calls again when no other is left.
+            // Include evacuated clusters, because they take calls again when no other cluster is left.
             let mut services = self.exports_without(cluster, &members, |_| true);
             services.retain(|one| one.ready > 0);
             (!services.is_empty()).then(|| api::ClusterLoss {
@@ -69,8 +69,8 @@ impl GatewaySnapshot {
         reports.filter_map(|peer| Some(peer.services.get(name)?.ready)).max().unwrap_or(0)
     }
 
-    /// Returns the DestinationRules that name a locality without a cluster, the sidecars that ignore an evacuation, and
-    /// the exports whose steering has to wait.
+    /// Returns problems for DestinationRules that name a locality without a cluster, sidecars that ignore an
+    /// evacuation, and exports whose steering settings need a gateway upgrade.
     pub(super) fn steering_problems(&self) -> Vec<api::Problem> {
         let catalog = &self.source.catalog;
         let localities =
