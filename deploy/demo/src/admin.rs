@@ -52,7 +52,7 @@ impl Admin {
 
     /// Creates a token with which `cluster` may join.
     pub(super) async fn mint_join(&self, cluster: &Cluster) -> anyhow::Result<String> {
-        // By default, the cluster without an open port would be a guest.
+        // Request the keeper role: by default, a cluster without an open port joins as a guest.
         let invitation =
             Invitation { role: Some(ClusterRole::Keeper), ..Invitation::of_cluster(cluster.config.cluster.clone()) };
         self.mint(Grant::Join(invitation), JOIN_TTL).await

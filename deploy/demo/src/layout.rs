@@ -81,7 +81,7 @@ pub(super) static SERVICES: [Service; 5] = [
 struct Site {
     name: &'static str,
     region: &'static str,
-    /// Whether its gateway has no open port, as behind NAT.
+    /// Whether the cluster's gateway has no open port, as if it were behind NAT.
     is_hidden: bool,
     workloads: &'static [(&'static str, &'static str)],
 }

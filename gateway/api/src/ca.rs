@@ -89,10 +89,10 @@ pub struct ClusterProgress {
     pub done: bool,
     /// Whether the unfinished gateways only wait for an offline root.
     pub unsigned: bool,
-    /// Whether the unfinished gateways are those of a guest, and do not answer, so that the rotation can go on without them.
+    /// Whether the rotation may skip this cluster: the cluster is a guest, and its unfinished gateways are unreachable.
     #[serde(default)]
     pub skippable: bool,
-    /// Whether the rotation goes on without any of its gateways.
+    /// Whether the rotation skips any of this cluster's gateways.
     #[serde(default)]
     pub skipped: bool,
     /// Its gateways.
@@ -106,7 +106,7 @@ pub struct GatewayProgress {
     pub node: NodeId,
     /// Its name.
     pub name: Label,
-    /// Whether it answers; null from a gateway before version 0.4.0.
+    /// Whether the gateway is reachable; null in responses of versions before 0.4.0.
     pub reach: Option<Reach>,
     /// Whether it has reported that it is done.
     pub done: bool,
@@ -205,7 +205,7 @@ pub struct RotationChanged {
     pub changed: bool,
     /// The clusters that were fenced for it.
     pub fenced: Vec<ClusterName>,
-    /// The absent guests that were skipped.
+    /// The unreachable guest clusters that the rotation skipped.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub skipped: Vec<ClusterName>,
 }

@@ -16,9 +16,9 @@ pub struct Events {
 /// A change, or a state that has lasted for a while. Repetitions within an hour are one event.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Event {
-    /// The time at which it first began, by the gateway's clock.
+    /// The start of the first occurrence, by the gateway's clock.
     pub at: UnixMillis,
-    /// The fields that its repetitions share.
+    /// The fields that identify the event across its occurrences.
     #[serde(flatten)]
     pub key: EventKey,
     /// The severity.
@@ -27,24 +27,24 @@ pub struct Event {
     pub text: String,
     /// The cause, if it is known.
     pub cause: Option<String>,
-    /// How often it has happened.
+    /// The number of occurrences.
     pub count: u32,
-    /// The time for which it has lasted in all; null for a change without a duration.
+    /// The total duration of all occurrences; null for an instantaneous change.
     pub duration_ms: Option<u64>,
-    /// The time at which it last began, after a pause of two minutes or more.
+    /// The start of the latest occurrence that followed a gap of at least two minutes.
     pub last_at: UnixMillis,
-    /// The time at which it ended; null while it goes on.
+    /// The end of the event; null while the event is ongoing.
     pub ended_at: Option<UnixMillis>,
 }
 
 /// The identity of an event.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
 pub struct EventKey {
-    /// The service that it is about, if it is one.
+    /// The affected service, if any.
     pub service: Option<ServiceName>,
     /// The kind.
     pub kind: EventKind,
-    /// The cluster that it is about. For a failover, it is the one that calls have left.
+    /// The affected cluster. For a failover, the cluster that the calls moved away from.
     pub cluster: Option<ClusterName>,
     /// Further identification, such as the callers' cluster of a failover, or a new share.
     pub detail: String,
@@ -56,7 +56,8 @@ pub struct EventKey {
 pub enum EventKind {
     /// Calls of a service go to another cluster than usual.
     Failover,
-    /// An exported service has no instance that takes calls, anywhere or in one cluster that is not replaced.
+    /// An exported service has no available instance, either in any cluster, or in one cluster whose calls no other
+    /// cluster takes over.
     Unavailable,
     /// A cluster has added or withdrawn its export, or changed its share or priority.
     ExportChanged,
@@ -72,17 +73,17 @@ pub enum EventKind {
     MembershipChanged,
     /// The registry has no quorum.
     NoQuorum,
-    /// Another cluster leads the registry.
+    /// The registry's leader has moved to another cluster.
     LeaderChanged,
     /// Sidecars of a workload do not answer.
     SidecarSilent,
-    /// More has happened than the history takes, or a later release knows the kind.
+    /// The event history has overflowed, or the kind comes from a later release.
     #[serde(other)]
     Other,
 }
 
 impl Event {
-    /// Whether it is a failover, an evacuation or an outage, and goes on.
+    /// Whether the event is an ongoing failover, evacuation or outage.
     #[must_use]
     pub fn affects_calls(&self) -> bool {
         use EventKind::{ClusterDown, Evacuation, Failover, Unavailable};

@@ -15,7 +15,7 @@ pub struct ExplainRequest {
     pub from: WorkloadName,
     /// The service that it calls.
     pub to: ServiceName,
-    /// The host name that it calls, if the user gave one.
+    /// The called host name, if the user gave one.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub host: Option<String>,
     /// The port; by default, the service's first.
@@ -31,10 +31,11 @@ pub struct ExplainRequest {
     /// A cluster that is assumed to be lost.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub without: Option<ClusterName>,
-    /// The caller's cluster, if it is not the gateway's. Only an administrator's gateway may ask there.
+    /// The caller's cluster, if it differs from the gateway's. Only a gateway of an administrator may query another
+    /// cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub cluster: Option<ClusterName>,
-    /// The data plane that takes the call, if that is known. `from` then only names the caller.
+    /// The data plane at which the call enters the mesh, if known. `from` is then only the caller's name.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub entry: Option<EntryPoint>,
 }
@@ -65,7 +66,7 @@ pub struct CallExamples {
     pub workloads: BTreeMap<WorkloadName, BTreeSet<ClusterName>>,
     /// The clusters whose ingress leads to each service.
     pub ingresses: BTreeMap<ServiceName, BTreeSet<ClusterName>>,
-    /// The calls that are not listed, each with the reason.
+    /// Descriptions of the calls that are missing from `calls`, each with the reason.
     pub gaps: BTreeSet<String>,
 }
 
@@ -78,7 +79,8 @@ pub struct Explanation {
     pub steps: Vec<Step>,
     /// The remedy, if the call fails.
     pub remedy: Option<String>,
-    /// The clusters that get a share of such calls. Empty for calls that never leave the caller's cluster.
+    /// The clusters that get a share of calls like the explained call. Empty for calls that never leave the caller's
+    /// cluster.
     #[serde(default)]
     pub clusters: BTreeSet<ClusterName>,
 }

@@ -107,7 +107,8 @@ pub use takeover::{RegistryChoice, TakeoverPlan, TakeoverRequest};
 pub use tokens::{Grant, Invitation, Redemption, Token, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens};
 pub use traffic::{Calls, Sum, TrafficReport};
 
-/// With a cluster's name after it, the placeholder for that cluster's context in advice. Only the user's kubeconfig has it.
+/// The prefix of `CONTEXT_OF_<cluster>`, the placeholder for a cluster's kubeconfig context in suggested commands. Only
+/// the user's kubeconfig has the real name.
 pub const CONTEXT_OF: &str = "CONTEXT_OF_";
 
 /// The body of an error response.
@@ -154,15 +155,15 @@ pub struct Status {
     pub exports: usize,
     /// Services that any cluster exports.
     pub services: usize,
-    /// The errors and warnings among the [`Problems`].
+    /// The number of errors and warnings among the [`Problems`].
     pub problems: usize,
-    /// The losses that the registry would survive at present, as a line of text.
+    /// The registry's current fault tolerance, as a line of text.
     #[serde(default)]
     pub survives: String,
     /// The effect of losing each cluster that exports services. Only with `?services=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub losses: Option<Vec<ClusterLoss>>,
-    /// The failovers, evacuations and outages that go on. Only with `?services=true`.
+    /// The ongoing failovers, evacuations and outages. Only with `?services=true`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub ongoing: Option<Vec<Event>>,
     /// For how long the Kubernetes API has not answered, in milliseconds; null while it does. The last known services stay in use.
@@ -302,14 +303,14 @@ pub struct Cluster {
     pub reach: Reach,
     /// Whether its operators may act on other clusters.
     pub administrator: bool,
-    /// Its role; null from a gateway of version 0.2.0.
+    /// The cluster's role; null in responses of version 0.2.0.
     pub role: Option<ClusterRole>,
-    /// Its terms.
+    /// The cluster's membership settings, such as its fixed region.
     #[serde(default)]
     pub terms: Terms,
     /// The start of its drain; null if it is not draining.
     pub draining_since: Option<UnixMillis>,
-    /// The part of its calls that an evacuation moves elsewhere.
+    /// The percentage of the cluster's calls that an evacuation moves to other clusters.
     #[serde(default)]
     pub evacuated_percent: u8,
     /// Services that it exports.
@@ -349,11 +350,12 @@ pub struct Gateway {
     pub name: Label,
     /// Its east-west address.
     pub east_west: SocketAddr,
-    /// All its names and addresses, which may be none; null from a gateway of version 0.2.0.
+    /// The gateway's advertised host names and addresses, possibly none; null in responses of version 0.2.0.
     pub advertised: Option<Vec<HostPort>>,
     /// Whether it is reachable. The gateway that gives this response always is.
     pub reach: Reach,
-    /// The path to it, such as `direct` or `through us-east`; null for this gateway, and unless it is up.
+    /// The path to the gateway, such as `direct` or `through us-east`; null for the responding gateway, and for a
+    /// gateway that is not up.
     pub path: Option<String>,
     /// Its role in the registry.
     #[serde(rename = "seat")]
@@ -362,7 +364,8 @@ pub struct Gateway {
     pub heard_at: Option<UnixMillis>,
     /// The time since `heard_at`, in milliseconds.
     pub heard_ago_ms: Option<u64>,
-    /// The usual round trip to it, in microseconds; null for this gateway, and unless it is up.
+    /// The typical round-trip time to the gateway, in microseconds; null for the responding gateway, and for a gateway
+    /// that is not up.
     pub round_trip_us: Option<u64>,
 }
 
@@ -404,7 +407,7 @@ impl Problem {
         Self { about: Some(about), file: None, line: None, object: None, severity, reason, since: None }
     }
 
-    /// Whether it keeps the registry or a whole cluster from working.
+    /// Whether the problem is an outage of the registry or of a whole cluster.
     #[must_use]
     pub fn is_outage(&self) -> bool {
         self.severity == "error"

@@ -32,7 +32,7 @@ pub enum MembershipChange {
     },
     /// Moves a part of the calls to other clusters that have the same services.
     Evacuate {
-        /// The part, up to 100; 0 lets all calls come back.
+        /// The percentage of calls to move, up to 100; 0 ends the evacuation.
         percent: u8,
     },
     /// Ends the membership.
@@ -47,7 +47,7 @@ pub enum MembershipChange {
         /// The role.
         role: ClusterRole,
     },
-    /// Changes the cluster's terms.
+    /// Changes the cluster's membership settings: its fixed region, or whether it may be offline without an alert.
     Terms(TermsChange),
     /// Reverts a fence.
     Unfence {},
@@ -80,9 +80,9 @@ pub struct GatewayRemoval {
 pub struct EvacuationPlan {
     /// The cluster.
     pub cluster: ClusterName,
-    /// The part of its calls that is evacuated already.
+    /// The percentage of the cluster's calls that is already evacuated.
     pub evacuated_percent: u8,
-    /// Its exports.
+    /// The services that the cluster exports.
     pub services: Vec<EvacuatedService>,
 }
 
@@ -91,15 +91,16 @@ pub struct EvacuationPlan {
 pub struct EvacuatedService {
     /// The service.
     pub service: ServiceName,
-    /// The ready instances in that cluster.
+    /// The number of ready instances in the evacuated cluster.
     pub ready: u32,
     /// The ready instances in other clusters that are reachable and not evacuated.
     pub ready_elsewhere: u32,
 }
 
 impl EvacuatedService {
-    /// The factor by which the calls of the other instances grow if `percent` of the cluster's move there. `None` if there
-    /// are no others, or up to 2: two equal clusters are usually sized for each other's calls.
+    /// Returns the factor by which the load on other clusters' instances grows if `percent` of this cluster's calls
+    /// move to them. Returns `None` if there are no such instances, or the factor is at most 2: two equal clusters are
+    /// usually sized for each other's load.
     #[must_use]
     pub fn overload(&self, percent: u8) -> Option<f64> {
         let load = 1.0 + f64::from(self.ready) * f64::from(percent) / 100.0 / f64::from(self.ready_elsewhere);
@@ -112,9 +113,9 @@ impl EvacuatedService {
 pub struct ClusterLoss {
     /// The cluster.
     pub cluster: ClusterName,
-    /// The services whose callers have ready instances only there.
+    /// The services whose callers can reach ready instances only in this cluster.
     pub only_there: Vec<ServiceName>,
-    /// The services whose other instances would get more than twice their calls.
+    /// The services whose remaining instances would get more than twice their current load.
     pub overloaded: Vec<EvacuatedService>,
 }
 
@@ -136,7 +137,7 @@ pub struct LinkTest {
     pub round_trip_us: u64,
     /// The throughput of one connection from the other cluster.
     pub download_bits_per_second: u64,
-    /// The throughput of one connection to it.
+    /// The throughput of one connection to the other cluster.
     pub upload_bits_per_second: u64,
 }
 
@@ -148,7 +149,7 @@ pub struct AddressHint {
     pub addresses: Vec<HostPort>,
 }
 
-/// The gateway that has answered at such an address.
+/// The gateway that responded at an address from an [`AddressHint`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AddressFound {
     /// Its cluster.

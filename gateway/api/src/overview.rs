@@ -64,9 +64,9 @@ pub struct ClusterTraffic {
     pub reach: Reach,
     /// The time of its last answer, if it is unreachable.
     pub heard_at: Option<UnixMillis>,
-    /// The round trip to it, in microseconds; null for this gateway's cluster, and if it is unreachable.
+    /// The round-trip time to the cluster, in microseconds; null if the cluster is local or unreachable.
     pub round_trip_us: Option<u64>,
-    /// The paths to it, such as `direct` or `through us-east`; null in the same cases.
+    /// The paths to the cluster, such as `direct` or `through us-east`; null if the cluster is local or unreachable.
     pub path: Option<String>,
     /// Services that it exports.
     pub exports: usize,

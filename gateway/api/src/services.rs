@@ -26,11 +26,11 @@ pub struct Service {
     pub host: String,
     /// Whether any cluster exports it.
     pub federated: bool,
-    /// Its virtual address in the own cluster.
+    /// The service's virtual address in the local cluster.
     pub vip: Option<IpAddr>,
     /// Its ports.
     pub ports: Vec<ServicePort>,
-    /// The clusters that can answer, the own one first, then the nearest.
+    /// The clusters that can serve the service: the local cluster first, then by proximity.
     pub backends: Vec<Backend>,
 }
 
@@ -43,7 +43,7 @@ pub struct Backend {
     pub proximity: Proximity,
     /// Whether it exports the service.
     pub exported: bool,
-    /// Whether the cluster answers.
+    /// Whether the cluster is reachable.
     pub reach: Reach,
     /// Ready instances.
     pub ready: u32,
@@ -61,19 +61,19 @@ pub struct Endpoints {
     pub host: String,
     /// Its virtual address.
     pub vip: Option<IpAddr>,
-    /// The port that the answer is about; null when the service has none.
+    /// The service port that these destinations apply to; null if the service has no ports.
     pub port: Option<u16>,
     /// The rule that decides the shares, in words.
     pub rule: Option<String>,
-    /// The host names for the instances of single clusters.
+    /// The cluster-specific host names, each of which reaches only one cluster's instances.
     #[serde(default)]
     pub cluster_names: Vec<String>,
-    /// The levels, nearest first.
+    /// The destinations grouped by proximity, nearest first.
     pub levels: Vec<Level>,
-    /// The calls that leave these shares, because another cluster does better.
+    /// The calls that brownout failover shifts to a better-performing cluster, overriding the shares in `levels`.
     #[serde(default)]
     pub moved: Vec<MovedCalls>,
-    /// `cluster/gateway` of each gateway that did not answer, so that its proxies' moves are missing.
+    /// The gateways that did not respond, as `cluster/gateway`. `moved` omits the calls of their proxies.
     #[serde(default)]
     pub silent_gateways: Vec<String>,
 }
@@ -81,13 +81,13 @@ pub struct Endpoints {
 /// Calls that data planes move from one cluster to another.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct MovedCalls {
-    /// The number of these data planes.
+    /// The number of data planes that move calls.
     pub proxies: u32,
-    /// The mean share of their calls for `from` that they move.
+    /// The percentage of the calls to `from` that are moved, averaged over the data planes that move calls.
     pub percent: u32,
     /// The cluster that the calls leave.
     pub from: ClusterResults,
-    /// The cluster that gets them.
+    /// The cluster that receives the moved calls.
     pub to: ClusterResults,
 }
 
@@ -96,11 +96,11 @@ pub struct MovedCalls {
 pub struct ClusterResults {
     /// The cluster.
     pub cluster: ClusterName,
-    /// The share that failed.
+    /// The percentage of calls that failed.
     pub failed_percent: u32,
-    /// The share that took much longer than usual.
+    /// The percentage of calls that took much longer than usual.
     pub late_percent: u32,
-    /// The mean latency of the calls that did not fail; null if all did.
+    /// The mean latency of successful calls; null if all calls failed.
     pub mean_ms: Option<u32>,
 }
 
@@ -120,7 +120,7 @@ impl fmt::Display for ClusterResults {
     }
 }
 
-/// The destinations of one proximity.
+/// A group of destinations with the same proximity to the caller.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Level {
     /// The proximity.
@@ -131,12 +131,12 @@ pub struct Level {
     pub destinations: Vec<Destination>,
 }
 
-/// An instance in the own cluster, or another cluster's gateway with the instances behind it.
+/// An instance in the local cluster, or another cluster's gateway with the instances behind it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Destination {
     /// The cluster.
     pub cluster: ClusterName,
-    /// The gateway; null for an instance in the own cluster.
+    /// The gateway; null for an instance in the local cluster.
     pub gateway: Option<Label>,
     /// The address that is dialed.
     pub address: SocketAddr,
@@ -145,7 +145,7 @@ pub struct Destination {
     /// Its share of all requests, per mille: the level's share is divided by capacity. 0 when it is not used.
     #[serde(default)]
     pub share_permille: u32,
-    /// Whether the gateway answers; null for an instance in the own cluster.
+    /// Whether the gateway is reachable; null for an instance in the local cluster.
     pub reach: Option<Reach>,
     /// Ready instances behind the address.
     pub ready: u32,
@@ -153,7 +153,7 @@ pub struct Destination {
     pub total: u32,
     /// Whether mutual TLS ends at the instance's sidecar. Otherwise it ends at a gateway, or is not used.
     pub sidecar: bool,
-    /// The identities that may answer there.
+    /// The SPIFFE IDs that the server at this address may present.
     pub identities: Vec<SpiffeId>,
     /// The reason the gateway refuses the instance's sidecar.
     #[serde(default, skip_serializing_if = "Option::is_none")]

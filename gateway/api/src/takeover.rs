@@ -14,11 +14,11 @@ pub struct TakeoverPlan {
     pub gateway: Label,
     /// Whether an operator has to sign, because the root's key is offline.
     pub offline: bool,
-    /// The time since which changes may have missed this gateway.
+    /// The time since which this gateway may have missed registry changes.
     pub stale_since: Option<UnixMillis>,
     /// The gateways that do not answer, as `cluster/gateway`.
     pub silent: Vec<String>,
-    /// The gateways that answer, and have changes that this one lacks.
+    /// The reachable gateways that have registry changes which this gateway has not received.
     pub ahead: Vec<String>,
 }
 
@@ -28,7 +28,7 @@ pub struct TakeoverPlan {
 pub struct TakeoverRequest {
     /// The signature of an offline root.
     pub signed: Option<SignedTakeover>,
-    /// Whether to take over although most voters answer, if no administrator does.
+    /// Whether to take over even if a majority of voters is reachable, provided that no administrator is reachable.
     #[serde(default)]
     pub despite_quorum: bool,
 }

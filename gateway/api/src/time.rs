@@ -25,7 +25,7 @@ pub fn span(millis: u64) -> String {
     unit.map_or_else(|| format!("{millis} ms"), |(length, name, _)| format!("{} {name}", millis / length))
 }
 
-/// A round trip of microseconds: `0.4 ms`, `82 ms`.
+/// Formats a round-trip time given in microseconds: `0.4 ms`, `82 ms`.
 #[must_use]
 pub fn round_trip(micros: u64) -> String {
     format!("{:.*} ms", usize::from(micros < 10_000), micros as f64 / 1e3)

@@ -45,7 +45,7 @@ pub struct Invitation {
 }
 
 impl Invitation {
-    /// One gateway of `cluster`.
+    /// Returns a single-use invitation for a gateway of `cluster`.
     #[must_use]
     pub fn of_cluster(cluster: ClusterName) -> Self {
         Self {
@@ -119,7 +119,7 @@ pub struct Token {
     pub expires_at: UnixMillis,
     /// Its state.
     pub state: TokenState,
-    /// Its further terms, if it is a credential.
+    /// The credential-specific settings, if the token is a credential.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub credential: Option<Lasting>,
     /// Whether the root that it pins was replaced. Then it does not work any more.
@@ -148,10 +148,10 @@ pub struct TokenCreated {
     pub token: String,
     /// The role that the joining cluster has or gets; null for a workload token, and while clusters have no roles.
     pub role: Option<ClusterRole>,
-    /// Whether the cluster is a guest until another one has dialed it.
+    /// Whether the cluster stays a guest until another cluster has dialed it successfully.
     #[serde(default)]
     pub if_dialed: bool,
-    /// Whether the cluster can leave the token's region, because a gateway has an earlier version.
+    /// Whether the cluster can later change the region that the token sets, because a gateway runs an earlier version.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub is_region_unbound: bool,
     /// Its expiry.

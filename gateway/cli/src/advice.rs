@@ -1,6 +1,6 @@
 //! Makes the commands in printed advice work in the user's shell, by adding the `--context` or `--admin` of this run.
 //!
-//! Most advice comes from gateways, of any version, which know neither.
+//! Most advice comes from gateways, of any version, which do not know the values of these flags.
 
 use std::sync::OnceLock;
 
@@ -9,11 +9,11 @@ use isthmus_api::CONTEXT_OF;
 /// The flag by which the user has chosen a gateway.
 pub(crate) static TARGET: OnceLock<Target> = OnceLock::new();
 
-/// The commands that ask a gateway or a cluster, with commas between them.
+/// The comma-separated prefixes of the commands that contact a gateway or a cluster.
 const ASKING: &str = "install,upgrade,uninstall,check,migrate,status,top,graph,tap,explain,diagnose,event list,cluster ,service list,\
     service show,sidecar ,problem list,token ,credential ,export-rule ,audit,backup create ,registry show,registry takeover,\
     registry follow,ca show,ca rotate,ca set-keepers,csr list,csr import";
-/// The words after a command in backticks that send the reader to another cluster.
+/// Phrases after a command in backticks which mean that the command must run in another cluster.
 const ELSEWHERE: [&str; 4] = ["` there", "` in ", "` at a", "` at the "];
 
 pub(crate) enum Target {
@@ -21,14 +21,14 @@ pub(crate) enum Target {
     Admin(String),
 }
 
-/// Completes the commands in `text`.
+/// Adds this run's `--context` or `--admin` to the commands in `text`, and fills in context placeholders.
 pub(crate) fn pasteable(text: &str) -> String {
     let text = TARGET.get().map_or_else(|| text.to_owned(), |target| target.add_to(text));
     if text.contains(CONTEXT_OF) { with_contexts(&text, &isthmus_kubeconfig::contexts()) } else { text }
 }
 
 impl Target {
-    /// Adds the flag to each command that takes it, and has none.
+    /// Adds `--context` or `--admin` to each command in `text` that accepts the flag and has no target yet.
     pub(crate) fn add_to(&self, text: &str) -> String {
         let (flag, programs) = match self {
             Self::Context(name) => (format!("--context {} ", quoted(name)), &["isthmus", "kubectl"][..]),
@@ -47,7 +47,7 @@ impl Target {
     }
 }
 
-/// `rest` is the text after the program's name.
+/// Whether a command needs `--context` or `--admin` added. `rest` is the text after the program's name.
 fn needs_target(program: &str, rest: &str) -> bool {
     let (command, after) = rest.split_at(rest.find(['`', '\n', '|', '&']).unwrap_or(rest.len()));
     let command = command.split(". ").next().unwrap_or(command);

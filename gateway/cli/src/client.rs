@@ -112,7 +112,8 @@ impl AdminClient {
         let status = self.get("/v1/status").await?;
         let api::Status { cluster, gateway, registry, .. } =
             serde_json::from_value(status).map_err(|error| unreadable(&error))?;
-        // With roles, every gateway of a cluster has the key, and the voter may be the one that is down.
+        // Prefer the responding gateway if it has the key. With cluster roles, every gateway of a keeper has the key,
+        // and the cluster's voter may be down.
         let keeps = |keeper: &Value| keeper["node"] == registry.node;
         if self.get("/v1/ca").await?["roots"][0]["keepers"].as_array().is_some_and(|keepers| keepers.iter().any(keeps))
         {
@@ -122,7 +123,8 @@ impl AdminClient {
         Ok(self.at_gateway(&voter.and_then(|voter| voter.gateway).unwrap_or(gateway)))
     }
 
-    /// Returns a client of this gateway, if the address is a context. A gateway has the name of its pod.
+    /// Returns a client for the pod of `gateway` if the address is a context, and a clone otherwise. A gateway has the
+    /// name of its pod.
     pub(super) fn at_gateway(&self, gateway: &Label) -> Self {
         let AdminAddress::Context(context, _) = &self.address else { return self.clone() };
         Self::new(AdminAddress::Context(context.clone(), Some(gateway.to_string())))
@@ -167,7 +169,8 @@ impl AdminClient {
         self.call(Method::DELETE, path, Bytes::new()).await
     }
 
-    /// Logs in to the cluster, if the address is a context. That may wait for a person, so it precedes every deadline.
+    /// Logs in to the cluster, if the address is a context. A login may be interactive, so it must run before any
+    /// timeout starts.
     async fn log_in(&self) -> Result<(), CliError> {
         let AdminAddress::Context(context, _) = &self.address else { return Ok(()) };
         let failed = |reason| self.unreachable(io::Error::new(io::ErrorKind::InvalidInput, reason));
@@ -235,7 +238,7 @@ impl AdminClient {
 /// A connection to an admin API.
 pub(crate) type Connection = http1::SendRequest<Full<Bytes>>;
 
-/// Speaks HTTP over `stream`.
+/// Starts an HTTP/1 client connection over `stream`.
 pub(crate) async fn handshake(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Connection> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     // The task ends when the sender is dropped; connection errors surface in the response.

@@ -299,7 +299,7 @@ pub(super) fn describe_role(role: ClusterRole) -> String {
     if role == ClusterRole::Untrusted { role.to_string() } else { format!("a {role}") }
 }
 
-/// The state of a cluster after `change`.
+/// Describes the state of a cluster after `change`, for the user.
 pub(super) fn describe_terms(change: &TermsChange) -> String {
     match change {
         TermsChange::Region(Some(region)) => format!("bound to region {region}"),

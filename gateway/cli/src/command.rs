@@ -144,7 +144,7 @@ impl Command {
         )
     }
 
-    /// Whether the command works on the kubeconfig's current context if it gets none.
+    /// Whether the command defaults to the kubeconfig's current context when `--context` is absent.
     pub(crate) fn uses_current_context(&self) -> bool {
         matches!(self, Self::Install(_) | Self::Uninstall(_) | Self::Migrate(_))
             || matches!(self, Self::Check(args) if args.file.is_none())

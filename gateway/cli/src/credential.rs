@@ -1,4 +1,4 @@
-//! `isthmus credential`.
+//! `isthmus credential`: creates the credentials with which clusters join, also after a rebuild.
 
 use std::fs::OpenOptions;
 use std::io::Write;
@@ -83,7 +83,7 @@ pub(super) async fn run(asker: &Asker, Command::Create(args): Command) -> Result
 }
 
 impl CreateArgs {
-    /// The federation and its root. During a rotation, that is the new one.
+    /// Returns the federation's domain and the digest of its root key. During a rotation, returns the new root.
     async fn root(&self, asker: &Asker) -> Result<(FederationDomain, Digest), CliError> {
         if let Some((federation, file)) = self.federation.as_ref().zip(self.root_cert.as_ref()) {
             let root =

@@ -22,7 +22,7 @@ Examples:
   isthmus event list --watch
   isthmus event list -o json | jq '.events[] | select(.kind == \"failover\")'";
 
-/// The interval at which `--watch` asks, and by how much its questions overlap.
+/// The polling interval of `--watch`, and the overlap between the time ranges of consecutive polls.
 const WATCH_INTERVAL: Duration = Duration::from_secs(2);
 const WATCH_OVERLAP: Duration = Duration::from_secs(60);
 
@@ -50,7 +50,7 @@ pub(super) async fn list(asker: &Asker, args: &Args) -> Result<(), CliError> {
     }
     let (began, mut answered_at, mut known) = (Instant::now(), Instant::now(), BTreeSet::new());
     loop {
-        // Times differ between the gateways that may answer.
+        // Compare events without their timestamps, which differ between the gateways that may respond.
         let state = |event: &Event| (event.key.clone(), event.count, event.ended_at.is_some(), event.cause.clone());
         for event in events.iter().filter(|event| !known.contains(&state(event))) {
             let line = match asker.output {

@@ -239,7 +239,8 @@ fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     let has_admin_flag = matches.value_source("admin") == Some(ValueSource::CommandLine);
     let is_status = matches.subcommand_name() == Some("status");
     let mut cli = Cli::from_arg_matches_mut(&mut matches).map_err(|error| error.format(&mut command))?;
-    // On a laptop, `status` asks kubectl's cluster. Its output names the cluster, and it changes nothing there.
+    // Without a local gateway, `status` defaults to kubectl's current context. This is safe: the command is read-only,
+    // and its output names the cluster.
     if is_status && !names_gateway && !Path::new(GATEWAY_DATA).exists() && isthmus_kubeconfig::is_configured() {
         cli.global.context.get_or_insert_with(|| isthmus_kubeconfig::current_context().unwrap_or_default());
     }
@@ -266,7 +267,8 @@ fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
             "-n does not apply to this command, which names no service or workload".to_owned(),
         ));
     }
-    // These commands default to kubectl's context, and those in their advice do not.
+    // Add `--context` to suggested commands: this command defaults to kubectl's current context, but the suggested
+    // commands do not.
     if matches!(&command, AnyCommand::Own(own) if own.uses_current_context())
         && let Some(name) = isthmus_kubeconfig::current_context()
     {

@@ -22,7 +22,8 @@ pub(super) async fn list(asker: &Asker, context: Option<&str>) -> Result<(), Cli
     asker.print(serde_json::json!(all(&asker.client, context).await?), table)
 }
 
-/// Returns a gateway's problems. With a context, those in the status of objects are added: only one gateway knows them.
+/// Returns a gateway's problems. With a context, adds the failing status conditions of Kubernetes objects, which only
+/// one gateway knows.
 pub(crate) async fn all(gateway: &AdminClient, context: Option<&str>) -> Result<Problems, CliError> {
     let mut all: Problems =
         serde_json::from_value(gateway.get("/v1/problems").await?).map_err(|error| unreadable(&error))?;

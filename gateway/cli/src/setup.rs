@@ -113,12 +113,13 @@ struct Configured {
 }
 
 impl Common {
-    /// Takes the addresses from the arguments, then from an `earlier` setup, and then finds them. `token` names gateways.
+    /// Returns the addresses from the arguments, or else from an `earlier` setup, or else by detection. `token`
+    /// supplies the gateways' addresses.
     fn addresses(&self, earlier: Configured, token: Option<&BearerToken>) -> Result<Addresses, CliError> {
         let gateways: Vec<IpAddr> =
             token.iter().flat_map(|token| token.addresses()).map(|contact| contact.ip()).collect();
         let prefers_ipv6 = !gateways.is_empty() && gateways.iter().all(IpAddr::is_ipv6);
-        // The machine may have got another address since.
+        // Reuse the earlier address only if this machine still has it.
         let kept =
             earlier.own.filter(|own| !own.is_unspecified() && !own.is_loopback() && UdpSocket::bind((*own, 0)).is_ok());
         let own = self.address.or(kept).or_else(|| network::own_address(prefers_ipv6)).ok_or_else(|| {
@@ -130,7 +131,7 @@ impl Common {
     }
 }
 
-/// Returns the value of a top-level `key` in YAML, or the first of its list.
+/// Returns the value of a top-level `key` in YAML, or the first element if the value is a list.
 fn value_of<T: DeserializeOwned>(config: &str, key: &str) -> Option<T> {
     let config: Value = serde_saphyr::from_str(config).ok()?;
     T::deserialize(config[key].get(0).unwrap_or(&config[key])).ok()

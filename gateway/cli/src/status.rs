@@ -16,7 +16,7 @@ Examples:
   isthmus --admin http://127.0.0.1:15000 status
   isthmus status -o json | jq .registry.stale_for_ms";
 
-/// The most clusters, services or events that are named in one place.
+/// The maximum number of clusters, services or events in one list of the output.
 const LISTED_MAX: usize = 5;
 
 pub(super) fn table(status: &Status) -> String {
@@ -57,7 +57,7 @@ pub(super) fn table(status: &Status) -> String {
     })
 }
 
-/// Says whether the exported services survive the loss of each cluster.
+/// Returns the output lines that say whether the exported services survive the loss of each cluster.
 fn loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
     let describe = |ClusterLoss { cluster, only_there, overloaded }: &ClusterLoss| {
         let lost = only_there.iter().map(|service| format!("{service} is ready only there"));
@@ -85,7 +85,7 @@ fn ongoing_lines(events: &[Event]) -> Vec<String> {
     if events.is_empty() { vec!["none".to_owned()] } else { shortened(events.iter().map(line), "isthmus event list") }
 }
 
-/// Keeps the first texts, and names the `command` that shows all.
+/// Returns the first `LISTED_MAX` items. If there are more, adds a line with the `command` that shows all.
 fn shortened(mut all: impl Iterator<Item = String>, command: &str) -> Vec<String> {
     let mut first: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
     if let further @ 1.. = all.count() {

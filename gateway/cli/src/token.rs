@@ -157,7 +157,7 @@ async fn create(asker: &Asker, args: CreateArgs) -> Result<(), CliError> {
     asker.print(answer, |created: &TokenCreated| format!("{}\n", created.token))
 }
 
-/// Says what a join token entrusts to its cluster.
+/// Describes the role and privileges that a join token gives its cluster.
 pub(crate) fn describe_role(token: &TokenCreated) -> String {
     let role = match token.role {
         Some(ClusterRole::Keeper) => {

@@ -16,11 +16,13 @@ use serde_json::{Value, json};
 use crate::duration;
 use crate::read::{boolean, within};
 
-/// The silence that a credential demands by default. Restarting all gateways of a cluster takes less.
+/// The default time for which a cluster's former gateways must be offline before its credential admits it again.
+/// Restarting all gateways of a cluster takes less.
 pub const SILENCE_DEFAULT: Duration = Duration::from_secs(300);
 const SILENCE_MIN: Duration = Duration::from_secs(5);
 const SILENCE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
-/// The most bytes of a declaration as JSON, which is one command of at most 64 KiB. A credential takes about 260.
+/// The maximum size of a declaration as JSON, which must fit in one registry command of 64 KiB. A credential takes
+/// about 260 bytes.
 const BYTES_MAX: usize = 60 << 10;
 
 /// A declaration, which serializes to the shape of the file.
@@ -50,10 +52,10 @@ pub fn entry(Credential { cluster, fingerprint, role, terms }: &Credential) -> V
     json!({ "cluster": cluster, "fingerprint": fingerprint, "role": role, "administrator": administrator, "silence": silence })
 }
 
-/// Parses the silence of a credential.
+/// Parses a credential's `silence`: how long the cluster's former gateways must have been offline.
 ///
 /// # Errors
-/// When it is no duration, or out of bounds.
+/// If `text` is not a duration, or is out of bounds.
 pub fn silence(text: &str) -> Result<Duration, String> {
     within(SILENCE_MIN, SILENCE_MAX)(text)
 }

@@ -26,15 +26,17 @@ pub struct EastWest {
     /// The HTTP proxy for connections to other clusters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<ProxyUrl>,
-    /// The file with `USER:PASSWORD` for it.
+    /// The file with `USER:PASSWORD` for the HTTP proxy.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy_credentials: Option<PathBuf>,
-    /// Whether the gateway passes connections on to members that attach themselves to it.
+    /// Whether the gateway acts as a relay for members that attach to it.
     pub relay: bool,
-    /// Whether it attaches itself to others when a member cannot dial it. The default depends on when its cluster joined.
+    /// Whether the gateway attaches to relays when a member cannot dial it. The default depends on when its cluster
+    /// joined.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub relayed: Option<bool>,
-    /// The way of its sidecars to other clusters. The default depends on the same.
+    /// The path that this gateway's sidecars use to reach other clusters. The default depends on when the cluster
+    /// joined.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub sidecars: Option<SidecarPath>,
 }
@@ -124,7 +126,7 @@ pub(super) fn read(section: &mut Section<'_>, base: &Path, advertise: Option<&Ad
     EastWest { proxy, proxy_credentials, relay, relayed: relayed.or(has_no_address.then_some(true)), sidecars }
 }
 
-/// No message repeats the text, which may have a password.
+/// Parses the URL of an HTTP proxy. Errors never quote `text`, which may contain a password.
 fn proxy_url(text: &str) -> Result<ProxyUrl, &'static str> {
     if text.contains('@') {
         return Err("the URL must not contain USER:PASSWORD: put it in the file of `east_west.proxy_credentials`");

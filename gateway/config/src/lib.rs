@@ -99,7 +99,7 @@ pub struct GatewayConfig {
     /// The range of virtual addresses; without one, services have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_range: Option<IpNet>,
-    /// The port to which nftables redirects all connections to that range.
+    /// The port to which nftables redirects all connections to `vip_range`.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_port: Option<u16>,
     /// Ports of local services that skip protocol detection when their Service names no protocol.
@@ -115,13 +115,13 @@ pub struct GatewayConfig {
     pub egress_sources: Vec<IpNet>,
     /// The pod networks of other clusters, for connections to their instances of headless services.
     pub pod_networks: BTreeMap<IpNet, ClusterName>,
-    /// Whether other clusters' instances are reached at their real addresses. By default, only in a cluster that has joined before
-    /// version 0.3.0.
+    /// Whether other clusters' instances are reached at their real addresses. The default is true only in a cluster
+    /// that joined before version 0.3.0.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub flat_network: Option<bool>,
-    /// Whether this cluster's calls leave a cluster that is alive and worse than another.
+    /// Whether this cluster's calls move away from a cluster that is up, but performs worse than another.
     pub brownout_failover: bool,
-    /// The way to istiod, if the cluster also runs Istio. The sidecars of new pods get it too.
+    /// The settings for connecting to istiod, if the cluster also runs Istio. The sidecars of new pods get them too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub istio: Option<IstioConfig>,
     /// DNS forwarding for names outside the federation.
@@ -149,7 +149,8 @@ pub struct GatewayConfig {
     pub raft: Raft,
     /// The peers and timeouts for joining.
     pub join: Join,
-    /// The lists that this gateway applies while its cluster is an administrator.
+    /// The credentials, export rules, keepers and administrators that this gateway writes to the registry while its
+    /// cluster is an administrator.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub declare: Option<declare::Declare>,
     /// The time that in-flight requests get to finish after a signal to stop.
@@ -245,7 +246,8 @@ pub struct Ingress {
     pub stream_idle_timeout: Duration,
     /// Whether clients need TLS 1.3.
     pub tls13_only: bool,
-    /// The path that says whether the cluster should get a host's clients.
+    /// The HTTP path for external health checks. It returns 200 while this cluster should receive the requested host's
+    /// traffic.
     pub health_path: Option<Arc<str>>,
 }
 
@@ -310,7 +312,8 @@ impl Default for Raft {
 /// The peers and timeouts for joining.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct Join {
-    /// Gateways of other clusters. A credential is presented there, and a gateway does not found while one answers.
+    /// Gateways of other clusters, to which this gateway presents its credential. It does not found a federation while
+    /// any of them responds.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub peers: Vec<HostPort>,
     /// The timeout for one attempt at one contact.
@@ -319,7 +322,7 @@ pub struct Join {
     /// The timeout for all attempts, after which the gateway exits.
     #[serde(with = "duration::text")]
     pub deadline: Duration,
-    /// The time after the expiry of its certificate in which a gateway returns by itself.
+    /// How long after its certificate has expired a gateway can still rejoin without a token.
     #[serde(with = "duration::text")]
     pub return_within: Duration,
 }
@@ -336,13 +339,13 @@ impl Default for Join {
 }
 
 impl Join {
-    /// The timeouts.
+    /// Returns the timeouts for joining: per attempt, and overall.
     #[must_use]
     pub fn patience(&self) -> Patience {
         Patience { attempt: self.attempt, deadline: self.deadline }
     }
 
-    /// Returns `token` with the peers after its own contacts, of which a credential has none.
+    /// Returns `token` with `peers` appended to its contacts. A credential has no contacts of its own.
     #[must_use]
     pub fn with_peers(&self, mut token: BearerToken) -> BearerToken {
         token.contacts.extend(self.peers.iter().cloned());

@@ -43,7 +43,7 @@ pub struct ObjectSettings {
     pub plugin_memory: NonZeroU64,
     /// The namespaces whose objects may affect clients in other namespaces.
     pub trusted_namespaces: TrustedNamespaces,
-    /// The other clusters whose gateways are believed when they name their clients.
+    /// The other clusters whose gateways are trusted to forward the identity of the original client.
     pub trusted_clusters: Trusted<ClusterName>,
     /// Further names of the trust domain and of the ingress.
     #[serde(flatten)]
@@ -57,12 +57,13 @@ pub struct ObjectSettings {
     /// The servers from which keys of token issuers and plug-ins may be fetched; `None` for all.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub fetch_hosts: Option<Arc<[FetchHost]>>,
-    /// Whether a diverted Service lists the gateways as terminating endpoints while it does not need them.
+    /// Whether a Service that can be diverted to the gateways lists them as terminating (standby) endpoints before it
+    /// needs them.
     pub standby_endpoints: bool,
 }
 
 impl ObjectSettings {
-    /// Returns the callers whose statements about another client are believed.
+    /// Returns the callers that are trusted to forward the identity of the original client.
     #[must_use]
     pub fn forwarders(&self) -> TrustedForwarders {
         TrustedForwarders { namespaces: self.trusted_namespaces.clone(), clusters: self.trusted_clusters.clone() }

@@ -26,9 +26,9 @@ pub struct Pod {
     pub sidecar_outbound_policy: OutboundPolicy,
     /// Whether pods with a sidecar are marked for Kiali.
     pub sidecar_kiali_mark: bool,
-    /// The installer of their redirection rules.
+    /// The component that installs the redirection rules of pods with a sidecar.
     pub sidecar_redirect_by: RedirectBy,
-    /// Whether sidecars serve their application's metrics with their own.
+    /// Whether sidecars merge their application's metrics into their own.
     pub sidecar_merges_metrics: bool,
 }
 

@@ -55,7 +55,7 @@ pub fn is_configured() -> bool {
     is_in_pod() || named().iter().any(|path| path.exists())
 }
 
-/// Names the files for an error.
+/// Formats the kubeconfig paths for an error message, and marks missing files.
 fn describe() -> String {
     let one = |path: &PathBuf| format!("{}{}", path.display(), if path.exists() { "" } else { " (missing)" });
     named().iter().map(one).collect::<Vec<_>>().join(", ")
@@ -74,7 +74,8 @@ pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> 
     let user = context.user.clone().unwrap_or_default();
     let cluster =
         all.clusters.iter_mut().find(|known| known.name == context.cluster).and_then(|known| known.cluster.as_mut());
-    // `kube` parses HTTPS_PROXY unless the cluster has a proxy, and fails even if the variable does not apply.
+    // Set a placeholder proxy. Without one, `kube` parses HTTPS_PROXY, and can fail even if the variable does not
+    // apply.
     let without_proxy = cluster.filter(|cluster| cluster.proxy_url.is_none());
     let has_own_proxy = without_proxy.map(|cluster| cluster.proxy_url = Some("unused".to_owned())).is_none();
     let mut config = Config::try_from(Kubeconfig { current_context: Some(name), ..all })?;
@@ -94,7 +95,7 @@ pub(crate) fn provider_of(user: &str) -> Option<(PathBuf, HashMap<String, String
     })
 }
 
-/// Returns the bytes that a kubeconfig has in base64, or else in a file.
+/// Returns the base64-decoded `data` if present, and otherwise the contents of `file`.
 pub(crate) fn data_or_file(data: Option<&str>, file: Option<&str>) -> anyhow::Result<Option<Vec<u8>>> {
     let data =
         data.map(|data| BASE64.decode(data.as_bytes()).context("a `-data` field of the kubeconfig is not base64"));

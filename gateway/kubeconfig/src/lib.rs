@@ -1,7 +1,7 @@
 //! Connects to a Kubernetes API as kubectl does.
 //!
-//! The library `kube` has the types of a kubeconfig, and speaks the API. Its own way to connect differs from kubectl's
-//! where companies notice it, so these modules replace that part:
+//! The `kube` crate provides the kubeconfig types and the API client. Its connection setup differs from kubectl's in
+//! ways that matter in corporate environments, so these modules replace that part:
 //!
 //! | module | difference of `kube` 5.3 |
 //! | --- | --- |
@@ -54,8 +54,8 @@ impl Cluster {
         files::config(context).map(Self::new)
     }
 
-    /// Finds the default cluster, for a controller. Refused requests are not repeated: `kube` would do that in silence, for
-    /// minutes, while a controller retries by itself and reports its failures.
+    /// Finds the default cluster, for a controller. Disables the retries of `kube`, which would hide refused requests
+    /// for minutes. A controller retries by itself and reports its failures.
     ///
     /// # Errors
     /// As for [`find`](Self::find).
@@ -96,7 +96,8 @@ impl Cluster {
         Ok(session.insert(Arc::new(Session { client: transport::client(&config)?, expires_at })).clone())
     }
 
-    /// Sends a request. A credential can be revoked, or expire on its way, so a 401 causes one more login and attempt.
+    /// Sends a request. After a 401, logs in again and retries once, because the credential may have been revoked or
+    /// have expired in flight.
     async fn send(self: Arc<Self>, request: Request<Body>) -> Result<Response<Body>, BoxError> {
         let (head, body) = request.into_parts();
         let (body, used) = (body.collect_bytes().await?, self.session().await?);

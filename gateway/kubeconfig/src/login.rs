@@ -29,7 +29,7 @@ struct ExecStatus {
     client_key_data: Option<String>,
 }
 
-/// Whether another login can give another credential.
+/// Whether logging in again can yield a new credential.
 pub(crate) fn is_renewable(user: &AuthInfo) -> bool {
     user.exec.is_some() || user.auth_provider.is_some() || user.token_file.is_some()
 }
@@ -42,8 +42,8 @@ pub(crate) async fn resolve(name: &str, user: &mut AuthInfo) -> anyhow::Result<O
         user.token = Some(token.into());
         return Ok(Some(expires_at));
     }
-    // `kube` follows the changes of a token's file, but refuses the line break with which people end one.
-    // It also prefers `token`, where kubectl prefers the file.
+    // Use the token file's content directly in two cases: `kube` reloads the file, but refuses a trailing line break;
+    // and `kube` prefers `token` where kubectl prefers the file.
     let in_file = user.token_file.as_ref().and_then(|file| std::fs::read_to_string(file).ok());
     if let Some(token) = in_file.filter(|token| token.trim() != token || user.token.is_some()) {
         user.token = Some(token.trim().into());
@@ -66,7 +66,8 @@ pub(crate) async fn resolve(name: &str, user: &mut AuthInfo) -> anyhow::Result<O
 /// Runs a plug-in. Its messages, such as the address of a login page, go to standard error.
 async fn run(plugin: &ExecConfig) -> anyhow::Result<ExecStatus> {
     let program = plugin.command.as_deref().context("the kubeconfig's `exec` has no `command`")?;
-    // A pipe carries the command's own input, such as manifests.
+    // Give the plug-in standard input only if it is a terminal. A pipe carries this command's own input, such as
+    // manifests.
     let is_interactive = plugin.interactive_mode != Some(ExecInteractiveMode::Never) && io::stdin().is_terminal();
     let spec = json!({ "interactive": is_interactive, "cluster": plugin.cluster });
     let request = json!({ "apiVersion": plugin.api_version, "kind": "ExecCredential", "spec": spec });
@@ -82,7 +83,7 @@ async fn run(plugin: &ExecConfig) -> anyhow::Result<ExecStatus> {
     let child = child.map_err(|error| anyhow!("cannot run the login plug-in {program}: {error}; {hint}"))?;
     let output = child.wait_with_output().await?;
     ensure!(output.status.success(), "the login plug-in {program} failed ({}); log in again", output.status);
-    // The parser's error would quote the secret.
+    // Discard the parser's error, which would quote the secret.
     let credential = serde_saphyr::from_slice::<ExecCredential>(&output.stdout).ok();
     let credential = credential
         .with_context(|| format!("the login plug-in {program} printed no ExecCredential; check its `args`"))?;

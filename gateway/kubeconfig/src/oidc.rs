@@ -1,6 +1,7 @@
 //! The kubeconfig's `auth-provider: oidc`: refreshes an ID token, and saves the new tokens.
 //!
-//! Providers such as Dex accept a refresh token only once. Without the saved successor, kubectl would be logged out.
+//! Providers such as Dex accept a refresh token only once. Unless the new refresh token is saved, kubectl would be
+//! logged out.
 
 use std::collections::HashMap;
 use std::fs::{self, File, OpenOptions};
@@ -42,7 +43,7 @@ pub(crate) async fn id_token(user: &str) -> anyhow::Result<(String, Timestamp)> 
         return Ok(valid);
     }
     let cannot_save = || format!("cannot save new tokens in {}", file.display());
-    // The refresh token is not spent unless its successor can be saved.
+    // Check that the file is writable before using the refresh token, because the new token must be saved.
     OpenOptions::new().append(true).open(&file).with_context(cannot_save)?;
     let tokens = refresh(&settings).await?;
     save(&file, &settings, &tokens).with_context(cannot_save)?;
@@ -106,7 +107,7 @@ async fn ask<T: DeserializeOwned>(settings: &Settings, request: Request<Vec<u8>>
     answer.unwrap_or_else(|elapsed| Err(elapsed.into())).with_context(|| format!("the request to {url} failed"))
 }
 
-/// The provider's certificate authorities; `None` means those of this machine.
+/// Returns the provider's CA certificates, or `None` to use the system's trust store.
 fn authorities(settings: &Settings) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
     let [data, file] = ["idp-certificate-authority-data", "idp-certificate-authority"]
         .map(|name| settings.get(name).map(String::as_str));
@@ -144,13 +145,13 @@ fn replace_value(text: &str, key: &str, old: &str, new: &str) -> String {
     let replace = |after_key: &str| {
         let (quote, value) =
             after_key.split_once(':').filter(|(quote, _)| quote.trim_matches(['"', '\'', ' ']).is_empty())?;
-        // A long value may stand in a block of one line.
+        // A long value may be written as a one-line YAML block scalar.
         let value = value.trim_start().trim_start_matches(">-").trim_start_matches("|-").trim_start();
         let rest = spellings.iter().find_map(|old| value.strip_prefix(old))?;
         let is_whole = rest.chars().next().is_none_or(|next| next.is_whitespace() || ",}".contains(next));
         is_whole.then(|| format!("{quote}: {}{rest}", Value::from(new)))
     };
-    // The key may also occur within a value.
+    // Try every occurrence of `key`, because the same text may also occur within a value.
     text.rmatch_indices(key).fold(text.to_owned(), |text, (at, _)| {
         let (before, after) = text.split_at(at + key.len());
         replace(after).map(|after| format!("{before}{after}")).unwrap_or(text)

@@ -9,12 +9,12 @@ use serde_saphyr::DuplicateKeyPolicy;
 
 /// The fields that name a file, relative to the kubeconfig.
 const PATHS: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
-/// The fields whose empty text has a meaning.
+/// The fields in which an empty string is a valid value, and is not treated as absent.
 const MAY_BE_EMPTY: [&str; 2] = ["name", "value"];
 
 /// Parses the `bytes` of a file in `directory`.
 pub(crate) fn parse(bytes: &[u8], directory: &Path) -> anyhow::Result<Kubeconfig> {
-    // The lines around an error may have secrets.
+    // Omit source snippets from errors, because the surrounding lines may contain secrets.
     let options = serde_saphyr::options! { duplicate_keys: DuplicateKeyPolicy::LastWins, with_snippet: false };
     let documents: Vec<Value> = serde_saphyr::from_multiple_with_options(&decode(bytes), options)?;
     documents.into_iter().try_fold(Kubeconfig::default(), |all, mut document| {
@@ -24,7 +24,7 @@ pub(crate) fn parse(bytes: &[u8], directory: &Path) -> anyhow::Result<Kubeconfig
     })
 }
 
-/// PowerShell writes UTF-16.
+/// Decodes `bytes` as UTF-16 if they begin with its byte order mark, as PowerShell's files do, and otherwise as UTF-8.
 fn decode(bytes: &[u8]) -> String {
     let (units, unit): (_, fn([u8; 2]) -> u16) = match bytes {
         [0xFF, 0xFE, rest @ ..] => (rest, u16::from_le_bytes),
@@ -36,7 +36,7 @@ fn decode(bytes: &[u8]) -> String {
 
 fn normalize(key: &str, value: &mut Value, directory: &Path) {
     match value {
-        // Login plug-ins get these as they are.
+        // Leave extensions unchanged, because they are passed to login plug-ins.
         _ if key == "extensions" => {}
         Value::Object(fields) => {
             fields.retain(|key, value| !value.is_null() && (value != "" || MAY_BE_EMPTY.contains(&key.as_str())));

@@ -34,7 +34,7 @@ pub(crate) fn client(config: &Config) -> anyhow::Result<Client> {
     let proxy = proxy.transpose()?;
     let tls = tls_config(config)?;
     let https = || HttpsConnectorBuilder::new().with_tls_config(tls.clone()).https_or_http();
-    // As in kubectl, the cluster's authorities also verify a proxy with TLS.
+    // As in kubectl, the cluster's CA certificates also verify an HTTPS proxy.
     let (first_hop, mut https) = (https().enable_http1().build(), https());
     if let Some(name) = config.tls_server_name.clone() {
         let name = name.try_into().context("the kubeconfig's `tls-server-name` is not a valid host name")?;
@@ -55,8 +55,8 @@ pub(crate) fn client(config: &Config) -> anyhow::Result<Client> {
     Ok(Client::new(service, &config.default_namespace))
 }
 
-/// Leaves the client's certificate unparsed. rustls reads only version 3, and `openssl x509 -req` makes version 1 before
-/// OpenSSL 3.2.
+/// Builds the TLS configuration without parsing the client certificate. rustls parses only X.509 version 3, but
+/// `openssl x509 -req` creates version 1 before OpenSSL 3.2.
 fn tls_config(config: &Config) -> anyhow::Result<ClientConfig> {
     let mut anonymous = config.clone();
     let user = std::mem::take(&mut anonymous.auth_info);

@@ -15,13 +15,14 @@ use Values::{Networks, OneOf, Parsed, Ports, Quantity};
 
 /// The prefix of all keys, before the slash.
 pub(crate) const PREFIX: &str = "isthmus.dev";
-/// The most edits by which a prefix counts as a misspelling of ours: `isthmus.io` has three.
+/// The maximum edit distance at which a prefix is treated as a misspelling of `isthmus.dev`. `isthmus.io` has distance
+/// 3.
 const PREFIX_TYPOS_MAX: usize = 3;
 /// The most findings for one object.
 const FINDINGS_MAX: usize = 8;
 /// The longest key that Kubernetes accepts.
 const KEY_LEN_MAX: usize = 253 + 1 + 63;
-/// The places of a pod's metadata in workloads and CronJobs.
+/// JSON pointers to the pod template's metadata in workloads and CronJobs.
 const POD_TEMPLATES: [&str; 2] = ["/spec/template/metadata", "/spec/jobTemplate/spec/template/metadata"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -78,7 +79,7 @@ const KEYS: &[Key] = &[
     ("health-path", Annotation, &["Gateway", "ListenerSet"], Parsed),
 ];
 
-/// The keys that Isthmus writes, with spaces between them, by the kinds of objects that get them.
+/// The keys that Isthmus itself writes, as (object kinds, key names). Both lists are space-separated.
 const WRITTEN: [(&str, &str); 4] = [
     ("Pod", "sidecar redirected-by config"),
     ("Service", "import-name import-namespace alias-of alias-cluster alias-host serves hosts"),
@@ -143,7 +144,7 @@ pub(crate) fn of_manifest(manifest: &Value) -> Vec<FieldError> {
     let mut found = Vec::new();
     for ((kind, place), field) in places.flat_map(|place| [(place, Label), (place, Annotation)]) {
         let pointer = |place: &str| format!("{place}/{}s", field.name());
-        // Charts often give a workload the labels and annotations of its pods.
+        // Skip keys that the pod template also has: charts often copy the pod's labels and annotations to the workload.
         let of_pods = template.filter(|_| kind != "Pod").and_then(|place| manifest.pointer(&pointer(place)));
         let entries = manifest.pointer(&pointer(place)).and_then(Value::as_object).into_iter().flatten();
         let entries = entries.filter(|(key, _)| of_pods.is_none_or(|all| all.get(key).is_none()));
@@ -157,7 +158,8 @@ pub(crate) fn of_manifest(manifest: &Value) -> Vec<FieldError> {
     found
 }
 
-/// Says why a label or annotation has no effect, and what to write instead.
+/// Returns a message on why a label or annotation has no effect and how to correct it, or `None` if there is no
+/// mistake.
 fn check(kind: &str, field: Field, key: &str, value: &str) -> Option<String> {
     let (prefix, name) = key.split_once('/').filter(|_| key.len() <= KEY_LEN_MAX)?;
     let is_near = || {

@@ -229,7 +229,7 @@ impl Reader<'_> {
         self.reading.problems.push(PROBLEMS_PER_FILE_MAX, problem);
     }
 
-    /// Reads one document. Returns `false` if the file has too many.
+    /// Reads one YAML document. Returns `false` if the file exceeds the document limit.
     fn read_document(&mut self, chunk: &Chunk<'_>) -> bool {
         match parse::<Value>(chunk) {
             Ok(mut manifest) => {
@@ -316,10 +316,11 @@ impl Reader<'_> {
         self.report_error(chunk, None, remark);
     }
 
-    /// Reports an error. A template or a non-breaking space can be valid YAML, with a meaning that nobody intended.
+    /// Reports an error, or its likely cause: an unexpanded template or a non-breaking space can be valid YAML with an
+    /// unintended meaning.
     fn report_error(&mut self, chunk: &Chunk<'_>, key: Option<ObjectKey>, remark: &FieldError) {
         let line = chunk.line_of(remark);
-        // Errors quote their values with escapes.
+        // Error messages escape the values that they quote, so look for the escaped non-breaking space.
         let quotes_nbsp = remark.reason.contains(r"\u{a0}");
         let cause = salvage::common_cause(chunk).filter(|(at, _)| key.is_none() || *at == line || quotes_nbsp);
         match cause {

@@ -32,7 +32,7 @@ pub(crate) enum Patience {
 #[derive(Debug, Default)]
 pub(crate) struct Index {
     files: BTreeMap<Arc<str>, FileObjects>,
-    /// The objects in all files.
+    /// The number of objects per namespace, across all files.
     shares: Shares,
     merged: BTreeMap<ObjectKey, Merged>,
     /// Objects whose files have changed since the last merge.
@@ -146,8 +146,8 @@ impl Index {
         deferred
     }
 
-    /// Counts an object that is new in its file, if there is room. A policy always has room: the size of all files
-    /// bounds their number.
+    /// Counts a new object against its namespace's limit, and returns whether it fits. Policies always fit, because the
+    /// limit on total file size bounds their number.
     fn take_room(&mut self, key: &ObjectKey) -> bool {
         if key.kind.is_policy() {
             self.shares.add(&key.namespace, true);
@@ -174,7 +174,7 @@ impl Index {
         for (key, _) in new.iter().filter(|(key, held)| old.get(*key) != Some(*held)) {
             let files = &mut self.merged.entry(key.clone()).or_default().files;
             if let Err(place) = files.binary_search(file) {
-                // Nearly every object is in one file.
+                // Avoid spare capacity: nearly every object is defined in only one file.
                 files.reserve_exact(1);
                 files.insert(place, file.clone());
             }

@@ -28,7 +28,7 @@ impl Manifests {
         Self { trusted, ..Self::default() }
     }
 
-    /// Applies a new reading of a file. Returns whether part of it was deferred ([`Index::update`]).
+    /// Applies the newly parsed content of a file. Returns whether part of the update was deferred ([`Index::update`]).
     pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: Patience) -> bool {
         self.index.update(file, reading, patience)
     }

@@ -149,7 +149,7 @@ impl Kind {
         self <= Self::ServiceExport
     }
 
-    /// Whether calls that would be refused pass if an object of this kind is left out.
+    /// Whether this kind restricts traffic, so that dropping such an object could allow calls that should be refused.
     pub(crate) fn is_policy(self) -> bool {
         matches!(
             self,
@@ -230,7 +230,7 @@ pub(crate) enum Object {
     Namespace(Labels),
     /// A route of any kind.
     HttpRoute(HttpRoute),
-    /// Boxed, because every object takes the room of the largest kind.
+    /// Boxed to keep the enum small.
     DestinationRule(Box<DestinationRecord>),
     IstioGateway(IngressGateway),
     BackendTrafficPolicy(LimitRecord),
@@ -258,7 +258,7 @@ pub(crate) struct FieldError {
     pub(crate) about: Option<String>,
     /// The names and indices that lead to a field of the wrong type, used to find the line. Otherwise empty.
     pub(crate) path: Vec<String>,
-    /// The cause, if a caller decides by it.
+    /// The machine-readable cause, for errors that callers must distinguish.
     pub(crate) cause: Option<Cause>,
 }
 

@@ -22,14 +22,14 @@ pub enum Severity {
     Warning,
 }
 
-/// The causes of problems that a status condition or the plan of a migration has to tell apart.
+/// Machine-readable causes of problems, for status conditions and migration plans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Cause {
     /// No ReferenceGrant permits a route's backend in another namespace.
     BackendNotPermitted,
     /// A route's backend is not a port of a Service.
     InvalidBackend,
-    /// A BackendTLSPolicy names another kind than ConfigMap as its authority.
+    /// A BackendTLSPolicy's CA certificate reference is not a ConfigMap.
     AuthorityKind,
     /// A ConfigMap of a BackendTLSPolicy is missing, or has no certificate.
     UnusableAuthority,
@@ -54,7 +54,8 @@ pub struct Problem {
     pub severity: Severity,
     /// The message: the problem and what to check.
     pub reason: String,
-    /// The cause, if a caller decides by it. The message cannot serve for that: it quotes the input, and may be cut.
+    /// The machine-readable cause, for problems that callers must distinguish. They cannot match on `reason`, which
+    /// quotes the input and may be truncated.
     #[serde(skip)]
     pub cause: Option<Cause>,
 }

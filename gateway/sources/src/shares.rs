@@ -1,14 +1,14 @@
-//! The namespaces' shares of the limit of objects.
+//! Counts objects per namespace, and enforces each namespace's share of the object limit.
 
 use std::collections::BTreeMap;
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::tenancy::ElasticLimit;
 
-/// A cluster can export 65,534 services, each of which has at least three objects; a cluster that large exports few of
-/// its services.
+/// The object limit, per namespace and in total. It allows for the maximum of 65,534 exported services at three objects
+/// each; in practice, a cluster that large exports few of its services.
 pub(crate) const OBJECTS: ElasticLimit = ElasticLimit { each: 200_000, all: 400_000 };
-/// The policies that a namespace can have however many objects the others have: four times as many as can apply to one
+/// The number of policies that a namespace may have even when the object limit is reached: four times the maximum per
 /// workload.
 pub(crate) const POLICIES_ASSURED: usize = 4_096;
 
@@ -26,7 +26,7 @@ struct Share {
 }
 
 impl Shares {
-    /// Counts one more object, if its namespace has room for it.
+    /// Counts one more object if its namespace is within the limit. Returns whether the object was counted.
     pub(crate) fn try_add(&mut self, namespace: &Label, is_policy: bool) -> bool {
         let Share { objects, policies } = self.by_namespace.get(namespace).copied().unwrap_or_default();
         let has_room = OBJECTS.has_room(objects, self.total) || (is_policy && policies < POLICIES_ASSURED);
@@ -53,7 +53,7 @@ impl Shares {
     }
 }
 
-/// Returns the reason to report for objects of a namespace that found no room.
+/// Returns the message for objects that are dropped because their namespace reached the limit.
 pub(crate) fn left_out(namespace: &Label) -> String {
     let ElasticLimit { each, all } = OBJECTS;
     format!("{namespace} has used its share of the limit of {each} objects for one namespace, and {all} for all")

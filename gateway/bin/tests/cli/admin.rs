@@ -31,7 +31,8 @@ impl TestServer {
         let mut config = GatewayConfig::clone(&world.state.config);
         config.listen.admin.set_port(0);
         config.data_dir = directory.path().to_owned();
-        // A killed gateway leaves its socket behind. One that listened would live on in a child that another test is starting.
+        // Simulate the stale socket of a killed gateway. Do not listen on it: a child process that another test is
+        // starting could inherit the listener.
         tokio::net::UnixSocket::new_stream().and_then(|socket| socket.bind(config.admin_socket())).expect("bound");
         let server = AdminServer::bind(&config).await.expect("bound");
         let port = AdminAddress::Port(server.local_addr().to_string());

@@ -32,7 +32,7 @@ fn subcommands(of: &str) -> Vec<String> {
     commands.flat_map(|command| [vec![command.clone()], subcommands(&command)].concat()).collect()
 }
 
-/// Every command, by its words.
+/// Returns the full name of every command, such as `service list`.
 fn commands() -> Vec<String> {
     static COMMANDS: LazyLock<Vec<String>> = LazyLock::new(|| subcommands(""));
     let commands = COMMANDS.clone();

@@ -46,7 +46,7 @@ fn assert_is_current(name: &str, page: &str) {
     assert!(std::fs::read_to_string(file).is_ok_and(|known| known == page), "{name} is outdated: run `just reference`");
 }
 
-/// Other tests run many of these commands. The rest need a cluster in some state, and this test parses all.
+/// Only parses the manual's commands. Other tests run many of them, and the rest need a cluster in a particular state.
 #[test]
 fn the_manual_shows_only_commands_and_options_that_exist() {
     let parts = ["start", "how-to", "reference"].map(|part| Path::new(ROOT).join("docs").join(part));
@@ -58,9 +58,9 @@ fn the_manual_shows_only_commands_and_options_that_exist() {
     let lines: Vec<&str> =
         scripts.flat_map(str::lines).filter_map(|line| line.trim().strip_prefix("isthmus ")).collect();
     assert!(lines.len() > 80, "the commands were found");
-    // Only a shell knows the values after a `$`.
+    // Skip lines with `$`, which need shell expansion.
     for line in lines.into_iter().filter(|line| !line.contains('$')) {
-        // The parser refuses an unknown word before it comes to `--help`.
+        // Appending `--help` validates the command without running it: the parser rejects unknown arguments first.
         let words = line.split(['|', '>', '#']).next().unwrap_or_default().replace('\'', "");
         let output = isthmus(&format!("{words} --help"));
         assert!(output.status.success(), "isthmus {line}\n{}", stderr(&output));

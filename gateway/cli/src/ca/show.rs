@@ -106,7 +106,7 @@ fn exposed(ca: &Ca) -> String {
     let names = |clusters: &[ClusterName], between: &str| {
         clusters.iter().map(ToString::to_string).collect::<Vec<_>>().join(between)
     };
-    // With one keeper, no other cluster could take over.
+    // Suggest at least two keepers: with only one, no other cluster could take over.
     let missing = 2_usize.saturating_sub(ca.administrators.len());
     let keepers: Vec<_> = ca.administrators.iter().chain(ca.exposed_to.iter().take(missing)).cloned().collect();
     format!(

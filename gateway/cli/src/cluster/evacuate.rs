@@ -1,6 +1,7 @@
-//! `isthmus cluster evacuate`: moves a cluster's calls away in steps, and compares the errors with those before.
+//! `isthmus cluster evacuate`: moves a cluster's calls away in steps, and compares error rates with the rates before
+//! the evacuation.
 //!
-//! The registry holds only the present part, so a command that is interrupted leaves calls where they are.
+//! The registry stores only the current percentage, so an interrupted command leaves the evacuation at its last step.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -30,9 +31,10 @@ Examples:
 const LOOK_INTERVAL: Duration = Duration::from_secs(1);
 /// The seconds over which a report's rates are averaged.
 const REPORTED_SECONDS: f64 = 10.0;
-/// The time after which a report has no call from before a step: its ten seconds, and the delays of sidecars and gateways.
+/// The time after a step until traffic reports contain no earlier calls: the 10 s window plus the reporting delays of
+/// sidecars and gateways.
 const REPORTS_SETTLE: Duration = Duration::from_secs(18);
-/// Fewer failed calls than this are no reason to return. It lies below the five after which an instance is ejected.
+/// The minimum number of failed calls for a rollback. It is below the five failures after which an instance is ejected.
 const FAILED_MIN: f64 = 2.5;
 
 #[derive(Debug, clap::Args)]
@@ -96,8 +98,9 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     Ok(())
 }
 
-/// Says whether a wholly evacuated cluster still gets calls, once the reports cover only the time since the last step.
-/// An earlier report proves nothing, even without any call: its ten seconds can end before that step.
+/// Returns a message on whether a fully evacuated cluster still gets calls. First waits until traffic reports cover
+/// only the time since the last step: the 10 s window of an earlier report can end before that step, so even an empty
+/// report proves nothing.
 async fn remaining(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) -> String {
     if let Some(wait) = REPORTS_SETTLE.checked_sub(changed_at.elapsed()) {
         notify(format_args!("waiting {:.0} s for reports of the remaining calls ...", wait.as_secs_f64().ceil()));
@@ -113,7 +116,8 @@ async fn remaining(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) ->
     }
 }
 
-/// Lists the calls that the cluster answers for its exports, by caller.
+/// Returns a table of the calls that the cluster's exports still serve, by caller, or `None` if there are no such
+/// calls.
 fn arrivals(report: &TrafficReport, plan: &EvacuationPlan) -> Option<String> {
     let exports: BTreeMap<_, _> =
         plan.services.iter().map(|one| (one.service.to_string(), one.ready_elsewhere > 0)).collect();
@@ -145,7 +149,7 @@ async fn traffic(asker: &Asker) -> Result<TrafficReport, CliError> {
     serde_json::from_value(asker.client.get("/v1/traffic").await?).map_err(|error| unreadable(&error))
 }
 
-/// Watches the errors for one interval. Fails with the reason to return.
+/// Watches error rates for one interval. Returns the reason for a rollback as the error.
 async fn watch(asker: &Asker, args: &Args, plan: &EvacuationPlan, before: &Errors, percent: u8) -> Result<(), String> {
     let began = Instant::now();
     loop {
@@ -185,10 +189,10 @@ fn describe(plan: &EvacuationPlan, percent: u8) -> String {
     )
 }
 
-/// The recent calls of the services that can move.
+/// Recent call and failure rates of the services that have ready instances in other clusters.
 #[derive(Default)]
 struct Errors {
-    /// By service: all calls, and those that the evacuated cluster did not answer.
+    /// By service: the totals of all calls, and of the calls not served by the evacuated cluster.
     services: BTreeMap<String, [Sum; 2]>,
     all: [Sum; 2],
     silent_gateways: Vec<String>,
@@ -218,8 +222,9 @@ impl Errors {
         format!("{} calls/s, {here:.0} % of them to {cluster}; errors: {}{silent}", all.rate(), all.errors())
     }
 
-    /// Names a service whose calls fail more often elsewhere than they did `before`, by more than `allowed` and by more
-    /// than chance. The calls that stay do not count: outlier detection sends most back, which would hide the failures.
+    /// Describes a service whose failure rate in other clusters exceeds its rate `before` by more than `allowed` plus
+    /// statistical noise. Calls to the evacuated cluster are excluded: outlier detection sends most calls back there,
+    /// which would hide the failures.
     fn rise_since(&self, before: &Self, allowed: f64) -> Option<String> {
         self.services.iter().find_map(|(service, [_, elsewhere])| {
             let usual = before.services.get(service)?.iter().map(Sum::failures).fold(0.0, f64::max);

@@ -1,4 +1,4 @@
-//! `isthmus cluster test`.
+//! `isthmus cluster test`: prints the round-trip time and throughput of the link to another cluster.
 
 use isthmus_api::{LinkTest, time};
 

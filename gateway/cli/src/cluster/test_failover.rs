@@ -1,7 +1,7 @@
 //! `isthmus cluster test-failover`: repeats recent calls as dry runs, as if a cluster were lost.
 //!
-//! A loss moves calls in two ways. Those that the cluster answers go to other clusters. And other clusters' instances of
-//! its workloads have to make the calls that begin there.
+//! Losing a cluster moves two kinds of calls. Calls that the cluster serves go to other clusters. Calls that originate
+//! there must be made by instances of the same workloads in other clusters.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -24,9 +24,9 @@ Examples:
   isthmus cluster test-failover
   isthmus cluster test-failover us-east -n shop --strict";
 
-/// The callers whose calls are tried at once. A sidecar makes one dry run at a time.
+/// The maximum number of callers that are tested concurrently. A sidecar makes one dry run at a time.
 const CALLERS_AT_ONCE: usize = 8;
-/// The most other clusters in which a workload's call is tried.
+/// The maximum number of other clusters from which a workload's call is tested.
 const STAND_INS_MAX: usize = 3;
 
 #[derive(Debug, clap::Args)]
@@ -43,7 +43,7 @@ struct Report {
     trials: Vec<Trial>,
     /// The calls that could not be tried, each with the reason.
     not_tried: BTreeSet<String>,
-    /// The number of calls that never fail over, such as most by local names.
+    /// The number of calls that never fail over, such as most calls to cluster-local names.
     staying: usize,
 }
 
@@ -56,7 +56,7 @@ struct Trial {
 
 pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     if let Some(cluster) = &args.cluster {
-        // The gateway refuses a cluster that is no member.
+        // Validate the name: the gateway refuses this request if the cluster is not a member.
         asker.client.get(&format!("/v1/clusters/{cluster}/evacuation")).await?;
     }
     let status: Status =
@@ -95,10 +95,12 @@ async fn try_caller(
     let (mut report, mut planned) = (Report::default(), BTreeMap::new());
     for &call in calls {
         let Some(today) = explain(asker, call, &mut report).await? else { continue };
-        // Skip a call whose dry run is refused without any loss: it lacks a token or header, or is denied on purpose.
+        // Skip a call whose dry run is refused even with all clusters up: it lacks a token or header, or is denied on
+        // purpose.
         let mut obstacle =
             failed_step(&today).filter(|step| ["name", "catalog", "route", "policy"].contains(&step.name.as_str()));
-        // Keep it if only some of its clusters refuse it: the loss of the others would then make it fail.
+        // Keep the call if only some of its serving clusters refuse it: losing the accepting clusters would make it
+        // fail.
         for lost in today.clusters.iter().filter(|_| today.clusters.len() > 1) {
             let rest = ExplainRequest { without: Some(lost.clone()), ..call.clone() };
             if obstacle.is_some() && explain(asker, &rest, &mut report).await?.is_some_and(|rest| rest.works) {
@@ -130,7 +132,8 @@ async fn try_caller(
     Ok(report)
 }
 
-/// Returns the same call from other clusters that have its workload, or an ingress for its service.
+/// Returns copies of `call` that originate in other clusters with the same workload, or with an ingress for the same
+/// service.
 fn stand_ins(call: &ExplainRequest, examples: &CallExamples) -> Vec<ExplainRequest> {
     let (clusters, entry) = match call.entry.clone() {
         // The other cluster's route chooses its own subsets.
@@ -149,7 +152,8 @@ fn stand_ins(call: &ExplainRequest, examples: &CallExamples) -> Vec<ExplainReque
     others.take(STAND_INS_MAX).map(there).collect()
 }
 
-/// Explains a call. If its cluster cannot be asked, `report` says so.
+/// Makes a dry run of `call`. If the caller's cluster cannot be queried, records the reason in `report` and returns
+/// `None`.
 async fn explain(asker: &Asker, call: &ExplainRequest, report: &mut Report) -> Result<Option<Explanation>, CliError> {
     match asker.client.post_slow("/v1/explain", call).await {
         Err(CliError::Failed(reason)) => {
@@ -183,7 +187,7 @@ fn describe(Report { trials, not_tried, staying }: &Report, own: &ClusterName) -
         lines.push(format!("without {lost}, {working} of {} calls would work", of_loss().count()));
         for Trial { call, explanation } in of_loss() {
             let Some((step, remedy)) = failed_step(explanation).zip(explanation.remedy.as_ref()) else { continue };
-            // The advice of another cluster's gateway is meant for that cluster.
+            // A remedy from another cluster's gateway must run in that cluster, so add that cluster's context.
             let other = call
                 .cluster
                 .as_ref()

@@ -56,7 +56,8 @@ impl Applier {
         Self { client, kinds: BTreeMap::new() }
     }
 
-    /// Applies the namespace, with restricted Pod Security, and the CRDs that are missing, ours or of an older release.
+    /// Applies the namespace, with restricted Pod Security, and each CRD that is missing, was installed by Isthmus, or
+    /// is of an older release.
     pub(super) async fn prepare(&mut self) -> Result<(), CliError> {
         let labels = json!({ "pod-security.kubernetes.io/enforce": "restricted" });
         let metadata = json!({ "name": NAMESPACE, "labels": labels });
@@ -71,7 +72,7 @@ impl Applier {
             let is_replaced = |known: PartialObjectMeta<DynamicObject>| match release(known.labels())
                 .map(|its| Some(its).cmp(&release(object.labels())))
             {
-                // Our own copy of a release can gain columns.
+                // Reapply a CRD of the same release if Isthmus installed it, because our copy may have gained columns.
                 Some(Ordering::Equal) => {
                     known.managed_fields().iter().any(|fields| fields.manager.as_deref() == Some(INSTALL))
                 }

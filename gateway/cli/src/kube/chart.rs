@@ -80,7 +80,7 @@ fn render_template(template: &str, values: &Value) -> Result<String, UnknownTemp
     if open.is_empty() { Ok(text) } else { Err(UnknownTemplate("`if` without `end`".to_owned())) }
 }
 
-/// Evaluates a condition. `None` if it has another form than these.
+/// Evaluates a template's `if` condition. Returns `None` if its syntax is not supported.
 fn holds(condition: &str, values: &Value) -> Option<bool> {
     // The fields of `config` are optional. Any other value has a default.
     let value = |path: &str| find(values, path).or(path.starts_with(".Values.config.").then_some(&Value::Null));

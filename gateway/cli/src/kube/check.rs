@@ -92,7 +92,7 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
         Some(path) => {
             let options = ReadOptions {
                 has_gateways: true,
-                // It is arbitrary: policies refer to the local cluster as `cluster.local`.
+                // Any trust domain works here, because policies refer to the local cluster as `cluster.local`.
                 trust_domain: "own.example.mesh".parse().ok(),
                 is_federation_unknown: true,
                 allow_loopback: args.allow_loopback,

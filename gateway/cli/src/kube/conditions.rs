@@ -20,7 +20,7 @@ pub(crate) async fn add_unmet(client: &Client, problems: &mut Vec<Problem>) {
             let is_about = |problem: &&Problem| {
                 problem.object.iter().chain(&problem.about).any(|subject| subject.ends_with(&format!(" {name}")))
             };
-            // A notice is too mild to stand in for a failing condition.
+            // Ignore notices when deduplicating: a failing condition must be reported at least as a warning.
             let serious = problems.iter().filter(|problem| problem.severity != "notice");
             let listed = Vec::from_iter(serious.filter(is_about).map(|problem| &problem.reason));
             let is_new = move |trouble: &String| {

@@ -50,7 +50,8 @@ const ISTIO_LABEL: &str = "inject.istioLabel";
 const KIALI_MARK: &str = "inject.kialiMark";
 /// The lifetime of the join token.
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
-/// How long a dry run that needs no cluster waits for the current one.
+/// The timeout for reading the installed settings from the current context, in a dry run that also works without a
+/// cluster.
 const LOOK_WITHIN: Duration = Duration::from_secs(3);
 /// The retry interval for requests to a gateway that is not ready.
 const ASK_INTERVAL: Duration = Duration::from_secs(1);
@@ -94,7 +95,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliError> {
     let via = args.join_via.clone().map(|context| AdminClient::new(AdminAddress::Context(context, None)));
     let given = settings(&args)?;
-    // Complete values need no cluster, as in a pipeline that renders them for git.
+    // A dry run with all required values needs no cluster, for example in a pipeline that renders manifests for git.
     let is_complete = args.dry_run && context.is_none() && via.is_none() && given.config("locality").is_some();
     if is_complete && !is_installed_here(&given).await {
         return print(&rendered(&given.checked()?, true)?);
@@ -108,7 +109,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
     let mut settings = with_installed(given, &applier).await?;
     let federation = complete(&mut settings, via.as_ref(), &client).await?;
     args.check_root(&federation)?;
-    // The logins are done, which may have waited for a person.
+    // Start the timeout only after the logins, which may be interactive.
     let deadline = Instant::now() + args.timeout;
     // Istio may be installed later, so its absence is checked each time and not stored.
     let to_keep = settings.to_json();
@@ -176,7 +177,8 @@ impl Args {
     }
 }
 
-/// Adds the settings of the last installation. Its image stays too, which an operator who upgrades may not expect.
+/// Merges `given` over the installed settings. Prints a notice if this keeps the image of another release, which an
+/// operator who upgrades may not expect.
 async fn with_installed(given: Settings, applier: &Applier) -> Result<Settings, CliError> {
     let keeps_image = given.get("image").is_none();
     let settings = applier.settings().await?.with(given);

@@ -77,7 +77,7 @@ pub(super) fn is_complete(set: &StatefulSet) -> bool {
     })
 }
 
-/// Returns why a pod is not ready: its status in the cluster, or the complaint in its last log line.
+/// Returns why a pod is not ready: its status in the cluster, or the problem in its last log line.
 async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
     if pod.metadata.deletion_timestamp.is_some() {
         return "stopping".to_owned();
@@ -106,7 +106,7 @@ fn complaint(line: &str) -> Option<String> {
     if let Some(fatal) = line.strip_prefix("isthmus: ") {
         return Some(fatal.to_owned());
     }
-    // The head has the time, the level and the module.
+    // A log line begins with the time, the level and the module.
     let is_level = |word: &&str| ["TRACE", "DEBUG", "INFO", "WARN", "ERROR"].contains(word);
     let Some(level) = line.split_whitespace().nth(1).filter(is_level) else {
         return (!line.is_empty()).then(|| line.to_owned());

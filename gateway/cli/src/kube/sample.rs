@@ -67,7 +67,8 @@ impl Service {
         let own = [format!("--service={name}"), format!("--cluster={cluster}"), "--listen=[::]:9080".to_owned()];
         let calls = callees.iter().map(|name| format!("--calls={name}=http://{name}.shop.svc.clusterset.local:9080/"));
         let args: Vec<String> = ["sample-app".to_owned()].into_iter().chain(own).chain(calls).collect();
-        // JSON is YAML, so that any text stays one value. The image comes last: its text is not searched.
+        // Quote values as JSON, which is valid YAML, so that any text stays one value. Substitute the image last, so
+        // that placeholders in its text are not expanded.
         let text = SERVICE.replace("${NAME}", name).replace("${ARGS}", &json!(args).to_string());
         text.replace("${IMAGE}", &json!(image).to_string())
     }

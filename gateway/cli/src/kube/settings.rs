@@ -72,7 +72,7 @@ struct EastWest {
     port: NonZeroU16,
     node_port: u16,
     load_balancer_class: String,
-    /// The API server validates them.
+    /// The CIDRs that may reach the load balancer. The API server validates them.
     load_balancer_source_ranges: Vec<String>,
     annotations: BTreeMap<String, String>,
     proxy_secret: String,
@@ -176,7 +176,7 @@ impl Settings {
         self.get("config")?.get(name)?.as_str()
     }
 
-    /// Returns the operator's image, if its tag is the number of another release.
+    /// Returns the configured image, if its tag is the version of another release.
     pub(super) fn image_of_other_release(&self) -> Option<&str> {
         let image = self.get("image")?.as_str()?;
         let (_, tag) = image.split('@').next()?.rsplit_once(':')?;

@@ -30,9 +30,11 @@ use crate::{CliError, notify};
 
 /// The command in the gateways' image.
 const RELAY: [&str; 4] = ["/usr/local/bin/isthmus", "admin-relay", "--config", "/etc/isthmus/gateway.yaml"];
-/// The delay between attempts at two pods. Kubernetes reports a pod as ready for a while after its node lost power.
+/// The delay before the next pod is tried in parallel. Kubernetes reports a pod as ready for a while after its node
+/// lost power.
 const NEXT_AFTER: Duration = Duration::from_secs(2);
-/// The time for all pods: less than the client waits, so that its error can name the nodes.
+/// The total timeout for connecting to any pod. It is below the admin client's timeout, so that the error can name the
+/// unresponsive nodes.
 const OPEN_WITHIN: Duration = Duration::from_secs(9);
 /// The size of the read-ahead buffer for a response.
 const BUFFER_BYTES: usize = 64 << 10;

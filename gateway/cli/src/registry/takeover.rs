@@ -38,7 +38,7 @@ For when `isthmus problem list` asks you to choose a registry. Run it once in ea
 Examples:
   isthmus --context us-east registry follow us-west";
 
-/// The most that is read of a file. A signed takeover has a kilobyte.
+/// The maximum number of bytes read from a takeover file. A signed takeover takes about a kilobyte.
 const FILE_BYTES_MAX: u64 = 64 << 10;
 
 #[derive(Debug, clap::Args)]
@@ -156,7 +156,7 @@ fn ask(yes: bool, question: &str) -> Result<(), CliError> {
     if yes || confirmed(question)? { Ok(()) } else { Err(CliError::Failed("not confirmed: nothing was done".to_owned())) }
 }
 
-/// Reads a file that `command` has written. An editor on the way may have added a byte order mark.
+/// Reads a JSON file that `command` has written. Ignores a byte order mark, which an editor may have added.
 fn read<T: DeserializeOwned>(path: &Path, command: &str) -> Result<T, CliError> {
     let mut text = String::new();
     fs::File::open(path)

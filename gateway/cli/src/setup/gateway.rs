@@ -68,7 +68,7 @@ struct Gateway {
     locality: Locality,
     address: IpAddr,
     vip_range: IpNet,
-    /// Whether nftables redirects that range to the gateway.
+    /// Whether nftables redirects `vip_range` to the gateway.
     is_redirected: bool,
     founds: bool,
     dns: SocketAddr,
@@ -99,7 +99,8 @@ impl Gateway {
         )
     }
 
-    /// Plans the users, the units, and the configuration in `file`, in which the operator's changes stay.
+    /// Plans the users, the systemd units, and the configuration in `file`. Preserves the operator's edits to that
+    /// file.
     fn plan(&self, file: &Path) -> Result<Plan, CliError> {
         let mut plan = Plan::default();
         let program = GATEWAY.prepare(&mut plan)?;
@@ -107,7 +108,7 @@ impl Gateway {
         let mut config = fs::read_to_string(file).ok().filter(|_| is_marked(file)).unwrap_or_else(|| self.config());
         let former: Option<IpNet> = value_of(&config, "vip_range");
         if former != Some(self.vip_range) {
-            // The unit removes only the route of its present range.
+            // Delete the route of the former range here, because the unit removes only the route of the current range.
             former
                 .iter()
                 .for_each(|range| plan.try_to_run(["ip", "route", "delete", "local", &range.to_string(), "dev", "lo"]));
@@ -174,7 +175,7 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     };
     let resolver = Resolver::find();
     let free = || if is_free(address, resolver::PORT) { resolver::PORT } else { resolver::GATEWAY_PORT };
-    // A gateway that runs has the port itself.
+    // Keep the configured DNS port: a running gateway occupies it, so it would not appear free.
     let dns = SocketAddr::new(
         address,
         GatewayConfig::load(&config).map_or_else(|_| free(), |earlier| earlier.listen.dns.port()),

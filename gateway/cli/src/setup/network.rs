@@ -7,10 +7,11 @@ use ipnet::IpNet;
 use isthmus_settings::sidecar::network;
 use serde::Deserialize;
 
-/// The default range of each family, and others to suggest: one for benchmarks (RFC 2544), and private ones.
+/// Candidate ranges for virtual addresses, by IP family. The first is the default. The rest are suggested on a
+/// conflict: the benchmarking range (RFC 2544) and private ranges.
 const RANGES_V4: [&str; 4] = ["10.11.0.0/16", "198.19.0.0/16", "172.29.0.0/16", "10.211.0.0/16"];
 const RANGES_V6: [&str; 2] = ["fd69:7374:686d::/112", "fd69:7374:686e::/112"];
-/// Shorter prefixes are parts of a default route, as VPNs set them.
+/// The minimum prefix length of a conflicting route. Shorter prefixes are parts of a default route, as VPNs set them.
 const PREFIX_MIN: u8 = 8;
 
 /// Returns the source address of a default route, of IPv4 unless `prefers_ipv6`. Connecting a UDP socket sends no packet.
@@ -23,7 +24,7 @@ pub(super) fn own_address(prefers_ipv6: bool) -> Option<IpAddr> {
         socket.connect((far, 9)).ok()?;
         Some(socket.local_addr().ok()?.ip())
     };
-    // Clouds give a machine with only IPv6 a link-local address of IPv4.
+    // Skip link-local addresses: clouds give an IPv6-only machine a link-local IPv4 address.
     let is_routable = |address: &IpAddr| match address {
         IpAddr::V4(address) => !address.is_link_local(),
         IpAddr::V6(address) => !address.is_unicast_link_local(),
@@ -40,7 +41,7 @@ struct Route {
     gateway: Option<IpAddr>,
 }
 
-/// The addresses that this machine needs.
+/// The addresses and routes that this machine depends on, which the range of virtual addresses must not overlap.
 pub(super) struct Network {
     own: IpAddr,
     dns_servers: Vec<IpAddr>,
@@ -57,8 +58,8 @@ impl Network {
         Self { own, dns_servers, gateways, routes }
     }
 
-    /// Returns the `chosen` range or the default, unless it is in use. No other is taken unasked: all machines of a
-    /// cluster need the same, and each sees other routes.
+    /// Returns the `chosen` range or the default, or an error if that range is in use. Never picks another range
+    /// automatically: all machines of a cluster need the same range, but each sees different routes.
     pub(super) fn vip_range(&self, chosen: Option<IpNet>) -> Result<IpNet, String> {
         let ranges = if self.own.is_ipv4() { &RANGES_V4[..] } else { &RANGES_V6 };
         let ranges: Vec<IpNet> = ranges.iter().map(|range| range.parse().expect("a network")).collect();
@@ -88,7 +89,8 @@ impl Network {
             // The range itself may be routed to a gateway, on this machine or on another.
             let is_ours =
                 to == range && route.gateway.map_or(device == "lo", |next| is_chosen || self.gateways.contains(&next));
-            // An operator may have set a part of a larger network aside.
+            // A wider route does not conflict with an explicitly chosen range, which the operator may have reserved
+            // within that network.
             let surrounds = !is_chosen && to.prefix_len() >= PREFIX_MIN && to.contains(&range) && device != "lo";
             (!is_ours && (range.contains(&to) || surrounds))
                 .then(|| format!("the route to {to} on {device} overlaps {range}"))

@@ -7,8 +7,8 @@ use super::{MARK, Plan, UNITS, is_ok};
 pub(super) const GATEWAY_UNIT: &str = "isthmus-gateway-redirect.service";
 pub(super) const SIDECAR_UNIT: &str = "isthmus-sidecar-redirect.service";
 
-/// Whether the kernel would take a table with NAT and these `flags`. Only root can ask, so a dry run of another user
-/// assumes that it would.
+/// Whether the kernel accepts an nftables NAT table with these `flags`. Only root can check, so this returns true in
+/// another user's dry run.
 fn accepts(flags: &str) -> bool {
     let table = format!("table inet isthmus_trial {{ {flags} chain output {{ type nat hook output priority 0; }}; }}");
     !rustix::process::geteuid().is_root() || is_ok("nft", &["--check", &table])
@@ -19,7 +19,8 @@ pub(super) fn is_possible() -> bool {
     accepts("")
 }
 
-/// Plans a unit that has the rules of `redirect ARGUMENTS` while another unit needs it, also during that one's restarts.
+/// Plans a systemd unit that keeps the nftables rules of `redirect ARGUMENTS` installed while another unit depends on
+/// it, even while the dependent unit restarts.
 pub(super) fn plan_unit(plan: &mut Plan, unit: &str, redirect: &str, arguments: &str) {
     let service = if accepts("flags owner;") || !is_possible() {
         format!("Type=notify\nExecStart={redirect} {arguments} --hold\nRestart=always\n")

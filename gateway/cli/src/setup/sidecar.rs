@@ -61,8 +61,8 @@ pub(super) fn unit(name: &str) -> String {
     UNIT.replace('@', &format!("@{name}"))
 }
 
-/// Returns the sidecar's configuration. In an `earlier` one, the operator's changes stay. A new one is permissive, so that
-/// existing plaintext clients keep working.
+/// Returns the sidecar's configuration, preserving the operator's edits to an `earlier` configuration. A new
+/// configuration is permissive, so that existing plaintext clients keep working.
 fn config(earlier: Option<String>, workload: &WorkloadName, addresses: Addresses, sources: &[IpNet]) -> String {
     let (name, title, Addresses { own, vip_range }) = (&workload.service_account, title(workload), addresses);
     let config = earlier.unwrap_or_else(|| {

@@ -23,10 +23,10 @@ pub(super) enum Unsuitable {
 
 /// The block that forwards the zone. `listen` has the directives that say at which addresses it listens.
 ///
-/// While no gateway answers, the cache serves names for less than the hour after which an address is given away. The mode
-/// `verify` would keep CoreDNS before 1.9.3 from starting. `denial` has the default capacity, and a minimum TTL of 0: the
-/// gateways' NXDOMAIN for a name that is not exported yet has that TTL, and is not cached. The chart's admission policy has
-/// the same text.
+/// While no gateway responds, the cache serves stale records for 50 minutes, less than the hour after which an address
+/// is reassigned. The `serve_stale` mode `verify` is omitted, because CoreDNS before 1.9.3 would not start. `denial`
+/// has the default capacity and a minimum TTL of 0, so the gateways' NXDOMAIN (TTL 0) for a name that is not exported
+/// yet is not cached. The chart's admission policy has the same text.
 pub(super) fn server_block(port: &str, listen: &str, gateways: IpAddr) -> String {
     format!(
         "{ZONE}{port} {{\n    errors\n{listen}    forward . {gateways}\n    cache 5 {{\n        serve_stale 50m\n        denial 9984 5 0\n    }}\n}}\n"

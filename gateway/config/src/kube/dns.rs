@@ -173,7 +173,8 @@ impl ClusterDns {
         }
     }
 
-    /// Whether the zone is about to work: it was written just now, or new gateways will write it (`gateways_do`).
+    /// Whether DNS forwarding for the zone is still being set up: the configuration was written recently, or newly
+    /// installed gateways will write it (`gateways_configure`).
     pub async fn is_loading(&self, gateways_do: bool) -> bool {
         let is_recent = |Time(at): &Time| Timestamp::now().as_second() - at.as_second() < LOADED_WITHIN_SECS;
         let (Ok(service), Ok(address)) = (self.service().await, self.service_address().await) else { return false };

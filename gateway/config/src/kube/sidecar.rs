@@ -7,7 +7,7 @@ use super::INJECT_LABEL;
 
 /// The sidecar's container.
 pub const SIDECAR_CONTAINER: &str = "isthmus-proxy";
-/// The annotation of pods that their node's agent redirects, and its value.
+/// The annotation, as key and value, that marks pods whose traffic the node agent redirects.
 pub const REDIRECTED_BY_NODE: (&str, &str) = ("isthmus.dev/redirected-by", "node");
 /// The namespace of the nodes' agents, and the name of their DaemonSet.
 pub const NODE_AGENT: &str = "isthmus-node";

@@ -2,8 +2,9 @@
 //! no common order of precedence.
 //!
 //! On a service port, the first kind in the order of [`RouteKind`] wins (GEP-1294). On a gateway, a trusted namespace
-//! wins, and then the older route. A team's route displaces another namespace's only for the very same host, or an edit
-//! to a wildcard would take the hosts of all younger routes.
+//! wins, and then the older route. A route of an untrusted namespace displaces a route of another namespace only if
+//! their hosts are identical. Otherwise, adding a wildcard to an old route would take over the hosts of all newer
+//! routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

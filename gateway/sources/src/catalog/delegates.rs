@@ -15,7 +15,8 @@ use super::grants::Grants;
 use crate::object::ObjectKey;
 use crate::object::virtual_service::merge::merged;
 
-/// A rule of a few bytes stands for all rules of its delegate, and each copy takes a kilobyte or more.
+/// Limits the rules copied from delegates. A delegating rule of a few bytes expands to all rules of its delegate, and
+/// each copy takes a kilobyte or more.
 const COPIES: SharedLimit = SharedLimit { limit: 20_000, unit: "rules of delegates" };
 
 type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
@@ -28,7 +29,7 @@ pub(super) fn resolve(routes: &mut Routes, grants: &Grants<'_>, errors: &mut Vec
         delegates.map(|(_, delegate)| delegate.rules.len()).sum::<usize>()
     };
     let admitted = COPIES.admit(roots.clone().map(|(name, route)| (&name.name.namespace, name, copies(name, route))));
-    // A delegate's author needs the permissions too, or it would borrow those of the root.
+    // A delegate needs its own ReferenceGrants. Otherwise it could use the permissions of the root VirtualService.
     let mut permitted: BTreeMap<&RouteName, Arc<[Rule]>> = BTreeMap::new();
     for (name, route) in roots {
         let mut reasons = BTreeSet::new();
@@ -69,7 +70,8 @@ fn find_delegate<'a>(
     })
 }
 
-/// Returns `rules` with those of their delegates. `rules_of` returns a delegate's, or the reason why it cannot be used.
+/// Replaces each delegating rule with its delegate's rules. `rules_of` returns a delegate's rules, or the reason why
+/// the delegate cannot be used.
 fn expand(
     rules: &[Rule],
     mut rules_of: impl FnMut(&NamespacedName) -> Result<Arc<[Rule]>, String>,

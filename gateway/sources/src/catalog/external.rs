@@ -1,8 +1,8 @@
 //! Joins ServiceEntries with their workloads, and with the VirtualServices and DestinationRules for their hosts.
 //!
-//! A host with rules becomes an entry of its own, and one more for each namespace whose clients follow other rules. A
-//! data plane then finds everything about a call in the one entry that it looks up. A few wildcards and rules multiply
-//! to many entries, so these are counted against their namespace's share before they are made.
+//! Each host with rules gets its own entry, plus one entry for each client namespace that has different rules. A data
+//! plane therefore needs only one lookup per call. A few wildcards and rules can expand to many entries, so entries are
+//! counted against their namespace's share before they are built.
 
 mod rules;
 
@@ -23,21 +23,23 @@ use super::traffic::DestinationRule;
 use crate::object::{EntryRecord, ObjectKey, RuleHost};
 
 const ENTRIES: SharedLimit = SharedLimit { limit: ENTRIES_MAX, unit: "ServiceEntries" };
-/// The entries that are tried. A rule that changes nothing for a client makes none, which shows only then.
+/// Limits the candidate entries that are built. It exceeds [`ENTRY_LIMIT`] because a candidate is discarded if its
+/// rules turn out to change nothing for the client.
 const TRIED: SharedLimit = SharedLimit { limit: 4 * ENTRIES_MAX, ..ENTRIES };
 
 type Entries = OrdMap<NamespacedName, Arc<ExternalHost>>;
 
-/// A ServiceEntry as some clients see it. It is used whole or not at all, so that no host is called without its rules.
+/// A ServiceEntry expanded for one client namespace, or for all other clients. An expansion is admitted or omitted as a
+/// whole, so that no host is called without its rules.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 struct Expansion<'a> {
-    /// The namespace of the clients; `None` for all that have no rules of their own.
+    /// The client namespace; `None` for all namespaces without rules of their own.
     client: Option<&'a Label>,
     key: &'a ObjectKey,
 }
 
 impl<'a> Expansion<'a> {
-    /// Returns the namespace whose share it uses.
+    /// Returns the namespace that this expansion is counted against.
     fn namespace(&self) -> &'a Label {
         self.client.unwrap_or(&self.key.namespace)
     }
@@ -50,7 +52,7 @@ impl<'a> Expansion<'a> {
     }
 }
 
-/// Returns the entries of a catalog.
+/// Expands the ServiceEntries with their DestinationRules and VirtualServices into the catalog's external hosts.
 pub(super) fn resolve<'a>(
     entries: &[(&'a ObjectKey, &'a EntryRecord)],
     destinations: &[DestinationRule<'a>],
@@ -83,7 +85,7 @@ pub(super) fn resolve<'a>(
     resolved
 }
 
-/// Returns the expansions that may be tried, by the most entries that each can make. Reports the others.
+/// Returns the expansions whose worst-case entry count fits [`CANDIDATE_LIMIT`], and reports errors for the rest.
 fn within_limit<'a>(
     entries: &[(&'a ObjectKey, &'a EntryRecord)],
     rules: &Rules<'a>,

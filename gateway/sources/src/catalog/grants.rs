@@ -1,7 +1,8 @@
 //! Cross-namespace backends of routes, which need a ReferenceGrant.
 //!
-//! Istio has no ReferenceGrants. A VirtualService needs one only at a gateway, which would publish the backend and call
-//! it with the identity of the ingress. Sidecars call with their own, and trusted namespaces need none.
+//! Istio has no ReferenceGrants. A VirtualService needs a grant only at a gateway, which would publish the backend and
+//! call it with the identity of the ingress. No grant is needed at sidecars, which call with their own identity, or for
+//! trusted namespaces.
 
 use std::sync::Arc;
 
@@ -28,7 +29,7 @@ pub(crate) fn needs_grant(RouteName { kind, name }: &RouteName, route: &HttpRout
         && backends.any(|backend| is_elsewhere(&name.namespace, route.only_parent.as_ref(), backend))
 }
 
-/// Whether a backend is a Service of another namespace, and not the one that the client `called`.
+/// Whether a backend is a Service outside the namespace `own`, other than the Service that the client `called`.
 fn is_elsewhere(own: &Label, called: Option<&ServiceName>, backend: &Backend) -> bool {
     backend.service.namespace != *own
         && backend.external.is_none()
@@ -37,7 +38,7 @@ fn is_elsewhere(own: &Label, called: Option<&ServiceName>, backend: &Backend) ->
 }
 
 impl Grants<'_> {
-    /// Replaces each backend of a route that is not permitted by an invalid one.
+    /// Replaces each backend that the route is not permitted to use with [`Backend::invalid`].
     pub(super) fn enforce(&self, name: &RouteName, route: &mut Arc<HttpRoute>, errors: &mut Vec<ReferenceError>) {
         if !needs_grant(name, route) {
             return;
@@ -59,7 +60,7 @@ impl Grants<'_> {
         }
     }
 
-    /// Returns `rules`, in which each backend that the route `name` may not use is an invalid one.
+    /// Returns `rules` with [`Backend::invalid`] in place of each backend that the route `name` may not use.
     pub(super) fn permitted(
         &self,
         name: &RouteName,

@@ -108,8 +108,8 @@ impl Policies<'_> {
         catalog.egress = sidecars.collect();
     }
 
-    /// In Istio, a narrower Sidecar replaces a wider one. Here it inherits a policy that it does not state, and only a trusted
-    /// namespace can lift that of the mesh.
+    /// Whether a Sidecar's effective `outboundTrafficPolicy` is `REGISTRY_ONLY`. Unlike in Istio, a Sidecar without
+    /// that field inherits it from the wider scope, and only a trusted namespace can relax the mesh-wide policy.
     fn is_registry_only(&self, key: &ObjectKey, own: &SidecarRecord, trusted: &TrustedNamespaces) -> bool {
         let oldest = |is_meant: &dyn Fn(&ObjectKey) -> bool| {
             let wide = self.sidecars.iter().filter(|(key, one)| is_meant(key) && one.labels.is_empty());
@@ -143,7 +143,7 @@ impl Policies<'_> {
         let mut narrower_than: BTreeMap<_, Arc<[Selector]>> = BTreeMap::new();
         let policies = scopes.iter().filter_map(|(key, record, selects)| {
             let (says, scope) = (record.rules(self.inherited_mode(key, record))?, Scope::of(key, record));
-            // Shared, or the policies of a namespace would take memory by the square of their number.
+            // Share the selector list, or memory would grow quadratically with the number of policies in a namespace.
             let narrower = narrower_than.entry((scope, &key.namespace)).or_insert_with(|| {
                 let narrower = scopes.iter().filter(|(other, narrower, _)| {
                     Scope::of(other, narrower) > scope && (scope == Scope::Mesh || other.namespace == key.namespace)

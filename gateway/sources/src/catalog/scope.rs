@@ -36,7 +36,7 @@ pub(super) struct Workloads<'a> {
     pub(super) slices: BTreeMap<&'a Label, Vec<&'a SliceRecord>>,
 }
 
-/// The accounts of the waypoints that Services are behind.
+/// Maps each Service that uses a waypoint to the waypoint's service account.
 pub(super) type Waypoints = BTreeMap<ServiceName, WorkloadName>;
 
 type Addresses<'a> = BTreeMap<&'a Label, BTreeSet<IpAddr>>;
@@ -98,8 +98,8 @@ impl<'a> Workloads<'a> {
         selected
     }
 
-    /// As [`selectors_for`](Self::selectors_for), for policies that admit callers. These apply to a Service only at its
-    /// target ports, and belong to its waypoint if it has one.
+    /// Like [`selectors_for`](Self::selectors_for), but for access policies. An access policy applies to a Service only
+    /// at its target ports, and is attached to the Service's waypoint, if any.
     pub(super) fn access_selectors_for(
         &self,
         key: &ObjectKey,
@@ -121,7 +121,7 @@ impl<'a> Workloads<'a> {
         named.chain(behind).map(|(selector, waypoint)| at_ports(selector).behind(waypoint)).collect()
     }
 
-    /// Returns the waypoints of Services: those that labels name, and those that the `targets` of policies suggest.
+    /// Returns the waypoint of each Service, taken from labels or inferred from the `targets` of policies.
     pub(super) fn waypoints<'t>(&self, targets: impl Iterator<Item = (&'t Label, &'t Target)>) -> Waypoints {
         let (mut found, mut asked) = (Waypoints::new(), BTreeSet::new());
         for (own, target) in targets.filter(|(_, target)| target.pods.is_none()) {
@@ -212,7 +212,8 @@ impl<'a> Workloads<'a> {
         });
         let mut services: Vec<_> =
             all.clone().filter_map(|(name, used)| Some((name, used.filter(is_wanted)?))).collect();
-        // `istioctl waypoint apply --enroll-namespace` labels the namespace, and manifests rarely show that.
+        // Guess that the whole namespace uses the waypoint: `istioctl waypoint apply --enroll-namespace` sets a
+        // namespace label, which manifests rarely include.
         if let Waypoint::Named(guessed) = waypoint
             && guessed.contains("waypoint")
             && services.is_empty()
@@ -229,14 +230,15 @@ impl<'a> Workloads<'a> {
         }
         let services = services.into_iter().map(|(name, used)| (Selector::Service(name.clone()), used));
         let pods = pods.into_iter().flat_map(|(used, addresses)| by_address(addresses).map(move |one| (one, used)));
-        // Istio names a waypoint's account after its Gateway. A name that no account can have still makes a layer.
+        // Istio names a waypoint's service account after its Gateway. An invalid account name gets a placeholder, so
+        // that the waypoint's policies still form a separate layer.
         let account =
             |home, name| format!("{home}/{name}").parse().or_else(|_| format!("{own}/isthmus-unnamed").parse()).ok();
         services.chain(pods).map(|(selector, (home, name))| (selector, account(home, name))).collect()
     }
 }
 
-/// Returns the namespace and the name of the waypoint that the labels of an object of `namespace` name.
+/// Returns the namespace and name of the waypoint that `labels` select. The namespace defaults to `namespace`.
 fn used_waypoint<'a>(namespace: &'a Label, labels: &'a Labels) -> Option<(&'a str, &'a str)> {
     Some((labels.get(WAYPOINT_NAMESPACE).map_or(namespace.as_str(), String::as_str), labels.get(USE_WAYPOINT)?))
 }

@@ -18,9 +18,9 @@ use super::ReferenceError;
 use super::scope::Workloads;
 use crate::object::{DestinationRecord, ObjectKey, RuleHost, SubsetRecord};
 
-/// A rule for a wildcard is copied for each Service beside it.
+/// Limits the copies of wildcard DestinationRules: such a rule is copied for each Service that it covers.
 const COPIES: SharedLimit = SharedLimit { limit: 1_000_000, unit: "copies of DestinationRules for wildcards" };
-/// The copies that each subset of such a rule counts as: it has labels, addresses and a policy of its own.
+/// The cost of one subset of a wildcard rule, in copies. A subset has its own labels, addresses and policy.
 const COPIES_PER_SUBSET: usize = 16;
 
 /// A DestinationRule with its key.

@@ -29,8 +29,8 @@ pub(super) fn salvage_manifest(chunk: &Chunk<'_>) -> Value {
     manifest
 }
 
-/// Salvages a document that is valid YAML, but no valid object. A name or namespace in its right place wins over one that
-/// the text has elsewhere.
+/// Salvages a document that is valid YAML but not a valid object. `metadata.name` and `metadata.namespace` take
+/// precedence over a name or namespace found elsewhere in the text.
 pub(super) fn complete(parsed: &Value, chunk: &Chunk<'_>) -> Value {
     let mut manifest = salvage_manifest(chunk);
     for field in ["name", "namespace"] {
@@ -41,7 +41,8 @@ pub(super) fn complete(parsed: &Value, chunk: &Chunk<'_>) -> Value {
     manifest
 }
 
-/// Returns the cause of a syntax error if it is a common one, which the parser's message does not name.
+/// Returns the line and description of a common mistake, such as a merge conflict marker, that the parser's message
+/// would not name.
 pub(super) fn common_cause(chunk: &Chunk<'_>) -> Option<(u32, &'static str)> {
     let find = |is_it: fn(&str) -> bool, cause| Some((chunk.content_lines().find(|(_, line)| is_it(line))?.0, cause));
     let is_conflict = |line: &str| line.starts_with("<<<<<<<") || line.starts_with(">>>>>>>");

@@ -17,7 +17,7 @@ fn names(reading: &ParsedFile) -> Vec<&str> {
     reading.accepted.iter().map(|accepted| accepted.key.name.as_str()).collect()
 }
 
-/// Returns the line and reason of the only problem in a reading.
+/// Returns the line and reason of the only problem in a parsed file.
 fn problem(reading: &ParsedFile) -> (u32, &str) {
     assert_eq!(reading.problems.list.len(), 1, "{:?}", reading.problems);
     let problem = &reading.problems.list[0];

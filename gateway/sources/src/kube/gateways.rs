@@ -32,11 +32,11 @@ pub const INGRESS: &str = "isthmus";
 pub const CONTROLLER: &str = "isthmus.dev/gateway";
 /// The Service that gateways share.
 pub const SHARED_SERVICE: &str = "isthmus-ingress";
-/// The annotation of a Service for clients from outside: `namespace/name` of its Gateway, or [`ISTIO_ONLY`].
+/// The annotation of an ingress Service that names its Gateway: `namespace/name`, or [`ISTIO_ONLY`].
 pub const SERVES: &str = "isthmus.dev/serves";
-/// The annotation of such a Service with the claims of its listeners, separated by spaces.
+/// The annotation of an ingress Service that lists the hosts and ports claimed by its listeners, separated by spaces.
 pub const CLAIMS: &str = "isthmus.dev/hosts";
-/// Says that the shared Service is only for Istio's Gateways.
+/// The value of [`SERVES_ANNOTATION`] when the shared Service serves only Istio Gateways.
 pub const ISTIO_ONLY: &str = "istio";
 const GROUP: &str = "gateway.networking.k8s.io";
 

@@ -26,11 +26,12 @@ pub const IMPORT_NAME_LABEL: &str = "isthmus.dev/import-name";
 pub const IMPORT_NAMESPACE_LABEL: &str = "isthmus.dev/import-namespace";
 /// The label with the name of the service that an alias belongs to.
 pub const ALIAS_OF_LABEL: &str = "isthmus.dev/alias-of";
-/// The label with the cluster whose instances an alias means.
+/// The label with the cluster that an alias Service routes to.
 pub const ALIAS_CLUSTER_LABEL: &str = "isthmus.dev/alias-cluster";
-/// The label with the host name of the one instance that an alias means.
+/// The label with the host name of the single instance that an alias Service routes to.
 pub const ALIAS_HOST_LABEL: &str = "isthmus.dev/alias-host";
-/// With the value `enabled` on a namespace, the chart's admission policy lets gateways add themselves to its Services.
+/// A namespace label. If it is `enabled`, the chart's admission policy lets gateways add themselves as endpoints of the
+/// namespace's Services.
 pub(super) const DIVERT_LABEL: &str = "isthmus.dev/divert";
 
 impl Watcher {

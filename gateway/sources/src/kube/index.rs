@@ -38,7 +38,7 @@ pub(super) enum Watched {
 }
 
 impl Watched {
-    /// The kind of its objects, as manifests name it. `None` for objects that gateways write.
+    /// Returns the `kind` of the watched objects, or `None` if gateways write them rather than users.
     pub(super) fn kind_of_users(self) -> Option<String> {
         match self {
             Self::Objects(kind) => Some(served(kind).1.to_owned()),
@@ -81,7 +81,7 @@ pub(super) enum Change {
     ListEnds(Watched),
     /// The watch failed and is retried (`Some`), or has recovered (`None`).
     Failed(Watched, Option<String>),
-    /// The labels and annotations of a watch's objects that have no effect.
+    /// Warnings about labels and annotations on the watched objects that have no effect.
     Mistakes(Watched, BTreeSet<String>),
 }
 
@@ -137,7 +137,7 @@ pub(super) struct Index {
     rules_changed: bool,
     failures: BTreeMap<Watched, String>,
     mistakes: BTreeMap<Watched, BTreeSet<String>>,
-    /// The objects, including those of the ingress.
+    /// The number of objects per namespace, including ingress objects.
     shares: Shares,
     pod_shares: Shares,
     overflow: Overflow,
@@ -150,13 +150,13 @@ impl Index {
         Self { trusted, ..Self::default() }
     }
 
-    /// Sets the operator's choice of addresses for Gateways.
+    /// Sets whether Gateways share one address or get separate addresses.
     pub(super) fn with_sharing(mut self, sharing: Option<IngressSharing>) -> Self {
         self.ingress.sharing = sharing;
         self
     }
 
-    /// Leaves the hosts of routes with the namespaces that had them in the catalog of the last run.
+    /// Restores which namespace owns each route host from the catalog of the previous run.
     pub(super) fn after(self, before: &LocalCatalog) -> Self {
         Self { route_hosts: RouteHosts::served_by(&before.routes), ..self }
     }
@@ -264,7 +264,8 @@ impl Index {
         }
         let known = self.objects.entry(key.clone()).or_default();
         let mut remarks: Vec<_> = warnings.into_iter().map(|warning| (Severity::Warning, warning)).collect();
-        // The last valid version keeps its own gateways: its backends were not checked for others.
+        // While the last valid version stays in use, keep its parent gateways: its backends were not checked for the
+        // new parents.
         let parents = if object.is_err() && known.was_valid { known.parents.clone() } else { parents };
         known.was_valid |= object.is_ok();
         let next = match object {
@@ -400,7 +401,7 @@ impl Index {
         let asking = || {
             routes.iter().filter_map(|(name, route)| {
                 let parents = self.objects.get(&ObjectKey::of_route(name))?.parents.as_slice();
-                // Sidecars follow the rules for an egress gateway themselves.
+                // Skip VirtualServices for egress gateways: sidecars apply those rules themselves.
                 let is_for_gateways = name.kind != RouteKind::Virtual || route.names_gateways;
                 (is_for_gateways && !parents.is_empty()).then_some((name, &**route, parents))
             })

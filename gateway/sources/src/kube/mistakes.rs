@@ -1,4 +1,4 @@
-//! The labels and annotations without effect among the objects of one watch. Pure.
+//! Collects warnings about labels and annotations that have no effect, for the objects of one watch. Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -7,10 +7,10 @@ use kube::{Resource, ResourceExt};
 
 use crate::annotations;
 
-/// The most objects with mistakes that are kept for one namespace, and the most findings that a watch reports.
+/// Bounds both the objects with findings that are kept per namespace, and the findings that a watch reports.
 const OBJECTS_MAX: usize = 100;
 
-/// The findings for the objects of one kind.
+/// The findings about ineffective labels and annotations on the objects of one kind.
 pub(super) struct Mistakes {
     kind: String,
     /// The findings by namespace and name.
@@ -37,7 +37,7 @@ impl Mistakes {
     fn check(&self, object: &impl Resource) -> Vec<String> {
         let named = |reason| {
             let namespace = object.namespace().map(|namespace| namespace + "/").unwrap_or_default();
-            // The pods of a workload share one finding.
+            // Prefer `generateName`, so that all pods of a workload produce the same finding.
             let name =
                 object.meta().generate_name.as_ref().map_or_else(|| object.name_any(), |start| format!("{start}*"));
             format!("{} {namespace}{name}: {reason}", self.kind)
@@ -57,7 +57,8 @@ impl Mistakes {
         has_changed
     }
 
-    /// Namespaces take turns, so that none hides the findings of another.
+    /// Returns up to `OBJECTS_MAX` findings, taken round-robin from the namespaces so that no namespace crowds out
+    /// another.
     fn list(&self) -> BTreeSet<String> {
         let turns = self
             .found

@@ -1,7 +1,7 @@
-//! The namespaces whose objects found no room in the index.
+//! Tracks the namespaces whose objects were dropped because the index reached its limit.
 //!
-//! The names of those objects are not kept, because they would take the memory that the limit saves. So only a new list
-//! shows that none is missing any more.
+//! The names of dropped objects are not kept, because they would use the memory that the limit saves. Only a relist can
+//! therefore show that a namespace is complete again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -14,19 +14,20 @@ use isthmus_model::rules::tenancy::is_root;
 use super::index::Watched;
 use crate::shares::{POLICIES_ASSURED, left_out};
 
-/// The name of the policy that closes a namespace. No Kubernetes object has a slash in its name.
+/// The name of the deny-all policy for a namespace with dropped policies. The slash prevents collisions with Kubernetes
+/// object names.
 const CLOSING: &str = "limit/too-many-policies";
 
-/// The namespaces that lack objects, by the watch that reported them.
+/// The namespaces with dropped objects, by watch.
 #[derive(Debug, Default)]
 pub(super) struct Overflow {
     lacking: BTreeMap<Watched, BTreeSet<Label>>,
-    /// The namespaces that lacked objects before the list that is running.
+    /// The namespaces that had dropped objects before the current relist began.
     before_list: BTreeMap<Watched, BTreeSet<Label>>,
 }
 
 impl Overflow {
-    /// Notes that an object was left out. Returns whether that is news.
+    /// Records that an object was dropped. Returns `true` if it is the first for this namespace and watch.
     pub(super) fn record(&mut self, namespace: &Label, watched: Watched) -> bool {
         self.lacking.entry(watched).or_default().insert(namespace.clone())
     }
@@ -35,12 +36,12 @@ impl Overflow {
         self.before_list.entry(watched).or_default().extend(self.lacking.remove(&watched).into_iter().flatten());
     }
 
-    /// Returns whether a namespace may have got its objects back.
+    /// Ends a relist. Returns whether any namespace was incomplete before it, and so may be complete now.
     pub(super) fn end_list(&mut self, watched: Watched) -> bool {
         self.before_list.remove(&watched).is_some_and(|namespaces| !namespaces.is_empty())
     }
 
-    /// Returns the namespaces that lack objects, with whether policies are among them.
+    /// Returns the namespaces with dropped objects. The value is `true` if a policy was dropped.
     fn namespaces(&self) -> BTreeMap<&Label, bool> {
         let mut all = BTreeMap::new();
         for (watched, namespaces) in self.lacking.iter().chain(&self.before_list) {
@@ -50,7 +51,7 @@ impl Overflow {
         all
     }
 
-    /// Returns policies that close the workloads and `gateways` which a missing policy may have protected.
+    /// Returns deny-all policies for the workloads and `gateways` that a dropped policy may have protected.
     pub(super) fn closing_policies(&self, gateways: &[&NamespacedName]) -> Vec<(NamespacedName, AuthorizationPolicy)> {
         let close = |namespace: &Label| {
             let own = gateways.iter().filter(|gateway| gateway.namespace == *namespace);

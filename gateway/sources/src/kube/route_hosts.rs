@@ -13,7 +13,7 @@ use super::index::Routes;
 use crate::catalog::ReferenceError;
 use crate::object::ObjectKey;
 
-/// The hosts that the routes of each namespace are served for.
+/// The hosts that each namespace's routes currently serve at the ingress.
 #[derive(Debug, Default)]
 pub(super) struct RouteHosts(BTreeSet<(Label, HostPattern)>);
 
@@ -23,9 +23,10 @@ impl RouteHosts {
         Self(claims.map(|(name, host)| (name.name.namespace.clone(), host.clone())).collect())
     }
 
-    /// Detaches routes of untrusted namespaces from that ingress if another namespace has one of their hosts: a longer
-    /// path or a more specific name would take its requests. Trusted namespaces come first, then those that are served
-    /// for the host already, then the older routes. Call this before routes are attached to Gateways.
+    /// Detaches a route of an untrusted namespace from the ingress if another namespace owns one of its hosts, because
+    /// a longer path or a more specific name would take the owner's requests. Ownership goes to trusted namespaces,
+    /// then to namespaces that already serve the host, then to older routes. Call this before routes are attached to
+    /// Gateways.
     pub(super) fn settle(&mut self, routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<ReferenceError> {
         let is_trusted = |name: &RouteName| trusted.contains(&name.name.namespace);
         let mut ranked: Vec<_> = at_ingress(routes).collect();
@@ -121,7 +122,7 @@ mod tests {
         }
         assert_eq!((routes[&name("other/tls")].parents.len(), errors.len()), (0, 4));
 
-        // An edit of an older route takes no host, neither in this run nor in the next.
+        // Editing an older route must not take over another namespace's host, before or after a restart.
         for mut served in [RouteHosts::served_by(&routes), served] {
             for (hosts, is_attached) in [("other.example.com", false), ("*.example.com", false), ("*.com", true)] {
                 let mut edited = written.clone();

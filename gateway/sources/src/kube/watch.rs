@@ -165,15 +165,15 @@ impl Watcher {
                 endpoint_slice::convert(slice, &self.options, warnings).map(Object::EndpointSlice)
             })
         };
-        // Slices without the first label belong to other software, or to imported services. The gateways' own lead to
-        // the gateways: as instances, they would pass a call between two clusters for ever.
+        // Slices without a service-name label belong to other software or to imported services. Slices that Isthmus
+        // manages point to the gateways: treating those as instances would loop calls between two clusters.
         let config =
             watcher_config().labels("kubernetes.io/service-name,endpointslice.kubernetes.io/managed-by!=isthmus.dev");
         let config = config.fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
         let _ = self.watch_objects(Kind::EndpointSlice, watch(api, config).backoff(Pauses::default()), read).await;
     }
 
-    /// Watches all pods: policies and subsets also select those without a sidecar by their labels.
+    /// Watches all pods, because policies and subsets also select pods without a sidecar by label.
     pub(super) async fn watch_pods(self) {
         let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Pod>(&());
         let api: Api<WatchedPod> = Api::all_with(self.client.clone(), &resource);

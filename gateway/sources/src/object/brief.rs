@@ -43,21 +43,21 @@ struct Brief {
     /// Whether the connections to an instance end when it leaves the service.
     #[serde(default)]
     close_connections: bool,
-    /// Whether calls leave a cluster that is alive and worse than another.
+    /// Whether calls fail over from a cluster that is reachable but is slower or fails more often than another.
     #[serde(default = "yes")]
     brownout_failover: bool,
     share: Option<Value>,
     priority: Option<Value>,
-    /// Whether the cluster's instances have a name of their own.
+    /// Whether this cluster's instances also get a cluster-specific DNS name.
     cluster_name: Option<bool>,
-    /// The other clusters that may call the instances. Without a value, none may.
+    /// The other clusters that may call the instances. An explicit null allows no other cluster.
     #[serde(default, deserialize_with = "also_null")]
     export_to: Option<Value>,
     /// The service account in the instances' certificates. Defaults to the service's name.
     service_account: Option<String>,
 }
 
-/// A port number. Templates often put it in quotes.
+/// A port number, written as an integer or a string, because templates often quote it.
 #[derive(Deserialize, Serialize)]
 #[serde(try_from = "Value")]
 struct Port(NonZeroU16);

@@ -45,7 +45,7 @@ pub(crate) struct DestinationRecord {
     pub(crate) subsets: Vec<SubsetRecord>,
     /// The namespaces whose clients may follow the rule; `None` for all.
     pub(crate) clients: Option<Arc<[Label]>>,
-    /// The localities that it names, also for the clients of other clusters.
+    /// All localities that the rule names, including in settings for the clients of other clusters.
     pub(crate) localities: Vec<LocalityShare>,
     /// The creation time, in seconds since the Unix epoch.
     pub(crate) created: i64,
@@ -144,7 +144,7 @@ fn policy(
         let idle = pool.http.idle_timeout.as_deref().map(|time| duration("idleTimeout", time)).transpose()?;
         // In Istio, 0 means for ever. The data plane has its own maximum.
         policy.idle_timeout = idle.map(|idle| if idle.is_zero() { Duration::from_secs(u32::MAX.into()) } else { idle });
-        // The rest of the rule stays in force, as it did while these fields had no effect.
+        // Invalid TCP settings cause only a warning, so that the rest of the rule stays in effect.
         policy.tcp = tcp_settings(&pool.tcp).map_err(|error| warnings.push(error)).unwrap_or_default();
         limit(pool, &mut policy.limits, warnings);
     }
@@ -208,7 +208,7 @@ fn tcp_settings(spec: &TcpSpec) -> Result<TcpSettings, FieldError> {
         }
         None => Keepalive::DEFAULT,
     };
-    // In Istio, 0 means for ever.
+    // In Istio, an idle timeout of 0 disables the timeout.
     Ok(TcpSettings {
         keepalive,
         idle_timeout: Some(read("idleTimeout", &spec.idle_timeout)?).filter(|idle| !idle.is_zero()),

@@ -36,7 +36,7 @@ struct Written {
 /// If the annotation is invalid.
 pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, FieldError> {
     let wrong = |reason: String| {
-        // The short form has the check in a field of its own, where it may span several lines.
+        // `path` locates the error in a short-form service, whose `health` field may span several lines.
         FieldError { path: vec!["health".to_owned()], ..FieldError::about(text, format!("health check: {reason}")) }
     };
     let written = match text.trim() {
@@ -65,7 +65,7 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
     Ok(HealthCheck { path: written.path, port: written.port, every, healthy, unhealthy })
 }
 
-/// Reads the annotation of a gateway that names the path for the health checks of DNS services and global load balancers.
+/// Reads a gateway's `isthmus.dev/health-path` annotation: the path that DNS services and global load balancers probe.
 pub(crate) fn health_path(
     annotations: &serde_json::Value,
     warnings: &mut Vec<FieldError>,

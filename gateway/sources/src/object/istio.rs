@@ -98,7 +98,7 @@ pub(super) fn duration(field: &str, text: &str) -> Result<Duration, FieldError> 
     Ok(duration)
 }
 
-/// Like [`duration`], without the limit of timeouts.
+/// Like [`duration`], but without the upper bound for timeouts.
 pub(super) fn any_duration(field: &str, text: &str) -> Result<Duration, FieldError> {
     let wrong = || FieldError::about(text, format!("{field}: {text:?} is not a duration: write 10s, 0.5s or 1m30s"));
     let (mut rest, mut millis) = (text, 0.0_f64);

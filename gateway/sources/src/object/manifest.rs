@@ -52,7 +52,8 @@ pub(super) fn typed<T: DeserializeOwned + Serialize>(
 ) -> Result<T, FieldError> {
     let object: T = serde_path_to_error::deserialize(manifest).map_err(mistyped)?;
     let mut understood = serde_json::to_value(&object).map_err(|error| FieldError::new(error.to_string()))?;
-    // Our own types keep the metadata as a map, which takes any field.
+    // This crate's types store metadata in a map that accepts any key. Remove unknown keys, so that they are reported
+    // below.
     if let Some(Value::Object(metadata)) = understood.get_mut("metadata") {
         metadata.retain(|name, _| METADATA_FIELDS.split(' ').any(|known| known == name));
     }

@@ -1,6 +1,7 @@
 //! The label of a namespace that exports its Services without a ServiceExport for each.
 //!
-//! The roles `edit` and `admin` cannot change a Namespace, so a Service's own label exports nothing by itself.
+//! A label on a Service has effect only if its Namespace is labeled too, which the RBAC roles `edit` and `admin` cannot
+//! do.
 
 use isthmus_model::service::selection::Labels;
 
@@ -18,7 +19,7 @@ pub(crate) enum Exporting {
 }
 
 impl Exporting {
-    /// Reads the labels of a namespace.
+    /// Reads the export mode from a namespace's labels. Returns `None` if the label is absent.
     pub(crate) fn of(labels: &Labels) -> Result<Option<Self>, FieldError> {
         match labels.get(EXPORT_LABEL).map(String::as_str) {
             None => Ok(None),

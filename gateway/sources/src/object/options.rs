@@ -23,7 +23,8 @@ pub struct ReadOptions {
     pub own: OwnListeners,
     /// The local cluster's trust domain, which access policies may call `cluster.local`.
     pub trust_domain: Option<TrustDomain>,
-    /// Whether `trust_domain` is made up, because files are checked without a gateway. Any other domain may then exist.
+    /// Whether `trust_domain` is a placeholder because files are checked without a gateway. Any other trust domain is
+    /// then accepted.
     pub is_federation_unknown: bool,
     /// The name by which routes refer to the ingress, if one is configured.
     pub ingress: Option<String>,

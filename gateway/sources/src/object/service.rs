@@ -18,7 +18,8 @@ use super::{FieldError, ReadOptions, health, label};
 /// is ready.
 const FAILOVER_ANNOTATION: &str = "isthmus.dev/failover";
 const CLUSTERSET: &str = "clusterset";
-/// With the value `true`, the instances are forward proxies, and get CONNECT whatever else applies to their requests.
+/// If `true`, the instances are forward proxies, and receive CONNECT requests regardless of the other rules for their
+/// requests.
 const FORWARD_PROXY_ANNOTATION: &str = "isthmus.dev/forward-proxy";
 /// With the value `true`, the TCP connections to an instance end when it leaves the Service.
 pub(super) const CLOSE_CONNECTIONS_ANNOTATION: &str = "isthmus.dev/close-connections";
@@ -51,7 +52,7 @@ pub(crate) struct ServiceRecord {
     pub(crate) subset_labels: Vec<String>,
     /// The health check of the instances.
     pub(crate) health: Option<Arc<HealthCheck>>,
-    /// The unread bytes that the instances take.
+    /// The rules for opaque traffic to the instances, such as TCP connections and CONNECT tunnels.
     pub(crate) tunnels: Option<Arc<TunnelRules>>,
 }
 

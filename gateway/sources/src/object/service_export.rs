@@ -10,11 +10,11 @@ use serde_json::{Map, Value};
 
 use super::FieldError;
 
-/// The percentage of all calls that the cluster asks for.
+/// The percentage of the service's calls that this cluster should receive.
 pub(super) const SHARE_ANNOTATION: &str = "isthmus.dev/share";
-/// The cluster's place among an active site and its standby sites.
+/// The cluster's failover priority: the lowest number is the active site, and higher numbers are standby sites.
 pub(super) const PRIORITY_ANNOTATION: &str = "isthmus.dev/priority";
-/// With the value `true`, the cluster's instances have a name of their own.
+/// If `true`, this cluster's instances also get a cluster-specific DNS name.
 pub(super) const CLUSTER_NAME_ANNOTATION: &str = "isthmus.dev/cluster-name";
 /// The other clusters that may call the instances, separated by commas.
 pub(super) const EXPORT_TO_ANNOTATION: &str = "isthmus.dev/export-to";
@@ -51,8 +51,8 @@ pub(crate) struct ExportRecord {
 }
 
 impl ExportRecord {
-    /// The stand-in for an invalid export that tries to state a share, a priority or its callers. It may be that of a standby
-    /// site, and a label of its namespace would export it to all.
+    /// Returns a restrictive fallback for an invalid export that sets a share, a priority or `export-to`. Without it, a
+    /// namespace label could export a standby site's service to all clusters.
     pub(super) fn last_resort(manifest: &Value) -> Option<Self> {
         let stated = |name: &str| manifest["metadata"]["annotations"].get(name);
         let claim = stated(SHARE_ANNOTATION).or(stated(PRIORITY_ANNOTATION)).map(|_| Claim::Share(0));
@@ -92,10 +92,11 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
     Ok(ExportRecord { labels: settings.labels, annotations: settings.annotations, ..steering })
 }
 
-/// Reads a list of clusters. An entry that cannot be read admits none: an error would leave the last, wider version in force.
+/// Parses the `export-to` list of clusters. An invalid entry is skipped with a warning, because an error would keep the
+/// previous, wider list in effect.
 fn export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
     let mut warn = |reason: String| {
-        // The path is that of the short form.
+        // `path` locates the field in a short-form service.
         let path = vec!["export_to".to_owned()];
         warnings.push(FieldError { path, ..FieldError::about("export-to", format!("export-to: {reason}")) });
     };

@@ -68,7 +68,7 @@ pub(crate) struct SidecarRecord {
     pub(crate) labels: Labels,
     pub(crate) created: i64,
     pub(crate) egress: Arc<Egress>,
-    /// Whether it states `outboundTrafficPolicy`.
+    /// Whether the Sidecar sets `outboundTrafficPolicy`.
     pub(crate) has_policy: bool,
 }
 

@@ -1,5 +1,5 @@
-//! The pages with the keys of a gateway, a sidecar and the chart. They come from the commented files that are shipped,
-//! and the programs' own parsers say whether these files have every key.
+//! Generates the reference pages for the configuration keys of the gateway, the sidecar and the chart from the shipped,
+//! commented YAML files. Checks against the programs' parsers that these files have every key.
 
 use std::collections::BTreeSet;
 use std::fmt::Write;
@@ -11,14 +11,14 @@ use serde_json::Value;
 
 use super::{ROOT, assert_is_current};
 
-/// A key of a commented file.
+/// A configuration key in a commented YAML file.
 struct Key {
     /// The last `# --- HEADING ---` before it.
     heading: String,
-    /// Its parents' names and its own. The name of a list of sections ends in `[]`.
+    /// The names of the parent keys, followed by the key's own name. The name of a list of sections ends in `[]`.
     path: Vec<String>,
     value: String,
-    /// The comment above it.
+    /// The comment above the key.
     meaning: String,
 }
 
@@ -61,14 +61,14 @@ fn read(file: &str) -> (String, Vec<Key>) {
     (introduction.replace("# ", ""), keys)
 }
 
-/// Turns the address of a page in parentheses into a link.
+/// Turns a `(docs/...)` path in a key's description into a Markdown link.
 fn with_link(meaning: &str) -> String {
     let Some((before, rest)) = meaning.split_once("(docs/") else { return meaning.to_owned() };
     let (address, after) = rest.split_once(')').expect("a closing parenthesis");
     format!("{before}([more](../{address})){after}")
 }
 
-/// Returns the page of a commented file, whose values are `column`.
+/// Renders the reference page for a commented YAML file. `column` is the heading of the value column.
 fn page(title: &str, file: &str, column: &str) -> String {
     let (introduction, keys) = read(file);
     let mut page =
@@ -84,7 +84,8 @@ fn page(title: &str, file: &str, column: &str) -> String {
     page
 }
 
-/// Returns the paths of all keys that a parser reads below `path`. It lists a section's keys when it meets an unknown one.
+/// Returns the paths of all keys that a parser accepts below `path`. Finds them by passing an unknown key, whose error
+/// lists the section's valid keys.
 fn parsed_keys(path: &[String], problems: &dyn Fn(&str) -> Vec<String>) -> BTreeSet<String> {
     let wrap = |inner: String, name: &String| match name.strip_suffix("[]") {
         Some(name) => format!("{{{name}: [{inner}]}}"),

@@ -1,6 +1,8 @@
-//! Finds by dry runs what the cluster's admission refuses. Talos and AKS Automatic enforce rules that no label shows.
+//! Uses dry runs to find objects that the cluster's admission control rejects. Talos and AKS Automatic enforce rules
+//! that no label shows.
 //!
-//! A trial can be refused for other reasons, such as a quota or the user's rights, so the message has to name the field.
+//! A dry run can also fail for other reasons, such as a quota or the user's permissions, so a rejection is reported
+//! only if its message names the tested field.
 
 use std::fmt::Debug;
 
@@ -29,7 +31,7 @@ where
     causes.iter().any(|cause| status.message.to_lowercase().contains(cause)).then_some(status.message)
 }
 
-/// A pod that meets the level `restricted`, apart from these capabilities.
+/// Returns a pod spec that meets the Pod Security level `restricted`, except that it adds `capabilities`.
 fn pod(capabilities: &[&str]) -> Value {
     let security = json!({
         "runAsNonRoot": true,
@@ -45,13 +47,14 @@ pub(super) async fn refuses_redirection(client: &Client, namespace: &str) -> boo
     refusal::<Pod>(client, namespace, pod(&["NET_ADMIN"]), &["capabilit", "net_admin", "baseline"]).await.is_some()
 }
 
-/// The finding for such a namespace. `install` is the command that applies the chart.
+/// Returns the warning for a namespace that forbids the redirecting init container. `install` is the command that
+/// applies the chart.
 pub(super) fn needs_agents(namespace: &str, install: &str) -> Finding {
     let what = format!("pod security of namespace {namespace} forbids the redirection, which needs NET_ADMIN");
     warning(what, format!("{install} --set inject.redirectBy=node"))
 }
 
-/// Tries the toleration that the node agents have by default.
+/// Returns a warning if the cluster rejects pods that tolerate every taint, as the node agents do by default.
 pub(super) async fn tolerations(client: &Client, namespace: &str) -> Option<Finding> {
     let mut spec = pod(&[]);
     spec["tolerations"] = json!([{ "operator": "Exists" }]);
@@ -60,7 +63,8 @@ pub(super) async fn tolerations(client: &Client, namespace: &str) -> Option<Find
     Some(warning(what, "list your nodes' taints in inject.agentTolerations: see docs/how-to/platforms.md"))
 }
 
-/// Tries a copy of a Service of `namespace`. The Services of the chart and of Gateways all select the gateways' pods.
+/// Returns a warning if the cluster rejects a Service with the same selector as an existing Service in `namespace`. The
+/// Services of the chart and of Gateways all select the gateways' pods.
 pub(super) async fn selectors(client: &Client, namespace: &str) -> Option<Finding> {
     const SERVICES_READ: u32 = 20;
     let services =

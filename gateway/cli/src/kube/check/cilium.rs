@@ -1,4 +1,4 @@
-//! Finds the settings that Cilium needs, which is also GKE's Dataplane V2.
+//! Checks the settings that Isthmus needs on clusters with Cilium, including GKE's Dataplane V2.
 
 use std::collections::BTreeMap;
 
@@ -15,7 +15,8 @@ use super::{Finding, installed_config, warning};
 /// The first minor versions in which a terminating endpoint can become ready, and in which `endPort` is sure to apply.
 const REVIVES_ENDPOINTS_SINCE: u32 = 18;
 const PORT_RANGES_SINCE: u32 = 17;
-/// The names of the agents' DaemonSet. Google builds its own agent, whose version tells little.
+/// The names of the Cilium agent's DaemonSet, upstream and on GKE. Google builds its own agent, whose version says
+/// little about its features.
 const AGENTS: &str = "cilium";
 const GKE_AGENTS: &str = "anetd";
 
@@ -49,7 +50,8 @@ async fn version(client: &Client) -> Option<u32> {
     Some(image.split(':').find_map(minor).unwrap_or(0))
 }
 
-/// Detects the translation of Service addresses in `connect()`.
+/// Returns a warning if Cilium's socket load balancer translates Service addresses in `connect()`, before sidecars see
+/// them.
 async fn translation(client: &Client) -> Option<Finding> {
     let maps = Api::<ConfigMap>::all(client.clone()).list(&named("cilium-config")).await.ok()?;
     let what = "Cilium translates the addresses of Services before sidecars see them, so routes and failover do not apply to calls";
@@ -57,7 +59,8 @@ async fn translation(client: &Client) -> Option<Finding> {
     maps.into_iter().filter_map(|map| map.data).any(|data| translates_in_pods(&data)).then(|| warning(what, remedy))
 }
 
-/// Replacing kube-proxy turns the translation on, whatever `bpf-lb-sock` says (`pkg/kpr/kpr.go`).
+/// Whether Cilium's socket load balancer is active in pods. The kube-proxy replacement enables it regardless of
+/// `bpf-lb-sock` (`pkg/kpr/kpr.go`).
 fn translates_in_pods(config: &BTreeMap<String, String>) -> bool {
     let is_on = |key: &str| config.get(key).is_some_and(|value| ["true", "strict"].contains(&value.as_str()));
     (is_on("kube-proxy-replacement") || is_on("bpf-lb-sock")) && !is_on("bpf-lb-sock-hostns-only")

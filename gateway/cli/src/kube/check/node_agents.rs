@@ -1,4 +1,4 @@
-//! Checks that the pods which wait for their node's agent have one.
+//! Checks that node agents are running if pods depend on them for traffic redirection.
 
 use isthmus_config::kube::{NODE_AGENT, REDIRECTED_BY_NODE};
 use isthmus_sources::SIDECAR_LABEL;
@@ -15,7 +15,7 @@ impl Installation {
         Api::namespaced(self.client.clone(), NODE_AGENT).get_opt(NODE_AGENT).await
     }
 
-    /// Finds agents that do not run, and pods that were left without any.
+    /// Returns an error finding if some node agents are not ready, or if pods need a node agent and none is installed.
     pub(super) async fn node_agents(&self) -> Option<Finding> {
         if let Some(agents) = self.agents().await.ok()? {
             let status = agents.status.unwrap_or_default();

@@ -14,12 +14,12 @@ use super::{Finding, warning};
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub(super) struct Platform {
     name: &'static str,
-    /// Empty if it needs none.
+    /// The chart values as YAML; empty if the platform needs none.
     values: String,
 }
 
-/// Each platform after one of its marks, the more special ones first. A mark is part of the server's version, of an API
-/// group, of a mutating webhook's name, or of a node's name or label.
+/// The known platforms as (marker, name, chart values), most specific first. A marker is a substring of the server's
+/// version, an API group, a mutating webhook's name, or a node's name or label.
 const PLATFORMS: [(&str, &str, &str); 8] = [
     ("security.openshift.io", "OpenShift", include_str!("../../../../../deploy/chart/examples/openshift.yaml")),
     (
@@ -35,7 +35,7 @@ const PLATFORMS: [(&str, &str, &str); 8] = [
     ("kubernetes.azure.com/cluster=", "AKS", ""),
     ("+k3s", "k3s", ""),
 ];
-/// The comment before a value that only clusters with IPv6 can have.
+/// The prefix that comments out an IPv6-only value in the example files.
 const FOR_IPV6: &str = "# With IPv6: ";
 const AUTOPILOT: &str = include_str!("../../../../../deploy/chart/examples/gke-autopilot.yaml");
 
@@ -75,7 +75,7 @@ impl Platform {
         }
     }
 
-    /// The hint of `isthmus install`.
+    /// Returns the warning that `isthmus install` prints if the platform needs its own chart values.
     pub(super) fn hint(&self) -> Option<Finding> {
         let what = format!("this is {}, which needs platform-specific chart values", self.name);
         (!self.values.is_empty()).then(|| warning(what, "`isthmus check --pre` prints them"))

@@ -111,7 +111,7 @@ impl Installation {
         let (mut findings, has_agents) = (Vec::new(), matches!(self.agents().await, Ok(Some(_))));
         for namespace in self.labelled_namespaces().await? {
             let name = namespace.name_any();
-            // The label also tells users who may not create pods.
+            // Check the Pod Security label too, because the dry run needs permission to create pods.
             let is_labelled = forbids_redirection(&json!(namespace.labels())).is_some();
             if !has_agents && (is_labelled || admission::refuses_redirection(&self.client, &name).await) {
                 findings.push(admission::needs_agents(&name, &self.install()));

@@ -14,7 +14,7 @@ use super::{Finding, MCS_GROUP, admission, broken, cilium, other_importer, warni
 
 /// Kubernetes 1.30 is the first version with ValidatingAdmissionPolicy, and with exec over WebSocket.
 const MINOR_VERSION_MIN: u32 = 30;
-/// The command that remedies add their values to.
+/// The base command of suggested fixes, which append `--set` flags.
 const INSTALL: &str = "isthmus install";
 /// The versions of ServiceExports and ServiceImports that gateways read and write.
 const MCS_VERSIONS: [&str; 2] = ["v1beta1", "v1alpha1"];
@@ -43,7 +43,7 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> 
     findings.extend(other_importer(client).await);
     findings.extend(definitions(client).await);
     findings.extend(cilium::check(client, INSTALL).await);
-    // The installation's namespaces do not exist yet.
+    // Make the dry runs in `default`, because the installation's namespaces do not exist yet.
     let namespace = "default";
     findings.extend(
         admission::refuses_redirection(client, namespace).await.then(|| admission::needs_agents(namespace, INSTALL)),

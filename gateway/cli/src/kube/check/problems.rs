@@ -8,7 +8,8 @@ use crate::table::printable;
 /// The most problems that are listed individually.
 const LISTED_MAX: usize = 30;
 
-/// Returns a finding for each error and warning. `command` lists those beyond the limit.
+/// Returns a finding for each error and warning, up to `LISTED_MAX`. `command` is suggested for listing the remaining
+/// problems.
 pub(super) fn listed(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<Finding> {
     let mut serious = problems.iter().filter(|problem| problem.severity != "notice");
     // Only outages are errors: other problems, such as an API server's restart, stay listed for a minute.

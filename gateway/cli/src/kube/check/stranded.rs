@@ -1,4 +1,4 @@
-//! Gateways that wait for a node which may not come back.
+//! Finds gateway pods that are tied to a failed node, which may never recover.
 
 use isthmus_config::kube::{GATEWAY_PODS, NAMESPACE};
 use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
@@ -7,7 +7,8 @@ use kube::{Api, Client, ResourceExt};
 
 use super::{Finding, broken};
 
-/// Returns the command that replaces each such gateway. A sibling invites the new one, which keeps the name.
+/// Returns a finding, with the replacement command, for each gateway that is tied to a failed node. Another gateway of
+/// the cluster invites the replacement, which keeps the name.
 pub(super) async fn gateways(client: &Client, context: &str) -> Vec<Finding> {
     let pods =
         Api::<Pod>::namespaced(client.clone(), NAMESPACE).list(&ListParams::default().labels(GATEWAY_PODS)).await;
@@ -36,7 +37,7 @@ async fn obstacle(client: &Client, pod: &Pod) -> Option<String> {
         let conditions = node.status.and_then(|status| status.conditions).unwrap_or_default();
         conditions.iter().any(|one| one.type_ == "Ready" && one.status != "True")
     };
-    // A sibling notices long before Kubernetes does.
+    // Check the pod's `Unreachable` condition first: another gateway detects a lost node long before Kubernetes does.
     let is_lost =
         has_reason("Unreachable") || Api::<Node>::all(client.clone()).get_opt(node).await.ok()?.is_none_or(is_down);
     is_lost.then(|| format!("is on node {node}, which does not answer"))

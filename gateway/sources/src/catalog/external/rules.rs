@@ -1,4 +1,4 @@
-//! The VirtualServices and DestinationRules for external hosts, and the entries that they make of a ServiceEntry.
+//! Applies VirtualServices and DestinationRules to the hosts of a ServiceEntry.
 
 use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
@@ -18,7 +18,8 @@ use crate::catalog::scope::{Workloads, has_all};
 use crate::catalog::traffic::{DestinationRule, Followed};
 use crate::object::{EntryRecord, ObjectKey, RuleHost};
 
-/// The ports and endpoints that count as one entry where rules copy them. Each subset has a copy of its own.
+/// The number of copied ports and endpoints that is charged as one entry against the limit. Each subset needs its own
+/// copy.
 const PARTS_PER_ENTRY: usize = 64;
 
 type Route<'a> = (&'a RouteName, &'a HttpRoute);
@@ -30,7 +31,7 @@ type ByHost<T> = BTreeMap<Option<HostPattern>, Vec<T>>;
 #[derive(Default)]
 struct Summary<'a> {
     hosts: BTreeSet<HostPattern>,
-    /// The namespaces in their `exportTo`.
+    /// The namespaces that the rules list in `exportTo`.
     clients: BTreeSet<&'a Label>,
     subsets: usize,
 }
@@ -38,16 +39,16 @@ struct Summary<'a> {
 /// Summaries by namespace.
 type Summaries<'a> = BTreeMap<&'a str, (&'a Label, Summary<'a>)>;
 
-/// The rules that may be for external hosts.
+/// The DestinationRules and VirtualServices that may apply to external hosts.
 #[derive(Default)]
 pub(super) struct Rules<'a> {
     destinations: ByHost<DestinationRule<'a>>,
     routes: ByHost<Route<'a>>,
-    /// The rules for exactly one host or wildcard.
+    /// Rule summaries by the exact host or wildcard that the rules name.
     at: BTreeMap<Option<HostPattern>, Summaries<'a>>,
     /// The rules for the hosts below each wildcard.
     below: BTreeMap<HostPattern, Summaries<'a>>,
-    /// The routes that were compiled. All entries that follow one share its table.
+    /// A cache of compiled route tables, shared by all entries that use the same route.
     tables: RefCell<BTreeMap<&'a RouteName, ServiceRoutes>>,
 }
 
@@ -111,7 +112,7 @@ impl<'a> Rules<'a> {
         record.entry.hosts.iter().flat_map(|host| self.covering(host).chain(self.below.get(host)))
     }
 
-    /// Returns the namespaces whose clients may follow other rules than the rest, for a ServiceEntry of `home`.
+    /// Returns the client namespaces that may have namespace-specific rules for a ServiceEntry in namespace `home`.
     pub(super) fn consumers(&self, home: &Label, record: &EntryRecord) -> BTreeSet<&'a Label> {
         let mut named = BTreeSet::new();
         for (namespace, summary) in self.concerning(record).flat_map(BTreeMap::values) {
@@ -122,7 +123,8 @@ impl<'a> Rules<'a> {
         named
     }
 
-    /// Returns the hosts within the wildcard `host` that have rules which a client follows, by the rules' namespace.
+    /// Returns the hosts under the wildcard `host` that have rules for `client`, as one set per namespace that defines
+    /// such rules.
     fn hosts_below<'r>(
         &'r self,
         host: &HostPattern,
@@ -132,7 +134,8 @@ impl<'a> Rules<'a> {
         self.below.get(host).into_iter().flat_map(move |all| followed(all, home, client)).map(|summary| &summary.hosts)
     }
 
-    /// Returns the hosts of a ServiceEntry that have rules for all clients, or else rules only for `client`.
+    /// Returns the hosts of a ServiceEntry that have rules specific to `client`, or rules for all clients if `client`
+    /// is `None`.
     fn ruled_hosts<'r>(
         &'r self,
         home: &'r Label,
@@ -149,7 +152,8 @@ impl<'a> Rules<'a> {
         record.entry.hosts.iter().filter(move |host| self.covering(host).any(has_rules))
     }
 
-    /// Returns the most entries that [`expand`](Self::expand) makes. A large copy counts as several.
+    /// Returns an upper bound on the entries that [`expand`](Self::expand) builds. An entry with many ports or
+    /// endpoints is charged as several.
     pub(super) fn cost(&self, home: &Label, record: &EntryRecord, client: Option<&Label>) -> usize {
         let ExternalHost { hosts, ports, endpoints, .. } = &record.entry;
         let ruled = self.ruled_hosts(home, record, client).count();
@@ -173,7 +177,8 @@ impl<'a> Rules<'a> {
         for host in self.ruled_hosts(home, record, client).chain(below).collect::<BTreeSet<_>>() {
             let plain = ExternalHost { hosts: vec![host.clone()], ..record.entry.clone() };
             let usual = self.apply(home, record, &plain, None);
-            // No object has such a name. Of two entries for a namespace's clients, the one that is only theirs sorts first.
+            // `#` cannot occur in object names, so these names cannot collide. `##` sorts the entry for one client
+            // namespace before the general entry.
             match client.map(|client| (client, self.apply(home, record, &plain, Some(client)))) {
                 None if usual != plain => {
                     rest.hosts.retain(|other| other != host);
@@ -193,7 +198,8 @@ impl<'a> Rules<'a> {
         entries
     }
 
-    /// Returns `plain`, the entry for one host of a ServiceEntry of `home`, with the rules that a client follows.
+    /// Applies the rules for `client` to `plain`, the entry for one host of a ServiceEntry in namespace `home`, and
+    /// returns the result.
     fn apply(&self, home: &Label, record: &EntryRecord, plain: &ExternalHost, client: Option<&Label>) -> ExternalHost {
         let host = &plain.hosts[0];
         let destinations: Vec<_> = objects_for_host(&self.destinations, host).collect();
@@ -225,7 +231,7 @@ impl<'a> Rules<'a> {
     }
 }
 
-/// Returns the summaries of the namespaces whose rules a client follows for a host of `home`.
+/// Returns the summaries of the rules that apply when `client` calls a host defined in namespace `home`.
 fn followed<'r, 'a>(
     all: &'r Summaries<'a>,
     home: &'r Label,

@@ -1,7 +1,7 @@
-//! Listeners that cannot share a port, and hosts that belong to another namespace.
+//! Resolves port and hostname conflicts between Gateway listeners.
 //!
-//! Trusted namespaces come first, then the listeners that are served already, then the older objects. Age alone would
-//! let a team edit an old object to take the hosts of all younger ones.
+//! Precedence goes to trusted namespaces, then to listeners that are already served, then to older objects. With age
+//! alone, a team could edit an old object to take over the hosts of all newer objects.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -48,7 +48,8 @@ pub(super) fn within(gateway: &mut IngressGateway) {
     }
 }
 
-/// The [claims](IngressListener::claim) that are served, by the Gateway whose address they are at; `None` is the shared one.
+/// The [claims](IngressListener::claim) of served listeners, by the Gateway that owns the address. The key `None` is
+/// the shared address.
 pub(super) type Claims = BTreeMap<Option<NamespacedName>, BTreeSet<String>>;
 
 /// Returns the claims of the listeners that are served.
@@ -74,7 +75,7 @@ fn owner_of<'a>(name: &'a NamespacedName, gateway: &'a IngressGateway) -> &'a Na
 #[derive(Clone, Copy)]
 struct Candidate<'a> {
     object: &'a NamespacedName,
-    /// The Gateway, if `object` is a ListenerSet.
+    /// The parent Gateway if `object` is a ListenerSet, otherwise `object` itself.
     owner: &'a NamespacedName,
     listener: &'a IngressListener,
     /// The position of the object, and of the listener in it.
@@ -82,7 +83,8 @@ struct Candidate<'a> {
 }
 
 impl Candidate<'_> {
-    /// Returns the precedence at an address where these claims are served; the lowest wins.
+    /// Returns the listener's sort key; the lowest wins a conflict. `served` holds the claims already served at the
+    /// address.
     fn rank(&self, trusted: &TrustedNamespaces, served: Option<&BTreeSet<String>>) -> impl Ord + use<> {
         let namespace = &self.object.namespace;
         let (claim, host) = (self.listener.claim(namespace), self.listener.claim_to_host(namespace));
@@ -99,8 +101,8 @@ impl Candidate<'_> {
         Refusal::new(reason, format!("the {kind} {namespace}/{name} has {what}: change this listener, or attach routes to that {kind}"))
     }
 
-    /// Whether the other listener is of another team, and has some of the same hosts. One team must not get the traffic
-    /// for another team's hosts, at any port: it could pass the challenges of certificate authorities.
+    /// Whether `other` is in a different namespace and its hosts overlap with this listener's. The port is irrelevant:
+    /// a team that receives traffic for another team's host could pass a certificate authority's challenges.
     fn has_hosts_of(&self, other: &Self) -> bool {
         let hosts = self.listener.host.as_ref().zip(other.listener.host.as_ref());
         self.object.namespace != other.object.namespace
@@ -112,8 +114,8 @@ impl Candidate<'_> {
         [self, other].iter().all(|one| one.listener.protocol != Ok(ListenerProtocol::Tcp))
     }
 
-    /// Whether ListenerSets may have their hosts below this listener's: it is the Gateway's own, with a wildcard or
-    /// without a host, or one of the Gateway's or a trusted namespace without a host.
+    /// Whether this is a catch-all listener, whose hosts ListenerSets may overlap. That holds for a wildcard listener
+    /// of the Gateway itself, and for a listener without a host in the Gateway's namespace or a trusted namespace.
     fn is_default(&self, trusted: &TrustedNamespaces) -> bool {
         let namespace = &self.object.namespace;
         match &self.listener.host {
@@ -122,14 +124,16 @@ impl Candidate<'_> {
         }
     }
 
-    /// Checks a listener of another object of the same Gateway.
+    /// Returns the refusal for `other` if it conflicts with this listener. Both belong to the same Gateway, through
+    /// different objects.
     fn disputes_within(&self, other: &Self, trusted: &TrustedNamespaces) -> Option<Refusal> {
         let is_below_default = self.is_default(trusted) || other.is_default(trusted);
         let taken = (!is_below_default && self.has_hosts_of(other)).then_some(HOSTNAME_CONFLICT);
         Some(self.refusal(conflict(self.listener, other.listener, false).or(taken)?))
     }
 
-    /// Checks a listener of another Gateway at the shared address.
+    /// Returns the refusal for `other`, a listener of another Gateway, if it conflicts with this listener at the shared
+    /// address.
     fn disputes_shared(&self, other: &Self) -> Option<Refusal> {
         let may_merge = self.object.namespace == other.object.namespace || self.both_have_hosts(other);
         let taken = self.has_hosts_of(other).then_some(HOSTNAME_CONFLICT);
@@ -147,7 +151,7 @@ fn candidates(objects: &Objects) -> impl Iterator<Item = Candidate<'_>> {
     })
 }
 
-/// Returns the places of the listeners that lose against an earlier one, with the reasons.
+/// Returns the position and refusal of each listener that conflicts with a higher-ranked listener.
 fn losers<'a>(
     ranked: &[Candidate<'a>],
     disputes: impl Fn(&Candidate<'a>, &Candidate<'a>) -> Option<Refusal>,
@@ -162,7 +166,8 @@ fn losers<'a>(
     losers
 }
 
-/// Returns the gateways with the reason in each listener that is not served. `served` are the claims served so far.
+/// Resolves listener conflicts, and returns the gateways with a refusal set on each losing listener. `served` holds the
+/// claims that are currently served.
 pub(super) fn settle(mut objects: Objects, trusted: &TrustedNamespaces, served: &Claims) -> Gateways {
     let owners: BTreeMap<_, _> =
         objects.iter().map(|(name, one)| (name.clone(), (one.since, one.infrastructure.is_some()))).collect();
@@ -183,7 +188,8 @@ pub(super) fn settle(mut objects: Objects, trusted: &TrustedNamespaces, served: 
     for ((number, index), refusal) in lost.collect::<Vec<_>>() {
         objects[number].1.listeners[index].protocol = Err(refusal);
     }
-    // A listener that lost against another object takes none of its own object with it.
+    // Resolve conflicts within each object only now, so that an already refused listener cannot invalidate other
+    // listeners of its object.
     objects.iter_mut().for_each(|(_, gateway)| within(gateway));
 
     let mut shared: Vec<_> = candidates(&objects).filter(|one| one.listener.is_shared).collect();

@@ -118,7 +118,8 @@ impl Records {
         self.served().map(|(name, ..)| name)
     }
 
-    /// Returns these and Istio's gateways, without the listeners that conflict. Those that were served `before` stay.
+    /// Returns the Gateway API and Istio gateways, with listener conflicts resolved. Listeners that were served
+    /// `before` have precedence.
     pub(in crate::kube) fn gateways(
         &self,
         of_istio: impl Iterator<Item = (NamespacedName, IngressGateway)>,
@@ -162,7 +163,8 @@ impl Records {
             gateway.infrastructure.take_if(|_| sharing == IngressSharing::Shared);
             (name.clone(), gateway)
         });
-        // A gateway that has just started learns from the Services what the others serve.
+        // Add the claims recorded on the Services, so that a newly started gateway knows which listeners the other
+        // gateways serve.
         let mut served = conflicts::claims_of(before);
         for service in self.services().iter() {
             served.entry(service.gateway.clone()).or_default().extend(service.claims.iter().cloned());

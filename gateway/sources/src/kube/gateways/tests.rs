@@ -139,7 +139,7 @@ fn an_edit_takes_no_host_or_port_that_another_namespace_serves() {
             let mut edited = with(&[own.clone(), more.clone()]);
             let after = settled(&edited, &before);
             assert_eq!([reasons(&after)[0], reasons(&after)[2]], ["ok"; 2], "{more}");
-            // A gateway without a memory reads the claims from the Services.
+            // A restarted gateway has no previous state, and reads the claims from the Services' annotations.
             for (gateway, claims) in claims_of(&after) {
                 let name = gateway.as_ref().map_or(SHARED_SERVICE.to_owned(), |gateway| gateway.namespace.to_string());
                 let mut service = object("Service", &format!("isthmus-system/{name}"), json!({}));

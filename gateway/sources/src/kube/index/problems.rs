@@ -13,13 +13,13 @@ use crate::object::{Exporting, Kind, Object, ObjectKey};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
 
 impl Index {
-    /// Returns the current problems. Problems of Services and their slices are included only for exported services,
-    /// because a cluster has many others, or if they are about our annotations.
+    /// Returns the current problems. A cluster has many unexported Services, so a problem of a Service or EndpointSlice
+    /// is included only if the service is exported or the problem concerns an Isthmus annotation.
     pub(in crate::kube) fn problems(&self) -> Problems {
         self.problems_up_to(PROBLEMS_MAX)
     }
 
-    /// As [`problems`](Self::problems), with another limit, which must not be lower.
+    /// Like [`problems`](Self::problems), but returns up to `limit` problems. `limit` must be at least `PROBLEMS_MAX`.
     pub(in crate::kube) fn problems_up_to(&self, limit: usize) -> Problems {
         let mut problems = Problems::default();
         let mut failures: BTreeMap<&str, Vec<String>> = BTreeMap::new();

@@ -93,7 +93,8 @@ fn path(spec: StringMatch, ignores_case: bool) -> Result<PathMatch, FieldError> 
         StringMatch { exact: Some(path), .. } => valid(path).map(PathMatch::Exact),
         StringMatch { prefix: Some(path), .. } if path.is_empty() || path == "/" => Ok(Match::default().path),
         StringMatch { prefix: Some(path), .. } if ignores_case => {
-            // Canonical escapes are in upper case. An expression also takes the beginnings that are no valid paths.
+            // Also try upper case, the canonical form of percent-escapes. A prefix that is not a valid path falls back
+            // to a regex.
             let start = [path.clone(), path.to_ascii_uppercase()].into_iter().find(|one| valid::path(one).is_ok());
             start.map_or_else(
                 || regex(&format!("(?i:{}).*", escape(&path))),

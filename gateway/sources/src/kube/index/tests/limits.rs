@@ -1,4 +1,4 @@
-//! One namespace's objects take no more than its share, however they multiply.
+//! Tests that a namespace stays within its share of each limit, even if its objects expand to many copies.
 
 use isthmus_model::rules::external::ENTRIES_MAX;
 
@@ -80,7 +80,7 @@ fn a_full_index_keeps_the_policies_of_others_and_closes_a_namespace_that_lacks_s
     let is_closed =
         |index: &mut Index| index.catalog().authorizations.keys().any(|name| name.name.contains("too-many"));
     assert!(is_closed(&mut index) && index.problems().list[0].reason.contains("200000 objects"));
-    // A list that lacks nothing opens it again, at its end.
+    // The deny-all policy is removed when a relist completes without dropping a policy.
     let policies = Watched::Objects(Kind::AuthorizationPolicy);
     [Change::ListBegins(policies), policy(0)].into_iter().for_each(|change| index.apply(change));
     assert!(is_closed(&mut index));

@@ -1,4 +1,5 @@
-//! A team's object narrows what the operator's admits, and widens it only where the kind's specification says so.
+//! Tests that a team's objects can only tighten the operator's restrictions, unless the kind's specification lets them
+//! relax one.
 
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authorization::{AccessRequest, Caller, Identity, evaluate_policies};
@@ -11,7 +12,7 @@ use crate::catalog::{is_limited, is_processed};
 
 const CASES: &str = include_str!("narrowing.yaml");
 
-/// The objects of the operator and of the team `shop`, and the call that the former refuse.
+/// A test case: the operator's objects, the objects of the team `shop`, and a call that the operator's objects refuse.
 #[derive(serde::Deserialize)]
 struct Case {
     refuses: String,
@@ -40,14 +41,14 @@ fn is_denied(view: &View, target: PolicyTarget<'_>, port: u16, caller: Option<&s
     evaluate_policies(view.access_rules_for(target, port), &request).is_err()
 }
 
-/// Whether a cluster with these objects refuses, or checks, the call of a case.
+/// Whether a cluster with these objects denies or restricts the named `call`.
 fn is_refused(call: &str, operator: &[Value], team: &[Value]) -> bool {
     let options = ReadOptions { has_gateways: true, ..ReadOptions::default() };
     let of_operator = operator.iter().map(|object| {
         created(object, object["metadata"]["namespace"].as_str().unwrap_or("isthmus-system"), 2, &options)
     });
     let of_team = [&objects(SHOP), team].concat().into_iter().map(|object| created(&object, "shop", 1, &options));
-    // A later object of the same name is an edit.
+    // A later object replaces an earlier object of the same name.
     let catalog = index(of_operator.chain(of_team)).catalog();
     let (view, workload) = (view_of(&catalog, true), "shop/default".parse().expect("valid"));
     let pod = PolicyTarget::Workload(Some(&workload), [10, 0, 0, 1].into());
