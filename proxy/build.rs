@@ -19,7 +19,8 @@ fn main() {
         let script = format!("{directory}/cold.ld");
         fs::copy("cold.ld", &script).expect("the directory can be written to, and Cargo runs this in the package's");
         println!("cargo::rustc-link-arg-bins=-Wl,-T,{script}");
-        // Packed relocations would save 400 kB more, and need glibc 2.36: Ubuntu 22.04 and RHEL 9 have older ones.
+        // Packed relocations are not used: they would save another 400 kB, but need glibc 2.36, which Ubuntu 22.04 and
+        // RHEL 9 lack.
         if links_with_lld() {
             // Functions with the same machine code are kept once. Nothing here compares the addresses of functions.
             println!("cargo::rustc-link-arg-bins=-Wl,--icf=all");

@@ -65,7 +65,7 @@ pub struct AgentConfig {
     pub introduction: Introduction,
     /// The workload's address in its cluster's endpoints.
     pub workload_address: IpAddr,
-    /// Its address of the other family, in a pod that has both.
+    /// The workload's address in the other IP family, in a dual-stack pod.
     pub second_address: Option<IpAddr>,
     /// The file that stores the identity. Not used with [`Introduction::User`], which is valid after a restart too.
     pub identity_file: Option<PathBuf>,
@@ -165,7 +165,7 @@ pub struct AgentHandle {
     pub plaintext: PlaintextClients,
     /// The local counts for federation-wide limits, which the gateway divides.
     pub limits: FederatedLimits,
-    /// The comparisons of clusters, whose results the gateway pools.
+    /// The per-cluster call results, which the gateway pools with the results of other sidecars.
     pub comparisons: Arc<Comparisons>,
     /// The dry runs that the gateway requests.
     pub dry_runs: watch::Receiver<DryRunRequest>,
@@ -363,7 +363,7 @@ impl Agent {
         });
     }
 
-    /// Publishes the stream's view, unless it is held back. `impatient` ends the holding back.
+    /// Publishes the stream's view, unless it is held back until it covers all subscriptions. `force` ends that wait.
     fn publish_view(&mut self, impatient: bool) {
         if let Some(view) = self.views.view_to_publish(&self.questions, impatient) {
             let generation = view.generation;

@@ -100,8 +100,9 @@ Examples:
 Signals:
   SIGTERM, SIGINT   stop accepting, let requests finish for drain_seconds, exit";
 
-/// A runtime with worker threads that serves many clients evenly. Beyond 256 ready tasks, a worker moves tasks to a queue
-/// that it would otherwise look at only about every 200 µs, so a few clients would be served many times while most wait.
+/// Returns a builder for a multi-threaded runtime that serves many clients fairly. Beyond 256 ready tasks, a Tokio
+/// worker moves tasks to the global queue, which by default it polls only about every 200 µs. A few clients would then
+/// starve the rest.
 #[must_use]
 pub fn workers() -> Builder {
     let mut builder = Builder::new_multi_thread();
@@ -156,7 +157,8 @@ async fn execute(args: Args) -> anyhow::Result<()> {
     crate::net::copy::keep_freed_memory();
     let mut terminate = signal(SignalKind::terminate()).context("cannot listen for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot listen for SIGINT")?;
-    // Nothing listens before the test has passed, so the kubelet starts no other container.
+    // Bind no listener until the redirection test has passed, so that the kubelet starts no other container before
+    // then.
     if let Some(test) = &config.redirect_test {
         tokio::select! {
             () = test.run(config.agent.workload_address) => {}
@@ -210,7 +212,7 @@ pub struct Sidecar {
     pub agent: AgentHandle,
     agent_shutdown: CancellationToken,
     plane: DataPlane,
-    /// The listeners at the configured addresses, then those of the other family.
+    /// The listeners at the configured addresses, followed by the listeners for the other IP family.
     outbound: Vec<BoundListener>,
     inbound: Vec<BoundListener>,
     status: Option<StatusListener>,
@@ -363,7 +365,7 @@ impl Sidecar {
     }
 }
 
-/// Binds the configured outbound address, and the others at which redirected connections arrive.
+/// Binds the configured outbound address, and any further addresses at which redirected connections arrive.
 fn bind_outbound(config: &SidecarConfig, plane: &DataPlane) -> Result<Vec<BoundListener>, BindError> {
     let (configured, sources) = (config.listen.outbound, ClientSources::new(config.listen.outbound_sources.clone()));
     let role = Role::Outbound {
@@ -373,12 +375,12 @@ fn bind_outbound(config: &SidecarConfig, plane: &DataPlane) -> Result<Vec<BoundL
     };
     let bind = |address| BoundListener::bind(address, plane.clone(), role.clone());
     let mut listeners = vec![bind(configured)?];
-    // A pod's rules redirect both families, and some pods reach the internet over one that Kubernetes does not list.
-    // The bind fails if that family is turned off, and then the pod has no such connections.
+    // Also listen on the other IP family: a pod's rules redirect both, and some pods reach the internet over a family
+    // that Kubernetes does not list. A bind error is ignored, because it means that the family is disabled.
     if config.redirect_test.is_some() {
         listeners.extend(bind(SocketAddr::new(loopback(configured.is_ipv4()), configured.port())));
     }
-    // Another sidecar of the machine may have this port.
+    // A bind error is only logged, because another sidecar on the machine may use this port.
     if let Some(address) = config.listen.for_sources().filter(|address| *address != configured) {
         listeners.extend(bind(address).inspect_err(|error| warn!(%error, "cannot listen for `outbound_sources`")));
     }

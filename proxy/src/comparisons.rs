@@ -1,4 +1,5 @@
-//! The shell of the model's [`Comparison`]: its clock and lock, and the exchange of results with the gateway.
+//! Wraps the model's [`Comparison`] of per-cluster call results with a clock and a lock, and exchanges the results with
+//! the gateway.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +12,7 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The comparisons of one data plane that have news for its gateway.
+/// A data plane's cluster comparisons that have results to report to its gateway.
 #[derive(Debug, Default)]
 pub struct Comparisons {
     listed: Mutex<BTreeMap<Subject, Weak<SharedComparison>>>,
@@ -19,14 +20,14 @@ pub struct Comparisons {
 }
 
 impl Comparisons {
-    /// Waits until there is something to report. One task may wait.
+    /// Waits until there are results to report. At most one task may wait at a time.
     pub async fn wait_for_news(&self) {
         while self.listed.lock().is_empty() {
             self.added.notified().await;
         }
     }
 
-    /// Returns the next reports.
+    /// Takes a report from each pending comparison, and returns at most [`REPORTS_MAX`] of them.
     pub fn take_reports(&self) -> Vec<Report> {
         let mut reports = Vec::new();
         self.listed.lock().retain(|subject, shared| {
@@ -51,7 +52,7 @@ impl Comparisons {
     }
 }
 
-/// The comparison for one port of a service.
+/// Compares the clusters' call results for one port of a service.
 #[derive(Debug)]
 pub(crate) struct SharedComparison {
     subject: Subject,
@@ -74,7 +75,7 @@ impl SharedComparison {
         at.saturating_duration_since(self.began).as_secs_f64()
     }
 
-    /// Returns the group that takes a call in place of `planned`, if any does.
+    /// Returns the destination to which a call is diverted from the `planned` cluster, or `None` if it is not diverted.
     pub(crate) fn redirect(&self, planned: Option<&ClusterName>, random: u64, now: Instant) -> Option<Group> {
         self.lock().redirect(planned, (random & 0xFFFF) as f64 / 65_536.0, self.seconds(now))
     }
@@ -85,7 +86,7 @@ impl SharedComparison {
         let mut comparison = self.lock();
         comparison.record(group, sample, now);
         let is_news = comparison.has_news(now) && !self.is_listed.swap(true, Ordering::Relaxed);
-        // The list is locked before a comparison.
+        // Unlock the comparison first: the lock order is the pending list, then a comparison.
         drop(comparison);
         if is_news {
             self.list.listed.lock().insert(self.subject.clone(), Arc::downgrade(self));

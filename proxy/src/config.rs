@@ -74,7 +74,8 @@ pub struct SidecarConfig {
     /// The address ranges of services. If no gateway answers, connections to these ranges are closed, and connections
     /// to other addresses pass through in plaintext.
     pub service_cidrs: Vec<IpNet>,
-    /// The address ranges of pods. If no gateway answers, a pod gets plaintext only if it refuses a sidecar's port.
+    /// The address ranges of pods. If no gateway answers, plaintext is sent to a pod only if it refuses connections on
+    /// the sidecar's inbound port.
     pub pod_cidrs: Vec<IpNet>,
     /// Which external hosts the workload may call.
     pub outbound_policy: OutboundPolicy,
@@ -94,7 +95,7 @@ pub struct SidecarConfig {
     pub health_checks: BTreeMap<String, AppHealthCheck>,
     /// The application's metrics, which the status port serves with the sidecar's.
     pub application_metrics: Option<ApplicationMetrics>,
-    /// The test that the pod's connections are redirected.
+    /// The startup check that verifies the redirection of the pod's connections.
     pub redirect_test: Option<RedirectTest>,
     /// The time that requests have to finish after a signal.
     pub drain: Duration,

@@ -284,7 +284,7 @@ impl DataPlane {
         &self.0.balancer
     }
 
-    /// The comparisons of clusters that have news for the gateway.
+    /// The cluster comparisons that have results to report to the gateway.
     #[must_use]
     pub fn comparisons(&self) -> &Comparisons {
         &self.0.balancer.comparisons
@@ -376,7 +376,7 @@ impl DataPlane {
         self.look_up(ANSWER_WITHIN, |view| view.find_service(service, port)).await
     }
 
-    /// Looks up a service by address, like [`find_host`](Self::find_host), but waits at most `patience`.
+    /// Looks up a service by address, like [`find_host`](Self::find_host), but waits at most `timeout`.
     pub async fn find_address(&self, address: SocketAddr, patience: Duration) -> Lookup {
         self.look_up(patience, |view| view.find_address(address)).await
     }
@@ -392,7 +392,8 @@ impl DataPlane {
         }
     }
 
-    /// Asks until the view has an answer. An address may resolve to a name that has to be asked for in turn.
+    /// Subscribes at the gateway until the view answers the lookup. An address may resolve to a name that needs a
+    /// further subscription.
     async fn subscribe_and_wait(&self, demand: &Demand, look: impl Fn(&View) -> Lookup) -> Lookup {
         let mut view = self.0.view.clone();
         let mut asked = None;
@@ -413,8 +414,8 @@ impl DataPlane {
     }
 }
 
-/// Tells the balancer when services change, so that a failback follows the clock also while nobody calls. A sidecar
-/// also remembers its neighbours.
+/// Notifies the balancer of service changes, so that failback timers also run while there are no calls. In a sidecar,
+/// also updates the known neighbouring pods.
 async fn follow_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
     let mut before = view.borrow_and_update().clone();
     while view.changed().await.is_ok() {

@@ -9,7 +9,7 @@
 //!
 //! The caller's side (outbound) resolves a service, follows its routes and forwards to an upstream. The landing side
 //! (inbound) authorizes the caller and forwards to the application. [`listeners`](crate::listeners) accept the
-//! connections. The stages share the types of `context`, and stand on the floors that ARCHITECTURE.md shows.
+//! connections. The stages share the types of `context`, and are layered as ARCHITECTURE.md shows.
 
 mod affinity;
 mod authenticate;
@@ -127,7 +127,7 @@ async fn run_stages(
     })
 }
 
-/// The caller's side: a request of a workload, or of a client without a sidecar.
+/// Serves an outbound request from a workload, or from a client without a sidecar.
 async fn serve_outbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
@@ -160,13 +160,14 @@ async fn serve_outbound(
         let called = Called { scheme: Scheme::Http, host: &host, port };
         apply(connection, routes.match_request(&head), &exchange.request, &head, &called)?
     };
-    // A client uses HTTP/1 on a port declared so. Its version then says nothing about the port of the rule's backend.
+    // If the called port is declared as HTTP/1, ignore the client's version: it says nothing about the protocol of the
+    // rule's backend.
     exchange.prefers_http2 &= called.port.protocol != AppProtocol::Http || is_grpc(exchange.request.headers());
     let port = CalledPort { extent: called.extent, port };
     apply_rule(connection, matched, port, Some(&destination), exchange, record).await
 }
 
-/// The landing side (inbound): authorizes a request and forwards it to the local application.
+/// Authorizes an inbound request and forwards it to the local application.
 async fn serve_inbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
@@ -206,7 +207,7 @@ async fn serve_inbound(
         return Ok(reply);
     }
     if exchange.extensions.as_mut().is_some_and(|extensions| extensions.has_other_target) {
-        // The application must get the request as it was authorized.
+        // A plug-in changed the target, so authorize again: the application must get exactly the authorized request.
         let permitted = authorize_landing(connection, exchange, record)?.permitted;
         match finish_authorization(connection, permitted, exchange).await? {
             Verdict::Admitted(headers) => added = headers,

@@ -39,7 +39,7 @@ const STARTING: SharedLimit = SharedLimit { limit: 2, unit: "plug-ins that start
 /// The limit of replaced versions that still have requests. Versions beyond it are stopped at once.
 const RETIRING: SharedLimit = SharedLimit { limit: 16, unit: "replaced plug-ins" };
 
-/// The reason for which a data plane cannot get a plug-in's program.
+/// Why a data plane cannot fetch a plug-in's Wasm module.
 #[derive(Debug, thiserror::Error)]
 pub enum ModuleError {
     /// The gateway has not finished its own download.
@@ -48,7 +48,7 @@ pub enum ModuleError {
     /// The sidecar has no connection to a gateway.
     #[error("the sidecar is not connected to a gateway")]
     Detached,
-    /// The gateway refused the download, or broke it off.
+    /// The gateway refused or aborted the download.
     #[error("{}", .0.message())]
     Gateway(#[from] tonic::Status),
     /// The download exceeds this many bytes.
@@ -62,9 +62,9 @@ pub enum ModuleError {
     Timeout(Duration),
 }
 
-/// The source of plug-ins' programs.
+/// The source of the plug-ins' Wasm modules.
 pub trait Modules: Send + Sync + 'static {
-    /// Fetches the program with this SHA-256.
+    /// Fetches the Wasm module with this SHA-256 digest.
     fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, ModuleError>> + Send + '_>>;
 }
 

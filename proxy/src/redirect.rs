@@ -122,7 +122,8 @@ pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
 #[derive(PartialEq)]
 struct Chains {
     redirection: String,
-    /// Source NAT is a kernel module of its own, and the redirection works without it.
+    /// The source NAT chain. It is kept separate because it needs its own kernel module, and the redirection works
+    /// without it.
     sources: String,
 }
 
@@ -149,8 +150,8 @@ impl Chains {
     }
 }
 
-/// Owns the table until the process ends. It follows the sidecar's configuration, because a restart would leave the
-/// application's ports open for a moment.
+/// Owns the nftables table until the process ends, and updates it when the sidecar's configuration changes. Restarting
+/// instead would briefly leave the application's ports unprotected.
 fn hold(args: &RedirectArgs, table: &str, mut chains: Chains) -> anyhow::Result<()> {
     let mut owner = nft::Owner::start()?;
     chains.install(|text| owner.replace(table, text))?;
@@ -161,7 +162,7 @@ fn hold(args: &RedirectArgs, table: &str, mut chains: Chains) -> anyhow::Result<
     loop {
         std::thread::sleep(REREAD_EVERY);
         owner.check()?;
-        // The sidecar reports a file that is invalid.
+        // Skip an invalid configuration file: the sidecar reports the error.
         let Some(changed) = Chains::new(args).ok().filter(|next| *next != chains) else { continue };
         if let Err(error) = changed.install(|text| owner.replace(table, text)) {
             writeln!(io::stderr(), "cannot update the nftables rules, keeping the previous ones: {error}")?;

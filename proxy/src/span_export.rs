@@ -95,7 +95,7 @@ impl DataPlane {
     }
 }
 
-/// Sends one message. Without a collector, its spans are dropped.
+/// Sends a batch of spans to the collector. Drops them if no collector is configured.
 async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal> {
     let settings = plane.telemetry().settings();
     let Some(tracing) = &settings.tracing else { return Ok(()) };

@@ -60,8 +60,8 @@ pub(super) async fn save_changes(identity: LiveIdentity, path: PathBuf, changed:
 /// The minimum time until a renewal, so that short-lived certificates are not renewed in a loop.
 pub const RENEWAL_MIN: Duration = Duration::from_secs(1);
 
-/// Returns how long a certificate is still valid. One that is not valid yet counts as expired, and is replaced at once:
-/// its gateway's clock was ahead, and may be right by now.
+/// Returns how long a certificate is still valid. Returns zero if it is not valid yet, so that it is replaced at once:
+/// the issuing gateway's clock was ahead, and may have been corrected.
 pub fn remaining_validity((not_before, not_after): (SystemTime, SystemTime), now: SystemTime) -> Duration {
     not_after.duration_since(now).ok().filter(|_| not_before <= now).unwrap_or_default()
 }

@@ -1,5 +1,5 @@
 //! The `Observe` stream, which runs beside `Attach`: the sidecar reports its traffic, and receives log settings, taps
-//! and dry runs. While calls go badly, it also exchanges their results with other sidecars.
+//! and dry runs. While calls are degraded, it also exchanges call results with other sidecars.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
@@ -110,7 +110,7 @@ async fn send_reports(
             // `changed` cannot fail, because `metrics` owns the sender.
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
             () = comparisons.wait_for_news(), if !has_news => has_news = true,
-            // The call is counted when it ends, so the report waits a little.
+            // Delay the report after dialing another cluster, because a call is counted only when it ends.
             () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => (has_news, reported) = (true, Instant::now()),
             () = sleep_until(reported + pause) => {
                 has_news = false;

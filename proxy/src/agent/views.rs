@@ -100,8 +100,8 @@ impl Views {
         self.holding
     }
 
-    /// Returns the view to publish, if any. A stream's first view is held back until it covers all `questions`, unless
-    /// `impatient`. A view without roots is never published.
+    /// Returns the view to publish, if any. A stream's first view is held back until it covers all `subscriptions`,
+    /// unless `force` is set. A view without root CAs is never published.
     pub(super) fn view_to_publish(&mut self, questions: &Questions, impatient: bool) -> Option<Arc<View>> {
         if self.current.roots.is_empty() {
             return None;

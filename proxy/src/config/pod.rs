@@ -1,4 +1,4 @@
-//! The settings that the injection gives the sidecar of a pod.
+//! Parses the settings that sidecar injection passes to a pod's sidecar.
 
 use std::net::{AddrParseError, IpAddr};
 
@@ -8,7 +8,7 @@ use crate::app_health::AppHealthCheck;
 use crate::net::redirect_test::RedirectTest;
 use crate::status::ApplicationMetrics;
 
-/// Parses the pod's addresses, which the kubelet joins with commas, and returns that of the other family than `own`.
+/// Parses the kubelet's comma-separated list of pod IPs, and returns the address whose IP family differs from `own`.
 pub(super) fn second_address(all: &str, own: Option<IpAddr>) -> Result<Option<IpAddr>, AddrParseError> {
     let all = all.split(',').map(str::parse).collect::<Result<Vec<IpAddr>, _>>()?;
     Ok(all.into_iter().find(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4())))

@@ -207,7 +207,7 @@ impl Body {
         self.telling(Inert(held))
     }
 
-    /// Like [`holding`](Self::holding), and tells `held` how the body ends.
+    /// Like [`holding`](Self::holding), but also notifies `held` when the body ends with trailers or an error.
     #[must_use]
     pub(crate) fn telling(mut self, held: impl Held) -> Self {
         self.held = match self.held {
@@ -287,7 +287,8 @@ impl HttpBody for Body {
         let Some(flow) = flow else { return Poll::Ready(frame) };
         if let Some(Err(error)) = &frame {
             flow.outcome.flag = if matches!(error, BodyError::Idle) { TIMED_OUT } else { BROKEN };
-            // A reset would reach the client as INTERNAL. An announced length cannot be cut short.
+            // End with UNAVAILABLE trailers, because the gRPC client would report a reset as INTERNAL. A body with a
+            // declared length cannot end early this way.
             if flow.is_grpc && error.is_connection_loss() && content.size_hint().exact().is_none() {
                 (*content, frame) = (Content::Empty, Some(Ok(Frame::trailers(grpc::connection_lost()))));
             }

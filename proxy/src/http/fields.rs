@@ -82,7 +82,8 @@ impl DeliveryStatus {
     }
 }
 
-/// The second value of [`DeliveryStatus::Closed`]. Data planes before version 0.4.0 read only the first.
+/// The second header value, which marks [`DeliveryStatus::Closed`]. Data planes before version 0.4.0 read only the
+/// first value.
 const CLOSED: HeaderValue = HeaderValue::from_static("closed");
 
 /// Writes the outcome and its reason.
@@ -117,7 +118,8 @@ pub struct PeerFields {
     pub scheme: Option<uri::Scheme>,
     /// Whether a tunnel's client began with a ClientHello, on a port that declares HTTP.
     pub is_tls: bool,
-    /// Whether routes or plug-ins on the caller's side would miss the requests within a CONNECT for the application.
+    /// Whether the caller's side applies routes or plug-ins, which requests tunnelled in a CONNECT to the application
+    /// would bypass.
     pub is_inspected: bool,
     /// Whether the client speaks HTTP/2, if the port's protocol does not decide alone.
     pub is_http2: Option<bool>,
@@ -306,8 +308,8 @@ pub fn reads_alike(text: &str, other: &str) -> bool {
     text.len() == other.len() && text.bytes().map(hyphen).eq(other.bytes())
 }
 
-/// Replaces the client's `X-Forwarded-*` fields with the observed origin, as Envoy does at the edge. The fields of a
-/// trusted proxy are kept (`keeps`), and that proxy's address is appended.
+/// Replaces the client's `X-Forwarded-*` fields with the observed origin, as Envoy does at the edge. With
+/// `is_trusted_proxy`, the fields are kept, and the proxy's address is appended.
 pub fn set_forwarded_fields(headers: &mut HeaderMap, from: IpAddr, scheme: Scheme, keeps: bool) {
     let Ok(address) = HeaderValue::try_from(from.to_string()) else { return };
     if keeps {

@@ -1,4 +1,4 @@
-//! The framing of gRPC messages in a body, and the trailers of a stream that is lost.
+//! The framing of gRPC messages in a body, and the trailers for a stream whose connection has failed.
 
 use bytes::{Buf, BufMut, Bytes, BytesMut};
 use http::{HeaderMap, HeaderName, HeaderValue};
@@ -12,7 +12,7 @@ pub(crate) fn connection_lost() -> HeaderMap {
     fields.into_iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
 }
 
-/// The body with one message.
+/// Returns a body that consists of one length-prefixed gRPC message.
 pub(crate) fn framed(message: &[u8]) -> Bytes {
     let mut body = BytesMut::with_capacity(PREFIX_LEN + message.len());
     body.put_u8(0);

@@ -1,23 +1,23 @@
-//! Values that live as long as a body, and learn how it ends.
+//! Guards that live as long as a body, and are notified of how the body ends.
 
 use http::HeaderMap;
 
 use super::body::BodyError;
 
-/// The end of a body, unless it simply has no more data or is dropped.
+/// How a body ended. A plain end of data and a drop are not reported.
 #[derive(Clone, Copy)]
 pub(crate) enum BodyEnd<'a> {
     Trailers(&'a HeaderMap),
     Failed(&'a BodyError),
 }
 
-/// A value that a body holds.
+/// A guard that a body keeps alive until the body is dropped.
 pub(crate) trait Held: Send + 'static {
-    /// Learns how the body ends, before its reader does.
+    /// Called when the body ends with trailers or an error, before the reader sees them.
     fn on_end(&mut self, _end: BodyEnd<'_>) {}
 }
 
-/// A value that only has to stay alive.
+/// A guard that only has to stay alive, and ignores how the body ends.
 pub(crate) struct Inert<T>(pub(crate) T);
 
 impl<T: Send + 'static> Held for Inert<T> {}

@@ -14,12 +14,12 @@ use tokio::time::{Instant, Sleep, sleep};
 
 use super::fields::strip;
 
-/// The time that each KiB of an interim response takes from its request's allowance. They have no flow control, and
+/// The per-request rate limit for interim (1xx) responses, as time per KiB. Interim responses have no flow control, and
 /// would pile up for a client that reads slowly.
 const COST_PER_KIB: Duration = Duration::from_millis(20);
-/// The allowance that a request may use ahead of time: 100 small responses.
+/// The burst allowance of the rate limit: 100 small responses.
 const BURST: Duration = Duration::from_secs(2);
-/// How long a request's body is held back. Some servers never send `100 Continue`; curl waits as long.
+/// How long a request's body waits for `100 Continue`, which some servers never send. curl uses the same timeout.
 const INVITED_WITHIN: Duration = Duration::from_secs(1);
 
 /// The interim responses to one request. They are passed on by the task that waits for its response.
@@ -29,7 +29,7 @@ pub(crate) struct Interims(Arc<Mutex<Passing>>);
 #[derive(Default)]
 struct Passing {
     waiting: Vec<Response<()>>,
-    /// The time until which the allowance is used up.
+    /// The rate limiter's state: each queued response advances this time by its cost.
     used_until: Option<Instant>,
 }
 
@@ -38,7 +38,7 @@ impl Interims {
         self.0.lock()
     }
 
-    /// Queues a server's response, unless they come too fast.
+    /// Queues a server's interim response, or drops it if the rate limit is exceeded.
     fn add(&self, mut response: Response<()>) {
         strip(response.headers_mut());
         let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();

@@ -30,7 +30,8 @@ pub const REPLAYED_WITHIN: Duration = Duration::from_secs(300);
 /// Bytes of a longer body that are buffered for a retry while it is sent: as many as another data plane accepts before
 /// it has found an application for the request.
 const KEPT_MAX: usize = (STREAM_WINDOW + SHARED_FRAME_MAX) as usize;
-/// Bytes of a body that are buffered if its session's windows may have grown. Beyond [`KEPT_MAX`], bodies get only half of [`ALL_KEPT_MAX`].
+/// The replay buffer limit in bytes for a body whose session's windows may have grown. Beyond [`REPLAY_BUFFER_MAX`],
+/// bodies may use only half of [`ALL_REPLAY_BUFFERS_MAX`].
 const GROWN_KEPT_MAX: usize = WINDOW_MAX as usize;
 /// Limit for all bodies together. Further bodies are not buffered.
 const ALL_KEPT_MAX: usize = 32 * 1024 * 1024;
@@ -214,7 +215,7 @@ impl AttemptBody {
             Some(Ok(frame)) => state.kept.add(frame),
             Some(Err(_)) => {
                 self.source.broke.0.store(true, Ordering::Relaxed);
-                // The part that was read would pass for the whole body in another attempt.
+                // Discard the buffer, or a retry would send the partial body as if it were complete.
                 state.kept.forget();
             }
             None => {}
@@ -309,7 +310,7 @@ impl Replay {
         }
     }
 
-    /// The bytes that are buffered; `None` if the body cannot be sent once more.
+    /// Returns the number of buffered bytes, or `None` if the body cannot be replayed.
     pub(crate) fn kept_len(&self) -> Option<usize> {
         match self {
             Self::Whole(bytes, _) => Some(bytes.len()),
@@ -325,7 +326,7 @@ impl Replay {
         matches!(self, Self::Streamed(source) if source.broke.is_set())
     }
 
-    /// A handle that tells the same later. `None` if the body is complete.
+    /// Returns a flag that is set if the client aborts or sends an invalid body. `None` if the body is complete.
     pub(crate) fn watch_broke(&self) -> Option<Broke> {
         if let Self::Streamed(source) = self { Some(source.broke.clone()) } else { None }
     }
@@ -349,7 +350,8 @@ impl Replay {
         }
     }
 
-    /// The last attempt's response body, which holds `held` until it has ended, and `place` until both bodies have.
+    /// Attaches guards to the last attempt's response body: `held` lives until that body ends, and `place` until the
+    /// request body has ended too.
     #[must_use]
     pub(crate) fn keep(&self, answer: Body, held: impl Held, place: impl Send + Sync + 'static) -> Body {
         let Self::Streamed(source) = self else { return answer.telling((held, Inert(place))) };

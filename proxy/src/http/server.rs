@@ -74,12 +74,13 @@ pub const SEND_BUFFER: usize = 64 * 1024;
 pub const PING_EVERY: Duration = Duration::from_secs(10);
 /// How long the client may take to answer a ping. gRPC waits 20 s (its keepalive timeout).
 pub const PONG_WITHIN: Duration = Duration::from_secs(20);
-/// How long a data plane of another cluster may be silent, or leave data unread. Pings wait behind a window of data in
-/// the gateway, and its first WINDOW_UPDATE comes after a third of that: this allows 10 kbit/s. The gateway sees the
-/// link itself, and ends a dead session after [`SESSION_SILENCE_MAX`].
+/// How long a data plane of another cluster may send nothing, or leave data unread. Pings queue behind a full window of
+/// data in the gateway, and the peer's first WINDOW_UPDATE follows a third of that window, so this timeout allows links
+/// as slow as 10 kbit/s. The gateway observes the link directly, and closes a dead session after
+/// [`SESSION_LIVENESS_TIMEOUT`].
 pub const DISTANT_SILENCE_MAX: Duration = Duration::from_secs(300);
-/// The silence after which a session is dead. Until then its streams wait, because a migrating machine, or a process
-/// without CPU time, comes back.
+/// The time without peer activity after which a session is considered dead. Until then its streams wait, because a
+/// migrating machine or a CPU-starved process recovers.
 pub const SESSION_SILENCE_MAX: Duration = Duration::from_secs(60);
 
 /// The protocol of a client's connection.
@@ -111,7 +112,7 @@ impl PeerKind {
         matches!(self, Self::Near | Self::Distant)
     }
 
-    /// How long it may show no sign of life while a ping waits for its answer.
+    /// How long the peer may show no activity while a ping is outstanding.
     pub(super) fn silence_max(self) -> Duration {
         if self == Self::Distant { DISTANT_SILENCE_MAX } else { PONG_WITHIN }
     }

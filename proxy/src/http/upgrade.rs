@@ -137,8 +137,8 @@ impl PendingUpgrade {
         })
     }
 
-    /// The response to the client. If the upstream accepted, the two streams are joined until both end or `until` says so, and
-    /// `held` is dropped after.
+    /// Returns the response for the client. If the upstream accepted the upgrade, the two streams are spliced until
+    /// both end or `until` ends the tunnel. `held` is dropped afterwards.
     pub(crate) fn answer(
         self,
         mut response: Response<Body>,

@@ -1,4 +1,5 @@
-//! Tells when an instance has left a service that closes its connections then, as HAProxy's `shutdown-sessions` does.
+//! Detects when an instance leaves a service that is configured to close connections to such instances, like HAProxy's
+//! `shutdown-sessions`.
 
 use std::future::ready;
 use std::net::IpAddr;
@@ -12,13 +13,15 @@ use tokio::time::sleep;
 
 use crate::data_plane::DataPlane;
 
-/// The grace period of a connection at a draining gateway, which has stopped watching instances. Sessions move meanwhile.
+/// How long a connection stays open after a draining gateway stops watching instances. Sessions move to other gateways
+/// in this time.
 const UNWATCHED_FOR: Duration = Duration::from_secs(3);
 
 impl DataPlane {
-    /// Returns a future that completes when the local instance at `address` is no longer ready and healthy in `service`.
-    /// `None` if the service keeps its connections. A connection that `is_balanced` was meant for a ready instance, which
-    /// may have left while it was opened. Others name an instance, and end only when that has been ready and then leaves.
+    /// Returns a future that completes when the local instance at `address` is no longer ready and healthy in
+    /// `service`, or `None` if the service keeps its connections. A load-balanced connection (`is_balanced`) ends at
+    /// once if the instance became unready while connecting. A connection to a named instance ends only when the
+    /// instance has been ready and then leaves.
     #[must_use]
     pub fn departure(
         &self,
@@ -42,17 +45,18 @@ impl DataPlane {
     }
 }
 
-/// The state of an instance. Its connections end with each step down.
+/// The health of an instance, from worst to best. Each change to a worse state closes its connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Fitness {
     Unready,
-    /// It is ready and fails its probes. It gets connections if all instances do.
+    /// The instance is ready, but fails its probes. It gets connections only if all instances fail their probes.
     Silent,
     Serving,
 }
 
 impl Fitness {
-    /// `None` while a sidecar's view lacks the service, or that keeps its connections.
+    /// Returns the health of the instance at `address`. `None` if the view lacks the service, or the service does not
+    /// close connections to departed instances.
     fn of(view: &View, service: &ServiceName, address: IpAddr) -> Option<Self> {
         let service = view.services.get(service).filter(|service| service.closes_connections())?;
         let ready = service.endpoints_at(address).iter().filter(|endpoint| endpoint.ready);

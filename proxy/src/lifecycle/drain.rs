@@ -166,7 +166,8 @@ impl SessionDrain {
         }
     }
 
-    /// Records a gateway's shutdown notice, which ends the sessions from `source`. Returns whether `request` is one.
+    /// Records a gateway's shutdown notice, which ends the sessions from `source`. Returns whether `request` is such a
+    /// notice.
     pub(crate) fn take_notice<B>(
         &self,
         request: &Request<B>,

@@ -24,13 +24,15 @@ use crate::metrics::Reason;
 use crate::net::movable::{Movable, Switch};
 use crate::net::tcp::TcpStream;
 
-/// The time from a gateway's notice to the offer. Most sessions have only short requests, and end before.
+/// The delay between a gateway's shutdown notice and the offer to move. Most sessions carry only short requests, and
+/// end within this time.
 const ENDS_WITHIN: Duration = Duration::from_millis(250);
 
 /// A connection that continues a session, with the address that it comes from.
 type Continuation = (Box<TlsStream<Movable<TcpStream>>>, IpAddr);
 
-/// The open offers, at most one for each session, by the hash of their secret. Each has the caller that may use it.
+/// The pending offers to move a session, at most one per session, keyed by the hash of their secret. Each names the
+/// caller that may redeem it.
 #[derive(Default)]
 pub(crate) struct Offers(Mutex<HashMap<Digest, (SpiffeId, oneshot::Sender<Continuation>)>>);
 
@@ -52,7 +54,7 @@ impl Offers {
     pub(crate) async fn redeem(&self, plane: &DataPlane, mut tls: TlsStream<Movable<TcpStream>>, source: IpAddr) {
         let mut secret = Secret::default();
         let read = timeout(OFFER_LASTS, tls.read_exact(&mut secret)).await;
-        // A caller that tries several ways closes all but one without a word.
+        // Not an error: a caller that races several paths closes all but one connection without sending anything.
         let Ok(Ok(_)) = read else { return };
         // This checks the certificate against the present denylist.
         let session = plane.identity().peer(tls.get_ref().1).and_then(|peer| {
@@ -66,7 +68,7 @@ impl Offers {
         }
     }
 
-    /// Offers a move, and returns the connection with which the caller takes it in time.
+    /// Offers to move the session, and returns the caller's new connection. `None` if the offer expires.
     async fn make(&self, caller: &SpiffeId, sidecar: SidecarId, signals: &mut Signals) -> Option<Continuation> {
         let (secret, (redeem, mut redeemed)) = (random_digest().ok()?.0, oneshot::channel());
         let open = Open(self, sha256(&secret));
@@ -76,7 +78,7 @@ impl Offers {
             signals.send(&Signal::Offer(Offer { secret, sidecar }));
             tokio::select! {
                 continuation = &mut redeemed => return continuation.ok(),
-                // The caller's question may have crossed the offer, so the secret stays.
+                // Resend the offer with the same secret, because the caller's `Ask` may have crossed it in flight.
                 _ = signals.next() => {}
                 () = sleep_until(ends) => return None,
             }
@@ -84,7 +86,7 @@ impl Offers {
     }
 }
 
-/// A session from another cluster that can move.
+/// Moves a session from another cluster to a new connection when needed.
 pub(crate) struct Moves<'a> {
     pub(crate) drain: &'a SessionDrain,
     pub(crate) offers: &'a Offers,
@@ -98,7 +100,8 @@ pub(crate) struct Moves<'a> {
 }
 
 impl Moves<'_> {
-    /// Moves the session whenever its gateway stops or its caller asks. It first passes the gateway at `source`.
+    /// Moves the session whenever its gateway stops or its caller asks. `source` is the address of the session's
+    /// initial gateway.
     pub(crate) async fn run(mut self, mut source: IpAddr) -> Infallible {
         loop {
             tokio::select! {
@@ -127,13 +130,15 @@ impl Moves<'_> {
         let view = self.plane.view();
         let ports =
             view.services.get(self.service)?.endpoints_at(self.own.ip()).iter().filter_map(|own| own.sidecar_port);
-        // Several workloads may share the address, and a container's port may be published under another number.
+        // Prefer the listener's port, because several workloads may share the address. Fall back to another port,
+        // because a container's port may be published under another number.
         let port = ports.min_by_key(|port| *port != self.own.port())?;
         Some(SidecarId::of(SocketAddr::new(self.own.ip(), port)))
     }
 }
 
-/// Confirms a move, and returns the connection once the caller has switched to it. Until then, the old one is untouched.
+/// Confirms a move, and returns the new connection once the caller has switched to it. Until then, the old connection
+/// is untouched.
 async fn accept(mut tls: Box<TlsStream<Movable<TcpStream>>>) -> io::Result<TcpStream> {
     tls.write_u8(1).await?;
     tls.flush().await?;

@@ -29,13 +29,13 @@ const HEADER_WITHIN: Duration = Duration::from_secs(30);
 struct Way {
     /// The TLS that ends here.
     tls: Option<IngressTls>,
-    /// The routes, if its bytes are passed on and not read as requests.
+    /// The routes, if the connection is proxied as a byte stream instead of being parsed as HTTP.
     bytes: Option<Routes>,
     ingress: IngressHandshake,
 }
 
 impl Listener {
-    /// Chooses the way of a client that asks for `server_name`. `None` if there is none.
+    /// Selects the TLS settings and routes for a client that requests `server_name`. `None` if nothing matches.
     fn choose_way(&self, view: &View, client: IpAddr, server_name: Option<String>) -> Option<Way> {
         let passes =
             |routes: &Routes| server_name.as_deref().is_some_and(|name| routes.find_connection(name).is_some());

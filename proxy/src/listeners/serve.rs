@@ -155,7 +155,8 @@ impl Listener {
             Lookup::NotRequested(_) if is_in_mesh => {
                 tracing::warn!(%original, "no gateway answered the lookup of this service: connection closed");
             }
-            // A gateway that does not answer must not cut a workload off from everything else.
+            // Treat an unanswered lookup as egress too, so that an unresponsive gateway does not cut the workload off
+            // from destinations outside the mesh.
             Lookup::NotFound | Lookup::NotOurs | Lookup::NotRequested(_) => {
                 Box::pin(self.serve_egress(plane, original, accepted)).await;
             }
@@ -196,7 +197,7 @@ impl Listener {
             return Box::pin(std::future::ready(()));
         }
         let (services, protocol) = known.unwrap_or((Vec::new(), AppProtocol::Detect));
-        // A sidecar's view has no other namespace's claim to its address.
+        // No namespace filter is needed: a sidecar's view omits other namespaces' claims to its address.
         let promised = workload
             .addresses()
             .find_map(|address| view.promised_http(SocketAddr::new(address, original.port()), None));
@@ -310,7 +311,7 @@ impl Listener {
     }
 }
 
-/// Checks the peer and the server name of a session, and closes it if they are refused.
+/// Authenticates a session's peer and SNI. On failure, closes the connection and returns `None`.
 async fn authenticate<S>(
     mut tls: TlsStream<S>,
     plane: &DataPlane,
@@ -332,7 +333,7 @@ where
     None
 }
 
-/// Returns the stream of a session, which breaks when its peer's key is denied.
+/// Wraps a session's TLS stream so that it fails when the peer's key is revoked.
 fn guarded<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(mut tls: TlsStream<S>, session: &PeerSession) -> Stream {
     tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
     Box::new(cut_when_revoked(tls, session.peer.clone()))

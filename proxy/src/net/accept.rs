@@ -157,7 +157,7 @@ impl Tasks {
         &self.life
     }
 
-    /// Waits until all tasks have ended, without a time limit: the caller sets one by dropping this.
+    /// Waits until all tasks have ended. There is no timeout: the caller drops this future to stop waiting.
     pub(crate) async fn wait_for_tasks(self) {
         self.life.tasks.close();
         self.life.tasks.wait().await;
@@ -188,7 +188,7 @@ impl Accepting {
         Self { listener: self.listener.only_while(open), ..self }
     }
 
-    /// Counts its connections at `gate`, together with those of other listeners.
+    /// Counts this listener's connections against the given limit, which other listeners may share.
     #[must_use]
     pub fn with_gate(self, gate: ConnectionLimit) -> Self {
         Self { gate: Some(gate), ..self }
@@ -367,7 +367,7 @@ impl Listener for GatedListener {
     }
 }
 
-/// Returns when the value changes.
+/// Returns when the value in the `open` channel changes.
 async fn wait_for_change(open: &mut Option<watch::Receiver<bool>>) {
     let has_changed = match open {
         Some(open) => open.changed().await.is_ok(),

@@ -1,4 +1,4 @@
-//! Copies between two byte streams, so that each end sees what the other does: data, the end of one direction, and a reset.
+//! Copies between two byte streams, and propagates data, half-closes and resets in both directions.
 
 mod lane;
 
@@ -17,18 +17,18 @@ use tokio::sync::Notify;
 use super::socket::{ByteStream, deliver_on_close, reset_on_close, set_user_timeout};
 use super::tcp::TcpStream;
 
-/// The idle timeout where a peer is not trusted to leave: Envoy's and ztunnel's default for TCP.
+/// The idle timeout for peers that are not trusted to close their connections: Envoy's and ztunnel's default for TCP.
 pub const IDLE_MAX: Duration = Duration::from_secs(3600);
-/// The idle timeout once one side is gone or refuses writes: its last bytes are in flight then, and the other side may
-/// be waiting for it to read.
+/// The idle timeout after one side was reset or a write to it failed. That side's last bytes are already in flight, and
+/// the other side may be blocked on writing to it.
 const BROKEN_IDLE_MAX: Duration = Duration::from_secs(10);
-/// Bytes discarded from a source whose sink refuses writes, until the sink's last bytes have reached it: as much as may be in flight
-/// in kernel buffers and flow-control windows.
+/// The maximum number of bytes discarded from a source after a write to its sink failed, while the sink's last bytes
+/// are delivered to the source. Covers the data in flight in kernel buffers and flow-control windows.
 const DISCARDED_MAX: usize = 16 * 1024 * 1024;
-/// The silence after which both sides are checked for whether they are still there. Nothing reads from a side that has ended
-/// its direction, or whose peer takes no data, so nothing else would see that its keepalive has failed.
+/// The idle time after which both sides are checked for errors. A side that is half-closed or under backpressure is not
+/// read, so a keepalive failure would otherwise go unnoticed.
 const PROBE_AFTER: Duration = Duration::from_secs(300);
-/// The looks at the progress within an idle timeout.
+/// How many times progress is checked within one idle timeout.
 const LOOKS: u32 = 8;
 
 /// The least freed memory that the process keeps, in bytes.
@@ -41,24 +41,25 @@ pub fn keep_freed_memory() {
     drop(std::hint::black_box(Vec::<u8>::with_capacity(KEPT_MEMORY)));
 }
 
-/// The conditions that end a connection whose ends are alive.
+/// The conditions under which the proxy closes a connection that both peers keep open.
 #[derive(Default)]
 pub(crate) struct Until {
-    /// The time without a byte either way. Without one, a client may also leave data unread for any time.
+    /// The idle timeout: the maximum time without a byte in either direction. With `None`, a client may also leave data
+    /// unread indefinitely.
     pub(crate) idle: Option<Duration>,
-    /// Resets both sides when it completes.
+    /// When this future completes, both sides are reset.
     pub(crate) cut: Option<BoxFuture<'static, ()>>,
 }
 
 /// Two pairs of counters, for the bytes from the client and from the server.
 type Counters<'a> = [&'a [AtomicU64; 2]; 2];
 
-/// Copies both ways until both directions have ended. If one side is reset or refuses writes, the other gets the rest of its
-/// data, and then a reset. So it does, without the rest, if this future is dropped or the process is killed: a side that
-/// saw a regular end would take a part of the data for all of it.
+/// Copies in both directions until both have ended. If one side is reset or a write to it fails, the other side gets
+/// the remaining data and then a reset. Dropping this future or killing the process causes a reset without the
+/// remaining data: after an orderly close, a peer would mistake truncated data for complete data.
 ///
 /// # Errors
-/// An I/O error, preferably of a source, or the condition of `until` that was met.
+/// An I/O error (read errors take precedence over write errors), or the close condition that was met.
 pub(crate) async fn copy(
     client: &mut dyn ByteStream,
     server: &mut dyn ByteStream,
@@ -151,7 +152,7 @@ impl Both<'_, '_> {
         for socket in self.sockets().into_iter().flatten().filter_map(TcpStream::kernel) {
             socket.take_error()?.map_or(Ok(()), Err)?;
         }
-        // A stream of a session has no socket.
+        // A stream within a session has no socket to check, so probe it with an empty write.
         if self.there.has_ended() {
             self.back.probe(cx, pinned(self.client));
         } else if self.back.has_ended() {
@@ -165,7 +166,8 @@ fn pinned(side: &mut dyn ByteStream) -> Pin<&mut dyn ByteStream> {
     Pin::new(side)
 }
 
-/// Ready when the other side is gone, and `side` can be dropped. `incoming` leads to `side`, and `outgoing` away from it.
+/// Propagates a reset to `side`. Ready when the opposite side has failed and `side` can be dropped. `incoming` writes
+/// to `side`, and `outgoing` reads from it.
 fn pass_reset(cx: &mut Context<'_>, side: &mut dyn ByteStream, incoming: &Lane<'_>, outgoing: &Lane<'_>) -> Poll<()> {
     let is_other_gone = incoming.failed.is_some() || outgoing.refused.is_some();
     if !is_other_gone || !incoming.has_delivered() {
@@ -183,7 +185,7 @@ impl Progress {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
 
-    /// Resolves after `idle` without progress, or up to an eighth later.
+    /// Resolves after `idle` without progress, with a delay of up to `idle / 8`.
     pub(crate) async fn stalled(&self, idle: Duration) {
         let (mut seen, mut unchanged) = (self.0.load(Ordering::Relaxed), 0);
         while unchanged < LOOKS {

@@ -70,9 +70,9 @@ fn window_for(stalled: usize) -> u32 {
 
 /// The window that the streams of one connection should have.
 pub(crate) struct Window {
-    /// The part that all connections have.
+    /// The base window that all connections have, in bytes.
     common: u32,
-    /// The part that follows this connection's link, and its source.
+    /// The extra bytes for this connection's bandwidth-delay product. `growth` delivers updates.
     added: u32,
     growth: Option<watch::Receiver<u32>>,
 }
@@ -87,15 +87,15 @@ impl Window {
         self.common + self.added
     }
 
-    /// Returns the sender of the bytes that are added to this window.
+    /// Enables window growth. Returns the channel that sets how many bytes are added to the base window.
     pub(crate) fn let_grow(&mut self) -> watch::Sender<u32> {
         let (added, growth) = watch::channel(0);
         self.growth = Some(growth);
         added
     }
 
-    /// Resolves when the window has to be set again. `is_set`: `h2` took the last change, which it refuses until the peer
-    /// has acknowledged the one before.
+    /// Resolves when the window has to be set again. `is_set` says whether `h2` accepted the last change: it refuses a
+    /// change until the peer has acknowledged the previous one.
     pub(crate) async fn next(mut self, is_set: bool) -> Self {
         let grown = async { self.growth.as_mut()?.changed().await.ok() };
         tokio::select! {

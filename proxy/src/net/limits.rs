@@ -29,7 +29,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::metrics::{Direction, DirectionLabels, Metrics, Reason};
 
-/// Pause between two log lines about one limit.
+/// The minimum interval between two log lines about one limit.
 const LOG_EVERY: Duration = Duration::from_secs(10);
 
 /// The unit of per-source limits: an IPv4 address or an IPv6 /64, the smallest network that a customer gets (RFC 6177),
@@ -51,11 +51,11 @@ impl Source {
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit {
     state: Arc<State>,
-    /// The shares that its connections count against.
+    /// Further limits, such as a Gateway's and its namespace's, for the connections admitted through this handle.
     shares: Option<Arc<[Share; 2]>>,
 }
 
-/// A name, such as that of a Gateway or a namespace, and the limit of the connections that count under it.
+/// A name, such as a Gateway's or a namespace's, and the connection limit for that name.
 pub type Share = (Arc<str>, ElasticLimit);
 
 #[derive(Debug)]
@@ -77,7 +77,7 @@ struct Counts {
     total: usize,
     /// At most `total` entries: sources without connections are removed.
     by_source: HashMap<Source, usize>,
-    /// Likewise, by the name of a [`Share`].
+    /// The number of connections per [`Share`] name. Names without connections are removed.
     by_share: HashMap<Arc<str>, usize>,
 }
 
@@ -90,7 +90,8 @@ impl ConnectionLimit {
         Self { state: Arc::new(state), shares: None }
     }
 
-    /// Returns the same limit for the connections of a Gateway. `None` is the address that Gateways share.
+    /// Returns a handle to this limit that also enforces the shares of `gateway` and its namespace. `None` selects the
+    /// address that Gateways share.
     #[must_use]
     pub fn for_gateway(&self, gateway: Option<&NamespacedName>) -> Self {
         let (name, namespace) = gateway.map_or(("the shared address".into(), "".into()), |gateway| {
@@ -99,7 +100,7 @@ impl ConnectionLimit {
         self.with_shares([(name, OF_GATEWAY), (namespace, OF_NAMESPACE)])
     }
 
-    /// Returns the same limit for connections that also count against `shares`.
+    /// Returns a handle to this limit whose connections also count against `shares`.
     #[must_use]
     pub fn with_shares(&self, shares: [Share; 2]) -> Self {
         Self { state: self.state.clone(), shares: Some(Arc::new(shares)) }
@@ -155,7 +156,8 @@ impl ConnectionLimit {
         self.shares.iter().flat_map(|shares| shares.iter())
     }
 
-    /// As [`try_admit`](Self::try_admit), but waits at a limit until a connection closes, as evicted ones do.
+    /// Like [`try_admit`](Self::try_admit), but at a limit waits until another connection closes, such as an evicted
+    /// one.
     pub async fn wait_for_permit(&self, source: IpAddr) -> ConnectionPermit {
         loop {
             // Registered before the check, so that no close in between is missed.
@@ -179,7 +181,7 @@ impl Counts {
     }
 }
 
-/// Counts one connection less, and removes a key that has none left.
+/// Decrements the connection count of `key`, and removes the entry at zero.
 fn release<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
     if let Some(count) = counts.get_mut(key) {
         *count -= 1;
@@ -190,7 +192,7 @@ fn release<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
 }
 
 impl State {
-    /// Whether a reached limit is to be logged, which it is once per [`LOG_EVERY`].
+    /// Whether to log that a limit was reached. True at most once per [`LOG_INTERVAL`].
     fn is_log_due(&self) -> bool {
         let mut logged = self.logged.lock();
         let is_due = logged.is_none_or(|before| before.elapsed() >= LOG_EVERY);
@@ -248,15 +250,16 @@ impl ConnectionPermit {
         self.gate.admit(self.source, &self.gate.state.limits)
     }
 
-    /// Counts the connection as pending. Above a limit, the oldest pending connection is evicted: the source's own if the
-    /// source is at its limit, else that of the source with the most.
+    /// Marks the connection as pending. At a limit, evicts the oldest pending connection of this source if the source
+    /// is at its own limit, and otherwise of the source with the most pending connections.
     #[must_use]
     pub fn mark_pending(&self) -> PendingConnection {
         self.pend_within(self.gate.state.limits.pending_per_source)
     }
 
-    /// As [`mark_pending`](Self::mark_pending), until a load balancer has named its client: the load balancer may take all pending
-    /// slots, but is evicted first. At most half of its connections may be pending, so that new ones can still enter.
+    /// Like [`mark_pending`](Self::mark_pending), for a load balancer's connection whose client address is not known
+    /// yet. The load balancer may take all pending slots, but is evicted first. At most half of its connections may be
+    /// pending, so that new ones are still admitted.
     #[must_use]
     pub fn pend_for_many(&self) -> PendingConnection {
         let limits = &self.gate.state.limits;
@@ -358,7 +361,8 @@ impl PendingConnection {
         self.displaced.cancelled().await;
     }
 
-    /// The result of `reading`, or `None` if the connection is evicted first, counted as a failed handshake, or its listener stops.
+    /// Returns the result of `reading`, or `None` if the connection is evicted or its listener stops first. An eviction
+    /// is counted as a failed handshake.
     pub async fn unless_cut<T>(
         &self,
         reading: impl Future<Output = T>,
@@ -368,8 +372,8 @@ impl PendingConnection {
         self.wait_or_evict(reading, stop, || metrics.handshake_failed(Reason::Displaced)).await
     }
 
-    /// The result of `waiting`; the connection then stops being pending. `None` if it is evicted, which is counted, or if its listener
-    /// drains.
+    /// Returns the result of `waiting`, and ends the pending state. `None` if the connection is evicted or its listener
+    /// drains first. An eviction is counted as a refused connection.
     pub(crate) async fn wait_pending<T>(
         self,
         waiting: impl Future<Output = T>,
@@ -389,8 +393,9 @@ impl PendingConnection {
         tokio::select! {
             biased;
             came = waiting => Some(came),
-            // The runtime learns of bytes that have arrived only in its next turn. Without it, a burst of connections
-            // would displace each other although they have sent, and their clients would come back as the next burst.
+            // Yield once, so that the runtime notices bytes that have already arrived. Otherwise the connections of a
+            // burst would evict each other although they have sent data, and their clients would reconnect as the next
+            // burst.
             () = self.evicted().then(|()| yield_now()) => {
                 count();
                 None
@@ -559,7 +564,7 @@ mod tests {
         let (single, first, second) = (other.mark_pending(), one.mark_pending(), one.mark_pending());
         let third = newcomer.mark_pending();
         assert!(first.displaced.is_cancelled(), "not the oldest of all, which is somebody else's only one");
-        // Each source has one, so the oldest is evicted.
+        // Each source has one pending connection, so the oldest overall is evicted.
         let fourth = newcomer.mark_pending();
         assert!(single.displaced.is_cancelled());
         assert!(![&second, &third, &fourth].iter().any(|pending| pending.displaced.is_cancelled()));

@@ -1,8 +1,8 @@
-//! A byte stream that moves to another connection, without a lost byte and without keeping any for a repetition.
+//! A byte stream that can migrate to another connection without losing bytes and without a retransmission buffer.
 //!
-//! Each end begins the new connection with the number of bytes that it has written to the old one, and writes only to the new
-//! one from then on. It reads the old one until it has as many as its peer names. Ending the old one in one direction would say
-//! the same, but many HTTP proxies and load balancers then close the other direction too.
+//! On the new connection, each end first sends the number of bytes that it wrote to the old connection, and then writes
+//! only to the new one. It reads the old connection until it reaches the peer's byte count. A half-close would mark the
+//! same point, but many HTTP proxies and load balancers then close the other direction too.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -16,23 +16,23 @@ use tokio_util::io::poll_read_buf;
 
 use super::flow_control::growth::WINDOW_MAX;
 
-/// The most bytes of the old connection that are read into memory while writes are blocked. Two ends that write before they
-/// read would otherwise wait for each other. Only bytes that were in flight can come.
+/// The maximum number of bytes buffered from the old connection while writes are blocked. Without this read-ahead, two
+/// ends that write before they read would deadlock. Only bytes that were already in flight can arrive.
 const READ_AHEAD_MAX: usize = WINDOW_MAX as usize;
-/// The room for each such read.
+/// The buffer space reserved for each read-ahead call, in bytes.
 const READ_AHEAD_PIECE: usize = 16 * 1024;
 
-/// Hands a [`Movable`] its next connection. The peer's has to get the other end of it.
+/// Hands a [`Movable`] its next connection. The peer's [`Movable`] must get the other end of that connection.
 pub(crate) struct Switch<S>(mpsc::Sender<Box<S>>);
 
 impl<S> Switch<S> {
-    /// Returns whether the stream still exists.
+    /// Moves the stream to the connection `next`. Returns whether the stream still exists.
     pub(crate) async fn to(&self, next: S) -> bool {
         self.0.send(Box::new(next)).await.is_ok()
     }
 }
 
-/// The stream.
+/// A byte stream that can migrate to another connection.
 pub(crate) struct Movable<S> {
     current: S,
     /// The bytes of the stream that were read from and written to the current connection.
@@ -43,15 +43,15 @@ pub(crate) struct Movable<S> {
     leaving: Option<Box<Leaving<S>>>,
 }
 
-/// The state of a move.
+/// The state of a migration from the old connection to the current one.
 struct Leaving<S> {
     old: S,
-    /// The bytes that were read from `old`, including those `ahead`.
+    /// The number of bytes read from `old`, including the bytes buffered in `ahead`.
     read: u64,
     ahead: BytesMut,
-    /// The part of the own count that is not written yet.
+    /// The unsent part of the header that says how many bytes this end wrote to `old`.
     own_count: BytesMut,
-    /// The part of the peer's count that was read.
+    /// The received part of the header that says how many bytes the peer wrote to `old`.
     peer_count: Vec<u8>,
 }
 
@@ -73,14 +73,15 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
         self.current
     }
 
-    /// Lets the stream move.
+    /// Enables migration, and returns the handle that supplies the next connection.
     pub(crate) fn switch(&mut self) -> Switch<S> {
         let (switch, next) = mpsc::channel(1);
         self.next = Some(next);
         Switch(switch)
     }
 
-    /// Takes the next connection if there is one. Ready when the current one takes the stream's bytes.
+    /// Switches to the next connection, if one was supplied. Ready when stream data can be written to the current
+    /// connection.
     fn poll_switch(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         if self.leaving.is_none()
             && let Some(Poll::Ready(Some(next))) = self.next.as_mut().map(|next| next.poll_recv(cx))
@@ -122,12 +123,12 @@ impl<S: AsyncRead + Unpin> Leaving<S> {
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         while self.ahead.len() < READ_AHEAD_MAX {
             self.ahead.reserve(READ_AHEAD_PIECE);
-            // The next read sees an end or an error again.
+            // EOF and errors can be ignored here, because the next read returns them again.
             let Poll::Ready(Ok(count @ 1..)) = poll_read_buf(Pin::new(&mut self.old), cx, &mut self.ahead) else {
                 return;
             };
             self.read += count as u64;
-            // The socket will not report these bytes again.
+            // Wake the task: the socket will not signal readiness for bytes that are already buffered.
             cx.waker().wake_by_ref();
         }
     }
@@ -147,7 +148,7 @@ impl<S: AsyncRead + Unpin> Leaving<S> {
         }
     }
 
-    /// Reads the rest of the old connection. Returns whether there was any.
+    /// Reads remaining bytes of the old connection into `buf`. Returns whether any were left.
     fn poll_rest(&mut self, cx: &mut Context<'_>, new: &mut S, buf: &mut ReadBuf<'_>) -> Poll<io::Result<bool>> {
         if !self.ahead.is_empty() {
             buf.put_slice(&self.ahead.split_to(self.ahead.len().min(buf.remaining())));
@@ -159,7 +160,8 @@ impl<S: AsyncRead + Unpin> Leaving<S> {
             self.read += count as u64;
             return Poll::Ready(Ok(true));
         }
-        // A peer that has all of the old connection closes it, so its end may come before the count.
+        // The peer closes the old connection once it has read everything, so EOF may arrive before the peer's byte
+        // count.
         match ready!(self.poll_peer_count(cx, new)) {
             Ok(count) if count == self.read => Poll::Ready(Ok(false)),
             _ if old.is_pending() => Poll::Pending,
@@ -242,7 +244,7 @@ mod tests {
                 sleep(Duration::from_millis(*pause)).await;
                 writer.write_all(rest.split_off(..*size).expect("summed")).await?;
             }
-            // Long enough for all moves.
+            // Keep the stream open until all migrations are done.
             sleep(Duration::from_secs(10)).await;
             writer.shutdown().await
         };

@@ -33,13 +33,13 @@ pub struct ClientHello {
 /// Why a connection cannot be routed.
 #[derive(Debug, thiserror::Error)]
 pub enum OpeningError {
-    /// Not complete in time.
+    /// The PROXY header or ClientHello did not arrive completely in time.
     #[error("the client did not complete its PROXY header or ClientHello in time")]
     Timeout,
     /// Closed before the first byte, as TCP health checks do.
     #[error("the connection closed before its first byte")]
     Nothing,
-    /// Closed too early.
+    /// The connection closed in the middle of the PROXY header or ClientHello.
     #[error("the connection closed within its PROXY header or ClientHello")]
     Closed,
     /// The ClientHello is complete, but has no server name.

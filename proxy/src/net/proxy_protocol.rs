@@ -55,13 +55,13 @@ pub enum Malformed {
     /// Version 1: unknown words, or too many.
     #[error("the PROXY line is not `PROXY TCP4|TCP6 source destination port port`")]
     Line,
-    /// Version 1: a line above its bound.
+    /// Version 1: the line exceeds the maximum length.
     #[error("the PROXY line does not end within {LINE_LEN_MAX} bytes")]
     LineTooLong,
-    /// Version 2: the announced length after the fixed part, which is above its bound.
+    /// Version 2: the announced length of addresses and fields exceeds the maximum.
     #[error("the PROXY header announces {0} bytes of addresses and fields, and the limit is {BLOCK_LEN_MAX}")]
     BlockTooLong(usize),
-    /// Version 2: another version, command, family or transport.
+    /// Version 2: unsupported version, command, address family or transport.
     #[error("the PROXY header is not of version 2, for a TCP connection")]
     Kind,
     /// Version 2: a length exceeds the field around it.

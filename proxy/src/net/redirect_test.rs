@@ -1,8 +1,8 @@
 //! Tests, without privileges, that connections are redirected: in a pod at its start, and on a machine all the time.
 //!
-//! The sidecar's own connections are exempt from the redirection. One rule stands before that exemption in a pod:
-//! it redirects those with a hop limit of 1 to [`PORT`]. All rules are installed in one transaction, so a test
-//! connection that comes back proves them all. Without the rules, it ends at the first router.
+//! The sidecar's own connections are exempt from the redirection. In a pod, one rule precedes that exemption: it
+//! redirects connections with a hop limit of 1 to [`PORT`]. All rules are installed in one transaction, so a redirected
+//! test connection proves that they all exist. Without the rules, the first router drops the connection's packets.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
@@ -19,11 +19,12 @@ use super::socket::{loopback, new_socket, original_destination};
 
 /// The loopback port for the test connection. It is open only during a test.
 pub(crate) const PORT: u16 = 15_002;
-/// The timeout of the connection, which does not leave the pod if all is well.
+/// The timeout of the test connection, which stays within the pod if the rules are installed.
 const RETURNS_WITHIN: Duration = Duration::from_millis(100);
 /// The pause between two tests.
 const PAUSE: Duration = Duration::from_millis(100);
-/// How long the sidecar waits for its rules in silence: they usually need a fraction of it.
+/// How long the sidecar waits for its rules before it logs a warning. Installing them usually takes a fraction of this
+/// time.
 const QUIET_FOR: Duration = Duration::from_secs(2);
 /// The pause between two tests on a machine.
 const WATCH_EVERY: Duration = Duration::from_secs(1);
@@ -55,7 +56,8 @@ impl RedirectTest {
         }
     }
 
-    /// The Service's address. Without DNS, one for documentation (RFC 5737, RFC 3849) tests the rules as well.
+    /// Resolves the Service's address. If DNS fails, returns a documentation address (RFC 5737, RFC 3849), which tests
+    /// the rules equally well.
     async fn destination(&self, own: IpAddr) -> SocketAddr {
         let found = timeout(QUIET_FOR, lookup_host(&self.to)).await.ok().and_then(|found| found.ok()?.next());
         found.unwrap_or(match own {
@@ -67,7 +69,8 @@ impl RedirectTest {
 
 async fn attempt(service: SocketAddr) -> io::Result<()> {
     let listener = match TcpListener::bind((loopback(service.is_ipv6()), PORT)).await {
-        // The application has the port. It runs, so an earlier sidecar in this network namespace has passed.
+        // The application has bound the port. Since it is running, an earlier sidecar in this network namespace has
+        // passed the test.
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Ok(()),
         listener => listener?,
     };
@@ -97,8 +100,9 @@ pub(super) async fn connect_one_hop(service: SocketAddr) -> io::Result<TcpStream
     socket.connect(service).await
 }
 
-/// Sets `lost` while a machine lacks the rules for the application's ports, once it has had them. Many sidecars run
-/// without any, so one that `needs_rules` to be strict, and has never seen them, only warns.
+/// Sets `lost` while a machine's redirect rules for the application's ports are missing after they were present. Many
+/// sidecars run without rules, so rules that were never present cause only a warning, and only if strict mode
+/// `needs_rules`.
 pub(crate) async fn watch_rules(lost: Gauge, needs_rules: bool) {
     let mut quiet_until = needs_rules.then(|| Instant::now() + QUIET_FOR);
     let mut had_rules = false;
@@ -121,7 +125,8 @@ pub(crate) async fn watch_rules(lost: Gauge, needs_rules: bool) {
     }
 }
 
-/// One of those rules drops empty datagrams on loopback with a hop limit of 1, which Linux reports to their sender.
+/// Whether the redirect rules for the application's ports are installed. One of them drops empty loopback datagrams
+/// with a hop limit of 1, and Linux reports the drop to the sender.
 fn has_port_rules() -> io::Result<bool> {
     let socket = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0))?;
     socket.set_ttl(1)?;

@@ -1,7 +1,7 @@
-//! The kernel's send queue of a connection between clusters: few bytes that wait, and many in flight.
+//! Tunes the kernel's send queue of a connection between clusters for few unsent bytes and many bytes in flight.
 //!
-//! Streams that begin together share a connection before any is known to be long, so one connection has to carry more than
-//! Linux lets it by default.
+//! Streams that start together share a connection before any is known to be a long transfer, so one connection needs
+//! more bytes in flight than Linux allows by default.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;
@@ -17,14 +17,15 @@ use tokio::time::{Sleep, sleep};
 use super::flow_control::growth::WINDOW_MAX;
 use super::tcp::TcpStream;
 
-/// Unsent bytes that the kernel takes: 3 ms at 300 Mbit/s, in which a busy process gets its next turn. By default it takes
-/// megabytes, behind which pings and small responses would wait on a slow link.
+/// The maximum number of unsent bytes in the kernel: 3 ms at 300 Mbit/s, long enough for a busy process to be scheduled
+/// again. The default is megabytes, which would delay pings and small responses on a slow link.
 const UNSENT_MAX: u32 = 128 * 1024;
 /// The pause after which a blocked write is tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
-/// The written bytes that pay for one such try, so that slow and stalled connections cause few.
+/// A connection earns one write retry per this many written bytes, so that slow and stalled connections cause few
+/// retries.
 const RETRY_COST: usize = 32 * 1024;
-/// The bytes that can be saved up: tries for a round trip of half a second.
+/// The maximum retry credit, in bytes: enough retries for a round trip of half a second.
 const CREDIT_MAX: usize = 256 * RETRY_COST;
 
 /// The `SO_SNDBUF` that gives a larger buffer than Linux would choose by itself, if the machine allows one.
@@ -42,7 +43,8 @@ fn largest_send_buffer() -> io::Result<usize> {
     socket.send_buffer_size()
 }
 
-/// Sets `TCP_NOTSENT_LOWAT` (tcp(7)), and the largest send buffer. Only bytes in flight can fill that.
+/// Sets `TCP_NOTSENT_LOWAT` (tcp(7)) and the largest send buffer. With unsent bytes limited, only bytes in flight can
+/// fill the buffer.
 pub(crate) fn tune(stream: &tokio::net::TcpStream) {
     let socket = SockRef::from(stream);
     let enlarge = |()| SEND_BUFFER.map_or(Ok(()), |size| socket.set_send_buffer_size(size));
@@ -51,18 +53,19 @@ pub(crate) fn tune(stream: &tokio::net::TcpStream) {
     }
 }
 
-/// Repeats blocked writes by a timer. Linux reports a socket as writable only when a third of its buffer is free, so a
-/// writer that waits for that keeps only two thirds in flight.
+/// Retries blocked writes on a timer. Linux reports a socket as writable only when a third of its buffer is free, so a
+/// writer that waits for readiness keeps only two thirds in flight.
 #[derive(Default)]
 pub(super) struct Refill {
     credit: usize,
-    /// Whether the last write was blocked, and the timer of the next try.
+    /// Whether the last write would have blocked. `timer` then schedules the retry.
     is_blocked: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
 impl Refill {
-    /// Takes the result of a write through the runtime. If that is pending, `write` is tried when it is due.
+    /// Returns `written`, the result of an async write, if it is ready. Otherwise retries with `write` on a timer while
+    /// credit remains.
     pub(super) fn poll(
         &mut self,
         cx: &mut Context<'_>,
@@ -93,7 +96,7 @@ pub struct Refilled {
 }
 
 impl Refilled {
-    /// Wraps `stream`, which is written to as usual.
+    /// Wraps `stream`. Writes pass through unchanged until [`tune`](Self::tune) is called.
     #[must_use]
     pub fn new(stream: TcpStream) -> Self {
         Self { stream, refill: None }
@@ -144,7 +147,8 @@ mod tests {
 
     use super::*;
 
-    /// After `written` bytes, blocks a write until its try number `succeeds_at`. Returns whether it ended, and the tries.
+    /// Writes `written` bytes, then blocks a write until attempt number `succeeds_at`. Returns whether that write
+    /// completed, and the number of attempts.
     async fn blocked(written: usize, succeeds_at: u32) -> (bool, u32) {
         let (mut refill, tries) = (Refill::default(), Cell::new(0));
         let write = || {

@@ -32,7 +32,7 @@ pub async fn connect(address: SocketAddr, within: Duration) -> io::Result<TcpStr
     connect_probed(address, Keepalive::DEFAULT, within).await
 }
 
-/// Like [`connect`], with the probes of a traffic policy.
+/// Like [`connect`], with the TCP keepalive settings of a traffic policy.
 pub(crate) async fn connect_probed(
     address: SocketAddr,
     keepalive: Keepalive,
@@ -104,8 +104,7 @@ pub fn keep_alive(socket: &impl AsFd, Keepalive { time_secs, interval_secs, prob
     }
 }
 
-/// Makes the peer read a reset instead of the stream's end when `socket` is closed, also by the death of this process.
-/// Unsent data is lost.
+/// Makes closing `socket` send a reset instead of a FIN, also when this process dies. Unsent data is lost.
 pub(crate) fn reset_on_close(socket: Option<&TcpStream>) {
     set_linger(socket, Some(Duration::ZERO));
 }
@@ -128,7 +127,8 @@ fn set_linger(socket: Option<&TcpStream>, linger: Option<Duration>) {
 /// Ready when the kernel has sent all that was written, or the connection is broken.
 fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
     let Some(socket) = socket.kernel() else { return Poll::Ready(Ok(())) };
-    // With this threshold, a socket is writable only without unsent data. The runtime's readiness may be older.
+    // With this threshold, a socket is writable only when it has no unsent data. The runtime's cached readiness may be
+    // stale, so poll(2) confirms it.
     SockRef::from(socket).set_tcp_notsent_lowat(1)?;
     loop {
         ready!(socket.poll_write_ready(cx))?;
@@ -149,12 +149,13 @@ pub type Stream = Box<dyn ByteStream>;
 
 /// The trait of a [`Stream`].
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
-    /// The TCP connection that carries only this stream.
+    /// Returns the underlying TCP connection, if this stream has one to itself.
     fn socket(&self) -> Option<&TcpStream> {
         None
     }
 
-    /// Prepares a reset that follows the written data. Once this is ready, dropping the stream loses none of it.
+    /// Prepares to reset the stream after the written data is sent. Once this is ready, dropping the stream loses no
+    /// data.
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         if ready!(Pin::new(&mut *self).poll_flush(cx)).is_ok()
             && let Some(socket) = self.socket()
@@ -207,7 +208,7 @@ impl<S: ByteStream> ByteStream for tokio_rustls::client::TlsStream<S> {
 #[cfg(test)]
 impl ByteStream for tokio::io::DuplexStream {}
 
-/// A session of data planes, which carries many streams.
+/// A session between data planes carries many streams, so it exposes no socket.
 impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for Guarded<S> {}
 
 /// Reads `prefix` first, then the stream.

@@ -21,17 +21,19 @@ use tokio::time::{Instant, timeout};
 use super::socket::{connect_probed, new_socket, reset_on_close};
 use super::tcp::TcpStream;
 
-/// The first bytes of the private ranges (RFC 1918) and of the shared one (RFC 6598).
+/// The first octets of the private address ranges (RFC 1918) and of the shared address space (RFC 6598).
 pub(crate) const FIRST_BYTES: [u8; 4] = [10, 100, 172, 192];
-/// The loopback addresses that stand for callers. The others mean localhost, the network, or a broadcast.
+/// The first and last loopback address that can encode a caller. Excludes localhost and the network and broadcast
+/// addresses.
 pub(crate) const STAND_INS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 255, 255, 254)];
-/// How long a test that has failed is not repeated.
+/// The delay before a failed test of the source NAT rule is repeated.
 const FAILED_FOR: Duration = Duration::from_secs(1);
-/// The time for a test's datagrams, which a filter may drop, is counted in turns: a pause of the process then costs only one.
+/// A firewall may drop the test's datagrams, so the test has a timeout. It is split into steps of this length, so that
+/// a pause of the process uses up only one step.
 const TEST_TURN: Duration = Duration::from_millis(20);
 const TEST_TURNS: usize = 10;
 
-/// The loopback address and the time to live that stand for a caller.
+/// A caller's address, encoded as a loopback address and a TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 struct StandIn {
     caller: IpAddr,
@@ -48,7 +50,7 @@ impl StandIn {
         (is_mapped && !to.is_loopback() && to != four).then_some(Self { caller, address, ttl })
     }
 
-    /// Whether a datagram reaches `application` as the caller's, and the answer comes back.
+    /// Whether a datagram reaches `application` with the caller's source address, and the reply comes back.
     async fn works(self, application: IpAddr) -> io::Result<bool> {
         let (own, other) = (UdpSocket::bind((self.address, 0)).await?, UdpSocket::bind((application, 0)).await?);
         own.set_ttl(self.ttl.into())?;
@@ -63,12 +65,14 @@ impl StandIn {
     }
 }
 
-/// The connections to one sidecar's application. Holds the last test's time and result.
+/// Connects to a sidecar's application from its callers' addresses. Holds the time and result of the last test of the
+/// source NAT rule.
 #[derive(Debug, Default)]
 pub(crate) struct CallerAddresses(Mutex<Option<(Instant, bool)>>);
 
 impl CallerAddresses {
-    /// Connects to `application`: from the address of `caller` if that is possible, and otherwise from the own one.
+    /// Connects to `application` from the address of `caller` if possible, and otherwise from the sidecar's own
+    /// address.
     pub(crate) async fn connect(
         &self,
         caller: Option<IpAddr>,
@@ -84,7 +88,8 @@ impl CallerAddresses {
         connect_probed(application, keepalive, within).await
     }
 
-    /// `None` if the rule is not in force, or the port leads to a container.
+    /// Connects from the caller's address. Returns `None` if the source NAT rule is missing, or the port is forwarded
+    /// to a container.
     async fn connect_as(
         &self,
         stand_in: StandIn,
@@ -98,7 +103,8 @@ impl CallerAddresses {
         }
         let socket = new_socket(application, Keepalive::DEFAULT)?;
         SockRef::from(&socket).set_ttl_v4(stand_in.ttl.into())?;
-        // Otherwise each connection would take a port from the whole pod, until a minute after its end.
+        // Defer the choice of the source port. Otherwise each connection would reserve a port for the whole pod, until
+        // a minute after it closes.
         setsockopt(&socket, IpBindAddressNoPort, &true)?;
         socket.bind((stand_in.address, 0).into())?;
         let Some(stream) = timeout(within, connect_unless_dropped(socket, application)).await?? else {
@@ -127,15 +133,16 @@ impl CallerAddresses {
     }
 }
 
-/// Returns `None` if the kernel drops the first packet. It does so when a container engine has published the port, because
-/// a loopback address cannot leave the machine. Connection tracking then has no entry, which it has for a full backlog.
+/// Connects, or returns `None` if the kernel drops the SYN. That happens when a container engine has published the
+/// port, because a loopback address cannot leave the machine. Unlike a full backlog, such a drop leaves no conntrack
+/// entry.
 async fn connect_unless_dropped(socket: TcpSocket, application: SocketAddr) -> io::Result<Option<TcpStream>> {
     let same = SockRef::from(&socket).try_clone()?;
     let mut connecting = pin!(socket.connect(application));
     let connected = match connecting.as_mut().now_or_never() {
         Some(connected) => connected,
         None if same.original_dst_v4().is_err_and(|error| error.kind() == io::ErrorKind::NotFound) => {
-            // A refusal removes the entry too.
+            // A refused connection has no conntrack entry either, so check the socket's error.
             return same.take_error()?.map_or(Ok(None), Err);
         }
         None => connecting.await,

@@ -34,8 +34,8 @@ const PIECE: usize = 4 * 1024;
 const LAST_PIECES: usize = 4;
 /// Bytes per splice: the default capacity of a pipe (pipe(7)). A larger pipe is no faster.
 const CHUNK: usize = 64 * 1024;
-/// The silence after which a session is cut once the upstream has closed: a client whose handshake was refused must not
-/// keep its place.
+/// The idle timeout after the upstream has closed: a client whose handshake was refused must not keep its connection
+/// slot.
 const HALF_CLOSED_IDLE_MAX: Duration = Duration::from_secs(10);
 
 /// Bytes relayed.
@@ -51,7 +51,8 @@ pub struct Relayed {
 /// other continues. Counts the bytes in `metrics`.
 ///
 /// # Errors
-/// The first I/O error, or [`io::ErrorKind::TimedOut`] when nothing moved for [`IDLE_MAX`], or for seconds after the upstream closed.
+/// The first I/O error, or [`io::ErrorKind::TimedOut`] after [`IDLE_MAX`] without traffic (`HALF_CLOSED_IDLE_MAX` once
+/// the upstream has closed).
 pub async fn relay(
     mut client: TcpStream,
     read: Bytes,
@@ -197,8 +198,8 @@ impl OneWay<'_> {
         Ok((total, false))
     }
 
-    /// Reads once and writes what the sink takes at once. Returns the bytes read, and the unwritten rest. A read that does not
-    /// fill the buffer shows, without another one, that the source is empty.
+    /// Reads once, and writes as much as the sink accepts without blocking. Returns the number of bytes read, and the
+    /// unwritten bytes. A short read shows that the source is empty, which saves a second read.
     fn poll_copy_once(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<(u64, Vec<u8>)>> {
         let mut space = [MaybeUninit::uninit(); PIECE];
         let mut buffer = ReadBuf::uninit(&mut space);

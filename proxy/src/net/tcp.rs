@@ -1,5 +1,5 @@
-//! The TCP connections of data planes and gateways. They are the kernel's, unless a test has given its thread a
-//! [`Network`] in memory. The simulation of calls therefore runs the code that is shipped, without a build of its own.
+//! The TCP connections of data planes and gateways. They are kernel sockets, unless a test has installed an in-memory
+//! [`Network`] on its thread. Simulations therefore run the production code, without a special build.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -22,7 +22,7 @@ pub trait Network: Send + Sync {
     /// Opens a connection.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>>;
 
-    /// Returns the connections to `address`, until the receiver is dropped.
+    /// Listens on `address` until the returned receiver of incoming connections is dropped.
     fn listen(&self, address: SocketAddr) -> mpsc::Receiver<TcpStream>;
 
     /// Returns the seed of a data plane's random choices, so that a run can be repeated.
@@ -31,17 +31,17 @@ pub trait Network: Send + Sync {
 
 /// One end of a [`Network`]'s connection.
 pub trait SimulatedStream: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug {
-    /// The own address and the peer's.
+    /// Returns the local address and the peer's address.
     fn addresses(&self) -> (SocketAddr, SocketAddr);
 
     /// See [`TcpStream::has_data`].
     fn poll_has_data(&self, cx: &mut Context<'_>) -> Poll<io::Result<bool>>;
 
-    /// Sets whether closing it is a reset.
+    /// Sets whether closing the stream sends a reset.
     fn set_reset_on_close(&self, resets: bool);
 }
 
-/// Replaces the network of this thread, or restores the kernel's.
+/// Installs a simulated network on this thread. `None` restores the kernel's network.
 pub fn simulate(network: Option<Arc<dyn Network>>) {
     NETWORK.set(network);
 }
@@ -77,13 +77,13 @@ impl TcpStream {
         }
     }
 
-    /// The socket, for its options and for system calls.
+    /// Returns the kernel socket, for socket options and system calls. `None` for a simulated connection.
     #[must_use]
     pub fn kernel(&self) -> Option<&tokio::net::TcpStream> {
         if let Self::Kernel(socket) = self { Some(socket) } else { None }
     }
 
-    /// The own address.
+    /// Returns the local address.
     ///
     /// # Errors
     /// The system's error.
@@ -105,7 +105,7 @@ impl TcpStream {
         }
     }
 
-    /// Waits for a byte, and leaves it unread. False if the peer ends its direction first.
+    /// Waits for a byte, and leaves it unread. Returns false if EOF comes first.
     ///
     /// # Errors
     /// When the connection breaks.

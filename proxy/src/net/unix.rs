@@ -44,7 +44,7 @@ pub fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
         let reason = format!("the path is longer than {PATH_BYTES_MAX} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
     }
-    // The path may be an operator's mistake, which must not delete a file.
+    // Replace only sockets: a misconfigured path must not delete another kind of file.
     if std::fs::symlink_metadata(path).is_ok_and(|found| !found.file_type().is_socket()) {
         return Err(io::Error::new(io::ErrorKind::AlreadyExists, "a file that is not a socket exists at this path"));
     }

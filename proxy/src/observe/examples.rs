@@ -1,6 +1,6 @@
 //! Examples of the calls that a data plane has made lately. `isthmus cluster test-failover` repeats them as dry runs.
 //!
-//! There is one for each client, service, port, method and beginning of a path. Queries, headers and bodies are not kept.
+//! One example is kept per client, service, port, method and path prefix. Queries, headers and bodies are not kept.
 
 use std::collections::HashMap;
 use std::hash::{DefaultHasher, Hash, Hasher};
@@ -14,23 +14,23 @@ use isthmus_wire::observe::DryRun;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-/// How long an example is kept after the last such call.
+/// How long an example is kept after the last matching call.
 const KEPT_FOR: Duration = Duration::from_secs(3_600);
 /// The interval at which a frequent call renews its example.
 const RENEWED_EVERY_SECS: u64 = 60;
-/// The most combinations of client, service and port. A new one replaces the least recent.
+/// The maximum number of combinations of client, service and port. At the limit, the least recently used is evicted.
 const DESTINATIONS_MAX: usize = 512;
-/// The most examples for each of them.
+/// The maximum number of examples per combination of client, service and port.
 const REQUESTS_MAX: usize = 8;
 /// The least time between two evictions, which bounds the work for calls that all differ.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(10);
-/// The longest method and path of an example, together.
+/// The maximum combined length of an example's method and path, in bytes.
 pub const TEXT_LEN_MAX: usize = 256;
 /// The most examples in a list, which has to fit into a control message of 1 MiB.
 const LISTED_MAX: usize = 1_536;
-/// The number of segments by which paths are told apart. Further ones mostly name single objects.
+/// The number of leading path segments that distinguish examples. Later segments mostly name single objects.
 const SEGMENTS: usize = 2;
-/// The size of the cache that spares frequent calls the lock.
+/// The number of slots in the cache that lets frequent calls skip the table's lock.
 const CACHED: usize = 256;
 
 /// A call as its client makes it.
@@ -63,7 +63,8 @@ struct Table {
 }
 
 impl Table {
-    /// Makes room for the example with this `hash`, and returns its list.
+    /// Makes room for the example with this `hash`, and returns the destination's examples. `None` if an eviction is
+    /// needed too soon after the last one.
     fn room_for(&mut self, destination: u64, hash: u64, now: Instant) -> Option<&mut Vec<Example>> {
         let is_full = self.examples.len() >= DESTINATIONS_MAX;
         let mut known = self.examples.get_mut(&destination);
@@ -97,7 +98,7 @@ impl Default for Examples {
 }
 
 impl Examples {
-    /// Keeps a call, unless it means one instance or one cluster: such calls never fail over.
+    /// Records a call as an example, unless it addresses a specific instance or cluster: such calls never fail over.
     pub(crate) fn record(&self, call: Call<'_>, now: Instant) {
         let Call { service, port, extent, client, ingress, method, path } = call;
         if matches!(extent, Extent::Instance(_) | Extent::Exporter(_)) || method.len() + path.len() > TEXT_LEN_MAX {
@@ -113,7 +114,7 @@ impl Examples {
         if cached.load(Ordering::Relaxed) == mark {
             return;
         }
-        // No call waits for another. The next one of its kind is recorded instead.
+        // Never block a call on the lock. If it is held, the next similar call is recorded instead.
         let Some(mut table) = self.table.try_lock() else { return };
         let Some(examples) = table.room_for(destination.finish(), hash, now) else { return };
         cached.store(mark, Ordering::Relaxed);
@@ -133,7 +134,7 @@ impl Examples {
 
     pub(crate) fn list(&self, now: Instant) -> Vec<DryRun> {
         let table = self.table.lock();
-        // Destinations take turns, so that each is listed.
+        // Go round-robin over the destinations, so that a truncated list includes each of them.
         let all = (0..REQUESTS_MAX)
             .flat_map(|turn| table.examples.values().filter_map(move |examples| examples.iter().nth_back(turn)));
         all.filter(|example| now < example.at + KEPT_FOR).take(LISTED_MAX).map(|example| example.call.clone()).collect()

@@ -44,7 +44,7 @@ pub(super) struct LocalEndpoints {
     /// The application's addresses, best first. Never empty.
     pub(super) addresses: Vec<SocketAddr>,
     pub(super) protocol: AppProtocol,
-    /// The TLS settings, if the application speaks TLS, as one without a sidecar may.
+    /// The TLS settings, if the application speaks TLS, as an application without a sidecar may.
     pub(super) tls: Option<Arc<ServerTls>>,
     pub(super) pooling: Pooling,
     /// The addresses that have a sidecar of Istio.
@@ -155,8 +155,8 @@ pub(super) fn of_session(
     Ok(endpoints)
 }
 
-/// Whether another cluster calls an instance that is not ready, in a service that closes its connections then. That
-/// caller's view may be old. A caller of the own cluster may mean the instance by its address.
+/// Whether a remote caller, whose view may be stale, has reached an unready instance of a service that closes
+/// connections to unready instances. Local callers are exempt, because they may address the instance directly.
 fn has_lost_role(view: &View, session: &PeerSession, workload: Workload) -> bool {
     let is_out = |service: &Arc<Service>| {
         service.closes_connections() && !service.endpoints_at(workload.address).iter().any(|own| own.ready)
@@ -256,10 +256,12 @@ impl Call<'_> {
     fn permitted_instances(&self, view: &View) -> Result<(Vec<SocketAddr>, Permitted), Error> {
         let Self { peer, service, port, random, .. } = *self;
         let found = may_call(view, peer, service)?;
-        // Widened, because the gateway may have terminated the session when its selected sidecar was not ready.
+        // Widen the selection, because the gateway may have terminated the session when the selected sidecar was not
+        // ready.
         let selected = self.selection.map(|selection| found.for_selection(&view.site.cluster, &selection.widened()));
         let endpoints = selected.as_ref().map_or(&found.endpoints, |selected| &selected.endpoints);
-        // The caller knows no ports' health. A quick refusal lets it try another cluster.
+        // Filter by per-port health, which the caller does not know. A quick refusal lets the caller try another
+        // cluster.
         let bare = endpoints.iter().filter(|endpoint| endpoint.sidecar_port.is_none() && endpoint.answers(port));
         let (mut addresses, mut permitted, mut denied) = (Vec::new(), None::<Permitted>, None);
         for endpoint in bare {
@@ -279,7 +281,8 @@ impl Call<'_> {
             let error = Error::unavailable(format!("{service} has no ready instance for port {port} here"));
             let mut ready = endpoints.iter().filter(|endpoint| endpoint.answers_any()).peekable();
             let has_only_sidecars = ready.peek().is_some() && ready.all(|endpoint| endpoint.sidecar_port.is_some());
-            // A session for instances without a sidecar would end here again.
+            // Ask for a new session, unless this one selects instances without a sidecar: the new session would
+            // terminate at this gateway again.
             let is_outdated = has_only_sidecars && !matches!(self.selection, Some(Selection::Plain { .. }));
             return Err(match denied {
                 Some(denial) => denial.into(),

@@ -1,5 +1,5 @@
-//! The ground floor of the pipeline: the [`Connection`], the [`Exchange`] of one request, its [`Record`], and the [`Error`] that
-//! ends it. Nothing here knows a stage.
+//! The types that all pipeline stages share: the [`Connection`], the [`Exchange`] of one request, its [`Record`], and
+//! the [`Error`] that ends it. This module depends on no stage.
 
 mod connection;
 mod destination;

@@ -11,8 +11,8 @@ use isthmus_model::rules::text::TextMatch;
 
 use crate::http::{Body, reply};
 
-/// Writes whether a page of `origin` may use the response, replacing the application's CORS headers. If the rule has no
-/// CORS policy, those stay.
+/// Replaces the application's CORS response headers with the policy's headers for `origin`. Does nothing if the rule
+/// has no CORS policy.
 pub(super) fn write_cors_headers(cors: Option<&Cors>, origin: Option<&HeaderValue>, headers: &mut HeaderMap) {
     let Some(cors) = cors else { return };
     for name in [ACCESS_CONTROL_ALLOW_ORIGIN, ACCESS_CONTROL_ALLOW_CREDENTIALS, ACCESS_CONTROL_EXPOSE_HEADERS] {

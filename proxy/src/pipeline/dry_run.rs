@@ -59,12 +59,12 @@ struct Target {
     depends: bool,
 }
 
-/// The answer to a dry run, and its sender.
+/// The result of one dry-run attempt, and the upstream that it came from.
 type Attempt = (Result<StatusCode, Error>, OtherEnd);
 
 impl DataPlane {
-    /// Performs the requested dry runs in sequence, until the sender of requests is dropped. `needs_names`: whether the
-    /// workload calls services by addresses that its resolver finds, and not through a proxy.
+    /// Performs the requested dry runs in sequence, until the sender of `requests` is dropped. `uses_dns` says whether
+    /// the workload resolves service names itself, rather than calling through a proxy.
     pub async fn answer_dry_runs(
         &self,
         mut requests: watch::Receiver<DryRunRequest>,
@@ -115,7 +115,7 @@ impl DataPlane {
         view.services.values().take(KNOWN_MAX).map(known).collect()
     }
 
-    /// Performs a dry run, or lists what it asks for.
+    /// Performs a dry run, or lists the example calls or known services if `dry_run` asks for them.
     pub async fn dry_run(&self, dry_run: &DryRun, policy: OutboundPolicy) -> DryRunResult {
         let mut dry_run_result =
             DryRunResult { number: dry_run.number, knows_failover: true, ..DryRunResult::default() };
@@ -186,7 +186,8 @@ impl DataPlane {
             let mut destinations: Vec<_> = parts.collect();
             let is_failover = lost.is_some();
             if !is_failover {
-                // The call itself comes first. It would leave a cluster that it cannot reach, but not one that denies it.
+                // Try the normally balanced call first. A real call fails over from an unreachable cluster but not
+                // after a denial, so each cluster is also checked for denials.
                 destinations.retain(|_| serving.len() > 1 && !dry_run.is_sent);
                 destinations.insert(0, destination);
             }
@@ -273,7 +274,8 @@ impl DataPlane {
         Ok(targets)
     }
 
-    /// Returns the backends that get a share of a rule's requests, or one of them for a request that `is_sent`.
+    /// Returns the rule's backends with a non-zero weight, or picks one backend if the request is really sent
+    /// (`is_sent`).
     fn backends<'a>(&self, rule: &'a Rule, is_sent: bool) -> Result<Vec<&'a Backend>, Error> {
         let refused =
             |how, status| Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the rule {how} status {status}")));

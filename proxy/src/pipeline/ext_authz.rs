@@ -295,7 +295,7 @@ fn is_listed(patterns: &[Pattern], name: &HeaderName) -> bool {
 
 fn from_grpc_response(response: CheckResponse) -> Answer {
     let CheckResponse { status, denied_response, ok_response } = response;
-    // Protocol Buffers may leave out a status whose code is 0, and Envoy reads it so.
+    // Treat a missing status as OK, as Envoy does: protobuf may omit a status whose code is 0.
     if status.is_none_or(|status| status.code == 0) {
         let OkHttpResponse { headers, headers_to_remove, response_headers_to_add } = ok_response.unwrap_or_default();
         let request = Changes::from_options(headers).with_removed(&headers_to_remove);

@@ -168,7 +168,7 @@ impl Stream {
         let message = ProcessingRequest { request: Some(sent) }.encode_to_vec();
         let within = self.processor.timeout;
         let asking = async {
-            // The service may have ended the stream; its answer shows that.
+            // Ignore a send error: if the processor has closed the stream, `receive_answer` reports it.
             let _ = self.outbox.send(grpc::framed(&message)).await;
             self.receive_answer().await
         };

@@ -39,7 +39,7 @@ pub(crate) struct ExternalCall {
 }
 
 impl ExternalCall {
-    /// Looks `authority` up.
+    /// Looks up `authority` among the permitted external hosts.
     pub(crate) fn by_authority(hosts: &ExternalHosts, Authority { host, port }: Authority) -> Result<Self, Error> {
         match hosts.permits(&host, port) {
             Permission::Granted(port, entry) => Ok(Self { host, entry, port, original: None }),
@@ -82,7 +82,7 @@ impl ExternalCall {
         named.or(hosts.first()).map(ToString::to_string).unwrap_or_default().into()
     }
 
-    /// Returns the connector, if bytes for the host are sent within TLS.
+    /// Returns the TLS connector, if this proxy originates TLS to the host.
     pub(crate) fn tls_connector(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
         let tls = self.port.tls.as_ref().map(|tls| plane.tls_applications().pool_for_host(tls, &self.host));
         tls.transpose().map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))

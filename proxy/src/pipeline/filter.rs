@@ -93,8 +93,8 @@ fn with_query(route: &RouteMatch<'_, '_>, path: &str) -> String {
     }
 }
 
-/// Changes a request's headers and its host. If the backend has changes of its own, returns the headers without those,
-/// for mirrored requests.
+/// Changes a request's headers and host. If the backend has header changes of its own, returns the headers from before
+/// the backend's changes, for mirrored requests.
 pub(super) fn modify_request(
     connection: Option<&Connection>,
     rule: &Rule,
@@ -131,7 +131,7 @@ pub(super) async fn inject_fault(fault: &Fault, balancer: &Balancer) -> Result<(
     }
 }
 
-/// Changes a response's headers: as its backend says, and then as its rule says.
+/// Applies the backend's response header changes, and then the rule's.
 pub(super) fn modify_response(
     rule: &Rule,
     backend: Option<&BackendHeaders>,
@@ -144,7 +144,8 @@ pub(super) fn modify_response(
     }
 }
 
-/// Changes headers as a rule says, in the order of Envoy's `router/header_parser.cc`. Its names and values were checked when it was read.
+/// Applies a rule's header changes, in the order of Envoy's `router/header_parser.cc`. Names and values were validated
+/// when the rule was parsed.
 fn apply_header_change(headers: &mut HeaderMap, change: &HeaderChange) {
     let read = |field: &Field| {
         let name: HeaderName = field.name.parse().ok()?;

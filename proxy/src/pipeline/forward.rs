@@ -1,5 +1,5 @@
-//! Sends a request: at the caller's side to an upstream of the service, at the landing side to the application.
-//! [`Attempts`] decides whether another attempt follows.
+//! Forwards a request: outbound to an upstream of the service, or inbound to the application. [`Attempts`] decides
+//! whether another attempt follows.
 
 mod attempt;
 mod mirror;
@@ -50,7 +50,8 @@ use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
 
-/// How many sessions an attempt tries after its first. All of the usual ones may be closing, and the last is then new.
+/// How many further sessions an attempt tries if its session is closing. Even if all of the usual pooled sessions are
+/// closing, the last try gets a new session.
 pub(super) const SPARE_SESSIONS: usize = SESSIONS_USUAL;
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
@@ -124,7 +125,7 @@ async fn send_with_retries(
         let rules = Rules { safety: outgoing.safety(), retry: outgoing.retry, budget, deadline: outgoing.deadline };
         Attempts::new(destinations, outgoing.call(client), Some(&outgoing.body), rules)
     };
-    // A response that the route lists, which is returned if no further attempt begins.
+    // `rejection` holds a response with a retriable status, which is returned if no further attempt begins.
     let (mut rejection, mut is_first) = (None, true);
     let suspicions = Default::default();
     let mut hedged = Hedged::new(&suspicions);

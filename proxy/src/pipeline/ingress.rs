@@ -105,7 +105,8 @@ pub(super) async fn serve_ingress(
     Ok(response)
 }
 
-/// Says whether this cluster should get the clients of a host with these rules. The answer is public, and has no reason.
+/// Answers a health check for a host with these `rules`: 200 if this cluster should receive its traffic, otherwise 503.
+/// The response is public, so it gives no reason.
 async fn answer_health_check(connection: &Connection, rules: &[&Rule]) -> Response<Body> {
     let (plane, called) =
         (&connection.plane, CalledPort { extent: Extent::Clusterset, port: connection.listener.port() });

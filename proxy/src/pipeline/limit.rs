@@ -13,7 +13,7 @@ use crate::http::Received;
 /// Counts a request against the limits that apply to it.
 ///
 /// # Errors
-/// When a limit is reached. The request then counts against none.
+/// When any limit is reached. The request is then not charged to any limit.
 pub(super) fn check_rate_limits(
     connection: &Connection,
     limits: &[RateLimit],

@@ -1,4 +1,4 @@
-//! Counts, logs and traces each request by its record, also if its client leaves.
+//! Emits metrics, access logs and spans from each request's record, even if the client disconnects.
 
 use std::borrow::Cow;
 

@@ -78,7 +78,7 @@ pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Res
     Ok(Destination::Service(found))
 }
 
-/// Resolves a request for a host that is no service.
+/// Resolves a request for a host that is not a service.
 fn resolve_external(connection: &Connection, authority: Authority, is_connect: bool) -> Result<ExternalCall, Error> {
     let Connection { plane, listener, scope, .. } = connection;
     let call = match scope {
@@ -130,7 +130,8 @@ fn check_connect(name: &ServiceName, port: u16, exchange: &Exchange) -> Result<(
     Ok(())
 }
 
-/// Converts the result of a lookup of `host`. The local name of a private service stays in the cluster.
+/// Converts the lookup result for `host` to a destination. A call to the cluster-local name of an unexported service is
+/// restricted to the local cluster.
 pub(crate) fn destination_of_host(
     plane: &DataPlane,
     found: Lookup,
@@ -170,7 +171,7 @@ pub(crate) fn destination_from_lookup(
     }
 }
 
-/// Says why a name of the federation leads to no service.
+/// Returns the error message for a federation host name that resolves to no service.
 fn unknown_host(view: &View, host: &str) -> String {
     let (name, cluster) = match ServiceName::from_host_in(host) {
         Some((name, cluster)) => (Some(name), Some(cluster)),

@@ -1,5 +1,5 @@
-//! Serves a client's connection as HTTP. Its requests enter the pipeline at the top, also if the connection is the content of
-//! a CONNECT: this is the one call that leads upwards.
+//! Serves a client's connection as HTTP. Its requests enter the pipeline at the first stage, even inside a CONNECT
+//! tunnel. This is the only call from a lower layer of the pipeline to a higher one.
 
 use std::pin::{Pin, pin};
 use std::sync::Arc;
@@ -13,16 +13,16 @@ use super::run;
 use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, Protocol, serve_client};
 use crate::net::socket::{ByteStream, Prefixed, Stream, set_user_timeout};
 
-/// How long an HTTP/2 client may leave its connection unread. A client reads its connection even while its streams wait, and it has as much
-/// time to answer a ping.
+/// How long an HTTP/2 client may leave its connection unread: the same time that it has to answer a ping. A healthy
+/// client keeps reading its connection even while its streams are blocked.
 const UNREAD_HTTP2_MAX: Duration = Duration::from_secs(PING_EVERY.as_secs() + PONG_WITHIN.as_secs());
 
 /// A boxed future, because the stages serve a tunnel's content recursively.
 pub(crate) type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Connection {
-    /// Awaits `detecting`, which lasts while both sides are silent. The connection counts as pending only for
-    /// [`DETECT_WITHIN`], because a client may open connections long before it uses them.
+    /// Awaits protocol detection, which lasts until either side sends data. The connection is marked as pending only
+    /// for [`DETECT_WITHIN`], because a client may open connections long before it uses them.
     pub(crate) async fn while_detecting<T>(&self, detecting: impl Future<Output = T>) -> Option<T> {
         let mut detecting = pin!(detecting);
         match self.while_pending(timeout(DETECT_WITHIN, detecting.as_mut())).await? {

@@ -56,7 +56,7 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
         AppProtocol::Http | AppProtocol::Http2 => Box::pin(serve_declared(connection, destination, stream)),
         AppProtocol::Detect => detect_and_serve(connection, destination, None, stream),
         AppProtocol::Tcp => Box::pin(async move {
-            // The client's connect has succeeded, so a reset is the nearest thing to a refusal.
+            // Signal a failure with a reset: the client's connection is already accepted, so it cannot be refused.
             reset_on_close(stream.socket());
             let copied = match open(&connection, &destination).await {
                 Ok(opened) => opened.copy(Bytes::new(), stream).await.map_err(io::Error::other),
@@ -219,7 +219,8 @@ async fn open_unless_http(
         return Ok(None);
     }
     let opened = open(connection, destination).await;
-    // A cluster that calls the port HTTP refuses bytes, and a client may connect long before its first request.
+    // A cluster that declares the port as HTTP refuses opaque tunnels. Keep waiting then, because a client may connect
+    // long before its first request.
     let is_refused = opened.as_ref().is_err_and(|error| error.delivery == DeliveryStatus::Denied);
     if is_refused && destination.service.is_contested(destination.port.port) {
         detector.read_client(client, HEAD_WITHIN).await?;
@@ -287,12 +288,12 @@ pub(super) async fn connect_to_service(
     Ok(reply::empty(StatusCode::OK))
 }
 
-/// An application at the landing side, or an external host.
+/// The target of a tunnel: a local application (inbound), or an external host.
 pub(super) struct Server<'a> {
-    /// Best first.
+    /// The server's addresses, in order of preference.
     pub(super) addresses: &'a [SocketAddr],
     pub(super) protocol: AppProtocol,
-    /// Returns the TLS that an address expects.
+    /// Returns the TLS connector for an address, or `None` for plaintext.
     pub(super) tls: &'a (dyn Fn(SocketAddr) -> Option<Pool> + Sync),
     pub(super) tcp: TcpSettings,
 }
@@ -305,7 +306,8 @@ pub(super) async fn connect_to_address(
     pair: Arc<Pair>,
 ) -> Result<Response<Body>, Error> {
     let permit = own_permit(connection, exchange)?;
-    // The departure of a sidecar's workload is watched by its callers, and by the gateway that passes their sessions.
+    // Only a gateway watches here for the instance leaving its service. A sidecar's workload is watched by its callers,
+    // and by the gateway that forwards their sessions.
     let (caller, watched) = match &connection.scope {
         Scope::Session(_, LandingSite::Workload(_)) => (connection.peer.other_end(), None),
         Scope::Session(session, LandingSite::Gateway) => (None, Some(&session.service)),

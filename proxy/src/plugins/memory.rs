@@ -1,16 +1,16 @@
 //! The memory that a plug-in's process may take in a container.
 //!
-//! With cgroups v2 the kernel kills all processes of a container that exceeds its limit, the sidecar among them. A
-//! process that reaches a limit of its own ends alone.
+//! With cgroups v2 the kernel kills all processes of a container that exceeds its limit, including the sidecar. With a
+//! per-process limit, only the plug-in's process ends.
 
 use std::fs::read_to_string;
 use std::path::Path;
 
 use super::STARTING;
 
-/// The least memory that stays with the data plane, in bytes. In a large container it keeps a quarter.
+/// The minimum memory reserved for the data plane, in bytes. In a large container, a quarter of the limit is reserved.
 const RESERVE_MIN: u64 = 32 << 20;
-/// The least that a process gets, in bytes. 0 would mean no limit.
+/// The minimum memory limit of a plug-in's process, in bytes. 0 would mean no limit.
 const SHARE_MIN: u64 = 1 << 20;
 
 /// Returns the bytes for each of `plugins` child processes, or `None` if this process has no memory limit.
@@ -19,7 +19,8 @@ pub(super) fn in_container(plugins: usize) -> Option<u64> {
     Some(share(limit(&groups, Path::new("/sys/fs/cgroup"))?, plugins))
 }
 
-/// Compiling takes by far the most memory, so only the plug-ins that can start at the same time count.
+/// Returns each plug-in's share of `limit`, in bytes. Compiling takes by far the most memory, so the limit is divided
+/// only by the number of plug-ins that can start concurrently.
 fn share(limit: u64, plugins: usize) -> u64 {
     let starting = plugins.clamp(1, STARTING.limit) as u64;
     (limit.saturating_sub(RESERVE_MIN.max(limit / 4)) / starting).max(SHARE_MIN)

@@ -45,7 +45,7 @@ fn program() -> Option<PathBuf> {
 }
 
 impl Process {
-    /// Whether its memory counts against this process's container.
+    /// Whether the plug-in runs as a child process, whose memory counts against this container's limit.
     pub(super) fn is_child(&self) -> bool {
         self.0.is_some()
     }

@@ -5,7 +5,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{anyhow, ensure};
 
-/// A command without effect, and the beginning of its output, which marks the end of an earlier command's errors.
+/// A no-op nft command and the start of its output. That output marks the end of the previous command's error messages.
 const MARKER: (&str, &str) = ("describe ip ttl", "payload expression");
 
 /// Returns the script that deletes `table`, if it exists.
@@ -21,7 +21,7 @@ pub(super) fn replacement(table: &str, chains: &str) -> String {
 /// Runs a script.
 pub(super) fn run(script: &str) -> anyhow::Result<()> {
     let (mut nft, output) = start(&["-f", "-"])?;
-    // If nft ends early, its output says why.
+    // Ignore write errors: if nft exits early, its output says why.
     let _ = nft.stdin.take().map(|mut input| input.write_all(script.as_bytes()));
     let said = io::read_to_string(output)?;
     ensure!(nft.wait()?.success(), refusal(&said));
@@ -60,7 +60,7 @@ pub(super) struct Owner {
 }
 
 impl Owner {
-    /// Starts the process, which ends with this one because its input closes.
+    /// Starts `nft`. It exits when this process does, because its stdin closes.
     pub(super) fn start() -> anyhow::Result<Self> {
         let (nft, output) = start(&["--interactive"])?;
         Ok(Self { nft, output: BufReader::new(output), has_table: false })
@@ -68,14 +68,15 @@ impl Owner {
 
     /// Replaces `table` in one transaction.
     pub(super) fn replace(&mut self, table: &str, chains: &str) -> anyhow::Result<()> {
-        // The kernel refuses to add a table with other flags than it has.
+        // `delete_script` first adds the table without flags, which the kernel refuses once the table has the `owner`
+        // flag.
         let deletion = if self.has_table { format!("delete table {table}\n") } else { deletion(table) };
-        // Each line is a transaction.
+        // Join the script into one line, because interactive nft runs each line as a transaction.
         let line = format!("{deletion}table {table} {{ flags owner\n{chains}}}").replace('\n', ";");
         let _ = self.nft.stdin.as_mut().map(|input| writeln!(input, "{line}\n{}", MARKER.0));
         let mut said = String::new();
         while self.output.read_line(&mut said)? > 0 && !said.contains(MARKER.1) {}
-        // Further lines of an error repeat the whole table.
+        // Keep only the error's first line: the following lines repeat the whole table.
         let error = said.lines().find(|line| line.contains("Error"));
         ensure!(error.is_none() && said.contains(MARKER.1), refusal(error.unwrap_or(&said)));
         self.has_table = true;

@@ -1,4 +1,4 @@
-//! The text of the rules.
+//! Generates the text of the nftables rules.
 
 use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
@@ -17,9 +17,10 @@ const NODE_LOCAL: [&str; 4] = ["169.254.0.0/16", "fe80::/10", "fd00:ec2::/112", 
 /// wins, and among equal priorities the newest chain is first.
 const DSTNAT: i32 = -100;
 const GATEWAY_PRIORITY: i32 = DSTNAT - 5;
-/// A sidecar on a gateway's machine takes the machine's own calls.
+/// Precedes the gateway's chains, so that on a shared machine the sidecar gets the machine's own calls.
 const MACHINE_PRIORITY: i32 = DSTNAT - 10;
-/// Before the usual 100, at which container engines masquerade loopback addresses.
+/// The priority of the source NAT chain: before the usual 100, at which container engines masquerade loopback
+/// addresses.
 const SOURCE_PRIORITY: i32 = 90;
 /// The rule by which a sidecar notices that the table is there ([`redirect_test::watch_rules`]).
 const PRESENCE_TEST: &str = "oifname \"lo\" ip ttl 1 udp length 8 drop";
@@ -29,7 +30,7 @@ fn chain(hook: &str, priority: i32, rules: &[String]) -> String {
     format!("  chain {hook} {{\n    type nat hook {hook} priority {priority}; policy accept;\n{rules}  }}\n")
 }
 
-/// Returns the chains that lead every port of `networks`, which are local, to the gateway's `port`.
+/// Returns the chains that redirect every port of the local `networks` to the gateway's `port`.
 pub(super) fn of_gateway(networks: &[IpNet], port: u16) -> String {
     let rules = to_networks(networks, &format!("meta l4proto tcp dnat to :{port}"));
     chain("output", GATEWAY_PRIORITY, &rules) + &chain("prerouting", GATEWAY_PRIORITY, &rules)
@@ -64,22 +65,24 @@ pub(super) fn of_machine(args: &RedirectArgs, sidecar: Option<&Listeners>) -> St
     out.extend(exempt(&args.uid));
     out.extend(to_networks(&args.to, &format!("meta l4proto tcp redirect to :{outbound}")));
     let mut into = Vec::from_iter(sidecar.and_then(|sidecar| from_containers(&args.to, sidecar)));
-    // On a gateway's machine, the addresses of services are local, too.
+    // Exempt service addresses from the inbound redirect: on a gateway's machine they are local addresses too.
     into.extend(to_networks(&args.to, "return"));
-    // `redirect` leads to the address of the client's interface, such as a bridge, where the sidecar does not listen.
+    // Use DNAT to the sidecar's address. `redirect` would target the incoming interface, such as a bridge, where the
+    // sidecar does not listen.
     if let Some(own) = sidecar.map(|sidecar| sidecar.inbound).filter(|own| !own.ip().is_unspecified()) {
         into.extend(
             to_ports(&ports, &lead_to(own)).into_iter().flat_map(|rule| to_networks(&[own.ip().into()], &rule)),
         );
     }
-    // Addresses that are not local belong to containers and virtual machines on this machine.
+    // Match only local addresses: other addresses belong to containers and virtual machines on this machine.
     into.extend(
         to_ports(&ports, &format!("redirect to :{inbound}")).map(|rule| format!("fib daddr type local {rule}")),
     );
     chain("output", MACHINE_PRIORITY, &out) + &chain("prerouting", MACHINE_PRIORITY, &into)
 }
 
-/// Returns the rule for the calls of `outbound_sources` to `networks`. A translation cannot change the family.
+/// Returns the rule that redirects calls from `outbound_sources` to `networks`. It covers only the listener's IP
+/// family, because NAT cannot change the family.
 fn from_containers(networks: &[IpNet], sidecar: &Listeners) -> Option<String> {
     let listener = sidecar.for_sources()?;
     let family = family(listener.ip());
@@ -87,14 +90,16 @@ fn from_containers(networks: &[IpNet], sidecar: &Listeners) -> Option<String> {
     Some(format!("{family} saddr {from} {family} daddr {to} meta l4proto tcp {}", lead_to(listener)))
 }
 
-/// Returns the chain that gives the connections of `users` to the application their caller's address ([`crate::net::source`]).
+/// Returns the source NAT chain that restores the caller's address on connections from `users` to the application
+/// ([`crate::net::source`]).
 pub(super) fn of_sources(users: &[String]) -> String {
     let ([first, last], users) = (STAND_INS, users.join(", "));
     let stand_ins = format!("meta skuid {{ {users} }} ip saddr {first}-{last} ip daddr != 127.0.0.0/8");
     let restore =
         |byte| format!("oifname \"lo\" {stand_ins} ip ttl {byte} snat ip to ip saddr & 0.255.255.255 | {byte}.0.0.0");
     let mut rules = Vec::from(FIRST_BYTES.map(restore));
-    // With `route_localnet`, which Podman sets, the packet would reach a container that cannot answer it.
+    // Drop such packets outside loopback. With `route_localnet`, which Podman sets, they would reach a container that
+    // cannot reply.
     rules.push(format!("oifname != \"lo\" {stand_ins} drop"));
     chain("postrouting", SOURCE_PRIORITY, &rules)
 }

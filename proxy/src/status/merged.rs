@@ -1,4 +1,5 @@
-//! `/metrics/merged`: the application's metrics after the sidecar's, because annotations name only one port of a pod.
+//! `/metrics/merged` serves the sidecar's metrics followed by the application's, because Prometheus annotations can
+//! name only one port of a pod.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
@@ -17,16 +18,16 @@ use crate::metrics::exposition::OPENMETRICS;
 pub const MERGED_PATH: &str = "/metrics/merged";
 /// The most bytes of the application's metrics, which the sidecar holds in memory.
 const LEN_MAX: usize = 16 << 20;
-/// The most scrapes at a time: those of a pair of Prometheus servers. Others wait.
+/// The maximum number of concurrent scrapes, enough for a pair of Prometheus servers. Further scrapes wait.
 const SCRAPES_MAX: usize = 2;
-/// The application's time to answer. Prometheus waits 10 s, and should still get the sidecar's metrics.
+/// The timeout for scraping the application. Prometheus waits 10 s, and should still get the sidecar's metrics.
 const ANSWER_WITHIN: Duration = Duration::from_secs(8);
 const CLASSIC: &str = "text/plain";
 
 /// The endpoint of the application's metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 pub struct ApplicationMetrics {
-    /// Its port.
+    /// The port on which the application serves its metrics.
     pub port: u16,
     /// The path.
     pub path: String,
@@ -39,12 +40,13 @@ pub(crate) struct Scraper {
     turns: Arc<Semaphore>,
 }
 
-/// A connection's place among the scrapes. It lasts until the connection ends, because a slow reader holds the memory too.
+/// A connection's scrape permit. It is held until the connection ends, because a slow reader keeps the response in
+/// memory.
 pub(super) type Turn = OnceLock<OwnedSemaphorePermit>;
 
 /// The result of one scrape.
 pub(super) struct Scraped {
-    /// `None` if the application gave none.
+    /// The application's metrics, or `None` if the scrape failed.
     text: Option<String>,
     is_open: bool,
 }
@@ -54,7 +56,7 @@ impl Scraper {
         Self { address: SocketAddr::new(application, port), path, turns: Semaphore::new(SCRAPES_MAX).into() }
     }
 
-    /// Asks for OpenMetrics if the header fields `asked` accept it, and never for a binary format.
+    /// Scrapes the application. Requests OpenMetrics if `request_headers` accept it, and never a binary format.
     pub(super) async fn scrape(&self, asked: &HeaderMap, turn: &Turn) -> Scraped {
         let mut accepted = asked.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
         let accept = match accepted.any(|accept| accept.contains(OPENMETRICS)) {

@@ -66,8 +66,8 @@ pub enum AppError {
 }
 
 impl AppError {
-    /// How far the request has got. Only an orderly end is the application's own for certain. A reset may be a firewall's,
-    /// unless the application `is_beside` this sidecar.
+    /// Returns the request's delivery state. Only an orderly close is sure to come from the application. A reset may
+    /// come from a firewall, unless the application is this sidecar's own (`is_own_app`).
     pub(crate) fn delivery(&self, is_beside: bool) -> Delivery {
         let cause = match self {
             Self::Exchange(_, SendError::Broken(cause)) => cause,
@@ -76,7 +76,7 @@ impl AppError {
             Self::Connect(..) | Self::Http1Only(_) | Self::Exchange(..) => return Delivery::NotDelivered,
         };
         let is_end = |error: &io::Error| match error.kind() {
-            // Many servers close their connection without ending its TLS.
+            // Many servers close their connection without a TLS `close_notify`.
             io::ErrorKind::UnexpectedEof => true,
             // `h2` reports both an orderly end and a failed write as a broken pipe.
             kind => is_beside && matches!(kind, io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe),
@@ -112,7 +112,7 @@ impl Pooling {
     }
 }
 
-/// The conditions under which a request uses an HTTP/1 connection again.
+/// The conditions under which a request reuses an HTTP/1 connection.
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Reuse<'a> {
     /// The client's own connection, which replaces the pool.
@@ -120,7 +120,7 @@ pub(crate) struct Reuse<'a> {
     pub(crate) pooling: Pooling,
     /// Whether the request may be sent again if the application closes the connection at that moment.
     pub(crate) is_repeatable: bool,
-    /// Whether a route counts the attempts, and decides about the next one itself.
+    /// Whether a route's retry policy counts the attempts, so that the pool must not retry on its own.
     pub(crate) is_counted: bool,
     /// Whether the application is this sidecar's own.
     pub(crate) is_beside: bool,
@@ -209,7 +209,7 @@ impl Pool {
                 if !body.is_intact() {
                     return Ok(response);
                 }
-                // A server without HTTP/2 may just close the connection. Its first answer stands then.
+                // A server without HTTP/2 may just close the connection. In that case, return its HTTP/1 response.
                 let translated = Box::pin(self.send_translated(address, keepalive, body, attempt)).await;
                 translated
                     .or_else(|error| if error.delivery(true) == Delivery::Unknown { Err(error) } else { Ok(response) })

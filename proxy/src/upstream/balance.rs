@@ -99,7 +99,7 @@ impl Balancer {
         all.entry(key.clone()).or_insert_with(|| Arc::new(PortBalancer::new(service, port, self))).clone()
     }
 
-    /// Tells the balancers when their services changed between two views.
+    /// Records the time of the change in the balancers of each service that differs between two views.
     pub(crate) fn note_changes(&self, before: &View, after: &View, now: Instant) {
         for change in before.services.diff(&after.services) {
             let DiffItem::Update { new: (name, service), .. } = change else { continue };

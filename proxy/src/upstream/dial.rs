@@ -53,13 +53,14 @@ use crate::upstream::session::DESTINATIONS_MAX;
 
 /// The longest server name (RFC 1035 §2.3.4).
 const SERVER_NAME_LEN_MAX: usize = 253;
-/// How long to wait for the view to authorize a new instance of another cluster, and the round trips that are added.
-/// That takes a write to the registry.
+/// How long to wait for the view to authorize a new instance of another cluster, which takes a registry write: a fixed
+/// time plus a number of round trips.
 const NEWS_WITHIN: (Duration, u32) = (Duration::from_millis(500), 4);
-/// The longest such wait. A connect with lost SYNs takes seconds, and all calls to the destination wait for its dial.
+/// The longest wait for a view update. A connect with lost SYNs takes seconds, and all calls to the destination wait
+/// for its dial.
 const NEWS_WITHIN_MAX: Duration = Duration::from_secs(3);
 
-/// The time for a connect before the fallbacks begin: longer than nearly every round trip.
+/// How long a connect may take before the fallback gateways are dialed too. Longer than nearly every round trip.
 const FALLBACK_AFTER: Duration = Duration::from_millis(500);
 
 /// Why a session could not be opened.
@@ -74,10 +75,10 @@ pub enum DialError {
     /// The connection ended during the handshake, without a TLS alert. Proxies do that if they cannot reach the next hop.
     #[error("no session with {0}: the connection was closed during the handshake; check the path behind that address")]
     Closed(SocketAddr),
-    /// No connection opened within so many seconds. The text says how far it got.
+    /// The dial timed out. Holds the address, the elapsed seconds, and a text that says how far the dial got.
     #[error("no session with {0} within {1} s: {2}")]
     Silent(SocketAddr, u64, &'static str),
-    /// The same, while other instances behind the same gateway respond.
+    /// The handshake timed out, while other instances behind the same gateway respond.
     #[error("an instance behind {0} does not answer the handshake")]
     SilentInstance(SocketAddr),
     /// The peer's identity is not authorized to serve the service.
@@ -133,7 +134,7 @@ pub(super) struct Dial {
     /// The time that a handshake with this cluster has taken through a relay.
     pub(super) relayed_handshake: Option<Duration>,
     pub(super) last_long: Arc<LastLong>,
-    /// Whether the last session needed a fallback. The next one then tries them at once.
+    /// Whether the last session needed a fallback gateway. If so, the next dial tries the fallbacks without delay.
     pub(super) needs_fallback: Arc<AtomicBool>,
     pub(super) progress: Progress,
 }
@@ -151,9 +152,9 @@ pub(super) struct Opened {
     pub(super) round_trip: RoundTrip,
     /// Set for a session to another cluster.
     pub(super) flow: Option<Arc<Flow>>,
-    /// The gateway that passes the session on because the destination's address did not accept it.
+    /// The fallback gateway that forwards the session, if the destination's address did not accept the connection.
     pub(super) fallback: Option<SocketAddr>,
-    /// Set for a session to a sidecar of another cluster.
+    /// Migrates the session between gateways. Set for a session to a sidecar of another cluster.
     pub(super) moves: Option<Box<Moves>>,
 }
 
@@ -173,7 +174,8 @@ impl Dial {
         named.unwrap_or_else(|| target.service_sni(service))
     }
 
-    /// Opens the session. `on_doubt` learns whether that takes longer than the path explains.
+    /// Opens the session. The callback gets `Some` when the dial is overdue for its path, and `None` when it progresses
+    /// again.
     pub(super) async fn run(
         mut self,
         identity: &LiveIdentity,
@@ -223,15 +225,16 @@ impl Dial {
         }
     }
 
-    /// Reports when the connect or the handshake is overdue, or at once if the address is silent already.
+    /// Reports a stall when the connect or the handshake is overdue, or at once if the address is already unresponsive.
     async fn report_doubt(&self, began: Instant, on_doubt: &mut impl FnMut(Option<Doubt>)) -> Infallible {
         let known = self.path.round_trip();
         let mut patience = self.path.patience(known);
         if known.usual().is_none() && self.is_indirect() {
-            // The fallbacks get their turn before the call goes to another cluster.
+            // Give the fallback gateways time to connect before the call fails over to another cluster.
             patience = patience.max(FALLBACK_AFTER + RELAYED_PATIENCE_MIN);
         }
-        // The silence may be that of one other instance, so this dial gets its own time before it is blamed.
+        // The path may look unresponsive because of one other instance, so this dial gets its own time before its stall
+        // is severe.
         let inherited = self.path.silent_since().map(|since| Doubt { since, grave_at: began + patience });
         if inherited.is_some() {
             on_doubt(inherited);
@@ -242,7 +245,7 @@ impl Dial {
             biased;
             took = &mut connected => took,
             () = sleep_until(began + patience) => {
-                // A path that was never measured may just be long.
+                // Only a measured path is marked unresponsive: an unmeasured path may just have a long round trip.
                 if known.usual().is_some() {
                     self.path.record_silence(began);
                 }
@@ -269,21 +272,23 @@ impl Dial {
         if self.is_indirect() { RELAYED_PATIENCE_MIN } else { self.path.patience_min }
     }
 
-    /// Returns the destination's address and, until that accepts a connection, the gateways that would pass the session on. A
-    /// firewall may let only gateways out of the cluster, which no gateway can observe, and a relay may be gone before the
-    /// view says so. The session keeps its destination, so balancing sees no difference.
+    /// Returns the addresses to dial: the destination's and, until it accepts a connection, its fallback gateways. A
+    /// firewall may let only gateways out of the cluster, which no gateway can observe, and a relay may fail before the
+    /// view shows it. A fallback does not change the session's destination, so load balancing is unaffected.
     fn ways(&self, view: &View) -> Vec<Way<SocketAddr>> {
         let way = |address| Way::new(address, self.destination.is_behind_load_balancer());
         let mut ways = vec![Way { patience_min: self.handshake_patience_min(), ..way(self.key.address()) }];
-        // A relay accepts the connection before it knows whether it can pass it on.
+        // Keep the fallbacks after connecting to a relay: it accepts a connection before it knows whether it can
+        // forward it.
         if let (Upstream::Remote { backend, .. }, Some(gateway)) = (&self.destination, self.destination.gateway())
             && (self.is_indirect() || !self.progress.initialized())
         {
-            // A gateway that has just started finds its paths only after its sidecars have attached.
+            // Use addresses from the current view too: a newly started gateway discovers its paths only after its
+            // sidecars have attached.
             let is_new =
                 |address: &&SocketAddr| backend.cluster.up_at(**address).all(|known| known.name != gateway.name);
             let present = view.clusters.get(&backend.cluster.name).into_iter().flat_map(|now| now.gateways.values());
-            // A gateway that the own one does not hear would not answer there either.
+            // Skip a remote gateway that the local gateway cannot reach: it would not answer through a fallback either.
             let up = present.filter(|now| now.name == gateway.name && now.reach == Reach::Up);
             let others = up.flat_map(|now| Some(&now.east_west).filter(is_new).into_iter().chain(&now.fallbacks));
             let detour_after = Some(match self.progress.get() {
@@ -365,7 +370,8 @@ impl Dial {
         let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni(), tcp).await?;
         let took = began.elapsed();
         self.path.record_handshake(took);
-        // In TLS 1.3 the client finishes first. The server may have given up, and requests would count as delivered.
+        // After a slow handshake, wait for the server's first bytes. In TLS 1.3 the client finishes first, so the
+        // server may have timed out, and requests would be treated as delivered.
         if took > HANDSHAKE_WITHIN / 2 && tls.fill_buf().await?.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
@@ -373,10 +379,10 @@ impl Dial {
     }
 }
 
-/// The TLS of a session.
+/// The TLS stream of a session.
 type Tls = TlsStream<Movable<Refilled>>;
 
-/// Completes a handshake in which the peer takes one of the protocols of `config`.
+/// Performs the TLS handshake. Fails unless the peer selects one of the ALPN protocols in `config`.
 async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::Result<Tls> {
     // The kernel must not deliver requests after their session has failed.
     set_user_timeout(&tcp, SESSION_SILENCE_MAX);
@@ -394,7 +400,7 @@ mod tests {
     use super::*;
     use crate::upstream::balance::tests::{PORT, remote, service};
 
-    /// Returns the milliseconds after which a dial without an answer is doubted, if a relay may pass it on.
+    /// Returns the milliseconds after which an unanswered dial through a relay is reported as stalled.
     async fn doubted_after(is_connected: bool, last_handshake_ms: Option<u64>) -> u128 {
         let mut backend = remote(1, 1);
         let gateway = Arc::make_mut(&mut backend.cluster).gateways.get_mut(&1).expect("its only one");

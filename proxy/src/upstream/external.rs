@@ -18,7 +18,7 @@ pub(crate) struct ExternalServices(Mutex<HashMap<ServiceKey, Arc<Service>>>);
 type ServiceKey = (String, ServiceName, Option<Label>);
 
 impl ExternalServices {
-    /// Returns `service`, or the equal one that was used before.
+    /// Returns the cached service that equals `service`, or else `service` itself.
     pub(crate) fn intern_service(&self, host: &str, service: Service) -> Arc<Service> {
         let mut known = self.0.lock();
         let key = (host.to_owned(), service.name.clone(), service.subset.clone());

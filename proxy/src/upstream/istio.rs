@@ -34,8 +34,8 @@ pub(crate) struct IstioServer {
 }
 
 impl IstioServer {
-    /// Returns the server at `endpoint`, if it expects Istio's mutual TLS on the service's `port`. As in Istio, a rule
-    /// that begins the application's own TLS has precedence.
+    /// Returns the server at `endpoint`, if it expects Istio's mutual TLS on the service's `port`. As in Istio, a TLS
+    /// origination rule takes precedence.
     pub(crate) fn for_endpoint(service: &Service, port: u16, endpoint: &Endpoint) -> Option<Self> {
         (endpoint.istio_ports.contains(&port) && service.traffic_policy(port).tls.is_none()).then(|| Self {
             workload: endpoint.workload.clone(),

@@ -1,4 +1,5 @@
-//! Tells a pod that expects mutual TLS from a database while no gateway answers, by connecting to a sidecar's port.
+//! Probes an address's sidecar port while no gateway answers, to distinguish pods that expect mutual TLS from other
+//! hosts, such as databases.
 
 use std::collections::HashSet;
 use std::io::ErrorKind;
@@ -13,9 +14,10 @@ use parking_lot::Mutex;
 use super::application::CONNECT_WITHIN;
 use crate::net::socket::connect;
 
-/// The wait for an address that is not known as a pod's. Firewalls of databases drop the connection without an answer.
+/// The probe timeout for an address that is not known to be a pod's. Database firewalls drop the connection without an
+/// answer.
 const OTHERS_WITHIN: Duration = Duration::from_millis(250);
-/// The addresses in one generation of [`Neighbours::sidecars`].
+/// The maximum number of addresses in one generation of [`Neighbours::sidecars`].
 const GENERATION_MAX: usize = 4_096;
 
 /// The addresses at which a sidecar is to be expected.
@@ -50,8 +52,9 @@ impl Neighbours {
         }
     }
 
-    /// Whether a sidecar may listen at `inbound`. Where one is to be expected, only a refusal says no: a lost packet must
-    /// not lead to plaintext. Public hosts outside the /8 or /32 of the workload's `own` address are not asked.
+    /// Whether a sidecar may listen at `inbound`. If a sidecar is expected there, only a refused connection returns
+    /// false: a lost packet must not lead to plaintext. Public hosts outside the /8 (IPv4) or /32 (IPv6) of the
+    /// workload's `own` address are not probed.
     pub(crate) async fn may_have_sidecar(&self, inbound: SocketAddr, own: IpAddr) -> bool {
         let (address, own) = (inbound.ip(), own.to_canonical());
         let is_expected = self.pod_cidrs.iter().any(|network| network.contains(&address))
@@ -87,7 +90,7 @@ mod tests {
         pace_clock();
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");
-        // After one connection its queue is full, and it drops further ones.
+        // One connection fills the accept queue, so the listener drops later SYNs.
         let listener = socket.listen(0).expect("listening");
         let (inbound, own) = (listener.local_addr().expect("bound"), [127, 0, 0, 2].into());
         let (has_met_it, stranger) = (Neighbours::default(), Neighbours::default());

@@ -104,7 +104,8 @@ impl ConnectionPool {
         self.0.lock().get(&address).is_some_and(|host| host.only == Some(version))
     }
 
-    /// Notes that the application speaks only one version. That holds while it has a connection, so not for its successor.
+    /// Records that the application speaks only `version`. This is forgotten with its last connection, so a new
+    /// application at the address does not inherit it.
     pub(super) fn set_only(&self, address: SocketAddr, version: Version) {
         self.0.lock().entry(address).and_modify(|host| host.only = Some(version));
     }

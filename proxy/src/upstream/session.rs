@@ -1,7 +1,8 @@
 //! Pooled sessions to other data planes: mutual TLS, HTTP/2 inside.
 //!
-//! Sessions are pooled per destination *and* service: the SNI names the service, and the peer has proved that it may answer for it. A call
-//! on an open session needs no handshake. Pings find a silent peer, and requests avoid it until it answers again.
+//! Sessions are pooled per destination *and* service: the SNI names the service, and the peer has proved that it may
+//! serve it. A call on an open session needs no handshake. Pings detect an unresponsive peer, and requests avoid it
+//! until it answers again.
 
 mod lease;
 mod open;
@@ -39,8 +40,8 @@ use crate::upstream::private::PrivateUpstream;
 pub const SESSIONS_USUAL: usize = 2;
 /// The number of streams on a session at which the second one is opened.
 pub const STREAMS_BUSY: usize = 64;
-/// The maximum of sessions to one destination for one service: for long streams to another cluster, which get one each,
-/// and when all are nearly full of long-lived TCP tunnels.
+/// The maximum number of sessions to one destination for one service. Many are needed when long streams to another
+/// cluster get a session each, or when long-lived TCP tunnels nearly fill all sessions.
 pub const SESSIONS_MAX: usize = 32;
 /// The maximum number of destinations with sessions; a service's sidecars behind one gateway count as one. Each session
 /// costs a socket and some 50 kB.
@@ -50,10 +51,10 @@ const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
 /// The maximum number of refusals remembered by `note_refusal`. Each lasts until the next dial, which mostly follows at
 /// once.
 const REFUSALS_MAX: usize = 256;
-/// How long a request waits for an overdue session of its own before it shares one with a long stream: a lost SYN is
-/// repeated after a second.
+/// How long a request waits for the overdue dial of a dedicated session before it shares a session with a long stream.
+/// A lost SYN is retransmitted after one second.
 const OWN_SESSION_WITHIN: Duration = Duration::from_secs(2);
-/// How often a request that wants to use a session looks whether its peer has answered.
+/// How often a waiting request checks whether the session's peer has answered.
 const ANSWERED_EVERY: Duration = Duration::from_millis(20);
 
 type Key = (UpstreamKey, ServiceName);
@@ -144,7 +145,7 @@ impl Pool {
         }
     }
 
-    /// Waits for a dial, or for a silent session to answer again.
+    /// Waits for a dial to finish, or for an unresponsive session to answer again.
     async fn wait_for_session(
         &self,
         callee: Callee<'_>,
@@ -154,7 +155,7 @@ impl Pool {
     ) -> Result<Lease, DialError> {
         let (mut step, began) = (suspicion.of_step(false), Instant::now());
         let deadline = began + OPEN_WITHIN;
-        // The timeout of a dial that began before this request, which gets its own time.
+        // The timeout error of a dial that began before this request. The request redials until its own deadline.
         let mut timed_out = None;
         loop {
             let dialing = wait.dialing.borrow_and_update().clone();
@@ -203,8 +204,8 @@ impl Pool {
         }
     }
 
-    /// Waits for a session to `callee`, and with `since`, until its peer has answered after that time. False if no
-    /// session can be opened.
+    /// Waits for a session to `callee` and, if `since` is set, for an answer from the peer after that time. Returns
+    /// false if no session can be opened.
     pub(crate) async fn is_alive(&self, callee: Callee<'_>, since: Option<Instant>, suspicion: &Suspicion) -> bool {
         loop {
             match self.lease(callee, false, suspicion).await {
@@ -232,7 +233,7 @@ impl Pool {
     ) -> Result<Lease, DialError> {
         let key = callee.slot_key();
         let last = private.lock_session().take();
-        // A silent session is kept, because the client's login belongs to it.
+        // Keep the session even if it is unresponsive, because the client's authentication is bound to it.
         let open = last.filter(|last| last.key == key && self.is_usable(&last.session, callee));
         let session = match open {
             Some(open) => open.session,
@@ -265,7 +266,7 @@ impl Pool {
         }
     }
 
-    /// Whether any session on the path to `destination` has heard its peer since `since`.
+    /// Whether any session on the path to `destination` has received an answer since `since`.
     pub(crate) fn has_answered_since(&self, destination: &UpstreamKey, since: Instant) -> bool {
         self.0.slots.lock().known_path(destination).is_some_and(|path| path.has_answered_since(since))
     }
@@ -313,7 +314,8 @@ impl Pool {
             && dial::may_answer(callee.destination, callee.site, session.peer())
     }
 
-    /// `may_spread` allows a session for this request alone.
+    /// Returns a lease on a pooled session, or a dial to wait for. `may_spread` allows a dedicated session for this
+    /// request.
     fn pooled_or_dialing(&self, callee: Callee<'_>, may_spread: bool) -> Result<Pooled, DialError> {
         let mut slots = self.0.slots.lock();
         let slot = slots.get_or_insert(&callee.slot_key()).ok_or(DialError::PoolFull)?;
@@ -369,9 +371,10 @@ enum Pooled {
 /// A request's wait for a session.
 struct Wait {
     dialing: watch::Receiver<Dialing>,
-    /// The session that it takes instead if that one's peer answers again.
+    /// An unresponsive session that the request uses instead of the dial if its peer answers again.
     silent: Option<Arc<Session>>,
-    /// Whether the dial is for this request alone, and whether it could then share another session instead.
+    /// Whether the dial is for this request alone. If so, `can_share` says whether an existing session could be used
+    /// instead.
     is_own: bool,
     has_others: bool,
 }
@@ -416,7 +419,7 @@ impl PoolState {
         }
     }
 
-    /// Whether requests should avoid a session: its gateway, the `fallback` that it passes, or the sidecar is gone.
+    /// Whether requests should avoid a session because its gateway, its `fallback` gateway or its sidecar is gone.
     fn is_gateway_down(&self, (destination, service): &Key, fallback: Option<SocketAddr>) -> bool {
         let UpstreamKey::Remote(cluster, east_west, selection) = destination else { return false };
         let view = self.view.borrow().clone();

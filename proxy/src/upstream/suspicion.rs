@@ -1,4 +1,5 @@
-//! Suspicion of a peer that is slower than its path explains. It makes requests try another way as well, and ends none.
+//! Detects stalls: a peer answers later than its path's round trip explains. A stall makes requests hedge to another
+//! destination, and never fails them.
 //!
 //! | state | since | effect |
 //! | --- | --- | --- |
@@ -16,19 +17,20 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
-/// The multiple of the patience after which a doubt is grave: TCP has repeated a lost packet twice by then.
+/// The multiple of the hedge delay after which a stall is severe. TCP has retransmitted a lost packet twice by then.
 const GRAVE_AFTER: u32 = 3;
-/// The least patience within a cluster. A slow peer there is more often busy than gone, and the next way may be far.
+/// The minimum hedge delay within a cluster. A slow local peer is more often busy than gone, and the next destination
+/// may be far away.
 const LOCAL_PATIENCE_MIN: Duration = Duration::from_millis(750);
 
-/// The pause between two pings of a path's idle sessions, and the time after a request for which they go on.
+/// The interval between pings on a path's idle sessions, and how long these pings continue after the last request.
 pub(super) const TURN: Duration = Duration::from_millis(250);
 const WARM_FOR: Duration = Duration::from_secs(5);
 
-/// An answer that is overdue.
+/// A period in which the answer to a ping or a dial is overdue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Doubt {
-    /// The beginning of the silence.
+    /// When the wait for the answer began.
     pub(crate) since: Instant,
     pub(crate) grave_at: Instant,
 }
@@ -43,15 +45,15 @@ impl Doubt {
     }
 }
 
-/// The knowledge that all sessions and dials to one address share. It tells a frozen gateway from a frozen instance
-/// behind it.
+/// Liveness and latency state shared by all sessions and dials to one address. It distinguishes a frozen gateway from a
+/// frozen instance behind the gateway.
 pub(super) struct Path {
     pub(super) patience_min: Duration,
     state: Mutex<PathState>,
     /// The queue of sessions for the next ping.
     turns: tokio::sync::Mutex<()>,
     used: Notify,
-    /// Has all sessions ping at once.
+    /// Notified on a stall, so that all sessions on the path ping immediately.
     pub(super) doubted: Notify,
 }
 
@@ -59,13 +61,13 @@ pub(super) struct Path {
 struct PathState {
     /// The time of the last request or dial.
     used_at: Option<Instant>,
-    /// The address has answered at this time or later.
+    /// A lower bound on the time of the last answer from the address.
     heard_at: Option<Instant>,
-    /// The beginning of a silence that nothing has ended.
+    /// When the current stall began, if no session or dial has had an answer since.
     silent_since: Option<Instant>,
     /// The time of the last TCP connect.
     connected_at: Option<Instant>,
-    /// Of TCP connects. Pings may wait behind a session's own data.
+    /// The round trip measured from TCP connects. Pings are not used, because they may queue behind a session's data.
     round_trip: RoundTrip,
     /// The duration of the last handshake.
     handshake: Option<Duration>,
@@ -82,7 +84,8 @@ impl Path {
         self.used.notify_one();
     }
 
-    /// Waits for a session's turn to ping. Sessions take turns while the path is in use, so that many cost as much as one.
+    /// Waits for a session's turn to ping. Sessions take turns while the path is in use, so the ping rate does not grow
+    /// with their number.
     pub(super) async fn wait_for_turn(&self) {
         let _turn = self.turns.lock().await;
         sleep(TURN).await;
@@ -91,7 +94,7 @@ impl Path {
         }
     }
 
-    /// The patience on this path for answers that took `measured`.
+    /// Returns how long an answer may take on this path before it is overdue, given the `measured` round trip.
     pub(super) fn patience(&self, measured: RoundTrip) -> Duration {
         measured.patience().max(self.patience_min)
     }
@@ -128,7 +131,7 @@ impl Path {
         state.silent_since.take_if(|since| *since <= at);
     }
 
-    /// Records that one session or dial has heard nothing since `since`.
+    /// Records that one session or dial has received nothing since `since`.
     pub(super) fn record_silence(&self, since: Instant) {
         let mut state = self.state.lock();
         if state.heard_at < Some(since) {
@@ -146,15 +149,15 @@ impl Path {
     }
 }
 
-/// The doubt that an attempt waits under.
+/// The stall that currently delays an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct Suspected {
     pub(crate) doubt: Doubt,
-    /// Whether the peer may have the request.
+    /// Whether the peer may have received the request.
     pub(crate) is_sent: bool,
 }
 
-/// The cell through which an attempt reports its doubt to the task that runs it.
+/// The cell through which an attempt reports a stall to the task that runs the attempt.
 #[derive(Default)]
 pub(crate) struct Suspicion(Mutex<Option<Suspected>>);
 
@@ -165,13 +168,13 @@ pub(crate) enum Watched<T> {
 }
 
 impl Suspicion {
-    /// Returns the handle with which one step of an attempt reports.
+    /// Returns the handle through which one step of an attempt reports stalls.
     pub(super) fn of_step(&self, is_sent: bool) -> Step<'_> {
         Step { suspicion: self, is_sent, doubt: None }
     }
 
-    /// Runs `attempt` until it ends, or reports something other than `known`. It can only report while it is polled, so
-    /// this needs no waker.
+    /// Runs `attempt` until it ends or its reported stall differs from `known`. An attempt only reports while it is
+    /// polled, so no waker is needed.
     pub(crate) fn watch<F: Future>(
         &self,
         mut attempt: Pin<&mut F>,
@@ -187,7 +190,7 @@ impl Suspicion {
     }
 }
 
-/// One wait of an attempt. Its doubt ends with it.
+/// Reports stalls during one wait of an attempt. Dropping it clears the reported stall.
 pub(super) struct Step<'a> {
     suspicion: &'a Suspicion,
     is_sent: bool,

@@ -282,7 +282,8 @@ impl Plugin {
         config.consume_fuel(true);
         // Copy-on-write would keep the initial memory in a file.
         config.memory_init_cow(false);
-        // In an unoptimized build, Cranelift's optimizer takes a third of the seconds that a small plug-in needs.
+        // Skip Cranelift's optimizer in debug builds: it takes a third of the several seconds needed to compile a small
+        // plug-in.
         if cfg!(debug_assertions) {
             config.cranelift_opt_level(OptLevel::None);
         }

@@ -22,10 +22,10 @@ use crate::observe::flow::Length;
 pub struct Received {
     /// The part that [`peek`](Self::peek) has read ahead.
     peeked: Option<Box<Peeked>>,
-    /// `None` once it has ended.
+    /// The unread rest of the body; `None` once the body has ended.
     incoming: Option<Incoming>,
     side: Option<Box<Side>>,
-    /// Dropped when the body has ended.
+    /// A guard that is dropped when the body ends.
     held: Option<Box<dyn Send + Sync>>,
     /// The number of bytes received, if they are counted.
     counted: Option<Arc<AtomicU64>>,
@@ -63,7 +63,7 @@ impl Received {
         Self { peeked: Some(Box::new(Peeked { data: data.into(), trailers })), interims, ..Self::ended() }
     }
 
-    /// Attaches the queue for interim responses. `awaits_invitation`: the client sends the body only after `100
+    /// Attaches the queue for interim responses. With `expects_continue`, the client sends the body only after `100
     /// Continue`.
     pub(in crate::http) fn reporting(self, interims: Interims, awaits_invitation: bool) -> Self {
         Self { interims: Some(interims), awaits_invitation, ..self }
@@ -92,7 +92,7 @@ impl Received {
         self.awaits_invitation
     }
 
-    /// Resets `timer` with each frame, and fails when it expires.
+    /// Makes each frame reset `timer`. Reading the body fails once the timer expires.
     pub(crate) fn watch(&mut self, timer: &IdleTimer) {
         timer.received(self.is_end_stream());
         self.side = Some(Side::of(timer));
@@ -109,8 +109,8 @@ impl Received {
         self.held = Some(Box::new(held));
     }
 
-    /// The first `len` bytes, or all if there are fewer, and whether these are all. They stay part of the body. Unless a part is
-    /// enough, one more byte is read, to know whether there is one.
+    /// Returns up to `len` leading bytes without consuming them, and whether they are the whole body. Unless
+    /// `part_is_enough`, reads one more byte to find out whether the body continues.
     ///
     /// # Errors
     /// When the client breaks off, or takes longer than [`REPLAYED_WITHIN`].
@@ -187,7 +187,7 @@ impl HttpBody for Received {
     fn size_hint(&self) -> SizeHint {
         let rest = self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint);
         match (&self.peeked, rest.exact()) {
-            // With a length, HTTP/1 has no trailers.
+            // Report no length, because an HTTP/1 message with Content-Length cannot carry trailers.
             (Some(peeked), _) if peeked.trailers.is_some() => SizeHint::default(),
             (Some(peeked), Some(rest)) => SizeHint::with_exact(rest + peeked.data.len() as u64),
             _ => rest,

@@ -50,7 +50,8 @@ pub struct Connection {
 }
 
 impl Drop for Connection {
-    /// After an orderly close, the kernel would go on sending a write whose client was told that it has failed.
+    /// Resets the connection if a request with an unsafe method is pending. After an orderly close, the kernel would
+    /// keep sending a request that was already reported to its client as failed.
     fn drop(&mut self) {
         if self.has_open_write {
             reset_on_close(self.channel.lock().socket());
@@ -195,7 +196,7 @@ impl Connection {
 struct Unsent {
     sending: Sending,
     channel: SharedChannel,
-    /// Whether the application still waits for it.
+    /// Whether the application still waits for the rest of the request body.
     is_awaited: bool,
 }
 

@@ -155,7 +155,7 @@ async fn answer(
     let answered = poll_fn(|cx| {
         let answer = answering.as_mut().poll(cx);
         let mut channel = channel.lock();
-        // A client that does not read needs no sign of life.
+        // While the client is not reading, drop interim responses other than `100 Continue`.
         let is_stalled = channel.has_output();
         let is_passed = |status| version == Version::HTTP_11 && (!is_stalled || status == StatusCode::CONTINUE);
         for interim in interims.take().into_iter().filter(|interim| is_passed(interim.status())) {
@@ -224,7 +224,7 @@ fn write_head(channel: &SharedChannel, mut parts: http::response::Parts) {
 /// Sends a response's body, unless the client disconnects. Meanwhile discards an abandoned request body, because a
 /// client may read only after it has sent everything.
 async fn send(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(), SendError> {
-    // Only a reset tells the client that such a body is incomplete.
+    // Without framing, only a TCP reset shows the client that the body is incomplete.
     let is_unframed = coding == Coding::UntilClose;
     if is_unframed {
         reset_on_close(channel.lock().socket());
@@ -255,8 +255,8 @@ async fn send(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(),
     Ok(())
 }
 
-/// Discards the rest of a request: unread bytes would turn the close into a reset, and the client would lose the response. Returns whether it has
-/// ended in time.
+/// Discards the rest of a request body: unread bytes would turn the close into a reset, and the client would lose the
+/// response. Returns whether the body ended before the timeout.
 async fn discard(channel: &SharedChannel) -> bool {
     // Another task may still be forwarding the body.
     poll_fn(|cx| channel.lock().poll_unread(cx)).await;

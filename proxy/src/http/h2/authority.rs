@@ -12,22 +12,23 @@ use crate::net::socket::Stream;
 
 /// The type of a HEADERS frame (RFC 9113 §6.2).
 const HEADERS: u8 = 1;
-/// Its flags for padding and a priority, which those clients do not set.
+/// The PADDED and PRIORITY flags of a HEADERS frame. The affected gRPC clients set neither.
 const PADDED_OR_PRIORITY: u8 = 0x28;
 /// The index of `:authority` in HPACK's static table (RFC 7541, appendix A).
 const AUTHORITY: u8 = 1;
-/// The pseudo-header fields, which come first, and two changes of the table's size.
+/// The maximum number of HPACK entries scanned: the pseudo-header fields, which come first, and two table size updates.
 const FIELDS_MAX: usize = 7;
 /// The longest string whose length takes one byte (RFC 7541 §5.2).
 const SHORT_MAX: u8 = 126;
 
-/// Wraps a client's connection.
+/// Wraps a client's connection in a filter that removes the scheme from `:authority`.
 pub(super) fn repaired(client: Stream) -> Stream {
     Box::new(Filtered::new(client, PREFACE_LEN, Repair { is_needed: None }))
 }
 
 struct Repair {
-    /// Known after the first request. Other clients' further frames are not looked at.
+    /// Whether the client's first request needed the repair; `None` before that request. If not, later frames are not
+    /// inspected.
     is_needed: Option<bool>,
 }
 
@@ -43,11 +44,11 @@ impl Filter for Repair {
     }
 }
 
-/// Returns the header block with its authority repaired, if that needs it.
+/// Returns the header block with the scheme removed from `:authority`, or `None` if no scheme is found.
 fn without_scheme(block: &[u8]) -> Option<Bytes> {
     let mut rest = block;
     for _ in 0..FIELDS_MAX {
-        // RFC 7541 §6: the leading bits say how many are left for the index, and whether a value follows.
+        // RFC 7541 §6: the leading bits determine the width of the index prefix, and whether a value follows.
         let first = *rest.first()?;
         let (mask, has_value) = match first {
             0x80.. => (0x7f, false),
@@ -75,7 +76,7 @@ fn without_scheme(block: &[u8]) -> Option<Bytes> {
     None
 }
 
-/// Returns the host and port of a URL. `None` if `value` is none.
+/// Returns the host and port of a URL, or `None` if `value` is not a URL.
 fn host_of(value: &[u8], is_huffman: bool) -> Option<String> {
     let mut text = if is_huffman { Vec::new() } else { value.to_vec() };
     if is_huffman {
@@ -91,7 +92,7 @@ mod tests {
 
     use super::*;
 
-    /// `:method: POST`, `:scheme: http`, a path, the authority, and one more field.
+    /// Encodes a header block with `:method: POST`, `:scheme: http`, a path, `authority`, and one more field.
     fn block(authority: &str, is_huffman: bool) -> Vec<u8> {
         let mut value = if is_huffman { Vec::new() } else { authority.as_bytes().to_vec() };
         if is_huffman {

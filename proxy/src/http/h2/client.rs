@@ -65,7 +65,7 @@ pub(crate) struct Connection {
 }
 
 impl Connection {
-    /// Takes the connection's pings. Without them, its windows do not grow.
+    /// Takes the connection's ping handle. The flow-control windows grow only while it sends pings.
     pub(crate) fn pinger(&mut self) -> Pinger {
         Pinger::new(self.connection.ping_pong(), self.signs.clone(), self.flow.take(), &mut self.window)
     }

@@ -24,7 +24,7 @@ pub(super) struct Data {
     has_messages: bool,
     /// The end of the data or its error, until it is returned to the reader.
     end: Option<Result<(), h2::Error>>,
-    /// Set on sessions between clusters.
+    /// Measures the stream. Only set on sessions between clusters.
     meter: Option<Meter>,
     /// Bytes that were released.
     released: usize,
@@ -75,7 +75,7 @@ impl Data {
     fn keep_window_open(&mut self, cx: &mut Context<'_>) {
         loop {
             if self.small_windows.is_none() {
-                // Also the first time: the window may have shrunk while the reader was busy.
+                // Release before the first wait too, because the window may have shrunk while the reader was busy.
                 self.release(0);
             }
             let waiting = self.small_windows.get_or_insert_with(|| {

@@ -1,5 +1,5 @@
-//! Measures the streams of a session between clusters: for its windows, and for the pool, which keeps requests away from
-//! long streams.
+//! Measures the streams of a session between clusters. The results size its flow-control windows, and let the pool keep
+//! requests off sessions with long streams (bulk transfers).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -9,11 +9,12 @@ use parking_lot::Mutex;
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-/// The bytes after which a stream counts as long: 0.1 s at 20 Mbit/s, for which a request behind it would wait.
+/// The size at which a stream is long (a bulk transfer). It would delay a request queued behind it by 0.1 s at 20
+/// Mbit/s.
 const LONG_BYTES: u64 = 256 * 1024;
-/// Smaller pieces are messages, which make no stream long however many there are.
+/// Smaller chunks are treated as messages, and are not counted towards [`LONG_STREAM_BYTES`].
 const PIECE_MIN: usize = 4 * 1024;
-/// How long a service is expected to have further long streams after one.
+/// How long after a bulk transfer a service is expected to have more of them.
 const LATELY: Duration = Duration::from_secs(300);
 
 /// The time at which a service last had a long stream.
@@ -26,18 +27,18 @@ impl LastLong {
     }
 }
 
-/// The streams of one session.
+/// Statistics about the streams of one session.
 #[derive(Default)]
 pub(crate) struct Flow {
     /// The bytes that readers have taken.
     pub(super) consumed: AtomicU64,
-    /// The streams that may hold unread data: their readers have not run out of it.
+    /// The number of streams that may have buffered data, because their readers have not drained them.
     pub(super) holding: AtomicU64,
-    /// Notified when a stream turns out to be long.
+    /// Notified when a stream reaches [`LONG_STREAM_BYTES`].
     pub(super) lengthened: Notify,
     /// Notified when the windows may have shrunk.
     pub(super) shrunk: Notify,
-    /// The open streams that are long.
+    /// The number of open streams that have reached [`LONG_STREAM_BYTES`].
     long: AtomicU64,
     was_long: AtomicBool,
     is_abandoned: AtomicBool,
@@ -45,7 +46,7 @@ pub(crate) struct Flow {
 }
 
 impl Flow {
-    /// The flow of a session that reports its long streams to `service`.
+    /// Creates the statistics of a session, which record the time of each long stream in `service`.
     pub(crate) fn reporting_to(service: Arc<LastLong>) -> Self {
         Self { service, ..Self::default() }
     }
@@ -60,7 +61,8 @@ impl Flow {
         self.was_long.load(Ordering::Relaxed)
     }
 
-    /// Whether a reader has left a long stream since the last call. Its rest is then still queued on the way.
+    /// Whether a reader has dropped an unfinished long stream since the last call. The stream's remaining data is then
+    /// still queued along the path.
     pub(crate) fn take_abandoned(&self) -> bool {
         self.is_abandoned.load(Ordering::Relaxed) && self.is_abandoned.swap(false, Ordering::Relaxed)
     }
@@ -89,7 +91,7 @@ impl Meter {
         &self.flow
     }
 
-    /// Counts a piece that was sent or received.
+    /// Counts a chunk of `len` bytes that was sent or received.
     pub(super) fn count(&mut self, len: usize) {
         if len >= PIECE_MIN {
             self.bytes += len as u64;
@@ -118,7 +120,7 @@ impl Meter {
         };
     }
 
-    /// Notes that the reader leaves before the end.
+    /// Records that the reader dropped the stream before its end.
     pub(super) fn abandon(&self) {
         if self.is_long {
             self.flow.is_abandoned.store(true, Ordering::Relaxed);

@@ -1,4 +1,5 @@
-//! Replaces and inserts single frames in the byte stream below `h2`, which has no hooks for that. All others pass uncopied.
+//! Replaces and inserts single frames in the byte stream below `h2`, which has no hooks for that. All other frames pass
+//! through without copying.
 
 use std::io;
 use std::pin::Pin;
@@ -15,7 +16,7 @@ use crate::net::socket::{ByteStream, Stream};
 const HEADER_LEN: usize = 9;
 /// The bytes of a client's preface (RFC 9113 §3.4).
 pub(super) const PREFACE_LEN: usize = 24;
-/// The bytes that are read at once while a frame is gathered.
+/// The read size in bytes while a frame is being buffered.
 const PIECE: usize = 1024;
 
 /// A whole frame.
@@ -34,9 +35,9 @@ impl Frame {
     }
 }
 
-/// The changes to a connection's frames.
+/// Rewrites a connection's incoming frames, and inserts outgoing frames.
 pub(super) trait Filter: Send + Unpin {
-    /// Whether a frame of this type and payload length is gathered for [`replace`](Self::replace).
+    /// Whether a frame of this type and payload length is buffered and passed to [`replace`](Self::replace).
     fn wants(&self, kind: u8, len: usize) -> bool;
 
     /// Returns the frame that `h2` reads instead.
@@ -52,7 +53,7 @@ pub(super) trait Filter: Send + Unpin {
 pub(super) struct Filtered<F> {
     stream: Stream,
     filter: F,
-    /// The incoming bytes that pass before the next frame's header.
+    /// The number of incoming bytes to pass through before the next frame header.
     passing: usize,
     /// Incoming bytes that `h2` has not read yet.
     held: BytesMut,
@@ -73,7 +74,7 @@ impl<F: Filter> Filtered<F> {
         Some((HEADER_LEN + len, self.filter.wants(kind, len)))
     }
 
-    /// Returns how many of the bytes that were just `read` pass as they are.
+    /// Returns how many leading bytes of `read` can be passed through unchanged.
     fn scan(&mut self, read: &[u8]) -> usize {
         while self.passing < read.len()
             && let Some((len, false)) = self.look_at(&read[self.passing..])
@@ -85,7 +86,7 @@ impl<F: Filter> Filtered<F> {
         passed
     }
 
-    /// Reads until the first of the held bytes may pass. Returns whether the stream goes on.
+    /// Reads until the start of the read buffer can be passed to `h2`. Returns `false` at EOF.
     fn poll_gather(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
         while self.passing == 0 {
             match self.look_at(&self.held) {
@@ -164,7 +165,8 @@ impl<F: Filter> AsyncWrite for Filtered<F> {
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 
-    /// `h2` flushes whenever its task runs, and only after whole frames and header blocks (`FramedWrite::flush`).
+    /// Frames are inserted here, because `h2` flushes whenever its task runs, and only after whole frames and header
+    /// blocks (`FramedWrite::flush`).
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_inserted(cx))?;
         while let Some(frame) = self.filter.next_to_send(cx) {

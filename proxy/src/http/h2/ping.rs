@@ -1,4 +1,4 @@
-//! Pings, which distinguish a dead peer from an idle one, and measure the link for the windows.
+//! HTTP/2 pings, which distinguish a dead peer from an idle one, and measure the link to size the flow-control windows.
 
 use std::future::pending;
 use std::ops::ControlFlow;
@@ -16,19 +16,20 @@ use super::transport::Signs;
 use crate::net::flow_control::Window;
 use crate::net::flow_control::growth::{BUDGET, Growth, Sample};
 
-/// The pause between pings during a transfer, whose window has to keep up with TCP's slow start.
+/// The ping interval during a bulk transfer. It is short so that the window keeps up with TCP slow start.
 const BUSY_PAUSE: Duration = Duration::from_millis(25);
-/// The longest pause while windows are larger than usual.
+/// The maximum ping interval while the flow-control windows are larger than their default.
 const GROWN_PAUSE: Duration = Duration::from_millis(250);
-/// The pings after which a smaller window is in force: its SETTINGS frame may have to wait for the acknowledgement of
-/// the one before.
+/// The number of pings until a window reduction has taken effect: its SETTINGS frame may have to wait until the
+/// previous SETTINGS frame is acknowledged.
 const SETTLING_PINGS: u8 = 4;
 
-/// The time in which a peer has shown no sign of life, while a ping waits for its answer.
+/// A period without activity from the peer while a ping is outstanding.
 #[derive(Clone, Copy)]
 pub(crate) struct Silence {
     pub(crate) since: Instant,
-    /// Counted in steps, so that time in which this process did not run counts as one. Zero after a sign of life.
+    /// The duration, counted in polling steps so that a suspension of this process adds only one step. Peer activity
+    /// resets it to zero.
     pub(crate) lasted: Duration,
 }
 
@@ -39,7 +40,7 @@ pub(crate) struct Pinger {
     tuning: Option<Box<Tuning>>,
 }
 
-/// The state with which the windows of a session between clusters follow its link.
+/// The state for adapting the flow-control windows of a session between clusters to its link.
 struct Tuning {
     flow: Arc<Flow>,
     growth: Growth<'static>,
@@ -51,7 +52,7 @@ struct Tuning {
 }
 
 impl Pinger {
-    /// With a `flow`, the pings make `window` grow.
+    /// Creates a pinger. If `flow` is set, the ping samples are used to grow `window`.
     pub(super) fn new(
         pings: Option<PingPong>,
         signs: Arc<Signs>,
@@ -65,8 +66,8 @@ impl Pinger {
         Self { pings, signs, tuning }
     }
 
-    /// Sends a ping, and returns its round trip. Until the answer comes, which may wait behind data, `look` is called
-    /// after each `step`. If it breaks, the connection fails and the result is `None`.
+    /// Sends a ping, and returns its round-trip time. Calls `on_step` after each `step` until the ACK arrives, which
+    /// may be queued behind data. If `on_step` returns `Break`, the connection fails and the result is `None`.
     pub(crate) async fn ping(
         &mut self,
         step: Duration,
@@ -79,7 +80,7 @@ impl Pinger {
         loop {
             match timeout(step, &mut answer).await {
                 Ok(Ok(_)) => break,
-                // The connection has ended, which its task sees.
+                // The connection has ended. Its own task handles that, so never return.
                 Ok(Err(_)) => return pending().await,
                 Err(_) if std::mem::replace(&mut signs, self.signs.count()) == signs => silence.lasted += step,
                 Err(_) => silence = Silence { since: Instant::now(), lasted: Duration::ZERO },
@@ -96,13 +97,13 @@ impl Pinger {
         Some(round_trip)
     }
 
-    /// Returns a reader of the connection's counts: of its writes, and of its peer's signs of life.
+    /// Returns a closure that reads the connection's write count and its peer activity count.
     pub(crate) fn counts(&self) -> impl Fn() -> (u64, u64) + use<> {
         let signs = self.signs.clone();
         move || (signs.writes(), signs.count())
     }
 
-    /// Waits for `usual`, or less if the windows need the next sample sooner.
+    /// Waits until `usual` completes, or less if window tuning needs the next sample sooner.
     pub(crate) async fn pause(&mut self, usual: impl Future<Output = ()>) {
         let Some(tuning) = &mut self.tuning else { return usual.await };
         if tuning.is_busy {
@@ -115,7 +116,7 @@ impl Pinger {
         }
     }
 
-    /// Pings `every` so often, and resolves when the peer has been silent for `silence_max`.
+    /// Pings at the interval `every`, and resolves when the peer has shown no activity for `silence_max`.
     pub(super) async fn until_silent(mut self, every: Duration, silence_max: Duration) {
         let look = |silence: Silence| match silence.lasted >= silence_max {
             true => ControlFlow::Break(()),

@@ -39,7 +39,7 @@ struct Streams {
     open: AtomicUsize,
     /// The time since the last stream ended.
     waiting: Waiting,
-    /// Set for a data plane of another cluster.
+    /// The stream statistics. Only set if the client is a data plane of another cluster.
     flow: Option<Arc<Flow>>,
 }
 
@@ -195,7 +195,8 @@ impl Exchange {
     /// Sends the response when it is ready, unless the client resets the stream.
     async fn answer(mut self, mut answering: Answering, open: Open) {
         let answered = poll_fn(|cx| {
-            // A request that was held up may arrive together with its reset. Its client was told that it has failed.
+            // Check for a reset before handling the request: a delayed request may arrive together with its RST_STREAM,
+            // after its client has already seen it fail.
             if self.respond.poll_reset(cx).is_ready() {
                 return Poll::Ready(None);
             }

@@ -1,12 +1,12 @@
-//! The messages with which a session between clusters moves to another connection, when a gateway on its way stops.
+//! The messages that move a session between clusters to another connection when a gateway on its path stops.
 //!
 //! 1. The called sidecar sends an [`Offer`], because its gateway has told it, or the caller [asks](Signal::Ask).
 //! 2. The caller opens a connection to the same sidecar through another gateway, with mutual TLS and [`MOVE_ALPN`]. It sends the
 //!    offer's secret, and the sidecar answers with one byte.
 //! 3. Both drop that TLS, and the session's own goes on over the new connection ([`crate::net::movable`]).
 //!
-//! Signals are frames of an unknown type, which earlier versions ignore (RFC 9113 §5.5). Requests would not do: a session
-//! takes none after a GOAWAY, and its streams may last for days beyond that.
+//! Signals are frames of an extension type, which earlier versions ignore (RFC 9113 §5.5). HTTP requests cannot be
+//! used: a session accepts no requests after a GOAWAY, but its streams may last for days beyond that.
 
 use std::task::{Context, Poll};
 use std::time::Duration;
@@ -18,34 +18,36 @@ use tokio::sync::mpsc;
 use super::frames::{Filter, Filtered, Frame, PREFACE_LEN};
 use crate::net::socket::Stream;
 
-/// The protocol of a connection that continues a session.
+/// The ALPN protocol of a connection to which an existing session moves.
 pub(crate) const MOVE_ALPN: &[u8] = b"isthmus-move";
 /// How long an offer is valid, and how long each step of a move may take.
 pub(crate) const OFFER_LASTS: Duration = Duration::from_secs(10);
-/// The type of the frames.
+/// The HTTP/2 frame type of signals.
 const KIND: u8 = 0xf1;
 /// The largest payload that is read.
 const PAYLOAD_MAX: usize = 64;
 
-/// The secret that says which session a connection continues.
+/// The secret that identifies the session to move to a new connection.
 pub(crate) type Secret = [u8; 32];
 
 /// The permission to move a session once.
 #[derive(Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Offer {
     pub(crate) secret: Secret,
-    /// The sidecar, as its gateways know it. The caller may have left the choice to them.
+    /// The ID by which gateways route to the called sidecar. The caller may not know it, if a gateway selected the
+    /// sidecar.
     pub(crate) sidecar: SidecarId,
 }
 
-/// A message about a move.
+/// A message about moving a session to another connection.
 pub(crate) enum Signal {
     /// The caller asks for an offer.
     Ask,
     Offer(Offer),
 }
 
-/// One end's signals. Each direction holds one; a further one is lost, and its sender repeats it.
+/// Sends and receives signals at one end of a session. Each direction buffers one signal; further signals are dropped,
+/// and their sender repeats them.
 pub(crate) struct Signals {
     outgoing: mpsc::Sender<Bytes>,
     incoming: mpsc::Receiver<Bytes>,
@@ -83,7 +85,7 @@ impl Signals {
         std::future::pending().await
     }
 
-    /// Forgets a signal that has arrived.
+    /// Discards the buffered incoming signal, if any.
     pub(crate) fn clear(&mut self) {
         let _ = self.incoming.try_recv();
     }

@@ -1,4 +1,4 @@
-//! The byte stream below an HTTP/2 connection, which notes the peer's signs of life.
+//! The byte stream below an HTTP/2 connection, which records the peer's activity for liveness checks.
 
 use std::io;
 use std::mem::MaybeUninit;
@@ -14,14 +14,14 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use crate::http::server::SHARED_RECORDS_MAX;
 use crate::net::socket::Stream;
 
-/// Bytes that a session reads while its writes are blocked. `h2` stops reading while it cannot write the answer to a
-/// ping, so two ends that both send would wait for each other. This takes all that the other end has to write first: a
-/// frame, its TLS buffer, and its kernel's queue.
+/// The maximum number of bytes that a session reads ahead while its writes are blocked. `h2` stops reading while it
+/// cannot write a ping ACK, so two ends that both send would deadlock. The limit covers everything that the peer has to
+/// write first: a frame, its TLS buffer, and its kernel's queue.
 const READ_AHEAD_MAX: usize = 4 * SHARED_RECORDS_MAX;
-/// The bytes of one such read: a TLS record.
+/// The size in bytes of one read-ahead: one TLS record.
 const READ_AHEAD_PIECE: usize = 16 * 1024;
 
-/// The state that a connection's stream shares with its pings.
+/// The activity counters and the timeout flag that a connection's transport shares with its pinger.
 #[derive(Default)]
 pub(super) struct Signs {
     count: AtomicU64,
@@ -30,7 +30,7 @@ pub(super) struct Signs {
 }
 
 impl Signs {
-    /// A number that changes when the peer sends bytes, or takes some after writes were blocked.
+    /// A counter that increases when the peer sends bytes, or when a blocked write makes progress.
     pub(super) fn count(&self) -> u64 {
         self.count.load(Ordering::Relaxed)
     }
@@ -44,13 +44,14 @@ impl Signs {
         self.writes.store(self.writes().wrapping_add(1), Ordering::Relaxed);
     }
 
-    /// Fails the stream's next wait, so that all requests on it learn the cause.
+    /// Makes the next blocked read or write fail with `TimedOut`, so that all requests on the connection get that
+    /// error.
     pub(super) fn give_up(&self) {
         self.is_given_up.store(true, Ordering::Relaxed);
     }
 
     fn note(&self) {
-        // Only the connection's task writes.
+        // No atomic increment is needed, because only the connection's task writes the counter.
         self.count.store(self.count().wrapping_add(1), Ordering::Relaxed);
     }
 
@@ -62,12 +63,12 @@ impl Signs {
     }
 }
 
-/// A stream that notes signs of life.
+/// A byte stream that records the peer's activity.
 pub(super) struct Transport {
     stream: Stream,
     signs: Arc<Signs>,
     is_blocked: bool,
-    /// Set for sessions, whose peers are authenticated.
+    /// The read-ahead buffer. Only set for sessions, whose peers are authenticated.
     ahead: Option<Ahead>,
     lingers: bool,
     is_shut: bool,
@@ -88,8 +89,8 @@ impl Transport {
         (Self { stream, signs: signs.clone(), is_blocked: false, ahead, lingers: false, is_shut: false }, signs)
     }
 
-    /// Makes a shutdown wait for the peer's. Its pings would otherwise meet a closed socket, and the reset would discard the
-    /// end of the last response in a gateway's buffers. Unanswered pings limit the wait.
+    /// Makes a shutdown wait until the peer closes too. The peer's pings would otherwise hit a closed socket, and the
+    /// TCP reset would discard the end of the last response in a gateway's buffers. The ping timeout limits the wait.
     pub(super) fn lingering(self) -> Self {
         Self { lingers: true, ..self }
     }
@@ -131,7 +132,7 @@ impl Transport {
                 Poll::Ready(ended) => *end = Some(ended),
             }
             self.signs.note();
-            // The socket will not report these bytes again.
+            // Wake the task, because the socket will not signal readiness for these bytes again.
             cx.waker().wake_by_ref();
         }
     }

@@ -1,7 +1,7 @@
 //! A CONNECT stream as a byte stream.
 //!
-//! A TCP reset travels as trailers, because RST_STREAM would discard the data that is still queued before it. Data planes
-//! of version 0.2.0 take them for the end of the stream.
+//! A TCP reset is sent as trailers, because RST_STREAM would discard the data queued before it. Data planes of version
+//! 0.2.0 treat these trailers as a normal end of stream.
 
 use std::io;
 use std::pin::Pin;
@@ -20,15 +20,16 @@ use super::flow::{Flow, Meter};
 use super::server::Open;
 use crate::net::socket::ByteStream;
 
-/// The trailer that stands for a reset.
+/// The trailer that signals a TCP reset.
 const RESET: HeaderName = HeaderName::from_static("x-isthmus-reset");
-/// The time for queued data to leave, before a stream whose sending direction had ended is reset. `h2` does not tell when it has.
+/// How long to let queued data drain before resetting a stream whose sending side has ended. `h2` does not report when
+/// its queue is empty.
 const QUEUED_FOR: Duration = Duration::from_secs(1);
 
 /// The state of the sending direction.
 enum Sending {
     Open,
-    /// With the timer of a reset.
+    /// The sending side has ended. Holds the [`RESET_DRAIN_DELAY`] timer once a reset is requested.
     Ended(Option<Pin<Box<Sleep>>>),
     Reset,
 }
@@ -82,7 +83,8 @@ impl ByteStream for Tunnel {
                 return Poll::Ready(());
             }
         }
-        // With both directions ended, dropping the stream cancels nothing. The reader is woken by the end of the other one.
+        // Once both directions have ended, dropping the stream cancels nothing. The end of the incoming direction wakes
+        // the reader.
         if self.incoming.has_ended() || self.outgoing.poll_reset(cx).is_ready() {
             return Poll::Ready(());
         }

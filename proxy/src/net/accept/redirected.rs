@@ -1,7 +1,7 @@
 //! One port that serves many addresses, whose connections nftables redirects to it.
 //!
-//! Linux refuses a listener on `0.0.0.0:22` beside one on any other address with that port. With a socket for each virtual
-//! address, an export of another cluster could therefore keep a server of this machine from starting.
+//! Linux refuses to bind `0.0.0.0:22` while any other address has a listener on port 22. With a socket for each virtual
+//! address, another cluster's export could therefore keep a server on this machine from starting.
 
 use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
@@ -20,10 +20,10 @@ use crate::net::redirect_test;
 use crate::net::socket::{original_destination, reset_on_close};
 use crate::net::tcp::TcpStream;
 
-/// The timeout of the connection that tests the rules, and does not leave the machine if they are there.
+/// The timeout of the connection that tests the nftables rules. With the rules installed, it never leaves the machine.
 const RETURNS_WITHIN: Duration = Duration::from_secs(1);
 
-/// The port, with a queue of connections for each address that it serves.
+/// The listening port that nftables redirects to, with a queue of connections for each address that it serves.
 pub struct RedirectedPort {
     range: IpNet,
     queues: Mutex<HashMap<SocketAddr, mpsc::Sender<TcpStream>>>,
@@ -48,7 +48,7 @@ impl RedirectedPort {
 
     /// Passes a connection to the listener of its destination, or resets it.
     async fn dispatch(&self, stream: TcpStream) {
-        // A service may have this port itself.
+        // Fall back to the local address: a service may use this same port number, which needs no translation.
         let destination = original_destination(&stream).or_else(|| stream.local_addr().ok());
         let queue = destination.and_then(|to| self.queues.lock().get(&SocketAddr::new(to.ip(), to.port())).cloned());
         let unserved = match queue {
@@ -71,7 +71,8 @@ impl RedirectedPort {
         self.queues.lock().remove(&address);
     }
 
-    /// Whether a connection to the range arrives here. No service has the range's first address.
+    /// Whether the nftables rules are installed. Tests this by connecting to the range's first address, which no
+    /// service has.
     pub async fn has_rules(&self) -> bool {
         let address = SocketAddr::new(self.range.network(), redirect_test::PORT);
         let mut own = self.open(address).listener;

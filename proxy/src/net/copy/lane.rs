@@ -16,29 +16,29 @@ use tokio_util::io::poll_read_buf;
 use super::Progress;
 use crate::net::flow_control::Stalled;
 
-/// Bytes discarded at once, before the other direction gets its turn.
+/// The maximum number of bytes discarded in one poll, before yielding to the other direction.
 const DISCARDED_A_TURN: usize = 64 * 1024;
 /// Initial and smallest buffer of a direction.
 const BUFFER_MIN: usize = 8 * 1024;
-/// Largest buffer: the payload of a frame that fills two TLS records (RFC 8446 §5.1) with its header (RFC 9113 §4.1), as a few bytes
-/// more would need another record. Each byte is copied several times, and larger pieces would leave the processor's near cache
-/// between two copies.
+/// The maximum buffer size: the payload of an HTTP/2 frame that, with its header (RFC 9113 §4.1), exactly fills two TLS
+/// records (RFC 8446 §5.1). Each byte is copied several times, and larger buffers would drop out of the CPU's nearest
+/// cache between copies.
 const BUFFER_MAX: usize = 2 * 16 * 1024 - 9;
-/// Reads up to this size may have been single messages.
+/// A read of up to this many bytes indicates small messages rather than a bulk transfer.
 const MESSAGE_MAX: usize = 1024;
-/// After this many consecutive fills below a quarter, a buffer is halved.
+/// A buffer is halved after it was less than a quarter full this many times in a row.
 const SMALL_FILLS: u8 = 8;
 
-/// One direction.
+/// The buffer and state of one direction of a copy, from a source to a sink.
 pub(super) struct Lane<'a> {
     moved: Progress,
     /// Further counters of this direction's bytes.
     counters: Option<[&'a AtomicU64; 2]>,
     buffer: BytesMut,
-    /// Bytes that a fill may take.
+    /// The current size limit of the buffer, in bytes.
     size: usize,
     small_fills: u8,
-    /// Whether the source has given single messages.
+    /// Whether any read from the source returned at most [`SMALL_READ_LEN_MAX`] bytes.
     has_messages: bool,
     /// Set while the sink accepts no data.
     stalled: Option<Stalled>,
@@ -47,9 +47,9 @@ pub(super) struct Lane<'a> {
     stage: Stage,
     /// The source's error. Bytes read before it are written first.
     pub(super) failed: Option<io::Error>,
-    /// The sink's error. It takes no more writes.
+    /// The error of a write to the sink. Nothing is written after it.
     pub(super) refused: Option<io::Error>,
-    /// Bytes discarded since the sink refuses writes.
+    /// Bytes read from the source and discarded since a write to the sink failed.
     pub(super) discarded: usize,
     unflushed: bool,
 }
@@ -57,9 +57,9 @@ pub(super) struct Lane<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 enum Stage {
     Open,
-    /// The source has ended; the buffer and the end are still to be written.
+    /// The source has ended. The buffer still has to be written, and the sink shut down.
     Ending,
-    /// The sink refuses writes, and the source has not ended.
+    /// A write to the sink has failed, and the source has not ended.
     Refused,
     /// The source was reset, and all of its data is written.
     Reset,
@@ -91,22 +91,22 @@ impl<'a> Lane<'a> {
         self.failed.is_some() || self.refused.is_some()
     }
 
-    /// Whether it has passed the end on, or has no sink for it.
+    /// Whether the source's EOF was propagated to the sink, or cannot be because the sink has failed.
     pub(super) fn has_ended(&self) -> bool {
         self.stage == Stage::Ended
     }
 
-    /// Whether it has nothing more to write.
+    /// Whether this direction has nothing more to write.
     pub(super) fn has_delivered(&self) -> bool {
         !matches!(self.stage, Stage::Open | Stage::Ending)
     }
 
-    /// Whether a write has taken the sink's reset, which its reader then sees as a regular end.
+    /// Whether a write has consumed the sink's reset error. Reads from that socket then return a normal EOF.
     pub(super) fn saw_reset(&self) -> bool {
         self.refused.as_ref().is_some_and(|error| error.kind() != io::ErrorKind::BrokenPipe)
     }
 
-    /// Learns by an empty write whether the sink is gone.
+    /// Checks with an empty write whether the sink has failed, and records the error.
     pub(super) fn probe(&mut self, cx: &mut Context<'_>, to: Pin<&mut dyn AsyncWrite>) {
         if self.stage == Stage::Open
             && let Poll::Ready(Err(error)) = to.poll_write(cx, &[])
@@ -120,7 +120,8 @@ impl<'a> Lane<'a> {
         (self.refused, self.buffer, self.written) = (Some(error), BytesMut::new(), 0);
     }
 
-    /// Moves bytes until it would block. `is_source_reset` is the other direction's [`saw_reset`](Self::saw_reset).
+    /// Copies bytes until the source or the sink would block. `is_source_reset` is the other direction's
+    /// [`saw_reset`](Self::saw_reset).
     ///
     /// # Errors
     /// An error of the source that this proxy caused: it ends both directions at once.
@@ -182,7 +183,8 @@ impl<'a> Lane<'a> {
         }
     }
 
-    /// Writes the buffer; if it is empty, flushes or passes on the end. Returns whether the source may have more data meanwhile.
+    /// Writes the buffer. If it is empty, flushes the sink or propagates EOF. Returns whether data was written, in
+    /// which case the source should be read again.
     fn pass_on(
         &mut self,
         cx: &mut Context<'_>,
@@ -218,7 +220,7 @@ impl<'a> Lane<'a> {
                     self.has_messages |= count <= MESSAGE_MAX;
                     self.moved.note();
                 }
-                // Many programs close their connection without ending its TLS.
+                // Treat this as a normal EOF: many programs close their connection without a TLS `close_notify`.
                 Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => self.stage = Stage::Ending,
                 Poll::Ready(Err(error)) => self.failed = Some(error),
                 Poll::Pending => return true,
@@ -268,7 +270,7 @@ impl<'a> Lane<'a> {
         }
     }
 
-    /// Adapts the buffer to the last fill.
+    /// Clears the buffer, and grows or shrinks it according to how full it was.
     fn fit(&mut self) {
         let filled = self.buffer.len();
         self.written = 0;
@@ -276,7 +278,7 @@ impl<'a> Lane<'a> {
         self.small_fills = if filled < self.size / 4 { self.small_fills + 1 } else { 0 };
         if filled >= self.size && self.size < BUFFER_MAX {
             self.size = (2 * self.size).min(BUFFER_MAX);
-            // `reserve` could allocate twice as much.
+            // Allocate a new buffer, because `reserve` could allocate twice the size.
             self.buffer = BytesMut::with_capacity(self.size);
         } else if self.small_fills >= SMALL_FILLS {
             self.small_fills = 0;
@@ -288,7 +290,8 @@ impl<'a> Lane<'a> {
     }
 }
 
-/// Whether this proxy has ended the stream: the guard of a port that may speak HTTP, or the one that cuts sessions of a revoked key.
+/// Whether this proxy caused `error`: the guard of a port that may speak HTTP refused the bytes, or the session's key
+/// was revoked.
 fn is_own(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ConnectionAborted)
 }

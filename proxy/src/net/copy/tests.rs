@@ -40,7 +40,8 @@ impl AsyncRead for Failing {
     }
 }
 
-/// Refuses writes but has a response, as a server that responds before it has read everything.
+/// Returns a stream that fails all writes and yields `answer`, like a server that responds before it has read the whole
+/// request.
 fn decided(answer: DuplexStream) -> impl ByteStream {
     join(answer, duplex(1).0)
 }

@@ -1,8 +1,8 @@
-//! Lets the windows of a session between clusters follow its link.
+//! Auto-tunes the flow-control windows of a session between clusters to its link's bandwidth-delay product.
 //!
-//! A stream carries at most one window in a round trip. The session measures how much its readers take in a round trip,
-//! as TCP does for its receive buffer, and adds to the window what that needs. Data that is not read does not count, so
-//! a stalled reader makes nothing grow.
+//! A stream carries at most one window per round trip. The session measures how many bytes its readers consume per
+//! round trip, as TCP does for its receive buffer, and enlarges the window to match. Unread data is ignored, so a
+//! stalled reader causes no growth.
 
 use std::time::Duration;
 
@@ -15,16 +15,18 @@ use super::STREAM_WINDOW;
 pub(crate) const WINDOW_MAX: u32 = 16 * STREAM_WINDOW;
 /// The part of the process's budget that all sessions together may add to their streams' windows.
 const GROWTH_MAX: u64 = 32 * STREAM_WINDOW as u64;
-/// A window holds this many round trips of data. `h2` reopens it in thirds, and the rest is room for TCP to speed up.
+/// A window holds this many round trips of data. `h2` sends window updates in steps of a third, and the rest is
+/// headroom for TCP to speed up.
 const ROUND_TRIPS: u128 = 3;
 /// How long a window stays larger than needed: the next transfer often follows at once.
 const KEPT_FOR: Duration = Duration::from_secs(5);
-/// How long the shortest round trip stands for the link, as in BBR. Longer ones include the session's own queue.
+/// How long the minimum RTT is used as the link's RTT, as in BBR. Longer samples include the session's own queueing
+/// delay.
 const SHORTEST_FOR: Duration = Duration::from_secs(10);
-/// Below this many bytes between two pings, a session has no queue of its own.
+/// A session that carries fewer bytes than this between two pings causes no queueing delay.
 const QUIET_BYTES: u64 = 64 * 1024;
 
-/// The process's budget.
+/// The process-wide memory budget for window growth.
 pub(crate) static BUDGET: Budget = Budget::new();
 
 /// The bytes that sessions have added to their windows.
@@ -49,11 +51,11 @@ impl Budget {
 /// A session's measurements between two answers to its pings.
 #[derive(Clone, Copy)]
 pub(crate) struct Sample {
-    /// The bytes that its readers took, and the time in which they did.
+    /// The bytes that the session's readers consumed during `elapsed`.
     pub(crate) bytes: u64,
     pub(crate) elapsed: Duration,
     pub(crate) round_trip: Duration,
-    /// The streams that may hold unread data.
+    /// The number of streams that may hold unread data.
     pub(crate) holding: u64,
 }
 
@@ -64,13 +66,14 @@ impl Sample {
     }
 }
 
-/// The addition to the window of each stream of one session. Dropping it returns its bytes to the budget.
+/// Computes how many bytes one session adds to each stream's window. Returns the reserved bytes to the budget on drop.
 pub(crate) struct Growth<'a> {
     budget: &'a Budget,
     shortest: Option<(Duration, Instant)>,
-    /// The addition that the link needs, and when it last did.
+    /// The extra window bytes that the link needs, and when it last needed that many.
     wanted: Option<(u32, Instant)>,
-    /// The largest addition since the streams last held nothing: a smaller window takes no data back.
+    /// The most extra window bytes granted since the streams last had no unread data. Shrinking a window does not free
+    /// buffered data.
     peak: u32,
     reserved: u64,
 }
@@ -80,12 +83,12 @@ impl<'a> Growth<'a> {
         Self { budget, shortest: None, wanted: None, peak: 0, reserved: 0 }
     }
 
-    /// Whether it has or wants a part of the budget, and so needs further samples.
+    /// Whether the session holds or wants a part of the budget, and so needs further samples.
     pub(crate) fn is_active(&self) -> bool {
         self.wanted.is_some() || self.reserved > 0
     }
 
-    /// Returns the addition after `sample`.
+    /// Processes `sample`, and returns the number of bytes to add to each stream's window.
     pub(crate) fn update(&mut self, sample: Sample, now: Instant) -> u32 {
         let needed = self.needed(sample, now);
         let kept = self.wanted.filter(|(wanted, at)| *wanted > needed && now - *at < KEPT_FOR);
@@ -100,7 +103,7 @@ impl<'a> Growth<'a> {
         let holders = sample.holding.max(1);
         let allowed = (GROWTH_MAX / spent.sessions.max(1)).min(GROWTH_MAX.saturating_sub(spent.bytes)) / holders;
         let granted = wanted.map_or(0, |(wanted, _)| wanted.min(u32::try_from(allowed).unwrap_or(u32::MAX)));
-        // In whole steps, because each change costs a SETTINGS frame.
+        // Round down to a multiple of `STREAM_WINDOW`, because each change costs a SETTINGS frame.
         let granted = granted - granted % STREAM_WINDOW;
         self.peak = if sample.holding == 0 { granted } else { self.peak.max(granted) };
         self.reserved = u64::from(self.peak) * holders;
@@ -134,7 +137,7 @@ mod tests {
 
     const MIB: u32 = STREAM_WINDOW;
 
-    /// One second at `mbit` Mbit/s.
+    /// Returns a sample of one second at `mbit` Mbit/s, with an RTT of `millis`.
     fn second(mbit: u64, millis: u64, holding: u64) -> Sample {
         let (elapsed, round_trip) = (Duration::from_secs(1), Duration::from_millis(millis));
         Sample { bytes: mbit * 125_000, elapsed, round_trip, holding }
@@ -153,7 +156,7 @@ mod tests {
         let mut growth = Growth::new(&budget);
         assert_eq!(growth.update(second(0, 80, 0), now), 0);
         assert_eq!(growth.update(second(20, 900, 0), now + Duration::from_secs(1)), 0);
-        // A link that has become longer shows while the session is quiet.
+        // A real increase of the link's RTT is detected while the session is idle.
         assert_eq!(growth.update(second(0, 900, 0), now + Duration::from_secs(2)), 0);
         assert_eq!(growth.update(second(20, 900, 0), now + Duration::from_secs(3)), 7 * MIB);
     }

@@ -5,44 +5,45 @@ use isthmus_settings::limits::{ClientLimits, PUBLIC_CONNECTIONS_MAX};
 
 use crate::metrics::Direction;
 
-/// The connections, and likewise the requests, of a Gateway. The rest is a reserve for the others while it is flooded.
+/// The limit on one Gateway's connections, and separately on its requests. The gap between `each` and `all` is reserved
+/// for other Gateways during a flood.
 pub(super) const OF_GATEWAY: ElasticLimit = ElasticLimit { each: 16_384, all: 20_480 };
-/// The limit for all Gateways of a namespace, which would otherwise use up the reserve by having many.
+/// The limit for all Gateways of a namespace, so that a namespace cannot use up the reserve by creating many Gateways.
 pub(super) const OF_NAMESPACE: ElasticLimit = ElasticLimit { each: 18_432, ..OF_GATEWAY };
 
-/// Bounds of one listener.
+/// The connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
 pub struct Limits {
-    /// Connections in all. Each costs some tens of kilobytes when busy.
+    /// The maximum number of connections. Each costs some tens of kilobytes when busy.
     pub total: usize,
-    /// Connections of one source. A gateway's address stands for all of its callers, so this is
-    /// not much lower than `total`; it keeps one source from taking all.
+    /// The maximum number of connections from one source, so that no source takes them all. It is close to `total`,
+    /// because all callers behind a gateway share the gateway's address.
     pub per_source: usize,
-    /// Pending connections.
+    /// The maximum number of connections that are waiting for their handshake or first data.
     pub pending: usize,
-    /// Pending connections of one source. Above it, the source's oldest is closed.
+    /// The maximum number of pending connections from one source. Above it, the source's oldest is closed.
     pub pending_per_source: usize,
 }
 
 impl Limits {
-    /// One source can take half of the pending connections. That suffices for a whole cluster's sidecars that reconnect through one
-    /// translated address: a handshake takes two round trips.
+    /// The limits of a public listener. One source can take half of the pending slots. That suffices when all sidecars
+    /// of a cluster reconnect through one NAT address, because a handshake takes only two round trips.
     pub const PUBLIC: Self =
         Self { total: PUBLIC_CONNECTIONS_MAX, per_source: 12_288, pending: 1_024, pending_per_source: 512 };
-    /// A sidecar's only source is the workload beside it, which may open thousands of connections before it sends on the
-    /// first. Silent ones evict each other only when they leave little room for others.
+    /// The limits of a sidecar's outbound listener. Its only source is the local workload, which may open thousands of
+    /// connections before it sends any data. Pending connections are therefore evicted only near the per-source limit.
     const OF_WORKLOAD: Self = {
         let pending = Self::PUBLIC.per_source - Self::PUBLIC.pending;
         Self { pending, pending_per_source: pending, ..Self::PUBLIC }
     };
 
-    /// Connections of clients from outside.
+    /// Returns the limits on connections of external clients.
     #[must_use]
     pub const fn for_ingress(clients: ClientLimits) -> Self {
         Self { per_source: clients.connections, pending_per_source: 128, ..Self::PUBLIC }
     }
 
-    /// Concurrent requests of clients from outside.
+    /// Returns the limits on concurrent requests of external clients.
     #[must_use]
     pub const fn ingress_requests(clients: ClientLimits) -> Self {
         Self { total: 16_384, per_source: clients.requests, pending: 0, pending_per_source: 0 }
@@ -54,21 +55,22 @@ impl Limits {
         Self { total: OF_GATEWAY.all, ..self }
     }
 
-    /// TCP connections of clients without a sidecar to one service, which may have `connections` in total.
+    /// Returns the limits on TCP connections to one service from clients without a sidecar. `connections` is the total.
     #[must_use]
     pub const fn of_service(connections: usize, clients: ClientLimits) -> Self {
         Self { total: connections, per_source: clients.connections, pending: 0, pending_per_source: 0 }
     }
 
-    /// For a port whose connections are pending as long as they last: above `connections`, the newest evicts the oldest, which
-    /// takes a moment to close. [`wait_for_permit`](super::ConnectionLimit::wait_for_permit) waits for that.
+    /// Returns the limits for a port whose connections always stay pending: above `connections`, a new connection
+    /// evicts the oldest. [`wait_for_permit`](super::ConnectionLimit::wait_for_permit) waits until the evicted
+    /// connection has closed.
     #[must_use]
     pub const fn by_age(connections: usize) -> Self {
         let total = 2 * connections;
         Self { total, per_source: total, pending: connections, pending_per_source: connections }
     }
 
-    /// For a listener of the data plane.
+    /// Returns the limits for a data plane's listener in `direction`.
     #[must_use]
     pub const fn for_direction(direction: Direction) -> Self {
         match direction {

@@ -62,8 +62,8 @@ pub(in crate::pipeline) fn authorize_connection(
     only_requests(&permitted)
 }
 
-/// Returns the peer field that tells the landing side about the ingress. Only policies of the own cluster compare the
-/// names of `gateways`, so they are left out while there are none.
+/// Returns the header value that tells the destination's data plane that a request came through the ingress. Only the
+/// local cluster's policies match on the names of `gateways`, so the names are omitted if it has no policies.
 pub(in crate::pipeline) fn peer_header(view: &View, gateways: &[NamespacedName]) -> HeaderValue {
     const NO_NAMES: HeaderValue = HeaderValue::from_static("-");
     if gateways.is_empty() || view.authorizations.is_empty() {

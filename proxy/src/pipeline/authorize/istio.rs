@@ -51,7 +51,7 @@ impl DirectCall<'_> {
         let Self { destination: ServiceDestination { service, port, .. }, endpoint, client, .. } = *self;
         let (view, workload) = (plane.view(), Some(&endpoint.workload));
         let app_port = *endpoint.ports.get(&port.port).unwrap_or(&port.port);
-        // A copy, because Istio's sidecar needs the tokens that the rules remove.
+        // Authenticate a copy of the request, because Istio's sidecar needs the tokens that the JWT rules remove.
         let request = self.request.filter(|_| port.protocol != AppProtocol::Tcp);
         let mut copy = request.map(|request| Exchange::new(with_body(request, Received::ended())));
         if let Some(copy) = &mut copy {

@@ -1,4 +1,4 @@
-//! Selects the JWT rules for the requests on the landing side.
+//! Selects the JWT rules for inbound requests.
 
 use std::sync::Arc;
 
@@ -30,7 +30,7 @@ pub(in crate::pipeline) fn checks_tokens(connection: &Connection, port: u16) -> 
 /// The port of a request.
 #[derive(Clone, Copy)]
 enum Port {
-    /// The Service's port, which each instance may serve at another one.
+    /// The Service's port, which each instance may map to a different target port.
     Called(u16),
     Application(u16),
 }
@@ -61,7 +61,7 @@ fn with_token_rules<T>(connection: &Connection, port: Port, apply: impl FnOnce(&
             rules.extend([&view].into_iter().chain(&last).flat_map(|view| view.jwt_rules_for(target, own_port)));
         }
         Scope::Session(session, LandingSite::Gateway) => {
-            // Any of the instances may get the request.
+            // Apply the rules of all instances, because any of them may get the request.
             let service = view.services.get(&session.service);
             for endpoint in service.iter().flat_map(|service| service.endpoints.iter()) {
                 let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
@@ -75,7 +75,7 @@ fn with_token_rules<T>(connection: &Connection, port: Port, apply: impl FnOnce(&
                     }
                 }
             }
-            // A sidecar of Istio checks the tokens again, and removes them itself.
+            // Forward the tokens: an Istio sidecar checks them again, and removes them itself.
             if service.is_some_and(|service| service.endpoints.iter().any(|one| !one.istio_ports.is_empty())) {
                 forwarding = rules.iter().map(|rule| JwtRule { forwards: true, ..JwtRule::clone(rule) }).collect();
                 rules = forwarding.iter().collect();

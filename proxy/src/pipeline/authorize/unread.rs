@@ -1,8 +1,9 @@
-//! Decides whether bytes may pass unread to a port for HTTP: a client's own TLS, or the tunnel of a CONNECT that the
-//! application answers. Requests within them would avoid every rule, and could forge the headers that name the caller.
+//! Decides whether opaque bytes may be sent to an HTTP port: a client's own TLS, or the tunnel of a CONNECT that the
+//! application answers. Requests hidden in those bytes would bypass every rule, and could forge the headers that
+//! identify the caller.
 //!
-//! Some servers, such as Netty with a handler for all requests, answer a CONNECT with 200 and go on reading requests.
-//! Their answer looks like a forward proxy's, so a Service has to say that it is one.
+//! Some servers, such as Netty with a catch-all handler, answer a CONNECT with 200 and keep reading requests. That
+//! response looks like a forward proxy's, so a Service must declare that it is a forward proxy.
 
 use std::net::SocketAddr;
 
@@ -18,9 +19,9 @@ use crate::metrics::{Reason, ReasonLabels};
 use crate::pipeline::context::{Connection, Error, Exchange, LandingSite, Scope, ServiceDestination, has_plugins_for};
 
 impl Connection {
-    /// Whether plug-ins, JWT rules or routes apply to this connection's requests for `port`. That is the service's port
-    /// on the caller's side, and the application's on the landing side. Access policies are left out, because they also
-    /// apply to opaque bytes.
+    /// Whether plug-ins, JWT rules or routes apply to this connection's requests for `port`: the service's port if
+    /// outbound, and the application's port if inbound. Access policies are left out, because they also apply to opaque
+    /// bytes.
     pub(in crate::pipeline) fn inspects_requests(&self, port: u16) -> bool {
         let has_rules = match &self.scope {
             Scope::Port(name, ..) => {
@@ -31,7 +32,7 @@ impl Connection {
         has_rules || has_plugins_for(self, port)
     }
 
-    /// Whether an `appProtocol` promises the `application` on the landing side that it gets only requests.
+    /// Whether an `appProtocol` restricts inbound traffic to `application` to HTTP requests.
     pub(in crate::pipeline) fn is_http_only(&self, application: SocketAddr) -> bool {
         let (view, own) = (self.plane.view(), self.plane.identity().id());
         let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
@@ -63,7 +64,7 @@ impl Connection {
         )))
     }
 
-    /// Refuses opaque bytes for an `application` that gets only requests.
+    /// Refuses opaque bytes for an `application` whose port is restricted to HTTP.
     pub(in crate::pipeline) fn may_pass_bytes(&self, application: SocketAddr) -> Result<(), Error> {
         if self.is_http_only(application) { Err(self.refuse_unread(only_http(application.port()))) } else { Ok(()) }
     }
@@ -88,7 +89,8 @@ pub(super) fn check_bytes(
 ) -> Result<(), Error> {
     let mut addresses = endpoints.addresses.iter();
     match endpoints.protocol {
-        // The caller opens it in case the server speaks first, and may still send requests instead.
+        // Allow the tunnel: the caller opens it in case the server speaks first, and may still send HTTP requests
+        // instead.
         AppProtocol::Detect => Ok(()),
         AppProtocol::Tcp => addresses.try_for_each(|address| connection.may_pass_bytes(*address)),
         AppProtocol::Http | AppProtocol::Http2 if is_tls && endpoints.tls.is_none() => {
@@ -102,7 +104,8 @@ pub(super) fn check_bytes(
     }
 }
 
-/// Checks a request on the landing side, if it is a CONNECT for the application behind `services`.
+/// Refuses an inbound CONNECT for the application if its tunnel would hide requests from checks, unless one of
+/// `services` is a forward proxy.
 pub(super) fn check_connect(
     connection: &Connection,
     services: &[ServiceName],
@@ -122,8 +125,8 @@ pub(super) fn check_connect(
     if hides_requests && !is_proxy { Err(no_forward_proxy()) } else { Ok(()) }
 }
 
-/// Checks a request on the caller's side, if it is a CONNECT for the application. Only a service's own cluster knows
-/// whether it is a forward proxy, so the request says whether rules on this side would miss the tunnel's content.
+/// Checks an outbound CONNECT that is addressed to the application. Only a service's own cluster knows whether the
+/// service is a forward proxy, so the request is marked if its tunnel would bypass outbound rules.
 pub(in crate::pipeline) fn check_outbound_connect(
     connection: &Connection,
     ServiceDestination { service, port, .. }: &ServiceDestination,
@@ -134,7 +137,7 @@ pub(in crate::pipeline) fn check_outbound_connect(
         return Ok(());
     }
     let is_inspected = is_routed || connection.inspects_requests(port.port);
-    // An instance without a sidecar has no landing side.
+    // Check local instances here, because an instance without a sidecar has no inbound check.
     let view = connection.plane.view();
     let is_promised = |endpoint: &Endpoint| {
         let application = endpoint.ports.get(&port.port).map(|port| SocketAddr::new(endpoint.address, *port));

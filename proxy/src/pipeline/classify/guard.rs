@@ -88,7 +88,8 @@ enum Watch {
     Closed(u16),
 }
 
-/// Guards a tunnel to a `port` for which another Service declares HTTP, so that its client can only listen.
+/// Wraps `client` so that any byte from it is an error. Used for tunnels to a `port` that another Service declares as
+/// HTTP.
 pub(in crate::pipeline) fn no_bytes(client: Stream, port: u16) -> Stream {
     Box::new(Guarded { client, watch: Some(Watch::Closed(port)) })
 }

@@ -1,4 +1,4 @@
-//! A connection as the stages see it.
+//! The per-connection state that the pipeline stages use.
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -37,7 +37,7 @@ pub(crate) enum Scope {
     Application(Arc<ApplicationPort>),
 }
 
-/// A client's connection, or a data plane's session, as its requests see it.
+/// The state that all requests on a client's connection, or on a data plane's session, share.
 pub(crate) struct Connection {
     pub(crate) plane: DataPlane,
     pub(crate) listener: Arc<Listener>,
@@ -46,14 +46,14 @@ pub(crate) struct Connection {
     pub(crate) last: LastDestination,
     pub(crate) counted: LastCount,
     pub(crate) paired: LastPair,
-    /// Whether a CONNECT opened it. Such a connection takes no further CONNECT.
+    /// Whether this connection runs inside a CONNECT tunnel. A nested CONNECT is refused.
     pub(crate) is_within_connect: bool,
-    /// The instance that this CONNECT has named. Each request looks it up, because a name may move to another address.
+    /// The instance named by the enclosing CONNECT. It is resolved for each request, because its address may change.
     pub(crate) named_instance: Option<Box<Authority>>,
     pub(crate) private: PrivateUpstream,
     pub(crate) life: Lifetime,
-    /// Its permit from the listener's connection limit; also held by tunnels that outlive it. `None` if it is counted
-    /// elsewhere.
+    /// The permit from the listener's connection limit, shared with tunnels that outlive the connection. `None` if the
+    /// connection is counted elsewhere.
     pub(crate) permit: Option<Arc<ConnectionPermit>>,
 }
 
@@ -81,7 +81,7 @@ impl Connection {
         if let Scope::Routes(ingress) = &self.scope { ingress.certificate.as_ref() } else { None }
     }
 
-    /// Returns the verified identity of the caller, on the landing side.
+    /// Returns the verified identity of the caller of an inbound connection.
     pub(crate) fn caller(&self) -> Option<&SpiffeId> {
         match (&self.scope, &self.peer) {
             (Scope::Session(session, _), _) => Some(session.peer.id()),
@@ -104,7 +104,7 @@ impl Connection {
         identify(view, credential, self.peer.other_end(), statement.unwrap_or_default())
     }
 
-    /// Whether this is the caller's side.
+    /// Whether this is an outbound or ingress connection, rather than an inbound one.
     pub(crate) fn is_for_callers(&self) -> bool {
         matches!(self.scope, Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_))
     }
@@ -116,7 +116,7 @@ impl Connection {
         }
     }
 
-    /// Awaits `waiting` while the connection counts as pending. `None` if newer connections displace it, or its
+    /// Awaits `waiting` with the connection marked as pending. Returns `None` if the connection is evicted or its
     /// listener drains.
     pub(crate) async fn while_pending<T>(&self, waiting: impl Future<Output = T>) -> Option<T> {
         match &self.permit {

@@ -14,9 +14,9 @@ pub(crate) struct ServiceDestination {
     pub(crate) service: Arc<Service>,
     pub(crate) port: ServicePort,
     pub(crate) extent: Extent,
-    /// The external host that the service stands for, as its ServiceEntry names it.
+    /// The external host that this service represents, as named in its ServiceEntry.
     pub(crate) external: Option<Arc<str>>,
-    /// Whether a dry run has restricted the service, so that no view has it in this form.
+    /// Whether a dry run has restricted the service to one cluster, so that it must not be refreshed from the view.
     pub(crate) is_pinned: bool,
 }
 
@@ -28,14 +28,15 @@ impl ServiceDestination {
         Self { port: port.unwrap_or(self.port), service, extent, ..self }
     }
 
-    /// Restricts a rule's backend to the own cluster, if it means only local instances for a call of extent `called`.
+    /// Restricts a rule's backend to the local cluster if its service is not exported, or if `called` shows a call to a
+    /// ClusterIP.
     pub(crate) fn kept_within(self, called: Extent) -> Self {
         if self.service.is_local_backend(called) { self.for_extent(Extent::Cluster) } else { self }
     }
 
-    /// Returns the destination from the current view if it has changed, since reading a request or an attempt may take a
-    /// while. A destination that is gone stays as it was. So does one instance of another cluster: it is called by its
-    /// host name, and its address may be another's by now.
+    /// Returns the destination from the current view if it has changed, since reading a request or an attempt may take
+    /// a while. Returns `None` for a removed destination, and for a specific instance of another cluster: that instance
+    /// is called by host name, and its address may have been reassigned.
     pub(crate) fn refreshed(&self, view: &View) -> Option<Self> {
         if self.is_pinned
             || self.external.is_some()

@@ -1,4 +1,4 @@
-//! The reasons why a request is not served. `respond` has their table.
+//! The errors for requests that are not served. The `respond` module lists their statuses and response flags.
 
 use std::borrow::Cow;
 use std::time::Duration;
@@ -35,7 +35,7 @@ pub(crate) struct Error {
 }
 
 impl Error {
-    /// A request that no other upstream would serve either.
+    /// Creates an error that is not retried, because no other upstream would serve the request either.
     pub(crate) fn new(status: StatusCode, reason: impl Into<Cow<'static, str>>) -> Self {
         let flag = match status {
             StatusCode::BAD_REQUEST => "DPE",
@@ -60,7 +60,7 @@ impl Error {
         Self::new(StatusCode::BAD_REQUEST, reason.to_string())
     }
 
-    /// The application has not seen the request.
+    /// Creates a 503 for a request that did not reach the application.
     pub(crate) fn unavailable(reason: impl Into<Cow<'static, str>>) -> Self {
         Self { delivery: DeliveryStatus::NotSent, ..Self::new(StatusCode::SERVICE_UNAVAILABLE, reason) }
     }
@@ -75,7 +75,7 @@ impl Error {
         Self { flag: "UH", ..Self::unavailable(reason) }
     }
 
-    /// The application may have seen the request.
+    /// Creates a 502 for a request that got no response, but may have reached the application.
     pub(crate) fn no_response(reason: impl Into<Cow<'static, str>>) -> Self {
         Self { delivery: DeliveryStatus::Broken, ..Self::new(StatusCode::BAD_GATEWAY, reason) }
     }

@@ -17,7 +17,7 @@ use crate::http::upgrade::PendingUpgrade;
 use crate::net::limits::ConnectionPermit;
 use crate::observe::trace::{Position, Trace};
 
-/// The fields that one sidecar of Istio writes for the other. Applications do not get them.
+/// The headers that Istio sidecars exchange with each other. Applications do not get them.
 const ISTIO_METADATA: [&str; 3] = ["x-envoy-peer-metadata", "x-envoy-peer-metadata-id", "x-envoy-decorator-operation"];
 
 /// A request, with the state that the stages attach to it.
@@ -39,21 +39,22 @@ pub(crate) struct Exchange {
     pub(crate) prefers_http2: bool,
     /// The headers for mirrored requests, if they differ from the request's.
     pub(crate) headers_of_copies: Option<Box<HeaderMap>>,
-    /// The claims of its token, if it has a valid one.
+    /// The claims of the request's JWT, if it has a valid one.
     pub(crate) token: Option<Box<Token>>,
-    /// The client for which the caller says that it calls. [`Connection::identify_caller`] decides whether that counts.
+    /// The original client's address, as claimed by the caller. [`Connection::identify_caller`] decides whether to
+    /// trust it.
     pub(crate) client_address: Option<IpAddr>,
-    /// Set if it came through the ingress, of this gateway or of the calling one ([`PeerFields::ingress`]).
+    /// Set if the request came through the ingress of this gateway or of the calling gateway ([`PeerFields::ingress`]).
     pub(crate) ingress: Option<HeaderValue>,
-    /// The certificate that the caller says its client has shown.
+    /// The original client's certificate, as claimed by the caller.
     pub(crate) certificate: Option<Box<HeaderValue>>,
-    /// Its trace, if that is sampled.
+    /// The request's trace, if it is sampled.
     pub(crate) trace: Option<Box<Trace>>,
     /// The target before a rule rewrote it.
     pub(crate) original_target: Option<Box<Uri>>,
-    /// The plug-ins that see it, if there are any.
+    /// The plug-ins that process the request, if any.
     pub(crate) extensions: Option<Box<Extensions>>,
-    /// The policy because of which it is logged.
+    /// The audit policy that causes the request to be logged.
     pub(crate) audited: Option<Audited>,
 }
 
@@ -128,7 +129,7 @@ impl Exchange {
     }
 }
 
-/// Whether the content type is gRPC, which needs HTTP/2. gRPC-Web does not count.
+/// Whether the content type is gRPC, which needs HTTP/2. False for gRPC-Web.
 pub(crate) fn is_grpc(headers: &HeaderMap) -> bool {
     let kind = headers.get(CONTENT_TYPE).map(HeaderValue::as_bytes).unwrap_or_default();
     kind.starts_with(b"application/grpc") && !kind.starts_with(b"application/grpc-web")

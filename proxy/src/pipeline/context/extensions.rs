@@ -1,4 +1,4 @@
-//! A request's state at its plug-ins, and the facts that they may read about its connection.
+//! The plug-in state of a request, and the connection properties that plug-ins can read.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -13,11 +13,11 @@ use crate::metrics::Direction;
 use crate::plugins::Running;
 use crate::plugins::link::{Link, Properties};
 
-/// The plug-ins that a request has passed, and those still ahead of it.
+/// The plug-ins that have processed a request, and the plug-ins that have yet to run.
 pub(crate) struct Extensions {
     pub(crate) passed: Vec<PluginStream>,
     pub(crate) ahead: VecDeque<Arc<Running>>,
-    /// Whether a plug-in of the last pass changed the target, method or host.
+    /// Whether a plug-in of the most recent phase changed the target, method or host.
     pub(crate) has_other_target: bool,
 }
 
@@ -27,7 +27,7 @@ pub(crate) struct PluginStream {
     pub(crate) response: crate::plugins::link::Inbox,
 }
 
-/// The state shared by a request and its response.
+/// The state of one plug-in stream, shared by the request and its response.
 pub(crate) struct Visit {
     pub(crate) link: Arc<Link>,
     pub(crate) number: u32,
@@ -50,8 +50,9 @@ impl Drop for Visit {
     }
 }
 
-/// Whether the connection's requests are sent by the workload beside this sidecar, or received by it. `None` at a gateway, whose plug-ins are
-/// for the routes of its Gateways, and must not see the calls that it forwards for other namespaces.
+/// Returns true if this sidecar's workload sends the connection's requests, and false if it receives them. Returns
+/// `None` at a gateway, whose plug-ins apply to the routes of its Gateways and must not see calls forwarded for other
+/// namespaces.
 pub(crate) fn is_sent(connection: &Connection) -> Option<bool> {
     match (&connection.peer, &connection.scope) {
         (Peer::OwnWorkload, _) => Some(true),

@@ -72,7 +72,8 @@ impl GatewayPorts {
         *self.certificates.write() = certificates;
     }
 
-    /// Returns a chain's TLS. Its former certificates do until the new ones are read, but no former check of clients.
+    /// Returns a filter chain's TLS configuration. Old certificates are served until the new ones are loaded, but
+    /// outdated client validation settings yield `None`.
     pub(crate) fn tls_for(&self, port: &IngressPortName, chain: &FilterChain) -> Option<IngressTls> {
         let all = self.certificates.read();
         let (made_from, tls) = all.get(port)?.get(&chain.name)?;
@@ -102,7 +103,8 @@ impl Security {
     /// Returns the routes for a request to `host`.
     ///
     /// # Errors
-    /// 421 if the host needs another handshake: it has another certificate or listener, or the check of clients changed.
+    /// 421 if the host needs a new handshake: it has a different certificate or listener, or the client validation
+    /// settings changed.
     pub(crate) fn routes_for_host(&self, view: &View, ingress: &IngressHandshake, host: &str) -> Result<Routes, Error> {
         let (is_covered, routes) = match self {
             Self::None => (true, view.routes.clone()),

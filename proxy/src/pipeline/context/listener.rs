@@ -99,9 +99,9 @@ pub enum Role {
     Service {
         /// The service.
         name: ServiceName,
-        /// Its port, or with [`Extent::Instance`] the instance's.
+        /// The service's port, or the instance's port with [`Extent::Instance`].
         port: u16,
-        /// The instances that the address means.
+        /// The instances that the address selects.
         extent: Extent,
     },
     /// The sidecar's workload, for peers, and in permissive mode for plaintext clients.
@@ -202,8 +202,8 @@ impl Listener {
         }
     }
 
-    /// The idle timeout of a connection whose bytes pass unread. Only the ingress has one: within the mesh, keepalive tells
-    /// a dead connection from an idle one.
+    /// Returns the idle timeout of opaque TCP connections. Only the ingress has one: within the mesh, TCP keepalive
+    /// detects dead connections.
     pub(crate) fn bytes_idle_max(&self) -> Option<Duration> {
         matches!(self.role, Role::Ingress { .. }).then_some(IDLE_MAX)
     }
@@ -213,7 +213,8 @@ impl Listener {
         self.role.security().map_or(Scheme::Http, Security::scheme)
     }
 
-    /// Whether its clients may call only services and listed hosts. A `Sidecar` can demand that, but not allow more.
+    /// Whether the listener's clients may call only services and listed hosts. A `Sidecar` object can add this
+    /// restriction, but not lift it.
     pub(crate) fn is_restricted(&self, view: &View) -> bool {
         self.outbound_policy().restricts(view)
     }

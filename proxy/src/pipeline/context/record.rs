@@ -37,18 +37,18 @@ pub(crate) struct Record {
     pub(crate) service: Called,
     /// The port that was called.
     pub(crate) port: u16,
-    /// The responder, or on the landing side the caller.
+    /// The upstream of an outbound request, or the caller of an inbound request.
     pub(crate) other: OtherEnd,
     /// The response flag for a response that did not come from an [`Error`](super::Error), such as an authorizer's denial.
     pub(crate) flag: &'static str,
     /// Whether the response accepts a protocol upgrade.
     pub(crate) is_upgraded: bool,
     pub(crate) is_finished: bool,
-    /// Whether it is a dry run. Only refused dry runs are counted.
+    /// Whether the request is a dry run. Metrics count only refused dry runs.
     pub(crate) is_dry_run: bool,
 }
 
-/// The other end of a request.
+/// The peer of a request: its upstream if outbound, or its caller if inbound.
 #[derive(Default)]
 pub(crate) struct OtherEnd {
     pub(crate) cluster: Option<ClusterName>,
@@ -80,12 +80,13 @@ impl OtherEnd {
 }
 
 impl Connection {
-    /// Returns the end under which the client of an application's own port is counted.
+    /// Returns the source labels for the metrics of a client that calls the application's port directly.
     pub(crate) fn calling_end(&self) -> End {
         self.caller().map(|caller| End::of_peer(caller, None)).unwrap_or_default()
     }
 
-    /// Keeps a request, or without one a connection, as an example of the calls to `destination`.
+    /// Records an example of the calls to `destination`: the request in `exchange`, or a TCP connection if that is
+    /// `None`.
     pub(crate) fn record_example(&self, destination: &ServiceDestination, exchange: Option<&Exchange>, now: Instant) {
         if destination.external.is_some() {
             return;
@@ -99,7 +100,7 @@ impl Connection {
         self.plane.observer().examples.record(call, now);
     }
 
-    /// Returns the ends under which the connection's opaque bytes are counted.
+    /// Returns the source and destination for the metrics and logs of an opaque TCP connection.
     pub(crate) fn connection_ends(&self, pair: Arc<Pair>, upstream: Option<SocketAddr>, port: u16) -> ConnectionEnds {
         ConnectionEnds {
             pair,
@@ -143,7 +144,8 @@ impl Record {
         (self.other.upstream, self.port, self.other.attempts) = (Some(address), address.port(), 1);
     }
 
-    /// The [departure](crate::data_plane::DataPlane::departure) of the local instance that has answered.
+    /// Returns a future that completes when the local instance that responded [leaves its
+    /// service](crate::data_plane::DataPlane::departure).
     pub(crate) fn departure(&self) -> Option<BoxFuture<'static, ()>> {
         let (Called::Service(service), plane) = (&self.service, &self.connection.plane) else { return None };
         let is_landing = matches!(self.connection.scope, Scope::Session(..) | Scope::Application(_));

@@ -1,4 +1,4 @@
-//! The application at which a call lands.
+//! The workload and application that receive an inbound call.
 
 use std::net::{IpAddr, SocketAddr};
 
@@ -21,12 +21,12 @@ pub enum Inbound {
 pub struct Workload {
     /// The workload's address in the cluster's endpoints.
     pub address: IpAddr,
-    /// Its address of the other family, if it has both.
+    /// The workload's address in the other IP family, if it is dual-stack.
     pub other_address: Option<IpAddr>,
-    /// The address to connect to the application at: `address`, or a loopback address if it listens only there. It then
-    /// sees its callers as loopback too.
+    /// The address at which the sidecar connects to the application: `address`, or loopback if the application listens
+    /// only there. In that case the application also sees loopback as its callers' address.
     pub application: IpAddr,
-    /// Which callers it admits.
+    /// Which callers the sidecar admits.
     pub inbound: Inbound,
     /// The sidecar's own ports, which cannot be reached through the sidecar.
     pub own_ports: [u16; 4],
@@ -46,7 +46,8 @@ impl Workload {
         Some(Self { address, other_address: Some(self.address), application, ..self })
     }
 
-    /// Its addresses, the called one first. A Service may list only one of them, and a pod answers at both.
+    /// Returns the workload's addresses, the called address first. A dual-stack pod serves both, even if a Service
+    /// lists only one.
     pub(crate) fn addresses(&self) -> impl Iterator<Item = IpAddr> + use<> {
         [self.address].into_iter().chain(self.other_address)
     }
@@ -73,7 +74,7 @@ pub(crate) struct ApplicationPort {
     pub(crate) services: Vec<ServiceName>,
     /// The address by which the cluster knows the workload.
     pub(crate) address: IpAddr,
-    /// Its address of the other family, if it has both.
+    /// The workload's address in the other IP family, if it is dual-stack.
     pub(crate) other_address: Option<IpAddr>,
     /// The application's listening address.
     pub(crate) application: SocketAddr,

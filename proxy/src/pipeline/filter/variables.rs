@@ -28,8 +28,8 @@ pub(in crate::pipeline) struct Variables<'a> {
 }
 
 impl Variables<'_> {
-    /// Returns `change` with its variables replaced. A header whose value comes out empty is not written, and if it was to
-    /// be set, the one that the sender wrote does not stay in its place.
+    /// Returns `change` with its variables expanded. A header that expands to an empty value is not written. If the
+    /// operation is `set`, the sender's header of that name is removed.
     pub(super) fn expand_change<'c>(
         &self,
         change: &'c HeaderChange,

@@ -40,7 +40,7 @@ pub(super) struct Attempt<'a> {
     pub(super) protocol: Option<Protocol>,
     /// The workload pair that the attempt is counted in, once another data plane has responded.
     pub(super) pair: Mutex<Option<Arc<Pair>>>,
-    /// Learns when the wait for a session is overdue, or that for the response to a safe request.
+    /// Notified when a session, or the response to a safe request, is overdue.
     pub(super) suspicion: &'a Suspicion,
 }
 
@@ -145,7 +145,8 @@ impl Attempt<'_> {
             }
         }
         if (outgoing.safety() != Safety::Safe || outgoing.needs_settings()) && lease.pulse().is_unconfirmed() {
-            // A client's login belongs to its private session, so its requests take no other way.
+            // A client's NTLM or Negotiate login is bound to its private session, so its requests must not switch
+            // sessions.
             Box::pin(lease.confirm(outgoing.private.is_none().then_some(suspicion)))
                 .await
                 .map_err(|error| failed(error, pick))?;
@@ -172,7 +173,7 @@ impl Attempt<'_> {
 /// The reason why an attempt got no response.
 pub(in crate::pipeline) enum AttemptError {
     Failed(AttemptFailure),
-    /// The upstream refuses the request, and so would the others.
+    /// The upstream refused the request, and any other upstream would too.
     Refused(Error),
 }
 
@@ -188,7 +189,8 @@ impl AttemptError {
     }
 }
 
-/// Fails if `response` is the landing side's own, which reports how far the request has got.
+/// Returns an error with the reported delivery status if the destination's data plane, and not the application,
+/// generated `response`.
 pub(in crate::pipeline) fn check_delivery<B>(response: &mut Response<B>, lease: &Lease) -> Result<(), AttemptError> {
     let Some((delivery, reason)) = take_delivery_status(response.headers_mut()) else { return Ok(()) };
     Err(match delivery {

@@ -149,7 +149,7 @@ impl<'a> Outgoing<'a> {
         Ok(())
     }
 
-    /// Returns the conditions for using a connection to an application again.
+    /// Returns the conditions for reusing a pooled connection to an application.
     pub(super) fn reuse_conditions(&self, pooling: Pooling, is_beside: bool) -> Reuse<'_> {
         // A connection that has been idle for long may end with a reset.
         let survives_reset = self.safety().may_repeat(if is_beside { Delivery::Ended } else { Delivery::Unknown });
@@ -157,7 +157,8 @@ impl<'a> Outgoing<'a> {
         Reuse { private: self.private, pooling, is_repeatable, is_counted: self.is_counted, is_beside }
     }
 
-    /// The harm in sending the request twice. An upgrade is a GET unless it names its method, whatever form it has here.
+    /// Returns how safe it is to send the request twice. An upgrade in any form is treated as a GET, unless it carries
+    /// its original method.
     pub(super) fn safety(&self) -> Safety {
         match self.head.extensions().get::<OriginalMethod>() {
             Some(OriginalMethod(method)) => Safety::of(method),
@@ -166,7 +167,8 @@ impl<'a> Outgoing<'a> {
         }
     }
 
-    /// The properties that choose its first destination. `client` is the address of its connection.
+    /// Returns the request's properties for picking the first destination. `client` is the source address of its
+    /// connection.
     pub(super) fn call(&self, client: Option<IpAddr>) -> Call<'_> {
         let (request, preferred) =
             (Some((self.head.method(), self.head.uri())), self.private.and_then(PrivateUpstream::destination));
@@ -249,7 +251,7 @@ impl<'a> Outgoing<'a> {
     fn trace_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut OtherEnd) {
         let failure = self.failure.lock().take();
         let Some(trace) = self.trace else { return };
-        // An attempt that is only overdue has not failed.
+        // No failure is recorded if the previous attempt was only overdue.
         let (ended, code, reason) =
             failure.unwrap_or_else(|| (SystemTime::now(), 0, "the peer stopped responding".to_owned()));
         let (span, began) = other.span.unwrap_or((trace.span, trace.began));

@@ -29,7 +29,7 @@ pub(crate) struct OwnRequest {
     pub(crate) is_http2: bool,
     /// The client on whose behalf the request is sent; `None` for the sidecar's own workload.
     pub(crate) client: Option<IpAddr>,
-    /// Set for the copy of a request that came through the ingress.
+    /// Set when mirroring a request that came through the ingress.
     pub(crate) ingress: Option<HeaderValue>,
     /// The deadline for the response to begin.
     pub(crate) deadline: Deadline,

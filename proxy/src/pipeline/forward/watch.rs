@@ -1,5 +1,5 @@
-//! Tells the balancer about the ends of a request that no attempt returns: the client leaves, or the response fails
-//! after its head.
+//! Reports to the balancer the outcomes that an attempt's result does not cover: the client disconnects, or the
+//! response fails after its headers.
 
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -21,8 +21,8 @@ use crate::upstream::balance::ending::{Ending, Verdict};
 use crate::upstream::balance::silence::CallKind;
 use crate::upstream::session::{Lease, Pulse};
 
-/// An attempt that waits for its response. Dropping it before its [`end`](Self::end) means that the client has left,
-/// or that another attempt has won.
+/// An attempt that waits for its response. A drop before [`mark_finished`](Self::mark_finished) means that the client
+/// has disconnected, or that another attempt has won.
 pub(super) struct Waiting<'a> {
     pub(super) pick: &'a mut Pick,
     outgoing: Option<&'a Outgoing<'a>>,
@@ -66,7 +66,7 @@ impl Drop for Waiting<'_> {
 /// An attempt whose response has begun. The response's body holds it.
 pub(super) struct Responding {
     pub(super) pick: Pick,
-    /// The ending by the head, while the body may still change it.
+    /// The outcome according to the response headers. Not yet recorded, because the body may still fail.
     pending: Option<Ending>,
     request_broke: Option<Broke>,
 }
@@ -98,7 +98,7 @@ impl Held for Responding {
             BodyEnd::Trailers(trailers) => grpc_status(trailers).map_or(by_head, Ending::Grpc),
             BodyEnd::Failed(_) if self.request_broke.as_ref().is_some_and(Broke::is_set) => Ending::ClientFailed,
             BodyEnd::Failed(BodyError::Broken(_)) => Ending::BrokeOff,
-            // A stream may pause for as long as it likes.
+            // An idle timeout is not the upstream's failure: a streaming response may pause indefinitely.
             BodyEnd::Failed(BodyError::Idle) => by_head,
         };
         self.pick.record_ending(ending, Instant::now());

@@ -41,10 +41,10 @@ use crate::upstream::suspicion::Suspicion;
 /// A byte stream to an instance of a service.
 pub(super) struct Opened {
     transport: Transport,
-    /// The ends under which it is counted, once bytes are copied.
+    /// The source and destination for the connection's metrics, which start when copying begins.
     ends: ConnectionEnds,
-    /// The port of an instance without our sidecar that another Service's `appProtocol` reserves for requests. The stream
-    /// then serves only to see whether the server speaks first.
+    /// Set if the instance has no Isthmus sidecar and another Service's `appProtocol` restricts this port to HTTP. The
+    /// stream is then used only to detect whether the server speaks first.
     http_only_port: Option<u16>,
     until: Until,
     pick: Pick,
@@ -88,14 +88,14 @@ impl Opened {
         copy(&mut client, &mut Prefixed::new(said, stream), self.until, Some(flow.bytes())).await
     }
 
-    /// Ends the connection after `limit` without a byte, unless its policy does so sooner.
+    /// Sets the idle timeout to `limit`, unless the traffic policy has a shorter one.
     pub(super) fn with_idle_max(mut self, limit: Option<Duration>) -> Self {
         self.until.idle = self.until.idle.into_iter().chain(limit).min();
         self
     }
 }
 
-/// None of the client's bytes was sent, so a retry is safe after any failure.
+/// Returns a retriable failure. No client bytes have been sent yet, so a retry is safe after any error.
 fn not_reached(error: impl ToString) -> AttemptFailure {
     AttemptFailure::not_delivered(Cause::Connection, error)
 }
@@ -113,7 +113,7 @@ pub(super) async fn open_with(
     destination: &ServiceDestination,
     fields: &PeerFields,
 ) -> Result<Opened, Error> {
-    // The client may have been silent for long.
+    // Refresh the destination, because the client may have been idle for a long time since it was resolved.
     let (source, refreshed) = (fields.client, destination.refreshed(&plane.view()));
     let destination = refreshed.as_ref().unwrap_or(destination);
     let (service, port) = (&destination.service, destination.port.port);
@@ -178,13 +178,15 @@ pub(super) async fn open_with(
     Err(no_response_error(plane, service, attempts.failure()))
 }
 
-/// The conditions that end a connection to the instance of `pick`. Other clusters watch their own instances.
+/// Returns the conditions that close a connection to the instance of `pick`: the idle timeout, and a local instance
+/// leaving its service. Other clusters watch their own instances.
 fn until(
     plane: &DataPlane,
     ServiceDestination { service, port, extent, .. }: &ServiceDestination,
     pick: &Pick,
 ) -> Until {
-    // A call to a pod's address is attributed to any of its services.
+    // A call to a pod's address is attributed to an arbitrary service of the pod, so leaving that service closes the
+    // connection only if the service is headless.
     let is_balanced = !matches!(extent, Extent::Instance(_));
     let is_meant = is_balanced || service.headless.is_some();
     let cut = match pick.key() {

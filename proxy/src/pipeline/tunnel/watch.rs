@@ -1,4 +1,4 @@
-//! Tells the balancer whether a server answers on a TCP connection, or either side ends it first.
+//! Reports to the balancer whether the server responds on a TCP connection, or either side closes it first.
 
 use std::io;
 use std::pin::Pin;
@@ -16,22 +16,24 @@ use crate::upstream::balance::ending::Ending;
 use crate::upstream::balance::silence::CallKind;
 use crate::upstream::session::Pulse;
 
-/// A client that closes sooner has not waited for an answer: it checks the port, or only sends.
+/// The minimum wait after which a client's close is recorded as an abandoned call. A client that closes sooner is
+/// probing the port, or only sends.
 const WAITED_MIN: Duration = Duration::from_millis(100);
-/// A server that closes sooner turns the client away, even one that has not spoken yet. Later, it ends an idle connection.
+/// A server's close within this time is a rejection, even if the client has sent nothing yet. A later close only ends
+/// an idle connection.
 const TURNED_AWAY_WITHIN: Duration = Duration::from_secs(1);
 
-/// The stream to a client.
+/// A client's stream that reports to the balancer whether the server responds.
 pub(super) struct WatchedClient<'a, S> {
     client: S,
-    /// The destination, until its first bytes.
+    /// The picked destination, until the server sends its first bytes.
     unanswered: Option<&'a Pick>,
     /// The session that carries the connection, if any does.
     session: Option<&'a Pulse>,
     kind: CallKind,
     has_sent: bool,
     has_ended: bool,
-    /// The time from which the client waits for an answer. `None` for an unused connection of a pool.
+    /// When the client began to wait for a response. `None` for an unused connection in a client's pool.
     waits_since: Option<Instant>,
 }
 

@@ -26,8 +26,8 @@ use crate::upstream::balance::ending::{Ending, Verdict};
 use crate::upstream::balance::silence::CallKind;
 use crate::upstream::suspicion::{Suspected, Suspicion, Watched};
 
-/// The time within which a failure counts as prompt, besides [`PROMPT_ROUND_TRIPS`]. Destinations that took longer to
-/// fail are not retried, because the client would wait as long again.
+/// A failure is prompt if it occurs within this time plus [`PROMPT_ROUND_TRIPS`] round trips. Destinations that took
+/// longer to fail are not retried, because the client would wait as long again.
 const PROMPT: Duration = Duration::from_millis(500);
 /// The round trips of a first request: TCP, TLS and HTTP.
 const PROMPT_ROUND_TRIPS: u32 = 3;
@@ -43,13 +43,13 @@ pub(crate) struct Attempts<'a> {
     tried: Tried,
     /// The start of the last attempt.
     began: Instant,
-    /// The circuit breaker's permit for retries, held from the first one on.
+    /// The circuit breaker's retry permit, held from the first retry on.
     place: Option<Permit>,
 }
 
-/// The attempt that goes on beside its hedge. `F` is an attempt's future.
+/// Holds the original attempt, which keeps running while its hedge is in flight. `F` is an attempt's future.
 pub(crate) struct Hedged<'a, F> {
-    /// For the attempts up to that one, and for those after it.
+    /// The overdue signals: the first for attempts up to the one that was hedged, the second for later attempts.
     suspicions: &'a [Suspicion; 2],
     earlier: Option<Pin<Box<F>>>,
 }
@@ -98,7 +98,7 @@ impl<'a> Attempts<'a> {
             let (to, suspicion) = (pick.key().clone(), &hedged.suspicions[usize::from(hedged.earlier.is_some())]);
             let (mut attempt, mut known) = (Box::pin(start(pick, suspicion)), None);
             while next.is_none() {
-                // The attempt comes first: it must not be left as unsent when it has just been sent.
+                // Poll the attempt first, so that a request that was just sent is not cancelled as unsent.
                 tokio::select! {
                     biased;
                     watched = suspicion.watch(attempt.as_mut(), known) => match watched {
@@ -152,7 +152,8 @@ impl<'a> Attempts<'a> {
         }
     }
 
-    /// Executes the engine's commands while the attempt at `to` is overdue. Resolves if the call takes another way.
+    /// Executes the engine's commands while the attempt at `to` is overdue. Returns the destination to switch or hedge
+    /// to, and never resolves if there is none.
     async fn leave(&mut self, to: &UpstreamKey, Suspected { doubt, is_sent }: Suspected) -> Pick {
         let (mut way, grave_at) = (None, doubt.grave_at);
         let found = loop {
@@ -180,7 +181,7 @@ impl<'a> Attempts<'a> {
     /// charged if it is on trial.
     pub(crate) fn record_ending(&self, pick: &Pick, ending: Ending) {
         let is_excused = |failure| self.engine.revisits > 0 && !pick.is_on_trial(failure);
-        // A dry run proves nothing: the kernel accepts its connection also for an application that hangs.
+        // Ignore dry runs: they only connect, and the kernel accepts connections even for a hung application.
         if !self.call.is_dry_run && !matches!(ending.verdict(), Verdict::Failed(failure) if is_excused(failure)) {
             pick.record_ending(ending, Instant::now());
         }
@@ -210,7 +211,8 @@ impl<'a> Attempts<'a> {
         self.step(Event::Rejected) != Command::Fail
     }
 
-    /// Keeps the next attempt from the standbys of a site that has failed this call, but is alive.
+    /// Excludes standby clusters from the next attempt, because the cluster of `alive` failed this call but is still
+    /// up.
     fn avoid_standbys(&mut self, alive: &Pick) {
         self.tried.standbys = standbys(&self.destinations.current(), self.destinations.port, alive.key().cluster());
     }

@@ -27,11 +27,11 @@ pub(super) struct Candidate {
     pub(super) target: Arc<Target>,
     /// The state of the destination's gateway, if that serves other destinations too.
     pub(super) gateway: Option<Arc<Target>>,
-    /// Its cluster, if that is compared with others.
+    /// The destination's cluster, if its results are compared with other clusters' results.
     pub(super) group: Option<Arc<ComparedGroup>>,
 }
 
-/// The destinations of one plan in one cluster that is compared with others.
+/// A plan's destinations in one cluster, whose results are compared with other clusters' results.
 #[derive(Debug)]
 pub(super) struct ComparedGroup {
     pub(super) comparison: Arc<SharedComparison>,
@@ -40,7 +40,8 @@ pub(super) struct ComparedGroup {
 }
 
 impl ComparedGroup {
-    /// Whether errors may eject one more destination: up to half of them, rounded up, and never the last.
+    /// Whether one more destination may be ejected for errors. At most half of the cluster's destinations are ejected,
+    /// rounded up, and never the last one.
     pub(super) fn has_room_for_ejection(&self) -> bool {
         let out = self.targets.iter().filter(|target| target.ejected_until().is_some() || target.is_on_trial()).count();
         2 * out < self.targets.len() && out + 1 < self.targets.len()

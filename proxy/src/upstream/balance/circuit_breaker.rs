@@ -134,13 +134,13 @@ impl RetryTokens {
         Self { saved_milli: policy.saved_max * 1_000, at: now }
     }
 
-    /// Adds one request's fraction of a retry.
+    /// Adds the fraction of a retry that each request earns to the budget.
     pub fn deposit(&mut self, policy: &RetryBudget, now: Instant) {
         self.refill(policy, now);
         self.saved_milli = (self.saved_milli + policy.per_request_permille).min(policy.saved_max * 1_000);
     }
 
-    /// Takes one retry, if there is one.
+    /// Takes one retry from the budget. Returns false if none is left.
     pub fn try_withdraw(&mut self, policy: &RetryBudget, now: Instant) -> bool {
         self.spend_above(0, policy, now)
     }

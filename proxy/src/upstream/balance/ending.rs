@@ -9,14 +9,14 @@ use super::silence::CallKind;
 use crate::observe::flow::grpc_status;
 use crate::upstream::session::Pulse;
 
-/// The end of one attempt, in any protocol.
+/// The outcome of one attempt, in any protocol.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Ending {
-    /// An HTTP response, which is complete or which the client has left.
+    /// An HTTP response that completed, or that the client stopped reading.
     Status(StatusCode),
     /// A gRPC status, in headers or trailers.
     Grpc(u8),
-    /// The destination's data plane refuses the call, as any other would.
+    /// The destination's data plane refused the call, as any other destination would.
     Refused,
     /// The address does not accept a connection.
     AddressSilent,
@@ -24,13 +24,13 @@ pub(crate) enum Ending {
     Unreachable,
     /// The connection broke before or during the response.
     BrokeOff,
-    /// The server has closed a TCP connection in order, without a byte.
+    /// The server closed a TCP connection gracefully, without sending a byte.
     Closed,
     /// No response began within the route's timeout.
     TimedOut,
     /// The client gave up before any response.
     Abandoned(CallKind),
-    /// The call was given up or timed out, and it or its response may have been lost on the way.
+    /// The call was cancelled or timed out, and the request or response may have been lost in transit.
     Unconfirmed,
     /// The client's own request broke off, or was still being sent at the timeout.
     ClientFailed,
@@ -38,27 +38,28 @@ pub(crate) enum Ending {
     NoCapacity,
 }
 
-/// The meaning of an [`Ending`].
+/// The effect of an [`AttemptOutcome`] on the destination's health.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Verdict {
     Healthy,
-    /// The destination is alive and has not done the work. The client may be the cause, so this ejects nobody.
+    /// The destination is alive but rejected the call. The client may be the cause, so this causes no ejection.
     Declined,
     Failed(Failure),
-    /// The destination hangs, or the call is one that waits ([`silence`](super::silence)).
+    /// Either the destination hangs, or the call waits by design, like a long poll ([`silence`](super::silence)).
     Unanswered(CallKind),
     Unknown,
 }
 
 impl Ending {
-    /// The ending that the head of a response shows.
+    /// Returns the outcome according to a response's status and headers.
     pub(crate) fn of_head<B>(response: &Response<B>) -> Self {
         let grpc = (response.status() == StatusCode::OK).then(|| grpc_status(response.headers())).flatten();
         grpc.map_or(Self::Status(response.status()), Self::Grpc)
     }
 
-    /// The ending of a call that was given up before any response. If it went through a `session`, it counts against the
-    /// instance only if it arrived. A silent session is judged by its pings ([`suspicion`](crate::upstream::suspicion)).
+    /// Returns the outcome of a call that was cancelled before any response. A call through a `session` is blamed on
+    /// the instance only if its delivery is confirmed. Unresponsive sessions are detected by pings
+    /// ([`suspicion`](crate::upstream::suspicion)).
     pub(crate) fn of_abandoned(kind: CallKind, sent: Instant, session: Option<&Pulse>) -> Self {
         if session.is_none_or(|pulse| pulse.confirms_delivery(sent)) {
             Self::Abandoned(kind)
@@ -67,8 +68,9 @@ impl Ending {
         }
     }
 
-    /// Returns the meaning for the comparison of clusters, of a call that `took` so many seconds to its answer, or `waited` in
-    /// vain. An unreachable destination is ejected, and its calls are retried, so it does not count.
+    /// Returns the sample for the comparison of clusters. `took` is the time to the response and `waited` the time
+    /// waited without one, in seconds. An unreachable destination yields `None`, because it is ejected and its calls
+    /// are retried.
     pub(super) fn outcome(self, took: Option<f64>, waited: f64) -> Option<Outcome> {
         match self.verdict() {
             Verdict::Healthy => Some(Outcome::Answered(took)),
@@ -79,7 +81,7 @@ impl Ending {
         }
     }
 
-    /// Returns the meaning for the destination's health.
+    /// Returns the effect of this outcome on the destination's health.
     pub(crate) fn verdict(self) -> Verdict {
         match self {
             Self::Status(status) => match status.as_u16() {

@@ -44,7 +44,7 @@ impl Latency {
         }
     }
 
-    /// Records a response that took `took`.
+    /// Adds one response's latency to the moving average.
     pub(super) fn record_latency(&self, took: Duration, now: Instant) {
         let took = micros(took).max(1);
         let average = self.average_micros.load(Ordering::Relaxed);
@@ -94,11 +94,13 @@ fn differ_much(a: u64, b: u64) -> bool {
 /// Initial share of a new upstream, in per mille.
 const FIRST_SHARE: u64 = 100;
 
-/// Each call has a weight of 1/`UNSERVED_OF` in the share of calls that an upstream has failed or declined.
+/// Each call has a weight of 1/`ERROR_RATE_SMOOTHING` in an upstream's error rate, the moving average of failed or
+/// declined calls.
 const UNSERVED_OF: u64 = 8;
-/// The time after the last such call at which that share is forgotten. Some protocols never show a success.
+/// The error rate is reset this long after the last failed or declined call, because some protocols never show a
+/// success.
 const UNSERVED_MEMORY: Duration = Duration::from_secs(60);
-/// The time without a served call after which an upstream may be dead.
+/// The time without a successful call after which an upstream may be considered dead.
 const DEAD_AFTER: Duration = Duration::from_secs(2);
 
 /// One upstream of one service, shared by all requests to it.
@@ -107,10 +109,11 @@ pub(super) struct Target {
     pub(super) key: UpstreamKey,
     in_flight: AtomicU32,
     latency: Latency,
-    /// The share of recent calls that it has failed or declined, in per mille, and the time of the last one.
+    /// The share of recent calls that the upstream failed or declined, in per mille, and the time of the last such
+    /// call.
     unserved: AtomicU64,
     unserved_at_micros: AtomicU64,
-    /// The time of the last call that it has served, and the number of calls since.
+    /// The time of the upstream's last successful call, and the number of failed or declined calls since.
     served_at_micros: AtomicU64,
     unserved_in_row: AtomicU64,
     /// Whether `record` has failures. If not, its lock is not taken.
@@ -157,20 +160,20 @@ impl Target {
         self.is_new.store(true, Ordering::Release);
     }
 
-    /// Returns the share of its normal traffic that the upstream gets, in per mille. One that fails or declines calls is
-    /// quick and idle, and would otherwise attract them.
+    /// Returns the share of its normal traffic that the upstream gets, in per mille. Errors reduce the share: an
+    /// upstream that fails or declines calls looks fast and idle, and would otherwise attract traffic.
     pub(super) fn share(&self, warmup: &Warmup, now: Instant) -> u64 {
         self.slow_start_share(warmup, now).min(1_000 - self.unserved(now)).max(FIRST_SHARE)
     }
 
-    /// The share of recent calls that it has failed or declined, in per mille.
+    /// Returns the share of recent calls that the upstream failed or declined, in per mille.
     pub(super) fn unserved(&self, now: Instant) -> u64 {
         let unserved = self.unserved.load(Ordering::Relaxed);
         let at = || self.latency.since + Duration::from_micros(self.unserved_at_micros.load(Ordering::Relaxed));
         if unserved > 0 && now < at() + UNSERVED_MEMORY { unserved } else { 0 }
     }
 
-    /// Records whether the upstream has done the work of a call.
+    /// Updates the error rate with one call. `is_served` is false if the upstream failed or declined it.
     pub(super) fn record_served(&self, is_served: bool, now: Instant) {
         let unserved = (self.unserved(now) * (UNSERVED_OF - 1) + if is_served { 0 } else { 1_000 }) / UNSERVED_OF;
         self.unserved.store(unserved, Ordering::Relaxed);
@@ -180,7 +183,7 @@ impl Target {
         at.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
     }
 
-    /// Whether it has served none of its last `calls`, and none for [`DEAD_AFTER`].
+    /// Whether the upstream failed or declined its last `calls` calls, and has had no success for [`DEAD_AFTER`].
     pub(super) fn has_served_none(&self, calls: u64, now: Instant) -> bool {
         let served_at = self.latency.since + Duration::from_micros(self.served_at_micros.load(Ordering::Relaxed));
         self.unserved_in_row.load(Ordering::Relaxed) >= calls && now >= served_at + DEAD_AFTER
@@ -212,22 +215,22 @@ impl Target {
         }
     }
 
-    /// Records a response that took `took`.
+    /// Records the latency of one response.
     pub(super) fn record_latency(&self, took: Duration, now: Instant) {
         self.latency.record_latency(took, now);
     }
 
-    /// The time since the last response, or since the upstream is known.
+    /// Returns the time since the last response, or since the upstream was added if it has never responded.
     pub(super) fn silent_for(&self, now: Instant) -> Duration {
         Duration::from_micros(self.latency.age_micros(now))
     }
 
-    /// Whether the calls that were abandoned since the last answer satisfy `holds`.
+    /// Whether calls were abandoned since the last response, and their record satisfies `predicate`.
     pub(super) fn has_silence(&self, holds: impl FnOnce(&Silence) -> bool) -> bool {
         self.is_marked() && self.record.lock().silence().is_some_and(|silence| holds(silence))
     }
 
-    /// Changes the record, and updates `marked`.
+    /// Changes the outlier detection record, and updates `has_failures`.
     pub(super) fn update_record<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
         let mut record = self.record.lock();
         let result = change(&mut record);

@@ -51,10 +51,10 @@ pub struct PortBalancer {
     metrics: Arc<Metrics>,
     targets: Mutex<HashMap<UpstreamKey, Arc<Target>>>,
     plans: Mutex<BTreeMap<PlanKey, Arc<Planned>>>,
-    /// The comparison of each port, for as long as a plan uses it.
+    /// The comparison of clusters for each port, kept for as long as a plan uses it.
     comparisons: Mutex<BTreeMap<u16, Weak<SharedComparison>>>,
     reported: Arc<Comparisons>,
-    /// The latest version of the service, and the time at which it came.
+    /// The latest version of the service, and when it was received.
     latest: Mutex<Option<(Weak<Service>, Instant)>>,
     /// Counts ejections and readmissions. A plan made at an older count is stale.
     turn: AtomicU64,
@@ -167,7 +167,8 @@ impl PortBalancer {
         (own.target.is_usable(now) && own.admits(now)).then(picked)
     }
 
-    /// Returns another destination for a `request` or connection, if that of `pick` may hang and is due for a probe.
+    /// If the destination of `pick` is suspected of hanging and a probe is due, returns another destination that gets
+    /// this call as the probe.
     pub(super) fn pick_probe(
         self: &Arc<Self>,
         service: &Arc<Service>,
@@ -216,7 +217,7 @@ impl PortBalancer {
     /// Chooses the destination `key`, if the service has it.
     #[must_use]
     pub fn pick_at(self: &Arc<Self>, service: &Service, port: u16, key: &UpstreamKey, now: Instant) -> Option<Pick> {
-        // A plan leads to a remote sidecar through one gateway, which has to be that of `key`.
+        // A plan reaches a remote sidecar through only one gateway, so restrict the plan to the gateway of `key`.
         let gateway = key.gateway_key();
         self.pick_any(service.with_alternatives(), port, now, |other| other == key || Some(other) == gateway.as_ref())
             .filter(|pick| pick.key() == key)
@@ -253,7 +254,8 @@ impl PortBalancer {
         Candidate { upstream: Arc::new(upstream.clone()), weight, target, gateway, group: None }
     }
 
-    /// Returns the state of a destination. One that is created here begins a slow start if `arrives`.
+    /// Returns the state of a destination, and creates it if needed. A new destination begins a slow start if
+    /// `needs_slow_start`.
     fn target_state(&self, key: UpstreamKey, now: Instant, arrives: bool) -> Arc<Target> {
         let mut targets = self.targets.lock();
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {

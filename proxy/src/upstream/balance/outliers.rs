@@ -24,7 +24,8 @@ use tokio::time::Instant;
 
 use super::silence::{CallKind, Silence};
 
-/// The least ejection of a destination that hangs. Each trial costs a client its whole timeout, and is not retried.
+/// The minimum ejection time of a hung destination. Each trial request costs a client its whole timeout, and is not
+/// retried.
 const HUNG_EJECTION_MIN: Duration = Duration::from_secs(10);
 /// How long a trial blocks the next one. A trial may never get a result, for example if its client disconnects.
 pub const TRIAL_WITHIN: Duration = Duration::from_secs(3);
@@ -80,13 +81,13 @@ enum State {
 pub struct Record {
     state: State,
     failures: u32,
-    /// The number of the latest failures that are no [`Failure::ServerError`].
+    /// The number of most recent failures in a row that are not a [`Failure::ServerError`].
     gateway_errors: u32,
-    /// Whether the last failure that ejected it was an error or a reset, from a destination that can be reached.
+    /// Whether the last ejection for failures was caused by an error or a reset, rather than by a failure to connect.
     is_for_errors: bool,
     ejections: u32,
     silence: Option<Silence>,
-    /// Set if it was ejected because it hangs: the time in which another destination answered.
+    /// The latency of the probe at another destination. Set only if this destination was ejected for hanging.
     answered_elsewhere: Option<Duration>,
 }
 
@@ -158,7 +159,8 @@ impl Record {
         is_back
     }
 
-    /// Records that a TCP connection has opened: a success, except that a hanging application's kernel opens it too.
+    /// Records an opened TCP connection as a success, but keeps any evidence of a hang: the kernel accepts connections
+    /// even for a hung application. True if the destination gets all requests again.
     pub fn record_opened(&mut self) -> bool {
         if self.answered_elsewhere.is_some() {
             return false;
@@ -175,8 +177,8 @@ impl Record {
         self.is_on_trial() && self.answered_elsewhere.is_none() && self.record_answer()
     }
 
-    /// Records a call that its client abandoned after `waited`. The destination has answered nothing `since`. Returns the
-    /// duration of the ejection that it caused, if any.
+    /// Records a call that its client abandoned after `waited`. `since` is when the destination stopped responding.
+    /// Returns the duration of the resulting ejection, if any.
     pub(super) fn record_abandoned(
         &mut self,
         (kind, waited): (CallKind, Duration),
@@ -209,7 +211,7 @@ impl Record {
         Some(self.eject(policy, now))
     }
 
-    /// Records a failure. Returns the duration of the ejection that it caused, if any. `spare` keeps a healthy
+    /// Records a failure. Returns the duration of the resulting ejection, if any. `is_exempt` keeps a healthy
     /// destination from being ejected.
     pub fn record_failure(
         &mut self,

@@ -1,7 +1,8 @@
-//! Tells a destination that hangs from one whose calls wait by design, such as long polls.
+//! Distinguishes a hung destination from one whose calls wait by design, such as long polls.
 //!
-//! Clients give up on both. So abandoned calls only raise a suspicion, and one call of the same kind then goes to another
-//! destination as a probe. If that answers sooner than the clients gave up, the suspect is ejected.
+//! Clients abandon calls in both cases, so abandoned calls only make a destination suspect. One call of the same kind
+//! then goes to another destination as a probe. If the probe is answered sooner than the clients gave up, the suspect
+//! is ejected.
 
 use std::hash::{DefaultHasher, Hash, Hasher};
 use std::time::Duration;
@@ -9,24 +10,27 @@ use std::time::Duration;
 use http::{Method, Uri};
 use tokio::time::Instant;
 
-/// A destination is suspected after so many abandoned calls, if it has answered nothing for [`SUSPECTED_AFTER`].
+/// A destination is suspected of hanging after this many abandoned calls, if it has sent no response for
+/// [`UNRESPONSIVE_TIME_MIN`].
 const ABANDONED_MIN: u32 = 3;
 const SUSPECTED_AFTER: Duration = Duration::from_secs(3);
-/// With abandoned calls of so many kinds, any call may be the probe: paths that contain names never repeat.
+/// Once calls of this many kinds were abandoned, a call of any kind may be the probe, because URL paths that contain
+/// object names never repeat.
 const KINDS_MAX: u32 = 4;
 /// The pause after the first probe. It doubles, so that few long polls leave their cluster.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
-/// The time after its last abandoned call for which a destination gets no probes, because it would answer no sooner.
+/// For this long after its last abandoned call, a destination receives no probes, because it would respond no sooner
+/// than the suspect.
 const UNFIT_FOR: Duration = Duration::from_secs(30);
 
-/// One of 64 classes of calls. A quick call must not be compared with long polls beside it.
+/// One of 64 hash buckets of similar calls, so that fast calls are not compared with long polls to the same service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) struct CallKind(u8);
 
 impl CallKind {
-    /// The kind of a `request`, or of a TCP connection. Values of the query do not count, nor do segments of the path that
-    /// look like ids.
+    /// Returns the kind of a `request`, or of a TCP connection. Query values and path segments that look like IDs are
+    /// ignored.
     pub(crate) fn of(port: u16, request: Option<(&Method, &Uri)>) -> Self {
         let mut hasher = DefaultHasher::new();
         port.hash(&mut hasher);
@@ -59,12 +63,13 @@ pub(super) struct Silence {
     longest_wait: Duration,
     next_probe: Instant,
     pause: Duration,
-    /// Whether the answer to the present probe is a proof. The first of another kind than the abandoned calls is none.
+    /// Whether a response to the current probe can prove a hang. False for a first probe whose kind differs from the
+    /// abandoned calls.
     is_decisive: bool,
 }
 
 impl Silence {
-    /// A silence that began at `since`.
+    /// Creates an empty record for a destination that stopped responding at `since`.
     pub(super) fn new(since: Instant) -> Self {
         let (last, next_probe, pause) = (since, since + SUSPECTED_AFTER, PROBE_PAUSE);
         Self { last, abandoned: 0, kinds: 0, longest_wait: Duration::ZERO, next_probe, pause, is_decisive: false }

@@ -1,4 +1,4 @@
-//! Tells whether a peer has accepted a session, by its first message after the client's handshake.
+//! Detects whether a peer has accepted a session, from its first message after the client's handshake.
 
 use std::io;
 use std::pin::Pin;
@@ -26,7 +26,7 @@ pub(super) struct FirstWord<S> {
     stream: S,
     /// Whether any bytes were read.
     spoke: bool,
-    /// Set until the message is known.
+    /// Publishes the peer's first message. `None` once it has been published.
     word: Option<watch::Sender<Word>>,
 }
 
@@ -50,7 +50,7 @@ impl<S: AsyncRead + Unpin> FirstWord<S> {
         written
     }
 
-    /// Reads why the peer closed the connection. After a failed write, no other code does.
+    /// Checks whether the peer refused the session. No other code reads from the stream after a failed write.
     fn hear_refusal(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut byte = [0];
         let mut buf = ReadBuf::new(&mut byte);

@@ -1,4 +1,4 @@
-//! The caller's part in moving a session to another gateway ([`signals`](crate::http::h2::signals)).
+//! The client side of migrating a session to another gateway ([`signals`](crate::http::h2::signals)).
 
 use std::convert::Infallible;
 use std::io;
@@ -23,29 +23,31 @@ use crate::net::movable::Switch;
 use crate::net::send_queue::Refilled;
 use crate::net::socket::connect_with;
 
-/// How often a session looks whether its way is still in the view. Only the view tells of a gateway of the own cluster that stops.
+/// How often a session checks that its gateway address is still in the view. Only the view shows that a local gateway
+/// is stopping.
 const LOOK_EVERY: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
-/// The attempts that follow a failed one: for as long as a gateway drains by default.
+/// The maximum number of retries of a failed migration. Together they last as long as a gateway's default drain.
 const RETRIES_MAX: u32 = 40;
-/// The time after these in which the session asks for no offer.
+/// How long a session requests no migration offer after [`RETRIES_MAX`] failures.
 const QUIET_FOR: Duration = Duration::from_secs(300);
 
-/// A session to a sidecar of another cluster.
+/// Migrates a session with a sidecar of another cluster to a new TCP connection.
 pub(in crate::upstream) struct Moves {
     pub(super) identity: LiveIdentity,
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) peer: SpiffeId,
     pub(super) service: ServiceName,
-    /// The address of its present connection.
+    /// The remote address of the session's current connection.
     pub(super) way: SocketAddr,
     pub(super) signals: Signals,
     pub(super) switch: Switch<Refilled>,
 }
 
 impl Moves {
-    /// Takes each offer of the peer, and asks for one when the session's way is gone. Calls `on_move` after each move.
+    /// Accepts each migration offer from the peer, and requests one when the current address leaves the view. Calls
+    /// `on_move` after each migration.
     pub(in crate::upstream) async fn run(mut self: Box<Self>, on_move: impl Fn()) -> Infallible {
         let (mut used, mut failures, mut quiet_until) = (None, 0, Instant::now());
         loop {
@@ -82,8 +84,9 @@ impl Moves {
         }
     }
 
-    /// The addresses that lead to the peer's cluster, best first; `turn` spreads sessions over equal ones. The present one is
-    /// among them, because it may be a load balancer's. A gateway that stops has closed its port.
+    /// Returns the addresses that lead to the peer's cluster, best first; `turn` spreads sessions over equally good
+    /// addresses. The current address is included, because it may be a load balancer's and a stopping gateway has
+    /// closed its port.
     fn ways(&self, turn: usize) -> Vec<SocketAddr> {
         let view = self.view.borrow().clone();
         let gateways = view

@@ -28,7 +28,7 @@ impl Lease {
         Self(session, stream)
     }
 
-    /// Takes a slot if the session has fewer than `most` streams.
+    /// Takes a stream slot if the session has fewer than `limit` streams.
     pub(super) fn within(session: Arc<Session>, most: usize) -> Option<Self> {
         let stream = session.streams.try_add_stream(most)?;
         session.pulse.record_use();
@@ -39,7 +39,7 @@ impl Lease {
         self.0.pulse.has_answered_since(since)
     }
 
-    /// The signs of life of the session's peer.
+    /// The liveness monitor of the session's peer.
     pub(crate) fn pulse(&self) -> &Arc<Pulse> {
         &self.0.pulse
     }
@@ -48,7 +48,7 @@ impl Lease {
         self.0.is_congested()
     }
 
-    /// Whether the peer's windows may be larger than usual.
+    /// Whether the peer's flow-control windows may be larger than usual, because the session has carried a long stream.
     pub(crate) fn may_have_grown(&self) -> bool {
         self.0.flow.as_ref().is_some_and(|flow| flow.was_long())
     }
@@ -117,8 +117,8 @@ impl Lease {
         }
     }
 
-    /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings) has
-    /// succeeded. A silence of the peer before its response is reported to `suspicion`.
+    /// Sends a request. The peer may still refuse the session, unless [`wait_for_settings`](Self::wait_for_settings)
+    /// has succeeded. If the peer becomes unresponsive before the response, that is reported to `suspicion`.
     ///
     /// # Errors
     /// A [`SendError`], which says whether the peer may have seen the request.

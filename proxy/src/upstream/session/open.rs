@@ -24,7 +24,7 @@ use crate::on_wake::OnWake;
 use crate::upstream::dial::{Opened, Word};
 use crate::upstream::streams::Streams;
 
-/// The stream limit assumed until the peer's settings arrive: that of earlier versions.
+/// The stream limit assumed until the peer's SETTINGS arrive. Earlier Isthmus versions have this limit.
 const STREAMS_ASSUMED: usize = 256;
 /// The idle timeout of a session: long enough for a service that is called about every minute to stay warm.
 pub(super) const SESSION_IDLE: Duration = Duration::from_secs(60);
@@ -43,7 +43,7 @@ pub(super) struct Session {
     pub(super) pulse: Arc<Pulse>,
     /// Set for a session to another cluster.
     pub(super) flow: Option<Arc<Flow>>,
-    /// The gateway that passes it on because the destination's address did not accept it.
+    /// The fallback gateway that forwards the session, if the destination's address did not accept the connection.
     fallback: Option<SocketAddr>,
     pub(super) streams: Arc<Streams>,
     /// The peer's stream limit, once its settings have arrived.
@@ -81,7 +81,7 @@ impl Session {
         let watching = OnWake::new(async move {
             let on_move = || {
                 moved.inc();
-                // The pool and the path know the session by an address that it has left.
+                // Retire the migrated session: the pool and the path still track it under its old address.
                 own.upgrade().inspect(|session| session.retire());
                 pulse.leave_path();
             };
@@ -103,7 +103,7 @@ impl Session {
         session
     }
 
-    /// Whether the session takes requests, as soon as its peer is not silent.
+    /// Whether the session accepts new requests. Does not check that the peer is responsive.
     pub(super) fn is_open(&self) -> bool {
         !self.over.load(Ordering::Relaxed) && self.peer.verified().is_some() && self.lock_sender().is_open()
     }
@@ -118,8 +118,8 @@ impl Session {
         self.flow.as_ref().is_some_and(|flow| flow.is_long())
     }
 
-    /// Notes that a stream ends. If it was the last one, and a reader has left a long stream, the session is retired:
-    /// only closing it discards the data that is still queued on the way.
+    /// Records the end of a stream. Retires the session if this was its last stream and a reader has abandoned a long
+    /// stream: only closing the session discards the data that is still in flight.
     pub(super) fn end_stream(&self) {
         let millis = u64::try_from(self.opened_at.elapsed().as_millis()).unwrap_or(u64::MAX);
         self.idle_since.store(millis, Ordering::Relaxed);

@@ -27,44 +27,47 @@ use crate::upstream::dial::Word;
 use crate::upstream::streams::Streams;
 use crate::upstream::suspicion::{Doubt, Path, Step, TURN};
 
-/// The least pause between pings. With the least patience, a frozen gateway costs a request less than half a second.
+/// The minimum interval between pings. At the lowest hedge delay, a frozen gateway delays a request by less than
+/// 500 ms.
 const PING_PAUSE: Duration = Duration::from_millis(125);
 
-/// The longest pause while streams are open. Some NATs forget a flow after seconds.
+/// The maximum interval between pings while streams are open. Some NATs forget an idle flow after seconds.
 const OPEN_PAUSE_MAX: Duration = Duration::from_secs(3);
 
-/// How long a session's answer counts while others answer on its path: a round of turns among twenty.
+/// How long a session's last answer stays valid while other sessions on its path answer: one ping rotation among 20
+/// sessions.
 const ANSWER_COUNTS_FOR: Duration = TURN.saturating_mul(20);
 
-/// The unit in which silence is counted.
+/// How often an unanswered ping is checked.
 const SILENCE_STEP: Duration = Duration::from_millis(50);
 
-/// The signs of life of one session's peer.
+/// Tracks whether one session's peer is responsive.
 pub(crate) struct Pulse {
-    /// Whether `state` has a doubt. Every request asks.
+    /// Whether `state` holds a stall. Kept outside the lock because every request reads it.
     is_silent: AtomicBool,
     state: Mutex<State>,
-    /// Notified when the doubt begins or ends.
+    /// Notified when a stall begins or ends.
     changed: Notify,
-    /// Whether a request has begun since the last look, and its notification.
+    /// Whether a request has begun since the last check. `used` is notified when this becomes true.
     is_used: AtomicBool,
     used: Notify,
-    /// Asks for a ping at once, and reports each answer.
+    /// Triggers an immediate ping. `answered` is notified of each answer.
     asked: Notify,
     answered: Notify,
 }
 
 struct State {
     path: Arc<Path>,
-    /// The peer has answered at this time or later. The handshake does not count: it may say nothing afterwards.
+    /// A lower bound on the time of the peer's last answer. Excludes the handshake, because the peer may send nothing
+    /// after it.
     heard_at: Option<Instant>,
     doubt: Option<Doubt>,
-    /// The time that the answer to a ping may take.
+    /// How long a ping may be unanswered before the session is stalled.
     patience: Duration,
 }
 
 impl Pulse {
-    /// The pulse of a peer that has just answered a handshake.
+    /// Starts tracking a peer that has just answered a handshake.
     pub(super) fn new(path: Arc<Path>) -> Self {
         path.record_answer(Instant::now());
         let state = Mutex::new(State { path, heard_at: None, doubt: None, patience: Duration::ZERO });
@@ -89,8 +92,8 @@ impl Pulse {
         self.state.lock().heard_at >= Some(since)
     }
 
-    /// Whether the peer has received the bytes that were `sent` at that time, and its answer could come back: it has
-    /// answered since, and is not silent.
+    /// Whether the bytes written at `sent` reached the peer and the return path works: the peer has answered since, and
+    /// is still responsive.
     pub(crate) fn confirms_delivery(&self, sent: Instant) -> bool {
         !self.is_silent() && self.has_answered_since(sent)
     }
@@ -105,7 +108,7 @@ impl Pulse {
         self.asked.notify_one();
     }
 
-    /// Whether the last answers are too old to send a request that cannot be repeated.
+    /// Whether the peer's last answer is too old to send a non-retryable request without a ping first.
     pub(crate) fn is_unconfirmed(&self) -> bool {
         let State { path, heard_at: Some(heard_at), patience, .. } = &*self.state.lock() else { return false };
         let Some(lately) = Instant::now().checked_sub(2 * TURN + *patience) else { return false };
@@ -119,7 +122,7 @@ impl Pulse {
         answered.await;
     }
 
-    /// Reports the doubt to `step` whenever it changes.
+    /// Reports to `step` whenever a stall begins or ends.
     pub(super) async fn report(&self, mut step: Step<'_>) -> Infallible {
         loop {
             let mut changed = pin!(self.changed.notified());
@@ -129,7 +132,7 @@ impl Pulse {
         }
     }
 
-    /// Resolves when the peer is not silent.
+    /// Resolves when the peer is responsive.
     pub(super) async fn revived(&self) {
         let mut changed = pin!(self.changed.notified());
         changed.as_mut().enable();
@@ -138,7 +141,8 @@ impl Pulse {
         }
     }
 
-    /// Pings the peer until it counts as dead, and then fails the connection. `measured` has the handshake's round trip.
+    /// Pings the peer until a ping times out, and then fails the connection. `measured` holds the handshake's round
+    /// trip.
     pub(super) async fn watch(
         &self,
         mut pinger: Pinger,
@@ -148,7 +152,7 @@ impl Pulse {
     ) {
         let (mut used_at, counts) = (Instant::now(), pinger.counts());
         loop {
-            // The ping is one write.
+            // Add one for the ping's own write.
             let written = counts().0 + 1;
             let (sent, patience) = (Instant::now(), self.state.lock().path.patience(measured));
             let mut looked = sent;
@@ -214,7 +218,7 @@ impl Pulse {
         state.heard_at = state.heard_at.max(Some(at));
         self.answered.notify_waiters();
         if let Some(doubt) = state.doubt.take() {
-            // The answer to an old ping ends this silence too.
+            // An answer to a ping sent before the stall also ends the stall.
             state.heard_at = state.heard_at.max(Some(doubt.since));
             state.path.record_answer(doubt.since);
             self.is_silent.store(false, Ordering::Release);
@@ -241,8 +245,8 @@ mod tests {
     use super::*;
     use crate::http::h2::client::{Sender, Server};
 
-    /// Watches a peer that answers in the seconds for which `answers` is true. Returns the milliseconds at which doubts
-    /// began and ended, and at which the session died.
+    /// Monitors a peer that answers in the seconds for which `answers` is true. Returns the milliseconds at which
+    /// stalls began and ended, and at which the session failed.
     async fn watch(word: Word, answers: fn(u64) -> bool) -> Vec<u128> {
         let (near, far) = duplex(1 << 16);
         let (_sender, mut connection) = Sender::open(Box::new(near), Server::Near, |_| {}).await.expect("open");
@@ -278,7 +282,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn silence_is_a_doubt_soon_and_death_late() {
         let events = watch(Word::Settings, |second| second == 0 || second == 2).await;
-        // After the slow answer at 1,990 ms, patience is twice its round trip of 990 ms.
+        // After the slow answer at 1,990 ms, the hedge delay is twice its round trip of 990 ms.
         assert_eq!(events, [1_300, 1_990, 4_990, 62_990]);
     }
 
@@ -321,7 +325,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn the_first_message_may_take_as_long_as_a_dial() {
-        // The server's first bytes take the first step.
+        // The server's first bytes arrive in the first check interval, which delays both events by that interval.
         assert_eq!(watch(Word::None, |_| false).await, [350, (SILENCE_STEP + OPEN_WITHIN).as_millis()]);
     }
 }

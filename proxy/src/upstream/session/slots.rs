@@ -18,11 +18,11 @@ pub(super) struct Slot {
     pub(super) sessions: Vec<Arc<Session>>,
     /// The dials in progress. Requests share the first, unless each gets a session of its own.
     pub(super) dials: Vec<watch::Receiver<Dialing>>,
-    /// Set for a destination in another cluster.
+    /// When the service last had a long stream. Set for a destination in another cluster.
     last_long: Option<Arc<LastLong>>,
 }
 
-/// The sessions for one more request.
+/// The session chosen for a new request, and whether to dial another.
 pub(super) struct Choice {
     /// The least loaded session whose peer answers.
     pub(super) session: Option<Arc<Session>>,
@@ -33,8 +33,9 @@ pub(super) struct Choice {
 }
 
 impl Slot {
-    /// While a service's streams have lately been long, each gets a TCP connection of its own if `may_spread`. On a
-    /// shared one they would have a single congestion window, and each lost packet would stop them all.
+    /// Chooses a session for a request. If `may_spread` and the service has recently had long streams, each stream gets
+    /// its own TCP connection: on a shared connection they would have one congestion window, and each lost packet would
+    /// block them all.
     pub(super) fn choose(&self, may_spread: bool) -> Choice {
         let answering = || self.sessions.iter().filter(|session| !session.pulse.is_silent());
         let session = answering().min_by_key(|session| (session.is_congested(), session.streams())).cloned();
@@ -52,7 +53,7 @@ impl Slot {
         Choice { session, dials, is_own }
     }
 
-    /// Removes a dial, and adds its session. At the limit, silent sessions make room.
+    /// Removes a finished dial, and adds its session. At the session limit, unresponsive sessions are evicted.
     pub(super) fn end_dial(&mut self, dial: &watch::Receiver<Dialing>, opened: Option<&Arc<Session>>) {
         self.dials.retain(|other| !other.same_channel(dial));
         if let Some(session) = opened {
@@ -87,7 +88,7 @@ pub(super) struct Slots {
     places: usize,
     /// The paths that sessions or dials use.
     paths: HashMap<PathKey, Weak<Path>>,
-    /// The services that have sessions, or have lately had long streams: that outlasts the sessions.
+    /// When each service last had a long stream. An entry outlives the service's sessions while that time is recent.
     long_streams: HashMap<ServiceName, Arc<LastLong>>,
 }
 
@@ -131,7 +132,7 @@ impl Slots {
 
     pub(super) fn path(&mut self, destination: &UpstreamKey) -> Arc<Path> {
         self.known_path(destination).unwrap_or_else(|| {
-            // Only before the table would grow, so that the cost is constant on average.
+            // Prune unused paths only when the table would grow, so that the amortized cost is constant.
             if self.paths.len() == self.paths.capacity() {
                 self.paths.retain(|_, path| path.strong_count() > 0);
             }

@@ -1,7 +1,7 @@
-//! Chooses the destination of each attempt, and finds another way while one is overdue.
+//! Chooses the destination of each attempt, and finds an alternative while an attempt is overdue.
 //!
-//! Sessions race, and requests do not: a request moves only to a destination whose session is open. A dial that it leaves
-//! goes on in the pool.
+//! Dials are raced, but requests are not: a request moves only to a destination whose session is open. The dial that
+//! the request abandons continues in the pool.
 
 use std::future::pending;
 use std::net::IpAddr;
@@ -47,7 +47,7 @@ pub struct Tried {
 struct Destination {
     key: UpstreamKey,
     proximity: Proximity,
-    /// Whether it failed promptly, and so may be retried.
+    /// Whether the destination failed promptly, and so may be retried.
     promptly: bool,
 }
 
@@ -58,8 +58,8 @@ impl Tried {
         self.destinations.push(Destination { key: pick.key().clone(), proximity: pick.proximity, promptly });
     }
 
-    /// Returns these failures without those of the destinations that are next for another attempt: all their failures were
-    /// prompt, and they have had the fewest. `None` if there is no such destination.
+    /// Returns a copy that makes some destinations eligible again: among the destinations that only failed promptly,
+    /// the ones with the fewest failures. `None` if there is no such destination.
     pub(super) fn for_revisit(&self) -> Option<Self> {
         let prompt_failures = |of: &Destination| {
             let mut same = self.destinations.iter().filter(|tried| tried.key == of.key);
@@ -108,7 +108,7 @@ pub(crate) struct Destinations<'a> {
     pub(crate) sessions: &'a Pool,
     pub(crate) site: &'a Arc<Site>,
     pub(crate) service: &'a Arc<Service>,
-    /// Returns the service if it has changed. During an attempt, an instance may lose its role or its address.
+    /// Returns the service if it has changed. During an attempt, an instance may become unready or lose its address.
     pub(crate) refresh: &'a (dyn Fn() -> Option<Arc<Service>> + Sync),
     pub(crate) port: u16,
 }
@@ -118,13 +118,13 @@ pub(crate) struct Destinations<'a> {
 pub(crate) struct Call<'a> {
     /// The client's address; `None` for this sidecar's own workload.
     pub(crate) client: Option<IpAddr>,
-    /// The method and target, by which a request is compared with abandoned ones; `None` for a connection.
+    /// The method and URI, for matching the request against abandoned requests; `None` for a TCP connection.
     pub(crate) request: Option<(&'a Method, &'a Uri)>,
-    /// The key by which requests keep to one destination.
+    /// The hash key for session affinity.
     pub(crate) affinity: Option<u64>,
-    /// The destination at which the client is logged in.
+    /// The destination of the client's private connection, to which its NTLM or Negotiate login is bound.
     pub(crate) preferred: Option<UpstreamKey>,
-    /// Whether its failures are kept from outlier detection.
+    /// Whether the call is a dry run, which outlier detection ignores.
     pub(crate) is_dry_run: bool,
 }
 
@@ -180,21 +180,23 @@ impl Destinations<'_> {
         Some(instead)
     }
 
-    /// Returns the first destination with a session that answers: `suspect`, which has been silent `since`, or another. A
-    /// further one is tried whenever one fails or is overdue too. If none answers, this never resolves.
+    /// Returns the first destination whose session responds, which may be `suspect` itself. `since` is when `suspect`
+    /// stopped responding. Each probe that fails or is overdue starts a probe of another destination. If none responds,
+    /// this never resolves.
     pub(super) async fn find_way(&self, tried: &Tried, suspect: &UpstreamKey, since: Instant) -> Pick {
         let (wants_next, Self { sessions, site, service, .. }) = (&Notify::new(), self);
         let probe = |pick: Pick, shares_path: bool| async move {
             if matches!(&*pick.destination, Upstream::Local(endpoint) if endpoint.sidecar_port.is_none()) {
                 return Some(pick);
             }
-            // One dial is enough for an address that accepts no connection.
+            // Wait for the running dial to the same address: if it accepts no connection, a second dial is useless.
             if shares_path {
                 sessions.wait_for_path(pick.key(), since).await;
             }
             let is_alive = {
                 let callee = Callee { destination: &pick.destination, key: pick.key(), service: &service.name, site };
-                // Other sessions through a frozen gateway may not have noticed it yet.
+                // At the suspect's address, require a recent response: other sessions may not have noticed yet that the
+                // gateway hangs.
                 let (since, suspicion) =
                     ((callee.key.address() == suspect.address()).then_some(since), Suspicion::default());
                 let mut alive = pin!(sessions.is_alive(callee, since, &suspicion));
@@ -210,7 +212,7 @@ impl Destinations<'_> {
         let mut next = self.pick_at(suspect).or_else(|| self.pick_other(tried, since));
         loop {
             if let Some(pick) = next.take() {
-                // The suspect is overdue already, whenever its turn comes.
+                // The suspect is already overdue, so probe the next destination at once.
                 if pick.key() == suspect {
                     wants_next.notify_one();
                 }
@@ -227,7 +229,8 @@ impl Destinations<'_> {
         }
     }
 
-    /// Picks a destination that is not `avoided`, at first none at an address that has been silent `since`.
+    /// Picks a destination that is not in `avoided`. Probed addresses that have not responded after `since` are the
+    /// last resort.
     fn pick_other(&self, avoided: &Tried, since: Instant) -> Option<Pick> {
         let (service, mut elsewhere) = (self.current(), avoided.clone());
         let silent = avoided.racing.iter().filter(|(key, _)| !self.sessions.has_answered_since(key, since));

@@ -1,8 +1,8 @@
-//! Decides the attempts of one request or connection. Pure: events and the time go in, and commands come out. The test
-//! at the end is its table.
+//! The state machine for retries and hedging of one request or connection. It does no I/O: events and the time go in,
+//! and commands come out. The test at the end of this file lists its transitions.
 //!
-//! A write is never on two ways at once. Idempotence does not make that safe: a first copy that arrives late overwrites
-//! the client's later writes.
+//! A write request is never hedged. Even an idempotent write is unsafe to hedge: a first copy that arrives late
+//! overwrites the client's later writes.
 
 use std::time::Duration;
 
@@ -19,15 +19,15 @@ pub const ATTEMPTS_MAX: u32 = 6;
 /// How many of the attempts may go to destinations that have already failed: as many as Istio's default retries. That
 /// bridges a restart of a few tens of milliseconds, and reports a longer outage quickly.
 const REVISITS_MAX: u32 = 2;
-/// The time that a byte may take, at 1 Mbit/s. The peer is silent while a ping waits behind an upload.
+/// The time to send one byte at 1 Mbit/s. A peer seems unresponsive while a ping is queued behind an upload.
 const BYTE_WITHIN: Duration = Duration::from_micros(8);
-/// The pause after which a hedge asks again for a retry that the budget or the circuit breaker has refused.
+/// The delay before a hedge is tried again after the retry budget or the circuit breaker refused it.
 const BUDGET_PAUSE: Duration = Duration::from_millis(500);
 
-/// The harm in sending a call twice (RFC 9110 §9.2).
+/// How safe it is to send a call twice (RFC 9110 §9.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Safety {
-    /// None, and no load: a connection's bytes are sent only once it is open.
+    /// A TCP connection. A retry is harmless and adds no load, because bytes are sent only once the connection is open.
     Connection,
     Safe,
     Idempotent,
@@ -43,13 +43,14 @@ impl Safety {
         }
     }
 
-    /// Whether a request may be sent again, without a route's `retry`, after its first copy has got so far.
+    /// Whether a request may be retried without a route's `retry` policy, given the `delivery` state of its first
+    /// attempt.
     pub(crate) fn may_repeat(self, delivery: Delivery) -> bool {
         self == Self::Safe || (self == Self::Idempotent && delivery == Delivery::Ended)
     }
 }
 
-/// The rules of one call.
+/// The retry settings of one call.
 #[derive(Clone, Copy)]
 pub(crate) struct Rules<'a> {
     pub(crate) safety: Safety,
@@ -63,9 +64,10 @@ pub(crate) struct Rules<'a> {
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Payload {
     Whole,
-    /// One attempt at a time can read it. So many bytes were sent, and are still buffered.
+    /// A streamed body, which one attempt at a time can read. Holds the number of bytes that were sent and are still
+    /// buffered.
     Streamed(usize),
-    /// It cannot be sent again.
+    /// The body cannot be sent again.
     Lost,
 }
 
@@ -75,9 +77,10 @@ pub(super) enum Event {
     Failed(Box<AttemptFailure>),
     /// The attempt got a response that the route's `retry` lists.
     Rejected,
-    /// No destination is untried. `has_prompt`: one has failed so soon that it is worth another attempt.
+    /// All destinations were tried. `has_prompt_failure` says whether one failed fast enough to be worth a retry.
     NoneUntried { has_prompt: bool },
-    /// The attempt's peer is [silent](crate::upstream::suspicion). `has_way`: another session has answered.
+    /// The attempt's peer is [unresponsive](crate::upstream::suspicion). `has_alternative` says whether another session
+    /// has responded.
     Overdue { grave_at: Instant, is_sent: bool, has_way: bool },
 }
 
@@ -89,9 +92,9 @@ pub(super) enum Command {
     Revisit(Option<Instant>),
     /// Open other sessions, and report `Overdue` again when one answers.
     FindWay,
-    /// Cancel the attempt, and send on the way that was found.
+    /// Cancel the attempt, and send to the alternative destination.
     Switch,
-    /// Also send on the way that was found. The first response counts.
+    /// Keep the attempt running, and also send to the alternative destination. The first response wins.
     Hedge,
     /// Let the attempt go on, and report `Overdue` again at this time.
     Wait(Option<Instant>),
@@ -99,33 +102,34 @@ pub(super) enum Command {
     Fail,
 }
 
-/// The cost of an attempt: a place of the circuit breaker, and one retry of the budget.
+/// The cost of an attempt: a circuit breaker permit, and one retry from the retry budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Cost {
     Retry,
-    /// Only if half of the budget then remains for requests that were delivered.
+    /// A retry that is granted only if half of the budget remains afterwards for delivered requests.
     SpareRetry,
 }
 
-/// The circumstances of an event.
+/// The inputs that the engine needs to handle an event.
 pub(super) struct Inputs<'a> {
     pub(super) now: Instant,
     pub(super) random: u64,
     pub(super) payload: Payload,
-    /// Pays the cost if it can.
+    /// Charges a cost to the circuit breaker and the retry budget. Returns whether both allowed it.
     pub(super) pay: &'a mut dyn FnMut(Cost) -> bool,
 }
 
 /// The state of a call whose first attempt has begun.
 pub(super) struct Engine<'a> {
     pub(super) rules: Rules<'a>,
-    /// The failure that the client learns of: the first that an application may have seen, or else the last.
+    /// The failure reported to the client: the first one whose request may have reached an application, or else the
+    /// last one.
     pub(super) failure: Option<Box<AttemptFailure>>,
     attempts: u32,
     pub(super) revisits: u32,
-    /// The attempts that followed a delivery.
+    /// The number of retries and hedges after the request may have reached an application.
     repeats: u32,
-    /// Whether the next attempt has had its backoff, and is paid for.
+    /// Whether the next attempt has already had its backoff and was charged to the retry budget.
     is_paid: bool,
 }
 
@@ -164,7 +168,8 @@ impl<'a> Engine<'a> {
         command
     }
 
-    /// One, unless the route says otherwise: a request that crashes its application must not take down all instances.
+    /// Returns how often a delivered request may be sent again: once, unless the route says otherwise. A request that
+    /// crashes its application must not take down all instances.
     fn repeats_max(&self) -> u32 {
         self.rules.retry.map_or(1, |retry| retry.attempts)
     }
@@ -177,7 +182,7 @@ impl<'a> Engine<'a> {
 
     fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut Inputs<'_>) -> Command {
         let Rules { safety, retry, .. } = self.rules;
-        // The author of a `retry` accepts that the first copy may still arrive.
+        // A route that configures `retry` accepts the risk that the first attempt may still arrive.
         let is_wanted = |retry: &Retry| safety == Safety::Idempotent || retry.codes.contains(&failure.status.as_u16());
         match failure.delivery {
             Delivery::NotDelivered | Delivery::NoCapacity if self.may_go_on(inputs) => Command::Send(None),
@@ -199,7 +204,7 @@ impl<'a> Engine<'a> {
     fn while_overdue(&mut self, grave_at: Instant, is_sent: bool, has_way: bool, inputs: &mut Inputs<'_>) -> Command {
         let is_free = !is_sent || self.rules.safety == Safety::Connection;
         let may_hedge = self.rules.safety.may_repeat(Delivery::Unknown) && self.repeats == 0 && self.repeats_max() > 0;
-        // An attempt loses a streamed body to the next. Only a grave doubt justifies that.
+        // A new attempt takes a streamed body away from the running attempt, so wait until the peer is long overdue.
         let not_before = match inputs.payload {
             Payload::Streamed(sent) if !is_free => grave_at + BYTE_WITHIN * u32::try_from(sent).unwrap_or(u32::MAX),
             _ => inputs.now,
@@ -217,8 +222,9 @@ impl<'a> Engine<'a> {
         }
     }
 
-    /// Pays for an attempt after so many `failed` ones, and returns the end of its backoff. That is exponential with full
-    /// jitter, so that requests that failed together do not return together.
+    /// Charges `cost` for a retry after `failed` attempts, and returns the end of its backoff; `None` if the deadline
+    /// or the budget forbids it. The backoff is exponential with full jitter, so that requests that failed together do
+    /// not retry together.
     fn backoff(&self, failed: u32, cost: Cost, inputs: &mut Inputs<'_>) -> Option<Instant> {
         let Rules { retry, budget, deadline, .. } = self.rules;
         let longest = budget.pause.saturating_mul(1 << failed.saturating_sub(1)).min(budget.pause_max);

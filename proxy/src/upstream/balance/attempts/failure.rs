@@ -7,18 +7,18 @@ use crate::upstream::balance::ending::Ending;
 use crate::upstream::dial::DialError;
 use crate::upstream::session::SendError;
 
-/// How far a request has got.
+/// Whether a failed request has reached an application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Delivery {
-    /// No application has it, or can still get it.
+    /// The request has not reached an application, and no longer can.
     NotDelivered,
-    /// The same, because the upstream has no capacity, and is unlikely to have any soon.
+    /// Not delivered, because the upstream has no capacity and is unlikely to have any soon.
     NoCapacity,
-    /// The same, because neither this upstream nor any other opened a session in time.
+    /// Not delivered, because neither this upstream nor any other opened a session in time.
     TimedOut,
-    /// The application itself has closed the connection or the stream, perhaps after reading it.
+    /// The application itself has closed the connection or the stream, perhaps after reading the request.
     Ended,
-    /// It may still be on its way, or in progress. A timeout or a reset proves nothing.
+    /// The request may still be in transit or being processed. A timeout or a reset does not rule that out.
     Unknown,
 }
 
@@ -29,17 +29,17 @@ impl Delivery {
     }
 }
 
-/// An attempt has failed, and another may succeed.
+/// The failure of one attempt, after which a retry may succeed.
 #[derive(Clone, Debug)]
 pub(crate) struct AttemptFailure {
     pub(crate) delivery: Delivery,
-    /// The client's status if this is the last attempt.
+    /// The status returned to the client if this is the last attempt.
     pub(crate) status: StatusCode,
     pub(crate) ending: Ending,
     pub(crate) reason: String,
     /// The step that failed.
     pub(crate) cause: Cause,
-    /// The session was closing. That is not the upstream's fault, and its next session may take the call.
+    /// Whether the session was closing. That is not the upstream's fault, and the call may succeed on its next session.
     pub(crate) is_session_over: bool,
 }
 

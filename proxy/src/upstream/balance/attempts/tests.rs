@@ -24,8 +24,8 @@ fn empty_view() -> Arc<View> {
     Arc::new(View::empty(site, Coverage::Complete))
 }
 
-/// Runs a GET whose attempts fail as `fails` says, while the service becomes `later`. Returns the last octet of each
-/// address tried, and the time taken.
+/// Runs a GET whose attempts fail as `fails` says. Retries see `later` as the updated service. Returns the last octet
+/// of each address tried, and the time taken.
 async fn tried(
     service: &Arc<Service>,
     balancer: &Balancer,

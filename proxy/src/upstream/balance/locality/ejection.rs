@@ -1,4 +1,4 @@
-//! The limit on ejections for errors. Requests may cause errors, and all instances may have the same ones.
+//! Limits ejections for errors, because the requests themselves may cause the errors, on all instances alike.
 
 use std::sync::Arc;
 
@@ -9,13 +9,13 @@ use tokio::time::Instant;
 
 use super::PortBalancer;
 
-/// The limit for one service.
+/// How ejections for errors are limited for one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum ErrorLimit {
-    /// Ejections choose among the instances of a cluster, and do not count against its health. The comparison alone moves
-    /// calls between clusters.
+    /// Ejections shift traffic only among a cluster's instances, and do not lower the cluster's health. Only the
+    /// comparison of clusters moves calls between clusters.
     WithinCluster,
-    /// An ejection may wake a standby, so only a destination that fails all calls is ejected.
+    /// An ejection may cause failover to a standby, so only a destination that fails all calls is ejected.
     OnlyDead,
     /// The policy's share of all destinations: Istio's `maxEjectionPercent`.
     Share,
@@ -34,7 +34,7 @@ impl ErrorLimit {
 }
 
 impl PortBalancer {
-    /// Whether [`ErrorLimit::Share`] is reached.
+    /// Whether one more ejection would exceed [`EjectionLimit::Share`].
     pub(super) fn has_ejected_share(&self, policy: &OutlierDetection, now: Instant) -> bool {
         let targets = self.targets.lock();
         let all = || targets.values().filter(|target| !target.leads_to_others());

@@ -20,11 +20,12 @@ use crate::upstream::balance::load::{Load, Target};
 use crate::upstream::balance::outliers::{Failure, Record};
 use crate::upstream::balance::silence::CallKind;
 
-/// The errors in a row that do not come about by chance while a destination serves a third of its calls. Fewer resets and
-/// timeouts suffice, because each may take long.
+/// The number of consecutive errors that mark a destination as dead: too many to occur by chance if a third of its
+/// calls succeed. The threshold for resets and timeouts is lower, because each may take long.
 const DEAD_ERRORS: u64 = 20;
 const DEAD_RESETS: u64 = 6;
-/// A response that has lasted so many seconds is a stream. Streams end with errors as a matter of course.
+/// A response that lasts longer than this many seconds is treated as a stream, for which ending with an error is
+/// normal.
 const STREAM_SECS: f64 = 5.0;
 
 /// A destination chosen for one attempt. It counts as load there until it is dropped.
@@ -37,18 +38,18 @@ pub struct Pick {
     policy: Arc<TrafficPolicy>,
     error_limit: ErrorLimit,
     load: Load,
-    /// The destination's cluster, if that is compared with others, and the kind of call as which the attempt counts there.
+    /// The destination's cluster, if clusters are compared. The attempt is recorded in that comparison under `kind`.
     group: Option<Arc<ComparedGroup>>,
     kind: Option<CallKind>,
-    /// The seconds after which a response began that has not ended yet.
+    /// The time to the response headers, in seconds, kept until the response ends.
     answered_after: Option<f32>,
     /// The state of the destination's gateway, if that serves other destinations too.
     gateway: Option<Arc<Target>>,
-    /// The beginning of the wait for an answer.
+    /// When the wait for the response began.
     asked_at: Instant,
-    /// Whether that wait goes into the latency average.
+    /// Whether this attempt's latency goes into the latency average.
     is_timed: bool,
-    /// The destination that may hang, if this attempt is its probe.
+    /// The destination that is suspected of hanging, if this attempt was diverted from it as a probe.
     pub(super) suspect: Option<Arc<Target>>,
 }
 
@@ -96,7 +97,7 @@ impl Pick {
         self.traffic.permits.try_acquire(kind, &self.policy.limits)
     }
 
-    /// Lets the attempt's ending count in the comparison of clusters, if there is one.
+    /// Includes the attempt's outcome in the comparison of clusters under `kind`, if clusters are compared.
     pub(in crate::upstream::balance) fn compare_as(&mut self, kind: impl FnOnce() -> CallKind) {
         self.kind = self.group.is_some().then(kind);
     }
@@ -107,7 +108,7 @@ impl Pick {
         self.asked_at = now;
     }
 
-    /// The beginning of the wait for an answer.
+    /// Returns when the wait for the response began.
     pub(crate) fn asked_at(&self) -> Instant {
         self.asked_at
     }
@@ -118,7 +119,8 @@ impl Pick {
         self.is_timed = false;
     }
 
-    /// Records the beginning of a response that has not failed so far. Its [ending](Self::record_ending) follows.
+    /// Records the start of a response that has not failed so far. Call [`record_ending`](Self::record_ending) when it
+    /// ends.
     pub(crate) fn record_answer(&mut self, now: Instant) {
         self.record_good(Record::record_answer, now);
         self.judge_suspect(now);
@@ -136,7 +138,7 @@ impl Pick {
         self.traffic.greeted.load(Ordering::Relaxed) & kind.bit() != 0
     }
 
-    /// Records that a TCP connection is open. The server's first bytes are a success.
+    /// Records that a TCP connection is open. A success is recorded later, when the server sends its first bytes.
     pub(crate) fn record_opened(&mut self, now: Instant) {
         let has_failed = self.target().unserved(now) > 0;
         self.record_good(if has_failed { Record::record_opened_after_failure } else { Record::record_opened }, now);
@@ -192,7 +194,7 @@ impl Pick {
         self.record_ending_since(self.asked_at, ending, now);
     }
 
-    /// Records the first bytes of a TCP server, for which the client has waited `since`.
+    /// Records the first bytes from a TCP server. `since` is when the client began to wait for them.
     pub(crate) fn record_first_bytes(&self, since: Instant, now: Instant) {
         self.compare(since, Outcome::Answered(Some((now - since).as_secs_f64())), now);
         self.record_success(now);
@@ -204,7 +206,8 @@ impl Pick {
         }
     }
 
-    /// Records the end of an attempt whose client has waited `since`. A TCP client may have been idle before.
+    /// Records the outcome of an attempt. `since` is when the client began to wait, which excludes a TCP client's
+    /// earlier idle time.
     pub(crate) fn record_ending_since(&self, since: Instant, ending: Ending, now: Instant) {
         if self.kind.is_some() {
             let waited = (now - since).as_secs_f64();
@@ -215,7 +218,7 @@ impl Pick {
         }
         match ending.verdict() {
             Verdict::Healthy => self.record_success(now),
-            // Its time says nothing: a refusal is quick for calls that would wait too.
+            // Ignore the latency: a refusal is fast even for calls that would otherwise wait.
             Verdict::Declined => {
                 self.record_alive(Record::record_success, now);
                 self.target().record_served(false, now);
@@ -238,12 +241,12 @@ impl Pick {
         self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(self.target())
     }
 
-    /// Whether the destination has served nothing lately.
+    /// Whether the destination's last call was unsuccessful, and it has had no recent success.
     pub(in crate::upstream::balance) fn may_hang(&self) -> bool {
         self.target().has_served_none(1, Instant::now())
     }
 
-    /// Whether a failure would end a trial.
+    /// Whether the target that `failure` is blamed on is on trial after an ejection.
     pub(in crate::upstream::balance) fn is_on_trial(&self, failure: Failure) -> bool {
         self.blamed_target(failure).is_on_trial()
     }
@@ -267,7 +270,8 @@ impl Pick {
         });
     }
 
-    /// Applies a change that returns the duration of an ejection, if it causes one.
+    /// Applies `change` to the target's outlier record. If it returns an ejection's duration, invalidates the plans,
+    /// and counts and logs the ejection.
     fn may_eject(
         &self,
         target: &Target,

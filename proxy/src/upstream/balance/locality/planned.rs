@@ -24,7 +24,7 @@ use crate::upstream::balance::candidates::{Candidate, Candidates, ComparedGroup}
 /// The lifetime of a plan while traffic shifts back to a nearer level.
 const MOVING_FOR: Duration = Duration::from_millis(250);
 
-/// The port of a cached plan, whether its calls may leave the cluster, and their alias.
+/// The key of a cached plan: the port, whether calls may leave the cluster, and the alias that was called.
 pub(super) type PlanKey = (u16, bool, Option<Extent>);
 
 /// A plan with the shared state of its destinations, level by level.
@@ -51,7 +51,8 @@ impl Planned {
         Pick::new(traffic, &self.policy, self.error_limit, proximity, of, now)
     }
 
-    /// Returns the destinations that take a call in place of those in `cluster`, if any do.
+    /// Returns the destinations to use if the comparison of clusters diverts this call away from `cluster`, and
+    /// otherwise `None`.
     pub(super) fn redirect(
         &self,
         cluster: Option<&ClusterName>,
@@ -68,7 +69,7 @@ impl Planned {
     }
 }
 
-/// The part of a comparison in one plan.
+/// One plan's state for the comparison of clusters.
 struct Compared {
     comparison: Arc<SharedComparison>,
     groups: BTreeMap<Group, Arc<ComparedGroup>>,
@@ -109,7 +110,7 @@ impl PortBalancer {
                 return known.clone();
             }
         }
-        // Ports and aliases that the service has lost would otherwise stay for ever.
+        // Drop the plans for ports and aliases that the service no longer has, which would otherwise leak.
         plans.retain(|(port, _, alias), known| {
             service.port(*port).is_some() && (alias.is_none() || Arc::strong_count(&known.service) > 1)
         });
@@ -183,7 +184,7 @@ impl PortBalancer {
         Planned { service, policy, error_limit, turn, at: now, expires, shares, plan, levels, comparison, receivers }
     }
 
-    /// Tells the port's comparison about the clusters of a new plan.
+    /// Updates the port's comparison with the clusters of a new plan, and returns the plan's state for it.
     fn compare(&self, service: &Service, port: u16, plan: &LocalityPlan, now: Instant) -> Compared {
         let mut known = self.comparisons.lock();
         known.retain(|_, comparison| comparison.strong_count() > 0);
@@ -219,8 +220,8 @@ impl PortBalancer {
         *self.latest.lock() = Some((Arc::downgrade(service), now));
     }
 
-    /// The time from which a failback advances. Plans are made only for requests, so a level may have recovered long
-    /// before this one: when its ejection ended, or when the view changed.
+    /// Returns the time from which failback progress is measured. Plans are built only on demand, so a level may have
+    /// recovered long before the current request: when its ejection ended, or when the view changed.
     fn failback_since(&self, before: &Planned, service: &Arc<Service>, now: Instant) -> Instant {
         if before.shares.are_moving() {
             return before.at;
