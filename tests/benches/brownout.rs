@@ -1,7 +1,7 @@
-//! Counts the calls that get a good answer in time while the near region is alive and bad, beside Envoy.
+//! Compares Isthmus and Envoy by the share of calls that succeed in time while the near region is up but degraded.
 //!
-//! Isthmus has no settings. Envoy has a priority for each region, and outlier detection that is tuned for these faults.
-//! All calls are POSTs, which neither proxy retries.
+//! Isthmus uses its defaults. Envoy has a priority for each region, and outlier detection that is tuned for these
+//! faults. All calls are POSTs, which neither proxy retries.
 
 #[path = "peers/installed.rs"]
 #[expect(dead_code, reason = "only Envoy is needed")]
@@ -27,7 +27,7 @@ use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// Calls per second.
 const RATE: u32 = 40;
-/// The seconds of a row at which the calls begin, the fault begins, the count begins, and all end.
+/// The timeline of a scenario, in seconds: calls begin, the fault begins, measurement begins, and the scenario ends.
 const CALLS_AT: u32 = 5;
 const FAULT_AT: u32 = 20;
 const COUNTED_AT: u32 = 30;
@@ -37,7 +37,7 @@ const PATIENCE: Duration = Duration::from_secs(3);
 /// The clusters, and the milliseconds that their distance adds.
 const REGIONS: [(&str, u64); 2] = [("us-east", 0), ("us-west", 40)];
 const PORT: u16 = 8080;
-/// The rows that run at once, which leaves two cores mostly idle.
+/// The number of scenarios that run concurrently. This many leave two cores mostly idle.
 const AT_ONCE: usize = 4;
 
 /// The instances of a region during the fault.
@@ -54,7 +54,8 @@ const WELL: Region = Region { instances: 3, failing_percent: 0, millis: 20, slot
 const BROKEN: Region = Region { failing_percent: 100, ..WELL };
 const FLAKY: Region = Region { failing_percent: 30, ..WELL };
 
-/// Each fault, with the targets: the least percentage of good calls, and the highest of those that go far.
+/// Each fault with its targets: the minimum percentage of good calls, and the maximum percentage of calls to the far
+/// region.
 const ROWS: [(&str, [Region; 2], [usize; 2]); 8] = [
     ("answers 503", [BROKEN, WELL], [98, 100]),
     (
@@ -93,7 +94,7 @@ async fn brownout() -> io::Result<Report> {
     Ok(report)
 }
 
-/// Returns the percentage of good calls, rounded down, and of those that went far, rounded up.
+/// Returns the percentage of good calls, rounded down, and of calls served by the far region, rounded up.
 async fn measure(demo: &Demo, regions: [Region; 2], envoy: Option<&Path>) -> io::Result<[usize; 2]> {
     let (block, began, mut servers) = (Loopback::block(), Instant::now(), JoinSet::new());
     let fresh = || SocketAddr::from((block.fresh(), PORT));
@@ -140,7 +141,8 @@ impl Instance {
         }
     }
 
-    /// A request's number says whether the fault has begun, and whether it fails.
+    /// Serves one connection. The sequence number in a request's path determines whether the fault has begun and
+    /// whether the request fails.
     async fn answer(self: Arc<Self>, stream: TcpStream) -> io::Result<()> {
         let (mut lines, (cluster, distance)) = (BufReader::new(stream).lines(), self.place);
         while let Some(line) = lines.next_line().await? {

@@ -30,14 +30,14 @@ use processor::{Used, memory};
 use tokio::time::sleep;
 use workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, application, call, manifests, sidecar};
 
-/// The hubs are at the first sites.
+/// The number of hubs. They occupy the lowest site numbers.
 const HUBS: u8 = 2;
 
-/// The numbers of guests. All are behind NAT, but for one.
+/// The guest counts to measure. All guests are behind NAT, except the one at [`OPEN_SITE`].
 const GUESTS: [u8; 4] = [1, 3, 10, 100];
 const OPEN_SITE: u8 = HUBS + 2;
 
-/// The guests that join at once.
+/// The number of guests that join concurrently.
 const AT_ONCE: usize = 4;
 
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
@@ -74,7 +74,7 @@ fn site(wan: &RoutedWan, site: u8) -> Cluster {
     cluster
 }
 
-/// Starts the hubs and as many guests as `fleet` lacks.
+/// Starts the hubs if `fleet` is empty, and adds guests until there are `guests`.
 async fn grow(mut fleet: Vec<Cluster>, wan: &RoutedWan, guests: u8) -> Vec<Cluster> {
     if fleet.is_empty() {
         let [mut first, mut second] = [0, 1].map(|number| site(wan, number));
@@ -100,7 +100,7 @@ async fn grow(mut fleet: Vec<Cluster>, wan: &RoutedWan, guests: u8) -> Vec<Clust
     fleet
 }
 
-/// Waits until each gateway takes exactly these for up.
+/// Waits until each gateway reports as many clusters up as `fleet` has and, if `has_quorum`, a registry leader.
 async fn until_whole(fleet: &[Cluster], has_quorum: bool) {
     for cluster in fleet {
         wait_until(&format!("{} to know all others", cluster.name), async || {
@@ -129,7 +129,8 @@ async fn costs(fleet: &[Cluster], wan: &RoutedWan) -> io::Result<Vec<Cost>> {
             .map(|(site, cluster)| Ok((wan.bytes_of(site)?, Used::by([pid(cluster)])?)))
             .collect::<io::Result<Vec<_>>>()
     };
-    // The exports of the last joins have to reach all, which share this machine.
+    // Wait for the newest guests' exports to reach all gateways. The wait grows with the fleet, which shares one
+    // machine.
     sleep(SETTLED_AFTER + Duration::from_millis(500) * fleet.len() as u32).await;
     let before = count()?;
     sleep(Duration::from_secs(MEASURED_SECS.into())).await;

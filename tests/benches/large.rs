@@ -14,12 +14,12 @@ use isthmus_tests::harness::dns::RecordType::A;
 use isthmus_tests::harness::{peak, wait_until};
 use tokio::time::sleep;
 
-/// The manifests in one file. The short form stands for three objects, and a file may have 2,000.
+/// The number of manifests per file. A short-form manifest expands to three objects, and a file may have 2,000 objects.
 const PER_FILE: usize = 500;
 /// Time after which the memory for reading the files has been released.
 const SETTLED_AFTER: Duration = Duration::from_secs(10);
 const SERVICES: usize = 10_000;
-/// The target for a gateway with that many.
+/// The memory target for a gateway with [`SERVICES`] services.
 const MEMORY_MAX: Quantity = Quantity::Bytes(120_000_000);
 
 fn main() -> ExitCode {
@@ -48,7 +48,8 @@ async fn many_services(report: &mut Report) -> io::Result<()> {
     Ok(())
 }
 
-/// Gives a gateway more objects of one namespace than it takes, and then an export of another namespace.
+/// Exceeds a gateway's object limit from one namespace, then measures how long an export in another namespace takes to
+/// apply.
 async fn over_limit(report: &mut Report, name: &str, manifests: impl Iterator<Item = String>) -> io::Result<()> {
     let [mut cluster] = start(["us-east"]).await;
     let (took, most) = peak(pid(&mut cluster)?, async {
@@ -82,7 +83,7 @@ fn write(cluster: &Cluster, manifests: impl Iterator<Item = String>) {
     }
 }
 
-/// All exports have the same instance, so that it is probed once.
+/// Returns the manifest of an exported service. All exports share one instance, so that only one is probed.
 fn export(cluster: &Cluster, name: &str) -> String {
     format!("{{service: shop/{name}, ports: {{http: 9080, grpc: 9090}}, instances: [{}]}}", cluster.host(20))
 }

@@ -1,5 +1,5 @@
-//! Measures how long a change of one cluster's manifests takes to reach a second cluster's DNS and a third cluster's
-//! sidecars, how long a changed rule takes to reach all sidecars of its cluster, and a changed share those of all clusters.
+//! Measures propagation times: of one cluster's manifest change to a second cluster's DNS and a third cluster's
+//! sidecars, of a rule change to all sidecars of its cluster, and of a share change to the sidecars of all clusters.
 //!
 //! A service is exported by renaming a file into us-east's manifests. Until the export arrives, eu-central's DNS
 //! answers NXDOMAIN and the sidecar in us-west answers 404. The time in us-west ends with the complete response from
@@ -80,7 +80,7 @@ async fn propagation() -> io::Result<Report> {
         let begun = Instant::now();
         exporter.export(STEERED, &format!("isthmus.dev/share: \"{share}\""))?;
         let took = share_applied(begun, &demo, cluster).await?;
-        // The first turn exports the service.
+        // Skip the first iteration, which exports the service instead of changing its share.
         seen.share.extend((turn > 0).then_some(took));
     }
     drop(demo);
@@ -216,7 +216,7 @@ async fn rule_applied(begun: Instant, cluster: &ClusterPart, turn: usize) -> io:
     timeout(SHOWN_WITHIN, each).await.map_err(late)
 }
 
-/// Returns the time from `begun` until the sidecars of us-east and us-west all call [`STEERED`] in `cluster`.
+/// Returns the time from `begun` until the sidecars of us-east and us-west all call [`SHARE_SERVICE`] in `cluster`.
 async fn share_applied(begun: Instant, demo: &Demo, cluster: &str) -> io::Result<Duration> {
     let url = format!("http://{STEERED}.shop.svc.clusterset.local:9080/");
     let each = async {

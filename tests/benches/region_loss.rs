@@ -24,7 +24,7 @@ const AFTER: Duration = Duration::from_secs(7);
 const EVENT: Duration = Duration::from_secs(3);
 /// Repetitions of each kind of loss, each in a new federation.
 const ROUNDS: usize = 3;
-/// The target for the slowest request of the event.
+/// The latency target for the slowest request during the loss of the region.
 const SLOWEST: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {

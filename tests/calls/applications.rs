@@ -1,4 +1,5 @@
-//! The application of each machine. It has a port for each service, and enters each call that it executes in the ledger.
+//! The simulated application on each machine. It has a port for each service, and records each executed call in the
+//! ledger.
 
 use std::io;
 use std::sync::Arc;
@@ -26,7 +27,7 @@ pub(super) mod port {
     pub(crate) const FILES: u16 = 7000;
 }
 
-/// The pieces of a file, their length, and the pause after each. A file has no framing: only its stream's end ends it.
+/// The number of pieces in a file, their length, and the pause per piece. A file has no framing: it ends at EOF.
 const PIECES: u8 = 8;
 const PIECE_LEN: usize = 500;
 const PIECE_PAUSE: Duration = Duration::from_millis(150);
@@ -34,9 +35,9 @@ const PIECE_PAUSE: Duration = Duration::from_millis(150);
 /// A fault of an application that still runs.
 #[derive(Clone, Copy, Debug)]
 pub(super) enum Mood {
-    /// It executes nothing until then.
+    /// The application executes no request until this time.
     Hangs(Instant),
-    /// It executes requests, and closes their connections without a response.
+    /// The application executes requests, and closes their connections without a response.
     Closes,
 }
 
@@ -66,7 +67,7 @@ pub(super) async fn read_head(stream: &mut Stream) -> io::Result<String> {
     Ok(head.split(' ').nth(1).expect("two words").to_owned())
 }
 
-/// Answers the calls of one connection. Those on ports for TCP look like requests too.
+/// Answers the calls of one connection. Calls on plain TCP ports are also formatted as HTTP requests.
 async fn answer(world: Arc<World>, host: Host, port: u16, mut stream: Stream) -> io::Result<()> {
     set_incomplete(&stream, port == port::FILES);
     loop {
@@ -96,7 +97,8 @@ async fn answer(world: Arc<World>, host: Host, port: u16, mut stream: Stream) ->
     }
 }
 
-/// An application that ends within a file resets its connection. Any orderly end of half a file is thus a proxy's.
+/// Makes a close reset the connection while a file is incomplete, so that only a proxy can cause a clean EOF in
+/// mid-file.
 pub(super) fn set_incomplete(stream: &Stream, is_incomplete: bool) {
     if let TcpStream::Simulated(socket) = stream.get_ref() {
         socket.set_reset_on_close(is_incomplete);

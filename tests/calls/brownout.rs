@@ -1,5 +1,5 @@
-//! Scenarios in which a cluster is alive and bad. The callers are in `c0`, which is near; all other clusters are far. A seed
-//! chooses the distance, the clusters that have sidecars, and whether a single caller has one.
+//! Scenarios in which a cluster is up but degraded. The callers are in `c0`, the near cluster; all other clusters are
+//! far. A seed chooses the distance, the clusters that have sidecars, and whether a single caller has a sidecar.
 
 mod run;
 
@@ -17,7 +17,7 @@ const NONE: Side = Side { instances: 0, ..WELL };
 const FAILS_ALL: Side = Side { percent: 100, ..WELL };
 const FAILS_SOME: Side = Side { percent: 30, ..WELL };
 const SLOW: Side = Side { millis: 1_000, ..WELL };
-/// They serve 20 and 60 calls a second.
+/// Clusters with a capacity of 20 and 60 calls per second, respectively.
 const OVERLOADED: Side = Side { millis: 150, slots: 1, ..WELL };
 const TIGHT: Side = Side { millis: 50, slots: 1, ..WELL };
 
@@ -49,11 +49,11 @@ fn stating(cluster: usize, settings: ServiceSettings) -> Scenario {
     scenario.all_the_time()
 }
 
-/// At least `good` percent of the calls get a good answer in time, and `far` percent leave the near cluster. Unless servers
-/// close at once, 99 percent arrive: a lost call must not pass for one that stayed.
+/// Asserts that at least `good` percent of the calls succeed in time, and `far` percent leave the near cluster. Unless
+/// servers close at once, 99 percent must reach an application, so that lost calls are not mistaken for local calls.
 fn expect(name: &str, scenario: &Scenario, good: u8, far: &RangeInclusive<u8>, holds: fn(&Results) -> bool) {
     check_seeds(&seeds(1), &format!("sim-brownout {name}"), |seed| {
-        // With one seed for all scenarios, they would all have the same sidecars.
+        // Mix the name into the seed, or all scenarios would have the same sidecar placement.
         let own = name.bytes().map(u64::from).sum::<u64>() << 32 | seed;
         let results = Network::run(own, async |network| scenario.clone().run(network).await);
         println!("{name} {seed}: {results:.1?}");
@@ -76,7 +76,7 @@ macro_rules! scenarios {
     )*};
 }
 
-// Calls leave, and return.
+// Calls fail over from a degraded cluster, and fail back after it recovers.
 scenarios! {
     all_fail: near(FAILS_ALL) => good 98, far 0..=100;
     all_fail_beside_a_small_cluster: between(Side { instances: 6, ..FAILS_ALL }, Side { instances: 2, ..WELL }) => good 98, far 0..=100;
@@ -91,7 +91,7 @@ scenarios! {
     recovery: Scenario { lasts: 10, rate: 20, measured: 50..55, ..near(SLOW) } => good 100, far 0..=0;
 }
 
-// Quick failures attract nothing.
+// Destinations that fail fast attract no extra traffic.
 scenarios! {
     one_instance_answers_429: near(Side { faulty: 1, fault: Fault::Status(429), ..FAILS_ALL }).all_the_time()
         => good 67, far 0..=0, |results| results.ejections == 0;
@@ -100,7 +100,7 @@ scenarios! {
     the_far_cluster_denies: between(SLOW, Side { fault: Fault::Status(403), ..FAILS_ALL }) => good 0, far 0..=5;
 }
 
-// Nothing moves without a gain.
+// Calls do not fail over unless another cluster performs better.
 scenarios! {
     healthy: near(WELL).all_the_time() => good 100, far 0..=0;
     some_fail_everywhere: between(FAILS_SOME, FAILS_SOME) => good 60, far 0..=10;
@@ -118,7 +118,7 @@ fn loses_nothing(results: &Results) -> bool {
     results.good >= results.good_at_home
 }
 
-// No cascade.
+// Failover does not cause a cascading overload.
 scenarios! {
     the_far_cluster_queues: Scenario { far_rate: 40, ..between(SLOW, TIGHT) } => good 50, far 1..=50, loses_nothing;
     the_far_cluster_sheds: Scenario { far_rate: 40, ..between(FAILS_SOME, Side { fault: Fault::Shed, ..TIGHT }) } => good 84, far 1..=70, loses_nothing;
@@ -128,7 +128,7 @@ scenarios! {
         => good 95, far 0..=80, |results| results.swing <= 30.0;
 }
 
-// The operator's word stands.
+// The operator's settings take precedence over brownout failover.
 scenarios! {
     standby_of_a_slow_site: with_standby(SLOW).all_the_time() => good 0, far 0..=0;
     standby_of_a_site_that_fails_some: with_standby(Side { instances: 1, percent: 60, ..WELL }).all_the_time() => good 0, far 0..=0;

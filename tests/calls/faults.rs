@@ -14,7 +14,8 @@ use super::world::{MACHINES, READER, WRITERS, World};
 
 /// The time at which all faults have ended.
 pub(super) const FAULTS_UNTIL: Duration = Duration::from_secs(30);
-/// The durations of faults, in milliseconds: below a doubt, below a grave one, and up to beyond the timeout of a dial.
+/// The fault durations, in milliseconds: shorter than the hedge delay, shorter than a severe stall, and up to longer
+/// than the dial timeout.
 const DURATIONS: [u64; 7] = [200, 600, 1_000, 1_000, 2_000, 4_000, 9_000];
 
 pub(super) async fn run(world: &Arc<World>) {

@@ -54,13 +54,14 @@ const CERTIFIED_FOR: Duration = Duration::from_secs(86_400);
 pub(super) struct Host(pub(super) u8, pub(super) u8);
 
 pub(super) const GATEWAYS: [Host; 4] = [Host(0, 1), Host(1, 1), Host(1, 2), Host(2, 1)];
-/// The hosts from this one on have clients, and those before it applications.
+/// The lowest host number that runs clients. Applications run on lower numbers.
 pub(super) const FIRST_CLIENT: u8 = 31;
 /// The load balancer that the gateways of `c1` have in some runs.
 const BALANCER: Host = Host(1, 100);
 
 impl Host {
-    /// In the range for tests (RFC 2544). For a private caller, a sidecar would look for its kernel's rules.
+    /// Returns the host's address, in the benchmarking range (RFC 2544). A private address would make a sidecar look
+    /// for its kernel's redirection rules.
     pub(super) fn ip(self) -> IpAddr {
         [198, 18, self.0, self.1].into()
     }
@@ -113,7 +114,8 @@ pub(super) fn fixed<T: Send + Sync + 'static>(value: T) -> watch::Receiver<T> {
     receiver
 }
 
-/// All clusters are called all the time.
+/// Returns a direct health stream as the source for every other gateway, as if all clusters were being called
+/// constantly.
 fn watch_closely(registry: &Registry, own: NodeId, dialer: &Dialer) -> BTreeMap<NodeId, Source> {
     let others = registry
         .members()
@@ -122,7 +124,7 @@ fn watch_closely(registry: &Registry, own: NodeId, dialer: &Dialer) -> BTreeMap<
     others.map(|(id, _)| (*id, Source::Stream(Watch { is_close: true, ..Watch::default() }))).collect()
 }
 
-/// The services of a gateway that concern health.
+/// Returns a gateway's gRPC routes for the health and link services.
 pub(super) fn health_routes(
     plane: &DataPlane,
     quotas: Quotas,
@@ -207,7 +209,7 @@ impl Federation {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(view, None, identity, metrics);
         self.running().planes.insert(host, plane.clone());
-        // The access log bypasses the test harness, and would bury the result.
+        // Disable the access log: it bypasses the test harness's output capture, and would bury the result.
         plane.telemetry().follow(Arc::new(Settings { logged: PerSide::both(LogFilter::Off), ..Settings::default() }));
         let reporter = Reporter { address: Some(host.ip()), ..Reporter::default() };
         tokio::spawn(self.pools[usize::from(host.0)].clone().follow(reporter, plane.clone()));
@@ -295,7 +297,8 @@ impl Federation {
         listener.serve(plane, targets, DialedBack { used: mpsc::channel(1).1, stops: fixed(()) }, shutdown).await;
     }
 
-    /// Waits for a gateway of the cluster of `host` that serves, and returns its view. Sidecars prefer different ones.
+    /// Waits for a running gateway in the cluster of `host`, and returns its view. Different sidecars prefer different
+    /// gateways.
     async fn next_view(&self, host: Host) -> Arc<View> {
         loop {
             sleep(VIEW_DELAY).await;

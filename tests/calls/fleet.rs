@@ -42,7 +42,7 @@ type Clusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
 
 const HUBS: NodeId = 2;
 
-/// The time in which all find each other, and that in which their messages are counted.
+/// The time for the gateways to discover each other, and the period in which their messages are counted.
 const SETTLED_AFTER: Duration = Duration::from_secs(30);
 const COUNTED_FOR: Duration = Duration::from_secs(60);
 
@@ -97,7 +97,8 @@ fn found(size: usize) -> (Arc<Registry>, Vec<LiveIdentity>) {
     (Arc::new(registry), identities)
 }
 
-/// Returns the clusters for a view. Their number sets the lifetime of a summary, which passes on the real clock.
+/// Returns the clusters for a view. Their number sets the lifetime of a health summary, which is measured on the real
+/// clock.
 fn clusters_of(registry: &Registry) -> Clusters {
     let cluster = |node: &Node| RemoteCluster {
         name: node.cluster.clone(),
@@ -156,7 +157,8 @@ async fn gateway(
     tokio::join!(watcher.run(paths.sources()), finder.run(), listener.serve(plane, targets, dialed, shutdown));
 }
 
-/// Returns the mean of a guest's messages, and the most connections of one.
+/// Simulates `size` gateways. Returns the mean messages per guest and minute, and the highest connection count of any
+/// guest.
 fn cost_among(size: usize) -> (f64, usize) {
     Network::run(1, async |network| {
         let (registry, identities) = found(size);

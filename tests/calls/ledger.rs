@@ -13,11 +13,11 @@ use super::world::MACHINES;
 
 /// The time for which an instance may get calls after losing its role: two health checks that time out.
 const ROLE_KNOWN_WITHIN: Duration = Duration::from_secs(5);
-/// The time within which a safe call succeeds while it has an intact way.
+/// The time within which a safe call must succeed if it has a fault-free path to an instance.
 const SUCCEEDS_WITHIN: Duration = Duration::from_secs(4);
-/// The time after its last fault from which a host counts as intact.
+/// How long after its last fault a host is considered healthy again.
 pub(super) const RECOVERS_WITHIN: Duration = Duration::from_secs(5);
-/// The time in which pings show a fault.
+/// The time that pings need to detect a fault.
 const NOTICED_WITHIN: Duration = Duration::from_millis(1_100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -46,7 +46,7 @@ impl Kind {
         Self::ToInstance,
     ];
 
-    /// Its method, host and port.
+    /// Returns the method, host and port for this kind of call.
     pub(super) fn request(self) -> (&'static str, &'static str, u16) {
         const KV: &str = "kv.shop.svc.clusterset.local";
         match self {
@@ -97,9 +97,9 @@ pub(super) struct Call {
     pub(super) result: String,
     pub(super) attempts: Option<u64>,
     pub(super) executions: Vec<Execution>,
-    /// The faults of the applications that got it.
+    /// The active faults of the applications that received this call.
     pub(super) moods: Vec<Mood>,
-    /// Whether a stream ended in order, with other bytes than were sent.
+    /// Whether a stream ended with a clean EOF although the received bytes differ from the sent bytes.
     pub(super) is_damaged: bool,
 }
 
@@ -178,8 +178,9 @@ impl Ledger {
             .any(|(since, roles)| *since <= execution.at && roles.allow(call.kind, execution.host))
     }
 
-    /// After the recovery, every call must succeed. Before, a safe one must if a gateway and an instance are intact. The
-    /// manual names the exceptions: a call is repeated only once, and waits for an application that hangs.
+    /// Whether `call` is required to succeed. After the recovery, every call is. Before it, a GET is if a gateway and
+    /// an instance are healthy, with the manual's exceptions: a call is retried only once, and waits for a hung
+    /// application.
     fn must_succeed(&self, call: &Call) -> bool {
         if call.kind != Kind::Get {
             return call.began > FAULTS_UNTIL + RECOVERS_WITHIN;
@@ -189,7 +190,7 @@ impl Ledger {
         let is_intact =
             |host: &Host| !faults().any(|fault| fault.host == *host && fault.during.end + RECOVERS_WITHIN > call.began);
         let has_gateway = |cluster| GATEWAYS.iter().any(|gateway| gateway.0 == cluster && is_intact(gateway));
-        // The caller's gateway says which clusters can be reached.
+        // The caller's own gateway must be healthy too, because it reports which clusters are reachable.
         let has_way =
             has_gateway(0) && self.roles[0].1.members.iter().any(|host| is_intact(host) && has_gateway(host.0));
         let surprises =

@@ -22,7 +22,7 @@ use ledger::Ledger;
 use network::Network;
 use world::World;
 
-/// The seeds of `cargo test`.
+/// The number of seeds that `cargo test` runs by default.
 const SEEDS: u64 = 4;
 
 thread_local! {
@@ -40,13 +40,13 @@ fn run(seed: u64) -> Ledger {
     })
 }
 
-/// `SIM_SEED` selects one seed, and `SIM_SEEDS` runs so many.
+/// Returns the seeds to run: `SIM_SEED` selects a single seed, and `SIM_SEEDS` sets their number.
 fn seeds(default: u64) -> Range<u64> {
     let number = |name| std::env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
     number("SIM_SEED").map_or(0..number("SIM_SEEDS").unwrap_or(default), |seed| seed..seed + 1)
 }
 
-/// Checks the seeds on all cores. `recipe` repeats one.
+/// Checks the seeds on all cores. `recipe` is the `just` recipe that reruns a failed seed.
 fn check_seeds(seeds: &Range<u64>, recipe: &str, check: impl Fn(u64) -> Result<(), String> + Sync) {
     let next = AtomicU64::new(seeds.start);
     let report = std::panic::take_hook();

@@ -30,10 +30,11 @@ pub(super) type Pid = usize;
 
 struct Process {
     host: IpAddr,
-    /// Until then it reads and sends nothing, while its kernel accepts connections. Its timers go on.
+    /// Until this time the process reads and sends nothing. Its kernel still accepts connections, and its timers still
+    /// run.
     frozen_until: Instant,
     killed: CancellationToken,
-    /// The writes that it has sent and received.
+    /// The number of writes that the process has sent and received.
     messages: usize,
 }
 
@@ -41,7 +42,7 @@ struct Process {
 #[derive(Clone, Copy)]
 pub(super) struct Outage {
     pub(super) until: Instant,
-    /// Whether packets are dropped, so that their sender has to repeat them. Otherwise they wait on the way.
+    /// Whether packets are dropped and must be retransmitted. Otherwise they are only delayed.
     pub(super) drops: bool,
 }
 
@@ -54,7 +55,7 @@ enum Segment {
 /// One end of a connection. Its peer has the same number, with the lowest bit flipped.
 struct End {
     process: Pid,
-    /// The segments on their way here, each with its arrival, and whether its sender still has to repeat it.
+    /// The segments in flight to this end, each with its arrival time and whether it still needs a retransmission.
     incoming: VecDeque<(Instant, Segment, bool)>,
     reader: Option<Waker>,
     resets_on_close: bool,
@@ -74,7 +75,8 @@ struct State {
     /// The ends that are open.
     ends: BTreeMap<u64, End>,
     connections: u64,
-    /// A token for each task, which each of its sockets to a gateway holds.
+    /// A token per task. Each of the task's sockets to a gateway holds a clone, so the reference count gives their
+    /// number.
     sockets: HashMap<Id, Arc<()>>,
     most_sockets: usize,
 }
@@ -83,7 +85,7 @@ struct State {
 pub(super) struct Network(Arc<Mutex<State>>);
 
 impl Network {
-    /// Runs `life` on a paused clock, with a new network. All chance derives from `seed`.
+    /// Runs `scenario` on a paused clock, with a new network. All randomness derives from `seed`.
     pub(super) fn run<T>(seed: u64, life: impl AsyncFnOnce(Self) -> T) -> T {
         let mut chance = StdRng::seed_from_u64(seed);
         let distance = Duration::from_millis(chance.gen_range(2..60));
@@ -178,7 +180,7 @@ impl Network {
         }
     }
 
-    /// Makes `address` a load balancer's, which leaves out only backends that do not listen.
+    /// Puts a load balancer at `address`. It skips only backends that are not listening.
     pub(super) fn balance(&self, address: SocketAddr, backends: Vec<SocketAddr>) {
         self.lock().balancers.insert(address, backends);
     }
@@ -259,7 +261,7 @@ impl State {
         self.outages.get(&way).copied().filter(|outage| outage.until > Instant::now())
     }
 
-    /// Each cluster has a /24.
+    /// Returns the one-way delay between two hosts. Hosts in the same /24 are in the same cluster.
     fn delay(&self, way: (IpAddr, IpAddr)) -> Duration {
         match way {
             (from, to) if from == to => Duration::ZERO,

@@ -24,7 +24,8 @@ use super::ledger::{Ledger, Roles};
 use super::network::Network;
 
 pub(super) const MACHINES: [Host; 4] = [Host(0, 21), Host(1, 21), Host(1, 22), Host(2, 21)];
-/// The hosts of the clients. The reader has a sidecar to itself, whose retries are therefore those of its one call.
+/// The hosts of the clients. The reader has its own sidecar, so that sidecar's retries all belong to the reader's
+/// current call.
 pub(super) const WRITERS: Host = Host(0, 31);
 pub(super) const READER: Host = Host(0, 32);
 

@@ -77,7 +77,7 @@ async fn clients_that_do_not_read_stall_nobody_else() {
     assert!(open >= STALLED as i64, "they were answered only after stalled clients had timed out: {open} are left");
 }
 
-/// A client of HTTP/2 reads its connection whatever becomes of its streams: one that does not answers no ping either.
+/// An HTTP/2 client must keep reading its connection even if its streams are blocked, or it cannot answer pings.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
 async fn a_client_of_http2_that_reads_nothing_is_given_up() {

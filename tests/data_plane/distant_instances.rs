@@ -169,7 +169,8 @@ async fn turning_gateway(west: &[Workload], turn: impl Fn(&str) -> Option<Socket
         while let Ok((mut client, _)) = listener.accept().await {
             let hello = Preface::new(&mut client, HANG_GUARD).client_hello().await.expect("TLS");
             let upstream = TcpStream::connect(turn(&hello.sni).unwrap_or(usual)).await.expect("connected");
-            // The gateways' own relay: it delivers a refusal even if a write to the refusing side has failed.
+            // Use the gateways' relay function, which delivers a refusal even if a write to the refusing side has
+            // failed.
             tokio::spawn(async move { relay(client.into(), hello.bytes, upstream.into(), &metrics()).await });
         }
     });
@@ -209,7 +210,7 @@ async fn a_caller_with_one_session_leaves_a_sidecar_that_stands_still() {
                 false => drop(instance(&request(east.address, "GET", "/", "", "").await)),
             }
         };
-        // Far below the silence that ends a session.
+        // This timeout is far shorter than the ping timeout that fails a session.
         timeout(Duration::from_secs(5), call)
             .await
             .unwrap_or_else(|_| panic!("it waits for the frozen one; tunnel: {is_tunnel}"));

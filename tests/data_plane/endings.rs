@@ -1,4 +1,4 @@
-//! Failures that neither refuse a connection nor answer with 5xx: instances that hang, and the ways in which gRPC ends.
+//! Failures that neither refuse a connection nor answer with 5xx: hung instances, and gRPC statuses and stream endings.
 
 use std::net::SocketAddr;
 use std::time::Duration;
@@ -46,7 +46,7 @@ impl Sites {
         Self { caller, _instances: [near, far], federation }
     }
 
-    /// Both instances are in other clusters. The switch freezes the gateway of the nearer one.
+    /// Puts both instances in other clusters. The returned sender freezes the nearer cluster's gateway.
     async fn remote(near: SocketAddr, far: SocketAddr) -> (Self, watch::Sender<bool>) {
         let federation = Federation::found(&["us-east", "us-north", "us-west"]);
         let near = federation.workload("us-north", near, near).await;
@@ -76,7 +76,7 @@ impl Sites {
     }
 }
 
-/// Asserts that at most five calls in a row are given up, and at most two of the next twenty.
+/// Asserts that the first call times out, and that after five calls at most two of the next twenty do.
 async fn assert_moves(call: impl AsyncFn()) {
     let mut answered = Vec::new();
     while answered.len() < 25 {
@@ -113,13 +113,13 @@ async fn impatient_requests_leave_an_instance_that_hangs() {
     assert_eq!(sites.ejections(), 1);
 }
 
-/// Longer than the silence after which an instance is suspected.
+/// The duration of a partition: longer than an instance may be unresponsive before it is suspected of hanging.
 const PARTITION: Duration = Duration::from_secs(4);
 
 #[tokio::test(start_paused = true)]
 async fn requests_that_are_lost_on_the_way_cause_no_ejection() {
     pace_clock();
-    // The client gives up before the session is in doubt, or a hedge wins.
+    // Two cases: the client times out before the stall is detected, or a hedged attempt wins.
     for (patience, is_answered) in [(PATIENCE / 5, false), (PATIENCE, true)] {
         let (sites, freeze) = Sites::remote(app("north").await, app("west").await).await;
         let call = async || get(sites.caller.address, "/").await;
@@ -154,7 +154,7 @@ async fn requests_that_time_out_on_a_silent_session_cause_no_ejection() {
 #[tokio::test(start_paused = true)]
 async fn bytes_that_are_lost_on_the_way_cause_no_ejection() {
     pace_clock();
-    // A late echo would end a suspicion before the test sees it.
+    // The near instance never answers: a late echo would clear a suspected hang before the test could observe it.
     let (mute, _held) = frozen().await;
     let (sites, freeze) = Sites::remote(mute, echo().await).await;
     let open = join_all((0..5).map(|_| sites.connect())).await;

@@ -255,7 +255,7 @@ pub(crate) struct Outbound {
 }
 
 impl Outbound {
-    /// Makes `rule` the only one of the ingress.
+    /// Replaces all ingress rules with `rule`.
     pub(crate) fn route_ingress(&self, rule: Rule) {
         let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
         let route = HttpRoute { parents, rules: Arc::from([rule]), ..HttpRoute::default() };

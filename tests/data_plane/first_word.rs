@@ -24,7 +24,7 @@ use crate::federation::{
 
 /// The preface and settings of a data plane are shorter than this, and with a request they are longer.
 const REQUEST_LEN_MIN: usize = 100;
-/// Long against the ticks of the paused clock, so that round trips can be counted.
+/// The simulated round trip. It is much longer than a tick of the paused clock, so that round trips can be counted.
 const ROUND_TRIP: Duration = Duration::from_millis(400);
 
 #[tokio::test(start_paused = true)]
@@ -92,7 +92,7 @@ pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move {
         while let Ok((stream, _)) = listener.accept().await {
-            // As data planes do. A reset discards the bytes that Nagle's algorithm still holds back.
+            // Set `TCP_NODELAY` as data planes do: a reset would discard bytes that Nagle's algorithm still holds back.
             stream.set_nodelay(true).expect("set");
             let handshake = acceptor.accept(stream);
             tokio::spawn(async move {
@@ -100,7 +100,7 @@ pub(crate) async fn turning(federation: &Federation, turn: Turn) -> SocketAddr {
                 if let Turn::Away = turn {
                     return session.shutdown().await.expect("written");
                 }
-                // Anything sent earlier would keep the request from going out.
+                // Read the request first: anything sent earlier would stop the client from sending it.
                 let mut read = Vec::new();
                 while read.len() < REQUEST_LEN_MIN && matches!(session.read_buf(&mut read).await, Ok(1..)) {}
                 match turn {

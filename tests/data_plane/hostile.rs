@@ -18,7 +18,7 @@ async fn nothing_but_the_federation_is_proxied() {
     let federation = Federation::found(&["us-east"]);
     let east = federation.outbound("us-east", reviews(vec![], vec![])).await;
     let secret = app("secret").await;
-    // Only names of the test's own listener, because a broken guard would connect.
+    // Target only the test's own listener, because the proxy would really connect if its check were broken.
     for host in ["127.0.0.1", "localhost", "[::ffff:127.0.0.1]"].map(|host| format!("{host}:{}", secret.port())) {
         for text in [
             format!("CONNECT {host} HTTP/1.1\r\nHost: {host}\r\n\r\n"),

@@ -23,10 +23,12 @@ use tokio::time::timeout;
 use crate::federation::{Federation, HOST, HTTP, TCP, service, status};
 use crate::surfaces::{BALANCERS_HEADER, BYSTANDER, Bystander, CLIENTS, SESSIONS, SNI, Surfaces, Way, authority};
 
-/// The time on the paused clock within which bad input is refused. Later, a timeout could pass for the refusal.
+/// The deadline on the paused clock for refusing bad input. With a longer one, a timeout could be mistaken for the
+/// refusal.
 const REFUSED_WITHIN: Duration = Duration::from_secs(10);
 
-/// More than a server accepts as a head: it closes with data unread, so its response may be lost.
+/// A length above the server's limit for a request head. The server closes with data unread, so its response may be
+/// lost.
 const TOO_LARGE: usize = 64 * 1024;
 
 /// Writes everything and reads to the end of the connection.

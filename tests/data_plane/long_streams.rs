@@ -61,7 +61,8 @@ impl Call {
         usize::try_from(self.east.plane.metrics().tunnels.get()).expect("not negative")
     }
 
-    /// A stall of the machine may add a session.
+    /// Waits until there are `count` sessions. One more is tolerated, because a stall of the test machine may add a
+    /// session.
     async fn has_sessions(&self, count: usize) {
         let reached = async {
             while !(count..=count + 1).contains(&self.sessions()) {

@@ -1,4 +1,4 @@
-//! Suspicion steers, and only certainty fails: an overdue attempt makes a request try another way as well.
+//! Hedging: an overdue attempt makes a request try another destination as well, but does not fail the request.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -25,7 +25,7 @@ use crate::framing::{FINE, ways};
 struct Regions {
     east: Outbound,
     freeze: watch::Sender<bool>,
-    /// The requests that the applications have got.
+    /// The number of requests that each application has received.
     near: watch::Receiver<usize>,
     far: watch::Receiver<usize>,
     _workloads: [Workload; 2],
@@ -106,7 +106,7 @@ async fn a_write_is_not_hedged_and_a_read_only_within_its_limits() {
 async fn a_put_is_repeated_only_if_the_application_itself_has_closed_the_connection() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
-    // Beside a sidecar, only the application can reset a connection.
+    // Behind a sidecar, a reset can only come from the application, so the PUT is retried there too.
     for (is_reset, expected) in [(false, ["200", "200"]), (true, ["200", "502"])] {
         let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
         let ways = ways(&federation, listener.local_addr().expect("bound")).await;
@@ -183,7 +183,7 @@ async fn a_handshake_that_the_server_has_given_up_carries_no_request() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
-    // It passes each ClientHello on, and holds back the answers.
+    // The frozen gateway forwards each ClientHello, and holds back the replies.
     let (late, freeze) = gateway(west.address).await;
     freeze.send_replace(true);
     let east = federation.outbound("us-east", reviews(vec![], vec![remote("us-west", OtherRegion, late)])).await;

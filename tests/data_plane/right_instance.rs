@@ -1,4 +1,4 @@
-//! A call reaches an instance that its name means at that moment.
+//! A call reaches only an instance that currently belongs to the called name.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -76,7 +76,7 @@ async fn an_invalid_backend_is_500_and_one_without_instances_503() {
     }
 }
 
-/// Behind whatever leads here, a client may have called any port; where this listens is known.
+/// Behind a load balancer or proxy, a client may have called any port; only the listener's own port is known.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_redirect_uses_its_own_port_or_the_called_one() {
     let federation = Federation::found(&["us-east"]);

@@ -21,12 +21,13 @@ use crate::federation::{
     splicing_gateway, unsaid,
 };
 
-/// The time on the paused clock within which an end sees what the other has done. After 10 s, a timeout would end it too.
+/// The deadline on the paused clock for one end to observe the other's action. After 10 s, a timeout would close the
+/// connection anyway.
 const SEEN_WITHIN: Duration = Duration::from_secs(8);
-/// More bytes than all buffers on the way hold.
+/// A payload length that exceeds all buffers on the path.
 const LONG: usize = 48 << 20;
 
-/// The ways from a client to a server.
+/// The paths from a client to a server.
 #[derive(Clone, Copy, Debug)]
 enum Way {
     WithoutMesh,
@@ -91,7 +92,7 @@ impl Line {
     }
 }
 
-/// The number of bytes that `end` reads, and what follows them.
+/// Reads from `end` until EOF, an error or a timeout. Returns the byte count and that outcome as text.
 async fn reads(end: &mut TcpStream) -> String {
     let (mut count, mut space) = (0, vec![0; 1 << 16]);
     loop {
@@ -104,7 +105,7 @@ async fn reads(end: &mut TcpStream) -> String {
     }
 }
 
-/// Whether the small writes of `end` begin to fail.
+/// Writes single bytes to `end`, and returns as text whether the writes begin to fail.
 async fn writes(end: &mut TcpStream) -> &'static str {
     let writing = async {
         while end.write_u8(0).await.is_ok() {
@@ -114,7 +115,7 @@ async fn writes(end: &mut TcpStream) -> &'static str {
     if timeout(SEEN_WITHIN, writing).await.is_ok() { "writes fail" } else { "writes go on" }
 }
 
-/// The things that one end does.
+/// An action that one end performs on its connection.
 #[derive(Clone, Copy, Debug)]
 enum Act {
     Close,
@@ -127,7 +128,7 @@ enum Act {
     Stall,
 }
 
-/// Has `actor` act, and returns what `other` sees.
+/// Performs `act` on `actor`, and returns a description of the effect on `other`.
 async fn observe(act: Act, mut actor: TcpStream, mut other: TcpStream) -> io::Result<String> {
     let reset = |end: TcpStream| socket2::SockRef::from(&end).set_linger(Some(Duration::ZERO));
     Ok(match act {
@@ -228,7 +229,8 @@ async fn a_connection_without_a_word_arrives_and_a_refused_one_is_reset() {
 
 /// The seconds until the keepalive probe of the socket from `local` to `peer`, if it has that timer (proc_net(5)).
 async fn next_probe(local: SocketAddr, peer: SocketAddr) -> Option<u64> {
-    // The timer for retransmissions hides it until all data is acknowledged.
+    // Wait until all data is acknowledged: until then, the table shows the retransmission timer instead of the
+    // keepalive timer.
     sleep(Duration::from_millis(500)).await;
     let (ends, table) =
         (format!(":{:04X} 0100007F:{:04X} ", local.port(), peer.port()), std::fs::read_to_string("/proc/net/tcp"));

@@ -10,7 +10,8 @@ use crate::recovery::reports;
 use crate::takeover::{keepers, take_over};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call};
 
-/// A running founder, and another cluster. The founder's file `offset` is the clock of both.
+/// Returns a running founder and a cluster that has not joined. The founder's `offset` file sets the fake clock of
+/// both.
 async fn with_clock(offset: &str, extra: &str) -> [Cluster; 2] {
     let mut clusters = [Cluster::new("us-east", &format!("found: true\n{extra}")), Cluster::new("shop", "")];
     let file = clusters[0].path("offset");
@@ -20,7 +21,7 @@ async fn with_clock(offset: &str, extra: &str) -> [Cluster; 2] {
     clusters
 }
 
-/// Waits until `cluster` can write to the registry that `other` has.
+/// Waits until `cluster` has the same registry revision as `other`, and checks that it can write.
 async fn takes_part(cluster: &Cluster, other: &Cluster) {
     wait_until(&format!("{} to take part", cluster.name), async || {
         let Some(status) = cluster.admin("/v1/status").await else { return false };

@@ -7,8 +7,8 @@ use tokio::process::Command;
 
 use crate::federation::{Cluster, binary, start};
 
-/// Runs the commands of `printed` in a shell, and returns their number. They are in backticks, or end their line. Those with
-/// a placeholder in capitals are left out.
+/// Runs the commands found in `printed` in a shell, and returns their number. A command is in backticks or at the end
+/// of a line. Commands with an uppercase placeholder are skipped.
 pub(crate) async fn paste(printed: &str, directory: &Path, environment: &[(&str, &str)]) -> usize {
     let last = printed.lines().filter_map(|line| line.rsplit(": ").next()).map(str::trim);
     let commands = printed.split('`').skip(1).step_by(2).chain(last.filter(|text| !text.contains('`')));
@@ -25,7 +25,7 @@ pub(crate) async fn paste(printed: &str, directory: &Path, environment: &[(&str,
 }
 
 impl Cluster {
-    /// All that a command prints for a person who gives `--admin`, whether or not it succeeds.
+    /// Runs `command` with `--admin`, and returns its stdout and stderr, whether or not it succeeds.
     pub(crate) async fn printed(&self, command: &str) -> String {
         let args = ["--admin", "unix:data/admin.sock"].into_iter().chain(command.split(' '));
         let output = Command::new(binary()).args(args).current_dir(self.directory()).output().await.expect("it runs");

@@ -205,7 +205,7 @@ async fn settled_alone(cluster: &Cluster) {
 async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backup() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let (key, recipient) = keygen(&east, "backup.key").await;
-    // A cluster that is no keeper has no root to save.
+    // A cluster that is not a keeper has no root key to back up.
     east.ask(["cluster", "set-role", "us-west", "voter"]).await;
     west.join_token("us-west").await;
     keepers(&west, 1).await;

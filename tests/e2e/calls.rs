@@ -108,7 +108,7 @@ async fn private_services_stay_private(east: &Cluster, west: &Cluster, client: &
 
 /// Neither listener is an open proxy, least of all to the machine itself.
 async fn only_the_federation_is_proxied(east: &Cluster, client: &Client) {
-    // Only the test's own listeners, because a broken guard would connect.
+    // Target only the test's own listeners, because the proxy would really connect if its check were broken.
     let local = std::net::TcpListener::bind("127.0.0.1:0").expect("bound");
     let local = local.local_addr().expect("bound");
     let targets = [east.at(port::ADMIN).to_string(), local.to_string(), format!("localhost:{}", local.port())];

@@ -48,11 +48,12 @@ impl Federation {
     }
 }
 
-/// Sets the clock in the file `offset` of `cluster` to this distance from the real one, such as `+30h`. Returns when every process can have read it.
+/// Sets the fake clock of `cluster` to `offset` from real time, such as `+30h`. Returns once every process has had time
+/// to read it.
 pub(crate) async fn set_clock(cluster: &Cluster, offset: &str) {
     fs::write(cluster.path("offset.new"), offset).expect("written");
     fs::rename(cluster.path("offset.new"), cluster.path("offset")).expect("renamed");
-    // The library reads the file once a second, and shows nowhere that it has.
+    // libfaketime rereads the file once a second, and gives no signal to wait for.
     tokio::time::sleep(Duration::from_secs(2)).await;
 }
 

@@ -286,7 +286,7 @@ async fn redeem(contact: &Cluster, config: Arc<ClientConfig>) -> Refusal {
     serde_json::from_slice(&refusal).expect("a refusal")
 }
 
-/// Proposes to the leader, with the signature of the gateway of `robbed`.
+/// Proposes `command` to the leader, signed with the gateway key of the `compromised` cluster.
 async fn propose(robbed: &Cluster, channel: &Channel, command: &Command) -> Result<(), Refusal> {
     static NUMBER: AtomicU64 = AtomicU64::new(1_000);
     let command = serde_json::to_vec(command).expect("serializable");

@@ -1,4 +1,4 @@
-//! Clusters that are rebuilt from the same files, and lists that a configuration declares.
+//! Rejoining of rebuilt clusters with a credential, and the `declare` section of the gateway's configuration.
 
 use std::fs;
 
@@ -9,7 +9,8 @@ use crate::federation::{Cluster, DOMAIN, port, settled, text};
 use crate::recovery::reports;
 use crate::takeover::keepers;
 
-/// Creates a credential at `administrator`, as a file of `cluster`. Returns its entry.
+/// Creates a credential at `administrator`, writes it to the directory of `cluster`, and returns its entry for
+/// `declare`.
 async fn credential(administrator: &Cluster, cluster: &Cluster, options: &[&str]) -> Value {
     let file = cluster.path("credential").display().to_string();
     let create = ["credential", "create", cluster.name, "--silence", "5s", "--out", &file];
@@ -21,7 +22,7 @@ fn configure(cluster: &Cluster, peer: &Cluster, extra: &str) {
     fs::write(cluster.path("gateway.yaml"), cluster.config(DOMAIN, cluster.name, &extra)).expect("written");
 }
 
-/// Loses the gateway with its disk.
+/// Kills the gateway and deletes its data directory.
 async fn lose(cluster: &mut Cluster) {
     cluster.crash().await;
     fs::remove_dir_all(cluster.path("data")).expect("removed");
@@ -54,7 +55,7 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
     assert_eq!(entry(&east, "us-west").await["role"], "guest");
     west.refuses(["export-rule", "create", "shop", "us-west"], "may do this only to itself").await;
 
-    // A second holder of the credential gets nothing while the cluster answers.
+    // A second holder of the credential cannot join while the original cluster is up.
     let mut rebuilt = Cluster::new("us-west", "");
     fs::copy(west.path("credential"), rebuilt.path("credential")).expect("copied");
     configure(&rebuilt, &east, "");
@@ -67,7 +68,7 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
     wait_until("the new gateway to be listed", is_replaced).await;
     assert_eq!(entry(&east, "us-west").await["gateways"].as_array().map(Vec::len), Some(1));
 
-    // A fence holds, also when the declaration is applied again.
+    // The fence stays in effect even after a restart reapplies the declared credential.
     east.ask(["cluster", "fence", "us-west", "--reason", "stolen"]).await;
     east.restart().await;
     lose(&mut rebuilt).await;
@@ -93,7 +94,7 @@ async fn a_rebuilt_founder_does_not_found_again_and_waits_for_a_takeover() {
     keepers(&west, 2).await;
     let root = text(&west.ask(["ca", "show"]).await["roots"][0]["key"]);
 
-    // A declared list is restored after a command.
+    // A declared export rule is restored after a CLI command deletes it.
     west.ask(["export-rule", "delete", "shop/cards"]).await;
     let has_rule = async || west.ask(["export-rule", "list"]).await["rules"][0]["scope"] == "shop/cards";
     wait_until("the declared rule", has_rule).await;

@@ -1,4 +1,5 @@
-//! The needs of stretched databases: every instance by its name, and connections that outlive a gateway and end with their instance.
+//! Tests for multi-cluster databases: each instance is reachable by name, and connections survive a gateway restart but
+//! close with their instance.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -27,7 +28,7 @@ impl Conversation {
         Self(lines)
     }
 
-    /// Whether a line comes back.
+    /// Sends a line, and returns whether it is echoed.
     pub(crate) async fn goes_on(&mut self) -> bool {
         let sent = self.0.get_mut().write_all(b"again\n").await;
         sent.is_ok() && matches!(timeout(HANG_GUARD, self.0.next_line()).await, Ok(Ok(Some(line))) if line == "again")
@@ -48,7 +49,8 @@ fn instance(number: usize) -> String {
     format!("db-{number}.us-west.{}", host("db"))
 }
 
-/// Waits until the name of an instance leads to `application`, by DNS and through the forward proxy. Returns its address.
+/// Waits until the name of instance `number` reaches `application`, by DNS and through the forward proxy. Returns the
+/// address from DNS.
 async fn leads_to(cluster: &Cluster, number: usize, application: &str) -> IpAddr {
     let name = instance(number);
     wait_for(&format!("{name} to be {application}"), async || {
@@ -146,7 +148,7 @@ async fn a_database_is_reached_while_its_exporter_is_dead() {
     let _db = Workload::run(&west, "app", 20, Mesh::None, Offer::Private).await;
     let service = |name, ports| format!("service: shop/{name}\nports: {{{ports}}}\ninstances: [{}]\n", west.host(20));
     let db = service("db", format!("postgresql: {TCP}, http-metrics: 9187"));
-    // The second service shows when the probe has failed.
+    // The `exporter` service has only the metrics port, so its instance count shows when that port's probe has failed.
     west.write("db.yaml", &format!("{db}---\n{}", service("exporter", "http: 9187".to_owned())));
     west.sees("exporter", "us-west", 0).await;
     east.sees("exporter", "us-west", 0).await;

@@ -1,6 +1,7 @@
-//! Slow is not dead: calls, joins and the registry over lines that are long, full, lossy or narrow.
+//! Calls, joins and the registry keep working over links with high latency, full queues, packet loss or low bandwidth.
 //!
-//! The lines carry packets between network namespaces, so each test runs on one thread, which is in one of them.
+//! The emulated links connect network namespaces, so each test runs on a single thread that has entered one of the
+//! namespaces.
 
 use std::io;
 use std::path::Path;
@@ -16,14 +17,15 @@ const WAYS: [Way; 2] = [Way::Sidecars, Way::Gateways];
 const NEAR: Conditions = Conditions::millis(2);
 const INTERVAL: Duration = Duration::from_millis(100);
 
-/// Two clusters that have joined over a fast line, with so many services for each way.
+/// Returns two clusters joined over a fast link, with `services` services each for the sidecar path and the gateway
+/// path.
 async fn pair(services: usize) -> Pair {
     let mut pair = Pair::enter(Path::new(binary())).expect("network namespaces");
     pair.start(NEAR, services).await.expect("started");
     pair
 }
 
-/// The routes of both ways to the services with these numbers.
+/// Returns the routes through sidecars and through gateways to the services with these numbers.
 async fn routes(pair: &Pair, numbers: impl Iterator<Item = usize>) -> Vec<Route> {
     let mut routes = Vec::new();
     for number in numbers {
@@ -47,7 +49,7 @@ fn none_fails(routes: &[Route], count: u32) {
     assert!(failed.is_empty(), "{} of {} failed, first: {}", failed.len(), results.len(), failed[0]);
 }
 
-/// Each time on sessions from before, and on new ones.
+/// Each link condition is tested with both existing and new sessions.
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, TUN"]
 async fn no_request_fails_behind_a_full_queue_or_at_a_round_trip_of_800_ms() {
@@ -75,7 +77,7 @@ async fn no_first_call_fails_at_five_percent_loss() {
     }
 }
 
-/// For longer than a peer within a cluster may take nothing.
+/// The downloads last longer than the timeout for a peer in the same cluster that reads nothing.
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, TUN"]
 async fn downloads_that_share_a_narrow_line_are_not_cut() {

@@ -7,7 +7,7 @@ use crate::workload::{Client, Workload, answers_from};
 
 /// Requests per second.
 const RATE: u32 = 130;
-/// Requests in a row that show where traffic goes.
+/// The number of consecutive requests sampled to see where traffic goes.
 const SOME: usize = 60;
 
 fn nothing_failed(report: &Report, what: &str) {

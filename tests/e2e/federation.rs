@@ -189,7 +189,7 @@ impl Cluster {
         self.gateway = None;
     }
 
-    /// Waits for the end of a gateway that is stopping, and asserts that it did not use up its time for draining.
+    /// Waits for a stopping gateway to exit, and asserts that it did not reach its drain timeout.
     pub(crate) async fn drained(&mut self) {
         let (status, log) = (self.process().wait().await, self.process().stderr());
         assert!(status.success() && !log.contains("requests that are still open are dropped"), "{log}");
@@ -220,7 +220,7 @@ impl Cluster {
         .await;
     }
 
-    /// Whether the gateway has exited by itself. Its status stays to be collected.
+    /// Whether the gateway has exited by itself. Does not reap the process.
     fn has_exited(&self) -> bool {
         let pid = self.gateway.as_ref().and_then(|gateway| Pid::from_raw(gateway.pid()?.cast_signed()));
         let options = WaitIdOptions::EXITED | WaitIdOptions::NOHANG | WaitIdOptions::NOWAIT;
@@ -242,14 +242,14 @@ impl Cluster {
         serde_json::from_slice(&output.stdout).expect("JSON")
     }
 
-    /// Asserts that a command fails, with this in its message.
+    /// Asserts that a CLI command fails with `reason` in its stderr.
     pub(crate) async fn refuses<'a>(&self, args: impl IntoIterator<Item = &'a str>, reason: &str) {
         let output = self.cli(args).await;
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && message.contains(reason), "{}: {message}", self.name);
     }
 
-    /// Waits until the federation survives this, as `isthmus status` puts it, and there are no problems.
+    /// Waits until the `survives` field of `isthmus status` equals `line` and there are no problems.
     pub(crate) async fn survives(&self, line: &str) {
         let says = |status: Value| status["survives"] == line && status["problems"] == 0;
         wait_until(&format!("{} to survive {line}", self.name), async || {
@@ -258,7 +258,7 @@ impl Cluster {
         .await;
     }
 
-    /// Has `other` join with a token that has these options.
+    /// Creates a join token with `options`, starts `other` with it, and waits until `other` is ready.
     pub(crate) async fn admit(&self, other: &mut Self, options: &[&str]) {
         let token = self.ask([&["token", "create"], options].concat()).await;
         other.start(Some(&text(&token["token"])));
@@ -378,7 +378,7 @@ pub(crate) async fn settled(cluster: &Cluster, clusters: usize) {
         let Some(status) = cluster.admin("/v1/status").await else { return false };
         let [voters, learners] =
             ["voters", "learners"].map(|list| status["registry"][list].as_array().map_or(0, Vec::len));
-        // An even number of voters tolerates no more failures than one less.
+        // Expect an odd number of voters: an even number tolerates no more failures than one voter fewer.
         let possible = clusters.max((voters + learners).min(3));
         status["clusters"]["up"] == clusters
             && voters == possible - (possible + 1) % 2

@@ -1,4 +1,4 @@
-//! A reader of the manual, who pastes its commands into a shell; and the guide to the demo.
+//! Runs the shell commands from pages of the manual, and tests the demo guide with them.
 
 use std::path::Path;
 use std::process::Stdio;
@@ -16,13 +16,13 @@ pub(crate) struct Reader {
     pub(crate) unread: Vec<&'static str>,
 }
 
-/// Returns the blocks of a page that begin with this fence.
+/// Returns the Markdown code blocks of `page` that open with `fence`.
 pub(crate) fn blocks(page: &'static str, fence: &'static str) -> impl Iterator<Item = &'static str> {
     page.split(fence).skip(1).filter_map(|block| block.strip_prefix('\n')?.split("```").next())
 }
 
 impl Reader {
-    /// A reader of `pages`, who has `programs` too.
+    /// Creates a shell for the commands in `pages`, with `programs` added to its path.
     pub(crate) fn new(pages: &[&'static str], programs: &[&Path]) -> Self {
         let programs = programs.iter().copied().chain([Path::new(binary())]);
         let folders = programs.filter_map(|program| program.parent()?.to_str());
@@ -47,7 +47,7 @@ impl Reader {
         said
     }
 
-    /// Takes the first unread block that has this text.
+    /// Removes and returns the first pending block that contains `text`.
     pub(crate) fn block(&mut self, text: &str) -> &'static str {
         self.unread.remove(self.unread.iter().position(|block| block.contains(text)).expect(text))
     }
@@ -57,8 +57,8 @@ impl Reader {
 #[ignore = "needs curl, dig"]
 async fn the_guide_to_the_demo_ends_with_a_call_that_fails_over() {
     let mut reader = Reader::new(&[include_str!("../../docs/start/demo.md")], &[]);
-    // The reader has a second terminal, and waits until the first one says that the demo is ready.
-    // Other addresses leave a developer's own demo alone.
+    // Run the demo in the background, in place of the guide's second terminal, and wait until it is ready. A different
+    // address block avoids conflicts with a developer's own demo.
     let start = format!("{} --address-block 121 &", reader.block("isthmus demo").trim());
     let steps = reader.unread.concat().replace("127.0.11.", "127.0.121.").replace("127.0.12.", "127.0.122.");
     let wait = "until test -f demo/demo.json; do kill -0 $!; sleep 0.2; done";

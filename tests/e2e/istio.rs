@@ -63,7 +63,7 @@ pub(crate) async fn curl(args: &[&str]) -> String {
     String::from_utf8_lossy(&output.stdout).into_owned()
 }
 
-/// Waits until `ask` returns a text with all of `expected`, and asserts that its next texts have them too.
+/// Waits until the output of `ask` contains all of `expected`, and asserts that its following outputs do too.
 pub(crate) async fn until(what: &str, expected: &[&str], ask: impl AsyncFn() -> String) {
     let has_all = |answer: &String| expected.iter().all(|part| answer.contains(part));
     wait_and_confirm(&format!("{expected:?} of {what}"), ask, has_all).await;

@@ -165,14 +165,15 @@ enum Scope {
     Exclusive,
 }
 
-/// The right to use a [`Scope`] of the clusters, while this value lives.
+/// A guard that reserves a [`Scope`] of the clusters until it is dropped.
 struct Turn {
     clusters: &'static [Kubernetes; 2],
     _locks: Vec<MutexGuard<'static, ()>>,
 }
 
 impl Turn {
-    /// One test of each shared scope runs at a time. Two control planes leave no room for more on two cores.
+    /// Reserves `scope`. Only one test per shared scope runs at a time, because two control planes leave no capacity
+    /// for more on two cores.
     async fn take(scope: Scope) -> Self {
         static CLUSTERS: OnceCell<[Kubernetes; 2]> = OnceCell::const_new();
         static LOCKS: [Mutex<()>; 3] = [const { Mutex::const_new(()) }; 3];
@@ -269,7 +270,7 @@ impl Kubernetes {
         self.run(crate::federation::binary(), args, "").await
     }
 
-    /// A command that asks no cluster.
+    /// Runs an `isthmus` command that contacts no cluster, and returns its stdout.
     async fn isthmus_alone<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> String {
         let output = Command::new(crate::federation::binary()).args(args).output().await.expect("it ran");
         assert!(output.status.success(), "{output:?}");
@@ -330,7 +331,7 @@ impl Kubernetes {
         self.exec(namespace, "client", &script).await;
     }
 
-    /// Ends the calls, after 200 at least. Returns a line for each, `200` if all was well.
+    /// Stops the background calls once there are at least 200. Returns one line per call, which is `200` on success.
     async fn end_calls(&self, namespace: &str) -> Vec<String> {
         let script = "until [ $(wc -l < /tmp/calls) -gt 200 ]; do sleep 0.5; done; \
             touch /tmp/end; until test -f /tmp/ended; do sleep 0.1; done; rm /tmp/ended; cat /tmp/calls";

@@ -1,4 +1,4 @@
-//! A single gateway stops, moves, fills its disk, or meets a namesake.
+//! A single gateway stops, changes its address, or fills its disk, or another gateway joins with its name.
 
 use std::fs;
 use std::path::PathBuf;
@@ -60,7 +60,7 @@ async fn a_running_gateway_is_replaced_only_on_purpose() {
     settled(&successor, 2).await;
 }
 
-/// A small file system, until it is dropped.
+/// A small tmpfs mount, which is unmounted on drop.
 struct Mounted(PathBuf);
 
 impl Drop for Mounted {

@@ -1,6 +1,6 @@
 //! Any cluster can join: behind NAT, behind a proxy, with changing addresses.
 //!
-//! Each cluster is a network namespace at a router, in which the test's one thread runs.
+//! Each cluster is a network namespace attached to a router. The test's only thread runs in the router's namespace.
 
 mod addresses;
 mod connections;

@@ -1,4 +1,4 @@
-//! The sidecar as the injection configures it, in a network namespace that stands for a pod with two address families.
+//! Tests a sidecar with the injected configuration, in a network namespace that simulates a dual-stack pod.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -85,7 +85,7 @@ async fn a_sidecar_starts_only_after_the_rules_and_notices_translated_addresses(
     assert!(!sidecar.stderr().contains("hostNamespaceOnly"));
     sidecar.kill9().await.expect("it ran");
 
-    // As with Cilium, the address of a Service has become a pod's before the rules see it.
+    // Simulate Cilium, which translates a Service's address to a pod's before the redirect rules see it.
     let translation = format!(
         "table ip cilium {{
            chain there {{ type filter hook output priority -300; ip daddr {SERVICE} ip daddr set 10.9.0.77; }}
@@ -121,13 +121,13 @@ async fn both_address_families_pass_the_sidecar() {
     assert!(answer.contains("spiffe://us-east.acme.mesh/gateway/"), "{answer}");
     for (inside, outside) in POD.into_iter().zip(NODE) {
         answers(node, get(inside, HTTP, "/"), "200").await;
-        // The sidecar's user reaches a host that it keeps the application from.
+        // The sidecar's UID can reach the outside host, while the sidecar blocks the application's call to it.
         answers(own, get(outside, HTTP, "/"), "200").await;
         let refused = application(own, &get(outside, HTTP, "/").replace(&host("reviews"), "example.com"));
         assert!(!refused.unwrap_or_default().contains(" 200 "), "{outside}");
     }
 
-    // A policy for the Service holds at the address that it does not list, too.
+    // A policy for the Service also applies at the pod address that the Service does not list.
     let deny = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: closed, namespace: shop}\n\
                 spec: {targetRefs: [{group: '', kind: Service, name: reviews}], action: DENY, rules: [{}]}\n";
     cluster.write("closed.yaml", deny);

@@ -27,7 +27,7 @@ async fn a_policy_in_a_file_applies_to_callers_from_every_cluster() {
         let url = format!("http://{}:{HTTP}{path}", host("reviews"));
         http::get_via_proxy(ways[way], &url).await.expect("an answer").status
     };
-    // Each row expects other statuses than the one before, so that they show its own policy.
+    // Consecutive rows expect different statuses, so that a match proves that the new policy is in effect.
     for (policy, path, expected) in [
         (policy("DENY", "{to: [{operation: {paths: [/admin/*]}}]}"), "/admin/x", [403, 403, 403]),
         // Near and far productpage; the gateway has no namespace.

@@ -76,7 +76,7 @@ pub(crate) fn rotate(cluster: &Cluster) -> Process {
     cluster.spawn("rotate", ["--admin", "unix:data/admin.sock", "ca", "rotate"])
 }
 
-/// The rotation that is under way, as a gateway knows it, once it is in `phase`.
+/// Waits until the gateway's root rotation is in `phase`, and returns the rotation's status.
 pub(crate) async fn in_phase(cluster: &Cluster, phase: &str) -> Value {
     let what = format!("the rotation to be in phase {phase}");
     wait_for(&what, async || {

@@ -21,7 +21,8 @@ async fn state_of(cluster: &Cluster, id: &Value) -> Value {
     tokens["tokens"].as_array().expect("a list").iter().find(|token| token["id"] == *id).cloned().expect("on record")
 }
 
-/// Starts the sidecar of `reviews` with a token that expires soon after. If it expires first, another one is tried.
+/// Starts the sidecar of `reviews` with a short-lived token. Retries with a new token if it expires before the sidecar
+/// uses it.
 async fn with_short_token(cluster: &Cluster) -> (Value, Client) {
     wait_for("a sidecar to use its token in time", async || {
         let token = cluster.token("--workload", "shop/reviews", "5s").await;

@@ -20,7 +20,7 @@ use crate::federation::{Cluster, DOMAIN, federate, host, port, start, text};
 use crate::load::Load;
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, call, call_vip, manifests, service_export};
 
-/// The calls over which a share is measured, and the deviation that chance does not reach: four and a half sigma.
+/// The number of calls over which a share is measured, and the tolerated deviation in percentage points (4.5 sigma).
 const CALLS: u32 = 200;
 const NOISE_PERCENT: u32 = 16;
 const INGRESS: [u16; 2] = [8080, 8443];
@@ -46,7 +46,7 @@ impl Cluster {
         self.write("export.yaml", &service_export("reviews").replace("shop", &annotated));
     }
 
-    /// Waits until `service show` gives a rule with these words.
+    /// Waits until the output of `service show` contains `rule`.
     async fn follows(&self, rule: &str) {
         let says = async || {
             let shown = self.cli(["service", "show", "shop/reviews"]).await;
@@ -102,7 +102,7 @@ async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
     }
     let loads = [own, other].map(|proxy| Load::start(proxy, "reviews", 40));
 
-    // Only a cluster without instances follows a claim that us-east has not agreed to.
+    // While us-east sets no share, the share of us-west applies only to callers in clusters without instances.
     east.follows("the instances of us-east first").await;
     tokio::join!(has_share(other, "us-west", 100), has_share(own, "us-west", 0));
 
@@ -194,7 +194,7 @@ async fn an_evacuation_reports_calls_that_begin_after_its_last_step() {
     assert!(evacuation.stderr().contains("shop/productpage  us-east  shop/db"), "{}", evacuation.stderr());
 }
 
-/// An application that answers one request of so many with 500, and the others with 204.
+/// Starts an application that answers one in `one_of` requests with 500, and the rest with 204.
 async fn failing_app(address: SocketAddr, one_of: u32) {
     let requests = Arc::new(AtomicU32::new(0));
     let listener = TcpListener::bind(address).await.expect("bound");

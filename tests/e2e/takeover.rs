@@ -17,7 +17,7 @@ fn export(cluster: &Cluster, service: &str) {
     cluster.write(&format!("{service}.yaml"), &manifests(service, &[cluster.host(40)], Mesh::None, Offer::Exported));
 }
 
-/// Waits until a gateway knows that the root's key is sealed to that many.
+/// Waits until the gateway reports that the root key is sealed to `count` keepers.
 pub(crate) async fn keepers(cluster: &Cluster, count: usize) {
     let has_all =
         async || cluster.ask(["ca", "show"]).await["roots"][0]["keepers"].as_array().map(Vec::len) == Some(count);

@@ -1,4 +1,4 @@
-//! Members and teams get only what they were given.
+//! Untrusted clusters, region tokens and namespace settings cannot exceed their granted permissions.
 
 use std::fs;
 use std::net::SocketAddr;
@@ -57,7 +57,7 @@ async fn an_untrusted_cluster_calls_and_exports_only_what_names_it() {
     answers_from(east.at(port::EGRESS), "ratings", "laptop").await;
     east.refuses(["cluster", "promote", "laptop"], "is untrusted").await;
 
-    // Without its gateway, the sidecar keeps the names, so only the called side can refuse it.
+    // With its gateway down, the sidecar keeps its stale view, so only the called cluster can refuse the calls.
     laptop.crash().await;
     for service in ["reviews", "details"] {
         export_to(&east, service, "eu");

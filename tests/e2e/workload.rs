@@ -106,7 +106,7 @@ impl Client {
         Self { name, sidecar: sidecar(cluster, name, ip, extra).await, ip }
     }
 
-    /// Starts the sidecar at the place of `pods`, which runs no gateway, for the cluster of `gateways`.
+    /// Starts a sidecar at the site of `pods`, which runs no gateway, and attaches it to `gateways`.
     pub(crate) async fn apart(pods: &Cluster, gateways: &[&Cluster], name: &'static str, extra: &str) -> Self {
         let (ip, token) = (pods.host(30), gateways[0].token("--workload", &format!("shop/{name}"), "1h").await);
         let controls: Vec<String> = gateways.iter().map(|gateway| gateway.at(port::CONTROL).to_string()).collect();
@@ -238,7 +238,7 @@ pub(crate) async fn application(cluster: &Cluster, service: &str, ip: Ipv4Addr) 
     let (http, tcp) = (format!("{ip}:{HTTP}"), format!("{ip}:{TCP}"));
     let args = ["sample-app", "--service", service, "--cluster", cluster.name, "--listen", &http, "--tcp-echo", &tcp];
     let app = cluster.spawn(&format!("{service}.app"), args);
-    // An instance counts as ready until its first probe, which must not come before it listens.
+    // Wait until the application listens: an instance is ready until its first probe, which would otherwise fail.
     app.wait_for_output("serving").await;
     app
 }

@@ -131,7 +131,8 @@ impl Client {
             let result = match settled {
                 Some(Ok(Outcome::Changed)) => OpResult::Changed,
                 Some(Ok(Outcome::Unchanged)) => OpResult::Unchanged,
-                // A gateway that restarts behind the registry repeats a signature's number. `propose` then tries again.
+                // A gateway that restarts with a stale registry reuses a signature's sequence number. `propose` then
+                // retries.
                 None | Some(Err(Refusal::NotSigned { .. })) => {
                     self.events.record(format!("client {} does not know what became of {op:?}", self.number));
                     continue;
@@ -206,7 +207,7 @@ impl Clients {
     /// Stops all clients, waits for pending joins, and reads all keys at `host` once it has every committed entry.
     pub(crate) async fn stop(self, world: &World, host: usize) -> History<Op, OpResult> {
         self.stop.cancel();
-        // A client's panic becomes the test's.
+        // Propagate any client's panic to the test.
         self.tasks.join_all().await;
         world.settle(host).await;
         let mut seen = self.seen.lock();

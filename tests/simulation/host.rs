@@ -150,14 +150,15 @@ impl Host {
         DataDir::open(self.dir.path()).expect("opens")
     }
 
-    /// Founds the federation, and runs. Each run decides whether commands are signed.
+    /// Founds the federation and starts the gateway. Each simulation decides for itself whether to require signed
+    /// commands.
     pub(crate) async fn found(&mut self) {
         let mut member = member::found(&self.name, &self.data()).expect("founds");
         fixture::without_roles(&mut member.founding);
         self.run(member).await;
     }
 
-    /// Founds a federation under the root whose key `keeper` has, and runs.
+    /// Founds a new federation with the root key that `keeper` holds, and starts the gateway.
     pub(crate) async fn found_under(&mut self, keeper: &Self) {
         let member = member::resume(&keeper.name, &keeper.data()).expect("reads").expect("a member");
         let registry = keeper.handle().expect("it runs").registry().borrow().clone();

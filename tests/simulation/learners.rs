@@ -1,4 +1,4 @@
-//! Learners get entries at once and heartbeats rarely, and know all the same whether there is a quorum.
+//! Learners get log entries immediately but heartbeats rarely, and still detect a lost quorum.
 
 use std::time::Duration;
 
@@ -12,10 +12,10 @@ use crate::world::{World, simulate};
 
 const STEP: Duration = Duration::from_millis(250);
 
-/// An election timeout, with a few round trips.
+/// An election timeout plus a few round trips.
 const PROMPTLY: Duration = Duration::from_secs(5);
 
-/// Founds three voters, of which host 0 leads, and returns the host of one learner.
+/// Starts three voters, with host 0 as the leader, and one learner. Returns the learner's host index.
 async fn with_learner(world: &mut World) -> usize {
     world.found(4).await;
     sleep(PROMPTLY).await;
@@ -46,7 +46,7 @@ fn only_learners_are_spared_heartbeats_and_none_seems_stale() {
         );
         assert!(world.write_everywhere("news").await < Duration::from_secs(1));
 
-        // The leader says that it has lost its quorum.
+        // The leader notifies the learner when it loses its quorum.
         for voter in (1..4).filter(|host| *host != learner) {
             world.hosts[voter].crash(usize::MAX).await;
         }
@@ -89,7 +89,7 @@ fn a_learner_that_restarts_ends_the_leaders_backoff() {
 fn a_new_leader_finds_the_end_of_a_learners_log() {
     simulate(3, async |world| {
         let learner = with_learner(world).await;
-        // The search meets batches that the learner has wholly, in part, and not at all.
+        // The leader's log probing covers batches that the learner has completely, partly, and not at all.
         for missed in [0, 3, 80] {
             world.hosts[learner].crash(usize::MAX).await;
             for number in 0..missed {

@@ -1,7 +1,7 @@
 //! Long absences, removed gateways, rotations, declarations, second foundings and takeovers among the other faults.
 //!
-//! Two guests are switched off meanwhile, and one of them is fenced. In the end nothing that took trust away is undone, and
-//! every gateway that is still trusted writes to the same registry.
+//! Two guests are offline throughout, and one of them is fenced. At the end, every revocation must still be in effect,
+//! and every trusted gateway must write to the same registry.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -24,11 +24,11 @@ use crate::host::{Host, PATIENCE, federation};
 use crate::seeds::asked_for;
 use crate::world::{World, simulate};
 
-/// The hosts that keep the key, vote and administer. The two after them are the guests.
+/// The number of hosts that are keepers, voters and administrators. The next two hosts are the guests.
 const KEEPERS: usize = 3;
-/// A renewal is due after this, and a certificate has expired after twice this.
+/// The length of one clock jump. A certificate is due for renewal after one jump, and has expired after two.
 const MONTHS: Duration = Duration::from_secs(65 * 24 * 3600);
-/// Longer than an election, and than a gateway takes to look at its declaration.
+/// A wait long enough for an election, and for a gateway to apply its declaration.
 const A_WHILE: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
@@ -42,7 +42,7 @@ enum Episode {
     Takeover,
 }
 
-/// The trust that operators have taken away.
+/// The hosts, roots and declarations that operators have revoked or replaced during a run.
 #[derive(Default)]
 struct Taken {
     /// The hosts that were fenced or removed.
@@ -57,7 +57,7 @@ impl World {
         self.handle(host).registry().borrow().clone()
     }
 
-    /// Writes as an operator does, who tries again without a quorum.
+    /// Proposes `command`, and retries while there is no quorum, as an operator would.
     async fn operate(&self, host: usize, command: Command) {
         for _ in 0..12 {
             match self.handle(host).propose(command.clone()).await {
@@ -74,7 +74,8 @@ impl World {
         self.hosts[host].start().await;
     }
 
-    /// The keepers restart, because timers and connections do not notice the skipped time.
+    /// Advances the clock by [`CLOCK_JUMP`], and waits for the renewals. The keepers restart, because timers and
+    /// connections do not notice the jump.
     async fn pass_months(&mut self) {
         clock::SKIPPED.set(clock::SKIPPED.get() + MONTHS);
         for host in 0..KEEPERS {
@@ -95,7 +96,7 @@ impl World {
         }
     }
 
-    /// Returns the root that is retired.
+    /// Rotates the root CA, and returns the retired root.
     async fn rotate(&self, host: usize) -> Root {
         let (registry, next) =
             (self.registry(host), RootAuthority::create(&federation(), clock::now()).expect("a root"));

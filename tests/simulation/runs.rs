@@ -54,7 +54,7 @@ async fn next_write(world: &World, through: usize) -> Duration {
 #[test]
 fn a_replica_catches_up_over_a_link_that_is_too_slow_for_a_full_batch() {
     simulate(1, async |world| {
-        // By the log, and not by a snapshot.
+        // Avoid snapshots, so that the replica catches up from the log.
         world.setting.entries_per_snapshot = NonZeroU64::new(1_000).expect("not zero");
         world.found(2).await;
         world.hosts[1].crash(usize::MAX).await;
@@ -65,7 +65,7 @@ fn a_replica_catches_up_over_a_link_that_is_too_slow_for_a_full_batch() {
             let service = format!("shop/s{number}").parse().expect("valid");
             world.handle(0).propose(Command::SetExport { service, export: export.clone() }).await.expect("written");
         }
-        // 1 Mbit/s: four heartbeats for a full batch.
+        // At 1 Mbit/s, a full batch takes four heartbeat intervals.
         world.setting.wan.shape(0, 1, Shape { bandwidth: Some(125_000), ..world.setting.wan.shape_of(0, 1) });
         world.hosts[1].start().await;
         world.see(1, "all exports", |registry| registry.exports().len() == 200).await;

@@ -12,7 +12,7 @@ use parking_lot::Mutex;
 use crate::ordeal::{Judgement, Trial, ordeal};
 use crate::world::simulate;
 
-/// The seeds of `cargo test`. `just verify` and `just nightly` run more.
+/// The number of seeds that `cargo test` runs. `just verify` and `just nightly` run more.
 const SEEDS: u64 = 1;
 
 /// The seeds to run: `SIM_SEED` selects one, and `SIM_SEEDS` that many, starting at 0.

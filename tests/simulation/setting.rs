@@ -69,7 +69,7 @@ pub(crate) struct Setting {
     pub(crate) events: EventLog,
     /// Entries after which registries' logs are compacted.
     pub(crate) entries_per_snapshot: NonZeroU64,
-    /// Whether gateways renew their certificates, and follow the roots and denials of their registry.
+    /// Whether gateways renew their certificates, and apply their registry's trusted roots and denied keys.
     pub(crate) follows_trust: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Takeovers, double takeovers and returns among the other faults.
 //!
-//! A takeover may lose writes, so these runs are not checked for linearizability. In the end all gateways have the same
-//! registry, in which nothing is trusted that either side refused, and no address has changed its meaning.
+//! A takeover may lose writes, so these runs are not checked for linearizability. At the end, all gateways must have
+//! the same registry, the revocations of both sides must hold, and no VIP may have passed to another service.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -22,14 +22,14 @@ use tokio::time::sleep;
 use crate::seeds::asked_for;
 use crate::world::{World, simulate};
 
-/// Three vote. The last one is only there to lose its rights.
+/// The number of clusters. Three are voters; the last exists only to be demoted or fenced.
 const CLUSTERS: usize = 4;
 /// The host whose cluster is a second administrator at first.
 const DEPUTY: usize = 2;
-/// Longer than an election, and than a gateway takes to examine a takeover.
+/// A wait long enough for an election, and for a gateway to examine a takeover.
 const A_WHILE: Duration = Duration::from_secs(10);
 
-/// A result that one side has given to its operator or its clients.
+/// An outcome that one side of a partition has confirmed, and that must still hold after the sides merge.
 #[derive(Debug)]
 enum Promise {
     Revoked(ClusterName, TokenId),
@@ -61,7 +61,7 @@ impl Promise {
 }
 
 impl World {
-    /// Makes some changes at a host whose cluster is an administrator.
+    /// Makes random writes at an administrator's host, and returns the outcomes that must survive a takeover.
     async fn promise(&mut self, host: usize) -> Vec<Promise> {
         let (handle, own) = (self.handle(host), self.hosts[host].name.cluster.clone());
         let write = async |command| handle.propose(command).await.expect("this side has a quorum");
@@ -142,7 +142,7 @@ async fn part_and_return(world: &mut World, is_double: bool, has_fence: bool) {
     // A fenced gateway keeps running, and tries to return like the others.
     let _fenced = world.hosts.pop_if(|_| has_fence);
 
-    // The next fault strikes while gateways return.
+    // Inject the next fault while the gateways are rejoining.
     world.setting.wan.heal();
     sleep(Duration::from_millis(world.chance.gen_range(0..4_000))).await;
     let fault = world.draw_fault();

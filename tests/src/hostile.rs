@@ -86,8 +86,8 @@ pub const PATHS: [(&[u8], &[u8]); 22] = [
     (b"/a\xff\xfe", b"/a\xff\xfe"),
 ];
 
-/// Destinations that no listener may reach: loopback in its various forms, and a name unknown to the federation.
-/// None is another machine, because a broken guard would connect.
+/// Destinations that no listener may reach: loopback in its various forms, and a name unknown to the federation. None
+/// is on another machine, because the proxy would really connect if its check were broken.
 pub const STRANGER_HOSTS: [&str; 7] = [
     "127.0.0.1:15000",
     "localhost:15000",

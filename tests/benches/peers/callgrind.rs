@@ -13,9 +13,10 @@ use super::load::crowd;
 
 /// Requests before those that count: pools are filled, and services are known.
 const WARM_UP: usize = 300;
-/// Requests that count.
+/// The number of measured requests.
 const REQUESTS: usize = 2_000;
-/// The least count of so many is taken, because periodic work of the process falls into some of them.
+/// The number of measurement rounds. The lowest count is used, because periodic work of the process inflates some
+/// rounds.
 const ROUNDS: usize = 3;
 
 /// Returns the path of the counts of a process started by [`spawn`].

@@ -25,7 +25,7 @@ pub(crate) struct Trust {
 }
 
 impl Trust {
-    /// Writes them into `directory`. All are for the host name `host`, too.
+    /// Writes the certificates into `directory`. They are also valid for the host name `host`.
     pub(crate) fn new(directory: &Path, host: &str) -> io::Result<Self> {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);

@@ -1,4 +1,4 @@
-//! Pairs of Envoys with default settings at the ends of the line: one for HTTP, and one for TCP.
+//! Pairs of Envoys with default settings at both ends of the emulated link: one pair for HTTP, and one for TCP.
 
 use std::io;
 use std::path::Path;
@@ -11,7 +11,7 @@ use tokio::net::TcpStream;
 use super::config::write;
 use super::trust::{Trust, envoy_client, envoy_server};
 
-/// The host numbers of the pairs, at both sites, and their templates.
+/// Each Envoy pair's host number, which is the same at both sites, and its client and server config templates.
 const PAIRS: [(u8, [&str; 2]); 2] = [
     (30, [include_str!("../peers/config/envoy-client.yaml"), include_str!("../peers/config/envoy-server.yaml")]),
     (

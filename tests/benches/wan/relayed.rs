@@ -1,4 +1,4 @@
-//! A download and small requests through a relay, beside plain TCP over the same two lines.
+//! Measures a download and small requests through a relay, compared with plain TCP over the same two links.
 
 use std::io;
 use std::time::Duration;
@@ -9,9 +9,9 @@ use tokio::task::block_in_place;
 
 use super::{INTERVAL, MEASURED, PAUSE, WARM_UP};
 
-/// The rate of the slower line, in Mbit/s.
+/// The rate of the slower link, in Mbit/s.
 const SLOWER: u32 = 100;
-/// The lines from the client to the relay, and from there to the application.
+/// The links from the client to the relay, and from the relay to the application.
 const LINES: [Conditions; 2] = [Conditions::millis(30).mbit(300), Conditions::millis(50).mbit(SLOWER)];
 
 pub(crate) async fn measure(mut pair: Pair) -> io::Result<Report> {

@@ -1,4 +1,5 @@
-//! Throughput and fairness between two clusters, beside plain TCP and a pair of Envoys on the same line. Needs root.
+//! Measures throughput and fairness between two clusters, compared with plain TCP and a pair of Envoys on the same
+//! link. Needs root.
 //!
 //! `--bench wan -- 1 9` measures only these rows. Row 10 is the path through a relay.
 
@@ -24,12 +25,12 @@ use isthmus_tests::bench::{Quantity, Report, Samples, run_on_network};
 use isthmus_tests::wan::{Conditions, Pair, Route, Transfer, Way};
 use tokio::task::{block_in_place, spawn_blocking};
 
-/// The time in which TCP finds the line's rate, and the time that is measured afterwards.
+/// The time for TCP to reach the link's rate, and the duration of the measurement that follows.
 const WARM_UP: Duration = Duration::from_secs(5);
 const MEASURED: Duration = Duration::from_secs(10);
 /// The interval of small requests.
 const INTERVAL: Duration = Duration::from_millis(50);
-/// The pause in which the line's queues empty.
+/// The time for the link's queues to drain.
 const PAUSE: Duration = Duration::from_secs(2);
 
 const FAST: Conditions = Conditions::millis(80).mbit(300);
@@ -44,14 +45,15 @@ enum Load {
     Tunnel,
 }
 
-/// A line and its load. Lines with loss use Reno, and others the machine's congestion control.
+/// One benchmark case: a link and its load. Lossy links use Reno; other links use the machine's congestion control.
 struct Row {
     name: &'static str,
     line: Conditions,
     load: Load,
     /// The least throughput, as a multiple of plain TCP's.
     throughput_min: f64,
-    /// The most that the p50 of small requests beside the load may be, as such a multiple; `None` if none are sent.
+    /// The maximum p50 latency of small requests during the load, as a multiple of plain TCP's. `None` if none are
+    /// sent.
     p50_max: Option<f64>,
 }
 
@@ -104,17 +106,18 @@ async fn wan(mut pair: Pair) -> io::Result<Report> {
         for way in [Way::Direct, Way::Sidecars, Way::Gateways] {
             let route = pair.route(way, number, port).await;
             if row.line.loss > 0.0 {
-                // A service gets a connection for each stream once it has had a long one.
+                // Warm up with one download: a service gets a connection per stream only after it has had a long
+                // stream.
                 block_in_place(|| route.transfer(Transfer::Download, 1, PAUSE, || ()))?;
             }
             measured.push(measure(&pair, route, row).await?);
         }
         if let Some(program) = programs.envoy.found() {
-            // New ones for each row, because a connection keeps its congestion control.
+            // Start new Envoys for each row, because a connection keeps its congestion control algorithm.
             let _envoys = Envoys::start(program, &pair).await?;
             match measure(&pair, Envoys::route(&pair, port), row).await {
                 Ok(figures) => measured.push(figures),
-                // With loss, some of its downloads get no response for 30 s.
+                // With packet loss, some downloads through Envoy get no response for 30 s.
                 Err(error) => println!("  Envoy has no figure: {error}"),
             }
         }

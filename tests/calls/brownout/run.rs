@@ -27,12 +27,13 @@ use crate::simulation::network::Network;
 
 const SERVICE: &str = "shop/app";
 const PORT: u16 = 80;
-/// The time in which the processes find each other, and that of the calls before the fault, for one caller and for many.
+/// The time for the processes to discover each other, and the duration of traffic before the fault, for one caller and
+/// for many.
 const START: Duration = Duration::from_secs(2);
 const WARM_UP: [Duration; 2] = [Duration::from_secs(6), Duration::from_secs(15)];
 const IN_TIME: Duration = Duration::from_millis(500);
 const PATIENCE: Duration = Duration::from_secs(3);
-/// An upload has two such parts, and a pause between them.
+/// Half of an upload's body. The client pauses between the two halves.
 static UPLOAD_PART: [u8; 70_000] = [0; 70_000];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -47,20 +48,20 @@ pub(super) enum Fault {
     Dead,
 }
 
-/// The instances of one cluster during the fault. Before it, they are [`WELL`].
+/// The instances of one cluster during the fault. Before the fault, they are [`HEALTHY`].
 #[derive(Clone, Copy)]
 pub(super) struct Side {
     pub(super) instances: u8,
-    /// So many of them have the fault at once in this percentage of the calls.
+    /// The number of faulty instances. Each fails `percent` percent of its calls immediately with `fault`.
     pub(super) faulty: u8,
     pub(super) percent: usize,
     pub(super) fault: Fault,
     pub(super) millis: u64,
-    /// The calls that one instance works on at once. Others wait.
+    /// The number of calls that one instance serves concurrently. Further calls queue.
     pub(super) slots: usize,
 }
 
-/// A call that is slow or fails everywhere, and all the time.
+/// A kind of call that is always slow or always fails, in every cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Odd {
     LongPoll,
@@ -73,14 +74,15 @@ pub(super) enum Odd {
 #[derive(Clone)]
 pub(super) struct Scenario {
     pub(super) sides: [Side; 3],
-    /// The seconds of the fault, and those after its beginning whose calls count.
+    /// The fault's duration in seconds. `measured` is the measurement window, in seconds after the fault begins.
     pub(super) lasts: u64,
     pub(super) measured: Range<u64>,
     pub(super) callers: u8,
-    /// The calls per second of all these callers, and of one in `c1` that cannot leave it.
+    /// The total calls per second of the near callers. `far_rate` is the rate of a caller in `c1` whose calls stay in
+    /// `c1`.
     pub(super) rate: u32,
     pub(super) far_rate: u32,
-    /// With their percentage.
+    /// The kind of atypical call to mix in, and its percentage of all calls.
     pub(super) odd: Option<(Odd, usize)>,
     pub(super) is_tcp: bool,
     /// Whether the near callers use the ClusterIP.
@@ -93,13 +95,15 @@ pub(super) struct Scenario {
 
 #[derive(Debug)]
 pub(super) struct Results {
-    /// The percentage of all clusters' calls, without odd ones, that got a good answer in time.
+    /// The percentage of all clusters' calls, excluding atypical calls, that succeeded in time.
     pub(super) good: f64,
-    /// The most that this could be if the same calls had stayed in their clusters. It assumes a lasting fault of all instances.
+    /// The upper bound on `good` if the same calls had stayed in their clusters. Assumes a lasting fault of all
+    /// instances.
     pub(super) good_at_home: f64,
     /// The percentage of the calls that an application has read.
     pub(super) arrived: f64,
-    /// The percentage of the near callers' calls that left, and its range over periods of two seconds.
+    /// The percentage of the near callers' calls that went to another cluster. `swing` is its range over two-second
+    /// windows.
     pub(super) far: f64,
     pub(super) swing: f64,
     pub(super) ejections: u64,
@@ -109,7 +113,8 @@ struct Call {
     began: Instant,
     from: u8,
     odd: Option<Odd>,
-    /// Its draw in each cluster. Below a [`Side::percent`], it meets the fault.
+    /// A random number below 100 for each cluster. The call hits the fault there if the number is below
+    /// [`Side::percent`].
     draws: [usize; 3],
     arrived_in: Option<u8>,
     is_good: bool,
@@ -142,7 +147,7 @@ impl Scenario {
         }
     }
 
-    /// Counts from the beginning of the fault, so that no trial goes unseen.
+    /// Measures from the start of the fault, so that trial calls to other clusters are included.
     pub(super) fn all_the_time(self) -> Self {
         Self { measured: 0..10, ..self }
     }
@@ -289,7 +294,7 @@ impl Run {
     /// Begins calls at a fixed rate, whether or not earlier ones have ended.
     async fn keep_calling(self: Arc<Self>, federation: Arc<Federation>, host: Host, rate: u32) {
         sleep(START).await;
-        // This listener stands for the ClusterIP, to which a kernel would redirect.
+        // This listener simulates the ClusterIP, to which a kernel would redirect.
         let role = Role::Service { name: SERVICE.parse().expect("valid"), port: PORT, extent: Extent::Cluster };
         let local = BoundListener::bind(host.at(PORT), federation.running().planes[&host].clone(), role);
         tokio::spawn(local.expect("bound").serve(Default::default()));
@@ -316,12 +321,13 @@ impl Run {
         if self.scenario.is_tcp {
             stream.write_all(format!("CONNECT {name} HTTP/1.1\r\nhost: {name}\r\n\r\n").as_bytes()).await?;
             read_head(&mut stream).await?;
-            // A server that closes at once does so before the first bytes, which would turn its close into a reset.
+            // Let a server that closes immediately do so before sending: unread bytes would turn its close into a
+            // reset.
             if timeout(Duration::from_millis(10), stream.read_u8()).await.is_ok() {
                 return Err(io::ErrorKind::UnexpectedEof.into());
             }
         }
-        // Only their size tells uploads from other calls.
+        // Uploads use the path of ordinary calls, so that only their size distinguishes them.
         let (path, parts) = if odd == Some(Odd::Upload) { (None, 2) } else { (odd, 0) };
         let length = parts * UPLOAD_PART.len();
         stream

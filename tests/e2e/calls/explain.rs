@@ -88,18 +88,18 @@ async fn a_load_balancer_without_gateways_is_not_blamed_on_certificates() {
     east.sees("reviews", "us-west", 1).await;
     west.crash().await;
     let balancer = TcpListener::bind(west.at(port::EAST_WEST)).await.expect("bound");
-    // It closes each connection at once.
+    // The fake load balancer closes each connection immediately.
     tokio::spawn(async move { while balancer.accept().await.is_ok() {} });
     let answer = explain(&east, "shop/script", "shop/reviews").await;
     let bad = answer["steps"].as_array().expect("a list").iter().find(|step| step["state"] == "bad");
     assert!(bad.is_some_and(|step| step["name"] == "gateway"), "{answer}");
 }
 
-/// A mistake: its name, the caller's manifests, those of the service `IT` in another cluster, and the step at which a call
-/// fails with a sidecar, and without. An empty step means that it works.
+/// A misconfiguration: its name, the caller's manifests, the remote service's manifests (`IT` is the placeholder for
+/// its name), and the failing step with and without a sidecar. An empty step means that the call succeeds.
 type Mistake = (&'static str, String, String, [&'static str; 2]);
 
-/// `service` has the right manifests.
+/// Returns the test cases, derived from the correct manifests in `service`.
 fn mistakes(service: &str) -> Vec<Mistake> {
     let object = |api: &str, kind: &str, spec: &str| {
         format!("---\napiVersion: {api}/v1\nkind: {kind}\nmetadata: {{name: IT, namespace: shop}}\nspec: {{{spec}}}\n")
@@ -177,7 +177,7 @@ async fn the_verdict_is_that_of_a_real_call_with_and_without_sidecars() {
         let right = manifests("IT", &[west.host(number)], mesh, Offer::Exported)
             .replace("account: IT", &format!("account: {account}"));
         for (name, here, there, steps) in mistakes(&right) {
-            // The canary's backends have to stay.
+            // These two services get their own files, because the canary case uses them as backends later.
             let file = if ["right", "wrong-selector"].contains(&name) {
                 format!("{name}.yaml")
             } else {
@@ -187,7 +187,7 @@ async fn the_verdict_is_that_of_a_real_call_with_and_without_sidecars() {
             let marker = format!("service: shop/{read}\nport: 1\ninstances: []\n---\n");
             west.write(&file, &(marker.clone() + &there.replace("IT", name)));
             east.write("mistake.yaml", &(marker.clone() + &here.replace("IT", name)));
-            // Both sides have read their file once their export in it is known.
+            // Wait for each cluster's marker export, which shows that the cluster has read its file.
             tokio::join!(east.sees(&read, "us-east", 0), east.sees(&read, "us-west", 0));
             for (from, proxy, step) in
                 [("shop/web", client.outbound(), steps[0]), ("shop/script", east.at(port::EGRESS), steps[1])]
@@ -195,7 +195,7 @@ async fn the_verdict_is_that_of_a_real_call_with_and_without_sidecars() {
                 wait_for(&format!("{from} to {account} {name} to end at {step:?}"), async || {
                     let answer = explain(&east, from, &format!("shop/{name}:{HTTP}")).await;
                     let bad = answer["steps"].as_array()?.iter().find(|step| step["state"] == "bad");
-                    // Half of the canary's calls work.
+                    // Call several times, because half of the calls succeed in the canary case.
                     let failure = join_all((0..8).map(|_| call(proxy, name))).await.into_iter().find_map(Result::err);
                     println!("{account} {name} {from}: {bad:?} {failure:?}");
                     let is_expected = bad.map_or(step.is_empty(), |bad| bad["name"] == step);

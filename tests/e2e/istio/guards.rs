@@ -1,4 +1,5 @@
-//! Ways around policies: statements about clients, other ports and namespaces, and bytes that hide requests.
+//! Attempts to bypass policies: by forwarded client addresses, by other ports and namespaces, and by requests hidden in
+//! tunnels.
 
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -18,12 +19,12 @@ fn beside((account, address, mesh): (&str, Ipv4Addr, Mesh), service: &str, name:
 }
 
 impl Shop {
-    /// Returns the manifests of an exported Service for a `port` of the instance of `echo`. `name` is that port's.
+    /// Returns the manifests of an exported Service for `port` on the instance of `echo`. `name` is the port's name.
     fn beside_echo(&self, service: &str, name: &str, port: u16) -> String {
         beside(("echo", self.echo, Mesh::Sidecar), service, name, port)
     }
 
-    /// Does the same for the instance of `other`, which has no sidecar.
+    /// Like [`Self::service_on_echo`], for the instance of `other`, which has no sidecar.
     fn beside_other(&self, service: &str, name: &str, port: u16) -> String {
         beside(("other", self.east.host(21), Mesh::None), service, name, port)
     }
@@ -156,7 +157,7 @@ async fn connect_passes_only_to_forward_proxies_or_where_no_request_is_checked()
             until(&objects, &[expected], async || connect_and_get(proxy).await).await;
         }
     }
-    // Routes of the caller's cluster see no request in a tunnel either.
+    // A route in the caller's cluster also blocks CONNECT, because requests inside the tunnel would bypass the route.
     let routes = "hosts: [echo.shop.svc.clusterset.local], http: [{route: [{destination: {host: echo}}]}]";
     shop.west.write("routes.yaml", &object("VirtualService", "shop/a", routes));
     until("a route", &[refused], async || connect_and_get(shop.far.outbound()).await).await;

@@ -61,7 +61,7 @@ async fn policies_apply_to_whom_they_name() {
         (principal("DENY", "principals", "cluster.local/ns/shop/*"), [403, 403, 200, 200]),
         (principal("DENY", "principals", "corp.example.com/ns/shop/sa/productpage"), [403, 403, 200, 200]),
         (principal("ALLOW", "notPrincipals", productpage), [403; 4]),
-        // A gateway's clients have no identity, which no wildcard or exclusion makes up for.
+        // A gateway's clients have no identity, so neither a wildcard nor a negated match allows them.
         (principal("ALLOW", "principals", "*"), [200, 200, 403, 403]),
         (principal("ALLOW", "principals", "cluster.local/*"), [200, 403, 403, 403]),
         (principal("ALLOW", "trustDomains", "cluster.local"), [200, 403, 403, 403]),

@@ -247,7 +247,8 @@ async fn istio_calls_a_strict_workload_under_names_that_policies_see() {
     let plaintext = format!("--interface {allowed} {pod}:{HTTP}");
     assert!(get(&plaintext).contains("demands mutual TLS"));
 
-    // A workload that names another client is not believed: its address is unknown, and its certificate is dropped.
+    // A workload's forwarding headers are not trusted: the client address becomes unknown, and the forwarded
+    // certificate is dropped.
     let forged = format!("-H 'X-Forwarded-For: 192.0.2.7' -H 'X-Forwarded-Client-Cert: forged' {allowed}:{HTTP}");
     assert!(get(&forged).contains(caller) && !get(&forged).contains("forged"));
     let blocked = "action: DENY, rules: [{from: [{source: {remoteIpBlocks: [198.51.100.0/24]}}]}]";

@@ -1,4 +1,4 @@
-//! The manual's commands for Kubernetes, as they stand there, and with them the life of a Helm installation.
+//! Runs the manual's Kubernetes commands verbatim, including a Helm install, upgrade and uninstall.
 
 use isthmus_tests::harness::{wait_and_confirm, wait_until};
 
@@ -6,7 +6,7 @@ use super::{Kubernetes, REVIEWS, Turn};
 use crate::guides::{Reader, blocks};
 use crate::interop::installed;
 
-/// The pages whose commands all run.
+/// The pages of the manual whose shell blocks are all executed.
 const PAGES: [&str; 10] = [
     include_str!("../../../docs/start/kubernetes.md"),
     include_str!("../../../docs/how-to/export.md"),
@@ -41,18 +41,18 @@ spec: {gatewayClassName: isthmus, listeners: [{name: http, port: 80, protocol: H
 ";
 
 impl Reader {
-    /// Gives the reader both clusters, empty, by the names that the pages have for them.
+    /// Empties both clusters, and adds them to the shell's kubeconfig under the context names that the pages use.
     async fn with_clusters(self, [east, west]: &[Kubernetes; 2], [east_name, west_name]: [&str; 2]) -> Self {
         west.prepare().await;
         east.prepare().await;
         let (config, east, west) = (&east.config, &east.context, &west.context);
-        // The contexts of kind have the guide's names already.
+        // Skip the rename if a context already has the guide's name, as with `kind` clusters.
         let rename = |old, new| format!("[ {old} = {new} ] || kubectl config rename-context {old} {new}");
         self.run(&format!("cp {config} kubeconfig; {}; {}", rename(east, east_name), rename(west, west_name))).await;
         self
     }
 
-    /// Runs the first unread block that has this text, with `context` as the current one.
+    /// Switches to the kubectl `context`, and runs the first pending block that contains `text`.
     async fn follow(&mut self, context: &str, text: &str) -> String {
         let block = self.block(text);
         self.run(&format!("kubectl config use-context {context} > /dev/null\n{block}")).await
@@ -63,10 +63,10 @@ impl Reader {
         self.run_block("--found").await;
         for cluster in clusters {
             wait_until("a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
-            // It would read the change within a minute and a half.
+            // Restart CoreDNS, which would otherwise take up to 90 s to reload its configuration.
             cluster.kubectl(["-n", "kube-system", "rollout", "restart", "deployment/coredns"], "").await;
         }
-        // One shell, in which the port stays forwarded.
+        // Run these blocks in one shell, so that the port-forward stays open.
         let mut script = self.block("isthmus sample").to_owned();
         if !script.contains("port-forward") {
             script += self.block("port-forward");
@@ -127,7 +127,7 @@ async fn the_commands_of_the_manual_work() {
     for text in tasks.into_iter().chain(["evacuate", "access_log.requests", "isthmus upgrade"]) {
         reader.follow("us-east", text).await;
     }
-    // Their restarts would only take time.
+    // Delete these deployments, to save the time of restarting them in later steps.
     reader.run("kubectl -n shop delete deployment productpage details ratings").await;
     reader.follow("us-east", "problem list").await;
     west.kubectl(["delete", "namespace", "shop"], "").await;
@@ -144,7 +144,8 @@ async fn the_commands_of_the_manual_work() {
         isthmus install --context us-east --federation acme.mesh --cluster us-east --found --root offline --root-cert root/root.crt &
         until isthmus --context us-east csr list -o json 2> /dev/null | grep -q isthmus-0; do sleep 1; done
         while kill -0 $! 2> /dev/null; do";
-    // Each gateway asks for its certificates in turn, and until then there is nothing to sign.
+    // Repeat the signing block: the gateways request their certificates one after another, and there is nothing to sign
+    // before a request.
     let signing = blocks(include_str!("../../../docs/how-to/root-ca.md"), "```sh sign").next().expect("a block");
     reader
         .run(&format!(

@@ -4,7 +4,7 @@ use std::path::Path;
 
 use super::{Clusters, Kubernetes, Scope};
 
-/// As the first page of Istio's documentation labels it, and without privileged pods.
+/// The namespace, labeled as on the first page of Istio's documentation. It forbids privileged pods.
 const NAMESPACE: &str = "
 apiVersion: v1
 kind: Namespace
@@ -73,7 +73,7 @@ async fn bookinfo_runs_unchanged() {
         assert!(!calls.is_empty() && calls.iter().all(|call| call.contains(&identity)), "{called}: {answers}");
     }
     route(cluster, Path::new(&manifest)).await;
-    // The next test may uninstall, which running sidecars prevent.
+    // Remove the pods: the next test may uninstall Isthmus, which running sidecars would prevent.
     kubectl("scale deployment --all --replicas=0").await;
     kubectl("delete pods --all --wait=false").await;
     kubectl("delete namespace bookinfo --wait=false").await;

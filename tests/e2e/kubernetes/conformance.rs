@@ -71,7 +71,7 @@ fn export(name: &str, label: &str) -> Value {
 }
 
 impl Kubernetes {
-    /// A ServiceImport, once it is as it should be.
+    /// Waits until the ServiceImport `name` satisfies `is_right`, and returns it.
     async fn import(&self, name: &str, what: &str, is_right: impl Fn(&Value) -> bool) -> Value {
         wait_for(&format!("{name} in {}: {what}", self.context), async || {
             let found = ["-n", "mcs", "get", "serviceimport", name, "--ignore-not-found", "-o", "json"];

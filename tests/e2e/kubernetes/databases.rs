@@ -29,7 +29,7 @@ const VALKEY_PRIMARY: &str = "$(valkey-cli -p 26379 sentinel get-master-addr-by-
 struct Pod<'a>(&'a Kubernetes, &'a str, &'a str);
 
 impl Pod<'_> {
-    /// All that a script prints, whether or not it succeeds.
+    /// Runs `script` in the pod, and returns its stdout and stderr, whether or not it succeeds.
     async fn run(self, script: &str) -> String {
         let Self(cluster, namespace, name) = self;
         let exec = ["-n", namespace, "exec", name, "-c", "db", "--", "timeout", "30", "sh", "-c", script];
@@ -37,7 +37,7 @@ impl Pod<'_> {
         String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned()
     }
 
-    /// Waits until a script prints `words` so many times.
+    /// Reruns `script` until its output contains `words` exactly `times` times.
     async fn says(self, script: &str, words: &str, times: usize) {
         wait_until(&format!("{} in {}: {script}", self.2, self.0.context), async || {
             let said = self.run(script).await;
@@ -58,7 +58,7 @@ impl Pod<'_> {
     }
 }
 
-/// Each member reaches all three, as etcdctl 3.4 asks them.
+/// Waits until etcdctl 3.4 reaches all three etcd members from each of `members`, and a write succeeds.
 async fn etcd_is_whole(members: [Pod<'_>; 2]) {
     for member in members {
         member.says("etcdctl endpoint status --cluster -w json", "\"Endpoint\"", 3).await;
@@ -66,7 +66,7 @@ async fn etcd_is_whole(members: [Pod<'_>; 2]) {
     members[0].says("etcdctl put key $HOSTNAME", "OK", 1).await;
 }
 
-/// All members know each other, and a write at the primary reaches the others.
+/// Waits until all Valkey members know each other, and a write at the primary reaches the replicas.
 async fn valkey_is_whole(members: [Pod<'_>; 3], value: &str) {
     for member in members {
         member.says("valkey-cli -p 26379 info sentinel", "slaves=2,sentinels=3", 1).await;
@@ -78,7 +78,8 @@ async fn valkey_is_whole(members: [Pod<'_>; 3], value: &str) {
     }
 }
 
-/// Long clients and replication keep their connections while the gateways of both clusters restart.
+/// Asserts that long-running clients and replication keep their connections while the gateways of both clusters
+/// restart.
 async fn postgres_outlives_the_gateways([primary, standby]: [Pod<'_>; 2]) {
     let replication = "psql -Atc 'select pid from pg_stat_replication'";
     let sender = primary.run(replication).await;
@@ -95,7 +96,7 @@ async fn postgres_outlives_the_gateways([primary, standby]: [Pod<'_>; 2]) {
     assert_eq!(primary.run(replication).await, sender, "the standby has kept its connection");
 }
 
-/// The standby becomes the primary. A client that sleeps at the old one learns of it.
+/// Promotes the standby, and asserts that a client blocked on the old primary loses its connection.
 async fn postgres_moves([primary, standby]: [Pod<'_>; 2], client: Pod<'_>) {
     standby.run("psql -h $PRIMARY -c 'select pg_sleep(900)' > /tmp/pooled 2>&1 &").await;
     primary.says("psql -Atc 'select wait_event from pg_stat_activity'", "PgSleep", 1).await;

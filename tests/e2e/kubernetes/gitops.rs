@@ -46,7 +46,8 @@ impl Kubernetes {
         self.apply_all(secrets).await;
     }
 
-    /// Gives the gateways' Service its node's address once a gateway is ready, and waits for the other one.
+    /// Once one gateway is ready, sets the node's address as the Service's load balancer address. Then waits for the
+    /// second gateway.
     async fn balance(&self) {
         let is_ready = async || !self.get(SYSTEM, "statefulset/isthmus", ".status.readyReplicas").await.is_empty();
         wait_until("a ready gateway", is_ready).await;
@@ -55,7 +56,7 @@ impl Kubernetes {
         let status =
             json!({ "status": { "loadBalancer": { "ingress": [{ "ip": self.address().await }] } } }).to_string();
         let patch = ["-n", SYSTEM, "patch", "service/isthmus-eastwest", "--subresource=status", "-p", &status];
-        // Until the controller has ended, it removes the address again.
+        // Repeat the patch: the load balancer controller removes the address until it has stopped.
         let has_stayed = async || {
             sleep(Duration::from_secs(1)).await;
             self.kubectl(patch, "").await.contains("no change")
@@ -109,7 +110,7 @@ async fn files(helm: &Path, addresses: [String; 2]) -> [Files; 2] {
     })
 }
 
-/// A service that `server` exports answers in `client`.
+/// Exports a service from `server`, and asserts that `client` can call it.
 async fn call(client: &Kubernetes, server: &Kubernetes) {
     tokio::join!(client.run_reviews("books"), server.run_reviews("books"));
     server.apply(&service_export("reviews").replace("shop", "books")).await;
@@ -148,7 +149,7 @@ async fn two_clusters_federate_from_files_and_each_is_rebuilt() {
     call(&west, &east).await;
     west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
 
-    // The founder has most votes, so its loss needs a person.
+    // The founder holds the majority of votes, so its loss requires a manual takeover.
     let east = east.rebuilt().await;
     east.apply_files(&east_files).await;
     east.logs("isthmus registry takeover").await;

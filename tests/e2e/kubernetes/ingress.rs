@@ -70,7 +70,7 @@ async fn a_gateway_has_an_address_where_requests_come_in() {
     let moved = http::get_as(address, "www.example.com", "/moved").await.expect("an answer");
     assert_eq!(moved.field("location"), Some("http://example.org/moved"), "the port is the Gateway's, not the pod's");
 
-    // Without a load balancer, as on kind.
+    // The ingress also works through a port-forward, for clusters without a load balancer, such as `kind`.
     let services = cluster.kubectl(["-n", "isthmus-system", "get", "services", "--show-kind"], "").await;
     let service = services.lines().find(|line| line.contains(&format!(" {} ", address.ip())));
     let service = service.and_then(|line| line.split(' ').next()).expect("the Gateway's Service");
@@ -81,7 +81,7 @@ async fn a_gateway_has_an_address_where_requests_come_in() {
     let local = line.split(' ').find_map(|word| word.parse().ok()).expect("an address");
     assert_eq!(http::get_as(local, "www.example.com", "/").await.expect("an answer").status, 200);
 
-    // With a certificate of another namespace, which permits it.
+    // HTTPS works with a certificate from another namespace, once that namespace grants access.
     let tls = async || cluster.get("mesh", "gateway/public", ".status.listeners[2].conditions[1].reason").await;
     wait_until("a remark about the Secret", async || tls().await == "InvalidCertificateRef").await;
     let role = ["create", "role", "isthmus-certificates", "--verb=get", "--resource=secrets"];

@@ -80,7 +80,8 @@ pub(super) async fn join(east: &Kubernetes, west: &Kubernetes) {
     join_with(east, west, &[]).await;
 }
 
-/// The pods of us-west are redirected by their node, and those of us-east by an init container.
+/// Installs us-west with `options` and joins it to us-east. Its pods are redirected by the node agent, while us-east
+/// uses an init container.
 async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
     let install = [
         "install",
@@ -96,7 +97,7 @@ async fn join_with(east: &Kubernetes, west: &Kubernetes, options: &[&str]) {
     west.isthmus([&install, options].concat()).await;
     let reload_dns = async |cluster: &Kubernetes| {
         wait_until("a change of the DNS", async || cluster.dns().await.contains("clusterset.local")).await;
-        // It would read the change within a minute and a half.
+        // Restart CoreDNS, which would otherwise take up to 90 s to reload its configuration.
         for action in ["restart", "status"] {
             cluster.kubectl(["-n", "kube-system", "rollout", action, "deployment/coredns"], "").await;
         }
@@ -193,7 +194,7 @@ async fn call_both_ways(east: &Kubernetes, west: &Kubernetes) {
 #[ignore = "needs Kubernetes"]
 async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port() {
     let Clusters { east, west, dns, .. } = &Clusters::joined(Scope::Exclusive).await;
-    // Sidecars need their gateways.
+    // Delete the pods before uninstalling, because their sidecars need the gateways.
     west.kubectl(["-n", "pods", "delete", "pods", "--all"], "").await;
     west.isthmus(["uninstall", "--purge"]).await;
     let left = (west.dns().await, west.kubectl(["get", "clusterproperties", "-o", "name"], "").await);
@@ -204,7 +205,7 @@ async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port(
     join_with(east, west, &["--set", "eastWest.loadBalancerClass=example.com/none"]).await;
     call_both_ways(east, west).await;
     assert_eq!(west_as_seen_by(east).await, (["direct (dial-back)"; 2].into(), "guest".into()));
-    // The class of a Service cannot change.
+    // Delete and recreate the Service, because its `loadBalancerClass` is immutable.
     west.isthmus(["install", "--set", "eastWest.withoutService=true", "--set", "eastWest.loadBalancerClass=null"])
         .await;
     west.isthmus(["install", "--set", "eastWest.withoutService=null"]).await;

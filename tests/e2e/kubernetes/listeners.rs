@@ -53,7 +53,8 @@ impl Outside {
         let call = async || self.run(cluster, &curl).await.1;
         let is_expected = |said: &String| expected.iter().all(|text| fits(said, text));
         let what = format!("{expected:?} of {curl}");
-        // A gateway that lacks the listener or its certificate refuses too.
+        // Wait until both gateways have the change. A refusal cannot show that: a gateway without the listener or its
+        // certificate refuses too.
         if expected != REFUSED {
             let calls = || stream::iter(0..CALLS_TO_REACH_BOTH_GATEWAYS);
             wait_until(&what, async || calls().all(async |_| is_expected(&call().await)).await).await;
@@ -101,7 +102,7 @@ async fn two_teams_have_one_host_and_listeners_of_every_kind() {
         (format!("{STRANGER} https://a.example.com:7444/"), &[" 200 ", "!Subject"]),
         (format!("{CLIENT} https://a.example.com:7445/"), REFUSED),
         ("http://a.example.com:81/".to_owned(), ok),
-        // The gateway answers itself, also at a ListenerSet and before a redirect.
+        // The gateway answers the health path itself, also on a ListenerSet and ahead of a redirect.
         ("http://a.example.com:81/region-health".to_owned(), &[" 200 ", "!reviews"]),
         ("http://www.example.com/region-health".to_owned(), ok),
         ("http://a.example.com:81/ --http1.0 -H Host:".to_owned(), ok),

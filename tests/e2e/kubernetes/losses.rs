@@ -17,9 +17,10 @@ const SYSTEM: &str = "isthmus-system";
 const REVIEWS: &str = "http://reviews.books.svc.clusterset.local:9080/";
 const DETAILS: &str = "http://details.books.svc.clusterset.local:8080/";
 const TWO_CLUSTERS: &str = "any one gateway, and us-west; if us-east is lost, take over in us-west";
-/// Longer than a load balancer takes to notice a dead node, and long enough for some hundred calls.
+/// How long calls continue after a loss: longer than a load balancer takes to notice a dead node, and enough for a few
+/// hundred calls.
 const CALLS_FOR: Duration = Duration::from_secs(30);
-/// The calls that may fail after a gateway has left its Services, while kube-proxy follows.
+/// The number of calls that may fail after a gateway is removed from its Services, until kube-proxy catches up.
 const LATE_FAILURES_MAX: u64 = 3;
 
 impl Kubernetes {
@@ -47,7 +48,7 @@ impl Kubernetes {
         calls
     }
 
-    /// The command with which `isthmus check` would replace a gateway.
+    /// Returns the command that `isthmus check` suggests for replacing a gateway.
     async fn replacement(&self) -> String {
         wait_for("a command that replaces the gateway", async || {
             let found = String::from_utf8(self.command(binary(), ["check"]).output().await.ok()?.stdout).ok()?;
@@ -82,13 +83,14 @@ async fn install(east: &Kubernetes, west: &Kubernetes) {
         east.kubectl(["taint", "node", node, "for=gateways:NoSchedule"], "").await;
     }
     let placed = ["--set", "nodeSelector.for=gateways", "--set", r#"tolerations=[{"key":"for","operator":"Exists"}]"#];
-    // Gateways that are separated could otherwise reach each other through us-west, and would need no roll call.
+    // Disable relaying, or partitioned gateways would reach each other through us-west and never check each other's
+    // presence through Kubernetes.
     let settings = placed.into_iter().chain(["--set", "config.east_west.relayed=false"]);
     east.isthmus(["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"].into_iter().chain(settings))
         .await;
     tokio::join!(join(east, west), east.run_reviews("books"), west.run_reviews("books"));
     assert_ne!(east.node_of("isthmus-0").await, east.node_of("isthmus-1").await);
-    // So that the calls of us-west have only the way through the load balancer of us-east.
+    // Export `details` only from us-east, so that calls from us-west must pass the load balancer of us-east.
     east.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=details", "--port=8080"], "").await;
     east.apply(&service_export("details").replace("shop", "books")).await;
     east.apply(&service_export("reviews").replace("shop", "books")).await;
@@ -98,7 +100,7 @@ async fn install(east: &Kubernetes, west: &Kubernetes) {
     assert!(status.contains(TWO_CLUSTERS), "{status}");
 }
 
-/// Of two gateways that do not reach each other, neither can tell which one is cut off.
+/// Partitions the two gateways of us-east. Both must stay ready, because neither can tell which one is cut off.
 async fn separate_the_gateways(east: &Kubernetes, west: &Kubernetes) {
     let image = format!("--image={}", east.get(SYSTEM, "pod/isthmus-0", ".spec.containers[0].image").await);
     let node = east.node_of("isthmus-0").await;
@@ -138,7 +140,7 @@ async fn separate_the_gateways(east: &Kubernetes, west: &Kubernetes) {
     west.survives(TWO_CLUSTERS).await;
     west.writes().await;
 
-    // The further losses meet the default settings.
+    // Restore the default settings for the remaining scenarios.
     east.isthmus(["upgrade", "--set", "config.east_west=null"]).await;
     east.has_all_gateways().await;
     west.survives(TWO_CLUSTERS).await;
@@ -170,7 +172,7 @@ async fn lose_a_cluster_beside_a_witness(east: &Kubernetes, west: &Kubernetes, t
     west.writes().await;
     println!("written beside the witness {:?} after the loss", lost.elapsed());
     switch("on").await;
-    // Kubernetes has not noticed, so only the gateways know when they are back.
+    // Ask the gateways whether they are back: Kubernetes has not noticed the outage.
     let is_down = async || west.isthmus(["problem", "list"]).await.contains("answer");
     wait_until("both gateways to be back", async || !is_down().await).await;
     east.has_all_gateways().await;
@@ -178,7 +180,7 @@ async fn lose_a_cluster_beside_a_witness(east: &Kubernetes, west: &Kubernetes, t
     west.survives(TWO_CLUSTERS).await;
 }
 
-/// The node of the first gateway, which holds the Lease and which commands ask first, loses its power for good.
+/// Permanently powers off the node of the first gateway, which holds the Lease and is the CLI's first contact.
 async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
     let first_holds_lease = async || east.get(SYSTEM, "leases", ".items[0].spec.holderIdentity").await == "isthmus-0";
     if !first_holds_lease().await {

@@ -28,7 +28,7 @@ async fn annotated_gateways_have_the_metrics_of_all_alerts() {
     }
     let words = RULES.split(|letter: char| !letter.is_ascii_alphanumeric() && letter != '_');
     let asked: BTreeSet<&str> = words.filter(|word| word.starts_with("isthmus_")).collect();
-    // These describe failures, and have no series before the first.
+    // These metrics have no series until the first failure.
     let later = [
         "isthmus_ejections_total",
         "isthmus_failover_seconds",

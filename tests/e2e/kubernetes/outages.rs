@@ -37,8 +37,8 @@ async fn calls_go_on_without_a_region_and_while_gateways_restart() {
     }
 }
 
-/// Calls go on without the API server, and a sidecar that restarts meanwhile serves again. `ISTHMUS_TEST_API_SERVER` has a script that stops or
-/// starts a cluster's: its arguments are `stop` or `start`, and the context.
+/// Calls continue without the API server, and a sidecar that restarts meanwhile serves again. `ISTHMUS_TEST_API_SERVER`
+/// holds a script that controls a cluster's API server; its arguments are `stop` or `start`, and the context.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, control of the API server"]
 async fn calls_go_on_without_the_api_server() {
@@ -81,13 +81,13 @@ async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
     let east = clusters.east;
     let curl = format!("curl -s -m 5 -o /dev/null -w '%{{http_code}}' http://{name}:9080/ || true");
     wait_until("the name to resolve", async || east.exec("mesh", "client", &curl).await == "200").await;
-    // Each replica of CoreDNS has its own cache.
+    // Call many times, to fill the cache of every CoreDNS replica.
     east.exec("mesh", "client", &format!("for _ in $(seq 30); do {curl}; done")).await;
     let gateways =
         async |command: &[&str]| east.kubectl(["-n", "isthmus-system"].iter().chain(command).copied(), "").await;
     gateways(&["scale", "statefulset/isthmus", "--replicas=0"]).await;
     gateways(&["wait", "--for=delete", "pod/isthmus-0", "pod/isthmus-1", "--timeout=5m"]).await;
-    // Longer than the records' time to live.
+    // Keep calling for longer than the DNS records' TTL.
     for _ in 0..12 {
         assert_eq!(east.exec("mesh", "client", &format!("sleep 1; {curl}")).await, "200");
     }

@@ -1,4 +1,4 @@
-//! The commands on a company's laptop, and `check` on platforms with rules of their own.
+//! Tests the CLI in a corporate laptop's environment, and `isthmus check` on restrictive Kubernetes platforms.
 
 use isthmus_tests::harness::wait_until;
 use serde_json::{Value, json};
@@ -18,7 +18,7 @@ roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: cluster-
 subjects: [{kind: ServiceAccount, name: operator, namespace: default}]
 ";
 
-/// The agents of Cilium, for no node.
+/// A fake Cilium DaemonSet whose node selector matches no node.
 const CILIUM: &str = "
 apiVersion: apps/v1
 kind: DaemonSet
@@ -42,7 +42,8 @@ async fn status_works_wherever_kubectl_does() {
     clusters.west.delete(OPERATOR).await;
 }
 
-/// Rules like those of AKS Automatic, which no label shows. They apply to dry runs only, so that other pods still start.
+/// Returns admission rules like those of AKS Automatic, which cannot be detected from labels. They apply to dry runs
+/// only, so that other pods still start.
 fn admission() -> Value {
     let rules = [
         ("object.spec.?containers[0].securityContext.capabilities.add.orValue([]) == []", "non-default capabilities"),

@@ -34,7 +34,7 @@ impl Calls {
         assert!(self.failed.is_empty(), "{} failed, {answered} did not: {:#?}", self.failed.len(), self.failed);
     }
 
-    /// Each of so many pods has at least two thirds of its share, and at most half as much again.
+    /// Asserts that `pods` pods answered, each between 2/3 and 3/2 of an equal share of the calls.
     fn assert_equal_shares(&self, pods: u32) {
         let all: u32 = self.pods.values().sum();
         let is_fair = |count: u32| 3 * count * pods >= 2 * all && 2 * count * pods <= 3 * all;
@@ -174,7 +174,7 @@ async fn a_rolling_update_fails_no_call_from_another_cluster() {
 #[ignore = "needs Kubernetes, two minutes: `just nightly` runs it"]
 async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
-    // One more than leave: without any other, those that end are called as long as they serve.
+    // Run one more pod than will leave: with no other pod left, terminating pods would still get calls.
     clusters.run("leaving", 4, "0", json!({})).await;
     for why in ["another label", "not ready", "it ignores SIGTERM"] {
         let [calls, _] = clusters.call("leaving", 15, 1, async {}).await;
@@ -187,7 +187,7 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
             clusters.until_answered_by(1, &pod).await;
             if why == "it ignores SIGTERM" {
                 touch("/tmp/stubborn").await;
-                // It outlives the test's wait, and so could still answer.
+                // With this grace period the pod outlives the test's wait, and so could still answer.
                 clusters
                     .east
                     .kubectl(["-n", "pods", "delete", "pod", &pod, "--wait=false", "--grace-period=3600"], "")
@@ -202,7 +202,7 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
             } else {
                 clusters.east.kubectl(["-n", "pods", "label", "pod", &pod, "app-"], "").await;
             }
-            // The clients that are calling have open channels to it.
+            // The pod must stop getting calls even though the running clients have open connections to it.
             let script = format!("rm -f /tmp/answered-by-{pod}; sleep 3; ls /tmp");
             let answered =
                 async || join_all(NAMESPACES.map(|namespace| clusters.west.exec(namespace, "client", &script))).await;
@@ -210,7 +210,7 @@ async fn a_pod_that_left_its_service_gets_no_call_from_another_cluster() {
         };
         clusters.call("leaving", 15, 0, leave).await.iter().for_each(Calls::assert_served);
     }
-    // The kubelet does not shorten a grace period that has begun.
+    // Force the deletion, because the kubelet does not shorten a grace period that has begun.
     clusters.east.kubectl(["-n", "pods", "delete", "pods", "--all", "--force"], "").await;
 }
 

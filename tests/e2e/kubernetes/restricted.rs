@@ -12,8 +12,8 @@ use crate::federation::DOMAIN;
 
 const CLIENTS: usize = 50;
 
-/// The first instruction of each container of a client is a call. The server accepts plaintext, and prints a line for each
-/// call: how it came, from which pod, and when that container started.
+/// A server and its clients. Each client container calls the server as its first action. The server accepts plaintext
+/// too, and logs for each call whether it used mutual TLS, the calling pod, and when the container started.
 const WORKLOADS: &str = r#"
 apiVersion: v1
 kind: Namespace
@@ -83,7 +83,7 @@ impl Kubernetes {
         self.kubectl(["-n", "isthmus-node"].into_iter().chain(args.split(' ')), "").await
     }
 
-    /// How many starts of the clients' main container have called. Fails if any call came in plaintext.
+    /// Returns the number of client container starts that the server has logged. Fails if any call came in plaintext.
     async fn starts(&self) -> usize {
         let calls = self.restricted("logs server -c server").await;
         assert!(!calls.contains("plaintext"), "{calls}");

@@ -11,7 +11,7 @@ const EAST: &str = "200";
 const WEST: &str = "202";
 const GLOBAL: &str = "http://site.books.svc.clusterset.local:9080/";
 const PLAIN: &str = "http://site.books:9080/";
-/// The calls over which a share is measured, and the deviation that chance does not reach: four sigma.
+/// The number of calls over which a share is measured, and the tolerated deviation in percentage points (four sigma).
 const CALLS: usize = 150;
 const NOISE_PERCENT: usize = 15;
 
@@ -48,7 +48,7 @@ impl Kubernetes {
         self.command("kubectl", create).output().await.expect("it ran").status.success()
     }
 
-    /// Whether the gateways are ready, as endpoints of `books/site`; empty if they are none.
+    /// Returns the `ready` condition of the gateways' endpoints in `books/site`, or an empty string if there are none.
     async fn gateways_as_endpoints(&self) -> String {
         let labels = "kubernetes.io/service-name=site,endpointslice.kubernetes.io/managed-by=isthmus.dev";
         let ready = "jsonpath={.items[*].endpoints[0].conditions.ready}";

@@ -53,7 +53,8 @@ async fn objects_of_one_namespace_stop_no_call_in_another() {
     east.delete(&objects).await;
 }
 
-/// Returns a Gateway of `outside`, with the entry `service` of its ConfigMap.
+/// Returns the manifests of a Gateway in the namespace `outside` and of its parameters ConfigMap, which holds
+/// `service`.
 fn gateway(name: &str, service: &str) -> String {
     format!(
         "---

@@ -11,10 +11,10 @@ use crate::load::Load;
 use crate::registry::mint;
 use crate::workload::{Client, Workload, answers_from};
 
-/// Nothing here may work only because a relay steps in.
+/// Settings that disable relaying, so that a relay cannot mask a broken direct path.
 const NO_RELAYS: &str = "east_west: {relayed: false, sidecars: direct}\n";
 
-/// Lets the address `public` of the router lead to the gateway at `site`.
+/// Adds a DNAT rule on the router from the address `public` to the gateway at `site`.
 fn forward(wan: &RoutedWan, public: &str, site: u8) {
     wan.firewall(&format!("-t nat -A PREROUTING -d {public} -j DNAT --to-destination 10.78.{site}.1"));
 }
@@ -38,7 +38,7 @@ async fn all_addresses_of_a_name_are_used_and_the_loss_of_a_zone_fails_no_reques
     let wan = network(2);
     let zones = ["192.0.2.1", "192.0.2.2", "192.0.2.3"];
     zones.iter().for_each(|zone| forward(&wan, zone, 1));
-    // No gateway may have the last two addresses.
+    // The last two addresses, loopback and link-local, are invalid for a gateway and must be ignored.
     wan.set_hosts(0, "192.0.2.1 lb.test\n192.0.2.2 lb.test\n127.0.0.1 lb.test\n169.254.1.1 lb.test\n");
     let east = found(&wan, NO_RELAYS).await;
     let plant = join(Cluster::at_site("plant", &wan, 1, &format!("{NO_RELAYS}advertise: lb.test")), &east).await;
@@ -82,7 +82,7 @@ async fn each_caller_uses_the_first_advertised_address_that_works() {
     tokio::join!(dials(&east, &["10.78.1.1"]), dials(&far, &["10.78.1.1"]));
 }
 
-/// Two clusters that advertise these settings, are stopped, and start again at host 2 of their sites.
+/// Starts two clusters with these `advertise` settings, stops them, and restarts both at new IP addresses.
 async fn moved(wan: &RoutedWan, advertise: [&str; 2]) -> [Cluster; 2] {
     let name = |host| {
         (0..2).for_each(|site| wan.set_hosts(site, &format!("10.78.0.{host} east.test\n10.78.1.{host} west.test\n")))

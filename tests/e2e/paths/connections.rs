@@ -50,7 +50,7 @@ async fn a_connection_outlives_the_gateways_of_its_own_cluster() {
     }
 }
 
-/// A server that tells each client its address, and does not survive a client from localhost.
+/// A server that replies with each client's source address, and crashes if that is a loopback address.
 const TELLS_ADDRESS: &str = "
 import socket, sys
 server = socket.create_server((sys.argv[1], int(sys.argv[2])))
@@ -60,7 +60,8 @@ while True:
     client.sendall(address.encode())
     client.close()";
 
-/// Prints the sources that datagrams from a stand-in for each private range arrive with.
+/// For each private range, sends a datagram from a loopback address with the range's first octet as its TTL. Prints the
+/// source address that the receiver sees.
 const TRIES_RANGES: &str = "
 import socket, sys
 for first in 10, 100, 172, 192:

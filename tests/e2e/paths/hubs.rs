@@ -13,7 +13,8 @@ async fn guest(name: &'static str, wan: &RoutedWan, site: u8, via: &Cluster) -> 
     guest
 }
 
-/// Waits until `other` is up at `cluster`, by a stream of its own or not. Only a stream has a round trip.
+/// Waits until `cluster` sees `other` as up: by a direct health stream if `is_watched`, and otherwise through a hub.
+/// Only a direct stream reports a round trip.
 async fn knows(cluster: &Cluster, other: &Cluster, is_watched: bool) {
     wait_until(&format!("{} to know {}, watched: {is_watched}", cluster.name, other.name), async || {
         let gateway = &listed(cluster, other.name).await["gateways"][0];
@@ -57,7 +58,7 @@ async fn idle_guests_connect_only_to_hubs_and_their_first_call_follows_health_an
     );
     wait_until("two connections to each hub", async || wan.connections_of(2) == 4).await;
 
-    // Health needs neither the first hub nor a quorum.
+    // Health updates still propagate without the first hub and without a quorum.
     east.crash().await;
     active.app.kill9().await.expect("it ran");
     tokio::join!(shop.sees("press", "plant", 0), has_path(&shop, "depot", "through us-west"));
@@ -82,7 +83,8 @@ async fn the_first_call_passes_a_firewall_that_nobody_knew_and_failover_needs_no
     assert_eq!(write_once(&shop).await, "plant");
     has_path(&shop, "plant", "through us-east").await;
 
-    // Not earlier: a call whose dial is overdue may go to the standby, and a busy machine makes any dial overdue.
+    // Start the standby only now: a call whose dial is overdue may go to the standby, and a busy machine makes any dial
+    // overdue.
     let _standby = with_priority(&depot, 2).await;
     shop.sees("press", "depot", 1).await;
     east.crash().await;

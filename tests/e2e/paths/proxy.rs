@@ -15,14 +15,15 @@ use crate::interop::installed;
 
 const SQUID: &str = "10.78.2.1:3128";
 
-/// The founder, which has the name `hub.test` only for the proxy. Site 1 reaches only the proxy, at site 2.
+/// Starts the founder, and Squid at site 2. Only Squid can resolve the founder's name `hub.test`, and site 1 reaches
+/// only Squid.
 async fn behind_squid() -> (RoutedWan, Cluster, Process) {
     let ([squid], wan) = (installed(["squid"]), network(3));
     wan.part(&[0], &[1]);
     wan.set_hosts(2, "10.78.0.1 hub.test\n");
     wan.firewall("-t nat -A PREROUTING -d 10.78.0.1 -p tcp --dport 443 -j DNAT --to-destination :15443");
     let east = found(&wan, "advertise: hub.test:443").await;
-    // Its helper for passwords runs as another user.
+    // Make the directory readable for Squid's password helper, which runs as another user.
     fs::set_permissions(east.directory(), fs::Permissions::from_mode(0o755)).expect("set");
     fs::write(east.path("passwords"), "ann:$apr1$salt$9Syax3U7Vc9dwzP2v6fgI1\n").expect("written");
     let config = format!(
@@ -41,7 +42,7 @@ async fn behind_squid() -> (RoutedWan, Cluster, Process) {
     (wan, east, squid)
 }
 
-/// Starts a join that fails, and returns the gateway's last words.
+/// Starts a join that must fail, and returns the gateway's stderr.
 async fn refused_join(plant: &mut Cluster, token: &str) -> String {
     plant.start(Some(token));
     assert!(!plant.process().wait().await.success());

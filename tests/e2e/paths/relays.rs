@@ -39,13 +39,13 @@ async fn a_cluster_behind_nat_joins_as_a_guest_and_calls_work_both_ways() {
         assert_eq!(site.cluster.status().await["problems"], 0, "{:?}", site.cluster.admin("/v1/problems").await);
     }
 
-    // It attaches again after a restart.
+    // The guest's gateway reconnects after a restart.
     shop.cluster.crash().await;
     shop.cluster.start(None);
     has_path(&shop.cluster, "us-east", "direct").await;
     east.calls(&shop).await;
 
-    // Once it can be dialed, it is, and gets the role that its token promised.
+    // Once the guest is reachable, it is dialed directly and gets the role from its join token.
     wan.heal();
     has_path(&east.cluster, "shop", "direct").await;
     wait_until("a second keeper", async || listed(&east.cluster, "shop").await["role"] == "keeper").await;
@@ -71,7 +71,7 @@ async fn two_clusters_call_each_other_through_a_third_until_one_is_fenced() {
     let overview = shop.cluster.admin("/v1/overview").await.expect("a page").to_string();
     assert!(overview.contains("\"path\":\"through us-east\""), "{overview}");
 
-    // The frozen gateway does not end its connections itself.
+    // Freeze the fenced gateway, so that it cannot be the one that closes the tunnel.
     let tunnel = http::connect_via_proxy(shop.client.outbound(), &format!("{}:{TCP}", host("press"))).await;
     plant.cluster.gateway.as_ref().expect("it runs").pause().expect("paused");
     east.ask(["cluster", "fence", "plant", "--reason", "stolen"]).await;
@@ -92,7 +92,7 @@ async fn a_firewall_between_two_members_is_bypassed_only_if_relay_and_target_agr
     let (west, mut eu) = tokio::join!(join(at_site("us-west", 1), &east), join(at_site("eu", 2), &east));
     has_problem(&west, &[&format!("Tried: {} (", eu.at(port::EAST_WEST)), "us-east reaches the gateway", "east_west.relay"]).await;
 
-    // `eu` is a member from before there were relays.
+    // Make `eu` look like a member that joined with a version without relays.
     eu.crash().await;
     let file = fs::read_to_string(eu.path("data/node.json")).expect("readable");
     assert!(file.contains("\"indirect_paths\""), "{file}");
@@ -176,7 +176,7 @@ async fn no_request_fails_when_one_of_two_relays_stops_or_is_killed() {
                 true => relay.crash().await,
                 false => {
                     relay.process().terminate().expect("it ran");
-                    // The sessions move.
+                    // The relay drains in time, because its sessions migrate to the other relay.
                     relay.drained().await;
                 }
             }

@@ -1,4 +1,4 @@
-//! Only the gateways may leave the cluster: its sidecars, at site 2, reach nothing else.
+//! Egress through gateways: a firewall keeps the sidecars at site 2 from connecting to other clusters directly.
 
 use std::net::SocketAddr;
 
@@ -37,7 +37,7 @@ async fn confined_sidecars_call(settings: &str) {
     let story = wait_for("an answer", async || call(client.outbound(), "press").await.ok()).await;
     assert_eq!(story["caller"], format!("spiffe://us-east.{DOMAIN}/ns/shop/sa/client"), "TLS has passed unopened");
 
-    // The way out is for the own sidecars, at each gateway of the cluster, and never on the east-west port.
+    // Each gateway forwards outbound TLS only for its cluster's sidecars, and never on the east-west port.
     for gateway in gateways {
         let leads = async |site, port| leads_to_press(&wan, site, gateway.at(port), pods.directory()).await;
         let found = tokio::join!(leads(2, port::CONTROL), leads(4, port::CONTROL), leads(2, port::EAST_WEST));

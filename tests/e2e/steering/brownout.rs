@@ -1,4 +1,5 @@
-//! An instance fails some calls, and never two in a row. `tests/calls/brownout.rs` has the figures.
+//! Brownout failover from an instance that fails some calls, but never two in a row. `tests/calls/brownout.rs` checks
+//! the exact rates.
 
 use super::*;
 
@@ -12,7 +13,7 @@ async fn moved(call: &impl AsyncFn() -> std::io::Result<http::Response>) -> u32 
 }
 
 impl Cluster {
-    /// Exports the failing instance, with further lines of a short manifest.
+    /// Exports the failing instance. `more` is appended to its short-form manifest.
     fn export_failing(&self, more: &str) {
         self.write(
             "reviews.yaml",
@@ -100,7 +101,7 @@ async fn thirty_rare_callers_learn_from_each_other() {
     let (mut pace, mut failed) = (tokio::time::interval(std::time::Duration::from_secs(1) / 30), [0; 6]);
     for number in 0..1_800 {
         pace.tick().await;
-        // The order changes, so that the failures do not always meet the same clients.
+        // Rotate the order, so that the failures do not always hit the same clients.
         let response = call_through(&clients[(number + number / 30) % 30]).await;
         failed[number / 300] += u32::from(response.expect("a response").status == 500);
     }

@@ -1,4 +1,4 @@
-//! Operators learn that a failover happened.
+//! Failovers appear in the event history, the status and the metrics.
 
 use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::{Value, json};
@@ -11,7 +11,7 @@ use crate::workload::{Client, HTTP, Mesh, Offer, manifests};
 const FAILOVER: &str = "calls from us-east went to us-west";
 
 impl Cluster {
-    /// Waits for an event with these words, which has ended or not.
+    /// Waits for an event that contains `words` and is finished if `has_ended`, or else ongoing. Returns the event.
     async fn event(&self, words: &str, has_ended: bool) -> Value {
         wait_for(&format!("{words:?} in {}", self.name), async || {
             let is_meant =
@@ -77,7 +77,7 @@ async fn calls_that_leave_a_ready_and_failing_instance_are_a_failover() {
     let (_instance, client) = tokio::join!(west.run_reviews(""), Client::run(&east, "productpage", 30));
     let _load = Load::start(client.outbound(), "reviews", 20);
     east.event("the instances in us-east fail calls", false).await;
-    // Without the comparison of clusters, only ejections move the calls.
+    // With brownout failover disabled, only outlier ejections move the calls.
     east.write(
         "reviews.yaml",
         &exported.replacen("shop", "shop, annotations: {isthmus.dev/brownout-failover: 'false'}", 1),

@@ -47,7 +47,7 @@ async fn answers_check(cluster: &Cluster, status: u16) {
 #[ignore = "needs gdnsd, openssl"]
 async fn external_clients_leave_an_evacuated_cluster_and_a_dead_one() {
     let [east, mut west] = with_ingresses("").await;
-    // An instance in any cluster is enough.
+    // The health check passes as soon as any cluster has an instance.
     answers_check(&west, 503).await;
     let mut far = east.run_reviews("").await;
     tokio::join!(answers_check(&east, 200), answers_check(&west, 200));

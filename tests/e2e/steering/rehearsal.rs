@@ -1,4 +1,4 @@
-//! Operators learn whether the next failover will work.
+//! `cluster test-failover` and `status` predict whether a failover would work.
 
 use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::{Value, json};
@@ -61,13 +61,13 @@ async fn a_failover_that_would_fail_is_found_beforehand() {
     );
     assert!(report["not_tried"] == json!([]) && !report.to_string().contains("secret"), "{report}");
 
-    // Only an administrator gets the calls of another cluster, or has it make dry runs.
+    // Only an administrator may list another cluster's calls or request dry runs there.
     assert!(text(&west.would_fail(&[]).await["not_tried"][0]).starts_with("the calls from us-east"));
     let foreign = report["trials"][0]["call"].to_string();
     let refused = http::request_unix(&west.path("data/admin.sock"), "POST", "/v1/explain", &foreign).await;
     assert_eq!(refused.expect("an answer").status, 502);
 
-    // The policy goes unnoticed until the real failover.
+    // Real calls hit this policy only after a failover, but the dry run finds it beforehand.
     west.write("deny.yaml", DENY);
     let denied = ["shop/web us-east shop/reviews policy", "shop/web us-west shop/reviews policy"];
     east.would_fail(&denied).await;

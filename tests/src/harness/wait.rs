@@ -7,14 +7,14 @@ use std::time::Duration;
 
 use tokio::time::{Instant, interval, sleep, timeout};
 
-/// The time after which a wait counts as hung. It is no deadline: the slowest state, a rollout on a busy Kubernetes node,
-/// takes a fraction of it.
+/// The timeout after which a wait is considered hung. It is not a performance limit: the slowest wait, a rollout on a
+/// busy Kubernetes node, takes a fraction of it.
 pub const HANG_GUARD: Duration = Duration::from_secs(300);
 /// The bounds of the pause between polls.
 const PAUSE_MIN: Duration = Duration::from_millis(10);
 const PAUSE_MAX: Duration = Duration::from_millis(500);
-/// The pause is this fraction of the time waited so far. Some polls start a program, and must not slow down the change that
-/// they wait for.
+/// The pause between polls is the time waited so far divided by this. Some polls start a program, and must not slow
+/// down the change that they wait for.
 const PAUSE_DIVISOR: u32 = 8;
 /// The number of further checks of a state that has been reached.
 const CONFIRMATIONS: usize = 5;
@@ -38,12 +38,12 @@ pub async fn wait_for<T>(what: &str, look: impl AsyncFnMut() -> Option<T>) -> T 
     poll(look).await.unwrap_or_else(|| panic!("waited {HANG_GUARD:?} in vain for {what}"))
 }
 
-/// Waits until `ask` returns an expected answer, and asserts that the next answers are expected too. Use it for policies
-/// and routes: one that applies only now and then would satisfy [`wait_until`]. If several processes take turns at
-/// answering, all of them must have the change when the first answer is expected.
+/// Waits until the result of `ask` satisfies `is_expected`, and asserts that the next results do too. Use it for
+/// policies and routes, where an intermittent effect would satisfy [`wait_until`]. If several processes answer in turn,
+/// all must have applied the change by the first matching result.
 ///
 /// # Panics
-/// When no answer is expected within [`HANG_GUARD`], or a later one is not. The message has the last answer.
+/// If no result matches within [`HANG_GUARD`], or a later result does not match. The message includes the last result.
 pub async fn wait_and_confirm<T: std::fmt::Debug>(
     what: &str,
     mut ask: impl AsyncFnMut() -> T,

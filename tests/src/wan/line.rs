@@ -1,4 +1,5 @@
-//! A link that carries packets between two network namespaces, so that the kernel's TCP meets its delay, loss and queue.
+//! An emulated link that carries IP packets between two network namespaces, so that the kernel's TCP sees real delay,
+//! loss and queueing.
 
 use std::collections::VecDeque;
 use std::io;
@@ -15,23 +16,23 @@ const TICK: Duration = Duration::from_micros(500);
 /// The MTU of both ends.
 const PACKET_MAX: usize = 1_500;
 
-/// The properties of a line. Each applies to both directions.
+/// The properties of an emulated link. Each applies to both directions.
 #[derive(Clone, Copy, Debug, PartialEq)]
 pub struct Conditions {
-    /// The round trip of the empty line.
+    /// The round-trip time without queueing.
     pub round_trip: Duration,
     /// The rate in Mbit/s, if it is limited.
     pub mbit: Option<u32>,
-    /// The longest that a packet waits for the rate. Later ones are dropped.
+    /// The maximum queueing delay at the rate limit. Packets that would wait longer are dropped.
     pub queue: Duration,
     /// The share of packets that are lost at random.
     pub loss: f64,
-    /// Longer packets vanish without a message to their sender.
+    /// The path MTU. Larger packets are dropped without an ICMP error.
     pub mtu: usize,
 }
 
 impl Conditions {
-    /// A line that only delays.
+    /// Returns conditions with a round trip of `round_trip` milliseconds, and no rate limit or loss.
     #[must_use]
     pub const fn millis(round_trip: u64) -> Self {
         let (round_trip, queue) = (Duration::from_millis(round_trip), Duration::from_millis(50));
@@ -45,7 +46,7 @@ impl Conditions {
     }
 }
 
-/// A line, which ends when it is dropped.
+/// An emulated link between two network namespaces. It stops forwarding on drop.
 #[derive(Debug)]
 pub struct Line(Arc<Mutex<Conditions>>);
 
@@ -90,7 +91,7 @@ fn carry([near, far]: &[Tun; 2], conditions: &Weak<Mutex<Conditions>>) {
 
 /// The packets of one direction.
 struct Packets {
-    /// Each with the time of its arrival.
+    /// The packets in flight, each with its arrival time.
     on_the_way: VecDeque<(Instant, Vec<u8>)>,
     /// The time at which the queue is empty.
     free_at: Option<Instant>,

@@ -12,26 +12,26 @@ use super::{Application, Conditions, Line, Route, RoutedWan};
 use crate::harness::dns::{self, RecordType};
 use crate::harness::{Process, Spawn, http, wait_for, wait_until};
 
-/// The sites and their clusters.
+/// The cluster names, indexed by site number.
 const CLUSTERS: [&str; 3] = ["near", "far", "relay"];
 const RELAY: u8 = 2;
-/// The host numbers of a site.
+/// The last address octets of a site's gateway, its workload with a sidecar, and its workload without one.
 const GATEWAY: u8 = 1;
 const MESHED: u8 = 10;
 const PLAIN: u8 = 20;
 
-/// A way from the client to the application.
+/// A path from the client to the application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Way {
     /// Plain TCP.
     Direct,
-    /// Through both sidecars, and past the far gateway.
+    /// Through both sidecars. The far gateway passes their TLS through.
     Sidecars,
     /// Through both gateways.
     Gateways,
 }
 
-/// The clusters. The thread that starts them moves to the site of `near`.
+/// The two clusters and their network. The thread that creates them enters the network namespace of `near`.
 #[derive(Debug)]
 pub struct Pair {
     processes: Vec<Process>,
@@ -48,7 +48,7 @@ pub struct Pair {
 impl Pair {
     /// The application's port for HTTP.
     pub const HTTP: u16 = 9080;
-    /// Its port for the same bytes as opaque TCP.
+    /// The application's second port, which the mesh treats as opaque TCP.
     pub const TCP: u16 = 7001;
 
     /// Creates the network, on which nothing runs yet. `binary` is `isthmus`.
@@ -59,7 +59,8 @@ impl Pair {
         Self::new(RoutedWan::enter_with_lines(2, &[1])?, 0, binary)
     }
 
-    /// As [`enter`](Self::enter). Both sites have a line to a third cluster, and only plain TCP passes it by.
+    /// Like [`enter`](Self::enter), with a third cluster as a relay. Mesh traffic must use the relay; only plain TCP
+    /// goes directly.
     ///
     /// # Errors
     /// The reason why this machine cannot set up the network.
@@ -100,7 +101,8 @@ impl Pair {
         self.ip(1, PLAIN)
     }
 
-    /// Starts the federation over a line with `conditions`, and exports `services` services for each way.
+    /// Starts the federation over a link with `conditions`, and exports `services` services with a sidecar and as many
+    /// without.
     ///
     /// # Errors
     /// If a file cannot be written or a program cannot be started.
@@ -155,7 +157,7 @@ impl Pair {
     /// Runs a command against the gateway of `site`, and returns its output.
     ///
     /// # Errors
-    /// The command's message.
+    /// If the command fails. The error holds its stderr.
     pub async fn isthmus(&self, site: u8, args: &[&str]) -> io::Result<String> {
         let admin = format!("unix:{}", self.path(site, "data/admin.sock").display());
         let output = Command::new(&self.binary).env("ISTHMUS_ADMIN", admin).args(args).output().await?;

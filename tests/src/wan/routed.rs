@@ -103,7 +103,7 @@ impl RoutedWan {
         self.deafen(other, one);
     }
 
-    /// Puts a site behind NAT: it opens connections from the router's address, and other sites open none to it.
+    /// Puts a site behind NAT: its connections come from the router's address, and other sites cannot connect to it.
     pub fn hide(&self, site: u8) {
         let (way, sources) = (interface(site), format!("{}/30", link_network(site)));
         self.firewall(&format!("-A FORWARD -o {way} -m conntrack --ctstate NEW,INVALID -j DROP"));
@@ -141,7 +141,7 @@ impl RoutedWan {
         far.parse().expect("an address")
     }
 
-    /// The bytes of the IP packets that a site without a line has sent and received.
+    /// Returns the total IP bytes that a site has sent and received. Only valid for a site without a [`Line`].
     ///
     /// # Errors
     /// When its counters cannot be read.
@@ -156,7 +156,7 @@ impl RoutedWan {
         }
     }
 
-    /// The established connections that leave a site.
+    /// Returns the number of established TCP connections between a site and addresses outside it.
     ///
     /// # Panics
     /// When `ss` fails.
@@ -198,7 +198,7 @@ fn site(router: &Netns, number: u8, has_line: bool) -> Result<(Netns, Option<Lin
     let line = has_line.then(|| Line::start([(router, &out), (&site, "wan")])).transpose();
     let line = line.map_err(|error| format!("cannot create a TUN device: {error}"))?;
     if has_line {
-        // The line reads in batches.
+        // Lengthen the transmit queues, because the emulated link reads packets in batches.
         router.run("ip", &["link", "set", &out, "txqueuelen", "10000"])?;
         site.run("ip", &["link", "set", "wan", "txqueuelen", "10000"])?;
     } else {

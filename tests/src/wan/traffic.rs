@@ -18,7 +18,7 @@ const ENDLESS: u64 = 1 << 40;
 const CHUNK: usize = 128 * 1024;
 /// The time after which a request has failed.
 const ANSWER_WITHIN: Duration = Duration::from_secs(30);
-/// How often a waiting transfer looks whether its time is up.
+/// How often a blocked transfer checks whether it should stop.
 const LOOK_EVERY: Duration = Duration::from_millis(100);
 
 /// An HTTP/1.1 server. `GET /bulk` is endless, `POST /sink` reads without end, and other paths get an empty response.
@@ -84,14 +84,14 @@ fn read_ok(stream: &mut BufReader<TcpStream>) -> io::Result<()> {
     Err(io::Error::other(format!("{head}{}", String::from_utf8_lossy(stream.fill_buf()?))))
 }
 
-/// A client's way to the application.
+/// How a client reaches the application.
 #[derive(Clone, Debug)]
 pub struct Route {
     /// The address that the client connects to.
     pub address: SocketAddr,
     /// The authority of its requests.
     pub host: String,
-    /// Whether it begins each connection with a CONNECT.
+    /// Whether the client begins each connection with a CONNECT.
     pub connects: bool,
 }
 
@@ -121,8 +121,8 @@ impl Route {
         stream.get_mut().write_all(format!("{request} HTTP/1.1\r\nhost: {}\r\n{fields}\r\n", self.host).as_bytes())
     }
 
-    /// Sends `count` small requests with `method`, one every `interval` whatever the responses do, and returns the time
-    /// of each. Connections are reused.
+    /// Sends `count` small requests with `method`, one every `interval` without waiting for responses, and returns
+    /// their latencies. Connections are reused.
     #[must_use]
     pub fn requests(&self, method: &str, count: u32, interval: Duration) -> Vec<io::Result<Duration>> {
         let idle = Mutex::new(Vec::new());
@@ -146,8 +146,8 @@ impl Route {
         })
     }
 
-    /// Runs `streams` transfers, and `meanwhile` after `warm_up`. Returns the Mbit/s that arrived while that ran, and its
-    /// result.
+    /// Starts `streams` transfers, and runs `meanwhile` after `warm_up`. Returns the throughput in Mbit/s during
+    /// `meanwhile`, and that function's result.
     ///
     /// # Errors
     /// If a transfer is refused or cut.
@@ -174,14 +174,15 @@ impl Route {
                     Err(error) => return Err(error),
                 }
             }
-            // A reset discards the queued rest, which would take the next measurement's link.
+            // Close with a reset to discard queued data, which would otherwise occupy the link during the next
+            // measurement.
             Ok(rustix::net::sockopt::set_socket_linger(stream.get_ref(), Some(Duration::ZERO))?)
         };
         thread::scope(|scope| {
             let running: Vec<_> = (0..streams).map(|_| scope.spawn(run)).collect();
             thread::sleep(warm_up);
             let (began, before) = (Instant::now(), arrived.load(Ordering::Relaxed));
-            // The transfers have to end also if it fails, or the scope would wait for ever.
+            // Stop the transfers even if `meanwhile` panics, or the thread scope would wait forever.
             let result = catch_unwind(AssertUnwindSafe(meanwhile));
             let mbit = (arrived.load(Ordering::Relaxed) - before) as f64 * 8e-6 / began.elapsed().as_secs_f64();
             over.get_or_init(|| ());

@@ -39,8 +39,8 @@ const ALLOWED: [(&str, &str); 19] = [
     ("isthmus-tests", ""),
     ("isthmus-test-features", "model"),
 ];
-/// The floors of the large crates, the model's rules and the pipeline, by directory, from the bottom up. A module uses only modules of
-/// lower floors. ARCHITECTURE.md shows the same rows.
+/// The module layers of the large crates, the model's rules and the pipeline, by directory, from the bottom up. A
+/// module uses only modules of lower layers. ARCHITECTURE.md shows the same rows.
 const FLOORS: [(&str, &[&str]); 6] = [
     ("federation/model/src", &["value", "name", "service", "registry rules", "catalog health", "view", "decision"]),
     (
@@ -227,9 +227,9 @@ fn ignored_tests_say_what_they_need() {
 #[test]
 fn no_path_of_a_build_machine_is_left() {
     let mut paths: BTreeSet<String> = ["/home", "/Users", "/root"].map(|homes| format!("{homes}/")).into();
-    // A checkout at a path such as `/src` would be found in any text about sources.
+    // Skip a short checkout path such as `/src`, which would match unrelated text.
     paths.extend((root().components().count() > 2).then(|| format!("{}/", root().display())));
-    // Editors and git keep local paths in hidden files.
+    // Skip most hidden files, because editors and git keep local paths there.
     let is_ours = |path: &PathBuf| {
         !short(path).starts_with('.')
             || [".cargo/", ".ci/", ".github/"].iter().any(|ours| short(path).starts_with(ours))
@@ -269,8 +269,8 @@ fn dependencies_point_one_way() {
         };
         for dependency in package["dependencies"].as_array().expect("a list") {
             let to = dependency["name"].as_str().expect("a dependency has a name");
-            // For its tests a crate may use the test kit, and itself with another feature. The packages of the end-to-end
-            // tests and of the data plane's tests may use all.
+            // As a dev-dependency, a crate may use the test kit, and itself with another feature. The packages of the
+            // end-to-end tests and of the data plane's tests may use any crate.
             let may_use = ["isthmus-tests", name].contains(&to) || ["isthmus", "isthmus-tests"].contains(&name);
             let for_tests = dependency["kind"] == "dev" && may_use;
             if allowed_table_has(to) && !allowed.split(' ').any(|one| to == format!("isthmus-{one}")) && !for_tests {
@@ -314,7 +314,7 @@ fn modules_use_only_lower_floors() {
             let code: Vec<&str> = text.lines().filter(|line| !line.trim_start().starts_with("//")).collect();
             let (code, to_root) = (code.join("\n"), "super::".repeat(within.split('/').count()));
             let used = modules_after(&from_crate, &code).chain(modules_after(&to_root, &code));
-            // The module of a directory may have types and functions for all its floors. That of a crate may not.
+            // All layers may use the items of their parent module, unless that is the crate root.
             let used = used.filter(|used| parents.is_empty() || floor_of(used).is_some());
             let above = used.filter(|used| *used != own && floor_of(used).is_none_or(|other| other >= floor));
             offenders.extend(above.map(|used| format!("{short} -> {used}")));
@@ -447,7 +447,7 @@ fn features_for_tests_reach_no_installed_program() {
 
 #[test]
 fn the_tests_reuse_the_libraries_of_the_demo() {
-    // Build scripts and macros have libraries of their own.
+    // Exclude build scripts and proc macros, whose dependencies are compiled separately.
     let (in_demo, in_tests) =
         (["--edges", "normal,no-proc-macro"], ["--edges", "normal,dev,no-proc-macro", "--workspace"]);
     let name = |line: &String| line.split(' ').take(2).collect::<String>();

@@ -4,7 +4,7 @@ use std::path::{Path, PathBuf};
 
 use crate::{assert_none, files, is_test, read, root, short, sources, without_tests};
 
-/// The addresses that earlier releases print, or have in their chart and examples.
+/// The documentation links that earlier releases print, or have in their chart and examples.
 const SHIPPED: [&str; 9] = [
     "docs/access.md#namespaces",
     "docs/backup.md",
@@ -17,7 +17,8 @@ const SHIPPED: [&str; 9] = [
     "docs/sidecars.md",
 ];
 
-/// Returns each place in `text` that begins with `prefix`, as far as its characters are letters, digits or in `others`.
+/// Returns each substring of `text` that starts with `prefix` and continues over letters, digits and the characters in
+/// `others`.
 fn words_from<'a>(prefix: &'a str, others: &'a str, text: &'a str) -> impl Iterator<Item = &'a str> {
     let ends = |c: char| !c.is_ascii_alphanumeric() && !others.contains(c);
     let words = text.match_indices(prefix).filter_map(move |(at, _)| text[at..].split(ends).next());
@@ -35,12 +36,12 @@ fn anchor(heading: &str) -> String {
     words.chars().filter(|c| c.is_alphanumeric() || "-_".contains(*c)).collect()
 }
 
-/// Whether `link`, a file with an optional anchor, leads somewhere from the file `from`.
+/// Whether the target of `link`, a path relative to the file `from` with an optional anchor, exists.
 fn leads_somewhere(from: &Path, link: &str) -> bool {
     let (file, wanted) = link.split_once('#').unwrap_or((link, ""));
     let target = if file.is_empty() { from.to_owned() } else { from.with_file_name(file) };
     let text = read(&target);
-    // In a block of code, `#` begins a comment.
+    // Skip code blocks, where `#` begins a comment and not a heading.
     let mut prose = text.split("```").step_by(2).flat_map(str::lines);
     target.exists() && (wanted.is_empty() || prose.any(|line| line.starts_with('#') && anchor(line) == wanted))
 }
@@ -106,7 +107,7 @@ fn annotations_are_documented() {
     let code: String = sources().filter(|path| !is_test(path)).map(|path| without_tests(&path)).collect();
     let names =
         words_from("\"isthmus.dev/", "\"/.-", &code).filter_map(|word| word.strip_prefix('"')?.strip_suffix('"'));
-    // A name that ends in a separator is the beginning of others.
+    // Skip names that end in a separator: they are prefixes, not annotations.
     let missing = names.filter(|name| !name.ends_with(['/', '-']) && !documented.contains(name));
     assert_none(&missing.map(str::to_owned).collect::<Vec<_>>(), "describe it in docs/reference/annotations.md");
 }
