@@ -49,7 +49,7 @@ const MEANWHILE: usize = 10;
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs 12000 open files, a full run"]
-async fn floods_cost_little_and_disturb_nobody() {
+async fn floods_use_bounded_resources_and_do_not_affect_other_clients() {
     isthmus_proxy::net::accept::raise_file_limit();
     let surfaces = Surfaces::start().await;
     let floods = http2::floods("/", &authority());

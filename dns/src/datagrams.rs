@@ -17,27 +17,27 @@ use crate::tcp::REQUEST_LEN_MAX;
 /// Datagrams per batch. Larger batches bring no measurable gain.
 const AT_ONCE_MAX: usize = 16;
 
-type Headers = MultiHeaders<SockaddrStorage>;
+type MmsgHeaders = MultiHeaders<SockaddrStorage>;
 
 thread_local! {
     /// The headers into which the kernel writes sender addresses, one set for IPv4 and one for IPv6: the kernel leaves
     /// the length of the last address there, and would truncate a longer address to it.
-    static SENDERS: [RefCell<Headers>; 2] = [headers(), headers()];
+    static SENDERS: [RefCell<MmsgHeaders>; 2] = [headers(), headers()];
 }
 
-fn headers() -> RefCell<Headers> {
+fn headers() -> RefCell<MmsgHeaders> {
     RefCell::new(MultiHeaders::preallocate(AT_ONCE_MAX, None))
 }
 
 /// A batch of received datagrams.
-pub(crate) struct Incoming {
+pub(crate) struct ReceiveBatch {
     is_ipv6: bool,
     buffers: Box<[[u8; REQUEST_LEN_MAX]]>,
     /// The length and sender of each datagram.
     arrived: Vec<(usize, SocketAddr)>,
 }
 
-impl Incoming {
+impl ReceiveBatch {
     /// Creates buffers for use with this socket only.
     pub(crate) fn of(socket: &UdpSocket) -> Self {
         Self {
@@ -90,12 +90,12 @@ impl Incoming {
 
 /// A batch of replies: at most one for each received datagram.
 #[derive(Default)]
-pub(crate) struct Outgoing {
+pub(crate) struct SendBatch {
     replies: Vec<Vec<u8>>,
     clients: Vec<SocketAddrAny>,
 }
 
-impl Outgoing {
+impl SendBatch {
     /// Queues a reply to `client`.
     pub(crate) fn add(&mut self, reply: Vec<u8>, client: SocketAddr) {
         self.replies.push(reply);
@@ -139,7 +139,7 @@ mod tests {
         let (server, client) =
             (UdpSocket::bind(local).await.expect("a port"), UdpSocket::bind(local).await.expect("a port"));
         client.connect(server.local_addr().expect("bound")).await.expect("an address");
-        let (mut incoming, mut outgoing) = (Incoming::of(&server), Outgoing::default());
+        let (mut incoming, mut outgoing) = (ReceiveBatch::of(&server), SendBatch::default());
         // Batches that are partial, exactly full and overfull. Each starts with an empty datagram.
         for count in [1, AT_ONCE_MAX, AT_ONCE_MAX + 1, 3] {
             for number in 0..count {
@@ -176,12 +176,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_client_that_cannot_be_reached_costs_no_other_its_reply() {
+    async fn unreachable_client_does_not_block_replies_to_other_clients() {
         let (server, client) = (
             UdpSocket::bind("127.0.0.1:0").await.expect("a port"),
             UdpSocket::bind("127.0.0.1:0").await.expect("a port"),
         );
-        let mut outgoing = Outgoing::default();
+        let mut outgoing = SendBatch::default();
         let reachable = client.local_addr().expect("bound");
         // The kernel refuses port 0.
         for (text, to) in [("a", reachable), ("b", ([127, 0, 0, 1], 0).into()), ("c", reachable)] {

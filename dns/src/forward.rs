@@ -17,46 +17,51 @@ use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, timeout_at};
 use tracing::debug;
 
-use crate::metrics::Metrics;
-use crate::server::Limits;
-use crate::upstream::{Question, Upstream, UpstreamError};
+use crate::metrics::DnsMetrics;
+use crate::server::DnsLimits;
+use crate::upstream::{DnsUpstream, Question, UpstreamError};
 
 /// The maximum number of tries per upstream server. The second round runs only if no server responded in the first.
 const ROUNDS_MAX: usize = 2;
 
 /// The fields that make two questions identical.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
-struct Key {
+struct QueryKey {
     name: LowerName,
     kind: RecordType,
     dnssec_ok: bool,
     checking_disabled: bool,
 }
 
-type Response = Option<Arc<Message>>;
+type ForwardedResponse = Option<Arc<Message>>;
 
 /// Forwards questions to the upstream servers, if any are configured.
 #[derive(Debug)]
 pub(crate) struct Forwarder {
-    upstreams: Vec<Arc<Upstream>>,
+    upstreams: Vec<Arc<DnsUpstream>>,
     clients: Vec<IpNet>,
-    limits: Limits,
+    limits: DnsLimits,
     waiting: Arc<Semaphore>,
     /// The exchanges in flight: at most one per permit of `waiting`.
-    exchanges: Mutex<HashMap<Key, watch::Receiver<Response>>>,
-    metrics: Arc<Metrics>,
+    exchanges: Mutex<HashMap<QueryKey, watch::Receiver<ForwardedResponse>>>,
+    metrics: Arc<DnsMetrics>,
 }
 
-/// A permit for one query to wait for an upstream server. There are [`Limits::forwards`] permits.
+/// A permit for one query to wait for an upstream server. There are [`DnsLimits::forwards`] permits.
 #[derive(Debug)]
-pub(crate) struct Permit {
+pub(crate) struct ForwardPermit {
     _permit: OwnedSemaphorePermit,
 }
 
 impl Forwarder {
-    pub(crate) fn new(upstreams: Vec<SocketAddr>, clients: Vec<IpNet>, limits: Limits, metrics: Arc<Metrics>) -> Self {
+    pub(crate) fn new(
+        upstreams: Vec<SocketAddr>,
+        clients: Vec<IpNet>,
+        limits: DnsLimits,
+        metrics: Arc<DnsMetrics>,
+    ) -> Self {
         let waiting = Arc::new(Semaphore::new(limits.forwards.min(Semaphore::MAX_PERMITS)));
-        let upstreams = upstreams.into_iter().map(|address| Arc::new(Upstream::new(address))).collect();
+        let upstreams = upstreams.into_iter().map(|address| Arc::new(DnsUpstream::new(address))).collect();
         Self { upstreams, clients, limits, waiting, exchanges: Mutex::default(), metrics }
     }
 
@@ -67,12 +72,12 @@ impl Forwarder {
     }
 
     /// Takes a permit. Returns `None` if too many queries are waiting already.
-    pub(crate) fn permit(&self) -> Option<Permit> {
-        self.waiting.clone().try_acquire_owned().ok().map(|permit| Permit { _permit: permit })
+    pub(crate) fn permit(&self) -> Option<ForwardPermit> {
+        self.waiting.clone().try_acquire_owned().ok().map(|permit| ForwardPermit { _permit: permit })
     }
 
-    /// Returns the first upstream answer, or `None` if no server answers within [`Limits::forward_timeout`].
-    pub(crate) async fn resolve(&self, question: &Question, _permit: &Permit) -> Response {
+    /// Returns the first upstream answer, or `None` if no server answers within [`DnsLimits::forward_timeout`].
+    pub(crate) async fn resolve(&self, question: &Question, _permit: &ForwardPermit) -> ForwardedResponse {
         let deadline = Instant::now() + self.limits.forward_timeout;
         let exchange = match self.join(question) {
             Ok(exchange) => exchange,
@@ -91,8 +96,8 @@ impl Forwarder {
     }
 
     /// Starts the exchange for a question. If one is in flight already, returns `Err` with a receiver of its answer.
-    fn join(&self, question: &Question) -> Result<Exchange<'_>, watch::Receiver<Response>> {
-        let key = Key {
+    fn join(&self, question: &Question) -> Result<InFlightQuery<'_>, watch::Receiver<ForwardedResponse>> {
+        let key = QueryKey {
             name: question.query.name().into(),
             kind: question.query.query_type(),
             dnssec_ok: question.dnssec_ok,
@@ -104,13 +109,14 @@ impl Forwarder {
         }
         let (sender, answer) = watch::channel(None);
         exchanges.insert(key.clone(), answer);
-        Ok(Exchange { forwarder: self, key, answer: sender })
+        Ok(InFlightQuery { forwarder: self, key, answer: sender })
     }
 
     /// Asks the upstream servers in order until one answers NOERROR or NXDOMAIN. If none does, returns the last other
     /// response, such as SERVFAIL or REFUSED.
     async fn ask_all(&self, question: &Question, deadline: Instant) -> Option<Message> {
-        let (responding, silent): (Vec<_>, Vec<_>) = self.upstreams.iter().partition(|upstream| !upstream.is_silent());
+        let (responding, silent): (Vec<_>, Vec<_>) =
+            self.upstreams.iter().partition(|upstream| !upstream.is_unresponsive());
         if !responding.is_empty() {
             silent.iter().for_each(|upstream| upstream.probe(question, self.limits.try_timeout));
         }
@@ -141,13 +147,13 @@ fn is_conclusive(message: &Message) -> bool {
 
 /// An upstream exchange in flight. Dropping it, answered or not, unregisters the question, so that the next identical
 /// query starts a new exchange.
-struct Exchange<'a> {
+struct InFlightQuery<'a> {
     forwarder: &'a Forwarder,
-    key: Key,
-    answer: watch::Sender<Response>,
+    key: QueryKey,
+    answer: watch::Sender<ForwardedResponse>,
 }
 
-impl Drop for Exchange<'_> {
+impl Drop for InFlightQuery<'_> {
     fn drop(&mut self) {
         self.forwarder.exchanges.lock().remove(&self.key);
     }

@@ -28,5 +28,5 @@ mod udp;
 mod upstream;
 mod withdrawn;
 
-pub use metrics::Metrics;
-pub use server::{Bound, DnsConfig, DnsError, DnsServer, Limits};
+pub use metrics::DnsMetrics;
+pub use server::{Bound, DnsConfig, DnsError, DnsLimits, DnsServer};

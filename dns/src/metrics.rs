@@ -10,7 +10,7 @@ use prometheus_client::registry::Registry;
 
 /// The outcome of a query.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Outcome {
+pub enum QueryOutcome {
     /// Answered with records from the view.
     Answered,
     /// The name exists, but has no records of the queried type.
@@ -28,7 +28,7 @@ pub enum Outcome {
     Failed,
 }
 
-impl Outcome {
+impl QueryOutcome {
     const ALL: [Self; 7] =
         [Self::Answered, Self::Nodata, Self::Nxdomain, Self::Forwarded, Self::Refused, Self::Malformed, Self::Failed];
 
@@ -47,7 +47,7 @@ impl Outcome {
     }
 }
 
-impl EncodeLabelValue for Outcome {
+impl EncodeLabelValue for QueryOutcome {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> Result<(), fmt::Error> {
         self.as_str().encode(encoder)
     }
@@ -55,30 +55,30 @@ impl EncodeLabelValue for Outcome {
 
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 struct OutcomeLabels {
-    outcome: Outcome,
+    outcome: QueryOutcome,
 }
 
 /// The server's metrics.
 #[derive(Clone, Debug)]
-pub struct Metrics {
+pub struct DnsMetrics {
     queries: Family<OutcomeLabels, Counter>,
     /// The counters of `queries`, cached to avoid a lookup.
-    by_outcome: [Counter; Outcome::ALL.len()],
+    by_outcome: [Counter; QueryOutcome::ALL.len()],
     forward_seconds: Histogram,
     limited: Counter,
 }
 
-impl Default for Metrics {
+impl Default for DnsMetrics {
     fn default() -> Self {
         // From 0.5 ms (an upstream on the same node) to 4 s (the timeout for all tries).
         let forward_seconds = Histogram::new(exponential_buckets(0.0005, 2.0, 14));
         let queries = Family::<OutcomeLabels, Counter>::default();
-        let by_outcome = Outcome::ALL.map(|outcome| queries.get_or_create_owned(&OutcomeLabels { outcome }));
+        let by_outcome = QueryOutcome::ALL.map(|outcome| queries.get_or_create_owned(&OutcomeLabels { outcome }));
         Self { queries, by_outcome, forward_seconds, limited: Counter::default() }
     }
 }
 
-impl Metrics {
+impl DnsMetrics {
     /// Adds the metrics to `registry`, whose prefix they take: `dns_queries_total{outcome}`,
     /// `dns_forward_duration_seconds` and `dns_responses_limited_total`.
     pub fn register(&self, registry: &mut Registry) {
@@ -94,11 +94,11 @@ impl Metrics {
 
     /// Returns the number of queries with this outcome.
     #[must_use]
-    pub fn count(&self, outcome: Outcome) -> u64 {
+    pub fn count(&self, outcome: QueryOutcome) -> u64 {
         self.by_outcome[outcome as usize].get()
     }
 
-    pub(crate) fn record(&self, outcome: Outcome) {
+    pub(crate) fn record(&self, outcome: QueryOutcome) {
         self.by_outcome[outcome as usize].inc();
     }
 

@@ -11,10 +11,10 @@ use parking_lot::Mutex;
 
 /// The namespace index of the most recently queried view.
 #[derive(Debug, Default)]
-pub(crate) struct Namespaces(Mutex<Index>);
+pub(crate) struct Namespaces(Mutex<NamespaceIndex>);
 
 #[derive(Debug, Default)]
-struct Index {
+struct NamespaceIndex {
     /// The indexed view. The reference is weak so as not to keep an old view alive, and still prevents reuse of its
     /// address.
     of: Weak<View>,
@@ -27,8 +27,10 @@ impl Namespaces {
         let mut index = self.0.lock();
         if !std::ptr::eq(index.of.as_ptr(), Arc::as_ptr(view)) {
             let federated = view.services.iter().filter(|(_, service)| service.federated);
-            *index =
-                Index { of: Arc::downgrade(view), names: federated.map(|(name, _)| name.namespace.clone()).collect() };
+            *index = NamespaceIndex {
+                of: Arc::downgrade(view),
+                names: federated.map(|(name, _)| name.namespace.clone()).collect(),
+            };
         }
         index.names.contains(namespace)
     }

@@ -6,7 +6,7 @@ use hickory_proto::rr::rdata::{A, AAAA, HINFO, NS, PTR, SOA, SRV, TXT};
 use hickory_proto::rr::{Name, RData, Record};
 use isthmus_model::name::CLUSTERSET_ZONE;
 
-use crate::answer::{AddressFamily, Content, Target};
+use crate::answer::{AddressFamily, AnswerData, SrvTarget};
 
 /// The version of the multi-cluster DNS schema (KEP-1645, specification.md §1).
 const SCHEMA_VERSION: &str = "1.0.0";
@@ -53,37 +53,37 @@ impl Zone {
     }
 
     /// The sections of a positive response to a question about `owner`.
-    pub(crate) fn positive(&self, owner: &Name, content: Content, serial: u32) -> Sections {
+    pub(crate) fn positive(&self, owner: &Name, content: AnswerData, serial: u32) -> Sections {
         let mut sections = Sections::default();
         let answers = &mut sections.answers;
         match content {
-            Content::Soa => answers.push(self.soa(owner.clone(), serial)),
-            Content::Ns => {
+            AnswerData::Soa => answers.push(self.soa(owner.clone(), serial)),
+            AnswerData::Ns => {
                 answers.push(self.record(owner.clone(), RData::NS(NS(self.apex.clone()))));
                 let addresses = self.servers.iter().map(|server| self.record(self.apex.clone(), address_data(*server)));
                 sections.additionals.extend(addresses);
             }
-            Content::Server(family) => {
+            AnswerData::Server(family) => {
                 let servers = self.servers.iter().filter(|server| server.is_ipv4() == (family == AddressFamily::V4));
                 answers.extend(servers.map(|server| self.record(owner.clone(), address_data(*server))));
                 if answers.is_empty() {
                     return self.negative(serial);
                 }
             }
-            Content::Exists => {
+            AnswerData::Exists => {
                 answers.push(self.record(owner.clone(), RData::HINFO(HINFO::new("RFC8482".to_owned(), String::new()))));
             }
-            Content::SchemaVersion => {
+            AnswerData::SchemaVersion => {
                 answers.push(self.record(owner.clone(), RData::TXT(TXT::new(vec![SCHEMA_VERSION.to_owned()]))));
             }
-            Content::Addresses(addresses) => {
+            AnswerData::Addresses(addresses) => {
                 answers.extend(addresses.into_iter().map(|address| self.record(owner.clone(), address_data(address))));
             }
-            Content::Host(service) => {
+            AnswerData::Host(service) => {
                 answers.push(self.record(owner.clone(), RData::PTR(PTR(host_name(&service.host())))));
             }
-            Content::Targets(targets) => {
-                for Target { host, address, ports } in targets {
+            AnswerData::Targets(targets) => {
+                for SrvTarget { host, address, ports } in targets {
                     let target = host_name(&host);
                     let srv = |port| RData::SRV(SRV::new(0, 0, port, target.clone()));
                     answers.extend(ports.into_iter().map(|port| self.record(owner.clone(), srv(port))));

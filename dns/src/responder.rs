@@ -1,7 +1,7 @@
 //! Turns a message's bytes into its response's bytes, for any transport.
 //!
 //! [`Responder::decide`] never waits: it answers from the view at once. Only a query that must go upstream becomes
-//! [`Pending`], and [`Responder::finish`] waits for it.
+//! [`PendingQuery`], and [`Responder::finish`] waits for it.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -16,15 +16,15 @@ use isthmus_model::view::View;
 use tokio::sync::watch;
 use tracing::debug;
 
-use crate::answer::{Answer, answer};
-use crate::forward::{Forwarder, Permit};
-use crate::metrics::{Metrics, Outcome};
+use crate::answer::{DnsAnswer, answer};
+use crate::forward::{ForwardPermit, Forwarder};
+use crate::metrics::{DnsMetrics, QueryOutcome};
 use crate::namespaces::Namespaces;
 use crate::rate_limit::ResponseRateLimit;
 use crate::render::{Sections, Zone};
 use crate::screen::{HEADER_LEN, RCODE_FORMERR, RCODE_SERVFAIL, Screened, header_only, screen};
 use crate::upstream::Question;
-use crate::withdrawn::Withdrawn;
+use crate::withdrawn::WithdrawnNames;
 
 /// The largest UDP response, and the size advertised to upstream servers: it passes unfragmented everywhere (DNS Flag
 /// Day 2020). Also bounds the bytes that a spoofed query can direct at a victim.
@@ -34,41 +34,41 @@ pub(crate) const UDP_PAYLOAD_MAX: u16 = 1_232;
 const UDP_PAYLOAD_MIN: u16 = 512;
 
 /// The action to take for a message.
-pub(crate) enum Step {
+pub(crate) enum ResponderAction {
     /// Send nothing. Over TCP, close the connection.
     Silence,
     /// Send this response.
     Reply(Vec<u8>),
     /// Ask an upstream server first.
-    Forward(Box<Pending>),
+    Forward(Box<PendingQuery>),
 }
 
 /// A query that an upstream server has to answer.
-pub(crate) struct Pending {
+pub(crate) struct PendingQuery {
     request: Request,
     question: Question,
-    permit: Permit,
+    permit: ForwardPermit,
 }
 
 /// Answers messages.
 pub(crate) struct Responder {
     view: watch::Receiver<Arc<View>>,
     namespaces: Namespaces,
-    withdrawn: Withdrawn,
+    withdrawn: WithdrawnNames,
     zone: Zone,
     forwarder: Forwarder,
     rate_limit: ResponseRateLimit,
-    metrics: Arc<Metrics>,
+    metrics: Arc<DnsMetrics>,
 }
 
 /// A response's code, AA flag and sections.
-struct Response {
+struct DnsResponse {
     code: ResponseCode,
     authoritative: bool,
     sections: Sections,
 }
 
-impl Response {
+impl DnsResponse {
     fn error(code: ResponseCode) -> Self {
         Self { code, authoritative: false, sections: Sections::default() }
     }
@@ -79,45 +79,45 @@ impl Responder {
         view: watch::Receiver<Arc<View>>,
         zone: Zone,
         forwarder: Forwarder,
-        metrics: Arc<Metrics>,
+        metrics: Arc<DnsMetrics>,
     ) -> Self {
         let (namespaces, rate_limit) = (Namespaces::default(), ResponseRateLimit::default());
-        Self { view, namespaces, withdrawn: Withdrawn::default(), zone, forwarder, rate_limit, metrics }
+        Self { view, namespaces, withdrawn: WithdrawnNames::default(), zone, forwarder, rate_limit, metrics }
     }
 
     /// Keeps track of withdrawn names, until the view's sender is dropped.
-    pub(crate) async fn follow_view(self: Arc<Self>) {
+    pub(crate) async fn track_withdrawn_names(self: Arc<Self>) {
         self.withdrawn.follow(self.view.clone()).await;
     }
 
     /// Decides how to handle a message from `source`.
-    pub(crate) fn decide(&self, message: Vec<u8>, source: SocketAddr, protocol: Protocol) -> Step {
+    pub(crate) fn decide(&self, message: Vec<u8>, source: SocketAddr, protocol: Protocol) -> ResponderAction {
         match screen(&message) {
             Screened::Query => {}
             Screened::Silence => {
-                self.metrics.record(Outcome::Malformed);
-                return Step::Silence;
+                self.metrics.record(QueryOutcome::Malformed);
+                return ResponderAction::Silence;
             }
             Screened::Reply(reply) => {
-                self.metrics.record(Outcome::Malformed);
-                return Step::Reply(reply);
+                self.metrics.record(QueryOutcome::Malformed);
+                return ResponderAction::Reply(reply);
             }
         }
         let header = message.first_chunk::<HEADER_LEN>().copied();
         let Ok(request) = Request::from_bytes(message, source, protocol) else {
-            self.metrics.record(Outcome::Malformed);
+            self.metrics.record(QueryOutcome::Malformed);
             let reply = header.and_then(|header| header_only(&header, RCODE_FORMERR));
-            return reply.map_or(Step::Silence, Step::Reply);
+            return reply.map_or(ResponderAction::Silence, ResponderAction::Reply);
         };
         // `screen` has rejected messages without exactly one question.
-        let [query] = request.queries.queries() else { return Step::Silence };
+        let [query] = request.queries.queries() else { return ResponderAction::Silence };
         if request.version() > 0 {
-            return self.reply(&request, &Response::error(ResponseCode::BADVERS), Outcome::Refused);
+            return self.reply(&request, &DnsResponse::error(ResponseCode::BADVERS), QueryOutcome::Refused);
         }
         if query.query_class() != DNSClass::IN {
-            return self.reply(&request, &Response::error(ResponseCode::Refused), Outcome::Refused);
+            return self.reply(&request, &DnsResponse::error(ResponseCode::Refused), QueryOutcome::Refused);
         }
-        match self.own(query.original().name(), query.name(), query.query_type()) {
+        match self.authoritative_response(query.original().name(), query.name(), query.query_type()) {
             Some((response, outcome)) => self.reply(&request, &response, outcome),
             None => self.forward(request),
         }
@@ -125,59 +125,67 @@ impl Responder {
 
     /// Builds the response to a question, if the view answers it. The records' `owner` is the name in the letter case of
     /// the query.
-    fn own(&self, owner: &Name, name: &LowerName, kind: RecordType) -> Option<(Response, Outcome)> {
+    fn authoritative_response(
+        &self,
+        owner: &Name,
+        name: &LowerName,
+        kind: RecordType,
+    ) -> Option<(DnsResponse, QueryOutcome)> {
         let view = self.view.borrow().clone();
         let has_namespace = |namespace: &str| self.namespaces.contains(&view, namespace);
         // The serial only has to change with the data; its low 32 bits do (RFC 1982).
         let serial = view.generation as u32;
-        let authoritative = |code, sections| Response { code, authoritative: true, sections };
+        let authoritative = |code, sections| DnsResponse { code, authoritative: true, sections };
         Some(match answer(&view, has_namespace, name, kind) {
-            Answer::NotOurs => return None,
-            Answer::Records(content) => {
+            DnsAnswer::NotOurs => return None,
+            DnsAnswer::Records(content) => {
                 let sections = self.zone.positive(owner, content, serial);
-                (authoritative(ResponseCode::NoError, sections), Outcome::Answered)
+                (authoritative(ResponseCode::NoError, sections), QueryOutcome::Answered)
             }
-            Answer::NoData => (authoritative(ResponseCode::NoError, self.zone.negative(serial)), Outcome::Nodata),
-            Answer::NxDomain => {
+            DnsAnswer::NoData => {
+                (authoritative(ResponseCode::NoError, self.zone.negative(serial)), QueryOutcome::Nodata)
+            }
+            DnsAnswer::NxDomain => {
                 let mut sections = self.zone.negative(serial);
                 if !self.withdrawn.contains(name) {
                     sections.authorities.iter_mut().for_each(|soa| soa.ttl = 0);
                 }
-                (authoritative(ResponseCode::NXDomain, sections), Outcome::Nxdomain)
+                (authoritative(ResponseCode::NXDomain, sections), QueryOutcome::Nxdomain)
             }
-            Answer::Unavailable => {
+            DnsAnswer::Unavailable => {
                 debug!(%name, "no virtual address: check that the cluster's VIP range is set and large enough");
-                (Response::error(ResponseCode::ServFail), Outcome::Failed)
+                (DnsResponse::error(ResponseCode::ServFail), QueryOutcome::Failed)
             }
-            Answer::Refused => (Response::error(ResponseCode::Refused), Outcome::Refused),
+            DnsAnswer::Refused => (DnsResponse::error(ResponseCode::Refused), QueryOutcome::Refused),
         })
     }
 
-    fn forward(&self, request: Request) -> Step {
+    fn forward(&self, request: Request) -> ResponderAction {
         // Without RD the client wants only local data, and there is none for this name.
         if !request.metadata.recursion_desired || !self.forwarder.serves(request.src().ip()) {
-            return self.reply(&request, &Response::error(ResponseCode::Refused), Outcome::Refused);
+            return self.reply(&request, &DnsResponse::error(ResponseCode::Refused), QueryOutcome::Refused);
         }
         let Some(permit) = self.forwarder.permit() else {
-            return self.reply(&request, &Response::error(ResponseCode::ServFail), Outcome::Failed);
+            return self.reply(&request, &DnsResponse::error(ResponseCode::ServFail), QueryOutcome::Failed);
         };
-        let [query] = request.queries.queries() else { return Step::Silence };
+        let [query] = request.queries.queries() else { return ResponderAction::Silence };
         let question = Question {
             query: query.original().clone(),
             dnssec_ok: request.edns.as_ref().is_some_and(|edns| edns.flags().dnssec_ok),
             checking_disabled: request.metadata.checking_disabled,
         };
-        Step::Forward(Box::new(Pending { request, question, permit }))
+        ResponderAction::Forward(Box::new(PendingQuery { request, question, permit }))
     }
 
     /// Waits for an upstream server's answer, and relays it.
-    pub(crate) async fn finish(&self, pending: Pending) -> Option<Vec<u8>> {
-        let Pending { request, question, permit } = pending;
+    pub(crate) async fn finish(&self, pending: PendingQuery) -> Option<Vec<u8>> {
+        let PendingQuery { request, question, permit } = pending;
         let (response, outcome) = match self.forwarder.resolve(&question, &permit).await {
-            Some(message) => {
-                (self.completed(self.relayed(&message, question.dnssec_ok), &question), Outcome::Forwarded)
-            }
-            None => (Response::error(ResponseCode::ServFail), Outcome::Failed),
+            Some(message) => (
+                self.complete_cname_chain(self.relayed(&message, question.dnssec_ok), &question),
+                QueryOutcome::Forwarded,
+            ),
+            None => (DnsResponse::error(ResponseCode::ServFail), QueryOutcome::Failed),
         };
         self.metrics.record(outcome);
         self.encode(&request, &response)
@@ -187,7 +195,7 @@ impl Responder {
     /// this server is not authoritative there and validated nothing. A positive answer also loses its authority and
     /// additional sections unless DO is set: they are most of a long response, and the client needs them only for
     /// DNSSEC validation.
-    fn relayed(&self, message: &Message, dnssec_ok: bool) -> Response {
+    fn relayed(&self, message: &Message, dnssec_ok: bool) -> DnsResponse {
         let foreign = |records: &[Record]| -> Vec<Record> {
             records.iter().filter(|record| !self.zone.contains(&record.name)).cloned().collect()
         };
@@ -197,12 +205,12 @@ impl Responder {
         } else {
             Sections { answers, ..Sections::default() }
         };
-        Response { code: message.metadata.response_code, authoritative: false, sections }
+        DnsResponse { code: message.metadata.response_code, authoritative: false, sections }
     }
 
     /// If the upstream's CNAME chain ends in our zone, appends our records for the final name, which the upstream does
     /// not know. The final name decides the response code (RFC 6604 §3).
-    fn completed(&self, mut response: Response, Question { query, .. }: &Question) -> Response {
+    fn complete_cname_chain(&self, mut response: DnsResponse, Question { query, .. }: &Question) -> DnsResponse {
         let answers = &response.sections.answers;
         let target = |name: &Name| {
             answers.iter().find_map(|record| match &record.data {
@@ -214,22 +222,24 @@ impl Responder {
         let last = std::iter::successors(target(query.name()), target).take(answers.len()).last();
         let is_followed = !matches!(query.query_type(), RecordType::CNAME | RecordType::ANY);
         let last = last.filter(|last| is_followed && self.zone.contains(last));
-        let Some((own, _)) = last.and_then(|last| self.own(&last, &LowerName::new(&last), query.query_type())) else {
+        let Some((own, _)) =
+            last.and_then(|last| self.authoritative_response(&last, &LowerName::new(&last), query.query_type()))
+        else {
             return response;
         };
         response.sections.answers.extend(own.sections.answers);
         let sections = Sections { answers: response.sections.answers, ..own.sections };
-        Response { code: own.code, authoritative: false, sections }
+        DnsResponse { code: own.code, authoritative: false, sections }
     }
 
-    fn reply(&self, request: &Request, response: &Response, outcome: Outcome) -> Step {
+    fn reply(&self, request: &Request, response: &DnsResponse, outcome: QueryOutcome) -> ResponderAction {
         self.metrics.record(outcome);
-        self.encode(request, response).map_or(Step::Silence, Step::Reply)
+        self.encode(request, response).map_or(ResponderAction::Silence, ResponderAction::Reply)
     }
 
     /// Encodes a response. It is truncated, with TC set, if it is too large for the transport or the client, or if the
     /// client's network is over its rate limit.
-    fn encode(&self, request: &Request, response: &Response) -> Option<Vec<u8>> {
+    fn encode(&self, request: &Request, response: &DnsResponse) -> Option<Vec<u8>> {
         let mut metadata = Metadata::response_from_request(&request.metadata);
         metadata.authoritative = response.authoritative;
         metadata.recursion_available = self.forwarder.serves(request.src().ip());

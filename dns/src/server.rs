@@ -14,7 +14,7 @@ use tokio_util::task::TaskTracker;
 use tracing::info;
 
 use crate::forward::Forwarder;
-use crate::metrics::Metrics;
+use crate::metrics::DnsMetrics;
 use crate::render::Zone;
 use crate::responder::Responder;
 use crate::tcp::{Connections, TcpService};
@@ -43,7 +43,7 @@ const BIND_TRIES_MAX: usize = 16;
 
 /// The server's resource limits. The defaults are this module's constants.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Limits {
+pub struct DnsLimits {
     /// The maximum number of queries that wait for an upstream server; more get SERVFAIL.
     pub forwards: usize,
     /// The timeout for one try at one upstream server.
@@ -58,7 +58,7 @@ pub struct Limits {
     pub tcp_idle_timeout: Duration,
 }
 
-impl Default for Limits {
+impl Default for DnsLimits {
     fn default() -> Self {
         Self {
             forwards: FORWARDS_MAX,
@@ -88,14 +88,14 @@ pub struct DnsConfig {
     /// The time for which clients may cache positive and negative answers, rounded down to seconds.
     pub ttl: Duration,
     /// The resource limits.
-    pub limits: Limits,
+    pub limits: DnsLimits,
 }
 
 impl Default for DnsConfig {
     /// Returns a configuration without listen addresses or upstream servers.
     fn default() -> Self {
         let (listen, servers, upstreams) = (Vec::new(), Vec::new(), Vec::new());
-        Self { listen, servers, upstreams, forward_for: private_networks(), ttl: TTL, limits: Limits::default() }
+        Self { listen, servers, upstreams, forward_for: private_networks(), ttl: TTL, limits: DnsLimits::default() }
     }
 }
 
@@ -145,7 +145,7 @@ impl DnsServer {
     pub async fn bind(
         config: DnsConfig,
         view: watch::Receiver<Arc<View>>,
-        metrics: Arc<Metrics>,
+        metrics: Arc<DnsMetrics>,
     ) -> Result<Bound, DnsError> {
         check_upstreams(&config.upstreams)?;
         if config.listen.is_empty() {
@@ -172,7 +172,7 @@ impl DnsServer {
 pub struct Bound {
     sockets: Vec<Sockets>,
     responder: Arc<Responder>,
-    limits: Limits,
+    limits: DnsLimits,
 }
 
 impl Bound {
@@ -188,7 +188,7 @@ impl Bound {
         let shutdown = shutdown.child_token();
         let _stop_when_dropped = shutdown.clone().drop_guard();
         let tasks = TaskTracker::new();
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(self.responder.clone().follow_view()));
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(self.responder.clone().track_withdrawn_names()));
         let tcp = TcpService {
             responder: self.responder.clone(),
             connections: Arc::new(Connections::default()),

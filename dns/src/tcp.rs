@@ -17,8 +17,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
-use crate::responder::{Responder, Step};
-use crate::server::Limits;
+use crate::responder::{Responder, ResponderAction};
+use crate::server::DnsLimits;
 
 /// The longest query that is read. A name, its question and EDNS need 300 bytes; cookies and padding (RFC 8467: to
 /// multiples of 128) a few hundred more.
@@ -32,14 +32,14 @@ pub(crate) const ERROR_PAUSE: Duration = Duration::from_millis(50);
 pub(crate) struct Connections(Mutex<HashMap<IpAddr, usize>>);
 
 /// Counts as one of the [`Connections`] until dropped.
-struct Connection {
+struct ConnectionGuard {
     connections: Arc<Connections>,
     source: IpAddr,
 }
 
 impl Connections {
     /// Admits a connection from `source`, unless the total or per-source limit is reached.
-    fn admit(self: &Arc<Self>, source: IpAddr, limits: &Limits) -> Option<Connection> {
+    fn admit(self: &Arc<Self>, source: IpAddr, limits: &DnsLimits) -> Option<ConnectionGuard> {
         let mut counts = self.0.lock();
         let total: usize = counts.values().sum();
         let own = counts.get(&source).copied().unwrap_or(0);
@@ -47,11 +47,11 @@ impl Connections {
             return None;
         }
         counts.insert(source, own + 1);
-        Some(Connection { connections: self.clone(), source })
+        Some(ConnectionGuard { connections: self.clone(), source })
     }
 }
 
-impl Drop for Connection {
+impl Drop for ConnectionGuard {
     fn drop(&mut self) {
         let mut counts = self.connections.0.lock();
         if let Entry::Occupied(mut count) = counts.entry(self.source) {
@@ -68,7 +68,7 @@ impl Drop for Connection {
 pub(crate) struct TcpService {
     pub(crate) responder: Arc<Responder>,
     pub(crate) connections: Arc<Connections>,
-    pub(crate) limits: Limits,
+    pub(crate) limits: DnsLimits,
     pub(crate) tasks: TaskTracker,
     pub(crate) shutdown: CancellationToken,
 }
@@ -108,9 +108,9 @@ impl TcpService {
         stream.set_nodelay(true)?;
         while let Some(message) = timeout(self.limits.tcp_idle_timeout, read(&mut stream)).await?? {
             let reply = match self.responder.decide(message, source, Protocol::Tcp) {
-                Step::Silence => return Ok(()),
-                Step::Reply(reply) => Some(reply),
-                Step::Forward(pending) => self.responder.finish(*pending).await,
+                ResponderAction::Silence => return Ok(()),
+                ResponderAction::Reply(reply) => Some(reply),
+                ResponderAction::Forward(pending) => self.responder.finish(*pending).await,
             };
             let Some(reply) = reply else { return Ok(()) };
             timeout(self.limits.tcp_idle_timeout, stream.write_all(&framed(&reply))).await??;

@@ -11,8 +11,8 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tracing::debug;
 
-use crate::datagrams::{Incoming, Outgoing};
-use crate::responder::{Responder, Step};
+use crate::datagrams::{ReceiveBatch, SendBatch};
+use crate::responder::{Responder, ResponderAction};
 use crate::tcp::ERROR_PAUSE;
 
 /// Answers datagrams until `shutdown`.
@@ -23,7 +23,7 @@ pub(crate) async fn serve(
     shutdown: CancellationToken,
 ) {
     let socket = Arc::new(socket);
-    let (mut incoming, mut outgoing) = (Incoming::of(&socket), Outgoing::default());
+    let (mut incoming, mut outgoing) = (ReceiveBatch::of(&socket), SendBatch::default());
     // Checked here too, because the shutdown branch below is never polled while datagrams keep arriving.
     while !shutdown.is_cancelled() {
         let received = tokio::select! {
@@ -38,9 +38,9 @@ pub(crate) async fn serve(
         }
         for (message, client) in incoming.iter() {
             match responder.decide(message.to_vec(), client, Protocol::Udp) {
-                Step::Silence => {}
-                Step::Reply(reply) => outgoing.add(reply, client),
-                Step::Forward(pending) => {
+                ResponderAction::Silence => {}
+                ResponderAction::Reply(reply) => outgoing.add(reply, client),
+                ResponderAction::Forward(pending) => {
                     let (socket, responder, shutdown) = (socket.clone(), responder.clone(), shutdown.clone());
                     tasks.spawn(shutdown.run_until_cancelled_owned(async move {
                         let Some(reply) = responder.finish(*pending).await else { return };

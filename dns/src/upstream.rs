@@ -45,18 +45,18 @@ pub(crate) enum UpstreamError {
 
 /// An upstream server, and whether it responded to its last question.
 #[derive(Debug)]
-pub(crate) struct Upstream {
+pub(crate) struct DnsUpstream {
     pub(crate) address: SocketAddr,
     /// The earliest time for the next probe. `Some` only while the server is unresponsive.
     probe_at: Mutex<Option<Instant>>,
 }
 
-impl Upstream {
+impl DnsUpstream {
     pub(crate) fn new(address: SocketAddr) -> Self {
         Self { address, probe_at: Mutex::default() }
     }
 
-    pub(crate) fn is_silent(&self) -> bool {
+    pub(crate) fn is_unresponsive(&self) -> bool {
         self.probe_at.lock().is_some()
     }
 

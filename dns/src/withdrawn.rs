@@ -18,28 +18,28 @@ use tokio::time::Instant;
 use crate::answer::instance_host;
 
 /// How long a name is remembered: longer than the `serve_stale` that gateways configure.
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const RETENTION: Duration = Duration::from_secs(3_600);
 /// The most names that are remembered. At the limit, all names count as withdrawn.
 const NAMES_MAX: usize = 20_000;
 
 /// The host names that were withdrawn within [`RETENTION`].
 #[derive(Debug, Default)]
-pub(crate) struct Withdrawn(Mutex<Table>);
+pub(crate) struct WithdrawnNames(Mutex<WithdrawnHosts>);
 
 #[derive(Debug, Default)]
-struct Table {
+struct WithdrawnHosts {
     hosts: HashMap<String, Instant>,
     overflowed_at: Option<Instant>,
 }
 
-impl Withdrawn {
+impl WithdrawnNames {
     /// Whether a resolver may still have records of `name`.
     pub(crate) fn contains(&self, name: &LowerName) -> bool {
         // The name of an SRV record has a port and a protocol before the host.
         let labels = name.iter().skip_while(|label| label.starts_with(b"_")).map(String::from_utf8_lossy);
         let host = labels.collect::<Vec<_>>().join(".");
         let table = self.0.lock();
-        table.hosts.get(&host).into_iter().chain(&table.overflowed_at).any(|at| at.elapsed() < KEPT_FOR)
+        table.hosts.get(&host).into_iter().chain(&table.overflowed_at).any(|at| at.elapsed() < RETENTION)
     }
 
     /// Records the names that each view update removes, until the view's sender is dropped.
@@ -60,10 +60,10 @@ impl Withdrawn {
     fn record(&self, lost: Vec<String>) {
         let (mut table, now) = (self.0.lock(), Instant::now());
         if !lost.is_empty() {
-            table.hosts.retain(|_, at| now - *at < KEPT_FOR);
+            table.hosts.retain(|_, at| now - *at < RETENTION);
         }
         if table.hosts.len() + lost.len() > NAMES_MAX {
-            *table = Table { hosts: HashMap::new(), overflowed_at: Some(now) };
+            *table = WithdrawnHosts { hosts: HashMap::new(), overflowed_at: Some(now) };
         } else {
             table.hosts.extend(lost.into_iter().map(|host| (host, now)));
         }

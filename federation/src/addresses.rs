@@ -21,8 +21,8 @@ const QUARANTINE: Duration = Duration::from_secs(3600);
 const RELEASE_FROM: usize = 200;
 /// How long after a drain no virtual address is released: the drained cluster still uses the addresses of its withdrawn
 /// services.
-const HELD_FOR_DRAIN: Duration = Duration::from_secs(7 * 24 * 3600);
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const RELEASE_DELAY_AFTER_DRAIN: Duration = Duration::from_secs(7 * 24 * 3600);
+const CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// Maximum number of services in one command.
 const RELEASED_AT_ONCE: usize = 500;
 
@@ -45,14 +45,14 @@ impl Quarantine {
 /// Releases addresses while this replica leads the registry. A new leader restarts the quarantine.
 pub async fn keep_free(handle: Handle, shutdown: CancellationToken) {
     let mut quarantine = Quarantine::default();
-    while shutdown.run_until_cancelled(sleep(LOOK_INTERVAL)).await.is_some() {
+    while shutdown.run_until_cancelled(sleep(CHECK_INTERVAL)).await.is_some() {
         if handle.status().borrow().role != Role::Leader {
             quarantine = Quarantine::default();
             continue;
         }
         let registry = handle.registry().borrow().clone();
         let services = quarantine.due(registry.vips());
-        let is_held = |since: UnixMillis| UnixMillis::from(SystemTime::now()).since(since) < HELD_FOR_DRAIN;
+        let is_held = |since: UnixMillis| UnixMillis::from(SystemTime::now()).since(since) < RELEASE_DELAY_AFTER_DRAIN;
         if services.is_empty() || registry.latest_drain().is_some_and(is_held) {
             continue;
         }

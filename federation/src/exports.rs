@@ -4,7 +4,7 @@
 //! a quorum are therefore coalesced, and written when the quorum returns. The difference starts from the last state in
 //! which both matched, so changes by other clusters cost nothing here. A drained cluster exports nothing.
 //!
-//! One of a cluster's gateways writes for it ([`isthmus_model::decision::speaker`]). If it fails, the next one writes its own
+//! One of a cluster's gateways writes for it ([`isthmus_model::decision::export_writer`]). If it fails, the next one writes its own
 //! catalog, which is the same once both have the same manifests. While any gateway of the federation does not support
 //! a setting of a service, exports omit it. An export that lists its callers is withheld instead.
 
@@ -13,10 +13,10 @@ use std::time::{Duration, SystemTime};
 
 use futures_util::StreamExt;
 use isthmus_model::catalog::LocalCatalog;
-use isthmus_model::decision::{drain, speaker};
+use isthmus_model::decision::{drain, export_writer};
 use isthmus_model::health::PeerTable;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::exports::Offered;
+use isthmus_model::registry::exports::ClusterExports;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::service::ServiceSettings;
 use tokio::sync::watch;
@@ -43,7 +43,7 @@ pub async fn sync(
     let mut registry = handle.registry();
     let nothing = Arc::new(LocalCatalog::default());
     // The catalog and the registry's record when they last matched.
-    let mut agreed: Option<(Arc<LocalCatalog>, Offered)> = None;
+    let mut agreed: Option<(Arc<LocalCatalog>, ClusterExports)> = None;
     let mut draining;
     let mut names_instances = false;
     loop {
@@ -52,7 +52,7 @@ pub async fn sync(
             let catalog = catalog.borrow_and_update().clone();
             // Before the founding or the first replicated entry, the registry knows no member at all.
             let known = peers.borrow_and_update().clone();
-            let speaks = speaker::is_speaker(own, &registry, &known);
+            let speaks = export_writer::is_speaker(own, &registry, &known);
             draining = registry.draining_since(&cluster);
             let drained = draining.is_some_and(|since| drain::is_over(since, SystemTime::now().into()));
             let offered = if drained { &nothing } else { &catalog };
@@ -71,14 +71,15 @@ pub async fn sync(
                 let unnamed = |command| with_settings(command, &record, |settings| settings.instances.clear());
                 commands = commands.into_iter().filter_map(unnamed).collect();
             }
-            let is_spoken = |protocol| commands.is_empty() || protocol::is_spoken(protocol, &registry, own, &known);
+            let is_spoken =
+                |protocol| commands.is_empty() || protocol::is_supported_by_all(protocol, &registry, own, &known);
             let spoken = [STEERING, SETTINGS].into_iter().find(|protocol| is_spoken(*protocol));
             let can_list_callers = is_spoken(TERMS);
             let plain = |command| match command {
                 Command::SetExport { service, export } if export.export_to().is_some() && !can_list_callers => {
                     record.contains_key(&service).then_some(Command::WithdrawExport { service })
                 }
-                command => with_settings(command, &record, |settings| keep_spoken(settings, spoken)),
+                command => with_settings(command, &record, |settings| strip_unsupported_settings(settings, spoken)),
             };
             let settled = speaks && commands.is_empty();
             // `isthmus problem list` says which exports are forbidden. They wait until the rule changes.
@@ -105,7 +106,7 @@ pub async fn sync(
 }
 
 /// Removes the settings that protocol version `spoken` does not support.
-fn keep_spoken(settings: &mut ServiceSettings, spoken: Option<u32>) {
+fn strip_unsupported_settings(settings: &mut ServiceSettings, spoken: Option<u32>) {
     match spoken {
         Some(STEERING) => {}
         Some(_) => (settings.claim, settings.has_cluster_name, settings.instances) = Default::default(),
@@ -115,7 +116,7 @@ fn keep_spoken(settings: &mut ServiceSettings, spoken: Option<u32>) {
 
 /// Applies `change` to the settings of a `SetExport` command. Returns `None` if the registry already has the resulting
 /// export.
-fn with_settings(command: Command, record: &Offered, change: impl Fn(&mut ServiceSettings)) -> Option<Command> {
+fn with_settings(command: Command, record: &ClusterExports, change: impl Fn(&mut ServiceSettings)) -> Option<Command> {
     let Command::SetExport { service, mut export } = command else { return Some(command) };
     export.settings.iter_mut().for_each(|settings| change(Arc::make_mut(settings)));
     export.settings.take_if(|settings| **settings == ServiceSettings::default());

@@ -34,10 +34,10 @@ pub mod simulation;
 mod tests;
 
 pub use member::{backup, data_dir};
-pub use node::{Handle, Replica};
-pub use raft::config::Options;
+pub use node::{Handle, LocalReplica};
+pub use raft::config::ReplicaOptions;
 pub use raft::election::NotHandedOver;
-pub use raft::lineage::{Origin, second_founding};
+pub use raft::lineage::{BootstrapTrust, second_founding_message};
 pub use raft::propose::ProposeError;
 pub use raft::status::RegistryStatus;
 pub use raft::{clocks, protocol, replicas, snapshot, status, store};

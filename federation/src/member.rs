@@ -1,5 +1,5 @@
 //! Membership of a gateway: it founds a federation, joins with a token, restores a backup, or recovers from its own
-//! replica. Each path ends with the same [`Member`]: a node id, certified keys, and the roots.
+//! replica. Each path ends with the same [`EnrolledGateway`]: a node id, certified keys, and the roots.
 //!
 //! `admission` and `custody` are the federation's side of a join: the token is redeemed, and the root signs.
 
@@ -16,10 +16,10 @@ mod recover;
 mod restore;
 
 pub(crate) use admission::JoinService;
-pub(crate) use custody::Keeper;
-pub use enroll::{EnrollError, Member, resume};
+pub(crate) use custody::RootKeyKeeper;
+pub use enroll::{EnrollError, EnrolledGateway, resume};
 pub use found::{FOUNDER, ask_root, found, found_signed, found_under, founder_key};
 pub use join::{find_peer, join};
 pub(crate) use readmission::ReadmissionService;
-pub use recover::{Discarded, RecoverError, Remains, discard, read_remains, recover};
+pub use recover::{Discarded, RecoverError, Remains, discard, read_surviving_state, recover};
 pub use restore::{RestoreError, Restored, restore};

@@ -11,16 +11,16 @@ mod follow;
 mod instance;
 mod peering;
 mod records;
-mod repeats;
+mod rejoin_backoff;
 mod succession;
 mod supervisor;
 mod takeover;
 
 use std::sync::Arc;
 
-use crate::raft::protocol::LastSpoken;
+use crate::raft::protocol::PeerProtocols;
 use crate::rpc::caller::GatewayCaller;
-use context::Context;
+use context::NodeContext;
 pub use file::StartError;
 pub use follow::FollowError;
 use isthmus_identity::LiveIdentity;
@@ -47,8 +47,8 @@ use tokio_util::task::TaskTracker;
 use tonic::Status;
 use tonic::service::Routes;
 
-use crate::member::{JoinService, Member, ReadmissionService};
-use crate::raft::config::Options;
+use crate::member::{EnrolledGateway, JoinService, ReadmissionService};
+use crate::raft::config::ReplicaOptions;
 use crate::raft::election::{ElectionService, NotHandedOver};
 use crate::raft::network::MESSAGE_LEN_MAX;
 use crate::raft::propose::{ProposeError, RegistryService};
@@ -58,7 +58,7 @@ use crate::raft::status::RegistryStatus;
 use crate::rpc::dial::Dialer;
 
 /// A running replica. Its tasks end when the token that it was started with is cancelled.
-pub struct Replica {
+pub struct LocalReplica {
     handle: Handle,
     tasks: TaskTracker,
 }
@@ -152,7 +152,7 @@ impl Handle {
     }
 
     /// Reports that the leader is unresponsive, so that missing heartbeats are no longer treated as a deliberate pause.
-    pub fn doubt_leader(&self) {
+    pub fn report_leader_unresponsive(&self) {
         self.0.running().inspect(|instance| instance.quorum.end_pause());
     }
 
@@ -173,8 +173,8 @@ impl Handle {
 
     /// Returns the last known protocol versions of the other gateways.
     #[must_use]
-    pub fn last_spoken(&self) -> &LastSpoken {
-        &self.0.context.last_spoken
+    pub fn peer_protocols(&self) -> &PeerProtocols {
+        &self.0.context.peer_protocols
     }
 
     /// Channels to other gateways.
@@ -184,23 +184,23 @@ impl Handle {
     }
 }
 
-impl Replica {
+impl LocalReplica {
     /// Starts the replica of `member`. Its services must be served before others can reach it.
     ///
     /// # Errors
     /// [`StartError`].
     pub async fn start(
-        member: &mut Member,
+        member: &mut EnrolledGateway,
         identity: LiveIdentity,
-        options: Options,
+        options: ReplicaOptions,
         shutdown: CancellationToken,
     ) -> Result<Self, StartError> {
-        let context = Context::new(member, identity, options, shutdown.clone());
+        let context = NodeContext::new(member, identity, options, shutdown.clone());
         let (supervisor, tasks) =
             (Arc::new(Supervisor::start(context, member.founding.take()).await?), TaskTracker::new());
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(supervisor.clone().resume_after_errors()));
         tasks.spawn(shutdown.clone().run_until_cancelled_owned(follow::follow_takeovers(supervisor.clone())));
-        tasks.spawn(shutdown.clone().run_until_cancelled_owned(records::keep_protocols(supervisor.context.clone())));
+        tasks.spawn(shutdown.clone().run_until_cancelled_owned(records::persist_protocols(supervisor.context.clone())));
         tasks.spawn(
             shutdown.clone().run_until_cancelled_owned(announce::ask_for_heartbeats(supervisor.context.clone())),
         );

@@ -2,39 +2,39 @@
 //!
 //! The gateway requests a renewal through the registry, and a gateway that holds the root's key issues the certificates
 //! there. Until then the current certificates stay in use. New keys are written to disk before they are announced, so
-//! an interrupted renewal resumes after a restart. A gateway that has missed its renewal asks through `absence`.
+//! an interrupted renewal resumes after a restart. A gateway that has missed its renewal asks through `membership_check`.
 
-mod absence;
-mod standing;
+mod membership_check;
+mod membership_status;
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use absence::Inquirer;
 use isthmus_identity::{
     GatewayCredentials, GatewayKeys, IdentityError, LiveAuthority, LiveIdentity, TrustBundle, clock,
 };
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Certificates, Node, NodeId, Requests};
+use isthmus_model::registry::node::{NodeCertificates, NodeId, NodeRecord, Requests};
 use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::digest::Digest;
+use membership_check::MembershipChecker;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::member::Member;
+use crate::member::EnrolledGateway;
 use crate::member::data_dir::DataDir;
 use crate::node::Handle;
 
-pub use absence::Ways;
-pub use standing::Standing;
+pub use membership_check::PeerDialOptions;
+pub use membership_status::IdentityStatus;
 
 /// How often to check whether renewal is due.
-const LOOK_INTERVAL: Duration = Duration::from_secs(60);
+const RENEWAL_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 /// The time that a replica gets after startup to catch up with the latest certificates.
 const CATCH_UP: Duration = Duration::from_secs(300);
 /// The pause before a failed renewal request is retried.
@@ -52,12 +52,12 @@ pub struct OwnIdentity {
     chain: Vec<Vec<u8>>,
     lifetime: (SystemTime, SystemTime),
     /// The registry's roots and denied keys that were last applied.
-    applied: (Vec<Vec<u8>>, BTreeSet<Digest>),
+    applied_trust: (Vec<Vec<u8>>, BTreeSet<Digest>),
     /// The new keys, while they wait for their certificates.
     next: Option<(GatewayKeys, Requests)>,
     /// The time since which the registry has lacked this gateway's key.
-    unknown_since: Option<Instant>,
-    standing: watch::Sender<Standing>,
+    key_missing_since: Option<Instant>,
+    standing: watch::Sender<IdentityStatus>,
 }
 
 impl OwnIdentity {
@@ -65,7 +65,7 @@ impl OwnIdentity {
     ///
     /// # Errors
     /// [`IdentityError`] when they are unusable.
-    pub fn start(member: &Member, live: LiveIdentity) -> Result<(Self, LiveAuthority), IdentityError> {
+    pub fn start(member: &EnrolledGateway, live: LiveIdentity) -> Result<(Self, LiveAuthority), IdentityError> {
         let federation = member.name.federation.clone();
         live.set_trust(TrustBundle::new(federation.clone(), member.roots.clone())?);
         let credentials = &member.credentials;
@@ -83,34 +83,34 @@ impl OwnIdentity {
             authority: authority.clone(),
             chain: credentials.chain(),
             lifetime,
-            applied: (Vec::new(), BTreeSet::new()),
+            applied_trust: (Vec::new(), BTreeSet::new()),
             next: None,
-            unknown_since: None,
-            standing: watch::Sender::new(Standing::until(lifetime.1)),
+            key_missing_since: None,
+            standing: watch::Sender::new(IdentityStatus::expiring_at(lifetime.1)),
         };
         Ok((own, authority))
     }
 
     /// Watches whether the gateway can take part in its federation.
     #[must_use]
-    pub fn standing(&self) -> watch::Receiver<Standing> {
+    pub fn membership_status(&self) -> watch::Receiver<IdentityStatus> {
         self.standing.subscribe()
     }
 
     /// Whether the registry has lacked this gateway's key for [`CATCH_UP`]. The registry was then restored from a
     /// backup that is older than the key, and other gateways would refuse this one's signatures.
-    fn is_unknown(&mut self, node: &Node) -> bool {
+    fn is_unknown(&mut self, node: &NodeRecord) -> bool {
         let own = self.live.key().map(|key| key.digest());
         if node.issued.iter().any(|issued| Some(issued.gateway_key) == own) {
-            self.unknown_since = None;
+            self.key_missing_since = None;
             return false;
         }
-        self.unknown_since.get_or_insert_with(Instant::now).elapsed() >= CATCH_UP
+        self.key_missing_since.get_or_insert_with(Instant::now).elapsed() >= CATCH_UP
     }
 
     /// Whether renewal is due: two thirds of the certificates' lifetime have passed, the clock was set back
     /// to before it, or the signing root has changed.
-    fn is_due(&self, node: &Node, issuer: &Digest, now: SystemTime) -> bool {
+    fn is_due(&self, node: &NodeRecord, issuer: &Digest, now: SystemTime) -> bool {
         let (not_before, not_after) = self.lifetime;
         let life = not_after.duration_since(not_before).unwrap_or_default();
         let outdated = node.latest().is_some_and(|issued| issued.certificates.root != *issuer);
@@ -124,22 +124,22 @@ impl OwnIdentity {
     /// gateway's root.
     fn apply_trust(&mut self, registry: &Registry) {
         let committed = (registry.root_certificates(), registry.denied_in(&self.cluster));
-        if committed.0.is_empty() || registry.predates(self.node) || committed == self.applied {
+        if committed.0.is_empty() || registry.predates(self.node) || committed == self.applied_trust {
             return;
         }
         let bundle = TrustBundle::new(self.federation.clone(), committed.0.clone())
             .inspect_err(|error| tracing::error!(%error, "the registry's roots are unusable; the old ones stay"))
             .ok()
-            .filter(|bundle| !bundle.lacks_root_of(&self.chain, clock::now()));
+            .filter(|bundle| !bundle.is_root_unknown(&self.chain, clock::now()));
         let has_roots = bundle.is_some();
         // Denied keys apply under the old roots too.
         if let Some(bundle) = bundle.or_else(|| self.live.trust().as_deref().cloned()) {
             self.live.set_trust(bundle.with_denied(Arc::new(committed.1.clone())));
         }
         if has_roots {
-            self.keep_roots(&committed.0);
+            self.persist_roots(&committed.0);
         }
-        self.applied = committed;
+        self.applied_trust = committed;
     }
 
     /// The roots that the gateway trusts at present, the oldest first.
@@ -148,7 +148,7 @@ impl OwnIdentity {
     }
 
     /// Saves the roots to disk, so that they are known after a restart without a quorum.
-    fn keep_roots(&self, roots: &[Vec<u8>]) {
+    fn persist_roots(&self, roots: &[Vec<u8>]) {
         if let Err(error) = self.data.update_node(|file| file.with_roots(roots).with_successors(Vec::new())) {
             tracing::error!(%error, "cannot save the root certificates in the data directory");
         }
@@ -182,7 +182,7 @@ impl OwnIdentity {
         issued.map_or(Ok(()), |issued| self.install(registry, &issued.certificates))
     }
 
-    fn install(&mut self, registry: &Registry, certificates: &Certificates) -> Result<(), IdentityError> {
+    fn install(&mut self, registry: &Registry, certificates: &NodeCertificates) -> Result<(), IdentityError> {
         let Some((keys, _)) = &self.next else { return Ok(()) };
         let credentials = keys.clone().certified(certificates)?;
         if let Err(error) = self.keep_former(registry, &certificates.root) {
@@ -193,10 +193,10 @@ impl OwnIdentity {
         (self.chain, self.lifetime) = (credentials.chain(), credentials.lifetime());
         self.authority.replace(credentials.authority().clone());
         self.next = None;
-        self.standing.send_replace(Standing { is_checked: true, ..Standing::until(self.lifetime.1) });
+        self.standing.send_replace(IdentityStatus { is_checked: true, ..IdentityStatus::expiring_at(self.lifetime.1) });
         // Reapply the roots: a set that was ignored for lacking the old certificate's root may contain the new
         // certificate's.
-        self.applied.0.clear();
+        self.applied_trust.0.clear();
         self.apply_trust(registry);
         tracing::info!(root = %certificates.root, "this gateway has new certificates");
         Ok(())
@@ -217,9 +217,9 @@ impl OwnIdentity {
     }
 
     /// Renews the certificates and follows the registry's trust until `shutdown`.
-    pub async fn run(self, handle: Handle, ways: Ways, shutdown: CancellationToken) {
-        let (node, standing, own) = (self.node, self.standing.clone(), Shared(Mutex::new(self)));
-        let inquirer = Inquirer { own: &own, handle: &handle, node, standing, ways };
+    pub async fn run(self, handle: Handle, dial_options: PeerDialOptions, shutdown: CancellationToken) {
+        let (node, standing, own) = (self.node, self.standing.clone(), SharedIdentity(Mutex::new(self)));
+        let inquirer = MembershipChecker { own: &own, handle: &handle, node, standing, dial_options };
         shutdown
             .run_until_cancelled(async {
                 tokio::join!(Box::pin(own.follow_registry(&handle)), Box::pin(inquirer.run()))
@@ -228,7 +228,7 @@ impl OwnIdentity {
     }
 
     /// Applies the registry's roots and any issued certificates. Returns the renewal request to propose, if any.
-    fn follow(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
+    fn reconcile(&mut self, registry: &Registry) -> Result<Option<Command>, IdentityError> {
         self.apply_trust(registry);
         let request = self.renewal_request(registry);
         // If the installation fails, restart the renewal with new keys.
@@ -247,9 +247,9 @@ impl OwnIdentity {
 
 /// The identity, shared by the registry watcher and the membership inquiry. They run concurrently, because an inquiry
 /// takes seconds and must not delay a fence.
-struct Shared(Mutex<OwnIdentity>);
+struct SharedIdentity(Mutex<OwnIdentity>);
 
-impl Shared {
+impl SharedIdentity {
     fn lock(&self) -> MutexGuard<'_, OwnIdentity> {
         self.0.lock()
     }
@@ -258,7 +258,7 @@ impl Shared {
         let mut registry = handle.registry();
         loop {
             let current = registry.borrow_and_update().clone();
-            let request = self.lock().follow(&current);
+            let request = self.lock().reconcile(&current);
             let has_failed = match request {
                 Ok(None) => false,
                 Ok(Some(request)) => handle
@@ -272,7 +272,7 @@ impl Shared {
                 }
             };
             tokio::select! {
-                () = clock::pause(if has_failed { RETRY_PAUSE } else { LOOK_INTERVAL }) => {}
+                () = clock::pause(if has_failed { RETRY_PAUSE } else { RENEWAL_CHECK_INTERVAL }) => {}
                 changed = registry.changed() => if changed.is_err() { return },
             }
         }

@@ -10,14 +10,14 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::rules::tenancy::TrustedForwarders;
 use isthmus_model::service::headless::PodNetworks;
-use isthmus_model::view::{Builder, Site, Sources, View};
+use isthmus_model::view::{Builder, Site, View, ViewSources};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::raft::status::RegistryStatus;
 
 /// The inputs of a gateway's view.
-pub struct Inputs {
+pub struct ViewInputs {
     /// The gateway's site.
     pub site: Arc<Site>,
     /// Its range of virtual addresses.
@@ -31,7 +31,7 @@ pub struct Inputs {
     /// Whether all instances of other clusters keep their real addresses.
     pub has_flat_network: bool,
     /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
-    pub compares_clusters: bool,
+    pub has_brownout_failover: bool,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// The committed state.
@@ -48,12 +48,12 @@ pub struct Inputs {
     pub status: watch::Receiver<RegistryStatus>,
 }
 
-impl Inputs {
-    fn sources(&mut self) -> Sources {
+impl ViewInputs {
+    fn sources(&mut self) -> ViewSources {
         let registry = self.registry.borrow_and_update().clone();
         let status = self.status.borrow_and_update().clone();
         let agreement = status.agreement(&registry);
-        Sources {
+        ViewSources {
             site: self.site.clone(),
             registry,
             catalog: self.catalog.borrow_and_update().clone(),
@@ -65,7 +65,7 @@ impl Inputs {
             health_path: self.health_path.clone(),
             pod_networks: self.pod_networks.clone(),
             has_flat_network: self.has_flat_network,
-            compares_clusters: self.compares_clusters,
+            has_brownout_failover: self.has_brownout_failover,
             forwarders: self.forwarders.clone(),
             agreement,
         }
@@ -88,7 +88,7 @@ impl Inputs {
 /// Starts publishing. The first view is built when this returns. Changes that arrive while a view is being built are
 /// batched into the next one; an unchanged view is not published.
 #[must_use]
-pub fn start(mut inputs: Inputs, shutdown: CancellationToken) -> watch::Receiver<Arc<View>> {
+pub fn start(mut inputs: ViewInputs, shutdown: CancellationToken) -> watch::Receiver<Arc<View>> {
     let mut builder = Builder::new(inputs.sources());
     let (publish, view) = watch::channel(builder.view().clone());
     tokio::spawn(async move {

@@ -11,7 +11,7 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use crate::node::Handle;
-use crate::raft::protocol::{SIGNATURES, is_spoken};
+use crate::raft::protocol::{SIGNATURES, is_supported_by_all};
 use crate::raft::status::Role;
 
 /// How long all gateways must have supported the protocol first. Earlier versions cannot read the registry afterwards,
@@ -25,7 +25,7 @@ pub async fn require(handle: Handle, own: NodeId, peers: watch::Receiver<Arc<Pee
     let mut since = None;
     while shutdown.run_until_cancelled(sleep(LOOK_INTERVAL)).await.is_some() {
         let (registry, known) = (handle.registry().borrow().clone(), peers.borrow().clone());
-        if registry.requires_signatures() || !is_spoken(SIGNATURES, &registry, own, &known) {
+        if registry.requires_signatures() || !is_supported_by_all(SIGNATURES, &registry, own, &known) {
             since = None;
             continue;
         }

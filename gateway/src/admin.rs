@@ -31,7 +31,7 @@ mod traffic;
 
 pub(crate) use remote::DiagnosisService;
 pub use routes::{Surface, router};
-pub use server::{AdminServer, BindError};
+pub use server::{AdminBindError, AdminServer};
 pub use tokens::invite_sibling;
 
 #[cfg(test)]

@@ -3,38 +3,41 @@
 //! The order matters: bind the listeners whose addresses others know, establish membership, start the replica, then the
 //! readers of the view, and report readiness last.
 
-mod detours;
 mod enroll;
 mod inputs;
+mod path_discovery;
 
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
 use anyhow::Context;
-use detours::Detours;
 use enroll::{enroll, join_again};
 use futures_util::future::OptionFuture;
-use inputs::{Watched, bind_east_west, data_plane, options, places, services, view_inputs, ways};
-use isthmus_config::{GatewayConfig, Pod};
+use inputs::{
+    SharedWatch, bind_east_west, data_plane, readmission_paths, replica_options, view_inputs, vip_bindings,
+    watch_services,
+};
+use isthmus_config::{GatewayConfig, GatewayPod};
 use isthmus_dns::{DnsConfig, DnsServer};
 use isthmus_federation::own_identity::OwnIdentity;
-use isthmus_federation::{Handle, NotHandedOver, Replica, addresses, exports, publish, serve, signing};
+use isthmus_federation::{Handle, LocalReplica, NotHandedOver, addresses, exports, publish, serve, signing};
 use isthmus_identity::{BearerToken, CLOCK_SKEW, LiveIdentity};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::PeerTable;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
-use isthmus_proxy::listeners::{BoundListener, ClientSources, Role};
+use isthmus_proxy::listeners::{BoundListener, ClientSources, ListenerRole};
 use isthmus_proxy::net::accept::retry_while_in_use;
 use isthmus_proxy::net::unix::UnixServer;
-use isthmus_sources::Source;
+use isthmus_sources::ObjectSource;
 use isthmus_wire::control::control_server::ControlServer;
 use isthmus_wire::observe::diagnosis_server::DiagnosisServer;
 use isthmus_wire::observe::traffic_server::TrafficServer;
 use isthmus_wire::peer::health_server::HealthServer;
 use isthmus_wire::peer::link_server::LinkServer;
 use isthmus_wire::peer::relay_server::RelayServer;
+use path_discovery::PathComponents;
 use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -42,21 +45,21 @@ use tokio_util::task::TaskTracker;
 
 use crate::admin::{AdminServer, DiagnosisService, invite_sibling};
 use crate::control::{self, ControlListener, ControlService};
-use crate::east_west::{EastWestListener, Targets};
+use crate::east_west::{EastWestListener, EastWestTargets};
 use crate::kube::{self, InPod, LeaderInputs};
 use crate::live::Live;
-use crate::paths::{Connector, DialedBack, Outbound, PathState, Relay, RelayService};
+use crate::paths::{DialBackReceiver, GatewayConnector, Outbound, PathTable, Relay, RelayService};
 use crate::peers::{
-    HealthService, LinkService, OtherGateways, PeerWatcher, Reporter, TrafficService, doubt_lost_leader, follow_demand,
-    wait_for_successor,
+    HealthReporter, HealthService, LinkService, OtherGateways, PeerWatcher, TrafficService, notify_when_leader_is_down,
+    publish_demand, wait_for_successor,
 };
-use crate::plugins::Programs;
+use crate::plugins::ProgramStore;
 use crate::quotas::Quotas;
 use crate::rotation::OwnRotation;
-use crate::sidecars::{PlaintextCalls, RefusedSidecars, SidecarSources};
+use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarSources};
 use crate::state::AdminState;
-use crate::telemetry::{Exposition, Telemetry};
-use crate::vips::Vips;
+use crate::telemetry::{Exposition, TelemetryListeners};
+use crate::vips::VipListeners;
 use crate::{backups, events, ingress, own_telemetry, plugins, process};
 
 /// The largest control message from a sidecar, such as a subscription to services or a certificate request.
@@ -66,12 +69,12 @@ const CONTROL_MESSAGE_LEN_MAX: usize = 1 << 20;
 ///
 /// # Errors
 /// The reason why the gateway did not start.
-pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -> anyhow::Result<()> {
+pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<GatewayPod>) -> anyhow::Result<()> {
     let config = Arc::new(config);
     // Start a new runtime after each rejoin, so that no task of the previous membership survives.
     loop {
         let serving = serve_membership(config.clone(), join.clone(), pod.clone());
-        if isthmus_proxy::app::workers().enable_all().build()?.block_on(serving)?.is_break() {
+        if isthmus_proxy::app::multi_thread_builder().enable_all().build()?.block_on(serving)?.is_break() {
             return Ok(());
         }
     }
@@ -82,7 +85,7 @@ pub fn run(config: GatewayConfig, join: Option<BearerToken>, pod: Option<Pod>) -
 async fn serve_membership(
     config: Arc<GatewayConfig>,
     join: Option<BearerToken>,
-    pod: Option<Pod>,
+    pod: Option<GatewayPod>,
 ) -> anyhow::Result<ControlFlow<()>> {
     isthmus_proxy::net::accept::raise_file_limit();
     isthmus_proxy::net::copy::keep_freed_memory();
@@ -92,7 +95,7 @@ async fn serve_membership(
     tasks.spawn(process::cancel_on_signal(stop.clone()));
     tokio::spawn(isthmus_identity::clock::watch());
     let started = tokio::select! {
-        started = Box::pin(Gateway::start(config, join.clone(), pod, shutdown.clone())) => started,
+        started = Box::pin(RunningGateway::start(config, join.clone(), pod, shutdown.clone())) => started,
         () = stop.cancelled() => return Ok(ControlFlow::Break(())),
     };
     let gateway = started.inspect_err(|_| stop.cancel())?;
@@ -118,13 +121,13 @@ async fn serve_membership(
 
 /// Starts the tasks that watch the other gateways and sync `config` and `catalog` to the registry. Returns the quotas
 /// and the peers' health.
-fn take_part(
+fn start_peer_tasks(
     handle: &Handle,
     own: NodeId,
-    (config, catalog, paths): (&GatewayConfig, &Watched<LocalCatalog>, &PathState),
+    (config, catalog, paths): (&GatewayConfig, &SharedWatch<LocalCatalog>, &PathTable),
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
-) -> (Quotas, Watched<PeerTable>) {
+) -> (Quotas, SharedWatch<PeerTable>) {
     let quotas = Quotas::new(handle.status());
     let (table, peers) = watch::channel(Arc::default());
     let watcher = PeerWatcher {
@@ -132,30 +135,30 @@ fn take_part(
         cluster: config.cluster.clone(),
         registry: handle.registry(),
         dialer: handle.dialer().clone(),
-        last_spoken: handle.last_spoken().clone(),
+        peer_protocols: handle.peer_protocols().clone(),
         quotas: quotas.clone(),
         table,
     };
     tasks.spawn(exports::sync(handle.clone(), own, catalog.clone(), peers.clone(), shutdown.clone()));
     tasks.spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(paths.sources())));
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(doubt_lost_leader(handle.clone(), peers.clone())));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(notify_when_leader_is_down(handle.clone(), peers.clone())));
     tasks.spawn(addresses::keep_free(handle.clone(), shutdown.clone()));
     tasks.spawn(signing::require(handle.clone(), own, peers.clone(), shutdown.clone()));
     let declared = config.declare.clone().map(|declare| declare.0);
-    tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().keep_declared(declared)));
+    tasks.spawn(shutdown.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(declared)));
     (quotas, peers)
 }
 
 /// A running gateway.
-struct Gateway {
-    replica: Replica,
+struct RunningGateway {
+    replica: LocalReplica,
     context: GatewayContext,
     state: AdminState,
     outbound: Outbound,
     /// Cancelled to stop the tasks that another gateway of the cluster can take over.
     leaving: CancellationToken,
     /// The source of services, which watches the manifests or the Kubernetes API until dropped.
-    _source: Source,
+    _source: ObjectSource,
 }
 
 /// The state that the listeners and tasks share.
@@ -164,13 +167,13 @@ struct GatewayContext {
     view: watch::Receiver<Arc<View>>,
     plane: DataPlane,
     quotas: Quotas,
-    paths: PathState,
+    paths: PathTable,
     sources: SidecarSources,
     tasks: TaskTracker,
     shutdown: CancellationToken,
 }
 
-impl Gateway {
+impl RunningGateway {
     /// Starts a gateway. When this returns, every listener is bound and served.
     ///
     /// # Errors
@@ -178,39 +181,40 @@ impl Gateway {
     async fn start(
         config: Arc<GatewayConfig>,
         join: Option<BearerToken>,
-        pod: Option<Pod>,
+        pod: Option<GatewayPod>,
         shutdown: CancellationToken,
     ) -> anyhow::Result<Self> {
         let pod = OptionFuture::from(pod.map(|pod| InPod::watch(pod, &config, &shutdown))).await.transpose()?;
         let east_west = retry_while_in_use(async || bind_east_west(&config, pod.is_some())).await?;
         let control = retry_while_in_use(async || ControlListener::bind(config.listen.control)).await?;
-        let (connector, paths) = (Connector::new(&config), PathState::default());
+        let (connector, paths) = (GatewayConnector::new(&config), PathTable::default());
         let mut member = enroll(&config, east_west.local_addr(), join, pod.as_ref(), &connector).await?;
         let admin = retry_while_in_use(async || AdminServer::bind(&config).await).await?;
         let control_socket = config.control_socket.as_ref().map(control::bind).transpose().context("control_socket")?;
 
         let (tasks, identity) = (TaskTracker::new(), LiveIdentity::new());
         let (own_identity, authority) = OwnIdentity::start(&member, identity.clone())?;
-        let options = options(&config, pod.as_ref(), &connector, &paths);
-        let replica = Replica::start(&mut member, identity.clone(), options, shutdown.clone()).await?;
+        let options = replica_options(&config, pod.as_ref(), &connector, &paths);
+        let replica = LocalReplica::start(&mut member, identity.clone(), options, shutdown.clone()).await?;
         let handle = replica.handle().clone();
-        let (standing, ways) = (own_identity.standing(), ways(&config, &member, &connector)?);
+        let (standing, ways) = (own_identity.membership_status(), readmission_paths(&config, &member, &connector)?);
         tasks.spawn(own_identity.run(handle.clone(), ways, shutdown.clone()));
         let rotation = OwnRotation::new(member.node, handle.clone(), identity.clone(), authority);
 
-        let (source, catalog, health, fetched) = services(&config, pod.is_some(), &tasks, &shutdown).await?;
-        let (quotas, peers) = take_part(&handle, member.node, (&config, &catalog, &paths), &tasks, &shutdown);
+        let (source, catalog, health, fetched) = watch_services(&config, pod.is_some(), &tasks, &shutdown).await?;
+        let (quotas, peers) = start_peer_tasks(&handle, member.node, (&config, &catalog, &paths), &tasks, &shutdown);
         let inputs = view_inputs(&config, (&member, &handle), &catalog, &peers, &paths, health)?;
         let view = publish::start(inputs, shutdown.clone());
 
         let (plane, mut metrics) = data_plane(&config, view.clone(), identity, &shutdown);
-        let vips = Vips::new(plane.clone(), places(&config, &catalog, &shutdown)?, config.trusted_proxies.clone());
+        let bindings = vip_bindings(&config, &catalog, &shutdown)?;
+        let vips = VipListeners::new(plane.clone(), bindings, config.trusted_proxies.clone());
         let sources = SidecarSources::default();
         let context = GatewayContext { config: config.clone(), view, plane, quotas, paths, sources, tasks, shutdown };
         context.spawn(context.quotas.clone().report_own_usage(context.plane.clone()));
         let bound = [east_west.local_addr(), control.local_addr()];
-        let Detours { relay, dialed, outbound } =
-            context.find_paths((&member, &handle), &peers, connector, bound, pod.as_ref())?;
+        let PathComponents { relay, dialed, outbound } =
+            context.start_path_discovery((&member, &handle), &peers, connector, bound, pod.as_ref())?;
         let replicating = handle.clone();
         let state = AdminState {
             config: config.clone(),
@@ -229,7 +233,7 @@ impl Gateway {
             attached: rotation.attached().clone(),
             live: Live::default(),
             others: Some(OtherGateways::new(handle.clone(), member.node, config.cluster.clone(), peers.clone())),
-            plaintext: PlaintextCalls::default(),
+            plaintext: PlaintextTracker::default(),
             fetched,
             plugins: context.plane.plugins().states(),
             paths: context.paths.clone(),
@@ -287,17 +291,17 @@ impl GatewayContext {
     fn serve_gateways(
         &self,
         listener: EastWestListener,
-        (relay, dialed): (Relay, DialedBack),
-        replica: &Replica,
+        (relay, dialed): (Relay, DialBackReceiver),
+        replica: &LocalReplica,
         state: &AdminState,
     ) {
         let (view, quotas, live) = (self.view.clone(), self.quotas.clone(), state.live.clone());
-        self.spawn(follow_demand(live.clone(), quotas.clone(), view.clone(), self.paths.clone()));
+        self.spawn(publish_demand(live.clone(), quotas.clone(), view.clone(), self.paths.clone()));
         let (identity, watchers) = (self.plane.identity().clone(), self.paths.watchers().clone());
         let health = HealthServer::new(HealthService {
             replica: Some(replica.handle().clone()),
             cluster: self.config.cluster.clone(),
-            report: Reporter { view, identity, quotas, live, watchers }.start(),
+            report: HealthReporter { view, identity, quotas, live, watchers }.start(),
             quotas: self.quotas.clone(),
             paths: self.paths.clone(),
             sources: self.sources.clone(),
@@ -314,11 +318,15 @@ impl GatewayContext {
         let routes = replica.gateway_services().add_service(health).add_service(traffic);
         let routes = routes.add_service(LinkServer::new(LinkService::default())).add_service(relays);
         let routes = routes.add_service(DiagnosisServer::new(DiagnosisService(state.clone())));
-        let gateway_server = serve::start(routes, serve::Limits::GATEWAYS, &self.tasks, self.shutdown.clone());
-        let newcomer_server =
-            serve::start(replica.join_services(), serve::Limits::NEWCOMERS, &self.tasks, self.shutdown.clone());
+        let gateway_server = serve::start(routes, serve::RpcLimits::GATEWAYS, &self.tasks, self.shutdown.clone());
+        let newcomer_server = serve::start(
+            replica.join_services(),
+            serve::RpcLimits::JOINING_GATEWAYS,
+            &self.tasks,
+            self.shutdown.clone(),
+        );
         let (gateway, siblings) = (self.config.gateway.clone(), state.pod.as_ref().map(|pod| pod.siblings.clone()));
-        let targets = Targets { gateway, siblings, gateway_server, newcomer_server, relay };
+        let targets = EastWestTargets { gateway, siblings, gateway_server, newcomer_server, relay };
         self.tasks.spawn(listener.serve(self.plane.clone(), targets, dialed, self.shutdown.clone()));
     }
 
@@ -336,7 +344,7 @@ impl GatewayContext {
         if let Some(injector) = state.injector() {
             injector.serve(self.shutdown.clone()).await?;
         }
-        let proxies = ingress::Proxies::from_config(&self.config);
+        let proxies = ingress::FrontProxies::from_config(&self.config);
         let unusable_secrets = match self.config.ingress {
             None => pod.serve_ingress(&self.plane, proxies, &self.tasks, &self.shutdown).await,
             Some(_) => watch::Sender::default().subscribe(),
@@ -369,7 +377,7 @@ impl GatewayContext {
         state: &AdminState,
     ) {
         let users = self.config.control_socket.as_ref().map(|socket| socket.workloads.clone());
-        let service = ControlService::new(control::Inputs {
+        let service = ControlService::new(control::ControlContext {
             site: self.config.site(),
             authority: rotation.authority().clone(),
             certificate_ttl: self.config.workload_certificate_ttl,
@@ -396,7 +404,7 @@ impl GatewayContext {
         let routes = tonic::service::Routes::new(control);
         let server = serve::start(
             routes,
-            serve::Limits::for_anyone(control::STREAMS_PER_CONNECTION),
+            serve::RpcLimits::for_unauthenticated(control::STREAMS_PER_CONNECTION),
             &self.tasks,
             self.shutdown.clone(),
         );
@@ -404,8 +412,13 @@ impl GatewayContext {
     }
 
     /// Serves DNS, the forward proxy and the virtual addresses for clients without a sidecar, and the ingress.
-    async fn serve_clients(&self, vips: Vips, metrics: &mut MetricsRegistry, programs: Programs) -> anyhow::Result<()> {
-        let dns_metrics = Arc::new(isthmus_dns::Metrics::default());
+    async fn serve_clients(
+        &self,
+        vips: VipListeners,
+        metrics: &mut MetricsRegistry,
+        programs: ProgramStore,
+    ) -> anyhow::Result<()> {
+        let dns_metrics = Arc::new(isthmus_dns::DnsMetrics::default());
         dns_metrics.register(metrics.sub_registry_with_prefix("isthmus"));
         let listen = self.config.listen.dns;
         let advertised = self.config.advertised_addresses().next().map(|advertised| advertised.ip());
@@ -420,7 +433,7 @@ impl GatewayContext {
         let dns = retry_while_in_use(bind).await?;
         self.tasks.spawn(dns.serve(self.shutdown.clone()));
         let sources = Arc::new(ClientSources::of_gateway(self.config.egress_sources.clone()));
-        let role = Role::ForwardProxy { sources };
+        let role = ListenerRole::ForwardProxy { sources };
         let bind = async || BoundListener::bind(self.config.listen.egress, self.plane.clone(), role.clone());
         let egress = retry_while_in_use(bind).await?;
         let trusted = &self.config.trusted_proxies;
@@ -429,7 +442,7 @@ impl GatewayContext {
         let extending = plugins::run(self.plane.clone(), programs, self.config.objects.plugin_memory.get());
         self.spawn(extending);
         if let Some(config) = &self.config.ingress {
-            let proxies = ingress::Proxies::from_config(&self.config);
+            let proxies = ingress::FrontProxies::from_config(&self.config);
             ingress::start(config, proxies, &self.plane, &self.tasks, &self.shutdown).await?;
         }
         Ok(())
@@ -445,7 +458,7 @@ impl GatewayContext {
         if let Some(schedule) = self.config.backup.clone() {
             self.spawn(backups::keep(state.clone(), schedule));
         }
-        let telemetry = retry_while_in_use(async || Telemetry::bind(&self.config.listen).await).await?;
+        let telemetry = retry_while_in_use(async || TelemetryListeners::bind(&self.config.listen).await).await?;
         let metrics = Exposition::new(state.clone(), metrics, self.plane.metrics().clone());
         self.tasks.spawn(telemetry.serve(state.clone(), metrics.clone(), self.shutdown.clone()));
         self.tasks.spawn(events::record(state.clone(), self.shutdown.clone()));

@@ -12,7 +12,7 @@ mod observe;
 pub mod review;
 mod socket;
 
-pub use attach::{ControlService, Inputs};
+pub use attach::{ControlContext, ControlService};
 use isthmus_model::rules::plugin::PLUGINS_MAX;
 pub use listener::ControlListener;
 pub use socket::bind;

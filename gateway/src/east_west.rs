@@ -15,4 +15,4 @@ mod listener;
 mod load;
 mod sni;
 
-pub(crate) use listener::{EastWestListener, Targets};
+pub(crate) use listener::{EastWestListener, EastWestTargets};

@@ -24,18 +24,18 @@ use crate::state::AdminState;
 /// The journal's file in the data directory.
 const FILE: &str = "events.json";
 /// Nothing is recorded for this long after startup, while the first reports of peers and instances arrive.
-const SETTLED_AFTER: Duration = Duration::from_secs(10);
+const STARTUP_GRACE: Duration = Duration::from_secs(10);
 /// The minimum interval between checks of the view. A state that lasts less than this can be missed.
-const LOOK_INTERVAL_MIN: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL_MIN: Duration = Duration::from_millis(500);
 /// The maximum interval between checks. Polling is needed because sidecar reports do not change the view.
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(5);
+const CHECK_INTERVAL_MAX: Duration = Duration::from_secs(5);
 /// The minimum interval between saves of the journal. A crash loses at most this much history.
 const SAVE_INTERVAL: Duration = Duration::from_secs(2);
 /// The maximum interval between saves during an ongoing event. A crash shortens the event's recorded duration by at
 /// most this much.
 const SAVE_INTERVAL_MAX: Duration = Duration::from_secs(300);
 /// The maximum number of events queued for the Kubernetes API.
-const UNWRITTEN_MAX: usize = 2_500;
+const QUEUED_EVENTS_MAX: usize = 2_500;
 
 type Observations = BTreeMap<EventKey, Observation>;
 
@@ -46,13 +46,13 @@ pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Fut
         Err(error) => tracing::warn!(%error, "cannot read the event journal; starting with an empty journal"),
     }
     async move {
-        let (unsaved, (written, unwritten)) = (Notify::new(), mpsc::channel(UNWRITTEN_MAX));
+        let (unsaved, (written, unwritten)) = (Notify::new(), mpsc::channel(QUEUED_EVENTS_MAX));
         let writing = async {
             if let Some(pod) = &state.pod {
                 pod.write_events(unwritten, &state.live).await;
             }
         };
-        let following = follow(&state, |event| {
+        let following = detect_events(&state, |event| {
             log(&event);
             unsaved.notify_one();
             if state.pod.is_some() {
@@ -61,17 +61,17 @@ pub(crate) fn record(state: AdminState, shutdown: CancellationToken) -> impl Fut
                 let _ = written.try_send(event);
             }
         });
-        let saving = keep_saved(&state, &unsaved, &shutdown);
+        let saving = save_on_change(&state, &unsaved, &shutdown);
         tokio::join!(shutdown.run_until_cancelled(following), shutdown.run_until_cancelled(writing), saving);
     }
 }
 
-async fn follow(state: &AdminState, report: impl Fn(Event)) {
-    sleep(SETTLED_AFTER).await;
+async fn detect_events(state: &AdminState, report: impl Fn(Event)) {
+    sleep(STARTUP_GRACE).await;
     let mut views = state.snapshots.clone();
     let mut before = state.read(SystemTime::now().into());
-    let (mut services, mut callers) = (services::Services::of(&before), callers::Callers::default());
-    let mut federation = federation::Changes::default();
+    let (mut services, mut callers) = (services::ServiceEvents::of(&before), callers::CallerEvents::default());
+    let mut federation = federation::FederationEvents::default();
     loop {
         views.mark_unchanged();
         let now = state.read(SystemTime::now().into());
@@ -83,15 +83,15 @@ async fn follow(state: &AdminState, report: impl Fn(Event)) {
         let news = state.live.journal().update(now.now, states, changes);
         news.into_iter().for_each(&report);
         before = now;
-        sleep(LOOK_INTERVAL_MIN).await;
-        if let Ok(Err(_)) = timeout(LOOK_INTERVAL_MAX, views.changed()).await {
+        sleep(CHECK_INTERVAL_MIN).await;
+        if let Ok(Err(_)) = timeout(CHECK_INTERVAL_MAX, views.changed()).await {
             return;
         }
     }
 }
 
 /// Saves the journal after each change. During an ongoing event, also saves it periodically and at shutdown.
-async fn keep_saved(state: &AdminState, unsaved: &Notify, shutdown: &CancellationToken) {
+async fn save_on_change(state: &AdminState, unsaved: &Notify, shutdown: &CancellationToken) {
     loop {
         let has_changed = tokio::select! {
             biased;

@@ -11,7 +11,7 @@ use std::fmt::Display;
 
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart, span};
 use isthmus_api::{EntryPoint, ExplainRequest, Explanation, MovedCalls, Proxy, Step, StepState};
-use isthmus_model::decision::membership::Denial::NotHere;
+use isthmus_model::decision::membership::MembershipDenial::NotHere;
 use isthmus_model::health::Reach;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, NamespacedName, ServiceName};
@@ -20,7 +20,7 @@ use isthmus_model::view::{RemoteBackend, Service};
 use isthmus_wire::observe::{Cause, DryRunResult};
 
 use crate::state::GatewaySnapshot;
-pub(crate) use caller::{Caller, Way};
+pub(crate) use caller::{ExplainedCaller, OutboundHop};
 pub(crate) use direct::direct_call;
 pub(crate) use name::called_port;
 
@@ -33,33 +33,33 @@ const DEPENDS: u32 = 202;
 pub(crate) struct Facts<'a> {
     pub(crate) now: &'a GatewaySnapshot,
     pub(crate) asked: &'a ExplainRequest,
-    pub(crate) caller: &'a Caller<'a>,
+    pub(crate) caller: &'a ExplainedCaller<'a>,
     /// All sidecars of the cluster.
     pub(crate) proxies: &'a [Proxy],
     /// The reason why pods cannot resolve names of the federation; `None` if they can.
-    pub(crate) no_names: Option<String>,
+    pub(crate) dns_error: Option<String>,
     /// The result of the dry run. `None` if the sidecar did not answer.
     pub(crate) dry_run_result: Option<DryRunResult>,
     /// The calls to the backend that the sidecar's brownout failover shifts to other clusters.
-    pub(crate) moved: Vec<MovedCalls>,
+    pub(crate) moved_calls: Vec<MovedCalls>,
 }
 
 /// The result of one step.
 #[derive(Debug, PartialEq, Eq)]
-enum Finding {
+enum StepResult {
     Good(String),
     /// The problem and its remedy.
     Bad(String, String),
     Untried(String),
 }
 
-use Finding::{Bad, Good, Untried};
+use StepResult::{Bad, Good, Untried};
 
 /// Evaluates the steps up to the first failure, and suggests a remedy.
 pub(crate) fn explain(facts: &Facts<'_>) -> Explanation {
-    let way: [(&str, &dyn Fn() -> Finding); 7] = [
+    let way: [(&str, &dyn Fn() -> StepResult); 7] = [
         ("name", &|| facts.name()),
-        ("catalog", &|| facts.catalog()),
+        ("catalog", &|| facts.check_sidecar()),
         ("route", &|| facts.route()),
         ("gateway", &|| facts.gateway()),
         ("identity", &|| facts.identity()),
@@ -124,9 +124,9 @@ impl Facts<'_> {
     fn tried(
         &self,
         step: Cause,
-        bad: impl FnOnce(&DryRunResult) -> Finding,
+        bad: impl FnOnce(&DryRunResult) -> StepResult,
         good: impl FnOnce(&DryRunResult) -> String,
-    ) -> Finding {
+    ) -> StepResult {
         let Some(dry_run_result) = &self.dry_run_result else {
             return Untried("the caller's sidecar is of an earlier version, and tries nothing".to_owned());
         };
@@ -154,14 +154,14 @@ impl Facts<'_> {
 
     /// Returns a hint that a NetworkPolicy may block the connection; empty outside Kubernetes. A policy that allows an
     /// application's port does not allow its sidecar's port.
-    fn network_policies(&self) -> &'static str {
+    fn network_policy_hint(&self) -> &'static str {
         match self.now.is_in_pod {
             true => "; a NetworkPolicy at either end can cause a timeout: see docs/reference/ports.md#networkpolicies",
             false => "",
         }
     }
 
-    fn gateway(&self) -> Finding {
+    fn gateway(&self) -> StepResult {
         let own = self.own_cluster();
         let is_left = |cluster: &ClusterName| self.asked.without.as_ref() != Some(cluster);
         let remotes = || {
@@ -173,7 +173,9 @@ impl Facts<'_> {
         let is_down =
             |remote: &RemoteBackend| remote.cluster.gateways.values().all(|gateway| gateway.reach == Reach::Down);
         let has_instance = is_left(own)
-            && self.backend().is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.answers_any()));
+            && self
+                .backend()
+                .is_some_and(|service| service.endpoints.iter().any(|endpoint| endpoint.has_healthy_port()));
         // While the remote gateways are down, a dry run finds no instance.
         let fails = self
             .dry_run_result
@@ -206,7 +208,7 @@ impl Facts<'_> {
                     "check that the gateway of {} runs, and that the caller reaches {}{}",
                     dry_run_result.cluster,
                     dry_run_result.upstream,
-                    self.network_policies()
+                    self.network_policy_hint()
                 ),
             ),
         };
@@ -220,7 +222,7 @@ impl Facts<'_> {
     }
 
     /// Attributes an identity failure to clock skew or an expired certificate, or else to the dry run's reason.
-    fn distrust(&self, dry_run_result: &DryRunResult) -> Finding {
+    fn distrust(&self, dry_run_result: &DryRunResult) -> StepResult {
         let by_ntp = || "set that machine's clock, and keep it right: `timedatectl set-ntp true`".to_owned();
         let clocks = self.now.clocks_apart();
         if let Some((cluster, ahead)) = clocks.iter().find(|(cluster, _)| cluster.as_str() == dry_run_result.cluster) {
@@ -238,7 +240,7 @@ impl Facts<'_> {
             }
             if proxy.certificate_ends.is_some_and(|ends| ends <= self.now.now) {
                 let text = format!("the certificate of the sidecar of {workload} at {address} has expired");
-                return Bad(text, self.restart(proxy));
+                return Bad(text, self.restart_instructions(proxy));
             }
         }
         let remedy =
@@ -246,8 +248,8 @@ impl Facts<'_> {
         Bad(dry_run_result.reason.clone(), remedy.to_owned())
     }
 
-    fn identity(&self) -> Finding {
-        if self.caller.way == Way::Direct {
+    fn identity(&self) -> StepResult {
+        if self.caller.first_hop == OutboundHop::Direct {
             return Good("the call has no federation identity".to_owned());
         }
         let ends = self.caller.sidecars.first().and_then(|caller| caller.certificate_ends);
@@ -255,18 +257,22 @@ impl Facts<'_> {
         let refused = |dry_run_result: &DryRunResult| self.distrust(dry_run_result);
         self.tried(Cause::Identity, refused, |_| {
             let left = left.map(|left| format!("; the caller's certificate is valid for {}", span(left)));
-            let whose = if self.caller.way == Way::Gateway { "; the call has the gateway's identity" } else { "" };
+            let whose = if self.caller.first_hop == OutboundHop::Gateway {
+                "; the call has the gateway's identity"
+            } else {
+                ""
+            };
             format!("both sides trust each other{}{whose}", left.unwrap_or_default())
         })
     }
 
-    fn policy(&self) -> Finding {
+    fn policy(&self) -> StepResult {
         let denied = |dry_run_result: &DryRunResult| {
             if dry_run_result.backend.is_empty() {
                 return Bad(dry_run_result.reason.clone(), "add the service to that list".to_owned());
             }
             let text = format!("{}: {}", dry_run_result.cluster, dry_run_result.reason);
-            if self.caller.way == Way::Direct {
+            if self.caller.first_hop == OutboundHop::Direct {
                 return Bad(text, "give the caller a sidecar: see docs/how-to/sidecars.md".to_owned());
             }
             if dry_run_result.status == NO_TOKEN {
@@ -308,22 +314,27 @@ impl Facts<'_> {
         })
     }
 
-    fn instance(&self) -> Finding {
-        let ready = || {
-            let own = self.own_cluster();
-            let here = self.backend().filter(|service| !service.endpoints.is_empty()).map(|service| {
-                let ready = service.endpoints.iter().filter(|endpoint| endpoint.answers_any()).count();
-                format!("{own} {ready} of {}", service.endpoints.len())
-            });
-            let there = self.backend().into_iter().flat_map(|service| &service.remotes).map(|remote| {
+    /// Lists the ready and total instances of the called service in each cluster.
+    fn ready_counts(&self) -> String {
+        let own = self.own_cluster();
+        let here = self.backend().filter(|service| !service.endpoints.is_empty()).map(|service| {
+            let ready = service.endpoints.iter().filter(|endpoint| endpoint.has_healthy_port()).count();
+            format!("{own} {ready} of {}", service.endpoints.len())
+        });
+        let there =
+            self.backend().into_iter().flat_map(|service| &service.remotes).map(|remote| {
                 format!("{} {} of {}", remote.cluster.name, remote.capacity.ready, remote.capacity.total)
             });
-            listed(here.into_iter().chain(there))
-        };
-        let refused = |dry_run_result: &DryRunResult| {
+        listed(here.into_iter().chain(there))
+    }
+
+    fn instance(&self) -> StepResult {
+        let ready = || self.ready_counts();
+        let refused = |result: &DryRunResult| {
             let service = self.backend().map_or(&self.asked.to, |service| &service.name);
-            let has_way_out = self.caller.way != Way::Direct && self.backend().is_some_and(|one| one.fails_over);
-            let stays = self.asked.local && !has_way_out && dry_run_result.upstream.is_empty();
+            let has_way_out =
+                self.caller.first_hop != OutboundHop::Direct && self.backend().is_some_and(|one| one.fails_over);
+            let stays = self.asked.local && !has_way_out && result.upstream.is_empty();
             if stays && self.backend().is_some_and(|one| one.remotes.iter().any(|remote| remote.capacity.ready > 0)) {
                 let remedy =
                     format!("call {}, or see docs/how-to/failover.md#let-a-local-name-fail-over", service.host());
@@ -332,13 +343,13 @@ impl Facts<'_> {
                     remedy,
                 );
             }
-            if let Some(lost) = self.asked.without.as_ref().filter(|_| dry_run_result.upstream.is_empty()) {
+            if let Some(lost) = self.asked.without.as_ref().filter(|_| result.upstream.is_empty()) {
                 let remedy =
                     format!("run and export {service} in another cluster, with the same namespace, ports and subsets");
                 return Bad(format!("without {lost}, no instance would take the call; ready: {}", ready()), remedy);
             }
             // A caller or gateway with a stale view may still route to an instance that was just removed.
-            let has_left = dry_run_result.reason.contains(&NotHere(service.clone()).to_string());
+            let has_left = result.reason.contains(&NotHere(service.clone()).to_string());
             if self.now.is_in_pod && (has_left || self.backend().is_some_and(is_deserted)) {
                 let (namespace, name) = (&service.namespace, &service.name);
                 let remote = self
@@ -352,29 +363,33 @@ impl Facts<'_> {
                 );
                 return Bad(format!("no pod belongs to the Service {service}"), remedy);
             }
-            if dry_run_result.upstream.is_empty() || has_left {
+            if result.upstream.is_empty() || has_left {
                 let remedy = format!("start one, or see why none is ready: `isthmus service show {service}`");
                 return Bad(format!("no instance is ready: {}", ready()), remedy);
             }
             let remedy = "check that the application runs, and listens on the port that the Service names";
-            Bad(dry_run_result.reason.clone(), remedy.to_owned())
+            Bad(result.reason.clone(), remedy.to_owned())
         };
         match &self.dry_run_result {
-            Some(dry_run_result) if dry_run_result.cause() == Cause::Connection && self.is_here(dry_run_result) => {
+            Some(result) if result.cause() == Cause::Connection && self.is_here(result) => {
                 let remedy = format!(
                     "check that the instance at {} and its sidecar run{}",
-                    dry_run_result.upstream,
-                    self.network_policies()
+                    result.upstream,
+                    self.network_policy_hint()
                 );
-                Bad(dry_run_result.reason.clone(), remedy)
+                Bad(result.reason.clone(), remedy)
             }
-            Some(result) if result.cause() == Cause::None && self.asked.send && self.caller.way == Way::Direct => {
+            Some(result)
+                if result.cause() == Cause::None && self.asked.send && self.caller.first_hop == OutboundHop::Direct =>
+            {
                 Untried("it is ready, but only the caller itself can send a request this way".to_owned())
             }
-            _ => self.tried(Cause::Instance, refused, |dry_run_result| match self.asked.send {
-                _ if self.caller.way == Way::Direct => "it is ready; NetworkPolicies were not tried".to_owned(),
-                true => format!("it answered {} in {} ms", dry_run_result.status, dry_run_result.took),
-                false => format!("it takes connections; all this took {} ms", dry_run_result.took),
+            _ => self.tried(Cause::Instance, refused, |result| match self.asked.send {
+                _ if self.caller.first_hop == OutboundHop::Direct => {
+                    "it is ready; NetworkPolicies were not tried".to_owned()
+                }
+                true => format!("it answered {} in {} ms", result.status, result.took),
+                false => format!("it takes connections; all this took {} ms", result.took),
             }),
         }
     }

@@ -138,7 +138,7 @@ where
 
 /// The servers that the gateway may fetch from on behalf of objects.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Servers {
+pub(crate) struct FetchAllowlist {
     /// Whether loopback addresses are allowed, as in a federation that runs on one machine.
     pub(crate) allow_loopback: bool,
     /// The allowlist `fetch_hosts`. `None` allows every external host, including those in private networks, where many
@@ -146,7 +146,7 @@ pub(crate) struct Servers {
     pub(crate) listed: Option<Arc<[FetchHost]>>,
 }
 
-impl Servers {
+impl FetchAllowlist {
     /// Resolves `host`, and returns its allowed addresses.
     async fn addresses(&self, host: &str, port: u16) -> Result<Vec<SocketAddr>, FetchError> {
         self.allowed(host, tokio::net::lookup_host((host, port)).await?)
@@ -171,11 +171,11 @@ impl Servers {
 pub(crate) struct Outside {
     /// Trusts other authorities than the system's.
     tls: Option<TlsConnector>,
-    pub(crate) servers: Servers,
+    pub(crate) servers: FetchAllowlist,
 }
 
 impl Outside {
-    pub(crate) fn new(servers: Servers) -> Self {
+    pub(crate) fn new(servers: FetchAllowlist) -> Self {
         Self { tls: None, servers }
     }
 

@@ -12,8 +12,8 @@ use axum::response::{IntoResponse, Response};
 use hyper_util::rt::{TokioIo, TokioTimer};
 use hyper_util::service::TowerToHyperService;
 use isthmus_proxy::http::head::check_framing;
-use isthmus_proxy::net::accept::{Listener, accept_each};
-use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
+use isthmus_proxy::net::accept::{ListenSocket, accept_each};
+use isthmus_proxy::net::limits::{ConnectionLimit, ListenerLimits};
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_util::sync::CancellationToken;
@@ -32,9 +32,9 @@ const HEAD_BYTES_MAX: usize = 16 * 1024;
 /// Serves a small HTTP API within limits until `shutdown`, then finishes open requests.
 pub(crate) async fn serve_http<L>(mut listener: L, router: Router, shutdown: CancellationToken)
 where
-    L: Listener<Stream: AsyncRead + AsyncWrite + Unpin + 'static>,
+    L: ListenSocket<Stream: AsyncRead + AsyncWrite + Unpin + 'static>,
 {
-    let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
+    let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
     let router = router.layer(middleware::from_fn(refuse_other_codings));
     let connections = TaskTracker::new();
     accept_each(&mut listener, &shutdown, async |stream, _| {

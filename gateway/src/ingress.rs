@@ -11,7 +11,7 @@ use ipnet::IpNet;
 use isthmus_config::{GatewayConfig, Ingress};
 use isthmus_identity::{IngressTls, IngressTlsOptions, LoadedCertificates, PublicCertificates};
 use isthmus_proxy::DataPlane;
-use isthmus_proxy::listeners::{BoundListener, Role, Security};
+use isthmus_proxy::listeners::{BoundListener, IngressSecurity, ListenerRole};
 use isthmus_proxy::net::accept::{BindError, retry_while_in_use};
 use isthmus_proxy::net::preface::LoadBalancers;
 use tokio_util::sync::CancellationToken;
@@ -19,14 +19,14 @@ use tokio_util::task::TaskTracker;
 
 /// The proxies in front of the ingress.
 #[derive(Clone)]
-pub struct Proxies {
+pub struct FrontProxies {
     /// Load balancers that send a PROXY header.
     load_balancers: Arc<LoadBalancers>,
     /// Proxies whose `X-Forwarded-*` fields are kept.
     trusted: Vec<IpNet>,
 }
 
-impl Proxies {
+impl FrontProxies {
     pub(crate) fn from_config(config: &GatewayConfig) -> Self {
         let load_balancers = Arc::new(LoadBalancers::new(&config.proxy_protocol.ingress, "proxy_protocol.ingress"));
         Self { load_balancers, trusted: config.trusted_proxies.clone() }
@@ -37,10 +37,10 @@ impl Proxies {
         &self,
         address: SocketAddr,
         plane: &DataPlane,
-        security: Security,
+        security: IngressSecurity,
         idle_timeout: Duration,
     ) -> Result<BoundListener, BindError> {
-        let role = Role::Ingress { security, load_balancers: self.load_balancers.clone(), idle_timeout };
+        let role = ListenerRole::Ingress { security, load_balancers: self.load_balancers.clone(), idle_timeout };
         Ok(BoundListener::bind(address, plane.clone(), role)?.with_trusted_proxies(self.trusted.clone()))
     }
 }
@@ -57,7 +57,7 @@ type Stamps = BTreeMap<PathBuf, (Option<SystemTime>, u64)>;
 /// Certificates that cannot be used, or an address that cannot be listened on.
 pub async fn start(
     config: &Ingress,
-    proxies: Proxies,
+    proxies: FrontProxies,
     plane: &DataPlane,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
@@ -73,8 +73,8 @@ pub async fn start(
         let options = IngressTlsOptions { is_tls13_only: config.tls13_only, is_http: true, has_default };
         IngressTls::new(certificates.clone(), options, None)
     };
-    let secure = (config.https, Security::Tls { tls: tls(false), for_proxies: tls(true) });
-    for (address, security) in [secure].into_iter().chain(config.http.map(|address| (address, Security::None))) {
+    let secure = (config.https, IngressSecurity::Tls { tls: tls(false), for_proxies: tls(true) });
+    for (address, security) in [secure].into_iter().chain(config.http.map(|address| (address, IngressSecurity::None))) {
         let bind = async || proxies.bind(address, plane, security.clone(), config.stream_idle_timeout);
         tasks.spawn(retry_while_in_use(bind).await.context("ingress")?.serve(shutdown.clone()));
     }
@@ -93,7 +93,7 @@ async fn reload_on_change(directory: PathBuf, certificates: PublicCertificates, 
         }
         known = now;
         match certificates.read(&directory) {
-            Ok(LoadedCertificates { shown, failed }) => {
+            Ok(LoadedCertificates { in_use: shown, failed }) => {
                 tracing::info!(shown, "the certificates for requests from outside were read again");
                 for error in failed {
                     tracing::warn!(%error, "a certificate for requests from outside stays as it was");

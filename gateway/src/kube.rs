@@ -1,12 +1,13 @@
 //! A gateway in a pod of the cluster that it serves.
 //!
-//! `outside` finds the address at which other clusters reach the gateway, `siblings` finds the cluster's other
+//! `external_address` finds the address at which other clusters reach the gateway, `siblings` finds the cluster's other
 //! gateways, and `enroll` joins the federation or has `found` start it. `mcs` gives the federation's services addresses in the
 //! cluster, and `dns` makes their names resolve. These modules use the objects of `deploy/chart`.
 
 mod dns;
 mod enroll;
 mod events;
+mod external_address;
 mod found;
 mod gateways;
 mod ingress;
@@ -17,7 +18,6 @@ mod lease;
 mod mcs;
 mod networks;
 pub mod node_agent;
-mod outside;
 mod pods;
 mod policies;
 mod properties;
@@ -35,18 +35,18 @@ use std::time::Duration;
 
 use anyhow::Context;
 pub use dns::look_up;
-pub(crate) use enroll::{EARLY_PAUSE, Means};
+pub(crate) use enroll::{CREDENTIAL_RETRY_DELAY, EnrollMethods};
+pub use external_address::SERVICE as EAST_WEST_SERVICE;
 pub use ingress::UnusableSecrets;
 pub use invite::CreateToken;
-use isthmus_config::{GatewayConfig, Pod};
+use isthmus_config::{GatewayConfig, GatewayPod};
 use isthmus_federation::dial::Siblings;
-use isthmus_kubeconfig::Cluster;
+use isthmus_kubeconfig::KubeCluster;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::name::host::HostPort;
 use kube::Client;
 pub use leader::LeaderInputs;
-use leader::{Backoff, GATHER};
-pub use outside::SERVICE as EAST_WEST_SERVICE;
+use leader::{BATCH_DELAY, FailureBackoff};
 pub(crate) use pods::CallerInstance;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
@@ -65,10 +65,10 @@ const READ_WITHIN: Duration = Duration::from_secs(90);
 /// The gateway's pod, a Kubernetes client, and watches of the cluster's state. Cheap to clone.
 #[derive(Clone)]
 pub struct InPod {
-    pod: Pod,
+    pod: GatewayPod,
     client: Client,
     /// The names and addresses at which other clusters reach this gateway, once known.
-    pub outside: watch::Receiver<Option<Vec<HostPort>>>,
+    pub external_addresses: watch::Receiver<Option<Vec<HostPort>>>,
     /// The addresses of this cluster's other gateways.
     pub siblings: Siblings,
     /// The siblings that accept new connections.
@@ -95,7 +95,7 @@ impl LastFailure {
 
 /// A client with the pod's service account.
 async fn client() -> anyhow::Result<Client> {
-    let cluster = Cluster::for_controller(READ_WITHIN)
+    let cluster = KubeCluster::for_controller(READ_WITHIN)
         .context("cannot find the Kubernetes API: check that the pod has a service account")?;
     cluster.client().await.context("cannot use the Kubernetes API")
 }
@@ -111,11 +111,11 @@ impl InPod {
     ///
     /// # Errors
     /// When the pod has no service account.
-    pub async fn watch(pod: Pod, config: &GatewayConfig, shutdown: &CancellationToken) -> anyhow::Result<Self> {
+    pub async fn watch(pod: GatewayPod, config: &GatewayConfig, shutdown: &CancellationToken) -> anyhow::Result<Self> {
         let client = client().await?;
-        let (publish, outside) = watch::channel(config.advertise.clone().map(|advertise| advertise.0));
+        let (publish, external_addresses) = watch::channel(config.advertise.clone().map(|advertise| advertise.0));
         if config.advertise.is_none() {
-            let following = outside::follow(client.clone(), pod.node_ip, publish);
+            let following = external_address::poll_external_hosts(client.clone(), pod.node_ip, publish);
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         }
         let (addresses, siblings) = watch::channel(Arc::default());
@@ -124,11 +124,11 @@ impl InPod {
         let following = siblings::follow(client.clone(), pod.name.clone(), port, addresses, ready);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         let (cidrs, networks) = watch::channel(networks::Networks::default());
-        tokio::spawn(shutdown.clone().run_until_cancelled_owned(networks::follow(client.clone(), cidrs)));
+        tokio::spawn(shutdown.clone().run_until_cancelled_owned(networks::poll(client.clone(), cidrs)));
         Ok(Self {
             pod,
             client,
-            outside,
+            external_addresses,
             siblings,
             ready_siblings,
             networks,

@@ -1,8 +1,8 @@
 //! Live traffic: the last 15 minutes of calls that this cluster's data planes report to this gateway, and recent
 //! events.
 
-mod called;
 mod comparisons;
+mod destinations;
 mod first_seen;
 mod history;
 mod journal;
@@ -13,18 +13,18 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use called::{Called, Destination};
-pub(crate) use comparisons::{ComparisonPool, Reporter};
+pub(crate) use comparisons::{ComparisonPool, ReporterId};
+use destinations::{RecentDestinations, ServiceCluster};
 use first_seen::FirstSeen;
-use history::History;
+use history::TrafficHistory;
 pub use history::{Observed, PRESENT, STEP, STEPS};
 use isthmus_api::Event;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::rules::telemetry::{Edge, Tally};
+use isthmus_model::rules::telemetry::{CallCounts, Edge};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_proxy::DataPlane;
 pub(crate) use journal::{Journal, Observation};
-pub use orders::{LOG_LASTS_MAX, OrderError, Ordered, Orders};
+pub use orders::{LOG_LASTS_MAX, ObserveOrders, OrderError, Ordered};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -41,28 +41,28 @@ const FIRST_REPORTS_WITHIN: Duration = Duration::from_millis(400);
 /// The recent calls that this cluster's data planes report to this gateway. Clones share them.
 #[derive(Clone)]
 pub struct Live {
-    history: Arc<Mutex<History>>,
-    called: Arc<Mutex<Called>>,
+    history: Arc<Mutex<TrafficHistory>>,
+    recent_destinations: Arc<Mutex<RecentDestinations>>,
     began: Instant,
     /// The time of the last query.
-    viewed: watch::Sender<Option<Instant>>,
+    last_query_at: watch::Sender<Option<Instant>>,
     journal: Arc<Mutex<Journal>>,
     pub(crate) problems: FirstSeen,
     pub(crate) comparisons: ComparisonPool,
-    orders: Orders,
+    orders: ObserveOrders,
 }
 
 impl Default for Live {
     fn default() -> Self {
         Self {
             history: Arc::default(),
-            called: Arc::default(),
+            recent_destinations: Arc::default(),
             began: Instant::now(),
-            viewed: watch::Sender::default(),
+            last_query_at: watch::Sender::default(),
             journal: Arc::default(),
             problems: FirstSeen::default(),
             comparisons: ComparisonPool::default(),
-            orders: Orders::default(),
+            orders: ObserveOrders::default(),
         }
     }
 }
@@ -79,9 +79,9 @@ impl Live {
     }
 
     /// Counts the calls of the last 20 seconds for each service, by the cluster that answered.
-    pub(crate) fn answers(&self) -> BTreeMap<ServiceName, BTreeMap<ClusterName, u64>> {
+    pub(crate) fn calls_by_service_and_cluster(&self) -> BTreeMap<ServiceName, BTreeMap<ClusterName, u64>> {
         let mut answers: BTreeMap<_, BTreeMap<_, u64>> = BTreeMap::new();
-        for (edge, count) in self.history.lock().latest(self.began.elapsed()) {
+        for (edge, count) in self.history.lock().latest_call_counts(self.began.elapsed()) {
             if let (Ok(service), Ok(cluster)) = (edge.service.parse(), edge.cluster.parse()) {
                 *answers.entry(service).or_default().entry(cluster).or_default() += count;
             }
@@ -91,35 +91,35 @@ impl Live {
 
     /// Returns the taps and temporary access log filters.
     #[must_use]
-    pub fn orders(&self) -> &Orders {
+    pub fn orders(&self) -> &ObserveOrders {
         &self.orders
     }
 
     /// Records the calls that `reporter` counted during the last `covers`.
-    pub fn record(&self, reporter: &str, covers: Duration, calls: impl IntoIterator<Item = (Edge, Tally)>) {
+    pub fn record(&self, reporter: &str, covers: Duration, calls: impl IntoIterator<Item = (Edge, CallCounts)>) {
         let now = self.began.elapsed();
         let mut history = self.history.lock();
         for (edge, tally) in calls {
-            self.called.lock().record(&edge);
+            self.recent_destinations.lock().record(&edge);
             history.add(reporter, now, covers, edge, &tally);
         }
     }
 
     /// Returns the destinations that were called within the last `time`, and removes older entries.
-    pub(crate) fn called_within(&self, time: Duration) -> Vec<Destination> {
-        self.called.lock().within(time)
+    pub(crate) fn called_within(&self, time: Duration) -> Vec<ServiceCluster> {
+        self.recent_destinations.lock().called_within(time)
     }
 
     /// Whether any call was reported in the period that the history covers.
     pub(crate) fn has_calls(&self) -> bool {
-        self.called.lock().last_at.is_some_and(|at| at.elapsed() < STEP * STEPS as u32)
+        self.recent_destinations.lock().last_at.is_some_and(|at| at.elapsed() < STEP * STEPS as u32)
     }
 
     /// Returns the calls that `is_wanted` selects. A query shortens the report interval, and the first one waits for
     /// new reports.
     pub async fn look(&self, is_wanted: impl Fn(&Edge) -> bool, with_history: bool) -> Vec<Observed> {
         let is_first = !self.is_viewed();
-        self.viewed.send_replace(Some(Instant::now()));
+        self.last_query_at.send_replace(Some(Instant::now()));
         if is_first {
             sleep(FIRST_REPORTS_WITHIN).await;
         }
@@ -127,7 +127,7 @@ impl Live {
     }
 
     fn is_viewed(&self) -> bool {
-        self.viewed.borrow().is_some_and(|at| at.elapsed() < VIEWED_FOR)
+        self.last_query_at.borrow().is_some_and(|at| at.elapsed() < VIEWED_FOR)
     }
 
     /// Returns the interval at which data planes should report.
@@ -138,7 +138,7 @@ impl Live {
 
     /// Waits until the report interval differs from `interval`.
     pub async fn changed(&self, interval: Duration) {
-        let mut viewed = self.viewed.subscribe();
+        let mut viewed = self.last_query_at.subscribe();
         while self.report_interval() == interval {
             let ends = viewed.borrow_and_update().map(|at| at + VIEWED_FOR).filter(|ends| *ends > Instant::now());
             tokio::select! {

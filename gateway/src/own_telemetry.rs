@@ -3,7 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::rules::telemetry::Settings;
+use isthmus_model::rules::telemetry::TelemetrySettings;
 use isthmus_model::view::{PolicyTarget, View};
 use isthmus_proxy::DataPlane;
 use tokio::sync::watch;
@@ -11,7 +11,7 @@ use tokio::time::interval;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::live::Reporter;
+use crate::live::ReporterId;
 use crate::state::AdminState;
 
 /// How often problems are polled.
@@ -22,7 +22,7 @@ pub(crate) fn start(state: &AdminState, plane: &DataPlane, tasks: &TaskTracker, 
     let spawn = |work| tasks.spawn(shutdown.clone().run_until_cancelled_owned(work));
     spawn(Box::pin(follow_settings(state.config.telemetry(), state.clone(), plane.clone())) as Work);
     spawn(Box::pin(state.live.clone().follow(plane.clone())));
-    spawn(Box::pin(state.live.comparisons.clone().follow(Reporter::default(), plane.clone())));
+    spawn(Box::pin(state.live.comparisons.clone().run_exchanges(ReporterId::default(), plane.clone())));
     spawn(Box::pin(date_problems(state.clone())));
     let (plane, ended) = (plane.clone(), shutdown.clone().cancelled_owned());
     tasks.spawn(async move { plane.export_spans(ended).await });
@@ -40,7 +40,7 @@ async fn date_problems(state: AdminState) {
 type Work = std::pin::Pin<Box<dyn Future<Output = ()> + Send>>;
 
 /// Applies to the data plane the `Telemetry` objects that select all workloads or the ingress.
-async fn follow_settings(defaults: Settings, state: AdminState, plane: DataPlane) {
+async fn follow_settings(defaults: TelemetrySettings, state: AdminState, plane: DataPlane) {
     let mut view: watch::Receiver<Arc<View>> = state.snapshots;
     let own = state.config.listen.east_west.ip();
     loop {

@@ -5,7 +5,7 @@
 //! [`isthmus_model::decision::paths`] selects the paths. The selection routes this gateway's gRPC channels, and gives
 //! data planes the addresses to dial. The finder also selects the gateways to watch
 //! ([`isthmus_model::decision::watches`]), because hubs are relays too. `watchers` tracks the gateways that watch this
-//! one, and `hearsay` holds the hubs' reports about all other gateways.
+//! one, and `hub_reports` holds the hubs' reports about all other gateways.
 //!
 //! `attachments` keeps this gateway attached (`attach`) to the `relay` of other gateways. `outbound` forwards sidecars'
 //! sessions, `advertise` finds this gateway's own addresses, and `roles` confirms the roles of clusters that can be
@@ -16,8 +16,8 @@ mod attach;
 mod attachments;
 mod connect;
 mod finder;
-mod hearsay;
 mod http_proxy;
+mod hub_reports;
 mod outbound;
 mod peer;
 mod probe;
@@ -31,65 +31,65 @@ mod watchers;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-pub(crate) use attach::{Attacher, DialedBack};
-pub(crate) use connect::Connector;
-pub(crate) use finder::{Finder, Inputs};
-use isthmus_model::decision::paths::{Hop, Path, Paths};
-use isthmus_model::decision::watches::Demand;
-use isthmus_model::health::{DialTargets, Links, Watch};
+pub(crate) use attach::{Attacher, DialBackReceiver};
+pub(crate) use connect::GatewayConnector;
+pub(crate) use finder::{FinderInputs, PathFinder};
+use isthmus_model::decision::paths::{GatewayPath, Hop, Paths};
+use isthmus_model::decision::watches::WatchDemand;
+use isthmus_model::health::{DialTargets, ReachabilityReport, WatchTerms};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::{Contact, NodeId};
-use isthmus_settings::registry::Addresses;
-use isthmus_wire::health::summary::Summary;
+use isthmus_settings::registry::GatewayAddresses;
+use isthmus_wire::health::summary::VerifiedSummary;
 pub(crate) use outbound::Outbound;
 use parking_lot::Mutex;
-pub(crate) use relay::{Next, Relay, RelayService};
-pub(crate) use settings::Settings;
+pub(crate) use relay::{Relay, RelayHop, RelayService};
+pub(crate) use settings::PathSettings;
 use tokio::sync::{Notify, watch};
 pub(crate) use watchers::Watchers;
 
 /// The results of path discovery, and the operator's address hints. Clones share the state.
 #[derive(Clone, Default)]
-pub struct PathState(Arc<Shared>);
+pub struct PathTable(Arc<PathChannels>);
 
 #[derive(Default)]
-struct Shared {
-    report: watch::Sender<Arc<Report>>,
+struct PathChannels {
+    report: watch::Sender<Arc<PathReport>>,
     targets: watch::Sender<Arc<BTreeMap<NodeId, DialTargets>>>,
-    links: watch::Sender<Arc<Links>>,
-    sources: watch::Sender<Arc<BTreeMap<NodeId, Source>>>,
-    demand: watch::Sender<Arc<Demand>>,
+    links: watch::Sender<Arc<ReachabilityReport>>,
+    sources: watch::Sender<Arc<BTreeMap<NodeId, HealthSource>>>,
+    demand: watch::Sender<Arc<WatchDemand>>,
     watchers: Watchers,
-    addresses: watch::Sender<Option<Addresses>>,
+    addresses: watch::Sender<Option<GatewayAddresses>>,
     /// Addresses supplied by an operator, queued for the path finder.
     hints: Mutex<BTreeMap<ClusterName, Vec<HostPort>>>,
     /// Whether this gateway is shutting down, so that sidecars must not reach other clusters through it.
     is_withdrawn: watch::Sender<bool>,
     /// Wakes the finder.
-    news: Arc<Notify>,
+    wake_finder: Arc<Notify>,
 }
 
 /// Where another gateway's health comes from: a direct stream, a hub's summary, or nowhere.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) enum Source {
-    Stream(Watch),
-    Hub(NodeId, Arc<Summary>),
+pub(crate) enum HealthSource {
+    Stream(WatchTerms),
+    Hub(NodeId, Arc<VerifiedSummary>),
     None,
 }
 
 /// The paths to all other gateways, and this gateway's relay attachments.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Report {
+pub(crate) struct PathReport {
     pub(crate) peers: BTreeMap<NodeId, PeerPaths>,
     /// The relays that this gateway attaches to, each with the error if attaching fails.
     pub(crate) attachments: BTreeMap<NodeId, Option<String>>,
     /// Whether this gateway may attach to relays.
-    pub(crate) is_relayed: bool,
+    pub(crate) may_use_relays: bool,
     /// Whether this gateway has joined, but its first copy of the registry is overdue.
-    pub(crate) is_stranded: bool,
+    pub(crate) is_registry_overdue: bool,
     /// The clusters that this gateway reaches, but that cannot connect back to it.
-    pub(crate) unreaching: BTreeSet<ClusterName>,
+    pub(crate) one_way_clusters: BTreeSet<ClusterName>,
 }
 
 /// The paths to one gateway.
@@ -98,22 +98,22 @@ pub(crate) struct PeerPaths {
     pub(crate) contact: Arc<Contact>,
     pub(crate) paths: Paths,
     /// The path that this gateway's gRPC channel to the peer uses.
-    pub(crate) current: Path,
+    pub(crate) current: GatewayPath,
     /// Whether one of the peer's addresses answers.
     pub(crate) is_dialed: bool,
     /// The addresses that fail, each with its error.
     pub(crate) failures: Vec<String>,
     /// A third gateway that receives the peer's health reports while this gateway does not.
-    pub(crate) heard_by: Option<NodeId>,
+    pub(crate) reachable_from: Option<NodeId>,
 }
 
-impl Report {
+impl PathReport {
     /// Describes a path for operators, such as "direct" or "through us-east".
-    pub(crate) fn describe(&self, path: &Path) -> String {
+    pub(crate) fn describe(&self, path: &GatewayPath) -> String {
         let (way, hop) = match path {
-            Path::DialBack => return "direct (dial-back)".to_owned(),
-            Path::Dial(hop) => ("direct".to_owned(), hop),
-            Path::Relay(relay, hop) => {
+            GatewayPath::DialBack => return "direct (dial-back)".to_owned(),
+            GatewayPath::Dial(hop) => ("direct".to_owned(), hop),
+            GatewayPath::Relay(relay, hop) => {
                 let cluster = self.peers.get(relay).map_or("a relay", |relay| relay.contact.cluster.as_str());
                 (format!("through {cluster}"), hop)
             }
@@ -122,18 +122,18 @@ impl Report {
     }
 }
 
-impl PathState {
-    pub(crate) fn report(&self) -> Arc<Report> {
+impl PathTable {
+    pub(crate) fn report(&self) -> Arc<PathReport> {
         self.0.report.borrow().clone()
     }
 
     /// Subscribes to the reachability report that this gateway sends to other gateways.
-    pub(crate) fn links(&self) -> watch::Receiver<Arc<Links>> {
+    pub(crate) fn links(&self) -> watch::Receiver<Arc<ReachabilityReport>> {
         self.0.links.subscribe()
     }
 
     /// Subscribes to the source of each other gateway's health: a stream or a hub.
-    pub(crate) fn sources(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, Source>>> {
+    pub(crate) fn sources(&self) -> watch::Receiver<Arc<BTreeMap<NodeId, HealthSource>>> {
         self.0.sources.subscribe()
     }
 
@@ -141,7 +141,7 @@ impl PathState {
         &self.0.watchers
     }
 
-    pub(crate) fn set_demand(&self, demand: Demand) {
+    pub(crate) fn set_demand(&self, demand: WatchDemand) {
         publish(&self.0.demand, demand);
     }
 
@@ -151,14 +151,14 @@ impl PathState {
     }
 
     /// Watches this gateway's own addresses.
-    pub(crate) fn addresses(&self) -> watch::Receiver<Option<Addresses>> {
+    pub(crate) fn addresses(&self) -> watch::Receiver<Option<GatewayAddresses>> {
         self.0.addresses.subscribe()
     }
 
     /// Adds `hosts` to the addresses tried for each gateway of `cluster`, until that gateway's registry record changes.
-    pub(crate) fn suggest(&self, cluster: ClusterName, hosts: Vec<HostPort>) {
+    pub(crate) fn set_address_hints(&self, cluster: ClusterName, hosts: Vec<HostPort>) {
         self.0.hints.lock().insert(cluster, hosts);
-        self.0.news.notify_one();
+        self.0.wake_finder.notify_one();
     }
 
     fn take_hints(&self) -> BTreeMap<ClusterName, Vec<HostPort>> {

@@ -5,7 +5,7 @@
 //! marked down until its next update arrives (`watch`). The peer's last known services are kept meanwhile.
 
 mod demand;
-mod link;
+mod link_test;
 mod report;
 mod serve;
 mod successor;
@@ -15,17 +15,17 @@ mod watch;
 
 use std::time::Duration;
 
-pub(crate) use demand::follow_demand;
-pub use link::LinkService;
-pub(crate) use link::test_link;
-pub(crate) use report::Reporter;
+pub(crate) use demand::publish_demand;
+pub use link_test::LinkService;
+pub(crate) use link_test::test_link;
+pub(crate) use report::HealthReporter;
 pub(crate) use serve::HealthService;
 pub use successor::wait_for_successor;
-pub(crate) use table::{PeerWatcher, doubt_lost_leader};
-pub use traffic::{Answers, OtherGateways, TrafficService};
+pub(crate) use table::{PeerWatcher, notify_when_leader_is_down};
+pub use traffic::{OtherGateways, PeerResponses, TrafficService};
 
 /// The heartbeat interval for a closely watched gateway, whose failure must be detected quickly.
-const HEARTBEAT: Duration = Duration::from_millis(400);
+const HEARTBEAT_INTERVAL: Duration = Duration::from_millis(400);
 /// The minimum heartbeat interval of a quiet (low-rate) stream, for NATs that drop an idle flow after seconds. Quiet
 /// streams still send changes immediately.
 const QUIET_HEARTBEAT_MIN: Duration = Duration::from_secs(3);
@@ -33,4 +33,4 @@ const QUIET_HEARTBEAT_MIN: Duration = Duration::from_secs(3);
 /// The base time without updates after which a gateway is marked down: three heartbeats may be late. The path's
 /// round-trip allowance is added, for a total of 1.4 s on a fast link. The stream stays open, and the gateway still
 /// gets requests if no other gateway is up.
-const SILENCE_MIN: Duration = Duration::from_millis(1_100);
+const HEARTBEAT_TIMEOUT_BASE: Duration = Duration::from_millis(1_100);

@@ -27,7 +27,7 @@ use isthmus_model::view::View;
 use isthmus_proxy::DataPlane;
 use isthmus_proxy::plugins::ModuleError;
 use isthmus_proxy::plugins::Modules;
-use isthmus_sources::Kind;
+use isthmus_sources::ObjectKind;
 use login::Login;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -35,9 +35,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::fetch::cache::{Event, FetchCache};
-use crate::fetch::problems::{FetchProblems, Problem};
-use crate::fetch::{FetchError, GetError, Outside, Servers};
+use crate::fetch::cache::{CacheEvent, FetchCache};
+use crate::fetch::problems::{FetchProblem, FetchProblems};
+use crate::fetch::{FetchAllowlist, FetchError, GetError, Outside};
 
 /// The largest program, in bytes. Large ones, such as a web application firewall in Go, have 15 MiB.
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
@@ -54,15 +54,15 @@ const REDIRECTS_MAX: usize = 5;
 
 /// The fetched programs, by their SHA-256. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Programs(Arc<Mutex<BTreeMap<Digest, Bytes>>>);
+pub(crate) struct ProgramStore(Arc<Mutex<BTreeMap<Digest, Bytes>>>);
 
-impl Programs {
+impl ProgramStore {
     pub(crate) fn get(&self, digest: &Digest) -> Option<Bytes> {
         self.0.lock().get(digest).cloned()
     }
 }
 
-impl Modules for Programs {
+impl Modules for ProgramStore {
     fn fetch(&self, digest: Digest) -> Pin<Box<dyn Future<Output = Result<Bytes, ModuleError>> + Send + '_>> {
         Box::pin(async move { self.get(&digest).ok_or(ModuleError::Pending) })
     }
@@ -70,23 +70,23 @@ impl Modules for Programs {
 
 /// The sources of programs.
 #[derive(Clone)]
-pub(crate) struct Places {
+pub(crate) struct ProgramSources {
     /// The directory for `file://` URLs.
     pub(crate) directory: PathBuf,
-    pub(crate) servers: Servers,
+    pub(crate) servers: FetchAllowlist,
 }
 
 /// Starts fetching. Returns the catalog with the SHA-256 of each fetched program filled in, and the programs.
 pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
-    places: Places,
+    places: ProgramSources,
     problems: FetchProblems,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
-) -> (watch::Receiver<Arc<LocalCatalog>>, Programs) {
-    let programs = Programs::default();
+) -> (watch::Receiver<Arc<LocalCatalog>>, ProgramStore) {
+    let programs = ProgramStore::default();
     let (digests, lengths) = (FetchCache::new(None), BTreeMap::new());
-    let mut fetcher = Fetcher { catalog, places, digests, lengths, programs: programs.clone(), problems };
+    let mut fetcher = PluginFetcher { catalog, places, digests, lengths, programs: programs.clone(), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
     let (publish, resolved) = watch::channel(fetcher.resolve(&first, &first));
     let shutdown = shutdown.clone();
@@ -95,7 +95,7 @@ pub(crate) fn resolved(
 }
 
 /// Runs the plug-ins of the ingress.
-pub(crate) async fn run(plane: DataPlane, programs: Programs, memory_max: u64) {
+pub(crate) async fn run(plane: DataPlane, programs: ProgramStore, memory_max: u64) {
     let wanted = move |view: &View| {
         let objects = view.plugins.iter().filter(|(_, object)| is_for_ingress(object));
         objects.map(|(name, object)| (name.clone(), object.plugin.clone())).collect()
@@ -112,16 +112,16 @@ fn key(name: &NamespacedName, object: &WasmPlugin) -> String {
 }
 
 /// The parts of a cache key.
-struct Wanted<'a> {
+struct ProgramKey<'a> {
     digest: Option<&'a str>,
     secret: Option<NamespacedName>,
     url: &'a str,
 }
 
-fn parts(key: &str) -> Wanted<'_> {
+fn parts(key: &str) -> ProgramKey<'_> {
     let mut parts = key.splitn(3, ' ');
     let mut next = || parts.next().filter(|part| !part.is_empty());
-    Wanted {
+    ProgramKey {
         digest: next(),
         secret: next().and_then(|name| name.to_owned().try_into().ok()),
         url: next().unwrap_or_default(),
@@ -139,23 +139,23 @@ fn is_for_ingress(object: &WasmPlugin) -> bool {
 }
 
 /// A program that was fetched.
-struct Program {
+struct FetchedProgram {
     digest: Digest,
     bytes: Bytes,
 }
 
-struct Fetcher {
+struct PluginFetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
-    places: Places,
+    places: ProgramSources,
     /// The fetched programs, by key.
-    digests: FetchCache<Program>,
+    digests: FetchCache<FetchedProgram>,
     /// The lengths of fetched programs, by key, including those that [`PROGRAMS`] has no room for.
     lengths: BTreeMap<String, usize>,
-    programs: Programs,
+    programs: ProgramStore,
     problems: FetchProblems,
 }
 
-impl Fetcher {
+impl PluginFetcher {
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
@@ -171,11 +171,11 @@ impl Fetcher {
             tokio::select! {
                 changed = self.catalog.changed() => if changed.is_err() { return },
                 event = self.digests.next() => match event {
-                    Event::Due => self.fetch(),
-                    Event::Fetched(key, Some(error)) => {
+                    CacheEvent::Due => self.fetch(),
+                    CacheEvent::Fetched(key, Some(error)) => {
                         tracing::warn!(program = parts(&key).url, %error, "cannot fetch the program of a plug-in");
                     }
-                    Event::Fetched(_, None) => {}
+                    CacheEvent::Fetched(_, None) => {}
                 }
             }
         }
@@ -193,7 +193,7 @@ impl Fetcher {
         let problems = catalog.plugins.iter().filter(|(_, object)| is_used(catalog, object));
         let problems = problems.filter_map(|(name, object)| {
             let (key, url) = (key(name, object), &object.plugin.module.url);
-            let problem: Problem = if !self.digests.has(&key) {
+            let problem: FetchProblem = if !self.digests.has(&key) {
                 PROGRAMS.left_out(&name.namespace).into()
             } else if is_for_ingress(object) && !processes.contains(name) {
                 PROCESSES.left_out(&name.namespace).into()
@@ -202,7 +202,7 @@ impl Fetcher {
             };
             Some((name.clone(), problem.at(url)))
         });
-        self.problems.replace(Kind::WasmPlugin, problems.collect());
+        self.problems.replace(ObjectKind::WasmPlugin, problems.collect());
     }
 
     fn fetch(&mut self) {
@@ -212,7 +212,7 @@ impl Fetcher {
         digests.fetch(move |key| {
             let (outside, places, secrets) = (outside.clone(), places.clone(), secrets.clone());
             async move {
-                let Wanted { digest: expected, secret, url } = parts(&key);
+                let ProgramKey { digest: expected, secret, url } = parts(&key);
                 let login = secret
                     .as_ref()
                     .map_or(Login::None, |name| secrets.get(name).map_or(Login::Missing(name), Login::Secret));
@@ -227,7 +227,7 @@ impl Fetcher {
                         "its SHA-256 is {digest}, and not the one that is expected"
                     )));
                 }
-                Ok(Program { digest, bytes })
+                Ok(FetchedProgram { digest, bytes })
             }
         });
     }
@@ -275,7 +275,7 @@ fn processes(catalog: &LocalCatalog) -> BTreeSet<&NamespacedName> {
 async fn program_at(
     url: &str,
     login: Login<'_>,
-    places: &Places,
+    places: &ProgramSources,
     outside: &Outside,
 ) -> Result<(Bytes, Option<Digest>), FetchError> {
     let (program, image) = match url.split_once("://") {
@@ -334,7 +334,7 @@ fn redirected(from: &str, location: Option<&http::HeaderValue>) -> Result<String
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::rules::plugin::Phase;
+    use isthmus_model::rules::plugin::PluginPhase;
 
     use super::*;
     use crate::fetch::tests::{on_loopback, provider};
@@ -359,7 +359,7 @@ mod tests {
             ("/circle", ("302 Found\r\nLocation: /circle", String::new())),
             ("/page", ("200 OK", "<html>".to_owned())),
         ]));
-        let places = Places { directory: PathBuf::new(), servers: Servers::default() };
+        let places = ProgramSources { directory: PathBuf::new(), servers: FetchAllowlist::default() };
         for path in ["/a.wasm", "/latest"] {
             let (program, image) =
                 program_at(&format!("{address}{path}"), Login::None, &places, &outside).await.expect(path);
@@ -378,7 +378,7 @@ mod tests {
     fn a_namespace_cannot_take_the_room_that_others_need() {
         let object = |url: String, selector: Selector| {
             let (configuration, environment, traffic) = Default::default();
-            let (module, phase) = (Module { url, digest: None }, Phase::Last);
+            let (module, phase) = (Module { url, digest: None }, PluginPhase::Last);
             let plugin = Plugin { module, phase, priority: 0, configuration, environment, fails_open: false, traffic };
             WasmPlugin { selects: vec![selector], plugin: Arc::new(plugin), pull_secret: None }
         };
@@ -404,7 +404,7 @@ mod tests {
 
     #[test]
     fn an_address_may_have_spaces() {
-        let Wanted { digest, secret, url } = parts(" shop/login file://my filter.wasm");
+        let ProgramKey { digest, secret, url } = parts(" shop/login file://my filter.wasm");
         assert_eq!(
             (digest, secret.map(|name| name.name), url),
             (None, Some("login".to_owned()), "file://my filter.wasm")

@@ -54,18 +54,18 @@ fn probe_targets(catalog: &LocalCatalog) -> BTreeMap<SocketAddr, bool> {
 
 /// The result of a probe.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Answer {
+enum TcpProbeResult {
     Accepted,
     /// Nothing listens.
     Refused,
     Silence,
 }
 
-async fn probe(address: SocketAddr) -> (SocketAddr, Answer) {
+async fn probe(address: SocketAddr) -> (SocketAddr, TcpProbeResult) {
     let answer = match tokio::time::timeout(TIMEOUT, TcpStream::connect(address)).await {
-        Ok(Ok(_)) => Answer::Accepted,
-        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => Answer::Refused,
-        Ok(Err(_)) | Err(_) => Answer::Silence,
+        Ok(Ok(_)) => TcpProbeResult::Accepted,
+        Ok(Err(error)) if error.kind() == ErrorKind::ConnectionRefused => TcpProbeResult::Refused,
+        Ok(Err(_)) | Err(_) => TcpProbeResult::Silence,
     };
     (address, answer)
 }
@@ -84,7 +84,7 @@ impl Misses {
     fn record_round(
         &mut self,
         addresses: &BTreeMap<SocketAddr, bool>,
-        answers: impl IntoIterator<Item = (SocketAddr, Answer)>,
+        answers: impl IntoIterator<Item = (SocketAddr, TcpProbeResult)>,
     ) -> BTreeSet<SocketAddr> {
         self.accepted.retain(|address| addresses.contains_key(address));
         let mut missed = BTreeMap::new();
@@ -92,10 +92,10 @@ impl Misses {
             let before = self.known.get(&address).copied().unwrap_or(0);
             let is_behind_sidecar = addresses.get(&address).copied().unwrap_or(false);
             match answer {
-                Answer::Accepted => drop(self.accepted.insert(address)),
-                Answer::Refused if is_behind_sidecar && !self.accepted.contains(&address) => {}
-                Answer::Refused => drop(missed.insert(address, SILENT_MAX)),
-                Answer::Silence => drop(missed.insert(address, (before + 1).min(SILENT_MAX))),
+                TcpProbeResult::Accepted => drop(self.accepted.insert(address)),
+                TcpProbeResult::Refused if is_behind_sidecar && !self.accepted.contains(&address) => {}
+                TcpProbeResult::Refused => drop(missed.insert(address, SILENT_MAX)),
+                TcpProbeResult::Silence => drop(missed.insert(address, (before + 1).min(SILENT_MAX))),
             }
         }
         self.known = missed;
@@ -155,10 +155,10 @@ async fn run_probes(mut catalog: watch::Receiver<Arc<LocalCatalog>>, publish: wa
         let answers: Vec<_> = probes.collect().await;
         let found = misses.record_round(&addresses, answers);
         publish.send_if_modified(|known| {
-            let is_news = known.silent != found;
+            let is_news = known.unresponsive != found;
             if is_news {
-                log_changes(&known.silent, &found);
-                Arc::make_mut(known).silent = found;
+                log_changes(&known.unresponsive, &found);
+                Arc::make_mut(known).unresponsive = found;
             }
             is_news
         });
@@ -176,12 +176,12 @@ mod tests {
         let mut misses = Misses::default();
         let addresses = BTreeMap::from([(address, false)]);
         let mut fails = |answer| !misses.record_round(&addresses, [(address, answer)]).is_empty();
-        assert!(fails(Answer::Refused) && !fails(Answer::Accepted));
+        assert!(fails(TcpProbeResult::Refused) && !fails(TcpProbeResult::Accepted));
         for _ in 1..SILENT_MAX {
-            assert!(!fails(Answer::Silence));
+            assert!(!fails(TcpProbeResult::Silence));
         }
-        assert!(fails(Answer::Silence) && fails(Answer::Silence) && !fails(Answer::Accepted));
-        assert!(!fails(Answer::Silence), "misses count in a row only");
+        assert!(fails(TcpProbeResult::Silence) && fails(TcpProbeResult::Silence) && !fails(TcpProbeResult::Accepted));
+        assert!(!fails(TcpProbeResult::Silence), "misses count in a row only");
     }
 
     #[test]
@@ -189,6 +189,6 @@ mod tests {
         let address = SocketAddr::from(([10, 0, 0, 1], 80));
         let (mut misses, behind) = (Misses::default(), BTreeMap::from([(address, true)]));
         let mut fails = |answer| !misses.record_round(&behind, [(address, answer)]).is_empty();
-        assert!(!fails(Answer::Refused) && !fails(Answer::Accepted) && fails(Answer::Refused));
+        assert!(!fails(TcpProbeResult::Refused) && !fails(TcpProbeResult::Accepted) && fails(TcpProbeResult::Refused));
     }
 }

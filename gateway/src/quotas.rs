@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, SystemTime};
 
 use isthmus_federation::raft::status::RegistryStatus;
-use isthmus_model::decision::quota::{Division, QuotaShare, Usage, data_plane_share, divide_limit};
+use isthmus_model::decision::quota::{FairShare, QuotaShare, Usage, data_plane_share, divide_limit};
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_proxy::DataPlane;
@@ -19,9 +19,9 @@ use tokio::time::Instant;
 const SIDECAR_COUNTS_FOR: Duration = Duration::from_secs(3);
 /// How long a silent gateway's demand counts. Without a quorum it does not expire, because the other side of a
 /// partition still uses its share.
-const GATEWAY_COUNTS_FOR: Duration = Duration::from_secs(10);
+const GATEWAY_USAGE_TTL: Duration = Duration::from_secs(10);
 /// How long a computed division is cached, because many sidecars ask for their share of the same limit.
-const SHARES_CACHED_FOR: Duration = Duration::from_millis(200);
+const SHARES_CACHE_TTL: Duration = Duration::from_millis(200);
 
 /// The known usage of limits. Clones share it.
 #[derive(Clone)]
@@ -29,7 +29,7 @@ pub struct Quotas(Arc<QuotaState>);
 
 struct QuotaState {
     status: watch::Receiver<RegistryStatus>,
-    table: Mutex<Table>,
+    table: Mutex<QuotaTable>,
     /// The number of data plane IDs that have been assigned.
     planes: AtomicU64,
 }
@@ -39,16 +39,16 @@ struct QuotaState {
 pub struct PlaneId(u64);
 
 #[derive(Default)]
-struct Table {
+struct QuotaTable {
     limits: HashMap<u64, Limit>,
-    gateways: HashMap<NodeId, Heard>,
+    gateways: HashMap<NodeId, ReportedUsage>,
     /// When a local data plane last reported demand, and the end of the latest rate limit period with such demand.
-    wanted_at: Option<Instant>,
-    counts_until: UnixMillis,
+    last_demand_at: Option<Instant>,
+    active_period_end: UnixMillis,
 }
 
 /// The last report of another gateway.
-struct Heard {
+struct ReportedUsage {
     at: Instant,
     usages: HashMap<u64, Usage>,
 }
@@ -63,7 +63,7 @@ struct Limit {
 #[derive(Clone, Copy)]
 struct Divided {
     at: Instant,
-    division: Division,
+    division: FairShare,
     /// The index of the latest period; `used` is the total usage in it.
     index: u64,
     used: u64,
@@ -87,7 +87,7 @@ impl Quotas {
         let (own, limits) = (self.register_data_plane(), plane.federated_limits().clone());
         loop {
             limits.due().await;
-            limits.follow(&self.record_usage(own, limits.report(SystemTime::now())));
+            limits.apply_shares(&self.record_usage(own, limits.report(SystemTime::now())));
         }
     }
 
@@ -96,14 +96,14 @@ impl Quotas {
     pub fn record_usage(&self, plane: PlaneId, usages: Vec<(u64, Usage)>) -> Vec<(u64, QuotaShare)> {
         let now = Instant::now();
         let has_quorum = self.0.status.borrow().stale_since.is_none();
-        let Table { limits, gateways, wanted_at, counts_until } = &mut *self.0.table.lock();
+        let QuotaTable { limits, gateways, last_demand_at, active_period_end } = &mut *self.0.table.lock();
         for (_, usage) in usages.iter().filter(|(_, usage)| usage.wanted > 0) {
-            (*wanted_at, *counts_until) = (Some(now), period_end(usage).max(*counts_until));
+            (*last_demand_at, *active_period_end) = (Some(now), period_end(usage).max(*active_period_end));
         }
         if limits.len() + usages.len() > LIMITS_PER_GATEWAY_MAX {
             limits.retain(|_, limit| limit.planes.values().any(|(_, at)| now - *at < SIDECAR_COUNTS_FOR));
         }
-        let counts = |heard: &&Heard| !has_quorum || now - heard.at < GATEWAY_COUNTS_FOR;
+        let counts = |heard: &&ReportedUsage| !has_quorum || now - heard.at < GATEWAY_USAGE_TTL;
         let shares = usages.into_iter().filter_map(|(id, usage)| {
             if limits.len() >= LIMITS_PER_GATEWAY_MAX && !limits.contains_key(&id) {
                 return None;
@@ -126,17 +126,18 @@ impl Quotas {
         let now = Instant::now();
         let table = self.0.table.lock();
         let sums = table.limits.iter().filter_map(|(id, limit)| Some((*id, limit.total_usage(now)?)));
-        sums.filter(|(_, usage)| usage.wanted > 0 || (new_watcher && usage.used > 0 && !is_over(usage))).collect()
+        sums.filter(|(_, usage)| usage.wanted > 0 || (new_watcher && usage.used > 0 && !has_period_ended(usage)))
+            .collect()
     }
 
     /// Whether a local data plane has had a demand within `time`.
     pub(crate) fn has_demand_within(&self, time: Duration) -> bool {
-        self.0.table.lock().wanted_at.is_some_and(|at| at.elapsed() < time)
+        self.0.table.lock().last_demand_at.is_some_and(|at| at.elapsed() < time)
     }
 
     /// Whether a rate limit period with local demand is still running, or ended within the last `time`.
-    pub(crate) fn has_counted_within(&self, time: Duration) -> bool {
-        UnixMillis::from(SystemTime::now()).since(self.0.table.lock().counts_until) < time
+    pub(crate) fn has_active_period_within(&self, time: Duration) -> bool {
+        UnixMillis::from(SystemTime::now()).since(self.0.table.lock().active_period_end) < time
     }
 
     /// Records the usage of another gateway and its sidecars.
@@ -149,11 +150,11 @@ impl Quotas {
         let mut now: HashMap<u64, Usage> = usages.into_iter().collect();
         // Usage counts until its period ends, even if the demand is gone.
         for (id, usage) in before {
-            if !is_over(&usage) && now.len() < LIMITS_PER_GATEWAY_MAX {
+            if !has_period_ended(&usage) && now.len() < LIMITS_PER_GATEWAY_MAX {
                 now.entry(id).or_insert(Usage { wanted: 0, ..usage });
             }
         }
-        table.gateways.insert(gateway, Heard { at: Instant::now(), usages: now });
+        table.gateways.insert(gateway, ReportedUsage { at: Instant::now(), usages: now });
     }
 }
 
@@ -161,7 +162,7 @@ fn period_end(usage: &Usage) -> UnixMillis {
     UnixMillis(usage.index.saturating_add(1).saturating_mul(usage.quota.period))
 }
 
-fn is_over(usage: &Usage) -> bool {
+fn has_period_ended(usage: &Usage) -> bool {
     period_end(usage) <= SystemTime::now().into()
 }
 
@@ -181,7 +182,7 @@ impl Limit {
     /// Returns the division among the local data planes, one of which just reported `usage`.
     fn divide_locally<'a>(&mut self, usage: Usage, others: impl Iterator<Item = &'a Usage>, now: Instant) -> Divided {
         if let Some(known) = self.divided
-            && now - known.at < SHARES_CACHED_FOR
+            && now - known.at < SHARES_CACHE_TTL
         {
             return known;
         }
@@ -242,7 +243,7 @@ mod tests {
 
     #[test]
     fn a_lost_gateway_keeps_its_part_only_while_it_may_use_it() {
-        let long_ago = Instant::now().checked_sub(GATEWAY_COUNTS_FOR).expect("the machine runs longer");
+        let long_ago = Instant::now().checked_sub(GATEWAY_USAGE_TTL).expect("the machine runs longer");
         for (stale_since, expected) in [(None, 100), (Some(UnixMillis(1)), 50)] {
             let quotas = quotas(stale_since);
             let plane = quotas.register_data_plane();

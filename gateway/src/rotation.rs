@@ -16,13 +16,13 @@ use isthmus_identity::{LiveAuthority, LiveIdentity};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::trust::Phase;
+use isthmus_model::registry::trust::RotationPhase;
 use isthmus_model::value::digest::Digest;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::sidecars::{Attached, Requirement};
+use crate::sidecars::{Requirement, SidecarTracker};
 
 /// The polling interval while a phase is unacknowledged. Sidecars answer within milliseconds.
 const LOOK_INTERVAL: Duration = Duration::from_millis(200);
@@ -41,7 +41,7 @@ pub struct OwnRotation {
     handle: Handle,
     identity: LiveIdentity,
     authority: LiveAuthority,
-    attached: Attached,
+    attached: SidecarTracker,
 }
 
 /// The current phase of a rotation, and whether this gateway has acknowledged it.
@@ -49,7 +49,7 @@ pub struct OwnRotation {
 struct Present {
     root: Digest,
     certificate: Vec<u8>,
-    phase: Phase,
+    phase: RotationPhase,
     acknowledged: bool,
 }
 
@@ -68,7 +68,7 @@ fn is_reissued(registry: &Registry, node: NodeId, root: &Digest, authority: &Dig
 
 /// The gateway's next action in a phase: wait for its sidecars, detach the lagging ones, or acknowledge the phase.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Step {
+enum RotationStep {
     Wait,
     Detach,
     Acknowledge,
@@ -76,13 +76,13 @@ enum Step {
 
 /// Decides the next step. `lacking` sidecars still fail the requirement that was set `since_asked` ago; the gateway
 /// started `since_start` ago.
-fn next_step(lacking: usize, since_asked: Duration, since_start: Duration) -> Step {
+fn next_step(lacking: usize, since_asked: Duration, since_start: Duration) -> RotationStep {
     match lacking {
-        _ if since_start < RETURN_WITHIN => Step::Wait,
-        0 => Step::Acknowledge,
-        _ if since_asked >= GIVEN_UP_AFTER => Step::Acknowledge,
-        _ if since_asked >= SIDECAR_PATIENCE => Step::Detach,
-        _ => Step::Wait,
+        _ if since_start < RETURN_WITHIN => RotationStep::Wait,
+        0 => RotationStep::Acknowledge,
+        _ if since_asked >= GIVEN_UP_AFTER => RotationStep::Acknowledge,
+        _ if since_asked >= SIDECAR_PATIENCE => RotationStep::Detach,
+        _ => RotationStep::Wait,
     }
 }
 
@@ -91,7 +91,7 @@ impl OwnRotation {
     /// `authority`.
     #[must_use]
     pub fn new(node: NodeId, handle: Handle, identity: LiveIdentity, authority: LiveAuthority) -> Self {
-        Self { node, handle, identity, authority, attached: Attached::default() }
+        Self { node, handle, identity, authority, attached: SidecarTracker::default() }
     }
 
     /// Returns the authority that signs for sidecars.
@@ -102,7 +102,7 @@ impl OwnRotation {
 
     /// The gateway's sidecars.
     #[must_use]
-    pub fn attached(&self) -> &Attached {
+    pub fn attached(&self) -> &SidecarTracker {
         &self.attached
     }
 
@@ -150,12 +150,12 @@ impl OwnRotation {
     /// Returns the phase's requirement for sidecars, once the gateway has done its own part.
     fn sidecar_requirement(&self, registry: &Registry, present: &Present) -> Option<Requirement> {
         match present.phase {
-            Phase::Distribute => {
+            RotationPhase::Distribute => {
                 let trust = self.identity.trust()?;
                 let trusted = trust.roots().any(|root| root == present.certificate);
                 trusted.then(|| Requirement::Trust(present.certificate.clone()))
             }
-            Phase::Reissue => {
+            RotationPhase::Reissue => {
                 let authority = self.authority.current().key_digest();
                 let reissued = is_reissued(registry, self.node, &present.root, &authority);
                 reissued.then_some(Requirement::CertifiedBy(authority))
@@ -170,11 +170,11 @@ impl OwnRotation {
         since_asked: Duration,
         since_start: Duration,
     ) {
-        let lacking = self.attached.count_lacking(wanted);
+        let lacking = self.attached.count_noncompliant(wanted);
         match next_step(lacking, since_asked, since_start) {
-            Step::Wait => {}
-            Step::Detach => self.attached.detach_lacking(wanted, SIDECAR_PATIENCE),
-            Step::Acknowledge => {
+            RotationStep::Wait => {}
+            RotationStep::Detach => self.attached.detach_lacking(wanted, SIDECAR_PATIENCE),
+            RotationStep::Acknowledge => {
                 if lacking > 0 {
                     tracing::warn!(lacking, "going on with the new root without some sidecars");
                     self.attached.detach_lacking(wanted, Duration::ZERO);
@@ -192,7 +192,7 @@ impl OwnRotation {
 #[cfg(test)]
 mod tests {
     use isthmus_model::fixture::{self, FOUNDER, ROOT};
-    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::command::RegistryEntry;
     use isthmus_model::value::time::UnixMillis;
 
     use super::*;
@@ -200,18 +200,18 @@ mod tests {
     const NEW: u8 = 0xbb;
 
     fn apply(registry: &mut Registry, command: Command) {
-        let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
+        let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
         registry.apply(&entry).expect("a legal command");
     }
 
     #[test]
-    fn a_gateway_waits_for_its_sidecars_but_not_for_ever() {
+    fn rotation_waits_for_lagging_sidecars_then_detaches_them_and_proceeds() {
         let (just, long) = (Duration::ZERO, RETURN_WITHIN);
-        assert_eq!(next_step(0, just, just), Step::Wait, "its sidecars may be on their way back");
-        assert_eq!(next_step(0, just, long), Step::Acknowledge);
-        assert_eq!(next_step(1, just, long), Step::Wait);
-        assert_eq!(next_step(1, SIDECAR_PATIENCE, long), Step::Detach);
-        assert_eq!(next_step(1, GIVEN_UP_AFTER, long), Step::Acknowledge);
+        assert_eq!(next_step(0, just, just), RotationStep::Wait, "its sidecars may be on their way back");
+        assert_eq!(next_step(0, just, long), RotationStep::Acknowledge);
+        assert_eq!(next_step(1, just, long), RotationStep::Wait);
+        assert_eq!(next_step(1, SIDECAR_PATIENCE, long), RotationStep::Detach);
+        assert_eq!(next_step(1, GIVEN_UP_AFTER, long), RotationStep::Acknowledge);
     }
 
     #[test]
@@ -223,10 +223,10 @@ mod tests {
         apply(&mut registry, Command::StartRotation { root: fixture::root(NEW, [FOUNDER]) });
         let root = Digest([NEW; 32]);
         let current = current_phase(&registry, FOUNDER).expect("a rotation");
-        assert_eq!((current.root, current.phase, current.acknowledged), (root, Phase::Distribute, false));
-        apply(&mut registry, Command::Acknowledge { node: FOUNDER, root, phase: Phase::Distribute });
+        assert_eq!((current.root, current.phase, current.acknowledged), (root, RotationPhase::Distribute, false));
+        apply(&mut registry, Command::Acknowledge { node: FOUNDER, root, phase: RotationPhase::Distribute });
         assert!(current_phase(&registry, FOUNDER).expect("a rotation").acknowledged);
-        apply(&mut registry, Command::AdvanceRotation { root, from: Phase::Distribute });
+        apply(&mut registry, Command::AdvanceRotation { root, from: RotationPhase::Distribute });
         let (old, new) = (fixture::requests(1).authority_key, fixture::requests(7).authority_key);
         assert!(is_reissued(&registry, FOUNDER, &Digest([ROOT; 32]), &old));
         assert!(!is_reissued(&registry, FOUNDER, &root, &old));

@@ -8,18 +8,18 @@ mod sources;
 
 use std::time::Duration;
 
-pub use attached::{Attached, AttachedSidecar, Requirement};
+pub use attached::{AttachedSidecar, Requirement, SidecarTracker};
 use isthmus_api as api;
 use isthmus_model::name::Label;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::observe::PluginState;
-pub use plaintext::PlaintextCalls;
+pub use plaintext::PlaintextTracker;
 pub use refused::RefusedSidecars;
 pub use sources::SidecarSources;
 
 /// Lists the sidecars that are attached to this gateway, in the admin API's format.
-pub(crate) fn own_proxies(attached: &Attached, gateway: &Label) -> Vec<api::Proxy> {
+pub(crate) fn own_proxies(attached: &SidecarTracker, gateway: &Label) -> Vec<api::Proxy> {
     let millis = |span: Duration| u64::try_from(span.as_millis()).unwrap_or(u64::MAX);
     let proxy = |sidecar: AttachedSidecar| api::Proxy {
         workload: sidecar.identity.as_workload().map(ToString::to_string).unwrap_or_default(),

@@ -9,7 +9,7 @@ use std::pin::Pin;
 use std::sync::Arc;
 
 use isthmus_config::GatewayConfig;
-use isthmus_federation::own_identity::Standing;
+use isthmus_federation::own_identity::IdentityStatus;
 use isthmus_federation::replicas::Replicas;
 use isthmus_federation::{Handle, ProposeError, RegistryStatus};
 use isthmus_identity::OpeningKey;
@@ -30,17 +30,17 @@ use tokio::sync::watch;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::{InPod, Injector};
 use crate::live::Live;
-use crate::paths::PathState;
+use crate::paths::PathTable;
 use crate::peers::OtherGateways;
-use crate::plugins::Programs;
-use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
+use crate::plugins::ProgramStore;
+use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarTracker};
 use crate::vips::BoundListeners;
 
 /// The fetched plug-in programs, and the failures to fetch programs or JWT keys. Clones share them.
 #[derive(Clone, Default)]
 pub(crate) struct Fetched {
     /// The programs of plug-ins.
-    pub(crate) programs: Programs,
+    pub(crate) programs: ProgramStore,
     /// The objects whose resources are missing.
     pub(crate) problems: FetchProblems,
 }
@@ -57,7 +57,7 @@ pub struct AdminState {
     /// The status of this gateway's replica.
     pub status: watch::Receiver<RegistryStatus>,
     /// Whether this gateway can take part in its federation.
-    pub standing: watch::Receiver<Standing>,
+    pub standing: watch::Receiver<IdentityStatus>,
     /// This cluster's catalog and its problems.
     pub source: watch::Receiver<Arc<SourceState>>,
     /// The health that other gateways report.
@@ -71,7 +71,7 @@ pub struct AdminState {
     /// Services that were called and have no instance.
     pub empty_services: EmptyServices,
     /// The sidecars that are attached to this gateway.
-    pub attached: Attached,
+    pub attached: SidecarTracker,
     /// The recent calls that data planes report, and recent events.
     pub live: Live,
     /// The client for the other gateways' calls and sidecars. `None` in tests, which have no federation.
@@ -81,13 +81,13 @@ pub struct AdminState {
     /// This gateway's data plane, for dry runs. `None` in tests.
     pub plane: Option<DataPlane>,
     /// The plaintext clients of workloads.
-    pub plaintext: PlaintextCalls,
+    pub plaintext: PlaintextTracker,
     /// The fetched programs, and the objects whose resources could not be fetched.
     pub(crate) fetched: Fetched,
     /// The plug-ins that this gateway runs.
     pub plugins: watch::Receiver<BTreeMap<NamespacedName, PluginState>>,
     /// The paths to the other gateways.
-    pub paths: PathState,
+    pub paths: PathTable,
     /// This gateway's certificate from istiod, if the cluster also runs Istio.
     pub istiod: Option<Istiod>,
     /// Reads the state of the registry's replicas.

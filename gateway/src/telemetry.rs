@@ -32,14 +32,14 @@ use crate::state::AdminState;
 /// The error of binding the metrics or readiness port.
 #[derive(Debug, thiserror::Error)]
 #[error("cannot listen on {address} (`listen.{name}`): {source}; is the address this machine's and the port free?")]
-pub struct BindError {
+pub struct TelemetryBindError {
     name: &'static str,
     address: SocketAddr,
     source: std::io::Error,
 }
 
 /// The metrics and readiness ports, bound.
-pub struct Telemetry {
+pub struct TelemetryListeners {
     metrics: TcpListener,
     readiness: TcpListener,
 }
@@ -96,14 +96,14 @@ struct Gauges {
     state: AdminState,
 }
 
-impl Telemetry {
+impl TelemetryListeners {
     /// Binds both ports.
     ///
     /// # Errors
-    /// [`BindError`].
-    pub async fn bind(listen: &Listen) -> Result<Self, BindError> {
+    /// [`TelemetryBindError`].
+    pub async fn bind(listen: &Listen) -> Result<Self, TelemetryBindError> {
         let bind = async |name: &'static str, address: SocketAddr| {
-            TcpListener::bind(address).await.map_err(|source| BindError { name, address, source })
+            TcpListener::bind(address).await.map_err(|source| TelemetryBindError { name, address, source })
         };
         Ok(Self {
             metrics: bind("metrics", listen.metrics).await?,
@@ -194,7 +194,7 @@ impl Gauges {
         self.peers_down.set(int(now
             .peers
             .iter()
-            .filter(|(id, peer)| peer.reach == Reach::Down && !now.is_off(**id))
+            .filter(|(id, peer)| peer.reach == Reach::Down && !now.is_switched_off(**id))
             .count()));
         self.term.set(long(now.status.term));
         self.leads.set(i64::from(now.status.leader == Some(now.status.node)));
@@ -211,9 +211,9 @@ impl Gauges {
         let sidecars = self.state.attached.list();
         self.sidecars_silent.set(int(sidecars.iter().filter(|sidecar| sidecar.silent_for.is_some()).count()));
         let mut replicas = now.replicas();
-        replicas.replicas.retain(|replica| !now.is_off(replica.member.node));
+        replicas.replicas.retain(|replica| !now.is_switched_off(replica.member.node));
         self.replicas.read(&replicas);
-        self.clusters.read(&now.clusters());
+        self.clusters.update(&now.clusters());
         self.failovers.clear();
         for event in self.state.live.ongoing_events() {
             if let EventKey { kind: EventKind::Failover, service: Some(service), cluster: Some(cluster), .. } =

@@ -13,16 +13,16 @@ use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::authentication::{Jwk, JwtRule, Keys, RequestAuthentication};
 use isthmus_model::rules::tenancy::SharedLimit;
-use isthmus_sources::{Kind, jwks};
+use isthmus_sources::{ObjectKind, jwks};
 use serde::Deserialize;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
-use crate::fetch::cache::{Event, FetchCache};
-use crate::fetch::problems::{FetchProblems, Problem};
-use crate::fetch::{ANSWER_WITHIN, FetchError, Outside, Servers, text};
+use crate::fetch::cache::{CacheEvent, FetchCache};
+use crate::fetch::problems::{FetchProblem, FetchProblems};
+use crate::fetch::{ANSWER_WITHIN, FetchAllowlist, FetchError, Outside, text};
 
 /// How often keys are fetched, as in Istio. Issuers publish a new key at least this long before they sign with it.
 const FETCH_EVERY: Duration = Duration::from_secs(20 * 60);
@@ -34,13 +34,13 @@ const ISSUERS: SharedLimit = SharedLimit { limit: 1_000, unit: "addresses of key
 /// Starts fetching. Returns the catalog with the keys in place of their URLs.
 pub(crate) fn resolved(
     catalog: watch::Receiver<Arc<LocalCatalog>>,
-    servers: Servers,
+    servers: FetchAllowlist,
     problems: FetchProblems,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
 ) -> watch::Receiver<Arc<LocalCatalog>> {
     let issuers = FetchCache::new(Some(FETCH_EVERY));
-    let mut fetcher = Fetcher { catalog, issuers, outside: Outside::new(servers), problems };
+    let mut fetcher = JwksFetcher { catalog, issuers, outside: Outside::new(servers), problems };
     let first = fetcher.catalog.borrow_and_update().clone();
     let (publish, resolved) = watch::channel(fetcher.resolve(&first));
     let shutdown = shutdown.clone();
@@ -48,19 +48,19 @@ pub(crate) fn resolved(
     resolved
 }
 
-struct Fetcher {
+struct JwksFetcher {
     catalog: watch::Receiver<Arc<LocalCatalog>>,
     issuers: FetchCache<Arc<[Jwk]>>,
     outside: Outside,
     problems: FetchProblems,
 }
 
-impl Fetcher {
+impl JwksFetcher {
     async fn follow(mut self, publish: watch::Sender<Arc<LocalCatalog>>) {
         loop {
             let catalog = self.catalog.borrow_and_update().clone();
             self.issuers.follow(&used(&catalog));
-            self.problems.replace(Kind::RequestAuthentication, self.problems_of(&catalog));
+            self.problems.replace(ObjectKind::RequestAuthentication, self.problems_of(&catalog));
             publish.send_if_modified(|known| {
                 let next = self.resolve(&catalog);
                 let is_new = !Arc::ptr_eq(known, &next) && **known != *next;
@@ -72,12 +72,12 @@ impl Fetcher {
             tokio::select! {
                 changed = self.catalog.changed() => if changed.is_err() { return },
                 event = self.issuers.next() => match event {
-                    Event::Due => self.fetch(),
-                    Event::Fetched(address, Some(error)) => {
+                    CacheEvent::Due => self.fetch(),
+                    CacheEvent::Fetched(address, Some(error)) => {
                         let keeps = self.issuers.get(&address).map_or(0, |keys| keys.len());
                         tracing::warn!(address, %error, keeps, "cannot fetch the keys of a token issuer; without any, its tokens are refused");
                     }
-                    Event::Fetched(_, None) => {}
+                    CacheEvent::Fetched(_, None) => {}
                 }
             }
         }
@@ -92,7 +92,7 @@ impl Fetcher {
     }
 
     /// Returns the RequestAuthentications whose keys are missing, with the reason.
-    fn problems_of(&self, catalog: &LocalCatalog) -> Vec<(NamespacedName, Problem)> {
+    fn problems_of(&self, catalog: &LocalCatalog) -> Vec<(NamespacedName, FetchProblem)> {
         let problems = addresses(catalog).filter_map(|(name, address)| {
             let left_out = (!self.issuers.has(address)).then(|| ISSUERS.left_out(&name.namespace).into());
             let problem = left_out.as_ref().or_else(|| self.issuers.problem(address))?;

@@ -22,11 +22,11 @@ use isthmus_model::name::alias::AliasId;
 use isthmus_model::value::map::{DiffItem, OrdMap};
 use isthmus_model::view::{Extent, Service, View};
 use isthmus_proxy::DataPlane;
-use isthmus_proxy::listeners::{BoundListener, Role};
+use isthmus_proxy::listeners::{BoundListener, ListenerRole};
 use isthmus_proxy::metrics::Direction;
 use isthmus_proxy::net::accept::RedirectedPort;
-use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
-use isthmus_settings::limits::DRAIN_WITHIN;
+use isthmus_proxy::net::limits::{ConnectionLimit, ListenerLimits};
+use isthmus_settings::limits::DRAIN_TIMEOUT_DEFAULT;
 use tokio::sync::watch;
 use tokio::time::{MissedTickBehavior, interval};
 use tokio_util::sync::CancellationToken;
@@ -35,9 +35,9 @@ use tokio_util::task::TaskTracker;
 /// The most listeners. Each takes a file descriptor. Clients reach further services through the forward proxy.
 const LISTENERS_MAX: usize = 8_192;
 /// The time that a cancelled listener takes to close its socket.
-const CLOSED_AFTER: Duration = Duration::from_millis(50);
+const LISTENER_CLOSE_DELAY: Duration = Duration::from_millis(50);
 /// The interval for retrying addresses that could not be bound, and for checking the redirection rules.
-const RETRY_PAUSE: Duration = Duration::from_secs(5);
+const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 /// Consecutive bind failures that end a round of retries. A range that is not routed fails at every address alike.
 const RETRIES_MAX: usize = 64;
 /// The most failures that are logged one by one per change. A range that is not routed fails at every address alike.
@@ -51,11 +51,11 @@ pub struct BoundListeners {
     /// The addresses without a listener, with the reason.
     pub unbound: BTreeMap<SocketAddr, String>,
     /// Whether the machine lacks the rules that redirect to `vip_port`.
-    pub lacks_rules: bool,
+    pub redirect_rules_missing: bool,
 }
 
 /// The addresses at which services have their listeners.
-pub enum Places {
+pub enum VipBinding {
     /// The services' virtual addresses, which are routed to this machine.
     Virtual,
     /// The services' virtual addresses, redirected to one port, so that they take no other port from the machine.
@@ -64,7 +64,7 @@ pub enum Places {
     Assigned(IpAddr, watch::Receiver<Arc<LocalCatalog>>),
 }
 
-impl Places {
+impl VipBinding {
     /// Waits until the desired listeners may have changed. Returns false once they cannot change any more.
     async fn wait_for_change(&mut self, view: &mut watch::Receiver<Arc<View>>) -> bool {
         match self {
@@ -75,12 +75,12 @@ impl Places {
 }
 
 /// The service, port and instances that a listener serves.
-type Target = (ServiceName, u16, Extent);
+type VipTarget = (ServiceName, u16, Extent);
 
 /// The listeners, and the channel that publishes their state.
-pub struct Vips {
+pub struct VipListeners {
     plane: DataPlane,
-    places: Places,
+    places: VipBinding,
     /// Proxies whose `X-Forwarded-*` fields are kept.
     trusted_proxies: Vec<IpNet>,
     /// The connection limit that all addresses share.
@@ -88,14 +88,14 @@ pub struct Vips {
     served: watch::Sender<Arc<BoundListeners>>,
     /// The desired targets of each address. An address has two only while two gateways have assigned its port to
     /// different services; the first wins.
-    wanted: BTreeMap<SocketAddr, Vec<Target>>,
+    wanted: BTreeMap<SocketAddr, Vec<VipTarget>>,
     /// The first address beyond [`LISTENERS_MAX`]. All gateways of a cluster serve the same, lowest addresses, because
     /// clients use any gateway.
     limit: Option<SocketAddr>,
     /// Whether a listener is being replaced. Its successor cannot bind the address before the old socket has closed.
     has_replaced: bool,
     /// The open listeners, each with its target and cancellation token.
-    open: BTreeMap<SocketAddr, (Target, CancellationToken)>,
+    open: BTreeMap<SocketAddr, (VipTarget, CancellationToken)>,
     /// The last address that was retried. The next round starts after it, so that every address gets its turn.
     retried: Option<SocketAddr>,
     tasks: TaskTracker,
@@ -110,23 +110,23 @@ struct DesiredListeners {
 
 /// The difference between the listeners for two views. Its size depends on what changed, not on the number of services.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Change {
-    withdrawn: Vec<(SocketAddr, Target)>,
-    added: Vec<(SocketAddr, Target)>,
+struct ListenerDiff {
+    withdrawn: Vec<(SocketAddr, VipTarget)>,
+    added: Vec<(SocketAddr, VipTarget)>,
 }
 
 impl DesiredListeners {
     /// Returns the listener changes since the last view.
-    fn diff_listeners(&mut self, view: &View) -> Change {
+    fn diff_listeners(&mut self, view: &View) -> ListenerDiff {
         let before = std::mem::replace(&mut self.services, view.services.clone());
-        Change::new(before.diff(&view.services), |_, service| listen_addresses(service))
+        ListenerDiff::new(before.diff(&view.services), |_, service| listen_addresses(service))
     }
 
     /// Returns the listener changes since the last catalog, for ports that were assigned in Kubernetes.
-    fn follow_imports(&mut self, ip: IpAddr, catalog: &LocalCatalog) -> Change {
+    fn follow_imports(&mut self, ip: IpAddr, catalog: &LocalCatalog) -> ListenerDiff {
         let next = catalog.imports.as_ref().map(|imports| imports.services.clone()).unwrap_or_default();
         let before = std::mem::replace(&mut self.imports, next);
-        Change::new(before.diff(&self.imports), |name, import| {
+        ListenerDiff::new(before.diff(&self.imports), |name, import| {
             let (name, extent) = match &import.alias_of {
                 None => (name, Extent::Clusterset),
                 Some((service, _)) if import.is_instance => {
@@ -143,8 +143,8 @@ impl DesiredListeners {
     }
 }
 
-impl Change {
-    fn new<'a, V: 'a, A: Iterator<Item = (SocketAddr, Target)>>(
+impl ListenerDiff {
+    fn new<'a, V: 'a, A: Iterator<Item = (SocketAddr, VipTarget)>>(
         differences: impl Iterator<Item = DiffItem<'a, 'a, ServiceName, V>>,
         addresses: impl Fn(&'a ServiceName, &'a V) -> A,
     ) -> Self {
@@ -166,7 +166,7 @@ impl Change {
 }
 
 /// Returns the addresses to listen on for a service.
-fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Target)> {
+fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, VipTarget)> {
     let whole = service.vip.filter(|_| service.federated).map(|vip| (vip, Extent::Clusterset));
     let named = service.named_clusters.iter().filter_map(|named| Some((named.vip?, named.extent())));
     let shared = whole
@@ -174,7 +174,7 @@ fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Targ
         .chain(named)
         .flat_map(|(vip, extent)| service.offered_ports().map(move |port| (vip, port.port, extent)));
     let instances = service
-        .aliased
+        .aliased_instances
         .iter()
         .flat_map(|one| one.ports.iter().filter_map(|port| Some((one.vip?, *port, Extent::Instance(one.vip?)))));
     shared
@@ -182,28 +182,28 @@ fn listen_addresses(service: &Service) -> impl Iterator<Item = (SocketAddr, Targ
         .map(|(vip, port, extent)| (SocketAddr::new(vip, port), (service.name.clone(), port, extent)))
 }
 
-/// Returns [`DRAIN_WITHIN`] after an address was withdrawn, which is when its remaining connections are closed. Never
+/// Returns [`DRAIN_TIMEOUT_DEFAULT`] after an address was withdrawn, which is when its remaining connections are closed. Never
 /// returns during shutdown, because the gateway's own drain time applies then.
 async fn wait_for_drain_timeout(withdrawn: CancellationToken, shutdown: CancellationToken) {
     withdrawn.cancelled().await;
-    tokio::time::sleep(DRAIN_WITHIN).await;
+    tokio::time::sleep(DRAIN_TIMEOUT_DEFAULT).await;
     if shutdown.is_cancelled() {
         std::future::pending::<()>().await;
     }
 }
 
-impl Vips {
+impl VipListeners {
     /// Creates the set of listeners for `plane`, with none open yet.
     #[must_use]
-    pub fn new(plane: DataPlane, places: Places, trusted_proxies: Vec<IpNet>) -> Self {
-        Self { places, trusted_proxies, ..Self::with_limits(plane, Limits::PUBLIC) }
+    pub fn new(plane: DataPlane, places: VipBinding, trusted_proxies: Vec<IpNet>) -> Self {
+        Self { places, trusted_proxies, ..Self::with_limits(plane, ListenerLimits::PUBLIC) }
     }
 
-    fn with_limits(plane: DataPlane, limits: Limits) -> Self {
+    fn with_limits(plane: DataPlane, limits: ListenerLimits) -> Self {
         let gate = ConnectionLimit::with_gauge(limits, Direction::Outbound, plane.metrics());
         Self {
             plane,
-            places: Places::Virtual,
+            places: VipBinding::Virtual,
             trusted_proxies: Vec::new(),
             gate,
             served: watch::Sender::default(),
@@ -224,25 +224,27 @@ impl Vips {
 
     /// Maintains the listeners until `shutdown`, then drains their connections.
     pub async fn run(mut self, shutdown: CancellationToken) {
-        if let Places::Redirected(port) = &self.places {
-            tokio::spawn(shutdown.clone().run_until_cancelled_owned(watch_rules(port.clone(), self.served.clone())));
+        if let VipBinding::Redirected(port) = &self.places {
+            tokio::spawn(
+                shutdown.clone().run_until_cancelled_owned(monitor_redirect_rules(port.clone(), self.served.clone())),
+            );
         }
         let mut view = self.plane.watch_view();
         let mut wanted = DesiredListeners::default();
-        let mut retries = interval(RETRY_PAUSE);
+        let mut retries = interval(RETRY_INTERVAL);
         retries.set_missed_tick_behavior(MissedTickBehavior::Delay);
         loop {
             let current = view.borrow_and_update().clone();
             let change = match &mut self.places {
-                Places::Virtual | Places::Redirected(_) => wanted.diff_listeners(&current),
-                Places::Assigned(ip, catalog) => {
+                VipBinding::Virtual | VipBinding::Redirected(_) => wanted.diff_listeners(&current),
+                VipBinding::Assigned(ip, catalog) => {
                     let catalog = catalog.borrow_and_update().clone();
                     wanted.follow_imports(*ip, &catalog)
                 }
             };
             self.apply(change, &shutdown);
             if std::mem::take(&mut self.has_replaced) {
-                retries.reset_after(CLOSED_AFTER);
+                retries.reset_after(LISTENER_CLOSE_DELAY);
             }
             tokio::select! {
                 () = shutdown.cancelled() => break,
@@ -255,7 +257,7 @@ impl Vips {
     }
 
     /// Closes withdrawn listeners and opens added ones.
-    fn apply(&mut self, change: Change, shutdown: &CancellationToken) {
+    fn apply(&mut self, change: ListenerDiff, shutdown: &CancellationToken) {
         let mut touched = BTreeSet::new();
         for (address, target) in change.withdrawn {
             if let Some(targets) = self.wanted.get_mut(&address) {
@@ -315,7 +317,7 @@ impl Vips {
                 return None;
             }
             stop.cancel();
-            if let Places::Redirected(port) = &self.places {
+            if let VipBinding::Redirected(port) = &self.places {
                 port.close(address);
             }
             self.has_replaced |= wanted.is_some();
@@ -324,10 +326,10 @@ impl Vips {
         if !is_within {
             return Some(format!("a gateway listens on {LISTENERS_MAX} virtual addresses and ports at most"));
         }
-        let role = Role::Service { name: name.clone(), port, extent };
+        let role = ListenerRole::Service { name: name.clone(), port, extent };
         let listener = match &self.places {
-            Places::Redirected(port) => Ok(BoundListener::new(port.open(address), self.plane.clone(), role)),
-            Places::Virtual | Places::Assigned(..) => BoundListener::bind(address, self.plane.clone(), role),
+            VipBinding::Redirected(port) => Ok(BoundListener::new(port.open(address), self.plane.clone(), role)),
+            VipBinding::Virtual | VipBinding::Assigned(..) => BoundListener::bind(address, self.plane.clone(), role),
         };
         let listener = match listener {
             Ok(listener) => {
@@ -377,16 +379,16 @@ impl Vips {
 }
 
 /// Periodically checks that the redirection rules for `port` are installed, and publishes the result.
-async fn watch_rules(port: Arc<RedirectedPort>, served: watch::Sender<Arc<BoundListeners>>) {
+async fn monitor_redirect_rules(port: Arc<RedirectedPort>, served: watch::Sender<Arc<BoundListeners>>) {
     loop {
         let lacks_rules = !port.has_rules().await;
-        if served.borrow().lacks_rules != lacks_rules {
-            served.send_modify(|known| Arc::make_mut(known).lacks_rules = lacks_rules);
+        if served.borrow().redirect_rules_missing != lacks_rules {
+            served.send_modify(|known| Arc::make_mut(known).redirect_rules_missing = lacks_rules);
             if lacks_rules {
                 tracing::error!("no rules redirect `vip_range` to `vip_port`: see `isthmus problem list`");
             }
         }
-        tokio::time::sleep(RETRY_PAUSE).await;
+        tokio::time::sleep(RETRY_INTERVAL).await;
     }
 }
 
@@ -416,15 +418,17 @@ mod tests {
     async fn a_bind_failure_is_reported_once() {
         let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
-        let mut vips =
-            Vips::with_limits(DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics), Limits::PUBLIC);
+        let mut vips = VipListeners::with_limits(
+            DataPlane::new(view.clone(), None, LiveIdentity::new(), metrics),
+            ListenerLimits::PUBLIC,
+        );
         let mut served = vips.served();
         // The fixture's `vip_range` is not routed to this machine.
         let mut wanted = DesiredListeners::default();
         let (current, shutdown) = (view.borrow().clone(), CancellationToken::new());
         let change = wanted.diff_listeners(&current);
-        let withdrawn = Change { withdrawn: change.added.clone(), added: Vec::new() };
-        assert_eq!(wanted.diff_listeners(&current), Change::default());
+        let withdrawn = ListenerDiff { withdrawn: change.added.clone(), added: Vec::new() };
+        assert_eq!(wanted.diff_listeners(&current), ListenerDiff::default());
         vips.apply(change, &shutdown);
         let published = served.borrow_and_update().clone();
         let addresses: Vec<String> = published.unbound.keys().map(SocketAddr::to_string).collect();
@@ -444,7 +448,7 @@ mod tests {
             LocalCatalog { imports: Some(Imports { services, ..Imports::default() }), ..LocalCatalog::default() }
         };
         let ip = IpAddr::from([10, 0, 0, 1]);
-        let ports = |targets: Vec<(SocketAddr, Target)>| {
+        let ports = |targets: Vec<(SocketAddr, VipTarget)>| {
             targets.into_iter().map(|(at, (_, port, _))| (port, at.port())).collect::<Vec<_>>()
         };
         for (next, withdrawn, added) in [
@@ -462,15 +466,15 @@ mod tests {
     async fn a_service_keeps_its_address_when_another_one_that_wanted_it_gets_another() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (Vips::with_limits(plane, Limits::PUBLIC), CancellationToken::new());
+        let (mut vips, shutdown) = (VipListeners::with_limits(plane, ListenerLimits::PUBLIC), CancellationToken::new());
         let address = Loopback::block().address(1, 20_005);
         let of = |name: &str| vec![(address, (name.parse().expect("a name"), 80, Extent::Clusterset))];
-        vips.apply(Change { withdrawn: Vec::new(), added: [of("shop/a"), of("shop/z")].concat() }, &shutdown);
-        let served = |vips: &Vips| vips.open[&address].0.0.to_string();
+        vips.apply(ListenerDiff { withdrawn: Vec::new(), added: [of("shop/a"), of("shop/z")].concat() }, &shutdown);
+        let served = |vips: &VipListeners| vips.open[&address].0.0.to_string();
         assert_eq!(served(&vips), "shop/a");
-        vips.apply(Change { withdrawn: of("shop/z"), added: Vec::new() }, &shutdown);
+        vips.apply(ListenerDiff { withdrawn: of("shop/z"), added: Vec::new() }, &shutdown);
         assert_eq!(served(&vips), "shop/a");
-        vips.apply(Change { withdrawn: of("shop/a"), added: of("shop/b") }, &shutdown);
+        vips.apply(ListenerDiff { withdrawn: of("shop/a"), added: of("shop/b") }, &shutdown);
         assert!(vips.has_replaced, "it is retried soon");
         // The first listener closes when its task runs.
         while !vips.open.contains_key(&address) {
@@ -485,23 +489,23 @@ mod tests {
     async fn beyond_the_limit_the_lowest_addresses_are_served() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let (mut vips, shutdown) = (Vips::with_limits(plane, Limits::PUBLIC), CancellationToken::new());
-        let target: Target = ("shop/web".parse().expect("a name"), 80, Extent::Clusterset);
+        let (mut vips, shutdown) = (VipListeners::with_limits(plane, ListenerLimits::PUBLIC), CancellationToken::new());
+        let target: VipTarget = ("shop/web".parse().expect("a name"), 80, Extent::Clusterset);
         // These addresses cannot be bound.
         let all: Vec<SocketAddr> = (0..LISTENERS_MAX + 2)
             .map(|number| SocketAddr::new([10, 11, (number / 250) as u8, (number % 250) as u8].into(), 80))
             .collect();
         let of = |addresses: &[SocketAddr]| addresses.iter().map(|address| (*address, target.clone())).collect();
-        let left_out = |vips: &Vips| {
+        let left_out = |vips: &VipListeners| {
             let served = vips.served.borrow().clone();
             let beyond = served.unbound.iter().filter(|(_, reason)| reason.contains("at most"));
             beyond.map(|(address, _)| *address).collect::<Vec<_>>()
         };
-        vips.apply(Change { withdrawn: Vec::new(), added: of(&all[1..]) }, &shutdown);
+        vips.apply(ListenerDiff { withdrawn: Vec::new(), added: of(&all[1..]) }, &shutdown);
         assert_eq!(left_out(&vips), all[LISTENERS_MAX + 1..]);
-        vips.apply(Change { withdrawn: Vec::new(), added: of(&all[..1]) }, &shutdown);
+        vips.apply(ListenerDiff { withdrawn: Vec::new(), added: of(&all[..1]) }, &shutdown);
         assert_eq!(left_out(&vips), all[LISTENERS_MAX..]);
-        vips.apply(Change { withdrawn: of(&all[5..7]), added: Vec::new() }, &shutdown);
+        vips.apply(ListenerDiff { withdrawn: of(&all[5..7]), added: Vec::new() }, &shutdown);
         assert_eq!(left_out(&vips), []);
     }
 
@@ -509,12 +513,12 @@ mod tests {
     async fn few_unbound_addresses_are_retried_until_one_binds() {
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(World::sample().state.snapshots, None, LiveIdentity::new(), metrics);
-        let mut vips = Vips::with_limits(plane, Limits::PUBLIC);
+        let mut vips = VipListeners::with_limits(plane, ListenerLimits::PUBLIC);
         let wanted = |network: [u8; 3]| {
             let [a, b, c] = network;
             let target = ("shop/web".parse().expect("a name"), 80, Extent::Clusterset);
             let added = (1..=200).map(|last| (([a, b, c, last], 18_080).into(), target.clone())).collect();
-            Change { withdrawn: Vec::new(), added }
+            ListenerDiff { withdrawn: Vec::new(), added }
         };
         let shutdown = CancellationToken::new();
         vips.apply(wanted([10, 11, 0]), &shutdown);
@@ -548,12 +552,15 @@ mod tests {
         let view = World::sample().state.snapshots;
         let metrics = Arc::new(Metrics::register(&mut prometheus_client::registry::Registry::default()));
         let plane = DataPlane::new(view, None, LiveIdentity::new(), metrics);
-        let mut vips = Vips::with_limits(plane, Limits { total: 2, per_source: 2, pending: 2, pending_per_source: 2 });
+        let mut vips = VipListeners::with_limits(
+            plane,
+            ListenerLimits { total: 2, per_source: 2, pending: 2, pending_per_source: 2 },
+        );
         let block = Loopback::block();
         let addresses = [1, 2, 3].map(|host| block.address(host, 18_080));
         let wanted =
             addresses.map(|address| (address, ("shop/reviews".parse().expect("valid"), 80, Extent::Clusterset)));
-        vips.apply(Change { withdrawn: Vec::new(), added: wanted.into() }, &CancellationToken::new());
+        vips.apply(ListenerDiff { withdrawn: Vec::new(), added: wanted.into() }, &CancellationToken::new());
         assert!(vips.served.borrow().unbound.is_empty());
         let [first, second, third] = addresses;
         let _kept = [lets_in(first).await.expect("room"), lets_in(second).await.expect("room")];

@@ -28,21 +28,21 @@ use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use attempts::{Attempts, ControlAddr, Proof};
+use attempts::{AttachAttempts, AuthMethod, ControlAddr};
 use isthmus_identity::{BearerToken, LiveIdentity, clock};
 use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::name::locality::Locality;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::view::{Site, View};
-use modules::Attachment;
 pub use modules::GatewayModules;
+use modules::ModuleClient;
 pub use observe::DryRunRequest;
 pub use plaintext::PlaintextClients;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use tracing::{debug, info, warn};
-use views::{Questions, Views};
+use views::{Questions, ViewTracker};
 
 use crate::comparisons::Comparisons;
 use crate::metrics::Metrics;
@@ -62,12 +62,12 @@ pub struct AgentConfig {
     /// The trust domain of the cluster that the workload runs in.
     pub trust_domain: TrustDomain,
     /// The workload's authentication method.
-    pub introduction: Introduction,
+    pub introduction: BootstrapAuth,
     /// The workload's address in its cluster's endpoints.
     pub workload_address: IpAddr,
     /// The workload's address in the other IP family, in a dual-stack pod.
     pub second_address: Option<IpAddr>,
-    /// The file that stores the identity. Not used with [`Introduction::User`], which is valid after a restart too.
+    /// The file that stores the identity. Not used with [`BootstrapAuth::User`], which is valid after a restart too.
     pub identity_file: Option<PathBuf>,
     /// Whether the view must include the hosts outside the federation.
     pub external_hosts: bool,
@@ -75,7 +75,7 @@ pub struct AgentConfig {
 
 /// The authentication method of a workload before it has a certificate.
 #[derive(Clone, Debug)]
-pub enum Introduction {
+pub enum BootstrapAuth {
     /// Authenticates with a workload token.
     Token {
         /// The token, which also pins the gateway's root certificate.
@@ -100,7 +100,7 @@ pub enum Introduction {
     },
 }
 
-impl Introduction {
+impl BootstrapAuth {
     fn gateways(&self) -> Vec<ControlAddr> {
         match self {
             Self::Token { gateways, .. } => gateways.iter().copied().map(ControlAddr::Port).collect(),
@@ -215,13 +215,13 @@ pub struct Agent {
     limits: FederatedLimits,
     comparisons: Arc<Comparisons>,
     dry_runs: watch::Sender<DryRunRequest>,
-    attachment: watch::Sender<Attachment>,
+    attachment: watch::Sender<ModuleClient>,
     metrics: Arc<Metrics>,
     published: watch::Sender<Arc<View>>,
     state: watch::Sender<AgentState>,
-    attempts: Attempts,
+    attempts: AttachAttempts,
     questions: Questions,
-    views: Views,
+    views: ViewTracker,
     /// When to renew the certificate; in the past before the first.
     renew_at: SystemTime,
     /// When the certificate arrived. If the clock is set back further, the certificate is not valid yet.
@@ -230,7 +230,7 @@ pub struct Agent {
     changed: Arc<Notify>,
     /// The last error of each authentication method since the last attach, so that a repeated error is not warned about
     /// again.
-    last_errors: BTreeMap<Proof, String>,
+    last_errors: BTreeMap<AuthMethod, String>,
 }
 
 impl Agent {
@@ -260,7 +260,7 @@ impl Agent {
             tokio::spawn(shutdown.clone().run_until_cancelled_owned(keeping));
         }
         let mut agent = Self {
-            attempts: Attempts::new(gateways),
+            attempts: AttachAttempts::new(gateways),
             config,
             identity: identity.clone(),
             demand: questions,
@@ -273,7 +273,7 @@ impl Agent {
             published,
             state,
             questions: Questions::default(),
-            views: Views::new(site),
+            views: ViewTracker::new(site),
             renew_at: SystemTime::UNIX_EPOCH,
             certified_at: since,
             changed,
@@ -301,7 +301,7 @@ impl Agent {
         loop {
             // An expired certificate counts too: the gateway renews it. A service account authenticates with its token
             // instead, which is always valid; its certificates name no token.
-            let by_account = matches!(self.config.introduction, Introduction::ServiceAccount { .. });
+            let by_account = matches!(self.config.introduction, BootstrapAuth::ServiceAccount { .. });
             let certified = !by_account && self.identity.trust().is_some() && self.identity.id().is_some();
             let (gateway, proof) = self.attempts.next(certified);
             let Err(error) = Box::pin(session::run(&mut self, &gateway, proof)).await;
@@ -340,7 +340,7 @@ impl Agent {
         self.state.send_modify(|state| state.heard_at = Some(SystemTime::now()));
     }
 
-    fn on_detached(&mut self, gateway: &ControlAddr, proof: Proof, error: &connect::SessionError) {
+    fn on_detached(&mut self, gateway: &ControlAddr, proof: AuthMethod, error: &connect::AgentSessionError) {
         let now = SystemTime::now();
         let heard_at = self.state.borrow().heard_at;
         let silence = heard_at.and_then(|at| now.duration_since(at).ok()).map(|silence| silence.as_secs());
@@ -354,7 +354,7 @@ impl Agent {
         }
         // Prefer the error of certificate authentication: the token is meant for the first contact, so its error says
         // less.
-        let problem = self.last_errors.get(&Proof::Certificate).cloned().unwrap_or(problem);
+        let problem = self.last_errors.get(&AuthMethod::Certificate).cloned().unwrap_or(problem);
         self.state.send_modify(|state| {
             if state.gateway.take().is_some() {
                 state.since = now;
@@ -364,8 +364,8 @@ impl Agent {
     }
 
     /// Publishes the stream's view, unless it is held back until it covers all subscriptions. `force` ends that wait.
-    fn publish_view(&mut self, impatient: bool) {
-        if let Some(view) = self.views.view_to_publish(&self.questions, impatient) {
+    fn publish_view(&mut self, force: bool) {
+        if let Some(view) = self.views.view_to_publish(&self.questions, force) {
             let generation = view.generation;
             self.published.send_replace(view);
             self.state.send_modify(|state| state.generation = generation);

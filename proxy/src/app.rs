@@ -14,7 +14,7 @@ use anyhow::{Context, anyhow};
 use clap::Parser;
 use futures_util::future::join_all;
 use isthmus_model::view::View;
-use isthmus_settings::log::{Lines, has_colours};
+use isthmus_settings::log::{SingleLineFormat, has_colours};
 use isthmus_wire::plugin::MEMORY_MAX;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Runtime};
@@ -30,10 +30,10 @@ use crate::app_health::AppHealthChecks;
 use crate::config::SidecarConfig;
 use crate::data_plane::DataPlane;
 use crate::istiod::Istiod;
-use crate::listeners::{BoundListener, ClientSources, Inbound, OutboundPolicy, Role};
+use crate::listeners::{BoundListener, ClientSources, Inbound, ListenerRole, OutboundPolicy};
 use crate::metrics::Metrics;
 use crate::net::accept::{BindError, retry_while_in_use};
-use crate::net::redirect_test::watch_rules;
+use crate::net::redirect_check::watch_rules;
 use crate::net::socket::loopback;
 use crate::net::unix;
 use crate::redirect::{self, RedirectArgs};
@@ -104,7 +104,7 @@ Signals:
 /// worker moves tasks to the global queue, which by default it polls only about every 200 µs. A few clients would then
 /// starve the rest.
 #[must_use]
-pub fn workers() -> Builder {
+pub fn multi_thread_builder() -> Builder {
     let mut builder = Builder::new_multi_thread();
     builder.global_queue_interval(2);
     builder
@@ -115,7 +115,7 @@ pub fn workers() -> Builder {
 fn runtime(threads: u16) -> std::io::Result<Runtime> {
     let mut builder = match threads {
         0 | 1 => Builder::new_current_thread(),
-        _ => workers(),
+        _ => multi_thread_builder(),
     };
     if threads > 1 {
         builder.worker_threads(usize::from(threads));
@@ -165,7 +165,7 @@ async fn execute(args: Args) -> anyhow::Result<()> {
             _ = terminate.recv() => return Ok(()),
         }
     }
-    let bound = retry_while_in_use(async || Sidecar::bind(config.clone())).await;
+    let bound = retry_while_in_use(async || BoundSidecar::bind(config.clone())).await;
     // The error's message already includes its causes, so the chain of sources is dropped.
     let sidecar = bound.map_err(|error| anyhow!("{error}"))?;
     let shutdown = CancellationToken::new();
@@ -183,7 +183,7 @@ async fn execute(args: Args) -> anyhow::Result<()> {
 
 /// Starts logging, for the rest of the process.
 fn start_log(targets: Targets) {
-    let lines = Lines { has_colours: has_colours() };
+    let lines = SingleLineFormat { has_colours: has_colours() };
     let stderr = tracing_subscriber::fmt::layer().with_writer(move || lines).with_ansi(lines.has_colours);
     if tracing_subscriber::registry().with(targets).with(stderr).try_init().is_err() {
         warn!("log output was set up before: the sidecar's own log configuration is not used");
@@ -203,11 +203,11 @@ pub enum ListenError {
     },
     /// The Workload API's socket.
     #[error("workload_api: {0}")]
-    WorkloadApi(#[from] unix::BindError),
+    WorkloadApi(#[from] unix::UnixBindError),
 }
 
 /// A sidecar whose addresses are bound.
-pub struct Sidecar {
+pub struct BoundSidecar {
     /// The agent, which provides the identity and the view.
     pub agent: AgentHandle,
     agent_shutdown: CancellationToken,
@@ -223,7 +223,7 @@ pub struct Sidecar {
     drain: Duration,
 }
 
-impl Sidecar {
+impl BoundSidecar {
     /// Binds all addresses, then starts attaching to a gateway. Must be called within a tokio runtime.
     ///
     /// # Errors
@@ -258,7 +258,7 @@ impl Sidecar {
         let status =
             StatusListener::bind(config.listen.metrics, metrics, registry, agent.state.clone(), istiod, health_checks);
         let status = match status {
-            Ok(status) => Some(status.merging(scraper)),
+            Ok(status) => Some(status.with_scraper(scraper)),
             Err(error) if config.listen.metrics_optional => {
                 warn!(address = %config.listen.metrics, %error, "/metrics and /readyz are not served, because the port is taken; set `metrics` to a free address");
                 // The port belongs to another process, perhaps to the application.
@@ -271,7 +271,7 @@ impl Sidecar {
             .in_other_family()
             .map(|other| (SocketAddr::new(other.address, config.listen.inbound.port()), other));
         let bind_inbound = |(address, workload)| {
-            let bound = BoundListener::bind(address, plane.clone(), Role::Inbound(workload));
+            let bound = BoundListener::bind(address, plane.clone(), ListenerRole::Inbound(workload));
             bound.map(|bound| bound.while_ready(agent.watch_ready())).map_err(failed("inbound"))
         };
         let inbound =
@@ -368,7 +368,7 @@ impl Sidecar {
 /// Binds the configured outbound address, and any further addresses at which redirected connections arrive.
 fn bind_outbound(config: &SidecarConfig, plane: &DataPlane) -> Result<Vec<BoundListener>, BindError> {
     let (configured, sources) = (config.listen.outbound, ClientSources::new(config.listen.outbound_sources.clone()));
-    let role = Role::Outbound {
+    let role = ListenerRole::Outbound {
         sources: Arc::new(sources),
         service_cidrs: config.service_cidrs.as_slice().into(),
         policy: config.outbound_policy,
@@ -381,7 +381,7 @@ fn bind_outbound(config: &SidecarConfig, plane: &DataPlane) -> Result<Vec<BoundL
         listeners.extend(bind(SocketAddr::new(loopback(configured.is_ipv4()), configured.port())));
     }
     // A bind error is only logged, because another sidecar on the machine may use this port.
-    if let Some(address) = config.listen.for_sources().filter(|address| *address != configured) {
+    if let Some(address) = config.listen.outbound_sources_address().filter(|address| *address != configured) {
         listeners.extend(bind(address).inspect_err(|error| warn!(%error, "cannot listen for `outbound_sources`")));
     }
     Ok(listeners)
@@ -395,17 +395,17 @@ async fn serve_all(listeners: Vec<BoundListener>, shutdown: &CancellationToken) 
 mod tests {
     use std::collections::BTreeMap;
 
-    use isthmus_model::service::Place;
-    use isthmus_settings::sidecar::Listeners;
+    use isthmus_model::service::Topology;
+    use isthmus_settings::sidecar::SidecarListeners;
     use isthmus_tests::harness::HANG_GUARD;
     use tokio::sync::watch;
     use tokio::time::timeout;
 
     use super::*;
     use crate::agent::tests::gateway::{FakeGateway, Federation, LIFETIME};
-    use crate::agent::{AgentConfig, Introduction};
+    use crate::agent::{AgentConfig, BootstrapAuth};
     use crate::config::{TokenSource, WorkloadApiConfig};
-    use crate::net::unix::Callers;
+    use crate::net::unix::AllowedUsers;
 
     /// Returns a configuration with ephemeral ports on one loopback address.
     fn config(federation: &Federation, gateway: SocketAddr) -> SidecarConfig {
@@ -413,14 +413,14 @@ mod tests {
         SidecarConfig {
             agent: AgentConfig {
                 trust_domain: federation.trust_domain(),
-                introduction: Introduction::Token { token: federation.token(), gateways: vec![gateway] },
+                introduction: BootstrapAuth::Token { token: federation.token(), gateways: vec![gateway] },
                 workload_address: any.ip(),
                 second_address: None,
                 identity_file: None,
                 external_hosts: false,
             },
             token_source: Some(TokenSource::Inline),
-            listen: Listeners {
+            listen: SidecarListeners {
                 outbound: any,
                 outbound_sources: Vec::new(),
                 inbound: any,
@@ -430,7 +430,7 @@ mod tests {
             service_cidrs: Vec::new(),
             pod_cidrs: Vec::new(),
             outbound_policy: OutboundPolicy::AllowAny,
-            place: Place::default(),
+            place: Topology::default(),
             about: None,
 
             inbound_mode: Inbound::Strict,
@@ -454,8 +454,8 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let socket = dir.path().join("workload.sock");
         let mut config = config(&federation, gateway.address);
-        config.workload_api = Some(WorkloadApiConfig { socket: socket.clone(), callers: Callers::Owner });
-        let sidecar = Sidecar::bind(config).expect("free ports");
+        config.workload_api = Some(WorkloadApiConfig { socket: socket.clone(), callers: AllowedUsers::Owner });
+        let sidecar = BoundSidecar::bind(config).expect("free ports");
         let (agent, shutdown) = (sidecar.agent.clone(), CancellationToken::new());
         let addresses = [Some(sidecar.outbound_addr()), Some(sidecar.inbound_addr()), sidecar.status_addr()];
         let serving = tokio::spawn(sidecar.serve(shutdown.clone()));
@@ -485,13 +485,13 @@ mod tests {
         ] {
             let mut config = config(&federation, address);
             spoil(&mut config, address);
-            let error = Sidecar::bind(config).err().expect("taken").to_string();
+            let error = BoundSidecar::bind(config).err().expect("taken").to_string();
             assert!(error.starts_with(&format!("{field}: cannot listen on {address}")), "{error}");
         }
         let mut config = config(&federation, address);
         let socket = std::path::PathBuf::from("/nonexistent/workload.sock");
-        config.workload_api = Some(WorkloadApiConfig { socket, callers: Callers::Owner });
-        let error = Sidecar::bind(config).err().expect("no directory").to_string();
+        config.workload_api = Some(WorkloadApiConfig { socket, callers: AllowedUsers::Owner });
+        let error = BoundSidecar::bind(config).err().expect("no directory").to_string();
         assert!(error.starts_with("workload_api: cannot create /nonexistent/workload.sock"), "{error}");
     }
 }

@@ -20,7 +20,7 @@ use crate::http::Body;
 use crate::http::replay::Replay;
 use crate::net::grpc;
 use crate::net::tcp::TcpStream;
-use crate::upstream::application::{Pool, Reuse};
+use crate::upstream::application::{ApplicationPool, Reuse};
 
 /// The path prefix on the status port: `/app-health/<container>/<kind>`.
 pub const PATH: &str = "/app-health/";
@@ -75,7 +75,7 @@ impl AppHealthCheck {
             let connected = TcpStream::connect(application).await.map_err(|error| describe(&error));
             return connected.map(|_| StatusCode::OK);
         };
-        let mut target = Target { address: application, path: path.clone() };
+        let mut target = HttpCheckTarget { address: application, path: path.clone() };
         for _ in 0..=REDIRECTS_MAX {
             let answer = self.get(&target).await.map_err(|error| describe(&error))?;
             let location = answer.headers().get(header::LOCATION).and_then(|location| location.to_str().ok());
@@ -87,7 +87,7 @@ impl AppHealthCheck {
         Err(describe(&format_args!("more than {REDIRECTS_MAX} redirects")))
     }
 
-    async fn get(&self, Target { address, path }: &Target) -> Result<Response<Body>, String> {
+    async fn get(&self, HttpCheckTarget { address, path }: &HttpCheckTarget) -> Result<Response<Body>, String> {
         let own = self.headers.iter().map(|(name, value)| (name.as_str(), value.as_str()));
         get(*address, path, &[("user-agent", "kube-probe/isthmus")].into_iter().chain(own).collect::<Vec<_>>()).await
     }
@@ -102,18 +102,18 @@ pub(crate) async fn get(address: SocketAddr, path: &str, headers: &[(&str, &str)
     let head = request.body(()).map_err(|error| error.to_string())?;
     let request = || head.clone().map(|()| Body::empty());
     let body = Replay::Whole(Bytes::new(), None);
-    let answer = Pool::default().send(address, false, Reuse::default(), &body, &request).await;
+    let answer = ApplicationPool::default().send(address, false, Reuse::default(), &body, &request).await;
     answer.map_err(|error| error.to_string())
 }
 
 /// The target of an HTTP check.
 #[derive(Debug, PartialEq, Eq)]
-struct Target {
+struct HttpCheckTarget {
     address: SocketAddr,
     path: String,
 }
 
-impl Target {
+impl HttpCheckTarget {
     /// Returns where a redirect leads. The kubelet follows it within the pod, and counts one to another host as a
     /// success (`pkg/probe/http/http.go`). Here one to HTTPS is a success too.
     fn follow(&self, location: &str) -> Option<Self> {
@@ -227,8 +227,10 @@ mod tests {
 
     #[test]
     fn redirects_are_followed_within_the_pod() {
-        let target =
-            |address: &str, path: &str| Target { address: address.parse().expect("valid"), path: path.to_owned() };
+        let target = |address: &str, path: &str| HttpCheckTarget {
+            address: address.parse().expect("valid"),
+            path: path.to_owned(),
+        };
         let first = target("10.0.0.1:8080", "/app/health?a");
         for (location, expected) in [
             ("/login#top", Some(target("10.0.0.1:8080", "/login"))),

@@ -39,19 +39,19 @@ use std::time::Duration;
 use introduction::Introduced;
 pub use introduction::TokenSource;
 use ipnet::IpNet;
-use isthmus_model::service::Place;
+use isthmus_model::service::Topology;
 use isthmus_settings::istio;
 use isthmus_settings::istio::IstioConfig;
-use isthmus_settings::limits::{DRAIN_WITHIN, DRAIN_WITHIN_MAX};
-use isthmus_settings::section::{self, ConfigError, Dialect, Section, number, read_text, text};
-use isthmus_settings::sidecar::{Listeners, network};
+use isthmus_settings::limits::{DRAIN_TIMEOUT_DEFAULT, DRAIN_TIMEOUT_MAX};
+use isthmus_settings::section::{self, ConfigError, ConfigSection, Dialect, number, read_text, text};
+use isthmus_settings::sidecar::{SidecarListeners, parse_network};
 use tracing_subscriber::filter::{LevelFilter, Targets};
 pub use workload_api::WorkloadApiConfig;
 
 use crate::agent::AgentConfig;
 use crate::app_health::AppHealthCheck;
 use crate::listeners::OutboundPolicy;
-use crate::net::redirect_test::RedirectTest;
+use crate::net::redirect_check::RedirectTest;
 use crate::observe::peer::WorkloadNames;
 use crate::pipeline::context::{Inbound, Workload};
 use crate::status::ApplicationMetrics;
@@ -70,7 +70,7 @@ pub struct SidecarConfig {
     /// The token's source, if there is one.
     pub token_source: Option<TokenSource>,
     /// The listeners.
-    pub listen: Listeners,
+    pub listen: SidecarListeners,
     /// The address ranges of services. If no gateway answers, connections to these ranges are closed, and connections
     /// to other addresses pass through in plaintext.
     pub service_cidrs: Vec<IpNet>,
@@ -80,7 +80,7 @@ pub struct SidecarConfig {
     /// Which external hosts the workload may call.
     pub outbound_policy: OutboundPolicy,
     /// The workload's zone and node, for services that prefer near instances.
-    pub place: Place,
+    pub place: Topology,
     /// The workload's names in metrics.
     pub about: Option<WorkloadNames>,
     /// Whether callers must use mutual TLS (strict) or may use plaintext (permissive).
@@ -117,12 +117,12 @@ impl SidecarConfig {
     #[must_use]
     pub fn workload(&self) -> Workload {
         let (address, application) = (self.agent.workload_address, self.application_address);
-        let Listeners { outbound, inbound, metrics, .. } = self.listen;
+        let SidecarListeners { outbound, inbound, metrics, .. } = self.listen;
         let own_ports = [
             outbound.port(),
             inbound.port(),
             metrics.port(),
-            self.listen.for_sources().map_or(0, |address| address.port()),
+            self.listen.outbound_sources_address().map_or(0, |address| address.port()),
         ];
         Workload {
             address,
@@ -144,21 +144,21 @@ impl SidecarConfig {
     }
 }
 
-fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
+fn read(top: &mut ConfigSection<'_>, path: &Path) -> Option<SidecarConfig> {
     let beside = path.parent().unwrap_or(Path::new(""));
     let introduced = introduction::read(top, beside);
     let own = top.required("workload_address", str::parse::<IpAddr>);
     let second_address = top.value("workload_addresses", |all| pod::second_address(all, own)).flatten();
-    let listen = Listeners::read(top, own);
+    let listen = SidecarListeners::read(top, own);
     let [service_cidrs, pod_cidrs] = ["service_cidrs", "pod_cidrs"].map(|field| {
-        let listed = top.list(field, usize::MAX, network).unwrap_or_default();
+        let listed = top.list(field, usize::MAX, parse_network).unwrap_or_default();
         listed.into_iter().map(|network| network.value).collect()
     });
     let outbound_policy = top.value("outbound_policy", outbound_policy);
     let outbound_policy = outbound_policy.unwrap_or(OutboundPolicy::AllowAny);
     // The kubelet writes an empty string for an unknown value.
     let mut name = |field| top.value(field, text).filter(|name| !name.is_empty()).map(Into::into);
-    let place = Place { zone: name("zone"), node: name("node") };
+    let place = Topology { zone: name("zone"), node: name("node") };
     let about = top.value("about", str::parse);
     let inbound_mode = top.value("inbound_mode", inbound_mode).unwrap_or(Inbound::Strict);
     let application_address = top.value("application_address", |text| application_address(text, own)).or(own);
@@ -169,7 +169,7 @@ fn read(top: &mut Section<'_>, path: &Path) -> Option<SidecarConfig> {
     let health_checks = top.section("probes", |checks| checks.named_sections(pod::health_check)).into_iter().collect();
     let application_metrics = top.optional_section("application_metrics", pod::application_metrics);
     let redirect_test = top.optional_section("redirect_test", pod::redirect_test);
-    let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_WITHIN);
+    let drain = top.value("drain_seconds", drain).unwrap_or(DRAIN_TIMEOUT_DEFAULT);
     let log = top.value("log", log).unwrap_or_else(|| Targets::new().with_default(LevelFilter::INFO));
     let (Introduced { trust_domain, introduction, token_source }, listen) = (introduced?, listen?);
     // Sidecars may share the directory, so the file is named after the inbound address, which is unique on a machine.
@@ -228,8 +228,8 @@ fn application_address(text: &str, own: Option<IpAddr>) -> Result<IpAddr, &'stat
 }
 
 fn drain(text: &str) -> Result<Duration, String> {
-    let drain = number(text).map(Duration::from_secs).ok().filter(|drain| *drain <= DRAIN_WITHIN_MAX);
-    drain.ok_or_else(|| format!("write a number of seconds, at most {}", DRAIN_WITHIN_MAX.as_secs()))
+    let drain = number(text).map(Duration::from_secs).ok().filter(|drain| *drain <= DRAIN_TIMEOUT_MAX);
+    drain.ok_or_else(|| format!("write a number of seconds, at most {}", DRAIN_TIMEOUT_MAX.as_secs()))
 }
 
 fn log(text: &str) -> Result<Targets, &'static str> {

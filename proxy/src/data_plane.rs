@@ -12,8 +12,8 @@ use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::decision::plan::{Lookup, LookupKey, why_no_instance};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::rules::telemetry::{Edge, Tally};
-use isthmus_model::service::Place;
+use isthmus_model::rules::telemetry::{CallCounts, Edge};
+use isthmus_model::service::Topology;
 use isthmus_model::view::{Service, View};
 use isthmus_settings::limits::ClientLimits;
 use parking_lot::Mutex;
@@ -26,16 +26,16 @@ use crate::istiod::Istiod;
 use crate::metrics::Metrics;
 use crate::observe::Observer;
 use crate::observe::peer::WorkloadNames;
-use crate::observe::telemetry::Telemetry;
+use crate::observe::telemetry::TelemetrySinks;
 use crate::plugins::Plugins;
 use crate::rate_limit::RateLimiter;
 use crate::rate_limit::federated::FederatedLimits;
 use crate::upstream::balance::Balancer;
 use crate::upstream::external::ExternalServices;
 use crate::upstream::istio::{IstioPools, IstioServer};
-use crate::upstream::names::Names;
-use crate::upstream::neighbours::Neighbours;
+use crate::upstream::names::CachingResolver;
 use crate::upstream::over_tls::TlsApplications;
+use crate::upstream::sidecar_probe::Neighbours;
 use crate::upstream::{application, session};
 
 /// The maximum of mirrored requests in flight, each with up to 64 KiB of body. Further requests are not mirrored.
@@ -69,7 +69,7 @@ impl EmptyServices {
 }
 
 /// Asks the gateway for missing parts of the view. The same question may be sent many times.
-pub type Demand = mpsc::Sender<LookupKey>;
+pub type LookupSender = mpsc::Sender<LookupKey>;
 
 /// The data plane of one process. Clones share everything.
 #[derive(Clone)]
@@ -77,7 +77,7 @@ pub struct DataPlane(Arc<DataPlaneState>);
 
 struct DataPlaneState {
     view: watch::Receiver<Arc<View>>,
-    demand: Option<Demand>,
+    demand: Option<LookupSender>,
     /// The agent, in a sidecar.
     agent: Option<AgentHandle>,
     identity: LiveIdentity,
@@ -88,11 +88,11 @@ struct DataPlaneState {
     /// The number of requests handled on the caller's side.
     calls: AtomicU64,
     empty_services: EmptyServices,
-    sessions: session::Pool,
-    applications: application::Pool,
+    sessions: session::SessionPool,
+    applications: application::ApplicationPool,
     tls_applications: TlsApplications,
     istio: Option<IstioPools>,
-    names: Names,
+    names: CachingResolver,
     neighbours: Neighbours,
     external_services: ExternalServices,
     /// Permits for mirrored requests.
@@ -103,11 +103,11 @@ struct DataPlaneState {
 
 /// The settings in which the data planes of sidecars and gateways differ.
 #[derive(Default)]
-struct Options {
-    demand: Option<Demand>,
+struct DataPlaneOptions {
+    demand: Option<LookupSender>,
     agent: Option<AgentHandle>,
     names: Option<WorkloadNames>,
-    place: Place,
+    place: Topology,
     pod_cidrs: Vec<IpNet>,
     clients: Option<ClientLimits>,
     istiod: Option<Istiod>,
@@ -118,11 +118,11 @@ impl DataPlane {
     #[must_use]
     pub fn new(
         view: watch::Receiver<Arc<View>>,
-        demand: Option<Demand>,
+        demand: Option<LookupSender>,
         identity: LiveIdentity,
         metrics: Arc<Metrics>,
     ) -> Self {
-        Self::with_options(view, identity, metrics, Options { demand, ..Options::default() })
+        Self::with_options(view, identity, metrics, DataPlaneOptions { demand, ..DataPlaneOptions::default() })
     }
 
     /// The data plane of a gateway, with limits for clients without a sidecar.
@@ -134,7 +134,12 @@ impl DataPlane {
         clients: ClientLimits,
         istiod: Option<Istiod>,
     ) -> Self {
-        Self::with_options(view, identity, metrics, Options { clients: Some(clients), istiod, ..Options::default() })
+        Self::with_options(
+            view,
+            identity,
+            metrics,
+            DataPlaneOptions { clients: Some(clients), istiod, ..DataPlaneOptions::default() },
+        )
     }
 
     /// The data plane of a sidecar at `place`.
@@ -142,13 +147,13 @@ impl DataPlane {
     pub fn of_sidecar(
         agent: &AgentHandle,
         metrics: Arc<Metrics>,
-        place: Place,
+        place: Topology,
         pod_cidrs: Vec<IpNet>,
         names: Option<WorkloadNames>,
         istiod: Option<Istiod>,
     ) -> Self {
         let AgentHandle { view, demand, identity, .. } = agent.clone();
-        let options = Options {
+        let options = DataPlaneOptions {
             demand: Some(demand),
             agent: Some(agent.clone()),
             names,
@@ -164,13 +169,13 @@ impl DataPlane {
         view: watch::Receiver<Arc<View>>,
         identity: LiveIdentity,
         metrics: Arc<Metrics>,
-        options: Options,
+        options: DataPlaneOptions,
     ) -> Self {
-        let Options { demand, agent, names, place, pod_cidrs, clients, istiod } = options;
-        let sessions = session::Pool::new(view.clone(), identity.clone(), metrics.clone());
+        let DataPlaneOptions { demand, agent, names, place, pod_cidrs, clients, istiod } = options;
+        let sessions = session::SessionPool::new(view.clone(), identity.clone(), metrics.clone());
         let comparisons = agent.as_ref().map(|agent| agent.comparisons.clone()).unwrap_or_default();
         let balancer = Balancer::new(metrics.clone(), place, comparisons);
-        let applications = application::Pool::default();
+        let applications = application::ApplicationPool::default();
         let observer = Observer::new(names, identity.clone(), metrics.pairs.clone(), metrics.telemetry.clone());
         let (calls, empty_services) = (AtomicU64::new(0), EmptyServices::default());
         let federated_limits = agent.as_ref().map(|agent| agent.limits.clone()).unwrap_or_default();
@@ -189,7 +194,7 @@ impl DataPlane {
             applications,
             tls_applications: TlsApplications::default(),
             istio: istiod.map(IstioPools::new),
-            names: Names::default(),
+            names: CachingResolver::default(),
             neighbours: Neighbours::new(pod_cidrs),
             external_services: ExternalServices::default(),
             copies: Arc::new(Semaphore::new(COPIES_MAX)),
@@ -197,7 +202,7 @@ impl DataPlane {
             federated_limits,
         };
         let shared = Arc::new(shared);
-        tokio::spawn(follow_changes(shared.view.clone(), Arc::downgrade(&shared)));
+        tokio::spawn(propagate_view_changes(shared.view.clone(), Arc::downgrade(&shared)));
         Self(shared)
     }
 
@@ -265,13 +270,13 @@ impl DataPlane {
 
     /// Access log and spans.
     #[must_use]
-    pub fn telemetry(&self) -> &Telemetry {
+    pub fn telemetry(&self) -> &TelemetrySinks {
         self.0.observer.telemetry()
     }
 
     /// Returns the calls counted since the previous invocation, and the time since then.
     #[must_use]
-    pub fn take_calls(&self) -> (Duration, Vec<(Edge, Tally)>) {
+    pub fn take_calls(&self) -> (Duration, Vec<(Edge, CallCounts)>) {
         self.0.metrics.pairs.take_calls()
     }
 
@@ -303,11 +308,11 @@ impl DataPlane {
         }
     }
 
-    pub(crate) fn sessions(&self) -> &session::Pool {
+    pub(crate) fn sessions(&self) -> &session::SessionPool {
         &self.0.sessions
     }
 
-    pub(crate) fn applications(&self) -> &application::Pool {
+    pub(crate) fn applications(&self) -> &application::ApplicationPool {
         &self.0.applications
     }
 
@@ -329,12 +334,12 @@ impl DataPlane {
     }
 
     /// Connections to a sidecar of Istio. `None` if this data plane is not set up for Istio, and calls it in plaintext.
-    pub(crate) fn istio_pool(&self, server: Option<&IstioServer>) -> Option<application::Pool> {
+    pub(crate) fn istio_pool(&self, server: Option<&IstioServer>) -> Option<application::ApplicationPool> {
         Some(self.0.istio.as_ref()?.get(server?))
     }
 
     /// The resolver for external hosts.
-    pub(crate) fn names(&self) -> &Names {
+    pub(crate) fn names(&self) -> &CachingResolver {
         &self.0.names
     }
 
@@ -377,8 +382,8 @@ impl DataPlane {
     }
 
     /// Looks up a service by address, like [`find_host`](Self::find_host), but waits at most `timeout`.
-    pub async fn find_address(&self, address: SocketAddr, patience: Duration) -> Lookup {
-        self.look_up(patience, |view| view.find_address(address)).await
+    pub async fn find_address(&self, address: SocketAddr, timeout: Duration) -> Lookup {
+        self.look_up(timeout, |view| view.find_address(address)).await
     }
 
     async fn look_up(&self, patience: Duration, look: impl Fn(&View) -> Lookup) -> Lookup {
@@ -394,7 +399,7 @@ impl DataPlane {
 
     /// Subscribes at the gateway until the view answers the lookup. An address may resolve to a name that needs a
     /// further subscription.
-    async fn subscribe_and_wait(&self, demand: &Demand, look: impl Fn(&View) -> Lookup) -> Lookup {
+    async fn subscribe_and_wait(&self, demand: &LookupSender, look: impl Fn(&View) -> Lookup) -> Lookup {
         let mut view = self.0.view.clone();
         let mut asked = None;
         loop {
@@ -416,7 +421,7 @@ impl DataPlane {
 
 /// Notifies the balancer of service changes, so that failback timers also run while there are no calls. In a sidecar,
 /// also updates the known neighbouring pods.
-async fn follow_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
+async fn propagate_view_changes(mut view: watch::Receiver<Arc<View>>, plane: Weak<DataPlaneState>) {
     let mut before = view.borrow_and_update().clone();
     while view.changed().await.is_ok() {
         let Some(plane) = plane.upgrade() else { return };

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::Context;
-use isthmus_identity::tls::{IstioCredentials, istio_request, server_name, server_tls_config};
+use isthmus_identity::tls::{IstioCredentials, istio_csr, server_name, server_tls_config};
 use isthmus_identity::{PrivateKey, clock};
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_settings::istio::{IstioConfig, ROOTS_FILE, TOKEN_FILE, TRUST_DOMAIN};
@@ -40,17 +40,17 @@ const ABSENT_FOR: Duration = Duration::from_secs(10);
 
 /// The certificate from istiod, which a task renews. Clones share it.
 #[derive(Clone)]
-pub struct Istiod(watch::Receiver<State>);
+pub struct Istiod(watch::Receiver<IstiodState>);
 
 #[derive(Default)]
-struct State {
+struct IstiodState {
     credentials: Option<Arc<IstioCredentials>>,
     /// The failure of the last request, and when it first occurred.
-    failure: Option<(Failure, Instant)>,
+    failure: Option<(IstiodError, Instant)>,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-enum Failure {
+enum IstiodError {
     /// Istio was removed, or does not serve this namespace.
     #[error("{0}; if Istio is gone, remove `istio` from the configuration")]
     Absent(String),
@@ -62,7 +62,7 @@ impl Istiod {
     /// Requests and renews the certificate until `shutdown`.
     #[must_use]
     pub fn start(config: IstioConfig, registry: &mut Registry, shutdown: &CancellationToken) -> Self {
-        let ((publish, state), until) = (watch::channel(State::default()), Gauge::default());
+        let ((publish, state), until) = (watch::channel(IstiodState::default()), Gauge::default());
         let help = "When the certificate from istiod ends; 0 without one";
         registry.register("isthmus_istio_certified_until_timestamp_seconds", help, until.clone());
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(keep(config, publish, until)));
@@ -88,12 +88,12 @@ impl Istiod {
     /// Istio. Pods must still start after Istio is removed.
     pub(crate) fn lacking(&self) -> Option<String> {
         let is_absent =
-            matches!(self.0.borrow().failure, Some((Failure::Absent(_), since)) if since.elapsed() >= ABSENT_FOR);
+            matches!(self.0.borrow().failure, Some((IstiodError::Absent(_), since)) if since.elapsed() >= ABSENT_FOR);
         self.credentials().err().filter(|_| !is_absent).map(|error| error.to_string())
     }
 }
 
-async fn keep(config: IstioConfig, state: watch::Sender<State>, until: Gauge) {
+async fn keep(config: IstioConfig, state: watch::Sender<IstiodState>, until: Gauge) {
     let read_roots = || std::fs::read_to_string(config.directory.join(ROOTS_FILE));
     let mut pause = RETRY_AFTER;
     loop {
@@ -115,7 +115,7 @@ async fn keep(config: IstioConfig, state: watch::Sender<State>, until: Gauge) {
         let left = end.duration_since(now).unwrap_or_default();
         until.set(end.duration_since(UNIX_EPOCH).map_or(0, |since| since.as_secs().cast_signed()));
         tracing::info!(valid_secs = left.as_secs(), "got a certificate from istiod");
-        state.send_replace(State { credentials: Some(credentials), failure: None });
+        state.send_replace(IstiodState { credentials: Some(credentials), failure: None });
         pause = RETRY_AFTER;
         let due = now + RETRY_AFTER.max(left / 2);
         while let Ok(wait) = due.duration_since(SystemTime::now())
@@ -126,16 +126,17 @@ async fn keep(config: IstioConfig, state: watch::Sender<State>, until: Gauge) {
     }
 }
 
-async fn request(config: &IstioConfig, roots: &io::Result<String>) -> Result<IstioCredentials, Failure> {
+async fn request(config: &IstioConfig, roots: &io::Result<String>) -> Result<IstioCredentials, IstiodError> {
     let file = config.directory.join(ROOTS_FILE);
-    let roots = roots.as_ref().map_err(|error| Failure::Absent(format!("cannot read {}: {error}", file.display())))?;
+    let roots =
+        roots.as_ref().map_err(|error| IstiodError::Absent(format!("cannot read {}: {error}", file.display())))?;
     let found = lookup_host(&config.address).await;
-    let found: Vec<_> = found.map_err(|error| Failure::Absent(format!("{}: {error}", config.address)))?.collect();
+    let found: Vec<_> = found.map_err(|error| IstiodError::Absent(format!("{}: {error}", config.address)))?.collect();
     let asking = async {
         ask(config, roots, tokio::net::TcpStream::connect(&found[..]).await.context("cannot connect")?.into()).await
     };
     let answered = timeout(ANSWER_WITHIN, Box::pin(asking)).await.context("no answer in time").flatten();
-    answered.map_err(|error| Failure::Failed(format!("{}: {error:#}", config.address)))
+    answered.map_err(|error| IstiodError::Failed(format!("{}: {error:#}", config.address)))
 }
 
 async fn ask(config: &IstioConfig, roots: &str, stream: TcpStream) -> anyhow::Result<IstioCredentials> {
@@ -150,7 +151,7 @@ async fn ask(config: &IstioConfig, roots: &str, stream: TcpStream) -> anyhow::Re
     let (key, file) = (PrivateKey::generate()?, directory.join(TOKEN_FILE));
     let token = std::fs::read_to_string(&file).with_context(|| format!("cannot read {}", file.display()))?;
     let name = spiffe_id(token.trim(), trust_domain.as_deref().unwrap_or(TRUST_DOMAIN));
-    let mut request = tonic::Request::new(IstioCertificateRequest { csr: istio_request(&key, name)? });
+    let mut request = tonic::Request::new(IstioCertificateRequest { csr: istio_csr(&key, name)? });
     request.metadata_mut().insert("authorization", format!("Bearer {}", token.trim()).parse()?);
     if let Some(cluster_id) = cluster_id {
         request.metadata_mut().insert("clusterid", cluster_id.parse()?);

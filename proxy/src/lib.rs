@@ -33,6 +33,6 @@ pub mod status;
 pub mod upstream;
 pub mod workload_api;
 
-pub use data_plane::{DataPlane, Demand};
+pub use data_plane::{DataPlane, LookupSender};
 pub use metrics::Metrics;
 pub use net::accept::BindError;

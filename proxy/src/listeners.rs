@@ -27,18 +27,19 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
 use crate::data_plane::DataPlane;
-use crate::net::accept::{Accepting, BindError, Owner};
-use crate::net::limits::{ConnectionLimit, Limits};
+use crate::net::accept::{AddressKind, BindError, LimitedListener};
+use crate::net::limits::{ConnectionLimit, ListenerLimits};
 use crate::pipeline::context::Listener;
 pub use crate::pipeline::context::{
-    ChainCertificates, ClientSources, GatewayPorts, Inbound, LandingSite, OutboundPolicy, Role, Security, Workload,
+    ChainCertificates, ClientSources, GatewayPorts, Inbound, InboundTarget, IngressSecurity, ListenerRole,
+    OutboundPolicy, Workload,
 };
 
 /// A bound listener.
 pub struct BoundListener {
-    accepting: Accepting,
+    accepting: LimitedListener,
     plane: DataPlane,
-    role: Role,
+    role: ListenerRole,
     trusted_proxies: Vec<IpNet>,
     /// The port that clients call.
     port: u16,
@@ -51,15 +52,16 @@ impl BoundListener {
     ///
     /// # Errors
     /// When the address cannot be listened on.
-    pub fn bind(address: SocketAddr, plane: DataPlane, role: Role) -> Result<Self, BindError> {
+    pub fn bind(address: SocketAddr, plane: DataPlane, role: ListenerRole) -> Result<Self, BindError> {
         // A service's address is virtual: it is routed to the machine, and no interface has it.
-        let owner = if matches!(role, Role::Service { .. }) { Owner::RoutedRange } else { Owner::Machine };
-        Ok(Self::new(Accepting::bind_owned(address, owner, role.direction())?, plane, role))
+        let owner =
+            if matches!(role, ListenerRole::Service { .. }) { AddressKind::RoutedRange } else { AddressKind::Machine };
+        Ok(Self::new(LimitedListener::bind_owned(address, owner, role.direction())?, plane, role))
     }
 
     /// Serves the connections of `accepting`.
     #[must_use]
-    pub fn new(accepting: Accepting, plane: DataPlane, role: Role) -> Self {
+    pub fn new(accepting: LimitedListener, plane: DataPlane, role: ListenerRole) -> Self {
         let port = accepting.local_addr().port();
         Self { accepting, plane, role, trusted_proxies: Vec::new(), port, ready: None }
     }
@@ -67,7 +69,7 @@ impl BoundListener {
     /// Counts this listener's connections against `limit`, which other listeners share.
     #[must_use]
     pub fn with_shared_limit(self, limit: ConnectionLimit) -> Self {
-        Self { accepting: self.accepting.with_gate(limit), ..self }
+        Self { accepting: self.accepting.with_connection_limit(limit), ..self }
     }
 
     /// Keeps the `X-Forwarded-*` fields of requests that come from these networks.
@@ -86,7 +88,7 @@ impl BoundListener {
     /// instance gets no requests. In permissive mode it stays open for plaintext clients, once the policies are known.
     #[must_use]
     pub fn while_ready(self, ready: watch::Receiver<bool>) -> Self {
-        let is_strict = matches!(&self.role, Role::Inbound(workload) if workload.inbound == Inbound::Strict);
+        let is_strict = matches!(&self.role, ListenerRole::Inbound(workload) if workload.inbound == Inbound::Strict);
         let accepting = if is_strict { self.accepting.only_while(ready.clone()) } else { self.accepting };
         Self { accepting, ready: Some(ready), ..self }
     }
@@ -103,17 +105,17 @@ impl BoundListener {
         let metrics = plane.metrics().clone();
         let own = |limits| Some(ConnectionLimit::with_gauge(limits, role.direction(), &metrics));
         let limit = match &role {
-            Role::ForwardProxy { .. } => own(Limits::PUBLIC),
-            Role::Ingress { security: Security::Gateway { shared, port, .. }, .. } => {
+            ListenerRole::ForwardProxy { .. } => own(ListenerLimits::PUBLIC),
+            ListenerRole::Ingress { security: IngressSecurity::Gateway { shared, port, .. }, .. } => {
                 Some(shared.connections.for_gateway(port.gateway.as_ref()))
             }
-            Role::Ingress { .. } => own(Limits::for_ingress(plane.client_limits())),
+            ListenerRole::Ingress { .. } => own(ListenerLimits::for_ingress(plane.client_limits())),
             _ => None,
         };
         if let Some(limit) = limit {
-            accepting = accepting.with_gate(limit);
+            accepting = accepting.with_connection_limit(limit);
         }
-        let workload = if let Role::Inbound(workload) = &role { Some(workload.address) } else { None };
+        let workload = if let ListenerRole::Inbound(workload) = &role { Some(workload.address) } else { None };
         let listener = Arc::new(Listener::new(&plane, role, trusted_proxies, port));
         let handle = |accepted| {
             let is_ready = ready.as_ref().is_none_or(|ready| *ready.borrow());

@@ -19,7 +19,7 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 
 use crate::observe::pairs::{PAIRS_OF_GATEWAY, PAIRS_OF_SIDECAR, Pairs};
-use crate::observe::telemetry::Telemetry;
+use crate::observe::telemetry::TelemetrySinks;
 use crate::plugins::Plugins;
 
 /// Upper bounds of the latency histogram, in seconds. They range from loopback to a slow WAN and a slow application.
@@ -126,12 +126,12 @@ pub struct DirectionLabels {
 #[derive(Clone, Debug, PartialEq, Eq, Hash, EncodeLabelSet)]
 pub struct ReasonLabels {
     /// The cause.
-    pub reason: Reason,
+    pub reason: FailureReason,
 }
 
 /// Why a connection or handshake failed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub enum Reason {
+pub enum FailureReason {
     /// A timeout expired.
     Timeout,
     /// The TLS handshake failed: wrong protocol or certificate.
@@ -156,7 +156,7 @@ pub enum Reason {
     Policy,
 }
 
-impl Reason {
+impl FailureReason {
     /// Handshake failures.
     const OF_HANDSHAKES: [Self; 8] = [
         Self::Timeout,
@@ -172,7 +172,7 @@ impl Reason {
     const OF_REFUSALS: [Self; 5] = [Self::Displaced, Self::Total, Self::Source, Self::Unlisted, Self::Policy];
 }
 
-impl EncodeLabelValue for Reason {
+impl EncodeLabelValue for FailureReason {
     fn encode(&self, encoder: &mut LabelValueEncoder<'_>) -> fmt::Result {
         let text = match self {
             Self::Timeout => "timeout",
@@ -219,7 +219,7 @@ pub struct Metrics {
     /// Bytes passed through without terminating TLS.
     pub passthrough: Counter,
     /// Access log and spans.
-    pub telemetry: Telemetry,
+    pub telemetry: TelemetrySinks,
     /// The plug-ins, with their own metrics.
     pub plugins: Plugins,
     /// Requests and connections for each pair of workloads.
@@ -247,7 +247,7 @@ impl Metrics {
         let constructor: fn() -> Histogram = || Histogram::new(LATENCY_BOUNDS);
         let latency = Family::new_with_constructor(constructor);
         let (lines_dropped, spans_dropped) = (Counter::default(), Counter::default());
-        let telemetry = Telemetry::new(lines_dropped.clone(), spans_dropped.clone());
+        let telemetry = TelemetrySinks::new(lines_dropped.clone(), spans_dropped.clone());
         let metrics = Self {
             requests: Family::default(),
             latency,
@@ -297,10 +297,10 @@ impl Metrics {
 
     /// Creates the series at 0, because an alert would miss the rise of a counter that first appears with an event.
     fn begin(&self) {
-        for reason in Reason::OF_HANDSHAKES {
+        for reason in FailureReason::OF_HANDSHAKES {
             drop(self.handshakes_failed.get_or_create(&ReasonLabels { reason }));
         }
-        for reason in Reason::OF_REFUSALS {
+        for reason in FailureReason::OF_REFUSALS {
             drop(self.refused.get_or_create(&ReasonLabels { reason }));
         }
         self.begin_service(String::new());
@@ -321,12 +321,12 @@ impl Metrics {
     }
 
     /// Counts a failed handshake.
-    pub fn handshake_failed(&self, reason: Reason) {
+    pub fn handshake_failed(&self, reason: FailureReason) {
         self.handshakes_failed.get_or_create(&ReasonLabels { reason }).inc();
     }
 
     /// Counts a connection that a limit has refused.
-    pub fn refuse(&self, reason: Reason) {
+    pub fn refuse(&self, reason: FailureReason) {
         self.refused.get_or_create(&ReasonLabels { reason }).inc();
     }
 }

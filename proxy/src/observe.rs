@@ -20,9 +20,9 @@ use examples::Examples;
 use http::HeaderValue;
 use isthmus_identity::tls::LiveIdentity;
 use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
-use pairs::{Called, End, Pair, PairKey, Pairs, Protocol, Reporter};
+use pairs::{CallProtocol, CalledDestination, Pair, PairEnd, PairKey, Pairs, ReporterSide};
 use peer::WorkloadNames;
-use telemetry::Telemetry;
+use telemetry::TelemetrySinks;
 
 /// The name of this machine or pod.
 pub(crate) static HOSTNAME: LazyLock<String> =
@@ -35,13 +35,13 @@ pub(crate) struct Observer {
     own: OnceLock<Own>,
     identity: LiveIdentity,
     pairs: Arc<Pairs>,
-    telemetry: Telemetry,
+    telemetry: TelemetrySinks,
     pub(crate) examples: Examples,
 }
 
 /// This data plane as an end of calls.
 struct Own {
-    end: End,
+    end: PairEnd,
     /// The value of `x-isthmus-peer`.
     peer_header: Option<HeaderValue>,
 }
@@ -51,12 +51,12 @@ impl Observer {
         names: Option<WorkloadNames>,
         identity: LiveIdentity,
         pairs: Arc<Pairs>,
-        telemetry: Telemetry,
+        telemetry: TelemetrySinks,
     ) -> Self {
         Self { names, own: OnceLock::new(), identity, pairs, telemetry, examples: Examples::default() }
     }
 
-    pub(crate) fn telemetry(&self) -> &Telemetry {
+    pub(crate) fn telemetry(&self) -> &TelemetrySinks {
         &self.telemetry
     }
 
@@ -71,7 +71,7 @@ impl Observer {
             let id = self.identity.id()?;
             let names = self.names.clone().or_else(|| WorkloadNames::of(&id));
             let peer_header = names.as_ref().map(WorkloadNames::to_header);
-            let _ = self.own.set(Own { end: End::of(id, names), peer_header });
+            let _ = self.own.set(Own { end: PairEnd::of(id, names), peer_header });
         }
         self.own.get()
     }
@@ -81,39 +81,50 @@ impl Observer {
         self.own().and_then(|own| own.peer_header.clone())
     }
 
-    fn own_end(&self) -> End {
+    fn own_end(&self) -> PairEnd {
         self.own().map(|own| own.end.clone()).unwrap_or_default()
     }
 
     /// The pair of a call that this data plane makes to `destination`.
-    pub(crate) fn outgoing(&self, protocol: Protocol, service: Called, destination: End) -> Arc<Pair> {
+    pub(crate) fn outgoing(
+        &self,
+        protocol: CallProtocol,
+        service: CalledDestination,
+        destination: PairEnd,
+    ) -> Arc<Pair> {
         let source = self.own_end();
-        self.pairs.get(PairKey { reporter: Reporter::Source, protocol, source, destination, service })
+        self.pairs.get(PairKey { reporter: ReporterSide::Source, protocol, source, destination, service })
     }
 
     /// The pair of a call from `source` to this data plane. `stands_in` is true at a gateway that receives the call for
     /// an instance without a sidecar.
-    pub(crate) fn incoming(&self, protocol: Protocol, service: Called, source: End, stands_in: bool) -> Arc<Pair> {
+    pub(crate) fn incoming(
+        &self,
+        protocol: CallProtocol,
+        service: CalledDestination,
+        source: PairEnd,
+        stands_in: bool,
+    ) -> Arc<Pair> {
         let mut destination = self.own_end();
         if stands_in {
             destination.names = None;
         }
-        self.pairs.get(PairKey { reporter: Reporter::Destination, protocol, source, destination, service })
+        self.pairs.get(PairKey { reporter: ReporterSide::Destination, protocol, source, destination, service })
     }
 
     /// An instance of the own cluster without a sidecar: only its cluster is known.
-    pub(crate) fn local_instance(&self) -> End {
-        End { cluster: self.identity.id().map(|id| id.trust_domain.cluster), ..End::default() }
+    pub(crate) fn local_instance(&self) -> PairEnd {
+        PairEnd { cluster: self.identity.id().map(|id| id.trust_domain.cluster), ..PairEnd::default() }
     }
 
     /// An instance with a sidecar of Istio, which is in the own cluster.
-    pub(crate) fn istio_instance(&self, workload: &WorkloadName) -> End {
+    pub(crate) fn istio_instance(&self, workload: &WorkloadName) -> PairEnd {
         let id = self.identity.id().map(|own| SpiffeId::workload(own.trust_domain, workload.clone()));
-        id.map(|id| End::of(id, None)).unwrap_or_default()
+        id.map(|id| PairEnd::of(id, None)).unwrap_or_default()
     }
 }
 
-impl End {
+impl PairEnd {
     fn of(id: SpiffeId, names: Option<WorkloadNames>) -> Self {
         Self { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names }
     }

@@ -13,15 +13,15 @@ pub(crate) struct OnWake<F> {
     future: Pin<Box<F>>,
     /// A copy of the signal's waker, for comparison without the lock.
     task: Waker,
-    signal: Arc<Signal>,
+    signal: Arc<WakeSignal>,
 }
 
-struct Signal {
+struct WakeSignal {
     is_woken: AtomicBool,
     task: Mutex<Waker>,
 }
 
-impl Wake for Signal {
+impl Wake for WakeSignal {
     fn wake(self: Arc<Self>) {
         // Set before the waker is read, so that a task that replaces the waker meanwhile sees the flag.
         self.is_woken.store(true, Ordering::Release);
@@ -33,7 +33,7 @@ impl Wake for Signal {
 impl<F: Future> OnWake<F> {
     pub(crate) fn new(future: F) -> Self {
         let task = Waker::noop().clone();
-        let signal = Signal { is_woken: AtomicBool::new(true), task: Mutex::new(task.clone()) };
+        let signal = WakeSignal { is_woken: AtomicBool::new(true), task: Mutex::new(task.clone()) };
         Self { future: Box::pin(future), task, signal: Arc::new(signal) }
     }
 }

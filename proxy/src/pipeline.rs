@@ -41,33 +41,33 @@ pub(crate) mod tunnel;
 use std::sync::Arc;
 
 use authorize::LocalEndpoints;
-use context::{Connection, Error, Exchange, Record, Scope, is_grpc};
-use ext_authz::{Verdict, finish_authorization};
-use filter::Called;
-use forward::Servers;
+use context::{Connection, ConnectionScope, Error, Exchange, RequestRecord, is_grpc};
+use ext_authz::{ExtAuthzDecision, finish_authorization};
+use filter::OriginalUrl;
+use forward::ForwardTarget;
 use http::{Request, Response};
 use isthmus_model::rules::http::Scheme;
-use isthmus_model::rules::plugin::Phase;
+use isthmus_model::rules::plugin::PluginPhase;
 use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::AppProtocol;
 use observe::Underway;
-use resolve::Destination;
+use resolve::RequestDestination;
 use route::{CalledPort, MatchedHead};
-use rule::{apply, apply_rule};
+use rule::{apply_rule, evaluate_match};
 
 use crate::http::idle::IdleTimer;
 use crate::http::server::Answering;
 use crate::http::upgrade::is_accepted;
-use crate::http::{Body, Received};
-use crate::net::copy::Until;
+use crate::http::{Body, RequestBody};
+use crate::net::copy::CloseConditions;
 
 /// Answers one request.
 ///
 /// The stages borrow the exchange instead of moving it, because memory for the whole future is allocated and copied for
 /// each request. Futures are boxed on rare paths, and where one would grow beyond 1 KiB, the size that allocators
 /// cache.
-pub(crate) fn run(connection: Arc<Connection>, mut request: Request<Received>) -> Answering {
-    let record = Record::new(connection.clone(), &mut request);
+pub(crate) fn run(connection: Arc<Connection>, mut request: Request<RequestBody>) -> Answering {
+    let record = RequestRecord::new(connection.clone(), &mut request);
     let mut underway = Underway { exchange: Exchange::new(request), record };
     let read = read::read(&connection, &mut underway.exchange, &mut underway.record);
     Box::pin(async move {
@@ -79,7 +79,7 @@ pub(crate) fn run(connection: Arc<Connection>, mut request: Request<Received>) -
         let Underway { exchange, record } = &mut underway;
         exchange.start_span(&connection);
         if let Some(idle) = &idle {
-            exchange.request.body_mut().watch(idle);
+            exchange.request.body_mut().set_idle_timer(idle);
         }
         let mut serving = Box::pin(run_stages(&connection, exchange, record));
         let served = match &idle {
@@ -103,12 +103,18 @@ pub(crate) fn run(connection: Arc<Connection>, mut request: Request<Received>) -
 async fn run_stages(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     let served = match &connection.scope {
-        Scope::Authority | Scope::Redirected(_) | Scope::Port(..) => serve_outbound(connection, exchange, record).await,
-        Scope::Routes(ingress) => Box::pin(ingress::serve_ingress(connection, ingress, exchange, record)).await,
-        Scope::Session(..) | Scope::Application(_) => serve_inbound(connection, exchange, record).await,
+        ConnectionScope::Authority | ConnectionScope::Redirected(_) | ConnectionScope::Port(..) => {
+            serve_outbound(connection, exchange, record).await
+        }
+        ConnectionScope::Routes(ingress) => {
+            Box::pin(ingress::serve_ingress(connection, ingress, exchange, record)).await
+        }
+        ConnectionScope::Session(..) | ConnectionScope::Application(_) => {
+            serve_inbound(connection, exchange, record).await
+        }
     };
     let mut response = match exchange.extensions.take() {
         Some(extensions) => Box::pin(extensions.process_response(exchange, served)).await?,
@@ -118,7 +124,7 @@ async fn run_stages(
     if let Some(upgrade) = exchange.upgrade.take() {
         record.is_upgraded = is_accepted(&response);
         let held = (connection.permit.clone(), permit.clone());
-        let until = Until { idle: connection.listener.bytes_idle_max(), cut: record.departure() };
+        let until = CloseConditions { idle: connection.listener.tcp_idle_timeout(), abort: record.departure() };
         response = upgrade.answer(response, &connection.life, until, held);
     }
     Ok(match permit {
@@ -131,15 +137,15 @@ async fn run_stages(
 async fn serve_outbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     connection.plane.count_call();
     let destination = resolve::resolve(connection, exchange).await?;
     extend::begin_for_workload(connection, exchange, || destination.port());
-    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Last).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, PluginPhase::Last).await? {
         return Ok(reply);
     }
-    let Destination::Service(called) = &destination else {
+    let RequestDestination::Service(called) = &destination else {
         return Box::pin(egress::serve_egress(connection, &destination, exchange, record)).await;
     };
     record.set_service(&called.service.name, called.port.port);
@@ -157,8 +163,8 @@ async fn serve_outbound(
         // An HTTP/1.0 request may have no `Host`.
         let written = || exchange.authority(Scheme::Http).map(|authority| authority.host);
         let host = || written().unwrap_or_else(|_| called.service.name.host());
-        let called = Called { scheme: Scheme::Http, host: &host, port };
-        apply(connection, routes.match_request(&head), &exchange.request, &head, &called)?
+        let called = OriginalUrl { scheme: Scheme::Http, host: &host, port };
+        evaluate_match(connection, routes.match_request(&head), &exchange.request, &head, &called)?
     };
     // If the called port is declared as HTTP/1, ignore the client's version: it says nothing about the protocol of the
     // rule's backend.
@@ -171,18 +177,18 @@ async fn serve_outbound(
 async fn serve_inbound(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     record.is_dry_run = dry_run::detect_dry_run(&connection.scope, &mut exchange.request)?;
     if !record.is_dry_run {
         let port = authorize::application_port(connection, &exchange.request);
         extend::begin_for_workload(connection, exchange, port);
     }
-    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Authentication).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, PluginPhase::Authentication).await? {
         return Ok(reply);
     }
     authorize::check_tokens(connection, exchange)?;
-    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Authorization).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, PluginPhase::Authorization).await? {
         return Ok(reply);
     }
     let endpoints = authorize_landing(connection, exchange, record)?;
@@ -190,32 +196,32 @@ async fn serve_inbound(
         return Box::pin(dry_run::answer_dry_run(&connection.plane, &endpoints)).await;
     }
     let LocalEndpoints { addresses, protocol, tls, pooling, istio, permitted } = endpoints;
-    let servers = Servers { addresses: &addresses, protocol, tls: tls.as_ref(), pooling, istio: Some(&istio) };
+    let servers = ForwardTarget { addresses: &addresses, protocol, tls: tls.as_ref(), pooling, istio: Some(&istio) };
     if exchange.is_connect {
         let istio = |address| servers.istio_pool(&connection.plane, address);
         let tcp = TcpSettings { keepalive: pooling.keepalive, idle_timeout: None };
-        let server = tunnel::Server { addresses: &addresses, protocol, tls: &istio, tcp };
+        let server = tunnel::TunnelTarget { addresses: &addresses, protocol, tls: &istio, tcp };
         return Box::pin(tunnel::connect_to_address(connection, server, exchange, record.workload_pair())).await;
     }
     record.set_application(addresses[0]);
     exchange.write_caller_headers(connection);
     let mut added = match finish_authorization(connection, permitted, exchange).await? {
-        Verdict::Admitted(added) => added,
-        Verdict::Refused(response) => return Ok(record.record_denial(*response)),
+        ExtAuthzDecision::Admitted(added) => added,
+        ExtAuthzDecision::Refused(response) => return Ok(record.record_denial(*response)),
     };
-    if let Some(reply) = extend::run_plugins(connection, exchange, Phase::Last).await? {
+    if let Some(reply) = extend::run_plugins(connection, exchange, PluginPhase::Last).await? {
         return Ok(reply);
     }
-    if exchange.extensions.as_mut().is_some_and(|extensions| extensions.has_other_target) {
+    if exchange.extensions.as_mut().is_some_and(|extensions| extensions.is_target_changed) {
         // A plug-in changed the target, so authorize again: the application must get exactly the authorized request.
         let permitted = authorize_landing(connection, exchange, record)?.permitted;
         match finish_authorization(connection, permitted, exchange).await? {
-            Verdict::Admitted(headers) => added = headers,
-            Verdict::Refused(response) => return Ok(record.record_denial(*response)),
+            ExtAuthzDecision::Admitted(headers) => added = headers,
+            ExtAuthzDecision::Refused(response) => return Ok(record.record_denial(*response)),
         }
     }
     let host = || match &connection.scope {
-        Scope::Session(session, _) => session.host.clone(),
+        ConnectionScope::Session(session, _) => session.host.clone(),
         _ => addresses[0].to_string(),
     };
     let mut response = Box::pin(forward::to_application(connection, &servers, exchange, &host)).await?;
@@ -227,22 +233,23 @@ async fn serve_inbound(
 fn authorize_landing(
     connection: &Connection,
     exchange: &Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<LocalEndpoints, Error> {
     match &connection.scope {
-        Scope::Session(session, site) => {
+        ConnectionScope::Session(session, site) => {
             record.set_service(&session.service, 0);
             record.other.cluster = Some(session.peer.id().trust_domain.cluster.clone());
             authorize::of_session(connection, session, *site, exchange)
         }
-        Scope::Application(target) => {
+        ConnectionScope::Application(target) => {
             target.services.first().inspect(|service| record.set_service(service, 0));
             let endpoints = target.authorize(connection, Some(exchange))?;
             connection.note_plaintext();
             Ok(endpoints)
         }
-        Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {
-            Err(Error::unavailable("no application"))
-        }
+        ConnectionScope::Authority
+        | ConnectionScope::Redirected(_)
+        | ConnectionScope::Port(..)
+        | ConnectionScope::Routes(_) => Err(Error::unavailable("no application")),
     }
 }

@@ -25,7 +25,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::view::View;
 use isthmus_runtime::fair_queue::FairQueue;
 use isthmus_wire::plugin::Call;
-use link::Link;
+use link::PluginLink;
 use metrics::PluginMetrics;
 use parking_lot::Mutex;
 use tokio::sync::watch;
@@ -70,7 +70,7 @@ pub trait Modules: Send + Sync + 'static {
 
 /// Makes an outgoing call for a plug-in, and sends the response over the link. The number identifies the calling
 /// stream.
-pub(crate) type MakeCall = Arc<dyn Fn(Arc<Link>, u32, Call) + Send + Sync>;
+pub(crate) type MakeCall = Arc<dyn Fn(Arc<PluginLink>, u32, Call) + Send + Sync>;
 
 /// Starts the processes of plug-ins.
 #[derive(Clone)]
@@ -87,9 +87,9 @@ pub(crate) struct Launcher {
 pub struct Plugins(Arc<PluginTable>);
 
 struct PluginTable {
-    is_any: AtomicBool,
+    has_plugins: AtomicBool,
     /// The plug-ins, in the order in which requests pass them.
-    running: Mutex<Arc<[Arc<Running>]>>,
+    running: Mutex<Arc<[Arc<PluginProcess>]>>,
     /// The status of each plug-in in the view, for the operator.
     states: watch::Sender<BTreeMap<NamespacedName, PluginState>>,
     metrics: PluginMetrics,
@@ -99,9 +99,9 @@ struct PluginTable {
 
 impl Default for PluginTable {
     fn default() -> Self {
-        let (is_any, running, states, metrics) = Default::default();
+        let (has_plugins, running, states, metrics) = Default::default();
         Self {
-            is_any,
+            has_plugins,
             running,
             states,
             metrics,
@@ -125,53 +125,53 @@ pub struct PluginState {
 }
 
 /// A plug-in with its process.
-pub(crate) struct Running {
+pub(crate) struct PluginProcess {
     pub(crate) name: NamespacedName,
     pub(crate) plugin: Arc<Plugin>,
     /// How many plug-ins the data plane had when this one began.
-    count: usize,
-    state: watch::Receiver<State>,
+    plugin_count: usize,
+    state: watch::Receiver<ProcessState>,
 }
 
 /// The state of a plug-in's process.
 #[derive(Clone)]
-enum State {
+enum ProcessState {
     Starting,
     Ready {
-        link: Arc<Link>,
+        link: Arc<PluginLink>,
         lacks_landlock: bool,
     },
     /// The process failed, and is restarted after a pause.
     Failed(String),
 }
 
-impl Running {
+impl PluginProcess {
     /// Returns the link to the process, waiting up to [`READY_WITHIN`] while it starts. `None` if it is not ready.
-    pub(crate) async fn link(&self) -> Option<Arc<Link>> {
+    pub(crate) async fn link(&self) -> Option<Arc<PluginLink>> {
         let mut state = self.state.clone();
-        let settled = timeout(READY_WITHIN, state.wait_for(|state| !matches!(state, State::Starting))).await;
+        let settled = timeout(READY_WITHIN, state.wait_for(|state| !matches!(state, ProcessState::Starting))).await;
         match settled.ok()?.ok()?.clone() {
-            State::Ready { link, .. } => Some(link),
-            State::Starting | State::Failed(_) => None,
+            ProcessState::Ready { link, .. } => Some(link),
+            ProcessState::Starting | ProcessState::Failed(_) => None,
         }
     }
 
-    fn state(&self) -> State {
+    fn state(&self) -> ProcessState {
         self.state.borrow().clone()
     }
 }
 
 /// A plug-in with a supervised process, which ends once this is dropped and its last request is over.
 struct Supervised {
-    running: Arc<Running>,
+    running: Arc<PluginProcess>,
     _wanted: DropGuard,
 }
 
 impl Supervised {
-    /// Starts one of the data plane's `count` plug-ins.
-    fn start(launcher: &Launcher, name: &NamespacedName, plugin: &Arc<Plugin>, count: usize) -> Self {
-        let (publish, state) = watch::channel(State::Starting);
-        let running = Arc::new(Running { name: name.clone(), plugin: plugin.clone(), count, state });
+    /// Starts one of the data plane's `plugin_count` plug-ins.
+    fn start(launcher: &Launcher, name: &NamespacedName, plugin: &Arc<Plugin>, plugin_count: usize) -> Self {
+        let (publish, state) = watch::channel(ProcessState::Starting);
+        let running = Arc::new(PluginProcess { name: name.clone(), plugin: plugin.clone(), plugin_count, state });
         let retired = CancellationToken::new();
         tokio::spawn(process::keep(launcher.clone(), running.clone(), publish, retired.clone()));
         Self { running, _wanted: retired.drop_guard() }
@@ -179,7 +179,7 @@ impl Supervised {
 }
 
 /// A plug-in's serving version, and the version that will replace it.
-struct Versions {
+struct PluginVersions {
     /// `None` for a new plug-in: requests bypass it until it is ready or has failed.
     present: Option<Supervised>,
     next: Option<Supervised>,
@@ -187,8 +187,8 @@ struct Versions {
 
 impl Plugins {
     /// Returns the current plug-ins. Nearly free if there are none.
-    pub(crate) fn current(&self) -> Option<Arc<[Arc<Running>]>> {
-        self.0.is_any.load(Ordering::Relaxed).then(|| self.0.running.lock().clone())
+    pub(crate) fn current(&self) -> Option<Arc<[Arc<PluginProcess>]>> {
+        self.0.has_plugins.load(Ordering::Relaxed).then(|| self.0.running.lock().clone())
     }
 
     pub(crate) fn metrics(&self) -> &PluginMetrics {
@@ -209,8 +209,8 @@ impl Plugins {
         self.0.states.subscribe()
     }
 
-    fn publish(&self, kept: &BTreeMap<NamespacedName, Versions>) {
-        let mut running: Vec<Arc<Running>> =
+    fn publish(&self, kept: &BTreeMap<NamespacedName, PluginVersions>) {
+        let mut running: Vec<Arc<PluginProcess>> =
             kept.values().filter_map(|versions| Some(versions.present.as_ref()?.running.clone())).collect();
         running.sort_by(|one, other| one.plugin.rank(&one.name).cmp(&other.plugin.rank(&other.name)));
         let states = kept.iter().map(|(name, versions)| (name.clone(), versions.state())).collect();
@@ -220,7 +220,7 @@ impl Plugins {
             is_new
         });
         *self.0.running.lock() = running.into();
-        self.0.is_any.store(!kept.is_empty(), Ordering::Relaxed);
+        self.0.has_plugins.store(!kept.is_empty(), Ordering::Relaxed);
     }
 }
 
@@ -230,22 +230,23 @@ impl fmt::Debug for Plugins {
     }
 }
 
-impl Versions {
+impl PluginVersions {
     /// Returns the newest version.
-    fn latest(&self) -> &Running {
+    fn latest(&self) -> &PluginProcess {
         &self.next.as_ref().or(self.present.as_ref()).expect("there is one").running
     }
 
     fn state(&self) -> PluginState {
         let problem = match self.latest().state() {
-            State::Failed(problem) => Some(problem),
-            State::Starting | State::Ready { .. } => None,
+            ProcessState::Failed(problem) => Some(problem),
+            ProcessState::Starting | ProcessState::Ready { .. } => None,
         };
-        let ready = self.present.as_ref().filter(|present| matches!(present.running.state(), State::Ready { .. }));
+        let ready =
+            self.present.as_ref().filter(|present| matches!(present.running.state(), ProcessState::Ready { .. }));
         let digest = ready.and_then(|ready| ready.running.plugin.module.digest);
         let url = self.present.as_ref().map_or(self.latest(), |present| &present.running).plugin.module.url.clone();
-        let lacks_landlock =
-            ready.is_some_and(|ready| matches!(ready.running.state(), State::Ready { lacks_landlock: true, .. }));
+        let lacks_landlock = ready
+            .is_some_and(|ready| matches!(ready.running.state(), ProcessState::Ready { lacks_landlock: true, .. }));
         PluginState { url, digest, problem, lacks_landlock }
     }
 
@@ -253,9 +254,9 @@ impl Versions {
     fn turn(&mut self) {
         let is_new = self.present.is_none();
         let takes_over = |next: &mut Supervised| match next.running.state() {
-            State::Ready { .. } => true,
-            State::Failed(_) => is_new,
-            State::Starting => false,
+            ProcessState::Ready { .. } => true,
+            ProcessState::Failed(_) => is_new,
+            ProcessState::Starting => false,
         };
         if let Some(next) = self.next.take_if(takes_over) {
             self.present = Some(next);
@@ -291,7 +292,7 @@ impl Launcher {
         mut view: watch::Receiver<Arc<View>>,
         wanted: impl Fn(&View) -> Vec<(NamespacedName, Arc<Plugin>)>,
     ) {
-        let mut kept: BTreeMap<NamespacedName, Versions> = BTreeMap::new();
+        let mut kept: BTreeMap<NamespacedName, PluginVersions> = BTreeMap::new();
         // Requests wait for the plug-ins of the first view from a gateway. They bypass a plug-in that is added later
         // while it starts, as earlier requests may have passed without it.
         let mut is_known = false;
@@ -310,7 +311,7 @@ impl Launcher {
                     let start = || Supervised::start(self, name, plugin, wanted.len());
                     let Some(versions) = kept.get_mut(name) else {
                         let (present, next) = if is_known { (None, Some(start())) } else { (Some(start()), None) };
-                        kept.insert(name.clone(), Versions { present, next });
+                        kept.insert(name.clone(), PluginVersions { present, next });
                         continue;
                     };
                     if versions.latest().plugin != *plugin {
@@ -321,9 +322,9 @@ impl Launcher {
             }
             is_known |= !current.roots.is_empty();
             // Subscribe before reading the states, so that no change is missed.
-            let mut changes: Vec<_> = kept.values().map(Versions::changed).collect();
+            let mut changes: Vec<_> = kept.values().map(PluginVersions::changed).collect();
             if self.plugins.current().is_some() || !kept.is_empty() {
-                kept.values_mut().for_each(Versions::turn);
+                kept.values_mut().for_each(PluginVersions::turn);
                 self.plugins.publish(&kept);
             }
             let any_change = std::future::poll_fn(|cx| {

@@ -29,11 +29,11 @@ fn identity(limit: &RateLimit) -> (&str, u32, Duration) {
 #[derive(Debug, Default)]
 pub(crate) struct RateLimiter {
     keys: RandomState,
-    counts: Mutex<Counts>,
+    counts: Mutex<RateCounters>,
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct RateCounters {
     /// The counters, by the namespace of their limit and then by key.
     periods: HashMap<String, HashMap<u64, Period>>,
     swept: Option<Instant>,
@@ -69,7 +69,7 @@ impl RateLimiter {
     }
 }
 
-impl Counts {
+impl RateCounters {
     /// Counts a request. `shared` returns a limit's fallback key, which is used when the table has no room for a new
     /// one.
     fn take(

@@ -16,13 +16,13 @@ use std::time::Duration;
 
 use clap::Parser;
 use ipnet::IpNet;
-use isthmus_settings::sidecar::{Listeners, network};
+use isthmus_settings::sidecar::{SidecarListeners, parse_network};
 
 /// The tables of a sidecar and of a gateway, which can share a machine.
 const TABLE: &str = "inet isthmus";
 const GATEWAY_TABLE: &str = "inet isthmus_gateway";
 /// The interval at which `--hold` reads the sidecar's configuration.
-const REREAD_EVERY: Duration = Duration::from_millis(500);
+const CONFIG_POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// The connections to redirect.
 #[derive(Clone, Debug, PartialEq, Eq, Parser)]
@@ -32,7 +32,7 @@ pub struct RedirectArgs {
     #[arg(long, conflicts_with = "port")]
     pub all: bool,
     /// Redirect outgoing connections to these networks only: the cluster's vip_range
-    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = network)]
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = parse_network)]
     pub to: Vec<IpNet>,
     /// Redirect incoming connections to these ports: the application's
     #[arg(long, value_name = "PORT", value_delimiter = ',')]
@@ -41,7 +41,7 @@ pub struct RedirectArgs {
     #[arg(long, value_name = "UID", value_delimiter = ',', default_value = "1337", value_parser = user)]
     pub uid: Vec<String>,
     /// With --all: leave out outgoing connections to these networks
-    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = network)]
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = parse_network)]
     pub skip_to: Vec<IpNet>,
     /// With --all: leave out outgoing connections to these ports, or ranges such as 4000-4010
     #[arg(long, value_name = "PORT", value_delimiter = ',', value_parser = ports)]
@@ -109,38 +109,43 @@ fn ports(text: &str) -> Result<RangeInclusive<u16>, &'static str> {
 pub fn run(args: &RedirectArgs) -> anyhow::Result<()> {
     let table = if args.gateway_port.is_some() { GATEWAY_TABLE } else { TABLE };
     if args.undo {
-        return nft::run(&nft::deletion(table));
+        return nft::run(&nft::delete_script(table));
     }
-    let chains = Chains::new(args)?;
+    let chains = NftChains::new(args)?;
     if args.dry_run {
-        return Ok(io::stdout().write_all(nft::replacement(table, &chains.all()).as_bytes())?);
+        return Ok(io::stdout().write_all(nft::replace_script(table, &chains.all()).as_bytes())?);
     }
-    if args.hold { hold(args, table, chains) } else { chains.install(|text| nft::run(&nft::replacement(table, text))) }
+    if args.hold {
+        hold_table(args, table, chains)
+    } else {
+        chains.install(|text| nft::run(&nft::replace_script(table, text)))
+    }
 }
 
 /// The contents of a table.
 #[derive(PartialEq)]
-struct Chains {
+struct NftChains {
     redirection: String,
     /// The source NAT chain. It is kept separate because it needs its own kernel module, and the redirection works
     /// without it.
-    sources: String,
+    source_nat: String,
 }
 
-impl Chains {
+impl NftChains {
     fn new(args: &RedirectArgs) -> anyhow::Result<Self> {
         let is_empty = !args.all && args.to.is_empty() && args.port.is_empty();
         anyhow::ensure!(!is_empty, "nothing to redirect: give --to and --port, or --all in a pod");
         if let Some(port) = args.gateway_port {
-            return Ok(Self { redirection: rules::of_gateway(&args.to, port), sources: String::new() });
+            return Ok(Self { redirection: rules::gateway_chains(&args.to, port), source_nat: String::new() });
         }
-        let sidecar = args.config.as_deref().map(Listeners::load).transpose()?;
-        let redirection = if args.all { rules::of_pod(args) } else { rules::of_machine(args, sidecar.as_ref()) };
-        Ok(Self { redirection, sources: rules::of_sources(&args.uid) })
+        let sidecar = args.config.as_deref().map(SidecarListeners::load).transpose()?;
+        let redirection =
+            if args.all { rules::pod_chains(args) } else { rules::machine_chains(args, sidecar.as_ref()) };
+        Ok(Self { redirection, source_nat: rules::source_nat_chain(&args.uid) })
     }
 
     fn all(&self) -> String {
-        format!("{}{}", self.redirection, self.sources)
+        format!("{}{}", self.redirection, self.source_nat)
     }
 
     fn install(&self, mut replace: impl FnMut(&str) -> anyhow::Result<()>) -> anyhow::Result<()> {
@@ -152,18 +157,18 @@ impl Chains {
 
 /// Owns the nftables table until the process ends, and updates it when the sidecar's configuration changes. Restarting
 /// instead would briefly leave the application's ports unprotected.
-fn hold(args: &RedirectArgs, table: &str, mut chains: Chains) -> anyhow::Result<()> {
-    let mut owner = nft::Owner::start()?;
+fn hold_table(args: &RedirectArgs, table: &str, mut chains: NftChains) -> anyhow::Result<()> {
+    let mut owner = nft::NftProcess::start()?;
     chains.install(|text| owner.replace(table, text))?;
     // systemd starts the sidecar or gateway after this message (sd_notify(3)).
     if let Some(socket) = std::env::var_os("NOTIFY_SOCKET") {
         UnixDatagram::unbound()?.send_to(b"READY=1", socket)?;
     }
     loop {
-        std::thread::sleep(REREAD_EVERY);
-        owner.check()?;
+        std::thread::sleep(CONFIG_POLL_INTERVAL);
+        owner.ensure_running()?;
         // Skip an invalid configuration file: the sidecar reports the error.
-        let Some(changed) = Chains::new(args).ok().filter(|next| *next != chains) else { continue };
+        let Some(changed) = NftChains::new(args).ok().filter(|next| *next != chains) else { continue };
         if let Err(error) = changed.install(|text| owner.replace(table, text)) {
             writeln!(io::stderr(), "cannot update the nftables rules, keeping the previous ones: {error}")?;
         }

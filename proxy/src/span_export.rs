@@ -8,7 +8,7 @@ use http::header::{CONTENT_TYPE, HOST, TE};
 use http::{HeaderName, HeaderValue, Method, Request, StatusCode, Uri};
 use http_body_util::{BodyExt, Limited};
 use isthmus_model::decision::plan::Lookup;
-use isthmus_model::rules::http::Backend;
+use isthmus_model::rules::http::RouteBackend;
 use isthmus_model::rules::telemetry::Collector;
 use isthmus_model::view::Extent;
 use isthmus_wire::otlp::{ExportTraceServiceRequest, InstrumentationScope, Resource, ResourceSpans, ScopeSpans};
@@ -17,7 +17,7 @@ use tokio::time::{Instant, sleep, timeout, timeout_at};
 
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
-use crate::http::{Received, grpc};
+use crate::http::{RequestBody, grpc};
 use crate::observe::HOSTNAME;
 use crate::observe::flow::grpc_status;
 use crate::observe::trace::text_of;
@@ -37,14 +37,14 @@ const PAUSE_MAX: Duration = Duration::from_secs(30);
 const LAST_WITHIN: Duration = Duration::from_secs(2);
 
 /// Why a collector did not take spans.
-enum Refusal {
+enum SpanExportError {
     /// A temporary failure: the spans can be retried.
     Later(String),
     /// A permanent failure: the collector rejects their content.
     Never(String),
 }
 
-impl<E: ToString> From<E> for Refusal {
+impl<E: ToString> From<E> for SpanExportError {
     fn from(error: E) -> Self {
         Self::Later(error.to_string())
     }
@@ -62,11 +62,11 @@ impl DataPlane {
                 }
                 match export_batch(self, &batch).await {
                     Ok(()) => pause = PAUSE_MIN,
-                    Err(Refusal::Never(error)) => {
+                    Err(SpanExportError::Never(error)) => {
                         tracing::debug!(error, spans = batch.len(), "the collector refuses spans");
                         spans.refused(batch.len());
                     }
-                    Err(Refusal::Later(error)) => {
+                    Err(SpanExportError::Later(error)) => {
                         tracing::debug!(error, spans = batch.len(), "the collector does not take spans");
                         sleep(pause).await;
                         pause = (pause * 2).min(PAUSE_MAX);
@@ -96,7 +96,7 @@ impl DataPlane {
 }
 
 /// Sends a batch of spans to the collector. Drops them if no collector is configured.
-async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal> {
+async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), SpanExportError> {
     let settings = plane.telemetry().settings();
     let Some(tracing) = &settings.tracing else { return Ok(()) };
     let (collector, deadline) = (&tracing.collector, Instant::now() + ANSWER_WITHIN);
@@ -107,7 +107,7 @@ async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal>
     } else {
         ("/v1/traces", "application/x-protobuf", message)
     };
-    let mut head = Request::new(Received::ended());
+    let mut head = Request::new(RequestBody::ended());
     *head.method_mut() = Method::POST;
     *head.uri_mut() = Uri::from_static(path);
     let host = format!("{}:{}", collector.host, collector.port);
@@ -119,7 +119,7 @@ async fn export_batch(plane: &DataPlane, spans: &[Bytes]) -> Result<(), Refusal>
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
     }
     let answered = timeout_at(deadline, send_to_collector(plane, collector, head, body, deadline)).await;
-    answered.map_err(|_| Refusal::Later(format!("no answer within {ANSWER_WITHIN:?}")))?
+    answered.map_err(|_| SpanExportError::Later(format!("no answer within {ANSWER_WITHIN:?}")))?
 }
 
 fn encode_spans(plane: &DataPlane, spans: &[Bytes]) -> Bytes {
@@ -152,15 +152,15 @@ fn encode_spans(plane: &DataPlane, spans: &[Bytes]) -> Bytes {
 async fn send_to_collector(
     plane: &DataPlane,
     collector: &Collector,
-    head: Request<Received>,
+    head: Request<RequestBody>,
     body: Bytes,
     deadline: Instant,
-) -> Result<(), Refusal> {
+) -> Result<(), SpanExportError> {
     let Collector { host, port, is_grpc } = collector;
     let body = Replay::Whole(body, None);
     let response = match plane.find_host(host, *port).await {
         Lookup::Service(service, port) => {
-            let backend = Backend::new(service.name.clone(), port.port, 1);
+            let backend = RouteBackend::new(service.name.clone(), port.port, 1);
             let request = OwnRequest { head, body, is_http2: *is_grpc, client: None, ingress: None, deadline };
             let called = CalledPort { extent: Extent::Clusterset, port: port.port };
             Box::pin(request.send(plane, &backend, called)).await?
@@ -188,7 +188,7 @@ async fn send_to_collector(
         let reason = format!("it answered {}", head.status);
         // OTLP 1.x, "Retryable Response Codes".
         let is_later = matches!(head.status.as_u16(), 429 | 502 | 503 | 504);
-        return Err(if is_later { Refusal::Later(reason) } else { Refusal::Never(reason) });
+        return Err(if is_later { SpanExportError::Later(reason) } else { SpanExportError::Never(reason) });
     }
     match grpc_status(&head.headers).or_else(|| body.trailers().and_then(grpc_status)) {
         None | Some(0) => Ok(()),
@@ -196,7 +196,7 @@ async fn send_to_collector(
             let reason = format!("it answered with gRPC status {status}");
             // CANCELLED, DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, ABORTED, OUT_OF_RANGE, UNAVAILABLE and DATA_LOSS.
             let is_later = matches!(status, 1 | 4 | 8 | 10 | 11 | 14 | 15);
-            Err(if is_later { Refusal::Later(reason) } else { Refusal::Never(reason) })
+            Err(if is_later { SpanExportError::Later(reason) } else { SpanExportError::Never(reason) })
         }
     }
 }

@@ -13,8 +13,8 @@ use std::{fmt, io};
 
 use bytes::Bytes;
 use http::{HeaderMap, Method, Request, Response, StatusCode, header};
+use merged::ScrapePermit;
 pub(crate) use merged::Scraper;
-use merged::Turn;
 pub use merged::{ApplicationMetrics, MERGED_PATH};
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, EncodeMetric};
@@ -28,13 +28,13 @@ use tracing::debug;
 use crate::agent::AgentState;
 use crate::app_health::AppHealthChecks;
 use crate::http::server::Answering;
-use crate::http::{Body, Received, h1};
+use crate::http::{Body, RequestBody, h1};
 use crate::istiod::Istiod;
 use crate::metrics::Metrics;
 use crate::metrics::exposition::expose;
 use crate::net::accept::accept_each;
-use crate::net::limits::{ConnectionLimit, Limits};
-use crate::net::socket::{Prefixed, Stream};
+use crate::net::limits::{ConnectionLimit, ListenerLimits};
+use crate::net::socket::{BoxedStream, Prefixed};
 use crate::net::tcp::TcpStream;
 
 /// The most concurrent connections: many times what a scraper, a health checker and a person need. Above it, the oldest
@@ -75,7 +75,7 @@ impl StatusListener {
     }
 
     /// Serves the application's metrics too.
-    pub(super) fn merging(self, scraper: Option<Scraper>) -> Self {
+    pub(super) fn with_scraper(self, scraper: Option<Scraper>) -> Self {
         Self { scraper, ..self }
     }
 
@@ -86,8 +86,8 @@ impl StatusListener {
     /// Serves until `shutdown`. Reports not ready once `draining` is cancelled.
     pub(super) async fn serve(self, draining: CancellationToken, shutdown: CancellationToken) {
         let Self { mut listener, registry, metrics, state, istiod, health_checks, scraper, .. } = self;
-        let status = Arc::new(Status { registry, metrics, state, istiod, draining, health_checks, scraper });
-        let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
+        let status = Arc::new(StatusContext { registry, metrics, state, istiod, draining, health_checks, scraper });
+        let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
         accept_each(&mut listener, &shutdown, async |stream, peer| {
             let entry = gate.wait_for_permit(peer.ip()).await;
             let (connection, pending) = (connection(status.clone(), stream), entry.mark_pending());
@@ -103,14 +103,14 @@ impl StatusListener {
     }
 }
 
-async fn connection(status: Arc<Status>, stream: TcpStream) {
-    let turn = Arc::new(Turn::new());
-    let answer = |request: Request<Received>| -> Answering {
+async fn connection(status: Arc<StatusContext>, stream: TcpStream) {
+    let turn = Arc::new(ScrapePermit::new());
+    let answer = |request: Request<RequestBody>| -> Answering {
         let (status, turn) = (status.clone(), turn.clone());
         Box::pin(async move { status.answer(&request, &turn).await })
     };
     let drain = CancellationToken::new();
-    let stream: Stream = Box::new(stream);
+    let stream: BoxedStream = Box::new(stream);
     let serving = h1::server::serve(Prefixed::new(Bytes::new(), stream), &drain, answer);
     if tokio::time::timeout(CONNECTION_WITHIN, serving).await.is_err() {
         debug!("status connection took too long");
@@ -118,7 +118,7 @@ async fn connection(status: Arc<Status>, stream: TcpStream) {
 }
 
 /// The state from which requests are answered.
-struct Status {
+struct StatusContext {
     registry: Registry,
     metrics: Arc<Metrics>,
     state: watch::Receiver<AgentState>,
@@ -128,14 +128,14 @@ struct Status {
     scraper: Option<Scraper>,
 }
 
-impl Status {
-    async fn answer(&self, request: &Request<Received>, turn: &Turn) -> Response<Body> {
+impl StatusContext {
+    async fn answer(&self, request: &Request<RequestBody>, turn: &ScrapePermit) -> Response<Body> {
         let path = request.uri().path();
         match (request.method(), path) {
-            (&Method::GET | &Method::HEAD, "/metrics") => self.expose(request.headers(), |own| own),
+            (&Method::GET | &Method::HEAD, "/metrics") => self.metrics_response(request.headers(), |own| own),
             (&Method::GET, MERGED_PATH) if let Some(scraper) = &self.scraper => {
                 let scraped = Box::pin(scraper.scrape(request.headers(), turn)).await;
-                self.expose(&scraped.format(), |own| scraped.after(&own))
+                self.metrics_response(&scraped.accept_headers(), |own| scraped.append_to(&own))
             }
             (&Method::GET | &Method::HEAD, "/readyz") => match self.unready() {
                 None => response(StatusCode::OK, TEXT, "ready\n".to_owned()),
@@ -150,7 +150,7 @@ impl Status {
         }
     }
 
-    fn expose(&self, asked: &HeaderMap, complete: impl FnOnce(String) -> String) -> Response<Body> {
+    fn metrics_response(&self, asked: &HeaderMap, complete: impl FnOnce(String) -> String) -> Response<Body> {
         match expose(&self.registry, &self.metrics, asked) {
             Ok((content_type, own)) => response(StatusCode::OK, content_type, complete(own)),
             Err(error) => response(StatusCode::INTERNAL_SERVER_ERROR, TEXT, format!("{error}\n")),

@@ -3,7 +3,7 @@
 use std::process::Command;
 
 #[test]
-fn a_missing_configuration_is_named() {
+fn error_names_the_missing_config_file() {
     let mut sidecar = Command::new(env!("CARGO_BIN_EXE_isthmus-proxy"));
     let output = sidecar.args(["--config", "missing.yaml"]).output().expect("it runs");
     let error = String::from_utf8_lossy(&output.stderr);

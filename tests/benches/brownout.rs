@@ -30,45 +30,45 @@ const RATE: u32 = 40;
 /// The timeline of a scenario, in seconds: calls begin, the fault begins, measurement begins, and the scenario ends.
 const CALLS_AT: u32 = 5;
 const FAULT_AT: u32 = 20;
-const COUNTED_AT: u32 = 30;
+const MEASURE_AT: u32 = 30;
 const END_AT: u32 = 50;
-const IN_TIME: Duration = Duration::from_millis(500);
-const PATIENCE: Duration = Duration::from_secs(3);
+const GOOD_LATENCY_MAX: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// The clusters, and the milliseconds that their distance adds.
 const REGIONS: [(&str, u64); 2] = [("us-east", 0), ("us-west", 40)];
 const PORT: u16 = 8080;
 /// The number of scenarios that run concurrently. This many leave two cores mostly idle.
-const AT_ONCE: usize = 4;
+const CONCURRENT_ROWS: usize = 4;
 
 /// The instances of a region during the fault.
 #[derive(Clone, Copy)]
 struct Region {
     instances: usize,
     failing_percent: u64,
-    millis: u64,
+    latency_ms: u64,
     /// The calls that one instance works on at once.
     slots: usize,
 }
 
-const WELL: Region = Region { instances: 3, failing_percent: 0, millis: 20, slots: 1_000 };
-const BROKEN: Region = Region { failing_percent: 100, ..WELL };
-const FLAKY: Region = Region { failing_percent: 30, ..WELL };
+const HEALTHY: Region = Region { instances: 3, failing_percent: 0, latency_ms: 20, slots: 1_000 };
+const BROKEN: Region = Region { failing_percent: 100, ..HEALTHY };
+const FLAKY: Region = Region { failing_percent: 30, ..HEALTHY };
 
 /// Each fault with its targets: the minimum percentage of good calls, and the maximum percentage of calls to the far
 /// region.
 const ROWS: [(&str, [Region; 2], [usize; 2]); 8] = [
-    ("answers 503", [BROKEN, WELL], [98, 100]),
+    ("answers 503", [BROKEN, HEALTHY], [98, 100]),
     (
         "the same, with 6 near and 2 far",
-        [Region { instances: 6, ..BROKEN }, Region { instances: 2, ..WELL }],
+        [Region { instances: 6, ..BROKEN }, Region { instances: 2, ..HEALTHY }],
         [98, 100],
     ),
-    ("fails 30 %", [FLAKY, WELL], [97, 100]),
-    ("takes 1 s", [Region { millis: 1_000, ..WELL }, WELL], [95, 100]),
-    ("serves half, and queues the rest", [Region { millis: 150, slots: 1, ..WELL }, WELL], [95, 75]),
+    ("fails 30 %", [FLAKY, HEALTHY], [97, 100]),
+    ("takes 1 s", [Region { latency_ms: 1_000, ..HEALTHY }, HEALTHY], [95, 100]),
+    ("serves half, and queues the rest", [Region { latency_ms: 150, slots: 1, ..HEALTHY }, HEALTHY], [95, 75]),
     ("fails 30 %, as the far one does", [FLAKY; 2], [0, 10]),
-    ("takes 0.3 s, as the far one does", [Region { millis: 300, ..WELL }; 2], [0, 10]),
-    ("is healthy", [WELL; 2], [0, 0]),
+    ("takes 0.3 s, as the far one does", [Region { latency_ms: 300, ..HEALTHY }; 2], [0, 10]),
+    ("is healthy", [HEALTHY; 2], [0, 0]),
 ];
 
 fn main() -> ExitCode {
@@ -80,7 +80,7 @@ async fn brownout() -> io::Result<Report> {
     let demo = Demo::start(Path::new(isthmus(env!("CARGO_BIN_EXE_isthmus")))).await?;
     let proxies: Vec<Option<&Path>> = [None].into_iter().chain(programs.envoy.found().map(Some)).collect();
     println!("| the near region | Isthmus: good; far | Envoy, if `ENVOY` names it |\n| --- | ---: | ---: |");
-    for rows in ROWS.chunks(AT_ONCE) {
+    for rows in ROWS.chunks(CONCURRENT_ROWS) {
         let measuring = rows
             .iter()
             .map(|(_, regions, _)| try_join_all(proxies.iter().map(|envoy| measure(&demo, *regions, *envoy))));
@@ -118,12 +118,13 @@ async fn measure(demo: &Demo, regions: [Region; 2], envoy: Option<&Path>) -> io:
         sleep_until(due).await;
         calls.spawn(async move {
             let answer =
-                timeout(PATIENCE, http::request(proxy, "POST", &format!("http://{host}/{number}"), &host, "")).await;
-            let answer = answer.ok()?.ok().filter(|_| number >= COUNTED_AT * RATE)?;
-            Some([answer.status == 200 && due.elapsed() < IN_TIME, answer.body == REGIONS[1].0])
+                timeout(CALL_TIMEOUT, http::request(proxy, "POST", &format!("http://{host}/{number}"), &host, ""))
+                    .await;
+            let answer = answer.ok()?.ok().filter(|_| number >= MEASURE_AT * RATE)?;
+            Some([answer.status == 200 && due.elapsed() < GOOD_LATENCY_MAX, answer.body == REGIONS[1].0])
         });
     }
-    let (answers, counted) = (calls.join_all().await, ((END_AT - COUNTED_AT) * RATE) as usize);
+    let (answers, counted) = (calls.join_all().await, ((END_AT - MEASURE_AT) * RATE) as usize);
     let [good, far] = [0, 1].map(|index| 100 * answers.iter().flatten().filter(|answer| answer[index]).count());
     Ok([good / counted, far.div_ceil(counted)])
 }
@@ -148,9 +149,9 @@ impl Instance {
         while let Some(line) = lines.next_line().await? {
             let number = line.strip_suffix(" HTTP/1.1").and_then(|start| start.rsplit('/').next()?.parse::<u32>().ok());
             let Some(number) = number else { continue };
-            let region = if number < FAULT_AT * RATE { WELL } else { self.region };
+            let region = if number < FAULT_AT * RATE { HEALTHY } else { self.region };
             let _slot = self.slots.acquire().await;
-            sleep(Duration::from_millis(region.millis + distance)).await;
+            sleep(Duration::from_millis(region.latency_ms + distance)).await;
             let status = if score(number, cluster) % 100 < region.failing_percent { 503 } else { 200 };
             let response = format!("HTTP/1.1 {status} \r\ncontent-length: {}\r\n\r\n{cluster}", cluster.len());
             lines.get_mut().write_all(response.as_bytes()).await?;

@@ -38,14 +38,14 @@ const GUESTS: [u8; 4] = [1, 3, 10, 100];
 const OPEN_SITE: u8 = HUBS + 2;
 
 /// The number of guests that join concurrently.
-const AT_ONCE: usize = 4;
+const CONCURRENT_JOINS: usize = 4;
 
-const SETTLED_AFTER: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 const MEASURED_SECS: u32 = 60;
 const MONTH_SECS: u64 = 30 * 24 * 3600;
 
 /// The round trip of a long link.
-const FAR: Conditions = Conditions::millis(1_200);
+const LONG_LINK: Conditions = Conditions::millis(1_200);
 
 /// Lets the benchmark call a sidecar from the router.
 const FROM_ROUTER: &str = "outbound_sources: [10.79.0.0/16]\n";
@@ -83,10 +83,10 @@ async fn grow(mut fleet: Vec<Cluster>, wan: &RoutedWan, guests: u8) -> Vec<Clust
         first.admit(&mut second, &["--cluster", "s1"]).await;
         fleet = vec![first, second];
     }
-    for numbers in Vec::from_iter(fleet.len() as u8..HUBS + guests).chunks(AT_ONCE) {
+    for numbers in Vec::from_iter(fleet.len() as u8..HUBS + guests).chunks(CONCURRENT_JOINS) {
         let join = async |number: &u8| {
             if *number != OPEN_SITE {
-                wan.hide(*number);
+                wan.put_behind_nat(*number);
             }
             let mut guest = site(wan, *number);
             let options = ["--cluster", guest.name, "--role", "guest"];
@@ -96,12 +96,12 @@ async fn grow(mut fleet: Vec<Cluster>, wan: &RoutedWan, guests: u8) -> Vec<Clust
         let joined = join_all(numbers.iter().map(join)).await;
         fleet.extend(joined);
     }
-    until_whole(&fleet, true).await;
+    wait_until_all_up(&fleet, true).await;
     fleet
 }
 
 /// Waits until each gateway reports as many clusters up as `fleet` has and, if `has_quorum`, a registry leader.
-async fn until_whole(fleet: &[Cluster], has_quorum: bool) {
+async fn wait_until_all_up(fleet: &[Cluster], has_quorum: bool) {
     for cluster in fleet {
         wait_until(&format!("{} to know all others", cluster.name), async || {
             let status = cluster.admin("/v1/status").await.unwrap_or_default();
@@ -117,9 +117,9 @@ fn pid(cluster: &Cluster) -> u32 {
 
 /// The cost of one idle site.
 struct Cost {
-    bytes_a_month: u64,
+    bytes_per_month: u64,
     connections: usize,
-    cpu_a_second: Duration,
+    cpu_per_second: Duration,
 }
 
 async fn costs(fleet: &[Cluster], wan: &RoutedWan) -> io::Result<Vec<Cost>> {
@@ -131,13 +131,13 @@ async fn costs(fleet: &[Cluster], wan: &RoutedWan) -> io::Result<Vec<Cost>> {
     };
     // Wait for the newest guests' exports to reach all gateways. The wait grows with the fleet, which shares one
     // machine.
-    sleep(SETTLED_AFTER + Duration::from_millis(500) * fleet.len() as u32).await;
+    sleep(SETTLE_TIME + Duration::from_millis(500) * fleet.len() as u32).await;
     let before = count()?;
     sleep(Duration::from_secs(MEASURED_SECS.into())).await;
     let costs = (0..).zip(count()?).zip(before).map(|((site, after), before)| Cost {
-        bytes_a_month: (after.0 - before.0) * MONTH_SECS / u64::from(MEASURED_SECS),
+        bytes_per_month: (after.0 - before.0) * MONTH_SECS / u64::from(MEASURED_SECS),
         connections: wan.connections_of(site),
-        cpu_a_second: after.1.since(&before.1) / MEASURED_SECS,
+        cpu_per_second: after.1.since(&before.1) / MEASURED_SECS,
     });
     Ok(costs.collect())
 }
@@ -148,27 +148,27 @@ async fn idle(wan: RoutedWan) -> io::Result<Report> {
         fleet = grow(fleet, &wan, guests).await;
         let (costs, label) = (costs(&fleet, &wan).await?, |what: &str| format!("{guests} guests: {what}"));
         let mut sorted = Vec::from_iter(&costs[HUBS.into()..]);
-        sorted.sort_by_key(|cost| cost.bytes_a_month);
+        sorted.sort_by_key(|cost| cost.bytes_per_month);
         let (median, most) =
             (sorted[sorted.len() / 2], sorted.iter().map(|cost| cost.connections).max().unwrap_or_default());
-        let (bytes, connections) = *first.get_or_insert((median.bytes_a_month, most));
-        report.at_most(label("a guest's link in a month, median"), Bytes(median.bytes_a_month), Bytes(1_000_000_000));
+        let (bytes, connections) = *first.get_or_insert((median.bytes_per_month, most));
+        report.at_most(label("a guest's link in a month, median"), Bytes(median.bytes_per_month), Bytes(1_000_000_000));
         report.at_most(
             label("that, for the only guest's"),
-            Times(median.bytes_a_month as f64 / bytes as f64),
+            Times(median.bytes_per_month as f64 / bytes as f64),
             Times(1.25),
         );
         if let Some(open) = costs.get(usize::from(OPEN_SITE)) {
             report.at_most(
                 label("the link of a guest with an open port"),
-                Bytes(open.bytes_a_month),
+                Bytes(open.bytes_per_month),
                 Bytes(1_000_000_000),
             );
         }
         report.at_most(label("a guest's connections, at most"), Count(most), Count(connections));
         report.at_most(label("a hub's connections"), Count(costs[0].connections), Count(8 * usize::from(guests)));
         for (who, cost, cluster) in [("guest", median, &fleet[usize::from(HUBS)]), ("hub", &costs[0], &fleet[0])] {
-            report.figure(label(&format!("a {who}'s CPU time, each second")), Time(cost.cpu_a_second));
+            report.figure(label(&format!("a {who}'s CPU time, each second")), Time(cost.cpu_per_second));
             report.figure(label(&format!("a {who}'s memory")), Bytes(resident(pid(cluster))));
         }
         println!("  {guests} guests are measured");
@@ -182,12 +182,12 @@ async fn idle(wan: RoutedWan) -> io::Result<Report> {
     let killed = Instant::now();
     call(fleet[2].at(port::EGRESS), "press").await.map_err(io::Error::other)?;
     report.figure("a hub is killed: the first call between two guests", Time(killed.elapsed()));
-    until_whole(&fleet[1..], false).await;
+    wait_until_all_up(&fleet[1..], false).await;
     report.figure("a hub is killed: all know it, and each other", Time(killed.elapsed()));
     join_all(fleet[1..].iter_mut().map(Cluster::crash)).await;
     let restarted = Instant::now();
     fleet.iter_mut().for_each(|cluster| cluster.start(None));
-    until_whole(&fleet, true).await;
+    wait_until_all_up(&fleet, true).await;
     report.figure("all restart: all know each other, and the leader", Time(restarted.elapsed()));
     report.figure("all restart: a hub's most memory", Bytes(memory("VmHWM:", [pid(&fleet[0])])?));
     Ok(report)
@@ -245,7 +245,7 @@ async fn loss(wan: RoutedWan) -> io::Result<Report> {
     for name in (0..200).map(|number| format!("new-{number}")) {
         let began = Instant::now();
         lost.write("new.yaml", &manifests(&name, &[lost.host(20)], Mesh::None, Offer::Exported));
-        while call(client.outbound(), &name).await.is_err() && began.elapsed() < SETTLED_AFTER {
+        while call(client.outbound(), &name).await.is_err() && began.elapsed() < SETTLE_TIME {
             sleep(Duration::from_millis(1)).await;
         }
         exports.push(began.elapsed());
@@ -260,13 +260,13 @@ async fn loss(wan: RoutedWan) -> io::Result<Report> {
     for (how, is_killed) in [("frozen", false), ("killed", true)] {
         answers_from(client.outbound(), "press", lost.name).await;
         let load = Load::start(client.outbound(), &url("press"), 200);
-        sleep(SETTLED_AFTER / 2).await;
+        sleep(SETTLE_TIME / 2).await;
         if is_killed {
             lost.crash().await
         } else {
             lost.process().pause()?
         }
-        sleep(SETTLED_AFTER / 2).await;
+        sleep(SETTLE_TIME / 2).await;
         let requests = load.finish().await;
         report.exactly(
             format!("its gateway is {how}: failed"),
@@ -286,19 +286,19 @@ async fn loss(wan: RoutedWan) -> io::Result<Report> {
 }
 
 async fn far(wan: RoutedWan) -> io::Result<Report> {
-    [2, 3].into_iter().for_each(|site| wan.line(site).set(FAR));
+    [2, 3].into_iter().for_each(|site| wan.line(site).set(LONG_LINK));
     let (began, mut report) = (Instant::now(), Report::default());
     let fleet = grow(Vec::new(), &wan, 2).await;
     report.figure("both have joined, and know each other", Time(began.elapsed()));
     let _press = Workload::run(&fleet[3], "press", 20, Mesh::None, Offer::Exported).await;
     fleet[2].sees("press", fleet[3].name, 1).await;
     for which in ["first", "second"] {
-        sleep(2 * SETTLED_AFTER).await;
+        sleep(2 * SETTLE_TIME).await;
         let began = Instant::now();
         call(fleet[2].at(port::EGRESS), "press").await.map_err(io::Error::other)?;
         report.figure(
             format!("the {which} call, in round trips between the two"),
-            Times(began.elapsed().div_duration_f64(2 * FAR.round_trip)),
+            Times(began.elapsed().div_duration_f64(2 * LONG_LINK.round_trip)),
         );
     }
     Ok(report)

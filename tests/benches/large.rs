@@ -15,9 +15,9 @@ use isthmus_tests::harness::{peak, wait_until};
 use tokio::time::sleep;
 
 /// The number of manifests per file. A short-form manifest expands to three objects, and a file may have 2,000 objects.
-const PER_FILE: usize = 500;
+const MANIFESTS_PER_FILE: usize = 500;
 /// Time after which the memory for reading the files has been released.
-const SETTLED_AFTER: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 const SERVICES: usize = 10_000;
 /// The memory target for a gateway with [`SERVICES`] services.
 const MEMORY_MAX: Quantity = Quantity::Bytes(120_000_000);
@@ -40,7 +40,7 @@ async fn many_services(report: &mut Report) -> io::Result<()> {
     write(&east, (0..SERVICES).map(|number| export(&east, &format!("s-{number}"))));
     let has_all = async || west.admin("/v1/status").await.is_some_and(|status| status["services"] == SERVICES);
     wait_until("all services in the other cluster", has_all).await;
-    sleep(SETTLED_AFTER).await;
+    sleep(SETTLE_TIME).await;
     for (which, cluster) in [("exporting", &mut east), ("other", &mut west)] {
         let what = format!("{SERVICES} services: the {which} gateway, resident");
         report.below(what, Quantity::Bytes(resident(pid(cluster)?)), MEMORY_MAX);
@@ -58,7 +58,7 @@ async fn over_limit(report: &mut Report, name: &str, manifests: impl Iterator<It
         cluster.write("first.yaml", &export(&cluster, "first"));
         let is_known = async || !cluster.dig(&federation::host("first"), A).await.addresses().is_empty();
         wait_until("the files to be read", is_known).await;
-        sleep(SETTLED_AFTER).await;
+        sleep(SETTLE_TIME).await;
         let begun = Instant::now();
         cluster.write("second.yaml", &export(&cluster, "second"));
         cluster.vip("second").await;
@@ -78,7 +78,7 @@ fn pid(cluster: &mut Cluster) -> io::Result<u32> {
 }
 
 fn write(cluster: &Cluster, manifests: impl Iterator<Item = String>) {
-    for (number, manifests) in Vec::from_iter(manifests).chunks(PER_FILE).enumerate() {
+    for (number, manifests) in Vec::from_iter(manifests).chunks(MANIFESTS_PER_FILE).enumerate() {
         cluster.write(&format!("large-{number}.yaml"), &manifests.join("\n---\n"));
     }
 }

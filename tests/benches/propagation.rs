@@ -31,7 +31,7 @@ const SYNCED_LEN: usize = 4096;
 const TARGET: Duration = Duration::from_millis(100);
 
 /// The service whose share changes.
-const STEERED: &str = "steered";
+const SHARE_SERVICE: &str = "steered";
 
 fn main() -> ExitCode {
     run("propagation", Box::pin(propagation()))
@@ -74,11 +74,11 @@ async fn propagation() -> io::Result<Report> {
         exporter.rule(turn)?;
         seen.rule.push(rule_applied(begun, demo.cluster("us-east"), turn).await?);
     }
-    Exporter::of(&demo, "eu-central").export(STEERED, "")?;
+    Exporter::of(&demo, "eu-central").export(SHARE_SERVICE, "")?;
     for turn in 0..=CHANGES {
         let (share, cluster) = if turn % 2 == 0 { (100, "us-east") } else { (0, "eu-central") };
         let begun = Instant::now();
-        exporter.export(STEERED, &format!("isthmus.dev/share: \"{share}\""))?;
+        exporter.export(SHARE_SERVICE, &format!("isthmus.dev/share: \"{share}\""))?;
         let took = share_applied(begun, &demo, cluster).await?;
         // Skip the first iteration, which exports the service instead of changing its share.
         seen.share.extend((turn > 0).then_some(took));
@@ -218,7 +218,7 @@ async fn rule_applied(begun: Instant, cluster: &ClusterPart, turn: usize) -> io:
 
 /// Returns the time from `begun` until the sidecars of us-east and us-west all call [`SHARE_SERVICE`] in `cluster`.
 async fn share_applied(begun: Instant, demo: &Demo, cluster: &str) -> io::Result<Duration> {
-    let url = format!("http://{STEERED}.shop.svc.clusterset.local:9080/");
+    let url = format!("http://{SHARE_SERVICE}.shop.svc.clusterset.local:9080/");
     let each = async {
         for workload in ["us-east", "us-west"].iter().flat_map(|name| &demo.cluster(name).workloads) {
             let answer = async || http::get_via_proxy(workload.outbound, &url).await.ok()?.json().ok();

@@ -25,7 +25,7 @@ const EVENT: Duration = Duration::from_secs(3);
 /// Repetitions of each kind of loss, each in a new federation.
 const ROUNDS: usize = 3;
 /// The latency target for the slowest request during the loss of the region.
-const SLOWEST: Duration = Duration::from_millis(500);
+const LATENCY_MAX: Duration = Duration::from_millis(500);
 
 fn main() -> ExitCode {
     run("region_loss", Box::pin(region_loss()))
@@ -115,7 +115,7 @@ impl std::fmt::Display for Round {
             self.failed(),
             event.max().as_millis(),
             over(Duration::from_millis(100)),
-            over(SLOWEST),
+            over(LATENCY_MAX),
         )?;
         let failure = self.requests.iter().find_map(|request| request.outcome.as_ref().err());
         failure.map_or(Ok(()), |failure| write!(f, "; first failure: {failure}"))
@@ -133,6 +133,6 @@ fn report_on(report: &mut Report, what: &str, rounds: &[Round]) {
     let event: Samples = rounds.iter().flat_map(Round::event).collect();
     let seconds = EVENT.as_secs();
     report.figure(format!("{what}: p99 in the {seconds} s after"), Quantity::Time(event.percentile(99)));
-    let (slowest, limit) = (Quantity::Time(event.max()), Quantity::Time(SLOWEST));
+    let (slowest, limit) = (Quantity::Time(event.max()), Quantity::Time(LATENCY_MAX));
     report.below(format!("{what}: slowest in the {seconds} s after"), slowest, limit);
 }

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use futures_util::future::join_all;
-use isthmus_proxy::net::tcp::{Network, TcpStream};
+use isthmus_proxy::net::tcp::{TcpStream, VirtualNetwork};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until};
@@ -34,7 +34,7 @@ const PIECE_PAUSE: Duration = Duration::from_millis(150);
 
 /// A fault of an application that still runs.
 #[derive(Clone, Copy, Debug)]
-pub(super) enum Mood {
+pub(super) enum ApplicationFault {
     /// The application executes no request until this time.
     Hangs(Instant),
     /// The application executes requests, and closes their connections without a response.
@@ -72,9 +72,9 @@ async fn answer(world: Arc<World>, host: Host, port: u16, mut stream: Stream) ->
     set_incomplete(&stream, port == port::FILES);
     loop {
         let target = read_head(&mut stream).await?;
-        let (mood, call) = (world.running().moods.get(&host).copied(), target[1..].parse::<usize>().ok());
-        call.inspect(|call| world.ledger().calls[*call].moods.extend(mood));
-        if let Some(Mood::Hangs(until)) = mood {
+        let (mood, call) = (world.running().application_faults.get(&host).copied(), target[1..].parse::<usize>().ok());
+        call.inspect(|call| world.ledger().calls[*call].application_faults.extend(mood));
+        if let Some(ApplicationFault::Hangs(until)) = mood {
             sleep_until(until).await;
         }
         let is_primary = world.ledger().present_roles().primary == Some(host);
@@ -89,7 +89,7 @@ async fn answer(world: Arc<World>, host: Host, port: u16, mut stream: Stream) ->
                 receive_file(&world, &mut stream, call).await?;
                 set_incomplete(&stream, false);
             }
-            _ if matches!(mood, Some(Mood::Closes)) => return Ok(()),
+            _ if matches!(mood, Some(ApplicationFault::Closes)) => return Ok(()),
             _ => {}
         }
         let status = if call.is_some() || is_primary == (target == "/primary") { 200 } else { 503 };

@@ -14,11 +14,11 @@ use tokio_util::task::TaskTracker;
 use super::applications::{Stream, port, read_head, receive_file, send_file, set_incomplete};
 use super::faults::FAULTS_UNTIL;
 use super::federation::Host;
-use super::ledger::{Call, Kind, RECOVERS_WITHIN};
+use super::ledger::{Call, Kind, RECOVERY_TIME};
 use super::world::{READER, WRITERS, World};
 
 /// The time after which a client gives a call up. Some faults last longer.
-const PATIENCE: Duration = Duration::from_secs(6);
+const CALL_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Runs all clients, until each has made a call after the recovery from the last fault.
 pub(super) async fn run(world: &Arc<World>) {
@@ -44,16 +44,16 @@ async fn client(world: Arc<World>, host: Host, kind: Kind) {
     loop {
         let (number, began, before) = (world.ledger().calls.len(), world.now(), retries());
         world.ledger().calls.push(Call::new(kind, began));
-        let result = timeout(PATIENCE, call(&world, host, kind, number, &mut kept)).await;
+        let result = timeout(CALL_TIMEOUT, call(&world, host, kind, number, &mut kept)).await;
         {
             let call = &mut world.ledger().calls[number];
             call.result = result.unwrap_or_else(|late| Err(late.into())).unwrap_or_else(|error| error.to_string());
             (call.ended, call.attempts) = (world.now(), (host == READER).then(|| 1 + retries() - before));
         }
-        if began > FAULTS_UNTIL + RECOVERS_WITHIN {
+        if began > FAULTS_UNTIL + RECOVERY_TIME {
             return;
         }
-        sleep(Duration::from_millis(10 + world.network.below(pause_max) as u64)).await;
+        sleep(Duration::from_millis(10 + world.network.random_below(pause_max) as u64)).await;
     }
 }
 

@@ -6,7 +6,7 @@ use std::time::Duration;
 use futures_util::future::join_all;
 use tokio::time::{Instant, sleep};
 
-use super::applications::Mood;
+use super::applications::ApplicationFault;
 use super::federation::{GATEWAYS, Host, Program};
 use super::ledger::{Fault, Roles};
 use super::network::Outage;
@@ -16,56 +16,61 @@ use super::world::{MACHINES, READER, WRITERS, World};
 pub(super) const FAULTS_UNTIL: Duration = Duration::from_secs(30);
 /// The fault durations, in milliseconds: shorter than the hedge delay, shorter than a severe stall, and up to longer
 /// than the dial timeout.
-const DURATIONS: [u64; 7] = [200, 600, 1_000, 1_000, 2_000, 4_000, 9_000];
+const FAULT_DURATIONS_MS: [u64; 7] = [200, 600, 1_000, 1_000, 2_000, 4_000, 9_000];
 
 pub(super) async fn run(world: &Arc<World>) {
     let series = async |_| loop {
-        sleep(Duration::from_millis(world.network.below(4_000) as u64)).await;
+        sleep(Duration::from_millis(world.network.random_below(4_000) as u64)).await;
         let Some(left) = FAULTS_UNTIL.checked_sub(world.now()) else { return };
-        let lasts = Duration::from_millis(world.one_of(&DURATIONS)).min(left);
-        match world.network.below(10) {
-            0..4 => world.break_link(lasts).await,
-            4..7 => world.break_process(lasts).await,
-            7 => world.break_application(lasts).await,
-            _ => world.change_roles(lasts).await,
+        let fault_secs = Duration::from_millis(world.one_of(&FAULT_DURATIONS_MS)).min(left);
+        match world.network.random_below(10) {
+            0..4 => world.break_link(fault_secs).await,
+            4..7 => world.break_process(fault_secs).await,
+            7 => world.break_application(fault_secs).await,
+            _ => world.change_roles(fault_secs).await,
         }
     };
-    join_all((0..2 + world.network.below(3)).map(series)).await;
+    join_all((0..2 + world.network.random_below(3)).map(series)).await;
 }
 
 impl World {
     fn one_of<T: Copy>(&self, all: &[T]) -> T {
-        all[self.network.below(all.len())]
+        all[self.network.random_below(all.len())]
     }
 
-    fn record(&self, host: Host, lasts: Duration, what: String) {
-        self.ledger().faults.push(Fault { host, during: self.now()..self.now() + lasts, what });
+    fn record(&self, host: Host, fault_secs: Duration, what: String) {
+        self.ledger().faults.push(Fault { host, during: self.now()..self.now() + fault_secs, what });
     }
 
     /// Breaks the links of a gateway to the other clusters, or those of a sidecar's machine to all hosts.
-    async fn break_link(&self, lasts: Duration) {
+    async fn break_link(&self, fault_secs: Duration) {
         let host = self.one_of(&[&GATEWAYS[1..3], &GATEWAYS[..], &self.meshed].concat());
         let others = || {
             GATEWAYS.into_iter().chain([WRITERS, READER]).filter(|other| other.0 != host.0 || MACHINES.contains(&host))
         };
         let (inwards, outwards) =
             self.one_of(&[(true, true), (true, false), (true, false), (false, true), (false, false)]);
-        let (drops, resets) = (self.network.below(2) == 0, self.network.below(3) == 0 || !(inwards || outwards));
-        let outage = Outage { until: Instant::now() + lasts, drops };
-        self.record(host, lasts, format!("{} in: {inwards}, out: {outwards}", if drops { "cut" } else { "held back" }));
+        let (drops, resets) =
+            (self.network.random_below(2) == 0, self.network.random_below(3) == 0 || !(inwards || outwards));
+        let outage = Outage { until: Instant::now() + fault_secs, drops };
+        self.record(
+            host,
+            fault_secs,
+            format!("{} in: {inwards}, out: {outwards}", if drops { "cut" } else { "held back" }),
+        );
         others().filter(|_| inwards).for_each(|other| self.network.interrupt(other.ip(), host.ip(), outage));
         others().filter(|_| outwards).for_each(|other| self.network.interrupt(host.ip(), other.ip(), outage));
-        sleep(lasts / 4).await;
+        sleep(fault_secs / 4).await;
         if resets {
             self.record(host, Duration::ZERO, "connections reset".to_owned());
             others().for_each(|other| self.network.reset(other.ip(), host.ip()));
         }
-        sleep(lasts * 3 / 4).await;
+        sleep(fault_secs * 3 / 4).await;
     }
 
     /// Freezes or restarts a gateway or a sidecar, or restarts an application.
-    async fn break_process(self: &Arc<Self>, lasts: Duration) {
-        let (program, host) = match self.network.below(6) {
+    async fn break_process(self: &Arc<Self>, fault_secs: Duration) {
+        let (program, host) = match self.network.random_below(6) {
             0..3 => (Program::Gateway, self.one_of(&GATEWAYS)),
             3..5 => (Program::Sidecar, self.one_of(&[&[WRITERS][..], &self.meshed].concat())),
             _ => (Program::Application, self.one_of(&MACHINES)),
@@ -75,38 +80,40 @@ impl World {
         if !self.network.is_running(pid) || is_stopping {
             return;
         }
-        match (program, self.network.below(3)) {
+        match (program, self.network.random_below(3)) {
             (Program::Gateway | Program::Sidecar, 0) if host != WRITERS => {
-                self.record(host, lasts, format!("{program:?} frozen"));
-                self.network.freeze(pid, Instant::now() + lasts);
-                return sleep(lasts).await;
+                self.record(host, fault_secs, format!("{program:?} frozen"));
+                self.network.freeze(pid, Instant::now() + fault_secs);
+                return sleep(fault_secs).await;
             }
             (Program::Gateway, 1) => {
-                self.record(host, lasts, "Gateway stopped".to_owned());
+                self.record(host, fault_secs, "Gateway stopped".to_owned());
                 self.running().gateways[&host].1.cancel();
             }
             _ => {
-                self.record(host, lasts, format!("{program:?} killed"));
+                self.record(host, fault_secs, format!("{program:?} killed"));
                 self.network.kill(pid);
             }
         }
-        sleep(lasts).await;
+        sleep(fault_secs).await;
         self.network.kill(pid);
         self.launch(program, host);
     }
 
-    async fn break_application(&self, lasts: Duration) {
+    async fn break_application(&self, fault_secs: Duration) {
         let host = self.one_of(&MACHINES);
-        let (mood, what) =
-            self.one_of(&[(Mood::Hangs(Instant::now() + lasts), "hangs"), (Mood::Closes, "closes connections")]);
-        self.record(host, lasts, format!("Application {what}"));
-        self.running().moods.insert(host, mood);
-        sleep(lasts).await;
-        self.running().moods.remove(&host);
+        let (mood, what) = self.one_of(&[
+            (ApplicationFault::Hangs(Instant::now() + fault_secs), "hangs"),
+            (ApplicationFault::Closes, "closes connections"),
+        ]);
+        self.record(host, fault_secs, format!("Application {what}"));
+        self.running().application_faults.insert(host, mood);
+        sleep(fault_secs).await;
+        self.running().application_faults.remove(&host);
     }
 
     /// Moves the primary after a time without one, swaps the host names of `set`, or takes a machine out of `kv` for a while.
-    async fn change_roles(&self, lasts: Duration) {
+    async fn change_roles(&self, fault_secs: Duration) {
         let change = |change: &dyn Fn(&mut Roles)| {
             let mut roles = self.ledger().present_roles().clone();
             change(&mut roles);
@@ -115,17 +122,17 @@ impl World {
             self.set_roles(roles);
         };
         let host = self.one_of(&MACHINES[1..]);
-        match self.network.below(3) {
+        match self.network.random_below(3) {
             0 => {
                 change(&|roles| roles.primary = None);
-                sleep(lasts).await;
+                sleep(fault_secs).await;
                 change(&|roles| roles.primary = Some(host));
             }
             1 => change(&|roles| roles.first_of_set = MACHINES[1 + usize::from(roles.first_of_set == MACHINES[1])]),
             _ => {
-                self.record(host, lasts, "leaves kv".to_owned());
+                self.record(host, fault_secs, "leaves kv".to_owned());
                 change(&|roles| roles.members.retain(|member| *member != host));
-                sleep(lasts).await;
+                sleep(fault_secs).await;
                 change(&|roles| roles.members.push(host));
             }
         }

@@ -11,17 +11,17 @@ use isthmus_federation::{publish, serve};
 use isthmus_identity::{BearerToken, ClusterAuthority, LiveIdentity, PrivateKey, RootAuthority, TrustBundle};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
-use isthmus_model::health::Watch;
+use isthmus_model::health::WatchTerms;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::{Command, Entry};
+use isthmus_model::registry::command::{Command, RegistryEntry};
 use isthmus_model::registry::node::{Introduction, NodeId};
-use isthmus_model::rules::telemetry::{LogFilter, PerSide, Settings};
+use isthmus_model::rules::telemetry::{LogFilter, PerSide, TelemetrySettings};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
-use isthmus_proxy::listeners::{BoundListener, OutboundPolicy, Role, Workload};
+use isthmus_proxy::listeners::{BoundListener, ListenerRole, OutboundPolicy, Workload};
 use isthmus_proxy::net::preface::LoadBalancers;
 use isthmus_proxy::net::socket::connect_with;
 use isthmus_proxy::{DataPlane, Metrics};
@@ -35,11 +35,11 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use super::applications::Mood;
+use super::applications::ApplicationFault;
 use super::network::{Network, Pid};
-use crate::east_west::{EastWestListener, Targets};
-use crate::live::{ComparisonPool, Reporter};
-use crate::paths::{DialedBack, PathState, Relay, Source};
+use crate::east_west::{EastWestListener, EastWestTargets};
+use crate::live::{ComparisonPool, ReporterId};
+use crate::paths::{DialBackReceiver, HealthSource, PathTable, Relay};
 use crate::peers::{self, HealthService, LinkService, PeerWatcher};
 use crate::probe;
 use crate::quotas::Quotas;
@@ -47,7 +47,7 @@ use crate::quotas::Quotas;
 pub(super) const EAST_WEST: u16 = 15_443;
 /// The time that a view may take from a gateway to a sidecar.
 const VIEW_DELAY: Duration = Duration::from_millis(50);
-const CERTIFIED_FOR: Duration = Duration::from_secs(86_400);
+const CERTIFICATE_LIFETIME: Duration = Duration::from_secs(86_400);
 
 /// A cluster's number, and the last byte of an address in it.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -92,7 +92,7 @@ pub(super) enum Program {
 #[derive(Default)]
 pub(super) struct Running {
     pub(super) pids: BTreeMap<(Program, Host), Pid>,
-    pub(super) moods: BTreeMap<Host, Mood>,
+    pub(super) application_faults: BTreeMap<Host, ApplicationFault>,
     pub(super) planes: BTreeMap<Host, DataPlane>,
     /// Each gateway's view, and the token that asks it to stop.
     pub(super) gateways: BTreeMap<Host, (watch::Receiver<Arc<View>>, CancellationToken)>,
@@ -116,23 +116,24 @@ pub(super) fn fixed<T: Send + Sync + 'static>(value: T) -> watch::Receiver<T> {
 
 /// Returns a direct health stream as the source for every other gateway, as if all clusters were being called
 /// constantly.
-fn watch_closely(registry: &Registry, own: NodeId, dialer: &Dialer) -> BTreeMap<NodeId, Source> {
+fn watch_closely(registry: &Registry, own: NodeId, dialer: &Dialer) -> BTreeMap<NodeId, HealthSource> {
     let others = registry
         .members()
         .filter(|(id, _)| **id != own)
         .inspect(|(_, node)| dialer.link(&(*node).into()).set_urgent(true));
-    others.map(|(id, _)| (*id, Source::Stream(Watch { is_close: true, ..Watch::default() }))).collect()
+    others.map(|(id, _)| (*id, HealthSource::Stream(WatchTerms { is_fast: true, ..WatchTerms::default() }))).collect()
 }
 
 /// Returns a gateway's gRPC routes for the health and link services.
 pub(super) fn health_routes(
     plane: &DataPlane,
     quotas: Quotas,
-    paths: PathState,
+    paths: PathTable,
     shutdown: CancellationToken,
 ) -> Routes {
     let (view, identity, watchers) = (plane.watch_view(), plane.identity().clone(), paths.watchers().clone());
-    let report = peers::Reporter { view, identity, quotas: quotas.clone(), live: Default::default(), watchers }.start();
+    let report =
+        peers::HealthReporter { view, identity, quotas: quotas.clone(), live: Default::default(), watchers }.start();
     let health = HealthService {
         replica: None,
         cluster: plane.view().site.cluster.clone(),
@@ -174,11 +175,12 @@ impl Federation {
 
     /// Returns a registry with all gateways and exports.
     fn found(&self, commands: impl IntoIterator<Item = Command>) -> Registry {
-        let (mut registry, is_balanced) = (Registry::default(), self.network.below(2) == 0);
+        let (mut registry, is_balanced) = (Registry::default(), self.network.random_below(2) == 0);
         let mut apply = |origin: Host, command| {
-            registry.apply(&Entry::new(origin.site().cluster, UnixMillis(1), command)).expect("accepted");
+            registry.apply(&RegistryEntry::new(origin.site().cluster, UnixMillis(1), command)).expect("accepted");
         };
-        self.network.balance(BALANCER.at(EAST_WEST), GATEWAYS[1..3].iter().map(|host| host.at(EAST_WEST)).collect());
+        self.network
+            .add_load_balancer(BALANCER.at(EAST_WEST), GATEWAYS[1..3].iter().map(|host| host.at(EAST_WEST)).collect());
         for (node, host) in (1..).zip(GATEWAYS) {
             let east_west = if is_balanced && host.0 == BALANCER.0 { BALANCER } else { host }.at(EAST_WEST);
             let (newcomer, federation) = (Introduction { east_west, ..host.introduction() }, host.site().federation);
@@ -210,9 +212,12 @@ impl Federation {
         let plane = DataPlane::new(view, None, identity, metrics);
         self.running().planes.insert(host, plane.clone());
         // Disable the access log: it bypasses the test harness's output capture, and would bury the result.
-        plane.telemetry().follow(Arc::new(Settings { logged: PerSide::both(LogFilter::Off), ..Settings::default() }));
-        let reporter = Reporter { address: Some(host.ip()), ..Reporter::default() };
-        tokio::spawn(self.pools[usize::from(host.0)].clone().follow(reporter, plane.clone()));
+        plane.telemetry().follow(Arc::new(TelemetrySettings {
+            logged: PerSide::both(LogFilter::Off),
+            ..TelemetrySettings::default()
+        }));
+        let reporter = ReporterId { address: Some(host.ip()), ..ReporterId::default() };
+        tokio::spawn(self.pools[usize::from(host.0)].clone().run_exchanges(reporter, plane.clone()));
         plane
     }
 
@@ -225,12 +230,12 @@ impl Federation {
         );
         let chain = if GATEWAYS.contains(&host) {
             let id = SpiffeId::gateway(domain, host.introduction().gateway);
-            self.root.sign_gateway(&request, &id, CERTIFIED_FOR, now).map(|leaf| vec![leaf])
+            self.root.sign_gateway(&request, &id, CERTIFICATE_LIFETIME, now).map(|leaf| vec![leaf])
         } else {
-            let certificate = self.root.sign_cluster(&of_cluster, &domain, CERTIFIED_FOR, now).expect("signed");
+            let certificate = self.root.sign_cluster(&of_cluster, &domain, CERTIFICATE_LIFETIME, now).expect("signed");
             let id = SpiffeId::workload(domain, "shop/app".parse().expect("valid"));
             ClusterAuthority::new(cluster_key, certificate)
-                .and_then(|cluster| cluster.sign(&request, &id, None, CERTIFIED_FOR, now))
+                .and_then(|cluster| cluster.sign(&request, &id, None, CERTIFICATE_LIFETIME, now))
         };
         identity.set_credentials(chain.expect("signed"), key).expect("credentials");
         identity
@@ -248,7 +253,7 @@ impl Federation {
         let siblings =
             Some(fixed(Arc::new(others.map(|other| (other.introduction().gateway, other.at(EAST_WEST))).collect())));
         let connect = Connect::from_fn(|to, segments| connect_with(to.address().expect("no name"), segments));
-        let connect = connect.resolving(async |_| Ok(Vec::new()));
+        let connect = connect.with_resolver(async |_| Ok(Vec::new()));
         let dialer = Dialer::new(site.federation.clone(), identity.clone(), connect)
             .with_siblings(site.cluster.clone(), siblings.clone());
         let status = fixed(Default::default());
@@ -262,19 +267,19 @@ impl Federation {
             cluster,
             registry: registry.clone(),
             dialer,
-            last_spoken: Default::default(),
+            peer_protocols: Default::default(),
             quotas: quotas.clone(),
             table,
         };
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(watcher.run(fixed(Arc::new(sources)))));
         let (vip_range, ingress, pod_networks, has_flat_network, forwarders) = Default::default();
-        let inputs = publish::Inputs {
+        let inputs = publish::ViewInputs {
             site,
             vip_range,
             ingress,
             pod_networks,
             has_flat_network,
-            compares_clusters: true,
+            has_brownout_failover: true,
             health_path: None,
             forwarders,
             registry,
@@ -287,14 +292,24 @@ impl Federation {
         let view = publish::start(inputs, shutdown.clone());
         self.running().gateways.insert(host, (view.clone(), shutdown.clone()));
         let plane = self.data_plane(host, view, identity);
-        let forward_proxy =
-            BoundListener::bind(host.at(OUTBOUND_PORT), plane.clone(), Role::ForwardProxy { sources: Arc::default() });
+        let forward_proxy = BoundListener::bind(
+            host.at(OUTBOUND_PORT),
+            plane.clone(),
+            ListenerRole::ForwardProxy { sources: Arc::default() },
+        );
         tokio::spawn(forward_proxy.expect("bound").serve(shutdown.clone()));
-        let routes = health_routes(&plane, quotas, PathState::default(), shutdown.clone());
-        let gateway_server = serve::start(routes, serve::Limits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
+        let routes = health_routes(&plane, quotas, PathTable::default(), shutdown.clone());
+        let gateway_server = serve::start(routes, serve::RpcLimits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
         let relay = Relay::new(false, fixed(Default::default()), fixed(Default::default()), plane.metrics());
-        let targets = Targets { gateway, siblings, gateway_server, newcomer_server: mpsc::channel(1).0, relay };
-        listener.serve(plane, targets, DialedBack { used: mpsc::channel(1).1, stops: fixed(()) }, shutdown).await;
+        let targets = EastWestTargets { gateway, siblings, gateway_server, newcomer_server: mpsc::channel(1).0, relay };
+        listener
+            .serve(
+                plane,
+                targets,
+                DialBackReceiver { connections: mpsc::channel(1).1, relay_stopped: fixed(()) },
+                shutdown,
+            )
+            .await;
     }
 
     /// Waits for a running gateway in the cluster of `host`, and returns its view. Different sidecars prefer different
@@ -317,10 +332,10 @@ impl Federation {
     async fn sidecar(self: Arc<Self>, host: Host, killed: CancellationToken) {
         let (publish, view) = watch::channel(self.next_view(host).await);
         let (port, role) = match host.1 < FIRST_CLIENT {
-            true => (INBOUND_PORT, Role::Inbound(Workload::at_address(host.ip()))),
+            true => (INBOUND_PORT, ListenerRole::Inbound(Workload::at_address(host.ip()))),
             false => (
                 OUTBOUND_PORT,
-                Role::Outbound {
+                ListenerRole::Outbound {
                     sources: Arc::default(),
                     service_cidrs: Arc::default(),
                     policy: OutboundPolicy::RegistryOnly,

@@ -15,8 +15,8 @@ use isthmus_model::fixture;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::registry::command::{Command, Entry};
-use isthmus_model::registry::node::{Introduction, NO_ADDRESS, Node, NodeId, SealingKey};
+use isthmus_model::registry::command::{Command, RegistryEntry};
+use isthmus_model::registry::node::{Introduction, NO_ADDRESS, NodeId, NodeRecord, SealingKey};
 use isthmus_model::registry::token::{Grant, Invitation, TokenId};
 use isthmus_model::registry::{NODES_MAX, Registry};
 use isthmus_model::value::digest::Digest;
@@ -33,8 +33,10 @@ use tokio_util::task::TaskTracker;
 
 use super::federation::{EAST_WEST, fixed, health_routes};
 use super::network::Network;
-use crate::east_west::{EastWestListener, Targets};
-use crate::paths::{Attacher, Connector, Finder, Inputs, PathState, Relay, RelayService, Settings};
+use crate::east_west::{EastWestListener, EastWestTargets};
+use crate::paths::{
+    Attacher, FinderInputs, GatewayConnector, PathFinder, PathSettings, PathTable, Relay, RelayService,
+};
 use crate::peers::PeerWatcher;
 use crate::quotas::Quotas;
 
@@ -43,8 +45,8 @@ type Clusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
 const HUBS: NodeId = 2;
 
 /// The time for the gateways to discover each other, and the period in which their messages are counted.
-const SETTLED_AFTER: Duration = Duration::from_secs(30);
-const COUNTED_FOR: Duration = Duration::from_secs(60);
+const SETTLE_TIME: Duration = Duration::from_secs(30);
+const MEASURE_DURATION: Duration = Duration::from_secs(60);
 
 fn address(node: NodeId) -> SocketAddr {
     ([198, 18, node as u8, 1 + (node >> 8) as u8], EAST_WEST).into()
@@ -62,8 +64,9 @@ fn config(node: NodeId) -> GatewayConfig {
 fn found(size: usize) -> (Arc<Registry>, Vec<LiveIdentity>) {
     let (founder, now, mut registry) = (config(fixture::FOUNDER), SystemTime::now(), Registry::default());
     let root = RootAuthority::create(&founder.federation, now).expect("a root");
-    let mut apply =
-        |command| registry.apply(&Entry::new(founder.cluster.clone(), UnixMillis(1), command)).expect("accepted");
+    let mut apply = |command| {
+        registry.apply(&RegistryEntry::new(founder.cluster.clone(), UnixMillis(1), command)).expect("accepted")
+    };
     let join = |node: NodeId| {
         let (key, identity, id) =
             (PrivateKey::generate().expect("a key"), LiveIdentity::new(), TokenId::from_random([1; 8]));
@@ -100,7 +103,7 @@ fn found(size: usize) -> (Arc<Registry>, Vec<LiveIdentity>) {
 /// Returns the clusters for a view. Their number sets the lifetime of a health summary, which is measured on the real
 /// clock.
 fn clusters_of(registry: &Registry) -> Clusters {
-    let cluster = |node: &Node| RemoteCluster {
+    let cluster = |node: &NodeRecord| RemoteCluster {
         name: node.cluster.clone(),
         locality: node.locality.clone(),
         proximity: node.locality.proximity(&node.locality),
@@ -119,11 +122,11 @@ async fn gateway(
     shutdown: CancellationToken,
 ) {
     let (config, registry, paths, directory) =
-        (config(own), fixed(registry), PathState::default(), tempfile::tempdir().expect("a directory"));
+        (config(own), fixed(registry), PathTable::default(), tempfile::tempdir().expect("a directory"));
     let status =
         fixed(RegistryStatus { leader: Some(fixture::FOUNDER), voters: vec![fixture::FOUNDER], ..Default::default() });
     let (connector, quotas, health) =
-        (Connector::new(&config).without_environment(), Quotas::new(status.clone()), table.subscribe());
+        (GatewayConnector::new(&config).without_environment_proxy(), Quotas::new(status.clone()), table.subscribe());
     let dialer = Dialer::new(config.federation.clone(), identity.clone(), connector.direct());
     let (attacher, dialed) = Attacher::new(dialer.clone(), connector.clone(), &identity, shutdown.clone());
     clusters.remove(&config.cluster);
@@ -133,33 +136,38 @@ async fn gateway(
     let routes = health_routes(&plane, quotas.clone(), paths.clone(), shutdown.clone());
     let routes =
         routes.add_service(RelayServer::new(RelayService { relay: relay.clone(), shutdown: shutdown.clone() }));
-    let gateway_server = serve::start(routes, serve::Limits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
+    let gateway_server = serve::start(routes, serve::RpcLimits::GATEWAYS, &TaskTracker::new(), shutdown.clone());
     let (cluster, data) = (config.cluster.clone(), DataDir::open(directory.path()).expect("opens"));
     let watcher = PeerWatcher {
         own,
         cluster: cluster.clone(),
         registry: registry.clone(),
         dialer: dialer.clone(),
-        last_spoken: Default::default(),
+        peer_protocols: Default::default(),
         quotas,
         table,
     };
-    let inputs = Inputs { own, cluster, data, dialer, registry, status, health, sources: Default::default() };
-    let finder = Finder::new(
+    let inputs = FinderInputs { own, cluster, data, dialer, registry, status, health, sources: Default::default() };
+    let finder = PathFinder::new(
         inputs,
-        Settings::new(&config, true, config.listen.control),
+        PathSettings::new(&config, true, config.listen.control),
         (connector, relay.clone(), attacher),
         paths.clone(),
     );
-    let targets =
-        Targets { gateway: config.gateway, siblings: None, gateway_server, newcomer_server: mpsc::channel(1).0, relay };
+    let targets = EastWestTargets {
+        gateway: config.gateway,
+        siblings: None,
+        gateway_server,
+        newcomer_server: mpsc::channel(1).0,
+        relay,
+    };
     let listener = EastWestListener::bind(address(own), LoadBalancers::new(&[], "")).expect("bound");
     tokio::join!(watcher.run(paths.sources()), finder.run(), listener.serve(plane, targets, dialed, shutdown));
 }
 
 /// Simulates `size` gateways. Returns the mean messages per guest and minute, and the highest connection count of any
 /// guest.
-fn cost_among(size: usize) -> (f64, usize) {
+fn guest_cost(size: usize) -> (f64, usize) {
     Network::run(1, async |network| {
         let (registry, identities) = found(size);
         let clusters = clusters_of(&registry);
@@ -171,9 +179,9 @@ fn cost_among(size: usize) -> (f64, usize) {
         let gateways: Vec<_> = (1..).zip(identities).map(start).collect();
         let traffic =
             || -> (Vec<usize>, Vec<usize>) { gateways.iter().map(|(pid, _)| network.traffic_of(*pid)).unzip() };
-        sleep(SETTLED_AFTER).await;
+        sleep(SETTLE_TIME).await;
         let (before, _) = traffic();
-        sleep(COUNTED_FOR).await;
+        sleep(MEASURE_DURATION).await;
         let ((after, connections), hubs) = (traffic(), HUBS as usize);
         for (pid, peers) in &gateways {
             assert_eq!(peers.borrow().values().filter(|peer| peer.reach == Reach::Up).count(), size - 1, "at {pid}");
@@ -190,18 +198,18 @@ fn cost_among(size: usize) -> (f64, usize) {
     })
 }
 
-fn costs_as_among_five(size: usize) {
-    let (few, many) = (cost_among(5), cost_among(size));
+fn assert_guest_cost_is_flat(size: usize) {
+    let (few, many) = (guest_cost(5), guest_cost(size));
     assert!(few.0 < 50.0 && many.0 <= few.0 * 1.25 && (few.1, many.1) == (4, 4), "{few:?}, {many:?}");
 }
 
 #[test]
 fn a_guest_costs_the_same_among_twenty_gateways() {
-    costs_as_among_five(20);
+    assert_guest_cost_is_flat(20);
 }
 
 #[test]
 #[ignore = "needs an optimized build: `just sim-fleet` runs it"]
 fn a_guest_costs_the_same_among_the_most_gateways() {
-    costs_as_among_five(std::env::var("SIM_GATEWAYS").map_or(NODES_MAX, |size| size.parse().expect("a number")));
+    assert_guest_cost_is_flat(std::env::var("SIM_GATEWAYS").map_or(NODES_MAX, |size| size.parse().expect("a number")));
 }

@@ -6,19 +6,19 @@ use std::time::Duration;
 use isthmus_identity::tls::dial::SOCKETS_MAX;
 use isthmus_proxy::upstream::balance::attempts::ATTEMPTS_MAX;
 
-use super::applications::{Mood, port};
+use super::applications::{ApplicationFault, port};
 use super::faults::FAULTS_UNTIL;
 use super::federation::{GATEWAYS, Host};
 use super::world::MACHINES;
 
 /// The time for which an instance may get calls after losing its role: two health checks that time out.
-const ROLE_KNOWN_WITHIN: Duration = Duration::from_secs(5);
+const STALE_ROLE_DURATION_MAX: Duration = Duration::from_secs(5);
 /// The time within which a safe call must succeed if it has a fault-free path to an instance.
-const SUCCEEDS_WITHIN: Duration = Duration::from_secs(4);
+const SAFE_CALL_DURATION_MAX: Duration = Duration::from_secs(4);
 /// How long after its last fault a host is considered healthy again.
-pub(super) const RECOVERS_WITHIN: Duration = Duration::from_secs(5);
+pub(super) const RECOVERY_TIME: Duration = Duration::from_secs(5);
 /// The time that pings need to detect a fault.
-const NOTICED_WITHIN: Duration = Duration::from_millis(1_100);
+const FAULT_DETECTION_TIME: Duration = Duration::from_millis(1_100);
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Kind {
@@ -98,15 +98,15 @@ pub(super) struct Call {
     pub(super) attempts: Option<u64>,
     pub(super) executions: Vec<Execution>,
     /// The active faults of the applications that received this call.
-    pub(super) moods: Vec<Mood>,
+    pub(super) application_faults: Vec<ApplicationFault>,
     /// Whether a stream ended with a clean EOF although the received bytes differ from the sent bytes.
     pub(super) is_damaged: bool,
 }
 
 impl Call {
     pub(super) fn new(kind: Kind, began: Duration) -> Self {
-        let (result, attempts, executions, moods, is_damaged) = Default::default();
-        Self { kind, began, ended: began, result, attempts, executions, moods, is_damaged }
+        let (result, attempts, executions, application_faults, is_damaged) = Default::default();
+        Self { kind, began, ended: began, result, attempts, executions, application_faults, is_damaged }
     }
 
     fn is_confirmed(&self) -> bool {
@@ -130,7 +130,7 @@ pub(super) struct Ledger {
     pub(super) faults: Vec<Fault>,
     /// The roles, each with the time from which it holds.
     pub(super) roles: Vec<(Duration, Roles)>,
-    pub(super) sockets_of_a_dial: usize,
+    pub(super) peak_sockets_per_dial: usize,
 }
 
 impl Ledger {
@@ -144,7 +144,7 @@ impl Ledger {
             let ((method, _, port), count) = (call.kind.request(), call.executions.len());
             let next = self.calls[number + 1..].iter().find(|next| next.kind == call.kind && next.is_confirmed());
             let is_late = call.executions.last().zip(next).is_some_and(|(last, next)| last.at > next.ended);
-            let is_slow = !call.is_confirmed() || call.ended - call.began > SUCCEEDS_WITHIN;
+            let is_slow = !call.is_confirmed() || call.ended - call.began > SAFE_CALL_DURATION_MAX;
             let violations = [
                 (method == "POST" && count > 1, "executed twice"),
                 (method != "GET" && call.is_confirmed() && is_late, "took effect after a later write was confirmed"),
@@ -165,14 +165,15 @@ impl Ledger {
                 return Err(format!("{violation}: {}", call.describe()));
             }
         }
-        if self.sockets_of_a_dial > SOCKETS_MAX {
-            return Err(format!("a dial had {} sockets", self.sockets_of_a_dial));
+        if self.peak_sockets_per_dial > SOCKETS_MAX {
+            return Err(format!("a dial had {} sockets", self.peak_sockets_per_dial));
         }
         Ok(())
     }
 
     fn was_allowed(&self, call: &Call, execution: &Execution) -> bool {
-        let first = self.roles.iter().rposition(|(since, _)| *since + ROLE_KNOWN_WITHIN <= call.began).unwrap_or(0);
+        let first =
+            self.roles.iter().rposition(|(since, _)| *since + STALE_ROLE_DURATION_MAX <= call.began).unwrap_or(0);
         self.roles[first..]
             .iter()
             .any(|(since, roles)| *since <= execution.at && roles.allow(call.kind, execution.host))
@@ -183,23 +184,26 @@ impl Ledger {
     /// application.
     fn must_succeed(&self, call: &Call) -> bool {
         if call.kind != Kind::Get {
-            return call.began > FAULTS_UNTIL + RECOVERS_WITHIN;
+            return call.began > FAULTS_UNTIL + RECOVERY_TIME;
         }
-        let faults =
-            || self.faults.iter().filter(|fault| fault.during.start <= call.ended.min(call.began + SUCCEEDS_WITHIN));
+        let faults = || {
+            self.faults.iter().filter(|fault| fault.during.start <= call.ended.min(call.began + SAFE_CALL_DURATION_MAX))
+        };
         let is_intact =
-            |host: &Host| !faults().any(|fault| fault.host == *host && fault.during.end + RECOVERS_WITHIN > call.began);
+            |host: &Host| !faults().any(|fault| fault.host == *host && fault.during.end + RECOVERY_TIME > call.began);
         let has_gateway = |cluster| GATEWAYS.iter().any(|gateway| gateway.0 == cluster && is_intact(gateway));
         // The caller's own gateway must be healthy too, because it reports which clusters are reachable.
         let has_way =
             has_gateway(0) && self.roles[0].1.members.iter().any(|host| is_intact(host) && has_gateway(host.0));
-        let surprises =
-            faults().filter(|fault| fault.during.start + NOTICED_WITHIN > call.began).count() + call.moods.len();
-        has_way && surprises < 2 && !call.moods.iter().any(|mood| matches!(mood, Mood::Hangs(_)))
+        let surprises = faults().filter(|fault| fault.during.start + FAULT_DETECTION_TIME > call.began).count()
+            + call.application_faults.len();
+        has_way
+            && surprises < 2
+            && !call.application_faults.iter().any(|mood| matches!(mood, ApplicationFault::Hangs(_)))
     }
 
     pub(super) fn summary(&self) -> String {
-        let (calls, faults, sockets) = (self.calls.len(), self.faults.len(), self.sockets_of_a_dial);
+        let (calls, faults, sockets) = (self.calls.len(), self.faults.len(), self.peak_sockets_per_dial);
         let failed = self.calls.iter().filter(|call| !call.is_confirmed()).count();
         let timed: Vec<Duration> = self
             .calls

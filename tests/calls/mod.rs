@@ -35,7 +35,7 @@ fn run(seed: u64) -> Ledger {
         let world = World::start(network).await;
         tokio::join!(clients::run(&world), faults::run(&world));
         let mut ledger = std::mem::take(&mut *world.ledger());
-        ledger.sockets_of_a_dial = world.network.most_sockets_of_a_task();
+        ledger.peak_sockets_per_dial = world.network.peak_sockets_per_task();
         ledger
     })
 }
@@ -84,7 +84,7 @@ fn no_seed_loses_or_misleads_a_call() {
 }
 
 #[test]
-fn a_seed_repeats_its_run() {
+fn same_seed_produces_the_same_events() {
     let (first, second) = (run(SEEDS).events(), run(SEEDS).events());
     assert_eq!(first.lines().zip(second.lines()).find(|(first, second)| first != second), None);
 }

@@ -24,7 +24,7 @@ use tokio_util::sync::CancellationToken;
 use super::federation::EAST_WEST;
 
 /// The time after which a lost SYN is sent again.
-const SYN_AGAIN: Duration = Duration::from_secs(1);
+const SYN_RETRANSMIT_DELAY: Duration = Duration::from_secs(1);
 
 pub(super) type Pid = usize;
 
@@ -62,7 +62,7 @@ struct End {
 }
 
 struct State {
-    chance: StdRng,
+    rng: StdRng,
     processes: Vec<Process>,
     tasks: HashMap<Id, Pid>,
     /// The process that is being started.
@@ -78,7 +78,7 @@ struct State {
     /// A token per task. Each of the task's sockets to a gateway holds a clone, so the reference count gives their
     /// number.
     sockets: HashMap<Id, Arc<()>>,
-    most_sockets: usize,
+    peak_sockets: usize,
 }
 
 #[derive(Clone)]
@@ -87,11 +87,11 @@ pub(super) struct Network(Arc<Mutex<State>>);
 impl Network {
     /// Runs `scenario` on a paused clock, with a new network. All randomness derives from `seed`.
     pub(super) fn run<T>(seed: u64, life: impl AsyncFnOnce(Self) -> T) -> T {
-        let mut chance = StdRng::seed_from_u64(seed);
-        let distance = Duration::from_millis(chance.gen_range(2..60));
+        let mut rng = StdRng::seed_from_u64(seed);
+        let distance = Duration::from_millis(rng.gen_range(2..60));
         let (processes, tasks, starting, listeners, balancers, outages, ends, sockets) = Default::default();
         let state = State {
-            chance,
+            rng,
             processes,
             tasks,
             starting,
@@ -102,7 +102,7 @@ impl Network {
             ends,
             connections: 0,
             sockets,
-            most_sockets: 0,
+            peak_sockets: 0,
         };
         let network = Self(Arc::new(Mutex::new(state)));
         let inheriting = network.clone();
@@ -128,8 +128,8 @@ impl Network {
     }
 
     /// A random number below `bound`.
-    pub(super) fn below(&self, bound: usize) -> usize {
-        self.lock().chance.gen_range(0..bound)
+    pub(super) fn random_below(&self, bound: usize) -> usize {
+        self.lock().rng.gen_range(0..bound)
     }
 
     /// Starts a process on `host`. `main` gets a token that is cancelled when it is killed.
@@ -181,7 +181,7 @@ impl Network {
     }
 
     /// Puts a load balancer at `address`. It skips only backends that are not listening.
-    pub(super) fn balance(&self, address: SocketAddr, backends: Vec<SocketAddr>) {
+    pub(super) fn add_load_balancer(&self, address: SocketAddr, backends: Vec<SocketAddr>) {
         self.lock().balancers.insert(address, backends);
     }
 
@@ -192,8 +192,8 @@ impl Network {
     }
 
     /// The most sockets to gateways that one task had at once. Each dial has a task of its own.
-    pub(super) fn most_sockets_of_a_task(&self) -> usize {
-        self.lock().most_sockets
+    pub(super) fn peak_sockets_per_task(&self) -> usize {
+        self.lock().peak_sockets
     }
 
     async fn open(self, to: SocketAddr) -> io::Result<TcpStream> {
@@ -201,7 +201,7 @@ impl Network {
         while !self.is_running(own)
             || [(host, to.ip()), (to.ip(), host)].iter().any(|way| self.lock().outage(*way).is_some())
         {
-            sleep(SYN_AGAIN).await;
+            sleep(SYN_RETRANSMIT_DELAY).await;
         }
         let delay = self.lock().delay((host, to.ip()));
         sleep(2 * delay).await;
@@ -222,7 +222,7 @@ impl Network {
     }
 }
 
-impl tcp::Network for Network {
+impl tcp::VirtualNetwork for Network {
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {
         Box::pin(self.clone().open(to))
     }
@@ -234,7 +234,7 @@ impl tcp::Network for Network {
     }
 
     fn seed(&self) -> u64 {
-        self.lock().chance.r#gen()
+        self.lock().rng.r#gen()
     }
 }
 
@@ -250,10 +250,10 @@ impl State {
     fn begin_connect(&mut self, to: SocketAddr) -> (Pid, IpAddr, SocketAddr, Option<Arc<()>>) {
         let own = self.tasks[&task::id()];
         let token = (to.port() == EAST_WEST).then(|| self.sockets.entry(task::id()).or_default().clone());
-        self.most_sockets = self.most_sockets.max(token.as_ref().map_or(0, |token| Arc::strong_count(token) - 1));
+        self.peak_sockets = self.peak_sockets.max(token.as_ref().map_or(0, |token| Arc::strong_count(token) - 1));
         let mut backends = self.balancers.get(&to).cloned().unwrap_or_default();
         backends.retain(|backend| self.listener(*backend).is_some());
-        let to = if backends.is_empty() { to } else { backends[self.chance.gen_range(0..backends.len())] };
+        let to = if backends.is_empty() { to } else { backends[self.rng.gen_range(0..backends.len())] };
         (own, self.processes[own].host, to, token)
     }
 

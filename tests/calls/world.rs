@@ -41,10 +41,10 @@ pub(super) struct World {
 impl World {
     /// Starts all processes, and waits until they know each other.
     pub(super) async fn start(network: Network) -> Arc<Self> {
-        let meshed = MACHINES.into_iter().filter(|_| network.below(3) > 0).collect();
+        let meshed = MACHINES.into_iter().filter(|_| network.random_below(3) > 0).collect();
         let federation = Federation::new(network.clone());
         let world = Arc::new(Self { network, meshed, began: Instant::now(), federation, ledger: Mutex::default() });
-        let members = MACHINES[usize::from(world.network.below(4) > 0)..].to_vec();
+        let members = MACHINES[usize::from(world.network.random_below(4) > 0)..].to_vec();
         world.set_roles(Roles { members, primary: Some(MACHINES[1]), first_of_set: MACHINES[1] });
         MACHINES.into_iter().for_each(|host| world.launch(Program::Application, host));
         world.federation.start([]);

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Operation, Rule, Source, ValueMatch,
+    AccessRules, AuthorizationPolicy, AuthzAction, AuthzOperation, AuthzRule, AuthzSource, ValueMatch,
 };
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::rules::selector::Selector;
@@ -23,19 +23,19 @@ use crate::federation::{
 
 const CALLER: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/productpage";
 
-fn paths(texts: &[&str]) -> Rule {
+fn paths(texts: &[&str]) -> AuthzRule {
     let paths = ValueMatch::any_of(texts.iter().map(|text| Pattern::of_paths(text).expect("a path")));
-    Rule { to: vec![Operation { paths, ..Operation::default() }], ..Rule::default() }
+    AuthzRule { to: vec![AuthzOperation { paths, ..AuthzOperation::default() }], ..AuthzRule::default() }
 }
 
-fn principal(text: &str) -> Rule {
+fn principal(text: &str) -> AuthzRule {
     let principals = ValueMatch::any_of([Pattern::of_principals(text).expect("a principal")]);
-    Rule { from: vec![Source { principals, ..Source::default() }], ..Rule::default() }
+    AuthzRule { from: vec![AuthzSource { principals, ..AuthzSource::default() }], ..AuthzRule::default() }
 }
 
 /// Replaces the policies of the workloads that `selector` selects.
-fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: &[(Action, Vec<Rule>)]) {
-    let policy = |(number, (action, rules)): (usize, &(Action, Vec<Rule>))| {
+fn say(view: &watch::Sender<Arc<View>>, selector: &Selector, policies: &[(AuthzAction, Vec<AuthzRule>)]) {
+    let policy = |(number, (action, rules)): (usize, &(AuthzAction, Vec<AuthzRule>))| {
         let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("p{number}") };
         let says = Arc::new(AccessRules { action: action.clone(), rules: rules.clone() });
         (name, AuthorizationPolicy { selects: vec![selector.clone()], says })
@@ -63,8 +63,8 @@ async fn each_request_is_authorized_by_the_current_policies() {
     assert_eq!(status(&get(east, "/admin").await), "200", "nothing is said");
 
     let selector = Selector::Workload(SERVICE.parse().expect("valid"));
-    let page = (Action::Allow, vec![principal(CALLER)]);
-    let admin = (Action::Deny, vec![paths(&["/admin", "/admin/*"])]);
+    let page = (AuthzAction::Allow, vec![principal(CALLER)]);
+    let admin = (AuthzAction::Deny, vec![paths(&["/admin", "/admin/*"])]);
     say(&west.view, &selector, &[page.clone(), admin.clone()]);
     assert_eq!(status(&get(east, "/public").await), "200");
     for path in ["/admin", "/admin/x", "//admin", "/public/../admin", "/%61dmin", "/admin;x", "/admin%2Fx"] {
@@ -77,7 +77,7 @@ async fn each_request_is_authorized_by_the_current_policies() {
     assert!(response.contains("west|GET /public/~me?q=/../x HTTP/1.1|"), "what was judged is passed on: {response}");
     assert_eq!(status(&connect(east, TCP, "").await), "503", "bytes may be a request for /admin");
 
-    say(&west.view, &selector, &[(Action::Allow, vec![paths(&["/public/*"])])]);
+    say(&west.view, &selector, &[(AuthzAction::Allow, vec![paths(&["/public/*"])])]);
     for (path, expected) in
         [("/public/x", "200"), ("/public/../admin", "403"), ("/public/..%2Fadmin", "400"), ("//admin", "403")]
     {
@@ -85,12 +85,12 @@ async fn each_request_is_authorized_by_the_current_policies() {
     }
 
     // A workload of the same name in another cluster.
-    say(&west.view, &selector, &[(Action::Allow, vec![principal("spiffe://us-west.acme.mesh/*")])]);
+    say(&west.view, &selector, &[(AuthzAction::Allow, vec![principal("spiffe://us-west.acme.mesh/*")])]);
     assert_eq!(status(&get(east, "/public").await), "403");
-    say(&west.view, &selector, &[(Action::Allow, vec![principal("spiffe://us-eastxacme.mesh.mesh/ns/shop/*")])]);
+    say(&west.view, &selector, &[(AuthzAction::Allow, vec![principal("spiffe://us-eastxacme.mesh.mesh/ns/shop/*")])]);
     assert_eq!(status(&get(east, "/public").await), "403");
     // A policy for another workload.
-    say(&west.view, &Selector::Workload("shop/other".parse().expect("valid")), &[(Action::Allow, vec![])]);
+    say(&west.view, &Selector::Workload("shop/other".parse().expect("valid")), &[(AuthzAction::Allow, vec![])]);
     let response = get(east, "/a/..//public").await;
     assert!(response.contains("west|GET /a/..//public HTTP/1.1|"), "no rule is about its path: {response}");
 }
@@ -101,7 +101,7 @@ async fn no_rule_opens_an_unexported_service() {
     let west = federation.workload_as("us-west", SERVICE, app("west").await, echo().await, false).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
-    say(&west.view, &Selector::All, &[(Action::Allow, vec![Rule::default()])]);
+    say(&west.view, &Selector::All, &[(AuthzAction::Allow, vec![AuthzRule::default()])]);
     assert_eq!(status(&get(east.address, "/").await), "403");
 }
 
@@ -109,11 +109,11 @@ async fn no_rule_opens_an_unexported_service() {
 async fn tcp_is_authorized_by_the_rules_that_apply_to_tcp() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (west, east) = pair(&federation).await;
-    let page = (Action::Allow, vec![principal(CALLER)]);
+    let page = (AuthzAction::Allow, vec![principal(CALLER)]);
     for (policies, expected) in [
         (vec![page.clone()], "200"),
-        (vec![(Action::Allow, vec![paths(&["/*"])])], "503"),
-        (vec![page, (Action::Deny, vec![paths(&["/admin"])])], "503"),
+        (vec![(AuthzAction::Allow, vec![paths(&["/*"])])], "503"),
+        (vec![page, (AuthzAction::Deny, vec![paths(&["/admin"])])], "503"),
     ] {
         say(&west.view, &Selector::All, &policies);
         let mut stream = TcpStream::connect(east).await.expect("connected");
@@ -130,9 +130,9 @@ async fn a_gateway_authorizes_for_instances_without_a_sidecar() {
     let open = endpoint("shop/open", app("open").await, tcp, None);
     let closed = endpoint("shop/closed", app("closed").await, tcp, None);
     let gateway = federation.terminating("us-west", reviews(vec![open, closed], vec![])).await;
-    let offer = RemoteBackend { terminated: true, ..remote("us-west", OtherRegion, gateway.address) };
+    let offer = RemoteBackend { gateway_terminates_tls: true, ..remote("us-west", OtherRegion, gateway.address) };
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
-    let nobody = [(Action::Allow, vec![])];
+    let nobody = [(AuthzAction::Allow, vec![])];
 
     say(&gateway.view, &Selector::Workload("shop/closed".parse().expect("valid")), &nobody);
     for number in 0..20 {

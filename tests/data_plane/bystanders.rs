@@ -8,7 +8,7 @@ use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Extent, Service};
-use isthmus_proxy::listeners::Role;
+use isthmus_proxy::listeners::ListenerRole;
 use isthmus_proxy::metrics::{Direction, DirectionLabels};
 use isthmus_proxy::net::accept::raise_file_limit;
 use isthmus_tests::harness::{HANG_GUARD, wait_until};
@@ -18,7 +18,7 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::timeout;
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, MANY_FILES, TCP, echo, endpoint, exchange, get, read_head, remote, reviews,
+    ANY_PORT, Federation, HOST, HTTP, MANY_FILES_LOCK, TCP, echo, endpoint, exchange, get, read_head, remote, reviews,
     service, status,
 };
 
@@ -80,7 +80,7 @@ async fn clients_that_do_not_read_stall_nobody_else() {
 /// An HTTP/2 client must keep reading its connection even if its streams are blocked, or it cannot answer pings.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_client_of_http2_that_reads_nothing_is_given_up() {
+async fn http2_client_that_reads_nothing_is_disconnected() {
     let federation = Federation::found(&["us-east"]);
     let local = federation.workload("us-east", app().await, echo().await).await;
     let east = federation.outbound("us-east", reviews(vec![local.endpoint.clone()], vec![])).await;
@@ -96,7 +96,7 @@ async fn a_client_that_reads_nothing_is_closed_on_an_undeclared_port_too() {
     unsaid.ports.iter_mut().for_each(|port| port.protocol = AppProtocol::Detect);
     let east = federation.outbound("us-east", unsaid).await;
     let address =
-        federation.listen_as(&east, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
+        federation.listen_as(&east, ListenerRole::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
     is_given_up(&east, address).await;
 }
 
@@ -133,16 +133,17 @@ async fn say(streams: &mut [TcpStream]) {
 /// Connections beyond the service's limit are closed, not queued.
 #[tokio::test(flavor = "multi_thread")]
 async fn silent_connections_to_a_virtual_address_are_as_many_as_a_service_may_have() {
-    let _files = MANY_FILES.lock().await;
+    let _files = MANY_FILES_LOCK.lock().await;
     let federation = Federation::found(&["us-east"]);
     let bare = endpoint("shop/legacy", app().await, echo().await, None);
     let most = 64;
     let limits = CircuitBreaker { connections: most, ..CircuitBreaker::default() };
     let traffic = Arc::new(TrafficPolicy { limits, ..TrafficPolicy::default() });
     let east = federation.outbound("us-east", Service { traffic, ..reviews(vec![bare], vec![]) }).await;
-    let bytes = federation.listen_as(&east, Role::Service { name: service(), port: TCP, extent: Extent::Clusterset });
+    let bytes =
+        federation.listen_as(&east, ListenerRole::Service { name: service(), port: TCP, extent: Extent::Clusterset });
     let requests =
-        federation.listen_as(&east, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
+        federation.listen_as(&east, ListenerRole::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
     let mut silent = Vec::new();
     for _ in 0..most {
         silent.push(TcpStream::connect(bytes).await.expect("connected"));

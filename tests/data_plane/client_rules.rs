@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::rules::http::{RateLimit, Rule};
+use isthmus_model::rules::http::{RateLimit, RouteRule};
 use isthmus_model::rules::traffic::{Affinity, TrafficPolicy};
 use isthmus_model::view::{Service, View};
 
@@ -26,7 +26,7 @@ async fn a_rate_limit_counts_each_value_of_a_header() {
         period: Duration::from_secs(3_600),
         federated: false,
     };
-    route(&client, vec![Rule { limits: [limit].into(), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
+    route(&client, vec![RouteRule { limits: [limit].into(), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
     for (user, expected) in [
         ("x-user: ann\r\n", ["200", "200", "429"]),
         ("x-user: bob\r\n", ["200", "200", "429"]),

@@ -151,7 +151,7 @@ async fn a_landing_side_refuses_connect_to_a_port_that_speaks_http() {
 /// A session has a stream limit, and tunnels are long-lived: a new one must not wait for another to end.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs 12000 open files"]
-async fn more_tunnels_at_once_than_a_session_takes_are_all_opened() {
+async fn concurrent_tunnels_beyond_the_session_stream_limit_all_open() {
     const TUNNELS: usize = 400;
     isthmus_proxy::net::accept::raise_file_limit();
     let federation = Federation::found(&["us-east", "us-west"]);

@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::view::Extent;
-use isthmus_proxy::listeners::Role;
+use isthmus_proxy::listeners::ListenerRole;
 use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -104,7 +104,7 @@ async fn a_login_applies_only_to_its_clients_connection() {
         let east = federation.outbound("us-east", service).await;
         let virtual_address = federation.listen_as(
             &east,
-            Role::Service { name: crate::federation::service(), port: HTTP, extent: Extent::Clusterset },
+            ListenerRole::Service { name: crate::federation::service(), port: HTTP, extent: Extent::Clusterset },
         );
         for entrance in [east.address, virtual_address, federation.ingress(&east)] {
             let mut alice = TcpStream::connect(entrance).await.expect("connected");

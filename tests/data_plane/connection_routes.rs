@@ -3,9 +3,9 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use isthmus_model::rules::http::{Action, Backend, Match, Rule, ServiceRoute, ServiceRoutes};
+use isthmus_model::rules::http::{Match, RouteAction, RouteBackend, RouteRule, ServiceRoute, ServiceRoutes};
 use isthmus_model::view::{Extent, Service, View};
-use isthmus_proxy::listeners::Role;
+use isthmus_proxy::listeners::ListenerRole;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -50,14 +50,15 @@ async fn answered(address: SocketAddr, first: &[u8]) -> String {
 
 /// A route that divides connections between the versions of a service.
 fn divided(weights: [(&str, u32); 2]) -> ServiceRoute {
-    let backends = weights.map(|(service, weight)| Backend::new(name(service), TCP, weight));
-    let rule = Rule::new(vec![Match::default()], Action::Forward(backends.into()));
+    let backends = weights.map(|(service, weight)| RouteBackend::new(name(service), TCP, weight));
+    let rule = RouteRule::new(vec![Match::default()], RouteAction::Forward(backends.into()));
     ServiceRoute { rules: Arc::from([rule]), ..to(SERVICE, &[]) }
 }
 
 /// A route to a service, for connections that ask for these names.
 fn to(service: &str, names: &[&str]) -> ServiceRoute {
-    let rule = Rule::new(vec![Match::default()], Action::Forward(vec![Backend::new(name(service), TCP, 1)]));
+    let rule =
+        RouteRule::new(vec![Match::default()], RouteAction::Forward(vec![RouteBackend::new(name(service), TCP, 1)]));
     let names = names.iter().map(|name| name.parse().expect("valid")).collect();
     ServiceRoute {
         ports: Arc::from([TCP]),
@@ -78,8 +79,8 @@ async fn connections_follow_the_routes_of_their_port() {
     let next = Service { name: name("shop/next"), ..at("next").await };
     let other = Service { name: name("shop/other"), ..at("other").await };
     client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([next, other])));
-    let address =
-        federation.listen_as(&client, Role::Service { name: name(SERVICE), port: TCP, extent: Extent::Clusterset });
+    let address = federation
+        .listen_as(&client, ListenerRole::Service { name: name(SERVICE), port: TCP, extent: Extent::Clusterset });
     let by_name = vec![to("shop/next", &["www.example.com"]), to("shop/other", &["*.example.com"])];
     let (www, below, org) = (hello("www.example.com"), hello("a.example.com"), hello("example.org"));
     for (routes, first, expected) in [

@@ -11,7 +11,7 @@ use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::view::Extent;
-use isthmus_proxy::listeners::Role;
+use isthmus_proxy::listeners::ListenerRole;
 use isthmus_proxy::pipeline::classify::PAUSE_MAX;
 use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -55,7 +55,7 @@ async fn ways(federation: &Federation, application: SocketAddr) -> Vec<Way> {
             _ => reviews(vec![bare], vec![]),
         };
         let east = federation.outbound("us-east", unsaid(service)).await;
-        let mode = Role::Service { name: crate::federation::service(), port: TCP, extent: Extent::Clusterset };
+        let mode = ListenerRole::Service { name: crate::federation::service(), port: TCP, extent: Extent::Clusterset };
         let address = federation.listen_as(&east, mode);
         let caller = if landing == "nobody's" { "" } else { CALLER };
         ways.push(Way { landing, address, caller, _west: west, _east: east });

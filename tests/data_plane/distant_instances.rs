@@ -41,7 +41,7 @@ struct Clusters {
 fn offer(gateway: SocketAddr, west: &[Workload]) -> RemoteBackend {
     let backend = remote("us-west", OtherRegion, gateway);
     let mut cluster = (*backend.cluster).clone();
-    cluster.gateways.values_mut().for_each(|gateway| gateway.knows_sidecars = true);
+    cluster.gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
     let mut ids: Vec<SidecarId> = west.iter().map(|workload| SidecarId::of(workload.address)).collect();
     ids.sort();
     let count = u32::try_from(west.len()).expect("few");
@@ -128,7 +128,7 @@ async fn instances_get_equal_shares_while_they_come_and_go() {
 /// Each caller has sessions of its own, and calls only a few times.
 #[tokio::test(start_paused = true)]
 #[ignore = "needs 12000 open files"]
-async fn many_callers_give_them_equal_shares() {
+async fn remote_instances_get_equal_load_from_many_callers() {
     pace_clock();
     raise_file_limit();
     let mut clusters = Clusters::with(TrafficPolicy::default()).await;

@@ -9,7 +9,7 @@ use h2::client::SendRequest;
 use h2::server::SendResponse;
 use http::{HeaderMap, Request, Response};
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
-use isthmus_model::rules::http::{Action, Backend, Match, Rule};
+use isthmus_model::rules::http::{Match, RouteAction, RouteBackend, RouteRule};
 use isthmus_proxy::metrics::ServiceLabels;
 use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -25,7 +25,7 @@ use crate::federation::{
 };
 
 /// The time after which the callers give up.
-const PATIENCE: Duration = Duration::from_secs(1);
+const CALL_TIMEOUT: Duration = Duration::from_secs(1);
 /// An empty gRPC message.
 const MESSAGE: Bytes = Bytes::from_static(&[0; 5]);
 
@@ -65,7 +65,7 @@ impl Sites {
         stream
     }
 
-    async fn converse(&self) {
+    async fn assert_echo(&self) {
         let mut stream = self.connect().await;
         stream.write_u8(7).await.expect("sent");
         assert_eq!(stream.read_u8().await.expect("an echo"), 7);
@@ -77,72 +77,73 @@ impl Sites {
 }
 
 /// Asserts that the first call times out, and that after five calls at most two of the next twenty do.
-async fn assert_moves(call: impl AsyncFn()) {
+async fn assert_fails_over(call: impl AsyncFn()) {
     let mut answered = Vec::new();
     while answered.len() < 25 {
-        answered.push(timeout(PATIENCE, call()).await.is_ok());
+        answered.push(timeout(CALL_TIMEOUT, call()).await.is_ok());
     }
     assert!(!answered[0] && answered[5..].iter().filter(|is| **is).count() >= 18, "{answered:?}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_leave_an_instance_that_hangs() {
+async fn requests_fail_over_from_a_hung_instance() {
     pace_clock();
     let (hanging, _held) = frozen().await;
     let sites = Sites::new(hanging, app("west").await).await;
-    assert_moves(async || assert!(get(sites.caller.address, "/").await.contains("west|"))).await;
+    assert_fails_over(async || assert!(get(sites.caller.address, "/").await.contains("west|"))).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn connections_leave_an_instance_that_hangs() {
+async fn tcp_connections_fail_over_from_a_hung_instance() {
     pace_clock();
     let (hanging, _held) = frozen().await;
     let sites = Sites::new(hanging, echo().await).await;
-    assert_moves(async || sites.converse().await).await;
+    assert_fails_over(async || sites.assert_echo().await).await;
 }
 
 /// Only some of these calls last long enough for a ping that confirms their delivery.
 #[tokio::test(start_paused = true)]
-async fn impatient_requests_leave_an_instance_that_hangs() {
+async fn hung_instance_is_ejected_even_with_short_client_timeouts() {
     pace_clock();
     let (hanging, _held) = frozen().await;
     let (sites, began) = (Sites::new(hanging, app("west").await).await, Instant::now());
-    while timeout(PATIENCE / 15, get(sites.caller.address, "/")).await.is_err() {
-        assert!(began.elapsed() < 5 * PATIENCE);
+    while timeout(CALL_TIMEOUT / 15, get(sites.caller.address, "/")).await.is_err() {
+        assert!(began.elapsed() < 5 * CALL_TIMEOUT);
     }
     assert_eq!(sites.ejections(), 1);
 }
 
 /// The duration of a partition: longer than an instance may be unresponsive before it is suspected of hanging.
-const PARTITION: Duration = Duration::from_secs(4);
+const PARTITION_DURATION: Duration = Duration::from_secs(4);
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_are_lost_on_the_way_cause_no_ejection() {
+async fn requests_lost_at_a_frozen_gateway_cause_no_ejection() {
     pace_clock();
     // Two cases: the client times out before the stall is detected, or a hedged attempt wins.
-    for (patience, is_answered) in [(PATIENCE / 5, false), (PATIENCE, true)] {
+    for (patience, is_answered) in [(CALL_TIMEOUT / 5, false), (CALL_TIMEOUT, true)] {
         let (sites, freeze) = Sites::remote(app("north").await, app("west").await).await;
         let call = async || get(sites.caller.address, "/").await;
         assert!(call().await.contains("north|"));
-        sleep(PATIENCE / 10).await;
+        sleep(CALL_TIMEOUT / 10).await;
         freeze.send_replace(true);
         let lost = join_all((0..5).map(|_| timeout(patience, call()))).await;
         assert!(lost.iter().all(|answer| answer.is_ok() == is_answered), "{lost:?}");
-        sleep(PARTITION).await;
+        sleep(PARTITION_DURATION).await;
         freeze.send_replace(false);
-        sleep(PATIENCE).await;
+        sleep(CALL_TIMEOUT).await;
         assert!(call().await.contains("north|"));
         assert_eq!(sites.ejections(), 0);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn requests_that_time_out_on_a_silent_session_cause_no_ejection() {
+async fn route_timeouts_on_an_unresponsive_session_cause_no_ejection() {
     pace_clock();
     let (sites, freeze) = Sites::remote(app("north").await, app("west").await).await;
     let ingress = sites.federation.ingress(&sites.caller);
-    let rule = Rule::new(vec![Match::default()], Action::Forward(vec![Backend::new(service(), HTTP, 1)]));
-    sites.caller.route_ingress(Rule { timeout: Some(PATIENCE), ..rule });
+    let rule =
+        RouteRule::new(vec![Match::default()], RouteAction::Forward(vec![RouteBackend::new(service(), HTTP, 1)]));
+    sites.caller.route_ingress(RouteRule { timeout: Some(CALL_TIMEOUT), ..rule });
     let post = async || request(ingress, "POST", "/", "", "once").await;
     assert!(post().await.contains("north|"));
     freeze.send_replace(true);
@@ -152,7 +153,7 @@ async fn requests_that_time_out_on_a_silent_session_cause_no_ejection() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn bytes_that_are_lost_on_the_way_cause_no_ejection() {
+async fn tunnel_bytes_lost_at_a_frozen_gateway_cause_no_ejection() {
     pace_clock();
     // The near instance never answers: a late echo would clear a suspected hang before the test could observe it.
     let (mute, _held) = frozen().await;
@@ -161,32 +162,32 @@ async fn bytes_that_are_lost_on_the_way_cause_no_ejection() {
     freeze.send_replace(true);
     let give_up = async |mut stream: TcpStream| {
         stream.write_u8(7).await.expect("sent");
-        timeout(PATIENCE, stream.read_u8()).await.expect_err("no echo");
+        timeout(CALL_TIMEOUT, stream.read_u8()).await.expect_err("no echo");
     };
     join_all(open.into_iter().map(give_up)).await;
-    sleep(PARTITION).await;
+    sleep(PARTITION_DURATION).await;
     freeze.send_replace(false);
-    sleep(PATIENCE).await;
+    sleep(CALL_TIMEOUT).await;
     let mut next = sites.connect().await;
     next.write_u8(7).await.expect("sent");
-    timeout(PATIENCE, next.read_u8()).await.expect_err("it is no probe, which the other instance would echo");
+    timeout(CALL_TIMEOUT, next.read_u8()).await.expect_err("it is no probe, which the other instance would echo");
     assert_eq!(sites.ejections(), 0);
 }
 
 #[tokio::test(start_paused = true)]
-async fn unused_connections_move_nothing() {
+async fn unused_connections_cause_no_ejection() {
     pace_clock();
     let sites = Sites::new(echo().await, echo().await).await;
     for _ in 0..8 {
         let _unused = sites.connect().await;
-        sleep(PATIENCE / 2).await;
+        sleep(CALL_TIMEOUT / 2).await;
     }
-    sites.converse().await;
+    sites.assert_echo().await;
     assert_eq!(sites.ejections(), 0);
 }
 
 /// An application that never answers `/poll`, and all other requests with its name.
-async fn polled(name: &'static str) -> SocketAddr {
+async fn long_poll_app(name: &'static str) -> SocketAddr {
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     let address = listener.local_addr().expect("bound");
     tokio::spawn(async move {
@@ -204,12 +205,12 @@ async fn polled(name: &'static str) -> SocketAddr {
 }
 
 #[tokio::test(start_paused = true)]
-async fn long_polls_move_nothing() {
+async fn long_polls_cause_no_ejection() {
     pace_clock();
-    let sites = Sites::new(polled("east").await, polled("west").await).await;
+    let sites = Sites::new(long_poll_app("east").await, long_poll_app("west").await).await;
     let began = Instant::now();
-    while began.elapsed() < 5 * PATIENCE {
-        let polls = join_all((0..3).map(|_| timeout(PATIENCE, get(sites.caller.address, "/poll")))).await;
+    while began.elapsed() < 5 * CALL_TIMEOUT {
+        let polls = join_all((0..3).map(|_| timeout(CALL_TIMEOUT, get(sites.caller.address, "/poll")))).await;
         assert!(polls.iter().all(Result::is_err));
     }
     assert!(get(sites.caller.address, "/").await.ends_with("east"));
@@ -302,7 +303,7 @@ async fn call(channel: &SendRequest<Bytes>, on_message: impl Fn()) -> String {
 }
 
 #[tokio::test(start_paused = true)]
-async fn grpc_calls_leave_a_server_that_fails_and_stay_with_one_that_refuses() {
+async fn grpc_calls_fail_over_on_server_errors_but_not_on_not_found() {
     pace_clock();
     let (sound, _running) = Answer::Trailers("0").serve().await;
     for (answer, moves) in [
@@ -322,7 +323,7 @@ async fn grpc_calls_leave_a_server_that_fails_and_stay_with_one_that_refuses() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_stream_whose_server_or_gateway_dies_is_unavailable() {
+async fn grpc_stream_ends_with_unavailable_if_server_or_gateway_dies() {
     let federation = Federation::found(&["us-east", "us-west"]);
     for (has_sidecar, gateway_dies) in [(false, false), (true, false), (true, true)] {
         let (server, kill_server) = Answer::Stream.serve().await;

@@ -19,14 +19,14 @@ use isthmus_model::name::locality::Proximity;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, ServiceName};
 use isthmus_model::rules::RouteName;
-use isthmus_model::rules::http::{Action, Backend, HttpRoute, Match, Parent, Routes, Rule};
-use isthmus_model::service::selection::Sidecars;
+use isthmus_model::rules::http::{HttpRoute, Match, Parent, RouteAction, RouteBackend, RouteRule, RouteTable};
+use isthmus_model::service::selection::SidecarGroups;
 use isthmus_model::service::{AppProtocol, Capacity, Endpoint, ServicePort};
 use isthmus_model::value::map::OrdMap;
-use isthmus_model::view::{Coverage, Gateway, RemoteBackend, RemoteCluster, Service, Site, View};
-use isthmus_proxy::listeners::{self, BoundListener, Role, Security, serve_terminated};
+use isthmus_model::view::{Coverage, GatewayEndpoint, RemoteBackend, RemoteCluster, Service, Site, View};
+use isthmus_proxy::listeners::{self, BoundListener, IngressSecurity, ListenerRole, serve_terminated};
 use isthmus_proxy::net::preface::LoadBalancers;
-use isthmus_proxy::{DataPlane, Demand, Metrics};
+use isthmus_proxy::{DataPlane, LookupSender, Metrics};
 use isthmus_settings::limits::IDLE_TIMEOUT_DEFAULT;
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{TcpListener, TcpStream};
@@ -42,7 +42,7 @@ pub(crate) const TCP: u16 = 7000;
 pub(crate) const HOST: &str = "reviews.shop.svc.clusterset.local";
 
 /// Held by each test that opens more than 100 files. All tests share the limit of their process, which may be 1,024.
-pub(crate) static MANY_FILES: Mutex<()> = Mutex::const_new(());
+pub(crate) static MANY_FILES_LOCK: Mutex<()> = Mutex::const_new(());
 
 pub(crate) struct Federation {
     pub(crate) domain: FederationDomain,
@@ -134,7 +134,7 @@ impl Federation {
         self.listen(plane, view)
     }
 
-    pub(crate) fn outbound_asking(&self, view: View, demand: Demand) -> Outbound {
+    pub(crate) fn outbound_asking(&self, view: View, demand: LookupSender) -> Outbound {
         let cluster = view.site.cluster.to_string();
         let (view, watched) = watch::channel(Arc::new(view));
         let plane = DataPlane::new(watched, Some(demand), self.identity(&cluster, "shop/productpage"), metrics());
@@ -142,7 +142,7 @@ impl Federation {
     }
 
     /// A listener of `outbound`'s data plane in another mode.
-    pub(crate) fn listen_as(&self, outbound: &Outbound, role: Role) -> SocketAddr {
+    pub(crate) fn listen_as(&self, outbound: &Outbound, role: ListenerRole) -> SocketAddr {
         let listener = BoundListener::bind(ANY_PORT, outbound.plane.clone(), role).expect("bound");
         let address = listener.local_addr();
         tokio::spawn(listener.serve(self.shutdown.clone()));
@@ -165,10 +165,11 @@ impl Federation {
     }
 
     fn edge(&self, outbound: &Outbound, load_balancers: &[IpNet], quiet: Duration) -> SocketAddr {
-        let rule = Rule::new(vec![Match::default()], Action::Forward(vec![Backend::new(service(), HTTP, 1)]));
+        let rule =
+            RouteRule::new(vec![Match::default()], RouteAction::Forward(vec![RouteBackend::new(service(), HTTP, 1)]));
         outbound.route_ingress(rule);
         let load_balancers = Arc::new(LoadBalancers::new(load_balancers, "here"));
-        let role = Role::Ingress { security: Security::None, load_balancers, idle_timeout: quiet };
+        let role = ListenerRole::Ingress { security: IngressSecurity::None, load_balancers, idle_timeout: quiet };
         let listener = BoundListener::bind(ANY_PORT, outbound.plane.clone(), role).expect("bound");
         let address = listener.local_addr();
         tokio::spawn(listener.serve(self.shutdown.clone()));
@@ -179,7 +180,7 @@ impl Federation {
         let listener = BoundListener::bind(
             ANY_PORT,
             plane.clone(),
-            Role::Outbound {
+            ListenerRole::Outbound {
                 sources: Arc::default(),
                 service_cidrs: Arc::default(),
                 policy: listeners::OutboundPolicy::AllowAny,
@@ -208,9 +209,12 @@ impl Federation {
         let service = Service { exported_here: exported, ..reviews(vec![endpoint(1)], vec![]) };
         let (view, watched) = watch::channel(Arc::new(self.view(cluster, service)));
         let plane = DataPlane::new(watched, None, self.identity(cluster, workload), metrics());
-        let listener =
-            BoundListener::bind(ANY_PORT, plane.clone(), Role::Inbound(listeners::Workload::at_address(LOOPBACK)))
-                .expect("bound");
+        let listener = BoundListener::bind(
+            ANY_PORT,
+            plane.clone(),
+            ListenerRole::Inbound(listeners::Workload::at_address(LOOPBACK)),
+        )
+        .expect("bound");
         let address = listener.local_addr();
         let shutdown = self.shutdown.child_token();
         let ended = tokio::spawn(listener.serve(shutdown.clone()));
@@ -256,11 +260,11 @@ pub(crate) struct Outbound {
 
 impl Outbound {
     /// Replaces all ingress rules with `rule`.
-    pub(crate) fn route_ingress(&self, rule: Rule) {
+    pub(crate) fn route_ingress(&self, rule: RouteRule) {
         let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
         let route = HttpRoute { parents, rules: Arc::from([rule]), ..HttpRoute::default() };
         let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-        let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public", None);
+        let routes = RouteTable::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public", None);
         self.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
     }
 }
@@ -322,12 +326,12 @@ pub(crate) fn unsaid(mut service: Service) -> Service {
 }
 
 fn remote_cluster(name: &str, proximity: Proximity, gateways: &[SocketAddr]) -> Arc<RemoteCluster> {
-    let gateway = |address: &SocketAddr| Gateway {
+    let gateway = |address: &SocketAddr| GatewayEndpoint {
         name: "gw-1".parse().expect("valid"),
         east_west: *address,
         reach: Reach::Up,
-        keeps_clients: false,
-        knows_sidecars: false,
+        supports_affinity: false,
+        can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
     };
@@ -346,10 +350,10 @@ pub(crate) fn remote(cluster: &str, proximity: Proximity, gateway: SocketAddr) -
         cluster: remote_cluster(cluster, proximity, &[gateway]),
         ports: vec![TCP, HTTP],
         identities: BTreeSet::from([SERVICE.parse().expect("valid")]),
-        terminated: false,
+        gateway_terminates_tls: false,
         capacity: Capacity { ready: 1, total: 1 },
         variant: None,
-        sidecars: Sidecars::default(),
+        sidecars: SidecarGroups::default(),
     }
 }
 

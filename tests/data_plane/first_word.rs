@@ -28,7 +28,7 @@ const REQUEST_LEN_MIN: usize = 100;
 const ROUND_TRIP: Duration = Duration::from_millis(400);
 
 #[tokio::test(start_paused = true)]
-async fn a_first_call_takes_three_round_trips_and_four_if_its_body_is_not_kept() {
+async fn first_call_takes_three_round_trips_or_four_if_body_is_not_replayable() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;

@@ -182,7 +182,7 @@ async fn an_application_gets_the_host_as_written_and_one_cookie_field() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_response_without_framing_that_breaks_off_ends_with_a_reset() {
+async fn truncated_close_delimited_response_ends_with_a_reset() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
     for east in ways(&federation, listener.local_addr().expect("bound")).await {

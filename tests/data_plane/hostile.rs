@@ -10,7 +10,7 @@ use tokio::net::TcpStream;
 use tokio::time::Instant;
 
 use crate::federation::{
-    Federation, HOST, MANY_FILES, TCP, app, echo, exchange, get, remote, reviews, splicing_gateway, status,
+    Federation, HOST, MANY_FILES_LOCK, TCP, app, echo, exchange, get, remote, reviews, splicing_gateway, status,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -41,7 +41,7 @@ async fn nothing_but_the_federation_is_proxied() {
 
 #[tokio::test(start_paused = true)]
 async fn hostile_first_contact_with_a_sidecar_ends_within_its_bound() {
-    let _files = MANY_FILES.lock().await;
+    let _files = MANY_FILES_LOCK.lock().await;
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;

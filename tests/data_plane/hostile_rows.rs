@@ -8,7 +8,7 @@ use std::time::Duration;
 use isthmus_identity::LiveIdentity;
 use isthmus_model::rules::path::canonical;
 use isthmus_model::view::{Service, View};
-use isthmus_proxy::http::server::Protocol;
+use isthmus_proxy::http::server::DownstreamProtocol;
 use isthmus_proxy::pipeline::classify::detect_protocol;
 use isthmus_tests::harness::pace_clock;
 use isthmus_tests::hostile::frames::{
@@ -111,7 +111,7 @@ async fn replay_http1(surfaces: &Surfaces, way: Way, cases: &[http1::Case]) {
     // Input without a request line passes as bytes if the port declares no protocol.
     // A ClientHello does so on every port of a service.
     let passes = |case: &&http1::Case| {
-        (way.detects() && detect_protocol(&case.bytes) != Some(Protocol::Http1))
+        (way.detects() && detect_protocol(&case.bytes) != Some(DownstreamProtocol::Http1))
             || (way.is_scoped() && case.bytes.starts_with(b"\x16\x03"))
     };
     for http1::Case { row, what, bytes, safe } in cases.iter().filter(|case| !passes(case)) {

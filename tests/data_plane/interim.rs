@@ -101,7 +101,7 @@ async fn an_upload_is_sent_when_the_application_wants_it() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn every_sign_of_life_of_a_slow_call_arrives() {
+async fn all_102_processing_responses_reach_the_client() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let (app, _requests) = scripted(("HTTP/1.1 102 Processing\r\n\r\n".repeat(30) + FINE).leak()).await;
     for east in ways(&federation, app).await {

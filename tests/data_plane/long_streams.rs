@@ -12,8 +12,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{sleep, timeout};
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, MANY_FILES, Outbound, TCP, Workload, app, echo, get, read_head, remote, request,
-    reviews, splicing_gateway, status,
+    ANY_PORT, Federation, HOST, HTTP, MANY_FILES_LOCK, Outbound, TCP, Workload, app, echo, get, read_head, remote,
+    request, reviews, splicing_gateway, status,
 };
 
 const MIB: usize = 1 << 20;
@@ -63,7 +63,7 @@ impl Call {
 
     /// Waits until there are `count` sessions. One more is tolerated, because a stall of the test machine may add a
     /// session.
-    async fn has_sessions(&self, count: usize) {
+    async fn wait_for_sessions(&self, count: usize) {
         let reached = async {
             while !(count..=count + 1).contains(&self.sessions()) {
                 sleep(Duration::from_millis(10)).await;
@@ -74,28 +74,28 @@ impl Call {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn downloads_get_a_session_each_up_to_the_limit_and_small_requests_another() {
-    let _files = MANY_FILES.lock().await;
+async fn downloads_get_dedicated_sessions_up_to_the_limit() {
+    let _files = MANY_FILES_LOCK.lock().await;
     let call = Call::to(downloads().await).await;
     let mut streams = vec![call.open("GET /long").await];
     for _ in 1..8 {
         streams.push(call.open("GET /long").await);
     }
-    call.has_sessions(8).await;
+    call.wait_for_sessions(8).await;
     assert_eq!(status(&get(call.east.address, "/").await), "200");
-    call.has_sessions(9).await;
+    call.wait_for_sessions(9).await;
 
     // Closing a session discards the rest of an abandoned download.
     streams.truncate(4);
-    call.has_sessions(5).await;
+    call.wait_for_sessions(5).await;
     for _ in 0..SESSIONS_MAX {
         streams.push(call.open("GET /long").await);
     }
-    call.has_sessions(SESSIONS_MAX).await;
+    call.wait_for_sessions(SESSIONS_MAX).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn uploads_and_tunnels_are_long_streams_too() {
+async fn large_uploads_and_tunnels_also_trigger_dedicated_sessions() {
     for is_tunnel in [false, true] {
         let call = Call::to(app("west").await).await;
         let connect = format!("CONNECT {HOST}:{TCP}");
@@ -107,17 +107,17 @@ async fn uploads_and_tunnels_are_long_streams_too() {
             assert_eq!(status(&request(call.east.address, "POST", "/", "", &"x".repeat(MIB)).await), "200");
         }
         let _tunnels = join_all((0..4).map(|_| call.open(&connect))).await;
-        call.has_sessions(4).await;
+        call.wait_for_sessions(4).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn small_requests_share_one_session_however_many_bytes_they_are() {
-    let _files = MANY_FILES.lock().await;
+async fn small_requests_share_one_session_regardless_of_total_bytes() {
+    let _files = MANY_FILES_LOCK.lock().await;
     let (call, body) = (Call::to(app("west").await).await, "x".repeat(16 << 10));
     for _ in 0..5 {
         let responses = join_all((0..32).map(|_| request(call.east.address, "POST", "/", "", &body))).await;
         assert!(responses.iter().all(|response| status(response) == "200"));
     }
-    call.has_sessions(1).await;
+    call.wait_for_sessions(1).await;
 }

@@ -12,7 +12,7 @@ use tokio::net::TcpListener;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
-use crate::federation::{ANY_PORT, Federation, MANY_FILES, endpoint, get, reviews, status};
+use crate::federation::{ANY_PORT, Federation, MANY_FILES_LOCK, endpoint, get, reviews, status};
 
 /// The application's limit of concurrent streams per connection.
 const STREAMS: u32 = 20;
@@ -45,7 +45,7 @@ async fn patient_app() -> (SocketAddr, watch::Receiver<u32>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn streams_that_stay_do_not_hold_up_the_others() {
-    let _files = MANY_FILES.lock().await;
+    let _files = MANY_FILES_LOCK.lock().await;
     let federation = Federation::found(&["us-east"]);
     let (app, mut staying) = patient_app().await;
     let mut service = reviews(vec![endpoint(crate::federation::SERVICE, app, app, None)], vec![]);

@@ -15,15 +15,15 @@ use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::authorization::{self as access, AccessRules, AuthorizationPolicy};
 use isthmus_model::rules::http::{
-    Action, Backend, ByService, Condition, Field, HeaderChange, HttpRoute, Match, Parent, PathMatch, PathRewrite,
-    Redirect, Rule, Scheme,
+    ByService, HeaderChange, HeaderField, HttpRoute, Match, NameValueMatch, Parent, PathMatch, PathRewrite, Redirect,
+    RouteAction, RouteBackend, RouteRule, Scheme,
 };
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, Extent, Service, View};
-use isthmus_proxy::listeners::Role;
+use isthmus_proxy::listeners::ListenerRole;
 use isthmus_proxy::metrics::{CalledService, Direction, KnownCluster, RequestLabels, ServiceLabels};
 use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -90,29 +90,29 @@ pub(crate) async fn client(federation: &Federation) -> Outbound {
     client
 }
 
-pub(crate) fn to(backends: &[(&str, u32)]) -> Action {
-    let backend = |(service, weight): &(&str, u32)| Backend::new(name(service), HTTP, *weight);
-    Action::Forward(backends.iter().map(backend).collect())
+pub(crate) fn to(backends: &[(&str, u32)]) -> RouteAction {
+    let backend = |(service, weight): &(&str, u32)| RouteBackend::new(name(service), HTTP, *weight);
+    RouteAction::Forward(backends.iter().map(backend).collect())
 }
 
 pub(crate) fn below(path: &str) -> Match {
     Match { path: PathMatch::Prefix(path.to_owned()), ..Match::default() }
 }
 
-pub(crate) fn field(name: &str, value: &str) -> Field {
-    Field { name: name.to_owned(), value: value.to_owned() }
+pub(crate) fn field(name: &str, value: &str) -> HeaderField {
+    HeaderField { name: name.to_owned(), value: value.to_owned() }
 }
 
-fn has(name: &str, value: &str) -> Condition {
-    Condition { name: name.to_owned(), value: TextMatch::Exact(value.to_owned()) }
+fn has(name: &str, value: &str) -> NameValueMatch {
+    NameValueMatch { name: name.to_owned(), value: TextMatch::Exact(value.to_owned()) }
 }
 
-pub(crate) fn rule(matched: Match, action: Action) -> Rule {
-    Rule::new(vec![matched], action)
+pub(crate) fn rule(matched: Match, action: RouteAction) -> RouteRule {
+    RouteRule::new(vec![matched], action)
 }
 
 /// The service, with these rules for its port of HTTP.
-fn routed(service: &Service, rules: Vec<Rule>) -> Service {
+fn routed(service: &Service, rules: Vec<RouteRule>) -> Service {
     let parents = vec![Parent::Service { service: service.name.clone(), port: Some(HTTP) }];
     let route = HttpRoute { parents, rules: rules.into(), ..HttpRoute::default() };
     let key = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
@@ -122,7 +122,7 @@ fn routed(service: &Service, rules: Vec<Rule>) -> Service {
 }
 
 /// From now on, the service has these rules.
-pub(crate) fn route(client: &Outbound, rules: Vec<Rule>) {
+pub(crate) fn route(client: &Outbound, rules: Vec<RouteRule>) {
     client.view.send_modify(|view| {
         let service = routed(&view.services[&name(SERVICE)], rules);
         insert(view, service);
@@ -199,7 +199,7 @@ async fn paths_are_matched_in_one_form_and_passed_on_as_written() {
     // Without routes, paths go as they are.
     let response = get(client.address, "/a/%2e%2e//api/x?q=%2e", "").await;
     assert_eq!(answered(&response), ("now", "GET /a/%2e%2e//api/x?q=%2e HTTP/1.1"));
-    let v2 = Rule { rewrite: Some(PathRewrite::Prefix("/".to_owned())), ..rule(below("/v2"), to(&[(NEXT, 1)])) };
+    let v2 = RouteRule { rewrite: Some(PathRewrite::Prefix("/".to_owned())), ..rule(below("/v2"), to(&[(NEXT, 1)])) };
     route(&client, vec![rule(below("/api"), to(&[(SERVICE, 1)])), v2]);
     for (target, expected) in [
         ("/api/x?q=/../%2e", ("now", "GET /api/x?q=/../%2e HTTP/1.1")),
@@ -237,7 +237,7 @@ async fn a_client_cannot_undo_the_header_changes_of_a_route() {
     };
     let response_headers =
         HeaderChange { set: vec![field("x-route", "ä")], remove: vec!["x-app".to_owned()], ..Default::default() };
-    let changing = Rule { request_headers, response_headers, ..rule(below("/"), to(&[(NEXT, 1)])) };
+    let changing = RouteRule { request_headers, response_headers, ..rule(below("/"), to(&[(NEXT, 1)])) };
     route(&client, vec![changing]);
     let fields =
         "X-Version: 1\r\nX-More: a\r\nX-Secret: 1\r\nX-Isthmus-Anything: 1\r\nConnection: x-version, x-more\r\n";
@@ -250,7 +250,7 @@ async fn a_client_cannot_undo_the_header_changes_of_a_route() {
     assert!(body.contains(&format!("host: {HOST}:{HTTP}")), "{body}");
     // Responses that the mesh generates are not the application's.
     let response_headers = HeaderChange { set: vec![field("x-route", "1")], ..Default::default() };
-    route(&client, vec![Rule { response_headers, ..rule(below("/"), to(&[("shop/nobody", 1)])) }]);
+    route(&client, vec![RouteRule { response_headers, ..rule(below("/"), to(&[("shop/nobody", 1)])) }]);
     let response = get(client.address, "/", "").await;
     assert!(status(&response) == "500" && !response.contains("x-route"), "{response}");
 }
@@ -261,7 +261,7 @@ async fn a_redirect_defaults_to_the_called_host() {
     let client = client(&federation).await;
     let elsewhere = |scheme, host: Option<&str>, path: Option<&str>| {
         let path = path.map(|path| PathRewrite::Prefix(path.to_owned()));
-        Action::Redirect(Redirect {
+        RouteAction::Redirect(Redirect {
             scheme,
             host: host.map(str::to_owned),
             port: None,
@@ -272,7 +272,7 @@ async fn a_redirect_defaults_to_the_called_host() {
     };
     let response_headers = HeaderChange { set: vec![field("x-route", "same")], ..Default::default() };
     let rules = vec![
-        Rule { response_headers, ..rule(below("/same"), elsewhere(None, None, Some("/other"))) },
+        RouteRule { response_headers, ..rule(below("/same"), elsewhere(None, None, Some("/other"))) },
         rule(below("/host"), elsewhere(None, Some("next.shop.svc.clusterset.local"), None)),
         rule(below("/https"), elsewhere(Some(Scheme::Https), None, None)),
     ];
@@ -296,8 +296,8 @@ async fn mistakes_of_a_route_are_told_apart_from_a_service_that_is_down() {
     let client = client(&federation).await;
     let empty = Service { name: name("shop/empty"), ..reviews(vec![], vec![]) };
     client.view.send_modify(|view| insert(view, empty));
-    let tcp = Action::Forward(vec![Backend::new(name(SERVICE), TCP, 1)]);
-    let hasty = Rule { timeout: Some(Duration::from_millis(100)), ..rule(below("/slow"), to(&[(SILENT, 1)])) };
+    let tcp = RouteAction::Forward(vec![RouteBackend::new(name(SERVICE), TCP, 1)]);
+    let hasty = RouteRule { timeout: Some(Duration::from_millis(100)), ..rule(below("/slow"), to(&[(SILENT, 1)])) };
     let rules = vec![
         rule(below("/nobody"), to(&[("shop/nobody", 1)])),
         rule(below("/no-http"), tcp),
@@ -349,9 +349,9 @@ async fn a_gateway_goes_by_the_routes_for_its_clients() {
     let client = client(&federation).await;
     let canary = Match { headers: vec![has("x-canary", "1")], ..Match::default() };
     route(&client, vec![rule(Match::default(), to(&[(SERVICE, 1)])), rule(canary, to(&[(NEXT, 1)]))]);
-    let egress = federation.listen_as(&client, Role::ForwardProxy { sources: Arc::default() });
-    let vip =
-        federation.listen_as(&client, Role::Service { name: name(SERVICE), port: HTTP, extent: Extent::Clusterset });
+    let egress = federation.listen_as(&client, ListenerRole::ForwardProxy { sources: Arc::default() });
+    let vip = federation
+        .listen_as(&client, ListenerRole::Service { name: name(SERVICE), port: HTTP, extent: Extent::Clusterset });
     for (fields, expected) in [("x-canary: 1\r\n", "next"), ("", "now")] {
         let response = get(egress, "/", fields).await;
         assert_eq!(answered(&response).0, expected, "{response}");
@@ -388,7 +388,7 @@ async fn a_websocket_goes_where_a_get_would() {
     client.view.send_modify(|view| insert(view, chat));
     let matched = Match { method: Some("GET".to_owned()), ..below("/chat") };
     let rewrite = Some(PathRewrite::Full("/ws".to_owned()));
-    route(&client, vec![Rule { rewrite, ..rule(matched, to(&[(SERVICE, 1)])) }]);
+    route(&client, vec![RouteRule { rewrite, ..rule(matched, to(&[(SERVICE, 1)])) }]);
     let ask = async |path: &str| {
         let mut stream = TcpStream::connect(client.address).await.expect("connected");
         let request = format!(
@@ -451,7 +451,7 @@ async fn grpc_goes_by_routes_and_keeps_its_trailers() {
             (200, expected.as_bytes())
         );
     }
-    let nobody = AccessRules { action: access::Action::Allow, rules: vec![] };
+    let nobody = AccessRules { action: access::AuthzAction::Allow, rules: vec![] };
     let policy = AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };
     let before = workload.view.borrow().clone();
     let authorizations = OrdMap::unit("shop/nobody".to_owned().try_into().expect("valid"), policy);
@@ -491,7 +491,7 @@ async fn grpc_app() -> SocketAddr {
 async fn a_field_sent_in_pieces_is_matched_as_a_whole() {
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
-    let with = |headers: Vec<Condition>, query: Vec<Condition>| Match { headers, query, ..below("/") };
+    let with = |headers: Vec<NameValueMatch>, query: Vec<NameValueMatch>| Match { headers, query, ..below("/") };
     route(
         &client,
         vec![
@@ -530,7 +530,7 @@ async fn server_wide_requests_follow_the_catch_all_rules() {
         path: None,
         status: 302,
     };
-    route(&client, vec![rule(below("/"), Action::Redirect(elsewhere))]);
+    route(&client, vec![rule(below("/"), RouteAction::Redirect(elsewhere))]);
     let response = exchange(client.address, &text).await;
     assert!(response.to_ascii_lowercase().contains("location: http://a.example/\r\n"), "{response}");
 }
@@ -540,7 +540,7 @@ async fn a_client_that_is_slow_is_held_against_no_instance() {
     pace_clock();
     let federation = Federation::found(&["us-east"]);
     let client = client(&federation).await;
-    let hasty = Rule { timeout: Some(Duration::from_millis(200)), ..rule(below("/"), to(&[(SERVICE, 1)])) };
+    let hasty = RouteRule { timeout: Some(Duration::from_millis(200)), ..rule(below("/"), to(&[(SERVICE, 1)])) };
     route(&client, vec![hasty]);
     for _ in 0..10 {
         let mut stream = TcpStream::connect(client.address).await.expect("connected");

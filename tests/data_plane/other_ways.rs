@@ -59,7 +59,7 @@ impl Regions {
     }
 
     /// Freezes the near gateway while its application has a request.
-    async fn freeze_under(&mut self, method: &'static str) -> tokio::task::JoinHandle<String> {
+    async fn freeze_during_request(&mut self, method: &'static str) -> tokio::task::JoinHandle<String> {
         let address = self.east.address;
         let response = tokio::spawn(async move { request(address, method, "/slow", "", "").await });
         timeout(HANG_GUARD, self.near.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
@@ -67,17 +67,17 @@ impl Regions {
         response
     }
 
-    async fn far_gets_the_request(&mut self) {
+    async fn wait_for_far_request(&mut self) {
         timeout(HANG_GUARD, self.far.wait_for(|count| *count == 1)).await.expect("in time").expect("running");
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
+async fn original_attempt_continues_after_a_hedge_and_can_win() {
     pace_clock();
     let mut regions = Regions::with(TrafficPolicy::default()).await;
-    let response = regions.freeze_under("GET").await;
-    regions.far_gets_the_request().await;
+    let response = regions.freeze_during_request("GET").await;
+    regions.wait_for_far_request().await;
     regions.freeze.send_replace(false);
     let response = timeout(HANG_GUARD, response).await.expect("in time").expect("joined");
     assert!(response.contains("\r\n\r\nwest|"), "{response}");
@@ -85,7 +85,7 @@ async fn the_first_attempt_goes_on_beside_the_second_and_may_still_win() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_is_not_hedged_and_a_read_only_within_its_limits() {
+async fn writes_and_reads_over_the_retry_limits_are_not_hedged() {
     pace_clock();
     let usual = TrafficPolicy::default;
     let retries = RetryBudget { saved_max: 0, per_second: 0, per_request_permille: 0, ..RetryBudget::default() };
@@ -94,7 +94,7 @@ async fn a_write_is_not_hedged_and_a_read_only_within_its_limits() {
         [TrafficPolicy { retries, ..usual() }, TrafficPolicy { limits, ..usual() }].map(|policy| ("GET", policy));
     for (method, policy) in ["POST", "PUT", "DELETE"].map(|method| (method, usual())).into_iter().chain(reads) {
         let mut regions = Regions::with(policy).await;
-        let response = regions.freeze_under(method).await;
+        let response = regions.freeze_during_request(method).await;
         sleep(Duration::from_secs(2)).await;
         regions.freeze.send_replace(false);
         assert_eq!(status(&timeout(HANG_GUARD, response).await.expect("in time").expect("joined")), "200");
@@ -103,7 +103,7 @@ async fn a_write_is_not_hedged_and_a_read_only_within_its_limits() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_put_is_repeated_only_if_the_application_itself_has_closed_the_connection() {
+async fn put_is_retried_only_if_the_application_closed_the_connection() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     // Behind a sidecar, a reset can only come from the application, so the PUT is retried there too.
@@ -136,14 +136,14 @@ async fn call_through(gateway: impl AsyncFnOnce(SocketAddr) -> SocketAddr) -> St
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_slow_handshake_is_waited_for() {
+async fn request_succeeds_despite_a_slow_handshake() {
     pace_clock();
     let response = call_through(async |workload| distant_gateway(workload, Duration::from_secs(1)).await.0).await;
     assert_eq!(status(&response), "200", "{response}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_further_connection_gets_past_a_stuck_one() {
+async fn dial_opens_a_second_connection_if_the_first_hangs() {
     let response = call_through(async |workload| {
         let listener = TcpListener::bind(ANY_PORT).await.expect("bound");
         let address = listener.local_addr().expect("bound");
@@ -159,14 +159,14 @@ async fn a_further_connection_gets_past_a_stuck_one() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_request_fails_when_no_way_has_opened_and_its_error_names_the_mtu() {
+async fn handshake_timeout_returns_503_with_an_mtu_hint() {
     let (address, _listener) = frozen().await;
     let response = call_through(async |_| address).await;
     assert!(status(&response) == "503" && response.contains("check the MTU"), "{response}");
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_leaves_a_cluster_whose_many_sidecars_are_all_frozen() {
+async fn request_fails_over_if_all_local_sidecars_are_frozen() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
@@ -179,7 +179,7 @@ async fn a_request_leaves_a_cluster_whose_many_sidecars_are_all_frozen() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_handshake_that_the_server_has_given_up_carries_no_request() {
+async fn request_is_not_sent_on_a_handshake_that_the_server_timed_out() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
@@ -196,7 +196,7 @@ async fn a_handshake_that_the_server_has_given_up_carries_no_request() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_request_follows_a_gateway_to_the_address_that_is_found_meanwhile() {
+async fn pending_dial_uses_a_new_gateway_address_from_the_view() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
@@ -218,7 +218,7 @@ async fn a_request_follows_a_gateway_to_the_address_that_is_found_meanwhile() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_write_that_was_given_up_on_its_way_does_not_begin_later() {
+async fn write_cancelled_in_transit_never_reaches_the_application() {
     pace_clock();
     let regions = Regions::with(TrafficPolicy::default()).await;
     let post = || request(regions.east.address, "POST", "/", "", "");

@@ -21,10 +21,10 @@ use isthmus_model::rules::authentication::{
     ClaimHeader, Jwk, JwtRule, Keys, PublicKey, RequestAuthentication, TokenPlace,
 };
 use isthmus_model::rules::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Condition, Property, Rule, Source, ValueMatch,
+    AccessRules, AuthorizationPolicy, AuthzAction, AuthzAttribute, AuthzCondition, AuthzRule, AuthzSource, ValueMatch,
 };
 use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
-use isthmus_model::rules::http::{Cors, HttpRoute, Parent, Routes};
+use isthmus_model::rules::http::{Cors, HttpRoute, Parent, RouteTable};
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::text::TextMatch;
@@ -123,14 +123,14 @@ impl Issuer {
 /// The year 2100, in Unix time.
 const LATER: u64 = 4_102_444_800;
 
-fn allow(rule: Rule) -> AccessRules {
-    AccessRules { action: Action::Allow, rules: vec![rule] }
+fn allow(rule: AuthzRule) -> AccessRules {
+    AccessRules { action: AuthzAction::Allow, rules: vec![rule] }
 }
 
 /// Requests with any valid token.
-fn with_token() -> Rule {
-    let source = Source { token_principals: ValueMatch::any_of([Pattern::Any]), ..Source::default() };
-    Rule { from: vec![source], ..Rule::default() }
+fn with_token() -> AuthzRule {
+    let source = AuthzSource { token_principals: ValueMatch::any_of([Pattern::Any]), ..AuthzSource::default() };
+    AuthzRule { from: vec![source], ..AuthzRule::default() }
 }
 
 async fn pair(federation: &Federation) -> (Workload, SocketAddr) {
@@ -162,9 +162,9 @@ async fn a_valid_token_is_admitted_and_an_invalid_one_refused() {
     }
     let group = |name: &str| {
         let wanted = ValueMatch::any_of([Pattern::of_texts(name).expect("valid")]);
-        allow(Rule {
-            when: vec![Condition::Text(Property::Claim(vec!["groups".to_owned()]), wanted)],
-            ..Rule::default()
+        allow(AuthzRule {
+            when: vec![AuthzCondition::Text(AuthzAttribute::Claim(vec!["groups".to_owned()]), wanted)],
+            ..AuthzRule::default()
         })
     };
     for (name, expected) in [("staff", "200"), ("root", "403")] {
@@ -206,11 +206,12 @@ async fn the_ingress_checks_tokens_for_the_gateways_that_a_policy_names() {
         exposed: Vec::new(),
         max_age: 60,
     };
-    let rule = rules::http::Rule { cors: Some(Arc::new(cors)), ..mesh_routes::rule(below("/"), to(&[(SERVICE, 1)])) };
+    let rule =
+        rules::http::RouteRule { cors: Some(Arc::new(cors)), ..mesh_routes::rule(below("/"), to(&[(SERVICE, 1)])) };
     let parents = vec![Parent::Gateway { gateway: text("public"), section: None }];
     let route = HttpRoute { parents, rules: [rule].into(), ..HttpRoute::default() };
     let named = text("HTTPRoute shop/all").try_into().expect("valid");
-    let routes = Routes::for_gateway(&OrdMap::unit(named, Arc::new(route)), "public", None);
+    let routes = RouteTable::for_gateway(&OrdMap::unit(named, Arc::new(route)), "public", None);
     east.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
     let question = "OPTIONS / HTTP/1.1\r\nHost: a\r\nOrigin: https://a.example\r\n\
                     Access-Control-Request-Method: PUT\r\nConnection: close\r\n\r\n";
@@ -244,7 +245,7 @@ fn checker(address: SocketAddr) -> Service {
 /// Has a service at `address` decide about requests to `workload`.
 fn decides(workload: &Workload, address: SocketAddr, authorizer: Arc<ExternalAuthorizer>) {
     workload.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([checker(address)])));
-    let custom = AccessRules { action: Action::Custom(authorizer), rules: vec![Rule::default()] };
+    let custom = AccessRules { action: AuthzAction::Custom(authorizer), rules: vec![AuthzRule::default()] };
     say(&workload.view, &Selector::All, vec![custom], vec![]);
 }
 
@@ -349,7 +350,7 @@ async fn a_service_decides_about_the_requests_of_a_route() {
     let check = HttpCheck { path_prefix: "/check".to_owned(), from_request, ..HttpCheck::default() };
     let authorizer = Some(authorizer(CheckProtocol::Http(check), false));
     let rule = mesh_routes::rule(below("/"), to(&[(SERVICE, 1)]));
-    mesh_routes::route(&client, vec![rules::http::Rule { authorizer, ..rule }]);
+    mesh_routes::route(&client, vec![rules::http::RouteRule { authorizer, ..rule }]);
     let admitted = mesh_routes::get(client.address, "/a?b", "X-Pass: yes\r\n").await;
     assert_eq!(status(&admitted), "200", "{admitted}");
     let refused = mesh_routes::get(client.address, "/a?b", "").await;

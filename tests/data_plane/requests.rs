@@ -4,14 +4,14 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use isthmus_identity::tls::dial::OPEN_WITHIN;
+use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::decision::plan::LookupKey;
 use isthmus_model::name::locality::Proximity::{OtherRegion, SameRegion};
 use isthmus_model::view::{Coverage, Extent, Service};
-use isthmus_proxy::listeners::Role;
+use isthmus_proxy::listeners::ListenerRole;
 use isthmus_proxy::metrics;
 use isthmus_proxy::net::accept::raise_file_limit;
-use isthmus_proxy::net::limits::Limits;
+use isthmus_proxy::net::limits::ListenerLimits;
 use isthmus_tests::harness::{pace_clock, wait_until};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
@@ -66,7 +66,7 @@ async fn a_workload_may_open_many_connections_before_it_sends() {
     let (federation, app) = (Federation::found(&["us-east"]), app("east").await);
     let east = federation.outbound("us-east", reviews(vec![endpoint("shop/reviews", app, app, None)], vec![])).await;
     let mut opened = Vec::new();
-    for _ in 0..Limits::PUBLIC.pending + 100 {
+    for _ in 0..ListenerLimits::PUBLIC.pending + 100 {
         opened.push(TcpStream::connect(east.address).await.expect("connected"));
     }
     assert_eq!(status(&get(east.address, "/").await), "200", "so all before it were accepted");
@@ -135,7 +135,7 @@ async fn a_dead_sidecar_and_a_frozen_one_are_replaced() {
         let start = Instant::now();
         let response = request(east.address, "POST", "/", "", "body").await;
         assert!(response.contains("\r\n\r\nwest|"), "{response}");
-        assert!(start.elapsed() < OPEN_WITHIN / 3, "{:?}", start.elapsed());
+        assert!(start.elapsed() < DIAL_TIMEOUT / 3, "{:?}", start.elapsed());
     }
 }
 
@@ -311,7 +311,7 @@ async fn a_partial_view_is_completed_before_the_request_is_answered() {
 
 #[tokio::test(start_paused = true)]
 #[ignore = "needs 12000 open files"]
-async fn a_killed_region_fails_no_safe_request_that_is_under_way() {
+async fn in_flight_safe_requests_survive_the_loss_of_a_region() {
     raise_file_limit();
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west", "us-north"]);
@@ -419,8 +419,10 @@ async fn a_virtual_address_is_one_service_whatever_the_client_calls_it() {
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
     let east = federation.outbound("us-east", reviews(vec![], vec![offer])).await;
     let vip = |port| {
-        federation
-            .listen_as(&east, Role::Service { name: crate::federation::service(), port, extent: Extent::Clusterset })
+        federation.listen_as(
+            &east,
+            ListenerRole::Service { name: crate::federation::service(), port, extent: Extent::Clusterset },
+        )
     };
     let (http, tcp) = (vip(HTTP), vip(TCP));
     for (host, expected) in [("10.0.0.1:9080", "200"), (HOST, "200"), ("other.shop.svc.clusterset.local", "200")] {

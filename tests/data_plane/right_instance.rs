@@ -25,7 +25,7 @@ fn post(host: &str) -> String {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_private_service_keeps_its_calls_although_another_cluster_exports_its_name() {
+async fn calls_to_a_private_service_stay_local_despite_a_remote_export_of_its_name() {
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
     let offer = remote("us-west", OtherRegion, splicing_gateway(west.address).await);
@@ -46,7 +46,7 @@ async fn a_private_service_keeps_its_calls_although_another_cluster_exports_its_
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_tunnel_fails_over_to_a_cluster_that_calls_its_port_http() {
+async fn tcp_tunnel_fails_over_to_a_cluster_that_declares_the_port_as_http() {
     pace_clock();
     let federation = Federation::found(&["us-east", "us-west"]);
     let west = federation.workload("us-west", app("west").await, echo().await).await;
@@ -62,7 +62,7 @@ async fn a_tunnel_fails_over_to_a_cluster_that_calls_its_port_http() {
 }
 
 #[test]
-fn a_session_for_a_subset_does_not_fit_an_instance_whose_label_has_changed() {
+fn subset_session_stops_matching_an_instance_after_a_label_change() {
     let labels = |version: &str| Labels::from([("version".to_owned(), version.to_owned())]);
     let (cluster, sidecar) = ("us-east".parse().expect("valid"), (LOOPBACK, 15_006).into());
     let selection = Selection::Sidecar { id: SidecarId::of(sidecar), variant: Some(VariantId::of(&labels("v1"))) };
@@ -70,12 +70,12 @@ fn a_session_for_a_subset_does_not_fit_an_instance_whose_label_has_changed() {
         let labels = Some(Arc::new(labels(version)));
         let service = reviews(vec![Endpoint { labels, ..endpoint(SERVICE, sidecar, sidecar, Some(15_006)) }], vec![]);
         assert_eq!(service.selected_or_fallback(&cluster, &selection).endpoints.len(), usize::from(fits), "a new one");
-        assert_eq!(service.contradicts(&cluster, &selection, LOOPBACK), !fits, "an open one");
+        assert_eq!(service.violates_selection(&cluster, &selection, LOOPBACK), !fits, "an open one");
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_tunnel_to_an_instance_follows_its_name() {
+async fn tunnel_to_a_named_instance_uses_its_current_address() {
     let federation = Federation::found(&["us-east"]);
     let servers = join_all(["127.0.0.1:0", "127.0.0.2:0"].map(TcpListener::bind)).await;
     let servers: Vec<_> = servers.into_iter().map(|bound| bound.expect("bound")).collect();

@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use isthmus_model::rules::http::{
-    Action, Backend, BackendHeaders, Cors, HeaderChange, Match, PathMatch, Retry, Rule, WEIGHT_MAX,
+    BackendHeaders, Cors, HeaderChange, Match, PathMatch, Retry, RouteAction, RouteBackend, RouteRule, WEIGHT_MAX,
 };
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::view::{Service, View};
@@ -57,7 +57,7 @@ async fn a_request_is_sent_again_after_the_statuses_that_its_route_lists() {
         let service = reviews(vec![endpoint(SERVICE, address, echo().await, None)], vec![]);
         let client = federation.outbound("us-east", service).await;
         let retry = Retry { attempts, codes: codes.to_vec(), grpc_codes: Vec::new(), pause: Duration::ZERO };
-        route(&client, vec![Rule { retry: Some(retry), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
+        route(&client, vec![RouteRule { retry: Some(retry), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
         // Whatever the method is.
         let text = format!(
             "POST http://{HOST}:{HTTP}/ HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"
@@ -74,7 +74,7 @@ async fn an_attempt_on_a_connection_that_was_kept_counts_too() {
     let service = reviews(vec![endpoint(SERVICE, address, echo().await, None)], vec![]);
     let client = federation.outbound("us-east", service).await;
     let retry = Retry { attempts: 3, codes: vec![503], grpc_codes: Vec::new(), pause: Duration::from_millis(20) };
-    route(&client, vec![Rule { retry: Some(retry), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
+    route(&client, vec![RouteRule { retry: Some(retry), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
     let response = get(client.address, "/", "").await;
     assert_eq!((status(&response), count.load(Ordering::Relaxed)), ("503", 4));
 }
@@ -88,7 +88,7 @@ async fn an_attempt_that_takes_too_long_is_504() {
     let retry = Some(Retry { attempts: 2, codes: vec![504], grpc_codes: Vec::new(), pause: Duration::ZERO });
     for retry in [None, retry] {
         let attempt_timeout = Some(Duration::from_millis(50));
-        route(&client, vec![Rule { attempt_timeout, retry, ..hasty.clone() }]);
+        route(&client, vec![RouteRule { attempt_timeout, retry, ..hasty.clone() }]);
         let response = get(client.address, "/", "").await;
         assert_eq!(status(&response), "504", "{response}");
     }
@@ -100,9 +100,10 @@ async fn an_application_gets_the_host_and_the_headers_that_its_route_says() {
     let client = client(&federation).await;
     let set = |name, value| HeaderChange { set: vec![field(name, value)], ..HeaderChange::default() };
     let headers = BackendHeaders { request: set("x-to", "now"), response: set("x-from", "now") };
-    let backend = Backend { headers: Some(Arc::new(headers)), ..Backend::new(name(SERVICE), HTTP, 1) };
+    let backend = RouteBackend { headers: Some(Arc::new(headers)), ..RouteBackend::new(name(SERVICE), HTTP, 1) };
     let matched = Match { path: PathMatch::Regex("/v[0-9]+/.*".parse().expect("valid")), ..Match::default() };
-    let renamed = Rule { host: Some("www.example.com".to_owned()), ..rule(matched, Action::Forward(vec![backend])) };
+    let renamed =
+        RouteRule { host: Some("www.example.com".to_owned()), ..rule(matched, RouteAction::Forward(vec![backend])) };
     route(&client, vec![renamed]);
     let response = get(client.address, "/v2/users", "").await;
     assert_eq!(answered(&response).0, "now", "{response}");
@@ -138,11 +139,14 @@ async fn a_mirror_gets_copies_that_the_client_does_not_notice() {
     let copied = Service { name: name("shop/copied"), ..copied };
     client.view.send_modify(|view| *view = Arc::new(View::clone(view).with_services([copied])));
     let mirrors = [("shop/copied", 0), (SILENT, WEIGHT_MAX), ("shop/missing", WEIGHT_MAX), ("shop/copied", WEIGHT_MAX)];
-    let mirrors = mirrors.map(|(service, share)| Backend::new(name(service), HTTP, share));
+    let mirrors = mirrors.map(|(service, share)| RouteBackend::new(name(service), HTTP, share));
     let secret = HeaderChange { set: vec![field("authorization", "for-reviews")], ..HeaderChange::default() };
     let headers = Some(Arc::new(BackendHeaders { request: secret, ..BackendHeaders::default() }));
-    let backend = Backend { headers, ..Backend::new(name(SERVICE), HTTP, 1) };
-    route(&client, vec![Rule { mirrors: mirrors.to_vec(), ..rule(below("/"), Action::Forward(vec![backend])) }]);
+    let backend = RouteBackend { headers, ..RouteBackend::new(name(SERVICE), HTTP, 1) };
+    route(
+        &client,
+        vec![RouteRule { mirrors: mirrors.to_vec(), ..rule(below("/"), RouteAction::Forward(vec![backend])) }],
+    );
     for _ in 0..3 {
         let text = format!(
             "POST http://{HOST}:{HTTP}/a?b HTTP/1.1\r\nHost: {HOST}:{HTTP}\r\nConnection: close\r\nContent-Length: 5\r\n\r\nhello"
@@ -171,7 +175,7 @@ async fn pages_of_permitted_origins_may_use_the_responses() {
         exposed: text(&["x-app"]),
         max_age: 60,
     };
-    route(&client, vec![Rule { cors: Some(Arc::new(cors)), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
+    route(&client, vec![RouteRule { cors: Some(Arc::new(cors)), ..rule(below("/"), to(&[(SERVICE, 1)])) }]);
     for (origin, is_permitted) in
         [("https://example.org", true), ("https://www.example.com", true), ("https://example.com.evil.org", false)]
     {

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{
-    Action, Backend, HttpRoute, Match, Parent, PathMatch, Redirect, Routes, Rule, Scheme,
+    HttpRoute, Match, Parent, PathMatch, Redirect, RouteAction, RouteBackend, RouteRule, RouteTable, Scheme,
 };
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::View;
@@ -13,13 +13,13 @@ use isthmus_model::view::View;
 use crate::federation::{Federation, HTTP, Outbound, SERVICE, TCP, app, echo, endpoint, exchange, reviews, status};
 
 /// Routes requests below each path to its action.
-fn route(outbound: &Outbound, rules: Vec<(&str, Action)>) {
+fn route(outbound: &Outbound, rules: Vec<(&str, RouteAction)>) {
     let below = |path: &str| vec![Match { path: PathMatch::Prefix(path.to_owned()), ..Match::default() }];
-    let rules = rules.into_iter().map(|(path, action)| Rule::new(below(path), action));
+    let rules = rules.into_iter().map(|(path, action)| RouteRule::new(below(path), action));
     let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
     let route = HttpRoute { parents, rules: rules.collect(), ..HttpRoute::default() };
     let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
-    let routes = Routes::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public", None);
+    let routes = RouteTable::for_gateway(&OrdMap::unit(name, Arc::new(route)), "public", None);
     outbound.view.send_modify(|view| *view = Arc::new(View { routes, ..View::clone(view) }));
 }
 
@@ -27,10 +27,10 @@ async fn get(ingress: SocketAddr, host: &str, path: &str) -> String {
     exchange(ingress, &format!("GET {path} HTTP/1.1\r\nHost: {host}\r\nConnection: close\r\n\r\n")).await
 }
 
-fn forward(backends: &[(&str, u16, u32)]) -> Action {
+fn forward(backends: &[(&str, u16, u32)]) -> RouteAction {
     let backend =
-        |(service, port, weight): &(&str, u16, u32)| Backend::new(service.parse().expect("valid"), *port, *weight);
-    Action::Forward(backends.iter().map(backend).collect())
+        |(service, port, weight): &(&str, u16, u32)| RouteBackend::new(service.parse().expect("valid"), *port, *weight);
+    RouteAction::Forward(backends.iter().map(backend).collect())
 }
 
 /// The Gateway API wants the mistakes of a route told apart from a service that is down.
@@ -83,7 +83,7 @@ async fn a_redirect_uses_its_own_port_or_the_called_one() {
     let east = federation.outbound("us-east", reviews(vec![], vec![])).await;
     let ingress = federation.ingress(&east);
     let to = |scheme, port, host: Option<&str>| {
-        Action::Redirect(Redirect {
+        RouteAction::Redirect(Redirect {
             scheme,
             host: host.map(str::to_owned),
             port,

@@ -26,7 +26,7 @@ use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, Sleep, sleep, timeout};
 
 use crate::federation::{
-    ANY_PORT, Federation, HOST, HTTP, MANY_FILES, Outbound, Workload, app, distant_gateway, echo, remote, reviews,
+    ANY_PORT, Federation, HOST, HTTP, MANY_FILES_LOCK, Outbound, Workload, app, distant_gateway, echo, remote, reviews,
     status,
 };
 
@@ -176,7 +176,7 @@ async fn read(response: &mut Response<Incoming>, messages: usize) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_application_keeps_two_thousand_streams_open_on_one_connection() {
-    let _files = MANY_FILES.lock().await;
+    let _files = MANY_FILES_LOCK.lock().await;
     let call = Call::begin(Duration::ZERO).await;
     let mut client = call.client().await;
     let staying = STREAMS_MAX - 1;

@@ -4,7 +4,7 @@
 
 use std::sync::Arc;
 
-use isthmus_proxy::listeners::{BoundListener, ClientSources, OutboundPolicy, Role};
+use isthmus_proxy::listeners::{BoundListener, ClientSources, ListenerRole, OutboundPolicy};
 use isthmus_tests::harness::Netns;
 
 use crate::federation::{Federation, reviews};
@@ -35,7 +35,7 @@ fn clients_on_other_machines_are_served_only_if_they_are_listed() {
     let federation = Federation::found(&["us-east"]);
     let listen = |listed: &[&str]| {
         let sources = listed.iter().map(|network| network.parse().expect("valid")).collect();
-        let role = Role::Outbound {
+        let role = ListenerRole::Outbound {
             sources: Arc::new(ClientSources::new(sources)),
             service_cidrs: Arc::default(),
             policy: OutboundPolicy::AllowAny,

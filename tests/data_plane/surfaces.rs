@@ -8,9 +8,9 @@ use isthmus_identity::LiveIdentity;
 use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::view::{Extent, View};
-use isthmus_proxy::listeners::{self, Role, serve_plaintext};
+use isthmus_proxy::listeners::{self, ListenerRole, serve_plaintext};
 use isthmus_proxy::metrics::Direction;
-use isthmus_proxy::net::accept::Accepting;
+use isthmus_proxy::net::accept::LimitedListener;
 use isthmus_tests::harness::HANG_GUARD;
 use isthmus_tests::hostile::Recorder;
 use isthmus_tests::hostile::frames::{END_HEADERS, END_STREAM, HEADERS, Outcome, Peer, Stream, frame, request};
@@ -142,17 +142,17 @@ impl Surfaces {
         let west = federation.workload("us-west", recorder.address(), tcp).await;
         let gateway = splicing_gateway(west.address).await;
         let east = federation.outbound("us-east", reviews(vec![], vec![remote("us-west", OtherRegion, gateway)])).await;
-        let egress = federation.listen_as(&east, Role::ForwardProxy { sources: Arc::default() });
-        let vip =
-            federation.listen_as(&east, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
+        let egress = federation.listen_as(&east, ListenerRole::ForwardProxy { sources: Arc::default() });
+        let vip = federation
+            .listen_as(&east, ListenerRole::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
         let ingress = federation.ingress(&east);
         let balanced = federation.ingress_behind(&east, &[LOOPBACK.into()]);
         let unsaid = federation.workload("us-west", recorder.address(), tcp).await;
         unsaid.unsay();
         let detecting = remote("us-west", OtherRegion, splicing_gateway(unsaid.address).await);
         let detecting = federation.outbound("us-east", federation::unsaid(reviews(vec![], vec![detecting]))).await;
-        let detected =
-            federation.listen_as(&detecting, Role::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
+        let detected = federation
+            .listen_as(&detecting, ListenerRole::Service { name: service(), port: HTTP, extent: Extent::Clusterset });
         let [clear, clear_detected] = [&west, &unsaid].map(|west| in_the_clear(&federation, west, recorder.address()));
         let bare = endpoint("shop/reviews", recorder.address(), tcp, None);
         let terminating = federation.terminating("us-west", reviews(vec![bare], vec![])).await;
@@ -247,7 +247,7 @@ impl Surfaces {
 
 /// Starts the listener for connections to `application` that were redirected to the sidecar of `workload`.
 fn in_the_clear(federation: &Federation, workload: &Workload, application: SocketAddr) -> SocketAddr {
-    let accepting = Accepting::bind(ANY_PORT, Direction::Inbound).expect("bound");
+    let accepting = LimitedListener::bind(ANY_PORT, Direction::Inbound).expect("bound");
     let (address, plane, shutdown) = (accepting.local_addr(), workload.plane.clone(), federation.shutdown.clone());
     tokio::spawn(async move {
         let metrics = plane.metrics().clone();

@@ -10,22 +10,22 @@ use isthmus_model::name::locality::Proximity::OtherRegion;
 use isthmus_model::rules::traffic::{Keepalive, TcpSettings, TrafficPolicy};
 use isthmus_model::service::{Endpoint, TunnelRules};
 use isthmus_model::view::{Extent, Service, View};
-use isthmus_proxy::listeners::Role;
+use isthmus_proxy::listeners::ListenerRole;
 use isthmus_tests::harness::pace_clock;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::federation::{
-    ANY_PORT, Federation, MANY_FILES, Outbound, SERVICE, TCP, Workload, endpoint, remote, reviews, service,
+    ANY_PORT, Federation, MANY_FILES_LOCK, Outbound, SERVICE, TCP, Workload, endpoint, remote, reviews, service,
     splicing_gateway, unsaid,
 };
 
 /// The deadline on the paused clock for one end to observe the other's action. After 10 s, a timeout would close the
 /// connection anyway.
-const SEEN_WITHIN: Duration = Duration::from_secs(8);
+const OBSERVE_TIMEOUT: Duration = Duration::from_secs(8);
 /// A payload length that exceeds all buffers on the path.
-const LONG: usize = 48 << 20;
+const LARGE_PAYLOAD_LEN: usize = 48 << 20;
 
 /// The paths from a client to a server.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,7 @@ enum Way {
     ToOtherGateway,
 }
 
-const MESH: [Way; 5] =
+const MESH_PATHS: [Way; 5] =
     [Way::ToPlainInstance, Way::ToSidecar, Way::Undeclared, Way::ToOtherCluster, Way::ToOtherGateway];
 
 /// A server, and the address at which a client reaches it.
@@ -73,8 +73,8 @@ impl Line {
             }
         };
         let caller = federation.outbound("us-east", change(called)).await;
-        let through =
-            federation.listen_as(&caller, Role::Service { name: service(), port: TCP, extent: Extent::Clusterset });
+        let through = federation
+            .listen_as(&caller, ListenerRole::Service { name: service(), port: TCP, extent: Extent::Clusterset });
         let entry = if matches!(way, Way::WithoutMesh) { app } else { through };
         let (watcher, other) = if gateway.is_some() { (gateway, Some(caller)) } else { (Some(caller), None) };
         Self { entry, server: Some(server), watcher, _running: (workload, other, federation) }
@@ -93,10 +93,10 @@ impl Line {
 }
 
 /// Reads from `end` until EOF, an error or a timeout. Returns the byte count and that outcome as text.
-async fn reads(end: &mut TcpStream) -> String {
+async fn read_outcome(end: &mut TcpStream) -> String {
     let (mut count, mut space) = (0, vec![0; 1 << 16]);
     loop {
-        match timeout(SEEN_WITHIN, end.read(&mut space)).await {
+        match timeout(OBSERVE_TIMEOUT, end.read(&mut space)).await {
             Ok(Ok(0)) => return format!("{count}, end"),
             Ok(Ok(more)) => count += more,
             Ok(Err(error)) => return format!("{count}, {:?}", error.kind()),
@@ -106,18 +106,18 @@ async fn reads(end: &mut TcpStream) -> String {
 }
 
 /// Writes single bytes to `end`, and returns as text whether the writes begin to fail.
-async fn writes(end: &mut TcpStream) -> &'static str {
+async fn write_outcome(end: &mut TcpStream) -> &'static str {
     let writing = async {
         while end.write_u8(0).await.is_ok() {
             sleep(Duration::from_millis(20)).await;
         }
     };
-    if timeout(SEEN_WITHIN, writing).await.is_ok() { "writes fail" } else { "writes go on" }
+    if timeout(OBSERVE_TIMEOUT, writing).await.is_ok() { "writes fail" } else { "writes go on" }
 }
 
 /// An action that one end performs on its connection.
 #[derive(Clone, Copy, Debug)]
-enum Act {
+enum SocketAction {
     Close,
     HalfClose,
     Reset,
@@ -129,51 +129,51 @@ enum Act {
 }
 
 /// Performs `act` on `actor`, and returns a description of the effect on `other`.
-async fn observe(act: Act, mut actor: TcpStream, mut other: TcpStream) -> io::Result<String> {
+async fn observe(act: SocketAction, mut actor: TcpStream, mut other: TcpStream) -> io::Result<String> {
     let reset = |end: TcpStream| socket2::SockRef::from(&end).set_linger(Some(Duration::ZERO));
     Ok(match act {
-        Act::Close => {
+        SocketAction::Close => {
             actor.write_all(&[0; 9]).await?;
             drop(actor);
-            format!("{}; {}", reads(&mut other).await, writes(&mut other).await)
+            format!("{}; {}", read_outcome(&mut other).await, write_outcome(&mut other).await)
         }
-        Act::HalfClose => {
+        SocketAction::HalfClose => {
             actor.shutdown().await?;
-            let seen = reads(&mut other).await;
+            let seen = read_outcome(&mut other).await;
             other.write_all(&[0; 9]).await?;
             drop(other);
-            format!("{seen}; {}", reads(&mut actor).await)
+            format!("{seen}; {}", read_outcome(&mut actor).await)
         }
-        Act::Reset | Act::ResetAfterData => {
-            actor.write_all(&[0; 9_000][..if matches!(act, Act::Reset) { 0 } else { 9_000 }]).await?;
+        SocketAction::Reset | SocketAction::ResetAfterData => {
+            actor.write_all(&[0; 9_000][..if matches!(act, SocketAction::Reset) { 0 } else { 9_000 }]).await?;
             reset(actor)?;
-            reads(&mut other).await
+            read_outcome(&mut other).await
         }
-        Act::ResetAfterHalfClose => {
+        SocketAction::ResetAfterHalfClose => {
             actor.shutdown().await?;
-            let seen = reads(&mut other).await;
+            let seen = read_outcome(&mut other).await;
             reset(actor)?;
-            format!("{seen}; {}", writes(&mut other).await)
+            format!("{seen}; {}", write_outcome(&mut other).await)
         }
-        Act::CloseWithUnreadData => {
+        SocketAction::CloseWithUnreadData => {
             other.write_all(&[0; 9]).await?;
             actor.peek(&mut [0]).await?;
             actor.write_all(&[0; 9]).await?;
             drop(actor);
-            reads(&mut other).await
+            read_outcome(&mut other).await
         }
-        Act::Idle => {
+        SocketAction::Idle => {
             sleep(Duration::from_secs(1)).await;
             actor.write_all(&[0; 9]).await?;
             drop(actor);
-            reads(&mut other).await
+            read_outcome(&mut other).await
         }
-        Act::Stall => {
-            let long = vec![0; LONG];
+        SocketAction::Stall => {
+            let long = vec![0; LARGE_PAYLOAD_LEN];
             let sending = async { other.write_all(&long).await.and(other.shutdown().await).map(|()| Instant::now()) };
             let (sent, (resumed, seen)) = tokio::join!(sending, async {
                 sleep(Duration::from_secs(1)).await;
-                (Instant::now(), reads(&mut actor).await)
+                (Instant::now(), read_outcome(&mut actor).await)
             });
             format!("{}; {seen}", if sent? >= resumed { "writes wait" } else { "writes end" })
         }
@@ -181,21 +181,21 @@ async fn observe(act: Act, mut actor: TcpStream, mut other: TcpStream) -> io::Re
 }
 
 #[tokio::test(start_paused = true)]
-async fn each_end_sees_what_it_would_see_without_the_mesh() {
+async fn tcp_close_reset_and_backpressure_behave_as_without_the_mesh() {
     pace_clock();
-    let _files = MANY_FILES.lock().await;
-    let stalled = format!("writes wait; {LONG}, end");
+    let _files = MANY_FILES_LOCK.lock().await;
+    let stalled = format!("writes wait; {LARGE_PAYLOAD_LEN}, end");
     let table = [
-        (Act::Close, "9, end; writes fail"),
-        (Act::HalfClose, "0, end; 9, end"),
-        (Act::Reset, "0, ConnectionReset"),
-        (Act::ResetAfterData, "9000, ConnectionReset"),
-        (Act::ResetAfterHalfClose, "0, end; writes fail"),
-        (Act::CloseWithUnreadData, "9, ConnectionReset"),
-        (Act::Idle, "9, end"),
-        (Act::Stall, &stalled),
+        (SocketAction::Close, "9, end; writes fail"),
+        (SocketAction::HalfClose, "0, end; 9, end"),
+        (SocketAction::Reset, "0, ConnectionReset"),
+        (SocketAction::ResetAfterData, "9000, ConnectionReset"),
+        (SocketAction::ResetAfterHalfClose, "0, end; writes fail"),
+        (SocketAction::CloseWithUnreadData, "9, ConnectionReset"),
+        (SocketAction::Idle, "9, end"),
+        (SocketAction::Stall, &stalled),
     ];
-    let tried = [Way::WithoutMesh].into_iter().chain(MESH).map(async |way| {
+    let tried = [Way::WithoutMesh].into_iter().chain(MESH_PATHS).map(async |way| {
         let (line, mut rows) = (Line::new(way, |service| service).await, Vec::new());
         for ((act, expected), is_client) in table.into_iter().flat_map(|row| [(row, true), (row, false)]) {
             let (client, server) = line.open().await;
@@ -212,15 +212,15 @@ async fn each_end_sees_what_it_would_see_without_the_mesh() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_connection_without_a_word_arrives_and_a_refused_one_is_reset() {
+async fn empty_connection_reaches_server_and_refused_connection_is_reset() {
     pace_clock();
-    for way in MESH {
+    for way in MESH_PATHS {
         let mut line = Line::new(way, |service| service).await;
         drop(TcpStream::connect(line.entry).await.expect("connected"));
-        let accepted = timeout(SEEN_WITHIN, line.server.take().expect("it listens").accept()).await;
-        assert_eq!(reads(&mut accepted.expect("in time").expect("accepted").0).await, "0, end", "{way:?}");
+        let accepted = timeout(OBSERVE_TIMEOUT, line.server.take().expect("it listens").accept()).await;
+        assert_eq!(read_outcome(&mut accepted.expect("in time").expect("accepted").0).await, "0, end", "{way:?}");
         let refused = match TcpStream::connect(line.entry).await {
-            Ok(mut client) => reads(&mut client).await,
+            Ok(mut client) => read_outcome(&mut client).await,
             Err(error) => format!("0, {:?}", error.kind()),
         };
         assert_eq!(refused, "0, ConnectionReset", "{way:?}");
@@ -243,7 +243,7 @@ fn with_tcp(tcp: TcpSettings) -> impl Fn(Service) -> Service {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn both_connections_have_keepalive_and_a_rule_changes_that_to_the_instance() {
+async fn keepalive_is_on_for_both_sides_and_policy_changes_only_upstream() {
     let rule = TcpSettings { keepalive: Keepalive::new(200, 0, 0), idle_timeout: None };
     for (way, tcp, expected) in [
         (Way::ToPlainInstance, TcpSettings::default(), 1..=20),
@@ -260,20 +260,20 @@ async fn both_connections_have_keepalive_and_a_rule_changes_that_to_the_instance
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_rule_ends_idle_connections() {
+async fn tcp_idle_timeout_closes_idle_connections() {
     pace_clock();
     let rule = TcpSettings { idle_timeout: Some(Duration::from_secs(2)), ..TcpSettings::default() };
-    let tried = MESH.map(async |way| {
+    let tried = MESH_PATHS.map(async |way| {
         let line = Line::new(way, with_tcp(rule)).await;
         let (mut client, mut server) = line.open().await;
-        assert_eq!(reads(&mut client).await, "0, end", "{way:?}");
-        assert_ne!(reads(&mut server).await, "0, silence", "{way:?}");
+        assert_eq!(read_outcome(&mut client).await, "0, end", "{way:?}");
+        assert_ne!(read_outcome(&mut server).await, "0, silence", "{way:?}");
     });
     join_all(tried).await;
 }
 
 #[tokio::test(start_paused = true)]
-async fn connections_to_an_instance_that_has_left_end_only_if_the_service_says_so() {
+async fn connections_to_unready_instance_are_reset_only_with_close_connections() {
     pace_clock();
     let ways = [Way::ToPlainInstance, Way::ToSidecar, Way::ToOtherGateway];
     let cases = ways.into_iter().flat_map(|way| [(way, true, false), (way, false, false)]);
@@ -299,11 +299,15 @@ async fn connections_to_an_instance_that_has_left_end_only_if_the_service_says_s
             *view = Arc::new(View::clone(view).with_services([Service { endpoints, ..known }]));
         });
         if closes_connections {
-            assert_eq!([reads(&mut client).await, reads(&mut server).await], ["0, ConnectionReset"; 2], "{way:?}");
+            assert_eq!(
+                [read_outcome(&mut client).await, read_outcome(&mut server).await],
+                ["0, ConnectionReset"; 2],
+                "{way:?}"
+            );
         } else {
             sleep(Duration::from_millis(500)).await;
             server.shutdown().await.expect("open");
-            assert_eq!(reads(&mut client).await, "0, end", "{way:?}");
+            assert_eq!(read_outcome(&mut client).await, "0, end", "{way:?}");
         }
     });
     join_all(tried).await;

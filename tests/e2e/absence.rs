@@ -4,10 +4,10 @@ use std::fs;
 
 use isthmus_tests::harness::wait_until;
 
-use crate::clock::{environment, library, set_clock};
+use crate::clock::{environment, faketime_library, set_clock};
 use crate::federation::{Cluster, federate, is_ok, metric, port, start};
-use crate::recovery::reports;
-use crate::takeover::{keepers, take_over};
+use crate::recovery::wait_for_problem_text;
+use crate::takeover::{take_over, wait_for_keepers};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call};
 
 /// Returns a running founder and a cluster that has not joined. The founder's `offset` file sets the fake clock of
@@ -16,13 +16,13 @@ async fn with_clock(offset: &str, extra: &str) -> [Cluster; 2] {
     let mut clusters = [Cluster::new("us-east", &format!("found: true\n{extra}")), Cluster::new("shop", "")];
     let file = clusters[0].path("offset");
     fs::write(&file, offset).expect("written");
-    clusters.iter_mut().for_each(|cluster| cluster.environment = environment(&library(), &file));
+    clusters.iter_mut().for_each(|cluster| cluster.environment = environment(&faketime_library(), &file));
     federate(&mut clusters[..1]).await;
     clusters
 }
 
 /// Waits until `cluster` has the same registry revision as `other`, and checks that it can write.
-async fn takes_part(cluster: &Cluster, other: &Cluster) {
+async fn wait_until_synced(cluster: &Cluster, other: &Cluster) {
     wait_until(&format!("{} to take part", cluster.name), async || {
         let Some(status) = cluster.admin("/v1/status").await else { return false };
         status["registry"]["revision"] == other.revision().await && status["registry"]["stale_since"].is_null()
@@ -33,7 +33,7 @@ async fn takes_part(cluster: &Cluster, other: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs faketime"]
-async fn a_site_returns_by_itself_after_its_certificate_expired_and_later_with_a_token() {
+async fn expired_gateway_rejoins_without_a_token_only_within_the_return_window() {
     let [east, mut shop] = with_clock("+0", "join: {return_within: 10d}").await;
     east.admit(&mut shop, &["--cluster", "shop", "--may-be-off"]).await;
     let _reviews = Workload::run(&east, "reviews", 10, Mesh::None, Offer::Exported).await;
@@ -50,13 +50,13 @@ async fn a_site_returns_by_itself_after_its_certificate_expired_and_later_with_a
     set_clock(&east, "+91d").await;
     shop.start(None);
     client.start(&shop);
-    takes_part(&shop, &east).await;
+    wait_until_synced(&shop, &east).await;
     answers_from(client.outbound(), "reviews", "us-east").await;
 
     shop.crash().await;
     set_clock(&east, "+195d").await;
     shop.start(None);
-    reports(&shop, "join.return_within").await;
+    wait_for_problem_text(&shop, "join.return_within").await;
     assert!(!is_ok(shop.at(port::READINESS)).await);
     shop.crash().await;
     east.admit(&mut shop, &["--cluster", "shop"]).await;
@@ -68,16 +68,16 @@ async fn a_site_returns_by_itself_after_its_certificate_expired_and_later_with_a
 async fn a_cluster_joins_after_the_founders_clock_was_corrected() {
     let [east, mut shop] = with_clock("+2h", "").await;
     set_clock(&east, "+0").await;
-    reports(&east, "set all by NTP").await;
+    wait_for_problem_text(&east, "set all by NTP").await;
     east.admit(&mut shop, &["--cluster", "shop"]).await;
-    takes_part(&shop, &east).await;
+    wait_until_synced(&shop, &east).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_guest_follows_the_takeover_fence_and_rotation_that_it_has_missed() {
+async fn offline_guest_catches_up_on_takeover_fence_and_root_rotation() {
     let ([mut east, west], mut shop) = (start(["us-east", "us-west"]).await, Cluster::new("shop", "advertise: []"));
-    keepers(&west, 2).await;
+    wait_for_keepers(&west, 2).await;
     east.admit(&mut shop, &["--cluster", "shop", "--role", "guest"]).await;
     let _reviews = Workload::run(&west, "reviews", 10, Mesh::None, Offer::Exported).await;
     let mut client = Client::run(&shop, "client", 11).await;
@@ -94,27 +94,27 @@ async fn a_guest_follows_the_takeover_fence_and_rotation_that_it_has_missed() {
 
     shop.start(None);
     client.start(&shop);
-    takes_part(&shop, &west).await;
+    wait_until_synced(&shop, &west).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     east.start(None);
-    reports(&east, "does not take this gateway back").await;
+    wait_for_problem_text(&east, "does not take this gateway back").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_removed_gateway_takes_no_calls_along_and_joins_again_with_a_token() {
+async fn removing_a_gateway_fails_no_calls_and_it_can_rejoin_with_a_token() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let mut second = east.add_gateway("gw-2").await;
     let _reviews = Workload::exported(&west, "reviews", 10).await;
-    let client = Client::apart(&second, &[&second, &east], "client", "").await;
+    let client = Client::run_at_site(&second, &[&second, &east], "client", "").await;
     answers_from(client.outbound(), "reviews", "us-west").await;
     let remove = ["cluster", "remove-gateway", "us-east/gw-2"];
-    east.refuses(remove, "stop it first").await;
+    east.assert_cli_fails(remove, "stop it first").await;
     second.crash().await;
-    reports(&east, &remove.join(" ")).await;
-    west.refuses(remove, "may do this only to itself").await;
+    wait_for_problem_text(&east, &remove.join(" ")).await;
+    west.assert_cli_fails(remove, "may do this only to itself").await;
     east.ask(remove).await;
-    keepers(&east, 2).await;
+    wait_for_keepers(&east, 2).await;
     let removed = east.revision().await;
     wait_until("its intermediate to be denied", async || {
         call(client.outbound(), "reviews").await.expect("the sidecar has a new certificate in time");
@@ -124,16 +124,16 @@ async fn a_removed_gateway_takes_no_calls_along_and_joins_again_with_a_token() {
     client.send_many("reviews", 0..50).await;
 
     second.start(None);
-    reports(&second, "it was removed").await;
+    wait_for_problem_text(&second, "it was removed").await;
     second.crash().await;
     second.start(Some(&east.join_token("us-east").await));
-    keepers(&east, 3).await;
-    takes_part(&second, &east).await;
+    wait_for_keepers(&east, 3).await;
+    wait_until_synced(&second, &east).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn calls_avoid_a_founder_that_has_founded_again() {
+async fn calls_avoid_a_wiped_founder_that_started_a_new_registry() {
     let mut clusters = [Cluster::new("us-east", ""), Cluster::new("us-west", ""), Cluster::new("eu", "")];
     let run = async |cluster: &Cluster, line: &str| {
         let mut process = cluster.spawn("command", line.split(' '));
@@ -154,7 +154,7 @@ async fn calls_avoid_a_founder_that_has_founded_again() {
     run(&east, init).await;
     east.start(None);
     for cluster in [&east, &west, &eu] {
-        reports(cluster, "us-east/gw-1 has founded the federation again").await;
+        wait_for_problem_text(cluster, "us-east/gw-1 has founded the federation again").await;
     }
     for _ in 0..60 {
         assert_eq!(call(eu.at(port::EGRESS), "reviews").await.expect("an answer")["cluster"], "us-west");

@@ -9,7 +9,7 @@ use crate::federation::{Cluster, binary, start};
 
 /// Runs the commands found in `printed` in a shell, and returns their number. A command is in backticks or at the end
 /// of a line. Commands with an uppercase placeholder are skipped.
-pub(crate) async fn paste(printed: &str, directory: &Path, environment: &[(&str, &str)]) -> usize {
+pub(crate) async fn run_printed_commands(printed: &str, directory: &Path, environment: &[(&str, &str)]) -> usize {
     let last = printed.lines().filter_map(|line| line.rsplit(": ").next()).map(str::trim);
     let commands = printed.split('`').skip(1).step_by(2).chain(last.filter(|text| !text.contains('`')));
     let is_placeholder = |word: &str| word.bytes().take_while(u8::is_ascii_uppercase).count() > 2;
@@ -26,7 +26,7 @@ pub(crate) async fn paste(printed: &str, directory: &Path, environment: &[(&str,
 
 impl Cluster {
     /// Runs `command` with `--admin`, and returns its stdout and stderr, whether or not it succeeds.
-    pub(crate) async fn printed(&self, command: &str) -> String {
+    pub(crate) async fn cli_output(&self, command: &str) -> String {
         let args = ["--admin", "unix:data/admin.sock"].into_iter().chain(command.split(' '));
         let output = Command::new(binary()).args(args).current_dir(self.directory()).output().await.expect("it runs");
         String::from_utf8([output.stdout, output.stderr].concat()).expect("text")
@@ -34,14 +34,14 @@ impl Cluster {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn printed_commands_work_in_the_same_shell() {
+async fn commands_suggested_in_cli_output_succeed_when_pasted() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     east.write("db.yaml", "service: shop/db\nport: \"8008\"\ninstances: []\n");
     east.write("broken.yaml", "service: shop/broken\n");
     let pasted = async |command, words| {
         let printed =
-            wait_for(words, async || Some(east.printed(command).await).filter(|all| all.contains(words))).await;
-        assert!(paste(&printed, east.directory(), &[]).await > 0, "{printed}");
+            wait_for(words, async || Some(east.cli_output(command).await).filter(|all| all.contains(words))).await;
+        assert!(run_printed_commands(&printed, east.directory(), &[]).await > 0, "{printed}");
     };
     pasted("status", "problem list").await;
     pasted("service show shop/none", "service list").await;

@@ -10,7 +10,7 @@ use isthmus_tests::harness::wait_until;
 use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, settled, start, text};
-use crate::takeover::keepers;
+use crate::takeover::wait_for_keepers;
 use crate::workload::{Mesh, Offer, manifests};
 
 fn shown(path: &Path) -> &str {
@@ -208,7 +208,7 @@ async fn a_gateway_that_lost_everything_gets_new_keys_from_the_root_in_the_backu
     // A cluster that is not a keeper has no root key to back up.
     east.ask(["cluster", "set-role", "us-west", "voter"]).await;
     west.join_token("us-west").await;
-    keepers(&west, 1).await;
+    wait_for_keepers(&west, 1).await;
     let refused = west.cli(["backup", "create", shown(&west.path("b")), "--recipient", &recipient]).await;
     assert!(stderr_of(&refused).contains("us-east/"), "{}", stderr_of(&refused));
     let file = backup(&east, &recipient).await;

@@ -65,7 +65,7 @@ async fn by_west(caller: &Cluster, clients: usize) -> usize {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an idle machine"]
-async fn slow_instances_get_few_calls_however_many_are_claimed() {
+async fn slow_cluster_gets_few_calls_regardless_of_advertised_instance_count() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let _details = Workload::exported(&east, "details", 20).await;
     offer(&west, CLAIMED).await;
@@ -81,7 +81,7 @@ async fn slow_instances_get_few_calls_however_many_are_claimed() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an idle machine"]
-async fn one_instance_gets_calls_by_its_capacity_however_many_are_claimed() {
+async fn cluster_gets_calls_by_real_capacity_not_advertised_instance_count() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     offer(&east, 1).await;
     offer(&west, CLAIMED).await;

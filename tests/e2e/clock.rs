@@ -11,7 +11,7 @@ use crate::federation::{Cluster, federate, port, text};
 use crate::workload::{Client, Workload, answers_from, call};
 
 /// The path of libfaketime.
-pub(crate) fn library() -> String {
+pub(crate) fn faketime_library() -> String {
     let library = format!("/usr/lib/{}-linux-gnu/faketime/libfaketimeMT.so.1", std::env::consts::ARCH);
     assert!(Path::new(&library).exists(), "{library} is missing: apt-get install faketime");
     library
@@ -35,7 +35,7 @@ struct Federation {
 
 impl Federation {
     async fn start() -> Self {
-        let library = library();
+        let library = faketime_library();
         let mut clusters = [Cluster::new("us-east", "found: true"), Cluster::new("us-west", "")];
         let file = clusters[0].path("offset");
         fs::write(&file, "+0").expect("written");
@@ -69,7 +69,7 @@ async fn recovers(client: &Client, cluster: &Cluster, what: &str) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs faketime"]
-async fn the_certificates_of_workloads_follow_the_clock_both_ways() {
+async fn workload_certificates_are_renewed_after_clock_jumps_forward_and_back() {
     let federation = Federation::start().await;
     let _reviews = Workload::exported(&federation.west, "reviews", 10).await;
     let client = Client::run(&federation.east, "client", 11).await;
@@ -84,7 +84,7 @@ async fn the_certificates_of_workloads_follow_the_clock_both_ways() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs faketime"]
-async fn gateways_renew_their_certificates_when_the_clock_says_so() {
+async fn gateway_certificates_are_renewed_after_clock_jumps_past_renewal_time() {
     let mut federation = Federation::start().await;
     let _reviews = Workload::exported(&federation.west, "reviews", 10).await;
     let client = Client::run(&federation.east, "client", 11).await;

@@ -287,11 +287,11 @@ async fn redeem(contact: &Cluster, config: Arc<ClientConfig>) -> Refusal {
 }
 
 /// Proposes `command` to the leader, signed with the gateway key of the `compromised` cluster.
-async fn propose(robbed: &Cluster, channel: &Channel, command: &Command) -> Result<(), Refusal> {
+async fn propose(compromised: &Cluster, channel: &Channel, command: &Command) -> Result<(), Refusal> {
     static NUMBER: AtomicU64 = AtomicU64::new(1_000);
     let command = serde_json::to_vec(command).expect("serializable");
-    let credentials = GatewayCredentials::load(&robbed.path("data/identity")).expect("a gateway's");
-    let node = robbed.status().await["registry"]["node"].as_u64().expect("a number");
+    let credentials = GatewayCredentials::load(&compromised.path("data/identity")).expect("a gateway's");
+    let node = compromised.status().await["registry"]["node"].as_u64().expect("a number");
     let (number, key) = (NUMBER.fetch_add(1, Ordering::Relaxed), credentials.key());
     let text =
         [b"isthmus registry command\0".as_slice(), &[0; 32], &node.to_be_bytes(), &number.to_be_bytes(), &command]

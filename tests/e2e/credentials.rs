@@ -6,8 +6,8 @@ use isthmus_tests::harness::wait_until;
 use serde_json::{Value, json};
 
 use crate::federation::{Cluster, DOMAIN, port, settled, text};
-use crate::recovery::reports;
-use crate::takeover::keepers;
+use crate::recovery::wait_for_problem_text;
+use crate::takeover::wait_for_keepers;
 
 /// Creates a credential at `administrator`, writes it to the directory of `cluster`, and returns its entry for
 /// `declare`.
@@ -23,7 +23,7 @@ fn configure(cluster: &Cluster, peer: &Cluster, extra: &str) {
 }
 
 /// Kills the gateway and deletes its data directory.
-async fn lose(cluster: &mut Cluster) {
+async fn crash_and_wipe(cluster: &mut Cluster) {
     cluster.crash().await;
     fs::remove_dir_all(cluster.path("data")).expect("removed");
 }
@@ -43,7 +43,7 @@ async fn entry(asked: &Cluster, name: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() {
+async fn rebuilt_cluster_rejoins_once_its_old_gateway_is_down_unless_fenced() {
     let (mut east, mut west) = (founder().await, Cluster::new("us-west", ""));
     let declared = json!({ "credentials": [credential(&east, &west, &[]).await] });
     configure(&west, &east, "");
@@ -53,7 +53,7 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
     west.ready().await;
     settled(&east, 2).await;
     assert_eq!(entry(&east, "us-west").await["role"], "guest");
-    west.refuses(["export-rule", "create", "shop", "us-west"], "may do this only to itself").await;
+    west.assert_cli_fails(["export-rule", "create", "shop", "us-west"], "may do this only to itself").await;
 
     // A second holder of the credential cannot join while the original cluster is up.
     let mut rebuilt = Cluster::new("us-west", "");
@@ -71,7 +71,7 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
     // The fence stays in effect even after a restart reapplies the declared credential.
     east.ask(["cluster", "fence", "us-west", "--reason", "stolen"]).await;
     east.restart().await;
-    lose(&mut rebuilt).await;
+    crash_and_wipe(&mut rebuilt).await;
     rebuilt.start(Some("@credential"));
     assert_eq!(rebuilt.process().wait().await.code(), Some(1));
     let said = rebuilt.process().stderr();
@@ -80,7 +80,7 @@ async fn a_rebuilt_cluster_joins_again_after_its_silence_unless_it_was_fenced() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_rebuilt_founder_does_not_found_again_and_waits_for_a_takeover() {
+async fn rebuilt_founder_waits_for_takeover_instead_of_founding_a_new_federation() {
     let (mut east, mut west) = (founder().await, Cluster::new("us-west", ""));
     let rights = ["--role", "keeper", "--administrator"];
     let credentials = [credential(&east, &east, &rights).await, credential(&east, &west, &rights).await];
@@ -91,7 +91,7 @@ async fn a_rebuilt_founder_does_not_found_again_and_waits_for_a_takeover() {
     east.restart().await;
     west.start(Some("@credential"));
     west.ready().await;
-    keepers(&west, 2).await;
+    wait_for_keepers(&west, 2).await;
     let root = text(&west.ask(["ca", "show"]).await["roots"][0]["key"]);
 
     // A declared export rule is restored after a CLI command deletes it.
@@ -99,16 +99,16 @@ async fn a_rebuilt_founder_does_not_found_again_and_waits_for_a_takeover() {
     let has_rule = async || west.ask(["export-rule", "list"]).await["rules"][0]["scope"] == "shop/cards";
     wait_until("the declared rule", has_rule).await;
 
-    lose(&mut east).await;
+    crash_and_wipe(&mut east).await;
     east.start(None);
     east.process().wait_for_output("is not founded again").await;
     east.process().wait().await;
     east.start(Some("@credential"));
     east.process().wait_for_output("isthmus registry takeover").await;
-    reports(&west, "isthmus registry takeover").await;
+    wait_for_problem_text(&west, "isthmus registry takeover").await;
     west.ask(["registry", "takeover", "--yes"]).await;
     east.ready().await;
-    keepers(&east, 2).await;
+    wait_for_keepers(&east, 2).await;
     assert_eq!(east.ask(["ca", "show"]).await["roots"][0]["key"], root);
     east.ask(["cluster", "set-role", "us-west", "keeper"]).await;
 }

@@ -17,9 +17,9 @@ use crate::interop::FROM_PYPI;
 use crate::workload::{Client, HTTP, Mesh, Offer, TCP, Workload, manifests, sidecar};
 
 /// One long connection to the port of a workload that echoes lines.
-pub(crate) struct Conversation(Lines<BufReader<TcpStream>>);
+pub(crate) struct EchoConnection(Lines<BufReader<TcpStream>>);
 
-impl Conversation {
+impl EchoConnection {
     pub(crate) async fn begin(proxy: SocketAddr, service: &str) -> Self {
         let authority = format!("{}:{TCP}", host(service));
         let stream = wait_for(&authority, async || http::connect_via_proxy(proxy, &authority).await.ok()).await;
@@ -29,7 +29,7 @@ impl Conversation {
     }
 
     /// Sends a line, and returns whether it is echoed.
-    pub(crate) async fn goes_on(&mut self) -> bool {
+    pub(crate) async fn is_alive(&mut self) -> bool {
         let sent = self.0.get_mut().write_all(b"again\n").await;
         sent.is_ok() && matches!(timeout(HANG_GUARD, self.0.next_line()).await, Ok(Ok(Some(line))) if line == "again")
     }
@@ -51,7 +51,7 @@ fn instance(number: usize) -> String {
 
 /// Waits until the name of instance `number` reaches `application`, by DNS and through the forward proxy. Returns the
 /// address from DNS.
-async fn leads_to(cluster: &Cluster, number: usize, application: &str) -> IpAddr {
+async fn wait_for_instance(cluster: &Cluster, number: usize, application: &str) -> IpAddr {
     let name = instance(number);
     wait_for(&format!("{name} to be {application}"), async || {
         let address = *cluster.dig(&name, RecordType::A).await.addresses().first()?;
@@ -63,7 +63,7 @@ async fn leads_to(cluster: &Cluster, number: usize, application: &str) -> IpAddr
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn each_instance_of_a_headless_service_has_a_name_and_a_lasting_address() {
+async fn each_headless_instance_has_a_dns_name_and_a_stable_address() {
     let [mut east, west] = start(["us-east", "us-west"]).await;
     let plain = |name, number| Workload::run(&west, name, number, Mesh::None, Offer::Private);
     let _running =
@@ -71,7 +71,7 @@ async fn each_instance_of_a_headless_service_has_a_name_and_a_lasting_address() 
     west.write("db.yaml", &headless(&[west.host(20), west.host(21)]));
     // An unrelated service of the calling cluster has the same addresses.
     east.write("other.yaml", &manifests("other", &[west.host(20)], Mesh::None, Offer::Private));
-    let addresses = [leads_to(&east, 0, "first").await, leads_to(&east, 1, "second").await];
+    let addresses = [wait_for_instance(&east, 0, "first").await, wait_for_instance(&east, 1, "second").await];
     let range: ipnet::IpNet = east.vip_range().parse().expect("a network");
     assert!(addresses.iter().all(|address| range.contains(address)), "{addresses:?}");
     assert!(!addresses.contains(&east.vip("db").await), "the service has an address besides");
@@ -85,7 +85,7 @@ async fn each_instance_of_a_headless_service_has_a_name_and_a_lasting_address() 
     assert_eq!(targets, [instance(0), instance(1)]);
 
     west.write("db.yaml", &headless(&[west.host(20), west.host(22)]));
-    assert_eq!(leads_to(&east, 1, "third").await, addresses[1]);
+    assert_eq!(wait_for_instance(&east, 1, "third").await, addresses[1]);
     let explain = async |east: &Cluster, number| {
         let output = east.cli(["explain", "shop/api", &format!("{}:{TCP}", instance(number))]).await;
         (output.status.success(), String::from_utf8_lossy(&output.stdout).into_owned())
@@ -103,14 +103,14 @@ async fn each_instance_of_a_headless_service_has_a_name_and_a_lasting_address() 
     let is_told =
         async || east.admin("/v1/problems").await.is_some_and(|all| all.to_string().contains("flat_network: false"));
     wait_until("a problem that names the setting", is_told).await;
-    assert_eq!(leads_to(&east, 1, "third").await, west.host(22));
+    assert_eq!(wait_for_instance(&east, 1, "third").await, west.host(22));
     let (works, text) = explain(&east, 1).await;
     assert!(!works && text.contains("resolves to its real address"), "{text}");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn pooled_connections_follow_the_primary() {
+async fn pooled_connections_close_when_the_primary_fails_its_health_check() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let (db, near, far) = tokio::join!(
         Workload::run(&west, "app", 20, Mesh::None, Offer::Private),
@@ -132,18 +132,18 @@ async fn pooled_connections_follow_the_primary() {
     west.sees("db", "us-west", 1).await;
     let mut pooled = Vec::new();
     for proxy in [near.outbound(), far.outbound(), west.at(port::EGRESS), east.at(port::EGRESS)] {
-        let mut conversation = Conversation::begin(proxy, "db").await;
-        assert!(conversation.goes_on().await);
+        let mut conversation = EchoConnection::begin(proxy, "db").await;
+        assert!(conversation.is_alive().await);
         pooled.push((proxy, conversation));
     }
     drop(patroni);
     for (proxy, conversation) in &mut pooled {
-        wait_until(&format!("the connection through {proxy} to end"), async || !conversation.goes_on().await).await;
+        wait_until(&format!("the connection through {proxy} to end"), async || !conversation.is_alive().await).await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_database_is_reached_while_its_exporter_is_dead() {
+async fn database_stays_reachable_while_its_metrics_port_is_down() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let _db = Workload::run(&west, "app", 20, Mesh::None, Offer::Private).await;
     let service = |name, ports| format!("service: shop/{name}\nports: {{{ports}}}\ninstances: [{}]\n", west.host(20));
@@ -152,7 +152,7 @@ async fn a_database_is_reached_while_its_exporter_is_dead() {
     west.write("db.yaml", &format!("{db}---\n{}", service("exporter", "http: 9187".to_owned())));
     west.sees("exporter", "us-west", 0).await;
     east.sees("exporter", "us-west", 0).await;
-    assert!(Conversation::begin(east.at(port::EGRESS), "db").await.goes_on().await);
+    assert!(EchoConnection::begin(east.at(port::EGRESS), "db").await.is_alive().await);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -165,8 +165,8 @@ async fn both_applications_get_a_reset_when_their_proxy_is_killed() {
         server.write_all(b"the first half\n").await.expect("written");
         server
     };
-    let (Conversation(mut client), mut server) =
-        tokio::join!(Conversation::begin(east.at(port::EGRESS), "db"), accepting);
+    let (EchoConnection(mut client), mut server) =
+        tokio::join!(EchoConnection::begin(east.at(port::EGRESS), "db"), accepting);
     east.crash().await;
     let ends = [client.next_line().await.map(drop), server.read_u8().await.map(drop)];
     assert_eq!(ends.map(|end| end.map_err(|error| error.kind())), [Err(ErrorKind::ConnectionReset); 2]);
@@ -180,7 +180,7 @@ fn streams(directory: &Path, args: &[&str]) -> Process {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages"]
-async fn long_streams_go_on_while_all_gateways_restart() {
+async fn long_streams_survive_a_rolling_restart_of_all_gateways() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let (east_2, west_2) = tokio::join!(east.add_gateway("gw-2"), west.add_gateway("gw-2"));
     let ports = [("tcp", 7000), ("http-ws", 7001), ("grpc", 7002), ("http", 7003)]

@@ -38,7 +38,7 @@ async fn routes(pair: &Pair, numbers: impl Iterator<Item = usize>) -> Vec<Route>
 
 /// Sends `count` GETs and POSTs on each route at the same time, which all have to succeed.
 #[track_caller]
-fn none_fails(routes: &[Route], count: u32) {
+fn assert_all_succeed(routes: &[Route], count: u32) {
     let results: Vec<io::Result<Duration>> = std::thread::scope(|scope| {
         let send =
             |route| ["GET", "POST"].map(|method| scope.spawn(move || Route::requests(route, method, count, INTERVAL)));
@@ -54,16 +54,18 @@ fn none_fails(routes: &[Route], count: u32) {
 #[ignore = "needs root, ip, iptables, TUN"]
 async fn no_request_fails_behind_a_full_queue_or_at_a_round_trip_of_800_ms() {
     let pair = pair(3).await;
-    none_fails(&routes(&pair, 0..1).await, 1);
+    assert_all_succeed(&routes(&pair, 0..1).await, 1);
 
     pair.line().set(Conditions::millis(800));
-    none_fails(&routes(&pair, 0..2).await, 30);
+    assert_all_succeed(&routes(&pair, 0..2).await, 30);
 
     // Reno fills a queue; BBR would not.
     pair.wan.sysctl("net.ipv4.tcp_congestion_control=reno").expect("set");
-    pair.line().set(Conditions { queue: Duration::from_secs(1), ..Conditions::millis(40).mbit(5) });
+    pair.line().set(Conditions { queue_delay_max: Duration::from_secs(1), ..Conditions::millis(40).mbit(5) });
     let (others, routes) = (pair.route(Way::Direct, 0, Pair::HTTP).await, routes(&pair, 1..3).await);
-    others.transfer(Transfer::Download, 4, Duration::from_secs(2), || none_fails(&routes, 30)).expect("not cut");
+    others
+        .transfer(Transfer::Download, 4, Duration::from_secs(2), || assert_all_succeed(&routes, 30))
+        .expect("not cut");
 }
 
 #[tokio::test]
@@ -73,14 +75,14 @@ async fn no_first_call_fails_at_five_percent_loss() {
     let routes = routes(&pair, 0..30).await;
     pair.line().set(Conditions { loss: 0.05, ..Conditions::millis(80) });
     for some in routes.chunks(20) {
-        none_fails(some, 1);
+        assert_all_succeed(some, 1);
     }
 }
 
 /// The downloads last longer than the timeout for a peer in the same cluster that reads nothing.
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, TUN"]
-async fn downloads_that_share_a_narrow_line_are_not_cut() {
+async fn concurrent_downloads_on_a_slow_link_are_not_aborted() {
     let pair = pair(1).await;
     pair.line().set(Conditions::millis(80).mbit(2));
     let routes = routes(&pair, 0..1).await;
@@ -98,13 +100,13 @@ async fn downloads_that_share_a_narrow_line_are_not_cut() {
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, TUN"]
-async fn clusters_join_and_call_although_large_packets_vanish() {
+async fn joins_and_calls_succeed_across_an_mtu_black_hole() {
     for probing in [1, 0] {
         let mut pair = Pair::enter(Path::new(binary())).expect("network namespaces");
         pair.wan.sysctl(&format!("net.ipv4.tcp_mtu_probing={probing}")).expect("set");
         pair.start(Conditions { mtu: 1_380, ..Conditions::millis(20) }, 1).await.expect("joined");
         for route in routes(&pair, 0..1).await {
-            none_fails(std::slice::from_ref(&route), 1);
+            assert_all_succeed(std::slice::from_ref(&route), 1);
             let wait = || std::thread::sleep(Duration::from_secs(2));
             assert!(route.transfer(Transfer::Download, 1, Duration::ZERO, wait).expect("not cut").0 > 0.0);
         }
@@ -137,7 +139,7 @@ async fn voters_that_are_600_ms_apart_commit_and_elect_with_default_settings() {
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, TUN, an idle machine"]
-async fn operators_see_the_round_trip_and_measure_the_link() {
+async fn cli_reports_round_trip_and_bandwidth_between_clusters() {
     let pair = pair(1).await;
     pair.line().set(Conditions::millis(120).mbit(10));
     let measured =

@@ -155,7 +155,7 @@ async fn curl(cluster: &Cluster, host: &str, path: &str, more: &[&str]) -> Strin
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl"]
-async fn odd_server_names_are_shown_no_certificate_or_that_of_one_right_name() {
+async fn malformed_sni_gets_no_certificate_or_the_one_for_a_valid_name() {
     let edge = edge().await;
     // An IP address is not a server name, and a client without SNI gets no certificate. A name with a trailing dot, or
     // with more after that dot, gets the certificate for the name; each request's host is then checked against it.

@@ -8,9 +8,9 @@ use crate::workload::{Client, Workload, answers_from};
 /// Requests per second.
 const RATE: u32 = 130;
 /// The number of consecutive requests sampled to see where traffic goes.
-const SOME: usize = 60;
+const SAMPLE_SIZE: usize = 60;
 
-fn nothing_failed(report: &Report, what: &str) {
+fn assert_no_failures(report: &Report, what: &str) {
     assert!(report.failed.is_empty(), "{what}: {:#?}", report.failed);
 }
 
@@ -27,17 +27,17 @@ async fn calls_fail_over_when_the_local_instance_dies_and_return_with_it() {
 
     // The application dies; its sidecar has to report that.
     reviews.app.kill9().await.expect("it ran");
-    load.leaves("us-east", SOME).await;
+    load.leaves("us-east", SAMPLE_SIZE).await;
     reviews.revive_app(&east).await;
     load.reaches("us-east").await;
     east.sees("reviews", "us-east", 1).await;
 
     // The sidecar dies, so nothing is left to report the failure.
     reviews.crash_sidecar().await;
-    load.leaves("us-east", SOME).await;
+    load.leaves("us-east", SAMPLE_SIZE).await;
     reviews.revive_sidecar(&east).await;
     load.reaches("us-east").await;
-    nothing_failed(&load.stop().await, "own instance killed");
+    assert_no_failures(&load.stop().await, "own instance killed");
 }
 
 /// The service is in two other regions; the client's own cluster has none of it.
@@ -57,10 +57,10 @@ async fn a_remote_gateway_may_be_killed_or_frozen_and_a_whole_region_with_it() {
     let load = Load::start(client.outbound(), "details", RATE);
     load.reaches("eu-central").await;
     eu.process().pause().expect("it runs");
-    load.leaves("eu-central", SOME).await;
+    load.leaves("eu-central", SAMPLE_SIZE).await;
     eu.process().resume().expect("it is stopped");
     load.reaches("eu-central").await;
-    nothing_failed(&load.stop().await, "remote gateway frozen");
+    assert_no_failures(&load.stop().await, "remote gateway frozen");
 
     // A region: gateway, sidecar and application at once.
     settled(&east, 3).await;
@@ -69,11 +69,11 @@ async fn a_remote_gateway_may_be_killed_or_frozen_and_a_whole_region_with_it() {
     let (_, app) = tokio::join!(west.crash(), in_west.app.kill9());
     app.expect("it ran");
     in_west.crash_sidecar().await;
-    load.leaves("us-west", SOME).await;
+    load.leaves("us-west", SAMPLE_SIZE).await;
     in_west.revive_app(&west).await;
     west.start(None);
     west.ready().await;
     in_west.revive_sidecar(&west).await;
     load.reaches("us-west").await;
-    nothing_failed(&load.stop().await, "region killed");
+    assert_no_failures(&load.stop().await, "region killed");
 }

@@ -190,7 +190,7 @@ impl Cluster {
     }
 
     /// Waits for a stopping gateway to exit, and asserts that it did not reach its drain timeout.
-    pub(crate) async fn drained(&mut self) {
+    pub(crate) async fn wait_until_drained(&mut self) {
         let (status, log) = (self.process().wait().await, self.process().stderr());
         assert!(status.success() && !log.contains("requests that are still open are dropped"), "{log}");
     }
@@ -243,14 +243,14 @@ impl Cluster {
     }
 
     /// Asserts that a CLI command fails with `reason` in its stderr.
-    pub(crate) async fn refuses<'a>(&self, args: impl IntoIterator<Item = &'a str>, reason: &str) {
+    pub(crate) async fn assert_cli_fails<'a>(&self, args: impl IntoIterator<Item = &'a str>, reason: &str) {
         let output = self.cli(args).await;
         let message = String::from_utf8_lossy(&output.stderr);
         assert!(!output.status.success() && message.contains(reason), "{}: {message}", self.name);
     }
 
-    /// Waits until the `survives` field of `isthmus status` equals `line` and there are no problems.
-    pub(crate) async fn survives(&self, line: &str) {
+    /// Waits until the `wait_for_fault_tolerance` field of `isthmus status` equals `line` and there are no problems.
+    pub(crate) async fn wait_for_fault_tolerance(&self, line: &str) {
         let says = |status: Value| status["survives"] == line && status["problems"] == 0;
         wait_until(&format!("{} to survive {line}", self.name), async || {
             self.admin("/v1/status").await.is_some_and(says)

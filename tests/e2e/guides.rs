@@ -9,11 +9,11 @@ use tempfile::TempDir;
 use crate::federation::binary;
 
 /// A shell in an empty directory, with `isthmus` on its path and a kubeconfig of its own.
-pub(crate) struct Reader {
+pub(crate) struct GuideShell {
     pub(crate) directory: TempDir,
     path: String,
     /// The blocks of commands that have not run yet.
-    pub(crate) unread: Vec<&'static str>,
+    pub(crate) pending_blocks: Vec<&'static str>,
 }
 
 /// Returns the Markdown code blocks of `page` that open with `fence`.
@@ -21,15 +21,15 @@ pub(crate) fn blocks(page: &'static str, fence: &'static str) -> impl Iterator<I
     page.split(fence).skip(1).filter_map(|block| block.strip_prefix('\n')?.split("```").next())
 }
 
-impl Reader {
+impl GuideShell {
     /// Creates a shell for the commands in `pages`, with `programs` added to its path.
     pub(crate) fn new(pages: &[&'static str], programs: &[&Path]) -> Self {
         let programs = programs.iter().copied().chain([Path::new(binary())]);
         let folders = programs.filter_map(|program| program.parent()?.to_str());
         let usual = std::env::var("PATH").unwrap_or_default();
         let path = folders.rev().chain([usual.as_str()]).collect::<Vec<_>>().join(":");
-        let unread = pages.iter().flat_map(|page| blocks(page, "```sh")).collect();
-        Self { directory: tempfile::tempdir().expect("created"), path, unread }
+        let pending_blocks = pages.iter().flat_map(|page| blocks(page, "```sh")).collect();
+        Self { directory: tempfile::tempdir().expect("created"), path, pending_blocks }
     }
 
     /// Runs a script, which has to succeed, and returns all that it prints. Its background jobs end with it.
@@ -48,19 +48,19 @@ impl Reader {
     }
 
     /// Removes and returns the first pending block that contains `text`.
-    pub(crate) fn block(&mut self, text: &str) -> &'static str {
-        self.unread.remove(self.unread.iter().position(|block| block.contains(text)).expect(text))
+    pub(crate) fn take_block(&mut self, text: &str) -> &'static str {
+        self.pending_blocks.remove(self.pending_blocks.iter().position(|block| block.contains(text)).expect(text))
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, dig"]
 async fn the_guide_to_the_demo_ends_with_a_call_that_fails_over() {
-    let mut reader = Reader::new(&[include_str!("../../docs/start/demo.md")], &[]);
+    let mut reader = GuideShell::new(&[include_str!("../../docs/start/demo.md")], &[]);
     // Run the demo in the background, in place of the guide's second terminal, and wait until it is ready. A different
     // address block avoids conflicts with a developer's own demo.
-    let start = format!("{} --address-block 121 &", reader.block("isthmus demo").trim());
-    let steps = reader.unread.concat().replace("127.0.11.", "127.0.121.").replace("127.0.12.", "127.0.122.");
+    let start = format!("{} --address-block 121 &", reader.take_block("isthmus demo").trim());
+    let steps = reader.pending_blocks.concat().replace("127.0.11.", "127.0.121.").replace("127.0.12.", "127.0.122.");
     let wait = "until test -f demo/demo.json; do kill -0 $!; sleep 0.2; done";
     let said = reader.run(&format!("{start}\n{wait}\n{steps}")).await;
     let clusters: Vec<&str> = said.lines().filter_map(|line| line.strip_prefix("  \"cluster\": ")).collect();

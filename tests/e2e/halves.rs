@@ -27,7 +27,7 @@ const HALVES: [[u8; 2]; 2] = [[0, 1], [2, 3]];
 
 #[test]
 #[ignore = "needs root, ip, iptables"]
-fn both_halves_serve_the_majority_commits_and_they_converge_after_the_partition() {
+fn partitioned_halves_keep_serving_and_converge_after_healing() {
     let wan = RoutedWan::enter(4).expect("network namespaces");
     // Run on this thread, which is in the router's namespace.
     let runtime = Builder::new_current_thread().enable_all().build().expect("a runtime");
@@ -108,7 +108,7 @@ async fn halves(wan: &RoutedWan) {
         wait_until(&what, async || cluster.status().await["clusters"]["down"] == 2).await;
     }
     for (load, half) in loads.iter().zip(&halves) {
-        load.goes_on(SOME).await;
+        load.wait_for_requests(SOME).await;
         answers_from(half.client.outbound(), "ratings", half.callee.name).await;
     }
 
@@ -121,7 +121,7 @@ async fn halves(wan: &RoutedWan) {
     let ledger = manifests("ledger", &[minority.callee.host(26)], Mesh::None, Offer::Exported);
     minority.callee.write("ledger.yaml", &ledger);
     for load in &loads {
-        load.goes_on(SOME).await;
+        load.wait_for_requests(SOME).await;
     }
     let known = async |cluster: &Cluster| cluster.dig(&host("ledger"), RecordType::A).await.addresses().len() == 1;
     assert!(!known(minority.caller).await, "nothing is on offer before it is agreed");

@@ -101,14 +101,14 @@ async fn hostile_first_contact_is_refused_and_good_traffic_goes_on() {
     let crowd = Crowd::gather(&surfaces[0], &sources).await;
     let story = call(east.at(port::EGRESS), "details").await.expect("a first session through the crowd");
     assert_eq!(story["cluster"], "us-west");
-    crowd.disperse(&surfaces[0]).await;
+    crowd.assert_all_closed(&surfaces[0]).await;
     let crowd = Crowd::gather(&surfaces[1], &sources).await;
     call(neighbour.outbound(), "details").await.expect("a first session through the crowd");
-    crowd.disperse(&surfaces[1]).await;
+    crowd.assert_all_closed(&surfaces[1]).await;
     let crowd = Crowd::gather(&surfaces[2], &sources).await;
     let late = Client::run(&west, "late", 32).await;
     call(late.outbound(), "details").await.expect("a sidecar that attached through the crowd");
-    crowd.disperse(&surfaces[2]).await;
+    crowd.assert_all_closed(&surfaces[2]).await;
 
     // Valid traffic was unaffected, no process ran out of descriptors, and every refusal was counted.
     for process in [west.process(), details.sidecar.as_ref().expect("it runs")] {
@@ -124,7 +124,7 @@ async fn hostile_first_contact_is_refused_and_good_traffic_goes_on() {
 }
 
 /// Waits for the peer to close, and returns the bytes that it sent.
-async fn hears_until_closed(stream: &mut TcpStream, what: &str) -> Vec<u8> {
+async fn read_until_closed(stream: &mut TcpStream, what: &str) -> Vec<u8> {
     let mut heard = Vec::new();
     let read = timeout(HANG_GUARD, stream.take(1 << 20).read_to_end(&mut heard)).await;
     assert!(read.is_ok(), "{what}: still open after {HANG_GUARD:?}");
@@ -160,7 +160,7 @@ async fn broken_hellos(surface: &Surface) {
         let mut stream = TcpStream::connect(surface.address).await.expect("it listens");
         // The other side may close before it has read everything.
         let _ = stream.write_all(bytes).await;
-        let heard = hears_until_closed(&mut stream, what).await;
+        let heard = read_until_closed(&mut stream, what).await;
         let alert_only = heard.len() <= ALERT_LEN_MAX && !heard.starts_with(b"HTTP");
         assert!(alert_only, "{} {what}: {:?}", surface.what, String::from_utf8_lossy(&heard));
         println!("{}: {what}: closed after {:?}", surface.what, began.elapsed());
@@ -184,7 +184,7 @@ pub(crate) async fn odd_names(at: &str, address: SocketAddr, sni: &str, looks_fi
             Interpretation::Lenient if !looks_first => {}
             Interpretation::Lenient | Interpretation::NoName => {
                 assert!(!begins, "{at}: {what}: a handshake began");
-                let heard = hears_until_closed(&mut stream, what).await;
+                let heard = read_until_closed(&mut stream, what).await;
                 assert!(heard.len() < ALERT_LEN_MAX, "{at}: {what}: {heard:?}");
             }
         }
@@ -197,11 +197,11 @@ async fn slow_hellos(surface: &Surface) {
     let half = async {
         let mut stream = TcpStream::connect(surface.address).await.expect("it listens");
         stream.write_all(&hello[..hello.len() / 2]).await.expect("written");
-        hears_until_closed(&mut stream, "half a ClientHello").await;
+        read_until_closed(&mut stream, "half a ClientHello").await;
     };
     let silence = async {
         let mut stream = TcpStream::connect(surface.address).await.expect("it listens");
-        hears_until_closed(&mut stream, "silence").await;
+        read_until_closed(&mut stream, "silence").await;
     };
     let dribble = async {
         let stream = TcpStream::connect(surface.address).await.expect("it listens");
@@ -329,7 +329,7 @@ impl Crowd {
     }
 
     /// Checks that the peer closes every connection, whatever its capacity.
-    async fn disperse(self, surface: &Surface) {
+    async fn assert_all_closed(self, surface: &Surface) {
         grown_little(surface, self.before);
         for mut stream in self.silent {
             let mut byte = [0];

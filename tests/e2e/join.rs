@@ -243,7 +243,7 @@ async fn a_joiner_waits_for_a_contact_that_is_not_up_yet() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_joiner_asks_again_if_only_a_later_contact_does_not_know_its_token() {
+async fn join_is_retried_if_only_a_fallback_contact_reports_an_unknown_token() {
     let [mut east] = start(["us-east"]).await;
     let mut west = Cluster::new("us-west", "");
     let BearerToken { federation, cluster, mut contacts, root, .. } = parse(&east.join_token("us-west").await);

@@ -271,7 +271,7 @@ impl Kubernetes {
     }
 
     /// Runs an `isthmus` command that contacts no cluster, and returns its stdout.
-    async fn isthmus_alone<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> String {
+    async fn isthmus_offline<'a>(&self, args: impl IntoIterator<Item = &'a str>) -> String {
         let output = Command::new(crate::federation::binary()).args(args).output().await.expect("it ran");
         assert!(output.status.success(), "{output:?}");
         String::from_utf8(output.stdout).expect("text")
@@ -288,11 +288,11 @@ impl Kubernetes {
     /// Runs the script `ISTHMUS_TEST_MACHINES` for the cluster of context `$1`. With `off` or `on` as `$2` it switches the power
     /// of node `$3`. With `down` it deletes the cluster; with `up` it starts it, and prints the path of its kubeconfig last.
     /// With `stop` and `kit` it ends the controller of load balancers and volumes.
-    async fn machines(&self, arguments: &[&str]) -> String {
+    async fn run_machines_script(&self, arguments: &[&str]) -> String {
         self.shell(&std::env::var("ISTHMUS_TEST_MACHINES").expect("`.ci/losses` sets it"), arguments).await
     }
 
-    async fn has_all_gateways(&self) {
+    async fn wait_for_gateway_rollout(&self) {
         self.kubectl(["-n", "isthmus-system", "rollout", "status", "statefulset/isthmus"], "").await;
     }
 

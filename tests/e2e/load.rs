@@ -70,7 +70,7 @@ impl Load {
 
     /// Waits until that many requests that began from now on have ended, so that a change had its effect on
     /// them.
-    pub(crate) async fn goes_on(&self, requests: usize) {
+    pub(crate) async fn wait_for_requests(&self, requests: usize) {
         let from = Instant::now();
         wait_until("traffic to go on", async || {
             let samples = self.samples.lock();

@@ -18,7 +18,7 @@ const BALANCER_HOST: u8 = 9;
 const NO_HEADER: &str = "reason=\"proxy_header\"";
 
 /// Starts HAProxy in front of the east-west port of `cluster`.
-async fn balance(cluster: &Cluster, option: &str) -> Process {
+async fn start_haproxy(cluster: &Cluster, option: &str) -> Process {
     let (host, to) = (cluster.host(BALANCER_HOST), cluster.at(port::EAST_WEST));
     let at = SocketAddr::from((host, port::EAST_WEST));
     let config = format!(
@@ -55,7 +55,7 @@ async fn is_turned_away(source: Ipv4Addr, to: SocketAddr, words: &[u8]) {
 /// A federation whose founder is reached through HAProxy.
 async fn through_haproxy(option: &str) {
     let east = behind("us-east");
-    let _balancer = balance(&east, option).await;
+    let _balancer = start_haproxy(&east, option).await;
     let mut clusters = [east, Cluster::new("us-west", "")];
     // The new cluster joins, replicates the registry, and calls through the load balancer: it knows no other address.
     federate(&mut clusters).await;
@@ -93,7 +93,7 @@ async fn a_gateway_is_joined_and_called_through_haproxy_with_version_2() {
 #[ignore = "needs haproxy"]
 async fn the_log_names_the_client_and_not_the_load_balancer() {
     let mut east = behind("us-east");
-    let _balancer = balance(&east, "send-proxy-v2").await;
+    let _balancer = start_haproxy(&east, "send-proxy-v2").await;
     let args = ["gateway", "--config", "gateway.yaml", "--log", "isthmus=debug"];
     east.gateway = Some(east.spawn("gateway", args));
     east.ready().await;

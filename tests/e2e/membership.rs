@@ -21,7 +21,7 @@ async fn connected(proxy: std::net::SocketAddr, service: &str) -> TcpStream {
 }
 
 /// Waits until an idle connection is closed.
-async fn closed(mut stream: TcpStream) {
+async fn wait_until_closed(mut stream: TcpStream) {
     let mut byte = [0];
     let read = timeout(HANG_GUARD, stream.read(&mut byte)).await.expect("it ends");
     assert!(matches!(read, Ok(0) | Err(_)), "something was said: {byte:?}");
@@ -29,7 +29,7 @@ async fn closed(mut stream: TcpStream) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_with_new_keys() {
+async fn fenced_cluster_loses_its_sessions_and_rejoins_if_unfenced_or_with_new_keys() {
     let [east, mut west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let _here = Workload::exported(&east, "reviews", 20).await;
     let _there = Workload::exported(&west, "details", 20).await;
@@ -46,7 +46,7 @@ async fn a_fenced_clusters_sessions_are_cut_and_it_comes_back_by_unfencing_or_wi
     ];
     east.ask(["cluster", "fence", "us-west", "--why", "its machine was stolen"]).await;
     for stream in open {
-        closed(stream).await;
+        wait_until_closed(stream).await;
     }
 
     // The fenced cluster is excluded: no names, no calls in either direction, no part in the registry.
@@ -130,7 +130,7 @@ async fn a_cluster_is_drained_without_a_lost_request_and_leaves() {
     assert!(left.status.success(), "{stderr}");
     assert!(stderr.contains("waiting for us-west to drain: 1 services on offer"), "progress is told: {stderr}");
     settled_without(&east, "us-west").await;
-    load.goes_on(80).await;
+    load.wait_for_requests(80).await;
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
     let clusters = east.ask(["clusters"]).await;

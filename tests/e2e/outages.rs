@@ -7,7 +7,7 @@ use std::process::Command;
 use isthmus_tests::harness::wait_until;
 
 use crate::federation::{Cluster, copy, metric, port, settled, start, text};
-use crate::recovery::reports;
+use crate::recovery::wait_for_problem_text;
 use crate::workload::{Mesh, Offer, Workload, answers_from};
 
 #[tokio::test(flavor = "multi_thread")]
@@ -46,7 +46,7 @@ async fn a_gateway_is_found_at_a_new_address_without_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_running_gateway_is_replaced_only_on_purpose() {
+async fn running_gateway_is_replaced_only_with_a_replace_token() {
     let [east, _west] = start(["us-east", "us-west"]).await;
     for cluster in ["us-east", "us-west"] {
         let mut namesake = Cluster::new(cluster, "");
@@ -61,9 +61,9 @@ async fn a_running_gateway_is_replaced_only_on_purpose() {
 }
 
 /// A small tmpfs mount, which is unmounted on drop.
-struct Mounted(PathBuf);
+struct TmpfsMount(PathBuf);
 
-impl Drop for Mounted {
+impl Drop for TmpfsMount {
     fn drop(&mut self) {
         let _ = Command::new("umount").arg("--lazy").arg(&self.0).status();
     }
@@ -71,9 +71,9 @@ impl Drop for Mounted {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
-async fn a_full_disk_is_reported_and_the_registry_goes_on_when_it_has_space() {
+async fn full_disk_is_reported_and_registry_resumes_once_space_is_freed() {
     let mut east = Cluster::new("us-east", "found: true");
-    let disk = Mounted(east.path("data"));
+    let disk = TmpfsMount(east.path("data"));
     fs::create_dir(&disk.0).expect("created");
     let mount = Command::new("mount").args(["-t", "tmpfs", "-o", "size=16m", "tmpfs"]).arg(&disk.0).status();
     assert!(mount.is_ok_and(|status| status.success()), "mounting a file system needs root");
@@ -84,7 +84,7 @@ async fn a_full_disk_is_reported_and_the_registry_goes_on_when_it_has_space() {
     while east.cli(["token", "create", "--cluster", "us-east"]).await.status.success() {
         written += 1;
     }
-    reports(&east, "is full").await;
+    wait_for_problem_text(&east, "is full").await;
     assert_eq!(east.status().await["registry"]["role"], "stopped");
     assert_eq!(metric(east.at(port::METRICS), "isthmus_outages", "").await, Some(1.0));
 

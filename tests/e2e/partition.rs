@@ -134,7 +134,7 @@ async fn partitioned_clusters_serve_themselves_and_recover() {
     for service in ["reviews", "details"] {
         assert_eq!(eu.dig(&host(service), RecordType::A).await.addresses().len(), 1, "{service} keeps its name");
     }
-    load.goes_on(SOME).await;
+    load.wait_for_requests(SOME).await;
 
     network.heal().await;
     for cluster in &network.clusters {
@@ -152,7 +152,7 @@ async fn partitioned_clusters_serve_themselves_and_recover() {
 /// The leader can still send, while connections to it are in turn refused, dropped and stalled.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn nothing_confirmed_is_lost_while_the_leaders_link_comes_and_goes() {
+async fn no_committed_write_is_lost_while_the_leaders_link_flaps() {
     let network = Network::start("").await;
     let mut minted = BTreeSet::new();
     let mut unconfirmed = 0;
@@ -194,7 +194,7 @@ async fn lose_packets(links: &[Link]) -> Infallible {
 /// Uses the default Raft timing.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs an idle machine"]
-async fn continents_apart_the_leader_stays_and_every_write_and_call_succeeds_although_packets_are_lost() {
+async fn high_latency_and_packet_loss_cause_no_election_or_failed_write_or_call() {
     let network = Network::start("raft: {voters: 3}").await;
     let [east, west, _] = &network.clusters;
     let _details = Workload::exported(west, "details", 20).await;
@@ -205,7 +205,7 @@ async fn continents_apart_the_leader_stays_and_every_write_and_call_succeeds_alt
         link.shape(Direction::Backward, FAR);
     }
     let load = Load::start(client.outbound(), "details", RATE);
-    load.goes_on(SOME).await;
+    load.wait_for_requests(SOME).await;
     let term = async || east.status().await["registry"]["term"].as_u64().expect("a number");
     let before = term().await;
     let began = Instant::now();
@@ -214,7 +214,7 @@ async fn continents_apart_the_leader_stays_and_every_write_and_call_succeeds_alt
         for _ in 0..WRITES {
             minted.extend(network.mint().await);
         }
-        load.goes_on(SOME).await;
+        load.wait_for_requests(SOME).await;
     };
     tokio::select! {
         () = write => {}

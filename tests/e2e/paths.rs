@@ -57,7 +57,7 @@ async fn listed(cluster: &Cluster, other: &str) -> Value {
 }
 
 /// Waits until `cluster` reaches every gateway of `other` by `path`.
-async fn has_path(cluster: &Cluster, other: &str, path: &str) {
+async fn wait_for_path(cluster: &Cluster, other: &str, path: &str) {
     wait_until(&format!("the path from {} to {other} to be {path}", cluster.name), async || {
         let gateways = listed(cluster, other).await["gateways"].clone();
         gateways.as_array().is_some_and(|all| all.iter().all(|gateway| gateway["path"] == path))
@@ -66,7 +66,7 @@ async fn has_path(cluster: &Cluster, other: &str, path: &str) {
 }
 
 /// Waits for a problem that has all of `parts`, and returns it.
-async fn has_problem(cluster: &Cluster, parts: &[&str]) -> String {
+async fn wait_for_problem(cluster: &Cluster, parts: &[&str]) -> String {
     wait_for(&format!("{} to have a problem with {parts:?}", cluster.name), async || {
         let problems = cluster.admin("/v1/problems").await?;
         let mut reasons = problems["problems"].as_array()?.iter().map(|problem| text(&problem["reason"]));
@@ -93,7 +93,7 @@ impl Site {
     }
 
     /// Calls both services of `other`, from the sidecar and through the gateway. Each call arrives with its caller's identity.
-    async fn calls(&self, other: &Self) {
+    async fn assert_can_call(&self, other: &Self) {
         let own = format!("spiffe://{}.{DOMAIN}", self.cluster.name);
         let callers = [(self.client.outbound(), "ns/shop/sa/client"), (self.cluster.at(port::EGRESS), "gateway/gw-1")];
         for (proxy, caller) in callers {

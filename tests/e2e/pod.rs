@@ -75,7 +75,7 @@ fn get(address: &str, port: u16, target: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, iptables, nft, curl, IPv6"]
-async fn a_sidecar_starts_only_after_the_rules_and_notices_translated_addresses() {
+async fn sidecar_waits_for_redirect_rules_and_detects_socket_load_balancing() {
     let pod = Pod::new().await;
     let mut sidecar = pod.sidecar().await;
     sidecar.wait_for_output("waiting until the node's agent").await;
@@ -98,7 +98,7 @@ async fn a_sidecar_starts_only_after_the_rules_and_notices_translated_addresses(
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, iptables, nft, curl, IPv6"]
-async fn both_address_families_pass_the_sidecar() {
+async fn ipv4_and_ipv6_traffic_is_redirected_through_the_sidecar() {
     let pod @ Pod { cluster, own, node } = &Pod::new().await;
     // The Service lists only the pod's second address.
     let service = manifests("reviews", &[POD[0].parse().expect("valid")], Mesh::Sidecar, Offer::Exported);

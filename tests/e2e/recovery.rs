@@ -18,7 +18,7 @@ async fn recover(cluster: &Cluster, name: &str, flags: &[&str]) -> (Option<i32>,
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() {
+async fn registry_recovers_from_the_surviving_voter_after_quorum_loss() {
     let [mut east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     west.write("reviews.yaml", &manifests("reviews", &[west.host(20)], Mesh::None, Offer::Exported));
     eu.sees("reviews", "us-west", 1).await;
@@ -69,7 +69,7 @@ async fn a_federation_that_lost_most_voters_goes_on_from_the_one_that_is_left() 
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_voter_that_forgot_its_registry_takes_no_part_in_it_again() {
+async fn voter_that_discarded_its_registry_must_rejoin_with_a_new_token() {
     let [east, west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     eu.crash().await;
     // A copy of another gateway's registry is refused.
@@ -119,7 +119,7 @@ async fn a_gateway_that_was_rolled_back_reports_it_and_joins_again() {
     for start in ["at once", "and after a restart"] {
         eu.start(None);
         println!("{start}");
-        reports(&eu, "was rolled back to an earlier state").await;
+        wait_for_problem_text(&eu, "was rolled back to an earlier state").await;
         // The gateway still serves traffic, and the others can write.
         eu.ready().await;
         east.join_token("sa-east").await;
@@ -144,7 +144,7 @@ async fn roll_back(cluster: &mut Cluster) {
 }
 
 /// Waits until `isthmus problem list` of a gateway contains `text`.
-pub(crate) async fn reports(cluster: &Cluster, text: &str) {
+pub(crate) async fn wait_for_problem_text(cluster: &Cluster, text: &str) {
     wait_until(&format!("{} to report: {text}", cluster.name), async || {
         let problems = cluster.admin("/v1/problems").await.unwrap_or_default()["problems"].take();
         let is_reported = |problem: &Value| problem["reason"].as_str().is_some_and(|reason| reason.contains(text));
@@ -171,7 +171,7 @@ async fn an_only_voter_that_was_rolled_back_stops_writing() {
     wait_until("west to have all of it", async || west.revision().await >= agreed).await;
     roll_back(&mut east).await;
     east.start(None);
-    reports(&east, "was rolled back to an earlier state").await;
+    wait_for_problem_text(&east, "was rolled back to an earlier state").await;
     assert!(!east.cli(["token", "create", "--cluster", "ap-south", "--ttl", "1h"]).await.status.success());
 
     // us-east continues with the old state, and the other gateway adopts that.

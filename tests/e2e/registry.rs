@@ -81,7 +81,7 @@ async fn nothing_committed_is_lost_whichever_gateway_is_killed_at_whatever_momen
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn one_gateway_down_stops_nothing_and_two_down_stop_only_writes() {
+async fn registry_tolerates_one_of_three_voters_down_and_is_read_only_with_two_down() {
     let [east, mut west, mut eu] = start(["us-east", "us-west", "eu-central"]).await;
     let _here = Workload::exported(&east, "reviews", 20).await;
     let _there = Workload::exported(&west, "details", 20).await;
@@ -189,17 +189,17 @@ async fn a_gateway_that_restarts_or_is_gone_does_not_disturb_traffic_between_sid
     // The gateway crashes and stays down for a while, then is frozen, then is terminated.
     east.crash().await;
     attached(0.0).await;
-    load.goes_on(60).await;
+    load.wait_for_requests(60).await;
     east.start(None);
     attached(1.0).await;
     east.process().pause().expect("it runs");
-    load.goes_on(60).await;
+    load.wait_for_requests(60).await;
     east.process().resume().expect("it is stopped");
     attached(1.0).await;
     east.process().terminate().expect("it runs");
     assert!(east.process().wait().await.success(), "it ends in order");
     attached(0.0).await;
-    load.goes_on(60).await;
+    load.wait_for_requests(60).await;
     east.start(None);
     attached(1.0).await;
 
@@ -229,7 +229,7 @@ async fn certificates_are_renewed_under_traffic_before_they_expire() {
         now.as_secs_f64() > first + 2.0
     };
     wait_until("the first certificate to expire", past_first).await;
-    load.goes_on(20).await;
+    load.wait_for_requests(20).await;
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
 }

@@ -27,7 +27,7 @@ async fn second(first: &Cluster, clusters: usize) -> Cluster {
 /// Stops a gateway gracefully and starts it again.
 async fn restart(gateway: &mut Cluster) {
     gateway.process().terminate().expect("it runs");
-    gateway.drained().await;
+    gateway.wait_until_drained().await;
     gateway.start(None);
     gateway.ready().await;
 }
@@ -50,7 +50,7 @@ async fn a_rolling_restart_of_every_gateway_loses_no_request() {
         // Wait until all see the gateway again before restarting the next one.
         settled(gateway, 2).await;
         for load in &loads {
-            load.goes_on(64).await;
+            load.wait_for_requests(64).await;
         }
     }
     for load in loads {
@@ -61,7 +61,7 @@ async fn a_rolling_restart_of_every_gateway_loses_no_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_gateway_that_stops_waits_until_the_other_knows_its_instances() {
+async fn stopping_gateway_waits_until_its_sibling_knows_the_instances() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let mut late = Cluster::new(west.name, "gateway: gw-2");
     late.start(Some(&west.join_token(west.name).await));
@@ -76,17 +76,17 @@ async fn a_gateway_that_stops_waits_until_the_other_knows_its_instances() {
 
     // The second gateway gets the manifest only while the first is stopping.
     west.process().terminate().expect("it runs");
-    load.goes_on(16).await;
+    load.wait_for_requests(16).await;
     late.write("ratings.yaml", &manifests("ratings", &[west.host(21)], Mesh::None, Offer::Exported));
     assert!(west.process().wait().await.success(), "{}", west.process().stderr());
-    load.goes_on(32).await;
+    load.wait_for_requests(32).await;
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else() {
+async fn draining_gateway_exits_when_its_last_tunnel_closes() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
@@ -109,12 +109,12 @@ async fn a_gateway_that_stops_waits_for_tunnels_through_it_and_for_nothing_else(
 
     // The gateway exits when the tunnel closes.
     drop(lines);
-    west.drained().await;
+    west.wait_until_drained().await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn one_gateway_speaks_for_its_cluster_and_another_when_it_is_gone() {
+async fn one_gateway_writes_the_clusters_exports_and_a_sibling_replaces_it_if_down() {
     let [mut first, west, _eu] = start(["us-east", "us-west", "eu-central"]).await;
     let second = second(&first, 3).await;
     let _reviews = Workload::exported(&first, "reviews", 20).await;

@@ -97,7 +97,7 @@ pub(crate) async fn founded_from_files(vault: &Vault) -> Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn an_offline_root_founds_renews_and_admits_from_files() {
+async fn offline_root_signs_founding_renewal_and_join_requests_through_files() {
     let vault = Vault::new(DOMAIN).await;
     let again = ["ca", "root", "--federation", DOMAIN, "--out", "root"];
     refused(vault.path(), &again, "it is not replaced").await;

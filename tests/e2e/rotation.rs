@@ -17,7 +17,7 @@ pub(crate) async fn roots(cluster: &Cluster) -> Vec<String> {
 }
 
 /// Waits until the gateway trusts that one root and no other.
-async fn has_only(cluster: &Cluster, root: &str) {
+async fn wait_for_sole_root(cluster: &Cluster, root: &str) {
     let what = format!("{} to trust the new root alone", cluster.name);
     wait_until(&what, async || roots(cluster).await == [root]).await;
 }
@@ -44,10 +44,10 @@ async fn a_rotation_under_load_drops_not_one_request_and_new_tokens_work_after_i
     assert!(root != before[0] && after["rotation"].is_null(), "{after}");
     assert_eq!(after["outdated_tokens"], 3, "those of the sidecars: {after}");
     for cluster in [&east, &west] {
-        has_only(cluster, &root).await;
+        wait_for_sole_root(cluster, &root).await;
     }
     for load in &loads {
-        load.goes_on(64).await;
+        load.wait_for_requests(64).await;
     }
     for load in loads {
         let report = load.stop().await;
@@ -77,7 +77,7 @@ pub(crate) fn rotate(cluster: &Cluster) -> Process {
 }
 
 /// Waits until the gateway's root rotation is in `phase`, and returns the rotation's status.
-pub(crate) async fn in_phase(cluster: &Cluster, phase: &str) -> Value {
+pub(crate) async fn wait_for_phase(cluster: &Cluster, phase: &str) -> Value {
     let what = format!("the rotation to be in phase {phase}");
     wait_for(&what, async || {
         let ca = cluster.admin("/v1/ca").await?;
@@ -88,13 +88,13 @@ pub(crate) async fn in_phase(cluster: &Cluster, phase: &str) -> Value {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_rotation_whose_leader_is_killed_in_any_phase_is_finished_by_running_the_command_again() {
+async fn rerunning_rotate_finishes_a_rotation_after_a_leader_crash_in_any_phase() {
     let mut clusters = start(["us-east", "us-west", "eu-central"]).await;
     for phase in ["distribute", "reissue"] {
         let leader = text(&clusters[0].status().await["registry"]["leader"]["cluster"]);
         let leader = clusters.iter().position(|cluster| cluster.name == leader).expect("one of them leads");
         let mut running = rotate(&clusters[0]);
-        let rotation = in_phase(&clusters[0], phase).await;
+        let rotation = wait_for_phase(&clusters[0], phase).await;
         running.kill9().await.expect("it ran");
         clusters[leader].crash().await;
         let survivor = &clusters[(leader + 1) % clusters.len()];
@@ -103,7 +103,7 @@ async fn a_rotation_whose_leader_is_killed_in_any_phase_is_finished_by_running_t
             led.is_string() && led != clusters[leader].name
         })
         .await;
-        let stands = in_phase(survivor, phase).await;
+        let stands = wait_for_phase(survivor, phase).await;
         assert_eq!(stands["root"], rotation["root"], "{phase}: what was agreed stands");
 
         clusters[leader].start(None);
@@ -112,7 +112,7 @@ async fn a_rotation_whose_leader_is_killed_in_any_phase_is_finished_by_running_t
         }
         clusters[0].ask(["ca", "rotate"]).await;
         for cluster in &clusters {
-            has_only(cluster, &text(&rotation["root"])).await;
+            wait_for_sole_root(cluster, &text(&rotation["root"])).await;
         }
     }
 }
@@ -137,12 +137,12 @@ async fn an_unreachable_cluster_is_named_and_blocks_a_rotation_until_it_is_fence
     let members = east.ask(["clusters"]).await;
     let names = members["clusters"].as_array().expect("a list").iter().map(|cluster| text(&cluster["name"]));
     assert_eq!(names.collect::<Vec<_>>(), ["us-east", "us-west"]);
-    has_only(&west, &text(&after["roots"][0]["key"])).await;
+    wait_for_sole_root(&west, &text(&after["roots"][0]["key"])).await;
     answers_from(client.outbound(), "reviews", "us-west").await;
 }
 
 /// Waits until every cluster's signing request is pending for the offline root.
-async fn unsigned(cluster: &Cluster) {
+async fn wait_for_pending_requests(cluster: &Cluster) {
     wait_until("every cluster to wait for the root", async || {
         let Some(ca) = cluster.admin("/v1/ca").await else { return false };
         let clusters = ca["rotation"]["clusters"].as_array().cloned().unwrap_or_default();
@@ -175,15 +175,15 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
     let other = ca(&east, &["rotate", "--root", "sealed"]).await;
     assert!(stderr_of(&other).contains("a rotation to another root is under way"), "{}", stderr_of(&other));
     assert!(ca(&east, &["rotate", "--abort"]).await.status.success());
-    has_only(&east, &before[0]).await;
-    has_only(&west, &before[0]).await;
+    wait_for_sole_root(&east, &before[0]).await;
+    wait_for_sole_root(&west, &before[0]).await;
 
     // With the key it is one more step of the same command.
     let mut rotating = east.spawn(
         "rotate",
         ["--admin", "unix:data/admin.sock", "ca", "rotate", "--root", "offline", "--root-cert", "root.crt"],
     );
-    unsigned(&east).await;
+    wait_for_pending_requests(&east).await;
     assert!(ca(&east, &["pending", "--export", "requests.json"]).await.status.success());
     vault.sign(&east).await;
     assert_eq!(imported(&east).await, true);
@@ -193,7 +193,7 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
         (&status["roots"][0]["custody"], status["roots"].as_array().map(Vec::len)),
         (&"offline".into(), Some(1))
     );
-    has_only(&west, &text(&status["roots"][0]["key"])).await;
+    wait_for_sole_root(&west, &text(&status["roots"][0]["key"])).await;
 
     // With an offline root, the operator must say where the next root's key is kept.
     let unsaid = ca(&east, &["rotate"]).await;
@@ -207,9 +207,9 @@ async fn a_root_goes_offline_and_back_into_the_registry_under_load() {
     let status = east.ask(["ca", "status"]).await;
     assert_eq!(status["roots"][0]["custody"], "sealed", "{status}");
     assert_ne!(status["roots"][0]["keepers"].as_array().map(Vec::len), Some(0), "{status}");
-    has_only(&west, &text(&status["roots"][0]["key"])).await;
+    wait_for_sole_root(&west, &text(&status["roots"][0]["key"])).await;
 
-    load.goes_on(64).await;
+    load.wait_for_requests(64).await;
     let report = load.stop().await;
     assert!(report.failed.is_empty(), "{:#?}", report.failed);
 }

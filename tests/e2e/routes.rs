@@ -11,10 +11,10 @@ use crate::workload::{Client, HTTP, Workload, answers_from};
 
 /// Consecutive requests that show the routing: the chance that all miss a backend with a 20% share is about one in a
 /// million.
-const SOME: usize = 60;
+const SAMPLE_SIZE: usize = 60;
 
 /// Returns the second example of docs/how-to/canary.md.
-fn documented() -> &'static str {
+fn canary_example() -> &'static str {
     let text = include_str!("../../docs/how-to/canary.md");
     text.split("```yaml\n").nth(2).and_then(|rest| rest.split("```").next()).expect("it has a manifest")
 }
@@ -30,7 +30,7 @@ async fn asked(proxy: SocketAddr, path: &str) -> String {
 /// Returns the set of services that answer a series of calls.
 async fn several(proxy: std::net::SocketAddr) -> BTreeSet<String> {
     let mut all = BTreeSet::new();
-    for _ in 0..SOME {
+    for _ in 0..SAMPLE_SIZE {
         all.insert(asked(proxy, "/").await);
     }
     all
@@ -49,7 +49,7 @@ async fn a_route_in_a_file_moves_calls_and_goes_with_it() {
         answers_from(way, "reviews", "us-east").await;
         assert_eq!(several(way).await, BTreeSet::from(["reviews".to_owned()]));
     }
-    east.write("route.yaml", documented());
+    east.write("route.yaml", canary_example());
     for way in ways {
         wait_until("the route", async || asked(way, "/next/").await == "reviews-next").await;
         assert_eq!(several(way).await, BTreeSet::from(["reviews".to_owned(), "reviews-next".to_owned()]));

@@ -308,7 +308,7 @@ async fn a_member_that_reads_nothing_is_disconnected() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn hostile_calls_to_every_grpc_service_cost_nothing() {
+async fn grpc_services_survive_hostile_calls_with_bounded_memory() {
     let (mut east, client) = cluster().await;
     let gateway = east.process().pid().expect("it runs");
     let east_west = east.at(port::EAST_WEST);

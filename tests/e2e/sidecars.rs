@@ -41,7 +41,7 @@ async fn with_short_token(cluster: &Cluster) -> (Value, Client) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_sidecar_needs_its_token_once_until_the_token_is_revoked() {
+async fn enrolled_sidecar_restarts_with_an_expired_token_but_not_a_revoked_one() {
     let mut east = Cluster::new("us-east", "found: true");
     east.start(None);
     east.ready().await;

@@ -37,17 +37,17 @@ spec:
 impl Cluster {
     /// Runs an instance of `reviews`, and exports it with these annotations.
     async fn run_reviews(&self, annotations: &str) -> Workload {
-        self.state(annotations);
+        self.annotate_export(annotations);
         Workload::run(self, "reviews", 20, Mesh::Sidecar, Offer::Private).await
     }
 
-    fn state(&self, annotations: &str) {
+    fn annotate_export(&self, annotations: &str) {
         let annotated = format!("shop, annotations: {{{annotations}}}");
         self.write("export.yaml", &service_export("reviews").replace("shop", &annotated));
     }
 
     /// Waits until the output of `service show` contains `rule`.
-    async fn follows(&self, rule: &str) {
+    async fn wait_for_rule(&self, rule: &str) {
         let says = async || {
             let shown = self.cli(["service", "show", "shop/reviews"]).await;
             String::from_utf8_lossy(&shown.stdout).contains(rule)
@@ -55,15 +55,15 @@ impl Cluster {
         wait_until(&format!("{} to follow {rule:?}", self.name), says).await;
     }
 
-    async fn lists(&self, problem: &str) {
+    async fn wait_for_problem(&self, problem: &str) {
         wait_until(problem, async || self.ask(["problems"]).await.to_string().contains(problem)).await;
     }
 }
 
 /// Starts two clusters whose ingresses lead to `reviews`. The second has further settings.
-async fn with_ingresses(of_west: &str) -> [Cluster; 2] {
+async fn with_ingresses(west_settings: &str) -> [Cluster; 2] {
     let mut clusters = ["us-east", "us-west"].map(|name| Cluster::new(name, ""));
-    for (cluster, own) in clusters.iter().zip(["found: true", of_west]) {
+    for (cluster, own) in clusters.iter().zip(["found: true", west_settings]) {
         let [http, https] = INGRESS.map(|port| cluster.at(port));
         let settings = format!(
             "{own}\ningress: {{gateway: public, http: '{http}', https: '{https}', certificates: tls, health_path: {HEALTH}}}"
@@ -78,7 +78,7 @@ async fn with_ingresses(of_west: &str) -> [Cluster; 2] {
 }
 
 /// Waits until `cluster` answers this percentage of the calls through `proxy`. No call may fail.
-async fn has_share(proxy: SocketAddr, cluster: &str, percent: u32) {
+async fn wait_for_share(proxy: SocketAddr, cluster: &str, percent: u32) {
     let noise = if percent.is_multiple_of(100) { 0 } else { NOISE_PERCENT };
     wait_until(&format!("{cluster} to get {percent} %"), async || {
         let mut answered = 0;
@@ -92,7 +92,7 @@ async fn has_share(proxy: SocketAddr, cluster: &str, percent: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
+async fn export_shares_split_calls_but_move_local_calls_only_with_consent() {
     let [east, west, eu] = start(["us-east", "us-west", "eu-central"]).await;
     let (_blue, mut green) = tokio::join!(east.run_reviews(""), west.run_reviews("isthmus.dev/share: '100'"));
     let (own, other) = tokio::join!(Client::run(&east, "productpage", 30), Client::run(&eu, "productpage", 30));
@@ -103,25 +103,25 @@ async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
     let loads = [own, other].map(|proxy| Load::start(proxy, "reviews", 40));
 
     // While us-east sets no share, the share of us-west applies only to callers in clusters without instances.
-    east.follows("the instances of us-east first").await;
-    tokio::join!(has_share(other, "us-west", 100), has_share(own, "us-west", 0));
+    east.wait_for_rule("the instances of us-east first").await;
+    tokio::join!(wait_for_share(other, "us-west", 100), wait_for_share(own, "us-west", 0));
 
-    east.state("isthmus.dev/share: '70'");
-    west.state("isthmus.dev/share: '30'");
-    tokio::join!(east.follows("us-west share 30"), eu.follows("us-east share 70"));
-    tokio::join!(has_share(own, "us-west", 30), has_share(other, "us-west", 30));
-    has_share(west.at(port::EGRESS), "us-west", 30).await;
+    east.annotate_export("isthmus.dev/share: '70'");
+    west.annotate_export("isthmus.dev/share: '30'");
+    tokio::join!(east.wait_for_rule("us-west share 30"), eu.wait_for_rule("us-east share 70"));
+    tokio::join!(wait_for_share(own, "us-west", 30), wait_for_share(other, "us-west", 30));
+    wait_for_share(west.at(port::EGRESS), "us-west", 30).await;
     let explained = east.ask(["explain", "shop/productpage", "shop/reviews:9080"]).await.to_string();
     assert!(explained.contains("shares: the exports (us-east share 70"), "{explained}");
 
     // A standby site gets calls only while the active one has no instance.
-    east.state("isthmus.dev/priority: '2'");
-    west.state("isthmus.dev/priority: '1'");
-    tokio::join!(has_share(own, "us-west", 100), has_share(other, "us-west", 100));
+    east.annotate_export("isthmus.dev/priority: '2'");
+    west.annotate_export("isthmus.dev/priority: '1'");
+    tokio::join!(wait_for_share(own, "us-west", 100), wait_for_share(other, "us-west", 100));
     green.app.kill9().await.expect("it ran");
-    tokio::join!(has_share(own, "us-east", 100), has_share(other, "us-east", 100));
+    tokio::join!(wait_for_share(own, "us-east", 100), wait_for_share(other, "us-east", 100));
     green.revive_app(&west).await;
-    has_share(own, "us-west", 100).await;
+    wait_for_share(own, "us-west", 100).await;
 
     let rule = |to: &str| {
         format!(
@@ -130,9 +130,9 @@ async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
         )
     };
     east.write("rule.yaml", &rule("{us-east-1/*: 99, us-esat-2/*: 1}"));
-    east.follows("DestinationRule; it overrules the exports").await;
-    has_share(own, "us-east", 100).await;
-    east.lists("names us-esat-2, where the federation has no cluster").await;
+    east.wait_for_rule("DestinationRule; it overrules the exports").await;
+    wait_for_share(own, "us-east", 100).await;
+    east.wait_for_problem("names us-esat-2, where the federation has no cluster").await;
     for load in loads {
         let report = load.stop().await;
         assert!(report.failed.is_empty(), "{:#?}", report.failed);
@@ -141,7 +141,7 @@ async fn exports_divide_the_calls_of_all_clusters_and_cannot_grab_them() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl"]
-async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
+async fn evacuation_moves_all_calls_except_to_services_with_no_other_cluster() {
     let [east, west] = with_ingresses("").await;
     let ingress = west.at(INGRESS[0]);
     let _instances = tokio::join!(east.run_reviews(""), west.run_reviews(""), Workload::exported(&west, "db", 21));
@@ -155,23 +155,23 @@ async fn an_evacuation_moves_all_callers_and_leaves_what_exists_only_there() {
     let plan = east.ask(["cluster", "evacuate", "us-west", "--dry-run"]).await;
     assert!(plan["services"][0]["service"] == "shop/db" && plan["services"][0]["ready_elsewhere"] == 0, "{plan}");
     east.ask(["cluster", "evacuate", "us-west", "--percent", "40", "--step", "40", "--interval", "1s"]).await;
-    has_share(client.outbound(), "us-east", 40).await;
+    wait_for_share(client.outbound(), "us-east", 40).await;
     let done = east.cli(["cluster", "evacuate", "us-west", "--step", "30", "--interval", "1s"]).await;
     let progress = String::from_utf8_lossy(&done.stderr);
     assert!(done.status.success() && progress.contains(" 70 % evacuated: "), "{progress}");
     let (_, arrivals) = progress.split_once("still arrive").expect(&progress);
     assert!(arrivals.contains("shop/productpage  us-west  shop/db") && !arrivals.contains("reviews"), "{progress}");
-    has_share(client.outbound(), "us-east", 100).await;
+    wait_for_share(client.outbound(), "us-east", 100).await;
     assert_eq!(from_outside().await, "us-east");
-    west.follows("us-west is evacuated by 100 %").await;
+    west.wait_for_rule("us-west is evacuated by 100 %").await;
     east.ask(["cluster", "evacuate", "us-west", "--undo"]).await;
-    has_share(client.outbound(), "us-west", 100).await;
+    wait_for_share(client.outbound(), "us-west", 100).await;
 
     // A drain withdraws the exports, and keeps their names for the cluster's own callers.
     let address = west.vip("db").await;
     west.ask(["cluster", "drain", "us-west"]).await;
     wait_and_confirm("the withdrawal", async || call(east.at(port::EGRESS), "db").await, Result::is_err).await;
-    loads[1].goes_on(40).await;
+    loads[1].wait_for_requests(40).await;
     assert_eq!(west.vip("db").await, address);
     call_vip(address, "db").await.expect("the address works");
     for load in loads {
@@ -221,22 +221,22 @@ async fn failing_app(address: SocketAddr, one_of: u32) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn an_evacuation_returns_by_itself_if_errors_rise() {
+async fn evacuation_rolls_back_automatically_if_errors_rise() {
     let [east, west] = start(["us-east", "us-west"]).await;
     failing_app((east.host(20), HTTP).into(), 1).await;
     east.write("reviews.yaml", &manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported));
     let (_instance, client) = tokio::join!(west.run_reviews(""), Client::run(&west, "productpage", 30));
     tokio::join!(west.sees("reviews", "us-east", 1), east.sees("reviews", "us-west", 1));
     let load = Load::start(client.outbound(), "reviews", 80);
-    load.goes_on(80).await;
+    load.wait_for_requests(80).await;
     let args = ["cluster", "evacuate", "us-west", "--interval", "30s"];
-    east.refuses(args, "fail in other clusters, and 0.0 % did before; us-west is back at 0 % evacuated").await;
+    east.assert_cli_fails(args, "fail in other clusters, and 0.0 % did before; us-west is back at 0 % evacuated").await;
     load.leaves("us-east", 200).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn one_cluster_is_called_by_its_name() {
+async fn cluster_specific_dns_name_reaches_only_that_cluster() {
     const NAME: &str = "reviews.shop.us-west.cluster.clusterset.local";
     let [east, west] = start(["us-east", "us-west"]).await;
     let (_near, mut far) = tokio::join!(east.run_reviews(""), west.run_reviews(""));
@@ -270,7 +270,10 @@ async fn a_port_that_is_tcp_in_one_cluster_and_http_in_another_fails_over() {
     let address = east.vip("reviews").await;
     let _far = Workload::exported(&west, "reviews", 20).await;
     tokio::join!(east.sees("reviews", "us-west", 1), west.sees("reviews", "us-east", 1));
-    tokio::join!(east.lists("port 9080 is TCP in us-east and HTTP in us-west"), west.lists("its exports conflict"));
+    tokio::join!(
+        east.wait_for_problem("port 9080 is TCP in us-east and HTTP in us-west"),
+        west.wait_for_problem("its exports conflict")
+    );
     assert_eq!(call_vip(address, "reviews").await.expect("it works")["cluster"], "us-east");
     assert_eq!(call(west.at(port::EGRESS), "reviews").await.expect("it works")["cluster"], "us-west");
     opaque.app.kill9().await.expect("it ran");
@@ -307,5 +310,5 @@ async fn a_label_on_the_namespace_exports_its_services() {
         })
         .await;
     }
-    east.lists("write `all` or `labeled`").await;
+    east.wait_for_problem("write `all` or `labeled`").await;
 }

@@ -5,9 +5,9 @@ use serde_json::Value;
 
 use crate::federation::{Cluster, DOMAIN, settled, start, text};
 use crate::load::Load;
-use crate::recovery::reports;
+use crate::recovery::wait_for_problem_text;
 use crate::root::founded_from_files;
-use crate::rotation::{in_phase, roots, rotate};
+use crate::rotation::{roots, rotate, wait_for_phase};
 use crate::vault::{Vault, ca, done, refused};
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, manifests};
 
@@ -18,14 +18,14 @@ fn export(cluster: &Cluster, service: &str) {
 }
 
 /// Waits until the gateway reports that the root key is sealed to `count` keepers.
-pub(crate) async fn keepers(cluster: &Cluster, count: usize) {
+pub(crate) async fn wait_for_keepers(cluster: &Cluster, count: usize) {
     let has_all =
         async || cluster.ask(["ca", "show"]).await["roots"][0]["keepers"].as_array().map(Vec::len) == Some(count);
     wait_until("the key to be sealed", has_all).await;
 }
 
 pub(crate) async fn take_over(cluster: &Cluster) {
-    reports(cluster, "isthmus registry takeover").await;
+    wait_for_problem_text(cluster, "isthmus registry takeover").await;
     cluster.ask(TAKE_OVER).await;
 }
 
@@ -35,21 +35,21 @@ async fn the_second_cluster_takes_over_under_traffic_and_the_first_returns() {
     let [mut east, west] = start(["us-east", "us-west"]).await;
     assert_eq!(west.status().await["registry"]["signed"], true);
     let mut east_2 = east.add_gateway("gw-2").await;
-    west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
+    west.wait_for_fault_tolerance("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
     let west_2 = west.add_gateway("gw-2").await;
-    keepers(&west, 4).await;
+    wait_for_keepers(&west, 4).await;
     let (_reviews, client) =
         (Workload::exported(&west, "reviews", 20).await, Client::run(&west, "productpage", 30).await);
     answers_from(client.outbound(), "reviews", "us-west").await;
     let load = Load::start(client.outbound(), "reviews", 50);
-    west.refuses(TAKE_OVER, "a majority of the voters answers").await;
+    west.assert_cli_fails(TAKE_OVER, "a majority of the voters answers").await;
 
     east.crash().await;
     east_2.crash().await;
-    reports(&west, "none of its gateways answers").await;
-    reports(&west, "run in us-west: isthmus registry takeover").await;
-    reports(&west, "once there is a quorum again: isthmus cluster leave us-east").await;
-    west.refuses(["registry", "takeover"], "no answer   us-east/gw-1, us-east/gw-2").await;
+    wait_for_problem_text(&west, "none of its gateways answers").await;
+    wait_for_problem_text(&west, "run in us-west: isthmus registry takeover").await;
+    wait_for_problem_text(&west, "once there is a quorum again: isthmus cluster leave us-east").await;
+    west.assert_cli_fails(["registry", "takeover"], "no answer   us-east/gw-1, us-east/gw-2").await;
     west.ask(TAKE_OVER).await;
     export(&west, "ratings");
     west_2.vip("ratings").await;
@@ -63,7 +63,7 @@ async fn the_second_cluster_takes_over_under_traffic_and_the_first_returns() {
     east_2.start(None);
     eu.vip("details").await;
     for gateway in [&east, &east_2, &west, &west_2, &eu] {
-        gateway.survives("any one gateway, and any one cluster").await;
+        gateway.wait_for_fault_tolerance("any one gateway, and any one cluster").await;
     }
     assert_eq!(load.stop().await.failed, [""; 0]);
     let audit = east.ask(["audit", "list"]).await;
@@ -72,9 +72,9 @@ async fn the_second_cluster_takes_over_under_traffic_and_the_first_returns() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_went_on_alone_keeps_its_revocations_and_addresses() {
+async fn cluster_rejoining_after_a_takeover_keeps_its_export_rules_and_vips() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
-    keepers(&west, 2).await;
+    wait_for_keepers(&west, 2).await;
     west.crash().await;
     east.ask(["export-rule", "create", "shop/details", "us-east"]).await;
     export(&east, "details");
@@ -92,21 +92,24 @@ async fn a_cluster_that_went_on_alone_keeps_its_revocations_and_addresses() {
     assert_eq!(west.ask(["export-rule", "list"]).await["rules"][0]["scope"], "shop/details");
     east.crash().await;
     east.start(None);
-    east.survives("only gateways without a vote, and us-east; if us-west is lost, take over in us-east").await;
+    east.wait_for_fault_tolerance(
+        "only gateways without a vote, and us-east; if us-west is lost, take over in us-east",
+    )
+    .await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn an_operator_chooses_the_side_that_had_taken_the_key_from_the_taker() {
+async fn takeover_by_a_demoted_keeper_needs_manual_resolution() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let mut east_2 = east.add_gateway("gw-2").await;
-    west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
+    west.wait_for_fault_tolerance("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
     let mut west_2 = west.add_gateway("gw-2").await;
-    keepers(&west_2, 4).await;
+    wait_for_keepers(&west_2, 4).await;
     west.crash().await;
     west_2.crash().await;
     east.ask(["cluster", "set-role", "us-west", "voter"]).await;
-    keepers(&east_2, 2).await;
+    wait_for_keepers(&east_2, 2).await;
     east.crash().await;
     east_2.crash().await;
     west.start(None);
@@ -118,24 +121,24 @@ async fn an_operator_chooses_the_side_that_had_taken_the_key_from_the_taker() {
     east.start(None);
     east_2.start(None);
     for side in [&east, &west] {
-        reports(side, "cluster us-west is not a keeper").await;
+        wait_for_problem_text(side, "cluster us-west is not a keeper").await;
     }
     east.join_token("us-east").await;
     let follow = ["registry", "follow", "us-east", "--yes"];
-    west.refuses(follow, "run `isthmus registry takeover` in cluster us-east first").await;
+    west.assert_cli_fails(follow, "run `isthmus registry takeover` in cluster us-east first").await;
     east.ask(TAKE_OVER).await;
-    reports(&west, "both sides were taken over").await;
+    wait_for_problem_text(&west, "both sides were taken over").await;
     west.ask(follow).await;
     export(&east, "details");
     west_2.vip("details").await;
     east_2.vip("ratings").await;
-    west_2.refuses(["cluster", "set-role", "us-west", "keeper"], "may do this only to itself").await;
+    west_2.assert_cli_fails(["cluster", "set-role", "us-west", "keeper"], "may do this only to itself").await;
 }
 
 /// Two clusters, of which the first has stopped and the second has taken over.
 async fn taken_over() -> [Cluster; 2] {
     let [mut east, west] = start(["us-east", "us-west"]).await;
-    keepers(&west, 2).await;
+    wait_for_keepers(&west, 2).await;
     east.crash().await;
     take_over(&west).await;
     export(&west, "ratings");
@@ -144,31 +147,31 @@ async fn taken_over() -> [Cluster; 2] {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_cluster_that_the_taker_fenced_returns_when_the_fence_is_lifted() {
+async fn cluster_fenced_after_a_takeover_rejoins_when_unfenced() {
     let [mut east, west] = taken_over().await;
     west.ask(["cluster", "fence", "us-east", "--reason", "lost"]).await;
     export(&east, "details");
     east.start(None);
     east.vip("details").await;
-    reports(&east, "cluster us-east is fenced: lift the fence").await;
+    wait_for_problem_text(&east, "cluster us-east is fenced: lift the fence").await;
 
     west.ask(["cluster", "fence", "us-east", "--undo"]).await;
     west.ask(["cluster", "set-role", "us-east", "keeper"]).await;
     west.vip("details").await;
     east.vip("ratings").await;
-    keepers(&east, 2).await;
+    wait_for_keepers(&east, 2).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_cluster_that_missed_a_new_root_stays_apart_until_it_is_installed_again() {
+async fn cluster_that_missed_a_root_rotation_rejoins_only_after_reinstall() {
     let [mut east, west] = taken_over().await;
     west.ask(["cluster", "leave", "us-east", "--now"]).await;
     west.ask(["ca", "rotate"]).await;
     export(&east, "details");
     east.start(None);
     east.vip("details").await;
-    reports(&east, "none of its gateways answers").await;
+    wait_for_problem_text(&east, "none of its gateways answers").await;
     assert_eq!(west.status().await["services"], 1);
 
     east.crash().await;
@@ -180,10 +183,10 @@ async fn a_cluster_that_missed_a_new_root_stays_apart_until_it_is_installed_agai
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_gateway_that_missed_the_takeover_returns_to_the_rotation_that_waits_for_it() {
+async fn gateway_that_missed_a_takeover_rejoins_during_a_pending_root_rotation() {
     let [mut east, west] = taken_over().await;
     let rotating = rotate(&west);
-    in_phase(&west, "distribute").await;
+    wait_for_phase(&west, "distribute").await;
     drop(rotating);
 
     east.start(None);
@@ -192,17 +195,17 @@ async fn a_gateway_that_missed_the_takeover_returns_to_the_rotation_that_waits_f
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn an_operator_chooses_if_the_lost_side_began_to_replace_the_root() {
+async fn takeover_needs_manual_resolution_if_the_lost_side_began_a_root_rotation() {
     let [mut east, mut west] = taken_over().await;
     west.crash().await;
     east.start(None);
     east.ready().await;
     let rotating = rotate(&east);
-    in_phase(&east, "distribute").await;
+    wait_for_phase(&east, "distribute").await;
     drop(rotating);
 
     west.start(None);
-    reports(&east, "different root CAs").await;
+    wait_for_problem_text(&east, "different root CAs").await;
     east.ask(["registry", "follow", "us-west", "--yes"]).await;
     east.vip("ratings").await;
     export(&east, "details");
@@ -222,16 +225,19 @@ async fn the_operator_of_an_offline_root_signs_the_takeover() {
     ca(&east, &["import", "signed.json"]).await;
     settled(&west, 2).await;
     east.crash().await;
-    reports(&west, "isthmus registry takeover").await;
+    wait_for_problem_text(&west, "isthmus registry takeover").await;
 
-    west.refuses(TAKE_OVER, "the root's key is offline").await;
+    west.assert_cli_fails(TAKE_OVER, "the root's key is offline").await;
     let [unsigned, signed] = ["takeover.json", "signed.json"].map(|name| west.path(name).display().to_string());
     assert!(west.cli(["registry", "takeover", "--out", &unsigned]).await.status.success());
     let sign = ["registry", "sign", "--root-dir", "root", "--takeover", &unsigned, "--out", &signed, "--yes"];
     refused(other.path(), &sign, "the takeover needs root").await;
     done(vault.path(), &sign).await;
-    west.refuses(["registry", "takeover", "--yes", "--signed", &unsigned], "output file of `isthmus registry sign`")
-        .await;
+    west.assert_cli_fails(
+        ["registry", "takeover", "--yes", "--signed", &unsigned],
+        "output file of `isthmus registry sign`",
+    )
+    .await;
     west.ask(["registry", "takeover", "--yes", "--signed", &signed]).await;
     export(&west, "ratings");
     east.start(None);
@@ -239,7 +245,7 @@ async fn the_operator_of_an_offline_root_signs_the_takeover() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_witness_keeps_the_quorum_and_a_guest_does_not_count() {
+async fn witness_preserves_quorum_after_a_cluster_loss_and_guest_has_no_vote() {
     let [mut east, west] = start(["us-east", "us-west"]).await;
     let admit = async |name, role| {
         let (mut cluster, token) =
@@ -251,20 +257,20 @@ async fn a_witness_keeps_the_quorum_and_a_guest_does_not_count() {
     };
     let shop = admit("shop", "guest").await;
     let witness = admit("witness", "witness").await;
-    west.survives("any one gateway, and any one cluster").await;
+    west.wait_for_fault_tolerance("any one gateway, and any one cluster").await;
     assert_eq!(shop.status().await["registry"]["role"], "learner");
-    keepers(&west, 2).await;
+    wait_for_keepers(&west, 2).await;
 
     east.crash().await;
     export(&west, "ratings");
     shop.vip("ratings").await;
     west.add_gateway("gw-2").await;
     export(&witness, "details");
-    reports(&witness, "a witness exports nothing").await;
+    wait_for_problem_text(&witness, "a witness exports nothing").await;
 
     // The only administrator was in the lost cluster.
-    west.refuses(TAKE_OVER, "--despite-quorum").await;
-    witness.refuses(TAKE_OVER.into_iter().chain(["--despite-quorum"]), "does not keep the root's key").await;
+    west.assert_cli_fails(TAKE_OVER, "--despite-quorum").await;
+    witness.assert_cli_fails(TAKE_OVER.into_iter().chain(["--despite-quorum"]), "does not keep the root's key").await;
     west.ask(TAKE_OVER.into_iter().chain(["--despite-quorum"])).await;
     west.ask(["cluster", "leave", "us-east", "--now"]).await;
     export(&west, "reviews");
@@ -275,8 +281,8 @@ async fn a_witness_keeps_the_quorum_and_a_guest_does_not_count() {
 async fn the_cluster_with_most_votes_can_be_fenced() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let _east_2 = east.add_gateway("gw-2").await;
-    west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
-    keepers(&west, 3).await;
+    west.wait_for_fault_tolerance("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
+    wait_for_keepers(&west, 3).await;
     east.ask(["cluster", "promote", "us-west"]).await;
     west.ask(["cluster", "fence", "us-east", "--reason", "retired"]).await;
     west.join_token("eu-central").await;

@@ -7,7 +7,7 @@ use isthmus_tests::harness::dns::RecordType;
 use isthmus_tests::harness::wait_until;
 
 use crate::federation::{Cluster, host, port, start, text};
-use crate::recovery::reports;
+use crate::recovery::wait_for_problem_text;
 use crate::workload::{Client, Mesh, Offer, Workload, answers_from, call, service_export};
 
 fn export_to(cluster: &Cluster, service: &str, list: &str) {
@@ -15,20 +15,20 @@ fn export_to(cluster: &Cluster, service: &str, list: &str) {
     cluster.write(&format!("{service}-export.yaml"), &service_export(service).replace("shop", &annotated));
 }
 
-async fn is_refused(proxy: SocketAddr, service: &str, why: &str) {
+async fn wait_until_refused(proxy: SocketAddr, service: &str, why: &str) {
     wait_until(why, async || call(proxy, service).await.is_err_and(|error| error.contains(why))).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn an_untrusted_cluster_calls_and_exports_only_what_names_it() {
+async fn untrusted_cluster_needs_explicit_grants_to_call_or_export() {
     let ([east], mut laptop) = (start(["us-east"]).await, Cluster::new("laptop", ""));
     east.admit(&mut laptop, &["--cluster", "laptop", "--role", "untrusted"]).await;
     let _reviews = Workload::run(&east, "reviews", 10, Mesh::Sidecar, Offer::Private).await;
     let _details = Workload::run(&east, "details", 11, Mesh::None, Offer::Private).await;
     let client = Client::run(&laptop, "client", 12).await;
     export_to(&east, "details", "*, laptop?");
-    reports(&east, "admits no cluster").await;
+    wait_for_problem_text(&east, "admits no cluster").await;
     east.vip("details").await;
     export_to(&east, "reviews", "eu, lap*");
     answers_from(client.outbound(), "reviews", "us-east").await;
@@ -43,7 +43,7 @@ async fn an_untrusted_cluster_calls_and_exports_only_what_names_it() {
     for source in ["namespaces: [shop]", "serviceAccounts: [shop/client]"] {
         allow(source);
         for service in ["reviews", "details"] {
-            is_refused(client.outbound(), service, "no authorization policy").await;
+            wait_until_refused(client.outbound(), service, "no authorization policy").await;
         }
         allow(&format!("{source}, trustDomains: [laptop.acme.mesh]"));
         for service in ["reviews", "details"] {
@@ -52,22 +52,22 @@ async fn an_untrusted_cluster_calls_and_exports_only_what_names_it() {
     }
 
     let _own = Workload::run(&laptop, "ratings", 10, Mesh::None, Offer::Exported).await;
-    reports(&laptop, "only if an export rule names").await;
+    wait_for_problem_text(&laptop, "only if an export rule names").await;
     east.ask(["export-rule", "create", "shop/ratings", "laptop"]).await;
     answers_from(east.at(port::EGRESS), "ratings", "laptop").await;
-    east.refuses(["cluster", "promote", "laptop"], "is untrusted").await;
+    east.assert_cli_fails(["cluster", "promote", "laptop"], "is untrusted").await;
 
     // With its gateway down, the sidecar keeps its stale view, so only the called cluster can refuse the calls.
     laptop.crash().await;
     for service in ["reviews", "details"] {
         export_to(&east, service, "eu");
-        is_refused(client.outbound(), service, "is not exported").await;
+        wait_until_refused(client.outbound(), service, "is not exported").await;
     }
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_token_for_a_region_gives_neither_the_founders_name_nor_another_region() {
+async fn region_token_cannot_claim_the_founders_name_or_another_region() {
     let [east] = start(["us-east"]).await;
     let mut thief = Cluster::replica(&east, "gw-2");
     thief.start(Some(&text(&east.token("--region", "us-east-1", "10m").await["token"])));
@@ -78,7 +78,7 @@ async fn a_token_for_a_region_gives_neither_the_founders_name_nor_another_region
     let config = fs::read_to_string(shop.path("gateway.yaml")).expect("readable");
     fs::write(shop.path("gateway.yaml"), config.replace("shop-1/a", "eu/b")).expect("written");
     shop.restart().await;
-    reports(&shop, "isthmus cluster set-region shop eu").await;
+    wait_for_problem_text(&shop, "isthmus cluster set-region shop eu").await;
     let is_in = async |locality: &str| east.ask(["cluster", "list"]).await["clusters"][0]["locality"] == locality;
     wait_until("only the zone to change", async || is_in("shop-1/b").await).await;
     east.ask(["cluster", "set-region", "shop", "eu"]).await;
@@ -87,7 +87,7 @@ async fn a_token_for_a_region_gives_neither_the_founders_name_nor_another_region
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_sidecar_object_without_a_policy_keeps_that_of_the_operator() {
+async fn sidecar_resource_without_outbound_policy_inherits_the_mesh_wide_policy() {
     let [east] = start(["us-east"]).await;
     let _reviews = Workload::run(&east, "reviews", 10, Mesh::None, Offer::Exported).await;
     let _details = Workload::run(&east, "details", 11, Mesh::None, Offer::Exported).await;
@@ -103,6 +103,6 @@ async fn a_sidecar_object_without_a_policy_keeps_that_of_the_operator() {
             &format!("{head}\nspec: {{egress: [{{hosts: [shop/{}]}}], {policy}}}\n", host(listed)),
         );
         answers_from(client.outbound(), listed, "us-east").await;
-        is_refused(client.outbound(), other, "does not list").await;
+        wait_until_refused(client.outbound(), other, "does not list").await;
     }
 }

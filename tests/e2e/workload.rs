@@ -107,7 +107,7 @@ impl Client {
     }
 
     /// Starts a sidecar at the site of `pods`, which runs no gateway, and attaches it to `gateways`.
-    pub(crate) async fn apart(pods: &Cluster, gateways: &[&Cluster], name: &'static str, extra: &str) -> Self {
+    pub(crate) async fn run_at_site(pods: &Cluster, gateways: &[&Cluster], name: &'static str, extra: &str) -> Self {
         let (ip, token) = (pods.host(30), gateways[0].token("--workload", &format!("shop/{name}"), "1h").await);
         let controls: Vec<String> = gateways.iter().map(|gateway| gateway.at(port::CONTROL).to_string()).collect();
         configure(pods, name, ip, &format!("token: {}\ngateways: {controls:?}\n{extra}", text(&token["token"])));

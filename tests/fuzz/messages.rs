@@ -11,11 +11,11 @@ use http::{Method, Request, Response};
 use http_body_util::{BodyExt, Empty};
 use hyper::service::service_fn;
 use hyper_util::rt::TokioIo;
-use isthmus_identity::tls::Guarded;
+use isthmus_identity::tls::AbortableStream;
 use isthmus_proxy::http::head::check_framing;
 use isthmus_proxy::http::server::Answering;
-use isthmus_proxy::http::{Body, Received, h1};
-use isthmus_proxy::net::socket::{Prefixed, Stream};
+use isthmus_proxy::http::{Body, RequestBody, h1};
+use isthmus_proxy::net::socket::{BoxedStream, Prefixed};
 use parking_lot::Mutex;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, DuplexStream, duplex};
 use tokio::runtime::Builder;
@@ -65,14 +65,14 @@ async fn write(bytes: &[u8], step: usize, mut stream: DuplexStream) {
 async fn requests(bytes: &[u8], step: usize) -> Vec<Message> {
     let (near, far) = duplex(ROOM);
     let seen = Seen::default();
-    let handle = |request: Request<Received>| -> Answering {
+    let handle = |request: Request<RequestBody>| -> Answering {
         let seen = seen.clone();
         Box::pin(async move {
             note(request, seen).await;
             Response::new(Body::empty())
         })
     };
-    let (stream, drain): (Stream, _) = (Box::new(Guarded::endless(far)), CancellationToken::new());
+    let (stream, drain): (BoxedStream, _) = (Box::new(AbortableStream::endless(far)), CancellationToken::new());
     let serving = h1::server::serve(Prefixed::new(Bytes::new(), stream), &drain, handle);
     let _ =
         timeout(NOTHING_COMES, async { tokio::select!(() = serving => {}, () = write(bytes, step, near) => {}) }).await;
@@ -121,7 +121,7 @@ async fn ours(method: &Method, bytes: &[u8], step: usize) -> Option<Message> {
     tokio::spawn(answer(bytes.to_vec(), step, far));
     let mut request = Request::new(Body::empty());
     *request.method_mut() = method.clone();
-    let mut connection = h1::client::Connection::new(Box::new(Guarded::endless(near)));
+    let mut connection = h1::client::Http1ClientConnection::new(Box::new(AbortableStream::endless(near)));
     let came = connection.send(request).await.ok()?;
     check_framing(came.headers()).ok()?;
     response(came).await

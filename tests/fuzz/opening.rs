@@ -1,7 +1,7 @@
 //! Fuzzes protocol detection from the first bytes of a connection.
 
 use bolero::check;
-use isthmus_proxy::http::server::Protocol;
+use isthmus_proxy::http::server::DownstreamProtocol;
 use isthmus_proxy::pipeline::classify::detect_protocol;
 
 use crate::bends::{Bends, corpus};
@@ -30,9 +30,9 @@ fn holds(bytes: &[u8]) {
         }
     }
     match whole {
-        Some(Protocol::Http2) => assert!(bytes.starts_with(PREFACE)),
-        Some(Protocol::Http1) => assert!(begins_with_request(bytes)),
-        Some(Protocol::Bytes) => assert!(!begins_with_request(bytes) || bytes.len() > 64 << 10),
+        Some(DownstreamProtocol::Http2) => assert!(bytes.starts_with(PREFACE)),
+        Some(DownstreamProtocol::Http1) => assert!(begins_with_request(bytes)),
+        Some(DownstreamProtocol::Bytes) => assert!(!begins_with_request(bytes) || bytes.len() > 64 << 10),
         None => {}
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use bolero::check;
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{
-    Action, Backend, ByService, HttpRoute, Match, Parent, PathMatch, PathRewrite, Request, Routes, Rule, Scheme,
+    ByService, HttpRoute, Match, Parent, PathMatch, PathRewrite, RoutableRequest, RouteAction, RouteBackend, RouteRule,
+    RouteTable, Scheme,
 };
 use isthmus_model::rules::path::canonical;
 use isthmus_model::rules::text::TextMatch;
@@ -15,7 +16,7 @@ use crate::bends::{Bends, corpus};
 
 struct Asked<'a>(&'a str);
 
-impl Request for Asked<'_> {
+impl RoutableRequest for Asked<'_> {
     fn path(&self) -> &str {
         self.0
     }
@@ -37,9 +38,9 @@ impl Request for Asked<'_> {
     }
 }
 
-fn rule(path: PathMatch, port: u16) -> Rule {
-    let backend = Backend::new("shop/reviews".parse().expect("valid"), port, 1);
-    Rule::new(vec![Match { path, ..Match::default() }], Action::Forward(vec![backend]))
+fn rule(path: PathMatch, port: u16) -> RouteRule {
+    let backend = RouteBackend::new("shop/reviews".parse().expect("valid"), port, 1);
+    RouteRule::new(vec![Match { path, ..Match::default() }], RouteAction::Forward(vec![backend]))
 }
 
 /// Returns the port of the matching rule, at the edge and in the mesh alike: 1 for exactly `path`, 2 below `prefix`,
@@ -57,7 +58,7 @@ fn found(path: &str, prefix: &str, asked: &str) -> Option<u16> {
     let name = RouteName::try_from("HTTPRoute shop/all".to_owned()).expect("valid");
     let all = OrdMap::unit(name, Arc::new(route));
     let (routes, of_service) = (
-        Routes::for_gateway(&all, "public", None),
+        RouteTable::for_gateway(&all, "public", None),
         ByService::from_catalog(&all).routes_for(&"shop/reviews".parse().expect("valid"), &[], None),
     );
     let in_mesh = of_service.for_port(80).expect("it has routes").match_request(&Asked(asked));

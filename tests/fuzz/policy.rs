@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use bolero::check;
 use bolero::generator::*;
-use isthmus_model::decision::membership::{Denial, may_call, may_call_at};
+use isthmus_model::decision::membership::{MembershipDenial, may_call, may_call_at};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::Endpoint;
@@ -139,7 +139,7 @@ impl Request {
         ports.map(|port| SocketAddr::new(address(self.host), port)).collect()
     }
 
-    fn decide(&self, view: &View) -> Result<SocketAddr, Denial> {
+    fn decide(&self, view: &View) -> Result<SocketAddr, MembershipDenial> {
         let port = u16::try_from(self.port).expect("small");
         may_call_at(view, &self.peer(), &name(self.service), port, address(self.host))
     }
@@ -156,9 +156,11 @@ fn decisions() {
         }
         // Authorization does not depend on the host at which the request arrived.
         let authorized = may_call(&view, &request.peer(), &name(request.service)).map(|service| service.name.clone());
-        let refused = |denial: &Denial| matches!(denial, Denial::NotMember(_) | Denial::NotExported(_));
+        let refused = |denial: &MembershipDenial| {
+            matches!(denial, MembershipDenial::NotMember(_) | MembershipDenial::NotExported(_))
+        };
         assert_eq!(authorized.is_err(), decision.as_ref().is_err_and(refused));
-        assert_eq!(matches!(decision, Err(Denial::NotMember(_))), !request.is_of_member(world));
+        assert_eq!(matches!(decision, Err(MembershipDenial::NotMember(_))), !request.is_of_member(world));
     });
 }
 

@@ -5,17 +5,17 @@ use std::net::{IpAddr, SocketAddr};
 
 use bolero::check;
 use bolero::generator::*;
-use isthmus_proxy::net::proxy_protocol::{Header, Malformed, Progress, header};
+use isthmus_proxy::net::proxy_protocol::{ProxyHeader, ProxyHeaderError, ProxyHeaderProgress, header};
 
 use crate::bends::{Bends, corpus};
 use crate::prefixes::{Answer, agree};
 
 const SIGNATURE: &[u8] = b"\r\n\r\n\0\r\nQUIT\n";
 
-fn read(bytes: &[u8]) -> Answer<Header, Malformed> {
+fn read(bytes: &[u8]) -> Answer<ProxyHeader, ProxyHeaderError> {
     match header(bytes) {
-        Ok(Progress::NeedMore(total)) => Answer::NeedMore(total),
-        Ok(Progress::Header(header)) => Answer::Final(Ok(header)),
+        Ok(ProxyHeaderProgress::NeedMore(total)) => Answer::NeedMore(total),
+        Ok(ProxyHeaderProgress::Header(header)) => Answer::Final(Ok(header)),
         Err(error) => Answer::Final(Err(error)),
     }
 }
@@ -51,7 +51,7 @@ fn is_as_written(bytes: &[u8], source: Option<SocketAddr>) {
 
 fn holds(bytes: &[u8]) {
     agree(bytes, read);
-    if let Ok(Progress::Header(Header { source, len })) = header(bytes) {
+    if let Ok(ProxyHeaderProgress::Header(ProxyHeader { source, len })) = header(bytes) {
         is_as_written(&bytes[..len], source);
         assert_eq!(header(&bytes[..len]), header(bytes), "what follows is not looked at");
     }
@@ -169,9 +169,9 @@ fn bent() {
 fn written() {
     check!().with_iterations(4_000).with_type::<Written>().for_each(|written| {
         let bytes = written.bytes();
-        let expected = Header { source: Some(written.source()), len: bytes.len() };
+        let expected = ProxyHeader { source: Some(written.source()), len: bytes.len() };
         let followed = [&bytes[..], &written.connection].concat();
-        assert_eq!(header(&followed), Ok(Progress::Header(expected)), "{}", bytes.escape_ascii());
+        assert_eq!(header(&followed), Ok(ProxyHeaderProgress::Header(expected)), "{}", bytes.escape_ascii());
         holds(&followed);
     });
 }

@@ -12,7 +12,7 @@ use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarId};
 use isthmus_model::service::{AppProtocol, Capacity, Endpoint, ServicePort};
-use isthmus_model::view::{Gateway, RemoteBackend, RemoteCluster, Service};
+use isthmus_model::view::{GatewayEndpoint, RemoteBackend, RemoteCluster, Service};
 
 /// The requested port, and another one.
 const PORTS: [u16; 2] = [9080, 9081];
@@ -164,12 +164,12 @@ impl Offer {
             let east_west = gateway_address(index, way);
             (
                 way as u64,
-                Gateway {
+                GatewayEndpoint {
                     name,
                     east_west,
                     reach,
-                    keeps_clients: way > 0,
-                    knows_sidecars: found.knows_sidecars,
+                    supports_affinity: way > 0,
+                    can_select_sidecar: found.knows_sidecars,
                     fallbacks: Vec::new(),
                     is_indirect: false,
                 },
@@ -186,7 +186,7 @@ impl Offer {
             cluster: Arc::new(cluster),
             ports: vec![World::port(self.has_port)],
             identities: BTreeSet::new(),
-            terminated: false,
+            gateway_terminates_tls: false,
             capacity: Capacity { ready: self.ready, total: self.ready + self.unready },
             variant: None,
             sidecars: Arc::new([SidecarGroup { variant: None, ids: (0..self.sidecars).map(SidecarId).collect() }]),
@@ -200,18 +200,21 @@ fn sidecars_are_right(world: &World, plan: &LocalityPlan) {
     let mut seen = HashSet::new();
     for destination in plan.levels.iter().flat_map(|level| &level.destinations) {
         let Upstream::Remote { backend, selection, east_west, .. } = destination else { continue };
-        let gateways: Vec<&Gateway> = backend.cluster.gateways.values().collect();
+        let gateways: Vec<&GatewayEndpoint> = backend.cluster.gateways.values().collect();
         let chosen = gateways.iter().find(|gateway| gateway.east_west == *east_west).expect("one of them");
-        let is_well = |gateway: &&&Gateway| {
+        let is_well = |gateway: &&&GatewayEndpoint| {
             let key = UpstreamKey::Remote(backend.cluster.name.clone(), gateway.east_west, Selection::ALL);
-            gateway.knows_sidecars && gateway.reach != Reach::Down && !world.is_ejected(&key)
+            gateway.can_select_sidecar && gateway.reach != Reach::Down && !world.is_ejected(&key)
         };
         match selection {
             Selection::Sidecar { id, .. } => {
-                assert!(chosen.knows_sidecars && seen.insert((backend.cluster.name.clone(), *id)), "{destination:?}");
+                assert!(
+                    chosen.can_select_sidecar && seen.insert((backend.cluster.name.clone(), *id)),
+                    "{destination:?}"
+                );
                 assert!(is_well(&chosen) || !gateways.iter().any(|gateway| is_well(&gateway)), "{destination:?}");
             }
-            Selection::Plain { .. } => assert!(chosen.knows_sidecars, "{destination:?}"),
+            Selection::Plain { .. } => assert!(chosen.can_select_sidecar, "{destination:?}"),
             Selection::Any { .. } | Selection::Instance(_) => {}
             Selection::Exactly(_) => unreachable!("only a session that moves asks for {destination:?}"),
         }

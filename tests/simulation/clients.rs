@@ -10,7 +10,7 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::service::{AppProtocol, Export, ServicePort};
-use isthmus_settings::registry::Patience;
+use isthmus_settings::registry::JoinTimeouts;
 use isthmus_tests::history::History;
 use parking_lot::Mutex;
 use rand::rngs::StdRng;
@@ -32,7 +32,8 @@ const CLIENTS_PER_HOST: usize = 2;
 /// The longest pause between two operations of a client.
 const REST: Duration = Duration::from_millis(1_500);
 /// A newcomer's timeouts. Without an answer it retries with the same keys, or gives up.
-const NEWCOMER_PATIENCE: Patience = Patience { attempt: Duration::from_secs(5), deadline: Duration::from_secs(5) };
+const NEWCOMER_PATIENCE: JoinTimeouts =
+    JoinTimeouts { attempt: Duration::from_secs(5), deadline: Duration::from_secs(5) };
 /// Machines of newcomers are numbered from here.
 const NEWCOMERS_FROM: usize = 1_000;
 

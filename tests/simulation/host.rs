@@ -8,14 +8,14 @@ use std::time::Duration;
 
 use isthmus_federation::clocks::Clocks;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, EnrollError, Member};
-use isthmus_federation::own_identity::{OwnIdentity, Standing, Ways};
-use isthmus_federation::publish::{self, Inputs};
+use isthmus_federation::member::{self, EnrollError, EnrolledGateway};
+use isthmus_federation::own_identity::{IdentityStatus, OwnIdentity, PeerDialOptions};
+use isthmus_federation::publish::{self, ViewInputs};
 use isthmus_federation::route::Connect;
 use isthmus_federation::serve::PeerStream;
 use isthmus_federation::simulation::SimulatedDisk;
 use isthmus_federation::store::Disk;
-use isthmus_federation::{Handle, Options, RegistryStatus, Replica, exports, serve};
+use isthmus_federation::{Handle, LocalReplica, RegistryStatus, ReplicaOptions, exports, serve};
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, RootAuthority};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
@@ -25,7 +25,7 @@ use isthmus_model::registry::declaration::Declaration;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Site, View};
-use isthmus_settings::registry::{GatewayName, Patience, Timing, Voting};
+use isthmus_settings::registry::{GatewayName, JoinTimeouts, Timing, Voting};
 use isthmus_tests::wan::{Accepted, MachineId, VirtualWan};
 use parking_lot::Mutex;
 use tempfile::TempDir;
@@ -37,7 +37,8 @@ use tokio_util::task::TaskTracker;
 use crate::setting::{EventLog, Setting};
 
 /// The default join timeouts of a gateway.
-pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(20) };
+pub(crate) const PATIENCE: JoinTimeouts =
+    JoinTimeouts { attempt: Duration::from_secs(10), deadline: Duration::from_secs(20) };
 const PORT: u16 = 15_443;
 /// A lost voter is replaced soon, so that runs exercise the replacement.
 const VOTING: Voting = Voting { voters_max: 5, replace_after: Duration::from_secs(30) };
@@ -67,7 +68,7 @@ pub(crate) struct Host {
     pub(crate) catalog: Option<watch::Sender<Arc<LocalCatalog>>>,
     /// The section `declare` of its configuration.
     pub(crate) declaration: Option<Declaration>,
-    pub(crate) standing: watch::Receiver<Standing>,
+    pub(crate) standing: watch::Receiver<IdentityStatus>,
     /// Peer health, which is exchanged without a quorum. It stays empty, because these runs do not test it.
     peers: watch::Sender<Arc<PeerTable>>,
     health: watch::Sender<Arc<LocalHealth>>,
@@ -92,7 +93,7 @@ impl GatedListener {
 
 /// The state of a host from a start to the next crash.
 struct Life {
-    replica: Replica,
+    replica: LocalReplica,
     view: Option<watch::Receiver<Arc<View>>>,
     disk: SimulatedDisk,
     tasks: TaskTracker,
@@ -174,7 +175,11 @@ impl Host {
     }
 
     /// Joins with a token, without starting the replica.
-    pub(crate) async fn join(&self, token: &BearerToken, patience: Patience) -> Result<Member, EnrollError> {
+    pub(crate) async fn join(
+        &self,
+        token: &BearerToken,
+        patience: JoinTimeouts,
+    ) -> Result<EnrolledGateway, EnrollError> {
         self.setting.wan.up(self.machine);
         member::join(&self.name, &self.data(), token, patience, &[connect(&self.setting.wan, self.machine)]).await
     }
@@ -200,27 +205,27 @@ impl Host {
         self.clocks().local_time()
     }
 
-    async fn run(&mut self, mut member: Member) {
+    async fn run(&mut self, mut member: EnrolledGateway) {
         let identity = LiveIdentity::new();
         let (own_identity, _) = OwnIdentity::start(&member, identity.clone()).expect("usable");
-        self.standing = own_identity.standing();
+        self.standing = own_identity.membership_status();
         let (stop, tasks) = (CancellationToken::new(), TaskTracker::new());
         let disk = match self.dies_after.take() {
             Some(syncs) => SimulatedDisk::dying(syncs),
             None if self.lies => SimulatedDisk::lying(),
             None => SimulatedDisk::default(),
         };
-        let options = Options {
+        let options = ReplicaOptions {
             timing: Timing::default(),
             voting: VOTING,
             clocks: self.clocks(),
             connect: connect(&self.setting.wan, self.machine),
             disk: Disk::Simulated(disk.clone()),
             entries_per_snapshot: self.setting.entries_per_snapshot,
-            ..Options::default()
+            ..ReplicaOptions::default()
         };
         self.setting.wan.up(self.machine);
-        let started = Replica::start(&mut member, identity.clone(), options, stop.clone()).await;
+        let started = LocalReplica::start(&mut member, identity.clone(), options, stop.clone()).await;
         let replica = match started {
             Ok(replica) => replica,
             Err(_) if disk.is_dead() => return stop.cancel(),
@@ -234,9 +239,12 @@ impl Host {
         )));
         let handle = replica.handle();
         if self.setting.follows_trust {
-            let ways = Ways { connectors: vec![connect(&self.setting.wan, self.machine)], peers: Vec::new() };
+            let ways =
+                PeerDialOptions { connectors: vec![connect(&self.setting.wan, self.machine)], peers: Vec::new() };
             tasks.spawn(own_identity.run(handle.clone(), ways, stop.clone()));
-            tasks.spawn(stop.clone().run_until_cancelled_owned(handle.clone().keep_declared(self.declaration.clone())));
+            tasks.spawn(
+                stop.clone().run_until_cancelled_owned(handle.clone().reconcile_declaration(self.declaration.clone())),
+            );
         }
         let catalog = self.catalog.as_ref().map(watch::Sender::subscribe);
         let view = catalog.map(|catalog| self.publish(handle, member.node, catalog, &tasks, &stop));
@@ -265,13 +273,13 @@ impl Host {
             Site { federation: federation(), cluster: self.name.cluster.clone(), locality: self.name.locality.clone() };
         let (registry, status) = (handle.registry(), handle.status());
         publish::start(
-            Inputs {
+            ViewInputs {
                 site: site.into(),
                 vip_range: None,
                 ingress: None,
                 pod_networks: Default::default(),
                 has_flat_network: false,
-                compares_clusters: true,
+                has_brownout_failover: true,
                 health_path: None,
                 forwarders: Arc::default(),
                 registry,
@@ -347,10 +355,10 @@ struct Listeners {
     joins: mpsc::Sender<PeerStream<tokio::io::DuplexStream>>,
 }
 
-fn listeners(replica: &Replica, tasks: &TaskTracker, stop: &CancellationToken) -> Listeners {
+fn listeners(replica: &LocalReplica, tasks: &TaskTracker, stop: &CancellationToken) -> Listeners {
     Listeners {
-        gateways: serve::start(replica.gateway_services(), serve::Limits::GATEWAYS, tasks, stop.clone()),
-        joins: serve::start(replica.join_services(), serve::Limits::NEWCOMERS, tasks, stop.clone()),
+        gateways: serve::start(replica.gateway_services(), serve::RpcLimits::GATEWAYS, tasks, stop.clone()),
+        joins: serve::start(replica.join_services(), serve::RpcLimits::JOINING_GATEWAYS, tasks, stop.clone()),
     }
 }
 

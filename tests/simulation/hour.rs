@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_federation::Options;
+use isthmus_federation::ReplicaOptions;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::service::{AppProtocol, LocalService, ServicePort};
 use isthmus_model::view::View;
@@ -119,7 +119,7 @@ pub(crate) async fn hour(world: &mut World, federation: Federation) -> Account {
     let began = std::time::Instant::now();
     let Federation { clusters, exports, lasts } = federation;
     let founded = Instant::now();
-    world.setting.entries_per_snapshot = Options::default().entries_per_snapshot;
+    world.setting.entries_per_snapshot = ReplicaOptions::default().entries_per_snapshot;
     world.found(clusters).await;
     let joined_in = founded.elapsed();
     for host in &mut world.hosts {

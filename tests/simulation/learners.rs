@@ -13,12 +13,12 @@ use crate::world::{World, simulate};
 const STEP: Duration = Duration::from_millis(250);
 
 /// An election timeout plus a few round trips.
-const PROMPTLY: Duration = Duration::from_secs(5);
+const ELECTION_WAIT: Duration = Duration::from_secs(5);
 
 /// Starts three voters, with host 0 as the leader, and one learner. Returns the learner's host index.
 async fn with_learner(world: &mut World) -> usize {
     world.found(4).await;
-    sleep(PROMPTLY).await;
+    sleep(ELECTION_WAIT).await;
     let status = world.handle(0).status().borrow().clone();
     assert_eq!((status.leader, status.learners.len()), (Some(1), 1));
     status.learners[0] as usize - 1
@@ -31,7 +31,7 @@ async fn becomes_stale(world: &World, host: usize, is_stale: bool, within: Durat
 }
 
 #[test]
-fn only_learners_are_spared_heartbeats_and_none_seems_stale() {
+fn learners_get_fewer_heartbeats_than_voters_without_becoming_stale() {
     simulate(1, async |world| {
         let (learner, mut heard) = (with_learner(world).await, [0; 4]);
         for _ in 0..120 {
@@ -50,26 +50,26 @@ fn only_learners_are_spared_heartbeats_and_none_seems_stale() {
         for voter in (1..4).filter(|host| *host != learner) {
             world.hosts[voter].crash(usize::MAX).await;
         }
-        assert!(becomes_stale(world, learner, true, PROMPTLY).await);
+        assert!(becomes_stale(world, learner, true, ELECTION_WAIT).await);
     });
 }
 
 #[test]
-fn a_learner_that_was_lost_in_a_pause_gets_no_vote_and_catches_up_when_it_returns() {
+fn learner_lost_between_heartbeats_is_not_promoted_and_catches_up_later() {
     simulate(2, async |world| {
         let learner = with_learner(world).await;
         let voter = if learner == 1 { 2 } else { 1 };
         world.setting.wan.fault(0, learner, Fault::Blackhole);
         let demotion = Command::SetRole { cluster: world.hosts[voter].name.cluster.clone(), role: ClusterRole::Guest };
         world.handle(0).propose(demotion).await.expect("agreed");
-        assert!(becomes_stale(world, learner, true, QUIET_HEARTBEAT + PROMPTLY).await);
+        assert!(becomes_stale(world, learner, true, QUIET_HEARTBEAT + ELECTION_WAIT).await);
         assert!(!world.handle(0).status().borrow().voters.contains(&(learner as u64 + 1)));
 
         world.hosts[learner].crash(usize::MAX).await;
         world.setting.wan.heal();
         sleep(Duration::from_secs(120)).await;
         world.hosts[learner].start().await;
-        sleep(PROMPTLY).await;
+        sleep(ELECTION_WAIT).await;
         assert!(becomes_stale(world, learner, false, STEP).await);
     });
 }
@@ -102,10 +102,10 @@ fn a_new_leader_finds_the_end_of_a_learners_log() {
             }
             let leader = world.handle(0).status().borrow().leader.expect("a leader") as usize - 1;
             world.hosts[leader].crash(usize::MAX).await;
-            sleep(PROMPTLY).await;
+            sleep(ELECTION_WAIT).await;
             world.hosts[leader].start().await;
             world.hosts[learner].start().await;
-            assert!(world.write_everywhere(&format!("after-{missed}")).await < PROMPTLY);
+            assert!(world.write_everywhere(&format!("after-{missed}")).await < ELECTION_WAIT);
         }
         world.settle(0).await;
     });

@@ -14,7 +14,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::declaration::Declaration;
 use isthmus_model::registry::terms::TermsChange;
 use isthmus_model::registry::token::ClusterRole;
-use isthmus_model::registry::trust::{Custody, Envelopes, Phase, Root};
+use isthmus_model::registry::trust::{Custody, Envelopes, Root, RotationPhase};
 use isthmus_model::value::time::UnixMillis;
 use rand::Rng;
 use rand::seq::SliceRandom;
@@ -27,9 +27,9 @@ use crate::world::{World, simulate};
 /// The number of hosts that are keepers, voters and administrators. The next two hosts are the guests.
 const KEEPERS: usize = 3;
 /// The length of one clock jump. A certificate is due for renewal after one jump, and has expired after two.
-const MONTHS: Duration = Duration::from_secs(65 * 24 * 3600);
+const CLOCK_JUMP: Duration = Duration::from_secs(65 * 24 * 3600);
 /// A wait long enough for an election, and for a gateway to apply its declaration.
-const A_WHILE: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 #[derive(Clone, Copy, Debug)]
 enum Episode {
@@ -58,7 +58,7 @@ impl World {
     }
 
     /// Proposes `command`, and retries while there is no quorum, as an operator would.
-    async fn operate(&self, host: usize, command: Command) {
+    async fn propose_with_retries(&self, host: usize, command: Command) {
         for _ in 0..12 {
             match self.handle(host).propose(command.clone()).await {
                 Ok(_) => return,
@@ -77,11 +77,11 @@ impl World {
     /// Advances the clock by [`CLOCK_JUMP`], and waits for the renewals. The keepers restart, because timers and
     /// connections do not notice the jump.
     async fn pass_months(&mut self) {
-        clock::SKIPPED.set(clock::SKIPPED.get() + MONTHS);
+        clock::SIMULATED_OFFSET.set(clock::SIMULATED_OFFSET.get() + CLOCK_JUMP);
         for host in 0..KEEPERS {
             self.restart(host).await;
         }
-        let later = UnixMillis::from(clock::now() + MONTHS);
+        let later = UnixMillis::from(clock::now() + CLOCK_JUMP);
         let renewed = |registry: &Registry| {
             registry
                 .nodes()
@@ -103,25 +103,26 @@ impl World {
         let (root, keepers) = (next.digest(), registry.keepers(&BTreeSet::new()));
         let sealed = keepers.iter().map(|id| (*id, next.seal(*id, &registry.nodes()[id].sealing_key).expect("sealed")));
         let custody = Custody::Sealed { envelopes: Envelopes(sealed.collect()) };
-        self.operate(
+        self.propose_with_retries(
             host,
             Command::StartRotation {
                 root: Root { certificate: next.certificate().to_vec().into(), key: root, custody },
             },
         )
         .await;
-        for phase in [Phase::Distribute, Phase::Reissue] {
+        for phase in [RotationPhase::Distribute, RotationPhase::Reissue] {
             for keeper in 0..KEEPERS {
                 let node = self.handle(keeper).status().borrow().node;
                 let is_certified = |registry: &Registry| {
                     registry.nodes()[&node].latest().is_some_and(|one| one.certificates.root == root)
                 };
-                self.see(keeper, "its part", |registry| phase == Phase::Distribute || is_certified(registry)).await;
-                self.operate(keeper, Command::Acknowledge { node, root, phase }).await;
+                self.see(keeper, "its part", |registry| phase == RotationPhase::Distribute || is_certified(registry))
+                    .await;
+                self.propose_with_retries(keeper, Command::Acknowledge { node, root, phase }).await;
             }
             let absent = registry.nodes().keys().filter(|id| !keepers.contains(id)).copied().collect();
             self.handle(host).skip_guests(root, absent).await.expect("they are guests");
-            self.operate(host, Command::AdvanceRotation { root, from: phase }).await;
+            self.propose_with_retries(host, Command::AdvanceRotation { root, from: phase }).await;
         }
         registry.trust().expect("founded").issuer().clone()
     }
@@ -133,9 +134,9 @@ impl World {
             (Host::new(KEEPERS + 2, &cluster, "gw-2", "r0", &self.setting), self.mint(host, &cluster, 1).await);
         let node = sibling.join(&token, PATIENCE).await.expect("it joins").node;
         sibling.start().await;
-        sleep(A_WHILE).await;
+        sleep(SETTLE_TIME).await;
         sibling.crash(usize::MAX).await;
-        self.operate(host, Command::RemoveGateways { nodes: [node].into(), grace_secs: 5 }).await;
+        self.propose_with_retries(host, Command::RemoveGateways { nodes: [node].into(), grace_secs: 5 }).await;
         sibling
     }
 
@@ -156,7 +157,7 @@ impl World {
         self.hosts[0].crash(0).await;
         let mut rebuilt = Host::new(0, "c0", "gw-1", "r0/z0", &self.setting);
         rebuilt.found_under(&self.hosts[1]).await;
-        sleep(2 * A_WHILE).await;
+        sleep(2 * SETTLE_TIME).await;
         let reports = |host: &Host| {
             host.handle().expect("it runs").status().borrow().problems.concat().contains("founded the federation again")
         };
@@ -166,7 +167,7 @@ impl World {
         self.hosts[0].start().await;
     }
 
-    async fn live_through(&mut self, episode: Episode, taken: &mut Taken) {
+    async fn run_episode(&mut self, episode: Episode, taken: &mut Taken) {
         let host = self.chance.gen_range(0..KEEPERS);
         self.setting.events.record(format!("{episode:?} at c{host}"));
         match episode {
@@ -174,7 +175,7 @@ impl World {
             Episode::Rotation => taken.roots.push(self.rotate(host).await),
             Episode::Removal => taken.hosts.push(self.add_and_remove(host).await),
             Episode::Fence => {
-                self.operate(
+                self.propose_with_retries(
                     host,
                     Command::Fence { cluster: taken.hosts[0].name.cluster.clone(), why: "stolen".to_owned() },
                 )
@@ -189,9 +190,9 @@ impl World {
                 }
                 self.setting.wan.heal();
                 for other in 0..KEEPERS {
-                    self.follows(other, KEEPERS - 1).await;
+                    self.wait_for_same_lineage(other, KEEPERS - 1).await;
                 }
-                sleep(A_WHILE).await;
+                sleep(SETTLE_TIME).await;
             }
         }
         let fault = self.draw_fault();
@@ -200,20 +201,20 @@ impl World {
     }
 }
 
-async fn come_go_and_return(world: &mut World, is_complete: bool) {
+async fn run_membership_scenario(world: &mut World, is_complete: bool) {
     use Episode::{Declaration, Fence, Months, Removal, Rotation, SecondFounding, Takeover};
     world.setting.follows_trust = true;
     world.found(KEEPERS + 2).await;
-    world.operate(0, Command::RequireSignatures).await;
+    world.propose_with_retries(0, Command::RequireSignatures).await;
     for (host, cluster) in world.hosts.iter().map(|host| host.name.cluster.clone()).enumerate() {
         if host < KEEPERS {
-            world.operate(0, Command::SetAdministrator { cluster, administrator: true }).await;
+            world.propose_with_retries(0, Command::SetAdministrator { cluster, administrator: true }).await;
             continue;
         }
-        world.operate(0, Command::SetRole { cluster: cluster.clone(), role: ClusterRole::Guest }).await;
-        world.operate(0, Command::SetTerms { cluster, change: TermsChange::MayBeOff(true) }).await;
+        world.propose_with_retries(0, Command::SetRole { cluster: cluster.clone(), role: ClusterRole::Guest }).await;
+        world.propose_with_retries(0, Command::SetTerms { cluster, change: TermsChange::MayBeOff(true) }).await;
     }
-    sleep(A_WHILE).await;
+    sleep(SETTLE_TIME).await;
     let mut taken = Taken { hosts: world.hosts.split_off(KEEPERS), ..Taken::default() };
     for guest in &mut taken.hosts {
         guest.crash(0).await;
@@ -226,11 +227,11 @@ async fn come_go_and_return(world: &mut World, is_complete: bool) {
     episodes.push(Fence);
     episodes.shuffle(&mut world.chance);
     for episode in episodes {
-        world.live_through(episode, &mut taken).await;
+        world.run_episode(episode, &mut taken).await;
     }
     if is_complete || world.chance.r#gen() {
         let mut taker = world.hosts.remove(KEEPERS - 1);
-        world.operate(0, Command::Leave { cluster: taker.name.cluster.clone() }).await;
+        world.propose_with_retries(0, Command::Leave { cluster: taker.name.cluster.clone() }).await;
         taker.crash(0).await;
         taken.hosts.push(taker);
     }
@@ -241,11 +242,11 @@ async fn come_go_and_return(world: &mut World, is_complete: bool) {
     for host in &mut taken.hosts {
         host.start().await;
         let is_told =
-            timeout(12 * A_WHILE, host.standing.wait_for(|standing| standing.refusal.is_some())).await.is_ok();
+            timeout(12 * SETTLE_TIME, host.standing.wait_for(|standing| standing.refusal.is_some())).await.is_ok();
         assert!(is_told, "{}: {:?}", host.name.cluster, *host.standing.borrow());
     }
     world.restart(0).await;
-    sleep(A_WHILE).await;
+    sleep(SETTLE_TIME).await;
     world.settle(0).await;
     let registry = world.registry(0);
     assert_eq!(registry.nodes().len(), world.hosts.len());
@@ -263,6 +264,6 @@ async fn come_go_and_return(world: &mut World, is_complete: bool) {
 fn no_seed_returns_trust_or_locks_a_member_out() {
     for seed in asked_for() {
         println!("seed {seed}");
-        simulate(seed, async |world| Box::pin(come_go_and_return(world, seed == 0)).await);
+        simulate(seed, async |world| Box::pin(run_membership_scenario(world, seed == 0)).await);
     }
 }

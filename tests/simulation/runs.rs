@@ -18,7 +18,7 @@ use crate::world::{World, simulate};
 /// (tests/README.md).
 const RECOVERY_MAX: Duration = Duration::from_secs(6);
 /// Seeds within which a known bug has to be found.
-const SEEDS_FOR_A_BUG: u64 = 4;
+const BUG_SEARCH_SEEDS: u64 = 4;
 
 #[test]
 fn no_seed_finds_a_lost_or_contradictory_write() {
@@ -35,7 +35,7 @@ fn in_order(events: &str) -> Vec<&str> {
 
 #[test]
 #[ignore = "needs a full run"]
-fn a_seed_tells_the_same_story_twice() {
+fn same_seed_produces_the_same_event_log() {
     let (first, second) = (seeds::run(7, Trial::Right).1, seeds::run(7, Trial::Right).1);
     let (first, second) = (in_order(&first), in_order(&second));
     let difference = first.iter().zip(&second).find(|(first, second)| first != second);
@@ -73,7 +73,7 @@ fn a_replica_catches_up_over_a_link_that_is_too_slow_for_a_full_batch() {
 }
 
 #[test]
-fn a_leader_that_is_to_stop_hands_over() {
+fn stopping_leader_transfers_leadership() {
     simulate(3, async |world| {
         world.found(5).await;
         world.write_everywhere("before").await;
@@ -199,8 +199,8 @@ fn finding(seed: u64, trial: Trial) -> Option<String> {
 
 #[test]
 #[ignore = "needs a full run"]
-fn writes_acknowledged_before_they_are_synced_are_found() {
-    let found = (0..SEEDS_FOR_A_BUG).find_map(|seed| finding(seed, Trial::LyingDisks));
+fn checker_detects_writes_acknowledged_before_sync() {
+    let found = (0..BUG_SEARCH_SEEDS).find_map(|seed| finding(seed, Trial::LyingDisks));
     let found = found.expect("a seed finds it");
     println!("{found}");
     assert!(found.starts_with("not linearizable"), "something else was found");
@@ -208,8 +208,8 @@ fn writes_acknowledged_before_they_are_synced_are_found() {
 
 #[test]
 #[ignore = "needs a full run"]
-fn a_token_that_admits_two_is_found() {
-    let found = (0..SEEDS_FOR_A_BUG).find_map(|seed| finding(seed, Trial::ReusableTokens));
+fn checker_detects_a_token_that_admits_two_gateways() {
+    let found = (0..BUG_SEARCH_SEEDS).find_map(|seed| finding(seed, Trial::ReusableTokens));
     let found = found.expect("a seed finds it");
     println!("{found}");
     assert!(found.contains("Token"), "something else was found");

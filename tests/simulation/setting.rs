@@ -24,7 +24,7 @@ impl Noon {
 
     /// The time on a correct clock.
     pub(crate) fn time(&self) -> SystemTime {
-        self.is + self.at.elapsed() + clock::SKIPPED.get()
+        self.is + self.at.elapsed() + clock::SIMULATED_OFFSET.get()
     }
 
     /// Milliseconds of virtual time since the start.

@@ -10,7 +10,7 @@ use isthmus_federation::node::TakeoverError;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::Node;
+use isthmus_model::registry::node::NodeRecord;
 use isthmus_model::registry::token::{ClusterRole, TokenId};
 use isthmus_model::registry::vip::VipNumber;
 use isthmus_model::service::Export;
@@ -25,9 +25,9 @@ use crate::world::{World, simulate};
 /// The number of clusters. Three are voters; the last exists only to be demoted or fenced.
 const CLUSTERS: usize = 4;
 /// The host whose cluster is a second administrator at first.
-const DEPUTY: usize = 2;
+const SECOND_ADMINISTRATOR: usize = 2;
 /// A wait long enough for an election, and for a gateway to examine a takeover.
-const A_WHILE: Duration = Duration::from_secs(10);
+const SETTLE_TIME: Duration = Duration::from_secs(10);
 
 /// An outcome that one side of a partition has confirmed, and that must still hold after the sides merge.
 #[derive(Debug)]
@@ -62,7 +62,7 @@ impl Promise {
 
 impl World {
     /// Makes random writes at an administrator's host, and returns the outcomes that must survive a takeover.
-    async fn promise(&mut self, host: usize) -> Vec<Promise> {
+    async fn make_random_writes(&mut self, host: usize) -> Vec<Promise> {
         let (handle, own) = (self.handle(host), self.hosts[host].name.cluster.clone());
         let write = async |command| handle.propose(command).await.expect("this side has a quorum");
         let mut promises = Vec::new();
@@ -85,7 +85,7 @@ impl World {
                     Promise::OnlyExporter(service("bank"), own.clone())
                 }
                 3 => {
-                    let cluster = self.hosts[DEPUTY].name.cluster.clone();
+                    let cluster = self.hosts[SECOND_ADMINISTRATOR].name.cluster.clone();
                     write(Command::SetAdministrator { cluster: cluster.clone(), administrator: false }).await;
                     Promise::NoAdministrator(cluster)
                 }
@@ -103,7 +103,8 @@ impl World {
     async fn fence(&self, host: usize) -> Promise {
         let (handle, cluster) = (self.handle(host), self.hosts[CLUSTERS - 1].name.cluster.clone());
         let registry = handle.registry().borrow().clone();
-        let keys = registry.nodes().values().filter(|node| node.cluster == cluster).flat_map(Node::keys).collect();
+        let keys =
+            registry.nodes().values().filter(|node| node.cluster == cluster).flat_map(NodeRecord::keys).collect();
         let fence = Command::Fence { cluster: cluster.clone(), why: "stolen".to_owned() };
         handle.propose(fence).await.expect("this side has a quorum");
         Promise::Fenced(cluster, keys)
@@ -111,30 +112,33 @@ impl World {
 
     pub(crate) async fn take_over_alone(&self, host: usize) {
         self.block(&[host], Lane::Blackhole, true);
-        sleep(A_WHILE).await;
+        sleep(SETTLE_TIME).await;
         self.handle(host).take_over(None, false).await.expect("no majority answers");
         self.setting.events.record(format!("c{host} took over"));
     }
 
-    pub(crate) async fn follows(&self, host: usize, taker: usize) {
+    pub(crate) async fn wait_for_same_lineage(&self, host: usize, taker: usize) {
         let lineage = self.handle(taker).registry().borrow().lineage().copied();
         self.see(host, "the taker's registry", |registry| registry.lineage().copied() == lineage).await;
     }
 }
 
-async fn part_and_return(world: &mut World, is_double: bool, has_fence: bool) {
+async fn run_takeover_scenario(world: &mut World, is_double: bool, has_fence: bool) {
     world.found(CLUSTERS).await;
-    let promote = Command::SetAdministrator { cluster: world.hosts[DEPUTY].name.cluster.clone(), administrator: true };
+    let promote = Command::SetAdministrator {
+        cluster: world.hosts[SECOND_ADMINISTRATOR].name.cluster.clone(),
+        administrator: true,
+    };
     world.handle(0).propose(promote).await.expect("it is the administrator");
     world.handle(0).propose(Command::RequireSignatures).await.expect("all gateways can sign");
-    sleep(A_WHILE).await;
+    sleep(SETTLE_TIME).await;
     assert!(matches!(world.handle(1).take_over(None, false).await, Err(TakeoverError::MajorityAnswers)));
     world.take_over_alone(1).await;
-    let mut promises = world.promise(1).await;
+    let mut promises = world.make_random_writes(1).await;
     if is_double {
         world.take_over_alone(0).await;
     }
-    promises.extend(world.promise(0).await);
+    promises.extend(world.make_random_writes(0).await);
     if has_fence {
         let side = world.chance.gen_range(0..2);
         promises.push(world.fence(side).await);
@@ -148,7 +152,7 @@ async fn part_and_return(world: &mut World, is_double: bool, has_fence: bool) {
     let fault = world.draw_fault();
     world.suffer(&fault).await;
     if is_double {
-        sleep(3 * A_WHILE).await;
+        sleep(3 * SETTLE_TIME).await;
         let lineage = |host| world.handle(host).registry().borrow().lineage().copied();
         let problems = world.handle(0).status().borrow().problems.clone();
         assert!(
@@ -160,9 +164,9 @@ async fn part_and_return(world: &mut World, is_double: bool, has_fence: bool) {
         }
     }
     for host in 0..world.hosts.len() {
-        world.follows(host, 1).await;
+        world.wait_for_same_lineage(host, 1).await;
     }
-    sleep(A_WHILE).await;
+    sleep(SETTLE_TIME).await;
     world.settle(1).await;
     let registry = world.handle(0).registry().borrow().clone();
     promises.retain(|promise| !promise.is_kept(&registry));
@@ -173,6 +177,6 @@ async fn part_and_return(world: &mut World, is_double: bool, has_fence: bool) {
 fn no_seed_breaks_a_promise_across_a_takeover() {
     for seed in asked_for() {
         println!("seed {seed}");
-        simulate(seed, async |world| part_and_return(world, seed % 2 == 1, seed % 4 >= 2).await);
+        simulate(seed, async |world| run_takeover_scenario(world, seed % 2 == 1, seed % 4 >= 2).await);
     }
 }

@@ -32,7 +32,7 @@ pub(crate) struct World {
 /// Runs `life` in a new world, in which all randomness derives from `seed`.
 pub(crate) fn simulate<T>(seed: u64, life: impl AsyncFnOnce(&mut World) -> T) -> T {
     seed_this_thread(seed);
-    clock::SKIPPED.set(Duration::ZERO);
+    clock::SIMULATED_OFFSET.set(Duration::ZERO);
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_time()
         .start_paused(true)

@@ -9,7 +9,7 @@ use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::token::ClusterRole;
 use serde::de::DeserializeOwned;
 
-use super::layout::{Cluster, NAMESPACE, Workload, service_name};
+use super::layout::{DemoCluster, DemoWorkload, NAMESPACE, service_name};
 
 /// The lifetime of a join token, which is used at once.
 const JOIN_TTL: Duration = Duration::from_secs(600);
@@ -22,7 +22,7 @@ pub(super) struct Admin(AdminClient);
 
 impl Admin {
     /// Returns the admin API of `cluster`.
-    pub(super) fn of(cluster: &Cluster) -> Self {
+    pub(super) fn of(cluster: &DemoCluster) -> Self {
         Self(AdminClient::new(AdminAddress::Socket(cluster.config.admin_socket())))
     }
 
@@ -51,15 +51,15 @@ impl Admin {
     }
 
     /// Creates a token with which `cluster` may join.
-    pub(super) async fn mint_join(&self, cluster: &Cluster) -> anyhow::Result<String> {
+    pub(super) async fn mint_join(&self, cluster: &DemoCluster) -> anyhow::Result<String> {
         // Request the keeper role: by default, a cluster without an open port joins as a guest.
         let invitation =
-            Invitation { role: Some(ClusterRole::Keeper), ..Invitation::of_cluster(cluster.config.cluster.clone()) };
+            Invitation { role: Some(ClusterRole::Keeper), ..Invitation::for_cluster(cluster.config.cluster.clone()) };
         self.mint(Grant::Join(invitation), JOIN_TTL).await
     }
 
     /// Creates a token with which sidecars of `workload` get its identity.
-    pub(super) async fn mint_workload(&self, workload: &Workload) -> anyhow::Result<String> {
+    pub(super) async fn mint_workload(&self, workload: &DemoWorkload) -> anyhow::Result<String> {
         self.mint(Grant::Workload { workload: workload_name(workload) }, WORKLOAD_TTL).await
     }
 
@@ -71,7 +71,7 @@ impl Admin {
 }
 
 /// Returns the identity that a workload runs as.
-pub(super) fn workload_name(workload: &Workload) -> WorkloadName {
+pub(super) fn workload_name(workload: &DemoWorkload) -> WorkloadName {
     let ServiceName { name, .. } = service_name(workload.service.name);
     let namespace = NAMESPACE.parse().expect("the bookshop's namespace has a valid name");
     WorkloadName { namespace, service_account: name }

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::admin::Admin;
-use super::layout::{Cluster, Layout, authority, service, service_name};
+use super::layout::{DemoCluster, Layout, authority, service, service_name};
 use super::notice::print;
 use super::patience::until;
 use super::processes::Fleet;
@@ -21,7 +21,7 @@ const SETTLED_WITHIN: Duration = Duration::from_secs(20);
 
 /// The context of a step.
 #[derive(Clone, Copy)]
-struct Check<'a> {
+struct CheckContext<'a> {
     layout: &'a Layout,
     fleet: &'a Fleet,
 }
@@ -32,7 +32,7 @@ struct Check<'a> {
 /// The step that failed, and why.
 pub(super) async fn run(layout: &Layout, fleet: &Fleet, ready: Duration) -> anyhow::Result<()> {
     let begun = Instant::now();
-    let check = Check { layout, fleet };
+    let check = CheckContext { layout, fleet };
     print(format_args!("ready    {:>6} ms", ready.as_millis()))?;
     check.step("join", check.join()).await?;
     check.step("resolve", names::resolve(check)).await?;
@@ -41,7 +41,7 @@ pub(super) async fn run(layout: &Layout, fleet: &Fleet, ready: Duration) -> anyh
     print(format_args!("all steps passed in {:.1} s", begun.elapsed().as_secs_f64()))
 }
 
-impl Check<'_> {
+impl CheckContext<'_> {
     async fn step(&self, what: &str, step: impl Future<Output = anyhow::Result<String>>) -> anyhow::Result<()> {
         let begun = Instant::now();
         let done = tokio::select! {
@@ -61,15 +61,15 @@ impl Check<'_> {
         }
     }
 
-    fn east(&self) -> &Cluster {
+    fn east(&self) -> &DemoCluster {
         self.layout.founder()
     }
 
-    fn west(&self) -> &Cluster {
+    fn west(&self) -> &DemoCluster {
         self.layout.cluster("us-west")
     }
 
-    fn eu(&self) -> &Cluster {
+    fn eu(&self) -> &DemoCluster {
         self.layout.cluster("eu-central")
     }
 

@@ -7,7 +7,7 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, UdpSocket};
 use anyhow::{Context, bail};
 use rustix::fs::{FlockOperation, flock};
 
-use super::layout::{Cluster, Layout};
+use super::layout::{DemoCluster, Layout};
 
 /// The last octet and the UDP port that a demo binds in each cluster's block, as a lock. Nothing connects to it.
 const MARK: (u8, u16) = (254, 15_000);
@@ -15,12 +15,12 @@ const MARK: (u8, u16) = (254, 15_000);
 /// Exclusive use of the addresses and the state directory until this is dropped. The kernel releases both locks however
 /// the process ends.
 #[derive(Debug)]
-pub(super) struct Claim {
+pub(super) struct DemoLock {
     _marks: Vec<UdpSocket>,
     _directory: File,
 }
 
-impl Claim {
+impl DemoLock {
     /// Claims everything in `layout`. The state directory must exist.
     ///
     /// # Errors
@@ -40,7 +40,7 @@ impl Claim {
     }
 }
 
-fn mark(cluster: &Cluster) -> anyhow::Result<UdpSocket> {
+fn mark(cluster: &DemoCluster) -> anyhow::Result<UdpSocket> {
     let [a, b, block, _] = match cluster.config.listen.east_west {
         SocketAddr::V4(address) => address.ip().octets(),
         SocketAddr::V6(_) => bail!("the demo's addresses are IPv4"),
@@ -78,9 +78,9 @@ mod tests {
         let (block, next) = (244, 247);
         let (one, other) = (tempfile::tempdir().expect("a directory"), tempfile::tempdir().expect("a directory"));
         let refused = |dir: &tempfile::TempDir, block| {
-            Claim::take(&Layout::new(dir.path(), block)).expect_err("taken").to_string()
+            DemoLock::take(&Layout::new(dir.path(), block)).expect_err("taken").to_string()
         };
-        let first = Claim::take(&Layout::new(one.path(), block)).expect("free");
+        let first = DemoLock::take(&Layout::new(one.path(), block)).expect("free");
         assert!(refused(&one, next).contains("--state-dir"));
         let overlap = refused(&other, block + 2);
         assert!(overlap.contains("127.0.246.254") && overlap.contains("--address-block"), "{overlap}");
@@ -97,6 +97,6 @@ mod tests {
         let stranger = TcpListener::bind("127.0.245.1:15053").expect("free");
         assert!(soon(&|| refused(&other, block).contains("127.0.245.1:15053")));
         drop(stranger);
-        assert!(soon(&|| Claim::take(&Layout::new(other.path(), block)).is_ok()), "free again");
+        assert!(soon(&|| DemoLock::take(&Layout::new(other.path(), block)).is_ok()), "free again");
     }
 }

@@ -9,8 +9,8 @@ use anyhow::Context;
 use serde::Serialize;
 
 use super::files::write_public;
-use super::layout::{Cluster, FEDERATION, Layout, NAMESPACE, Workload};
-use super::processes::{Fleet, Name, Role};
+use super::layout::{DemoCluster, DemoWorkload, FEDERATION, Layout, NAMESPACE};
+use super::processes::{Fleet, ProcessName, ProcessRole};
 
 #[derive(Serialize)]
 struct Document<'a> {
@@ -76,8 +76,8 @@ pub(super) fn write(layout: &Layout, fleet: &Fleet, ready: Duration) -> anyhow::
 }
 
 impl<'a> ClusterPart<'a> {
-    fn new(cluster: &'a Cluster, fleet: &Fleet) -> Self {
-        let Cluster { name, region, config, workloads, .. } = cluster;
+    fn new(cluster: &'a DemoCluster, fleet: &Fleet) -> Self {
+        let DemoCluster { name, region, config, workloads, .. } = cluster;
         Self {
             name,
             region,
@@ -86,7 +86,7 @@ impl<'a> ClusterPart<'a> {
             east_west: config.listen.east_west,
             admin: format!("http://{}", config.listen.admin),
             admin_socket: config.admin_socket(),
-            gateway_pid: fleet.pid(Name { cluster: name, role: Role::Gateway }),
+            gateway_pid: fleet.pid(ProcessName { cluster: name, role: ProcessRole::Gateway }),
             manifests: cluster.manifests(),
             data: &config.data_dir,
             config: cluster.config_file(),
@@ -96,16 +96,16 @@ impl<'a> ClusterPart<'a> {
 }
 
 impl WorkloadPart {
-    fn new(workload: &Workload, fleet: &Fleet) -> Self {
+    fn new(workload: &DemoWorkload, fleet: &Fleet) -> Self {
         let service = workload.service.name;
-        let pid = |role| fleet.pid(Name { cluster: workload.cluster, role });
+        let pid = |role| fleet.pid(ProcessName { cluster: workload.cluster, role });
         Self {
             service,
             namespace: NAMESPACE,
             version: workload.version,
             app: workload.app(),
-            app_pid: pid(Role::App(service)),
-            sidecar_pid: pid(Role::Sidecar(service)),
+            app_pid: pid(ProcessRole::App(service)),
+            sidecar_pid: pid(ProcessRole::Sidecar(service)),
             outbound: workload.outbound(),
             inbound: workload.inbound(),
         }

@@ -9,7 +9,7 @@ use anyhow::{Context, bail};
 use isthmus_config::GatewayConfig;
 use isthmus_settings::sidecar::INBOUND_PORT;
 
-use super::layout::{Cluster, Layout, Workload};
+use super::layout::{DemoCluster, DemoWorkload, Layout};
 
 /// Only the owner may enter the directory, because it holds secrets beside other files.
 pub(super) const DIRECTORY_MODE: u32 = 0o700;
@@ -45,7 +45,7 @@ pub(super) fn write(layout: &Layout) -> anyhow::Result<()> {
 /// Returns the Prometheus configuration that scrapes every gateway and sidecar.
 fn scraping(layout: &Layout) -> String {
     let gateways = layout.clusters.iter().map(|cluster| cluster.config.listen.metrics);
-    let sidecars = layout.workloads().map(Workload::status);
+    let sidecars = layout.workloads().map(DemoWorkload::status);
     let targets: Vec<String> = gateways.chain(sidecars).map(|address| format!("\"{address}\"")).collect();
     format!(
         "global: {{scrape_interval: 5s}}\nscrape_configs:\n  - job_name: isthmus\n    static_configs: [{{targets: [{}]}}]\n",
@@ -54,18 +54,18 @@ fn scraping(layout: &Layout) -> String {
 }
 
 /// Returns the path of a bookshop service's manifests.
-pub(super) fn manifest_file(cluster: &Cluster, service: &str) -> PathBuf {
+pub(super) fn manifest_file(cluster: &DemoCluster, service: &str) -> PathBuf {
     cluster.manifests().join(format!("{service}.yaml"))
 }
 
 /// Returns a workload's manifests: its service's template, filled in with its values.
-pub(super) fn manifests(workload: &Workload) -> String {
+pub(super) fn manifests(workload: &DemoWorkload) -> String {
     let template = workload.service.manifests;
     let filled = template.replace("${ADDRESS}", &workload.ip.to_string()).replace("${VERSION}", workload.version);
     filled.replace("${SIDECAR_PORT}", &INBOUND_PORT.to_string())
 }
 
-fn sidecar_config(cluster: &Cluster, workload: &Workload) -> String {
+fn sidecar_config(cluster: &DemoCluster, workload: &DemoWorkload) -> String {
     let (name, version) = (workload.service.name, workload.version);
     format!(
         "token_file: {}.token\ngateways: [\"{}\"]\nworkload_address: {}\nmetrics: {}\ndrain_seconds: 2\n\
@@ -77,7 +77,7 @@ fn sidecar_config(cluster: &Cluster, workload: &Workload) -> String {
     )
 }
 
-fn check_addresses(cluster: &Cluster) -> anyhow::Result<()> {
+fn check_addresses(cluster: &DemoCluster) -> anyhow::Result<()> {
     let file = cluster.config_file();
     if !file.exists() {
         return Ok(());
@@ -131,7 +131,7 @@ pub(super) fn write_public(path: &Path, text: &str) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use isthmus_proxy::config::SidecarConfig;
-    use isthmus_sources::{ReadOptions, Source};
+    use isthmus_sources::{ObjectSource, ReadOptions};
 
     use super::super::layout::service_name;
     use super::*;
@@ -143,7 +143,7 @@ mod tests {
         write(&layout).expect("written");
         for cluster in &layout.clusters {
             let options = ReadOptions { allow_loopback: true, ..ReadOptions::default() };
-            let source = Source::directory(cluster.manifests(), options).await.expect("readable");
+            let source = ObjectSource::directory(cluster.manifests(), options).await.expect("readable");
             let state = source.state().borrow().clone();
             assert!(state.problems.is_empty(), "{:?}", state.problems);
             assert_eq!(state.catalog.services.len(), cluster.workloads.len());

@@ -5,11 +5,11 @@ use std::time::Duration;
 
 use super::files::manifest_file;
 use super::layout::{GREETER_PORT, HTTP_PORT, Layout, service_name};
-use super::processes::{Fleet, Name, Role, quote};
-use super::programs::Programs;
+use super::processes::{Fleet, ProcessName, ProcessRole, quote};
+use super::programs::Executables;
 
 /// Returns the guide that is printed once the demo is ready.
-pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Programs, ready: Duration) -> String {
+pub(super) fn render(layout: &Layout, fleet: &Fleet, programs: &Executables, ready: Duration) -> String {
     let (east, west) = (layout.founder(), layout.cluster("us-west"));
     let host = |service: &str| service_name(service).host();
     let dns = east.config.listen.dns;
@@ -55,7 +55,7 @@ fn names(layout: &Layout) -> String {
     names.collect::<Vec<_>>().join(", ")
 }
 
-fn breakages(layout: &Layout, fleet: &Fleet, programs: &Programs) -> Vec<String> {
+fn breakages(layout: &Layout, fleet: &Fleet, programs: &Executables) -> Vec<String> {
     let (east, west) = (layout.founder(), layout.cluster("us-west"));
     let reviews = east.workload("reviews");
     let started = [programs.app(east, reviews), programs.sidecar(east, reviews), programs.gateway(west)];
@@ -65,11 +65,12 @@ fn breakages(layout: &Layout, fleet: &Fleet, programs: &Programs) -> Vec<String>
         .flat_map(|(name, program, pid)| [format!("  kill -9 {pid}  # {name}"), format!("    {program} &")])
         .collect();
     let eu = layout.cluster("eu-central");
-    let roles = eu.workloads.iter().flat_map(|w| [Role::App(w.service.name), Role::Sidecar(w.service.name)]);
-    let pids = roles.chain([Role::Gateway]).filter_map(|role| fleet.pid(Name { cluster: eu.name, role }));
+    let roles =
+        eu.workloads.iter().flat_map(|w| [ProcessRole::App(w.service.name), ProcessRole::Sidecar(w.service.name)]);
+    let pids = roles.chain([ProcessRole::Gateway]).filter_map(|role| fleet.pid(ProcessName { cluster: eu.name, role }));
     let pids: Vec<String> = pids.map(|pid| pid.to_string()).collect();
     lines.push(format!("  kill -9 {}  # the whole region of {}", pids.join(" "), eu.name));
-    if let Some(pid) = fleet.pid(Name { cluster: eu.name, role: Role::Gateway }) {
+    if let Some(pid) = fleet.pid(ProcessName { cluster: eu.name, role: ProcessRole::Gateway }) {
         lines.push(format!("  kill -STOP {pid}  # freezes the gateway of {}", eu.name));
         lines.push(format!("    kill -CONT {pid}"));
     }
@@ -85,7 +86,7 @@ mod tests {
     #[test]
     fn the_guide_names_addresses_paths_and_commands() {
         let layout = Layout::new(Path::new("/demo"), 11);
-        let programs = Programs::find().expect("a test is a binary too");
+        let programs = Executables::find().expect("a test is a binary too");
         let guide = render(&layout, &Fleet::default(), &programs, Duration::from_millis(2345));
         for expected in [
             "Ready in 2.3 s: us-east (us-east-1)",

@@ -21,12 +21,12 @@ const ANSWER_BYTES_MAX: usize = 1 << 20;
 
 /// A response.
 #[derive(Debug)]
-pub(super) struct Answer {
+pub(super) struct FetchedResponse {
     status: StatusCode,
     body: Bytes,
 }
 
-impl Answer {
+impl FetchedResponse {
     /// Parses the body of a successful response as JSON.
     ///
     /// # Errors
@@ -51,7 +51,7 @@ impl Answer {
 ///
 /// # Errors
 /// When there is no complete response in time.
-pub(super) async fn get(dialed: SocketAddr, host: &str, target: &str) -> anyhow::Result<Answer> {
+pub(super) async fn get(dialed: SocketAddr, host: &str, target: &str) -> anyhow::Result<FetchedResponse> {
     let exchange = async {
         let stream = TcpStream::connect(dialed).await.with_context(|| format!("cannot connect to {dialed}"))?;
         let (mut sender, connection) = http1::handshake(TokioIo::new(stream)).await?;
@@ -62,7 +62,7 @@ pub(super) async fn get(dialed: SocketAddr, host: &str, target: &str) -> anyhow:
         let status = response.status();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
         let body = body.map_err(|error| anyhow::anyhow!("the answer broke off: {error}"))?.to_bytes();
-        Ok(Answer { status, body })
+        Ok(FetchedResponse { status, body })
     };
     in_time(dialed, exchange).await
 }

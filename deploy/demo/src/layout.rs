@@ -25,7 +25,7 @@ const GATEWAY_HOST: u8 = 1;
 
 /// A service of the bookshop.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Service {
+pub(super) struct DemoService {
     /// Its name, and that of its service account.
     pub(super) name: &'static str,
     /// The last octet of its workloads' addresses.
@@ -39,36 +39,36 @@ pub(super) struct Service {
 }
 
 /// The bookshop's services.
-pub(super) static SERVICES: [Service; 5] = [
-    Service {
+pub(super) static SERVICES: [DemoService; 5] = [
+    DemoService {
         name: "productpage",
         host: 20,
         port: HTTP_PORT,
         calls: &["reviews", "details"],
         manifests: include_str!("../../sample/productpage.yaml"),
     },
-    Service {
+    DemoService {
         name: "reviews",
         host: 21,
         port: HTTP_PORT,
         calls: &["ratings"],
         manifests: include_str!("../../sample/reviews.yaml"),
     },
-    Service {
+    DemoService {
         name: "details",
         host: 22,
         port: HTTP_PORT,
         calls: &[],
         manifests: include_str!("../../sample/details.yaml"),
     },
-    Service {
+    DemoService {
         name: "ratings",
         host: 23,
         port: HTTP_PORT,
         calls: &[],
         manifests: include_str!("../../sample/ratings.yaml"),
     },
-    Service {
+    DemoService {
         name: "greeter",
         host: 24,
         port: GREETER_PORT,
@@ -78,32 +78,32 @@ pub(super) static SERVICES: [Service; 5] = [
 ];
 
 /// A cluster's name and region, and its workloads as (service, version).
-struct Site {
+struct DemoSite {
     name: &'static str,
     region: &'static str,
     /// Whether the cluster's gateway has no open port, as if it were behind NAT.
-    is_hidden: bool,
+    is_behind_nat: bool,
     workloads: &'static [(&'static str, &'static str)],
 }
 
 /// The demo's clusters. The founder comes first.
-static SITES: [Site; 3] = [
-    Site {
+static SITES: [DemoSite; 3] = [
+    DemoSite {
         name: "us-east",
         region: "us-east-1",
-        is_hidden: false,
+        is_behind_nat: false,
         workloads: &[("productpage", "v1"), ("reviews", "v1"), ("details", "v1")],
     },
-    Site {
+    DemoSite {
         name: "us-west",
         region: "us-west-2",
-        is_hidden: false,
+        is_behind_nat: false,
         workloads: &[("productpage", "v1"), ("reviews", "v2"), ("ratings", "v1"), ("greeter", "v1")],
     },
-    Site {
+    DemoSite {
         name: "eu-central",
         region: "eu-central-1",
-        is_hidden: true,
+        is_behind_nat: true,
         workloads: &[("reviews", "v3"), ("ratings", "v1"), ("greeter", "v1")],
     },
 ];
@@ -117,12 +117,12 @@ pub(super) struct Layout {
     /// The state directory, absolute.
     pub(super) dir: PathBuf,
     /// The clusters. The founder comes first.
-    pub(super) clusters: Vec<Cluster>,
+    pub(super) clusters: Vec<DemoCluster>,
 }
 
 /// A cluster.
 #[derive(Debug)]
-pub(super) struct Cluster {
+pub(super) struct DemoCluster {
     /// Its name.
     pub(super) name: &'static str,
     /// Its region.
@@ -132,16 +132,16 @@ pub(super) struct Cluster {
     /// Its gateway's configuration.
     pub(super) config: GatewayConfig,
     /// Its workloads.
-    pub(super) workloads: Vec<Workload>,
+    pub(super) workloads: Vec<DemoWorkload>,
 }
 
 /// An application process with its sidecar.
 #[derive(Debug)]
-pub(super) struct Workload {
+pub(super) struct DemoWorkload {
     /// The cluster that it is in.
     pub(super) cluster: &'static str,
     /// The service that it is an instance of.
-    pub(super) service: &'static Service,
+    pub(super) service: &'static DemoService,
     /// Its version.
     pub(super) version: &'static str,
     /// The workload's IP address.
@@ -159,27 +159,27 @@ impl Layout {
         let clusters = SITES.iter().zip(blocks).enumerate();
         Self {
             dir: dir.to_owned(),
-            clusters: clusters.map(|(index, (site, block))| Cluster::new(site, dir, block, index == 0)).collect(),
+            clusters: clusters.map(|(index, (site, block))| DemoCluster::new(site, dir, block, index == 0)).collect(),
         }
     }
 
     /// The cluster that founds the federation.
-    pub(super) fn founder(&self) -> &Cluster {
+    pub(super) fn founder(&self) -> &DemoCluster {
         &self.clusters[0]
     }
 
     /// The cluster of that name.
-    pub(super) fn cluster(&self, name: &str) -> &Cluster {
+    pub(super) fn cluster(&self, name: &str) -> &DemoCluster {
         self.clusters.iter().find(|cluster| cluster.name == name).expect("only clusters of the layout are asked for")
     }
 
     /// Every workload.
-    pub(super) fn workloads(&self) -> impl Iterator<Item = &Workload> {
+    pub(super) fn workloads(&self) -> impl Iterator<Item = &DemoWorkload> {
         self.clusters.iter().flat_map(|cluster| &cluster.workloads)
     }
 
     /// The clusters that run `service`.
-    pub(super) fn local_instances(&self, service: &str) -> impl Iterator<Item = &Cluster> {
+    pub(super) fn local_instances(&self, service: &str) -> impl Iterator<Item = &DemoCluster> {
         self.clusters.iter().filter(move |cluster| cluster.workloads.iter().any(|w| w.service.name == service))
     }
 
@@ -189,12 +189,12 @@ impl Layout {
     }
 }
 
-impl Cluster {
-    fn new(site: &'static Site, base: &Path, block: u8, found: bool) -> Self {
+impl DemoCluster {
+    fn new(site: &'static DemoSite, base: &Path, block: u8, found: bool) -> Self {
         let dir = base.join(site.name);
-        let Site { name, region, .. } = site;
+        let DemoSite { name, region, .. } = site;
         let address = Ipv4Addr::new(127, 0, block, GATEWAY_HOST);
-        let advertise = if site.is_hidden { "advertise: []\n" } else { "" };
+        let advertise = if site.is_behind_nat { "advertise: []\n" } else { "" };
         let text = format!(
             "federation: {FEDERATION}\ncluster: {name}\nlocality: {region}/a\nfound: {found}\ndata_dir: data\n\
              manifests: manifests\naddress: {address}\nvip_range: 127.{block}.0.0/16\ndrain: 2s\n{advertise}"
@@ -202,7 +202,7 @@ impl Cluster {
         let config = GatewayConfig::parse(&text, &dir).expect("the demo's own configuration is valid");
         let workloads = site.workloads.iter().map(|(service, version)| {
             let service = SERVICES.iter().find(|known| known.name == *service).expect("sites name known services");
-            Workload {
+            DemoWorkload {
                 cluster: name,
                 service,
                 version,
@@ -230,13 +230,13 @@ impl Cluster {
     }
 
     /// Its workload of `service`.
-    pub(super) fn workload(&self, service: &str) -> &Workload {
+    pub(super) fn workload(&self, service: &str) -> &DemoWorkload {
         let found = self.workloads.iter().find(|workload| workload.service.name == service);
         found.expect("only workloads of the layout are asked for")
     }
 }
 
-impl Workload {
+impl DemoWorkload {
     fn at(&self, port: u16) -> SocketAddr {
         (self.ip, port).into()
     }
@@ -273,12 +273,12 @@ pub(super) fn service_name(service: &str) -> ServiceName {
 }
 
 /// `host:port` of a service of the bookshop, anywhere in the federation.
-pub(super) fn authority(service: &Service) -> String {
+pub(super) fn authority(service: &DemoService) -> String {
     format!("{}:{}", service_name(service.name).host(), service.port)
 }
 
 /// A service of the bookshop by its name.
-pub(super) fn service(name: &str) -> &'static Service {
+pub(super) fn service(name: &str) -> &'static DemoService {
     SERVICES.iter().find(|service| service.name == name).expect("only services of the bookshop are asked for")
 }
 

@@ -26,12 +26,12 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail};
-use claim::Claim;
+use claim::DemoLock;
 use isthmus_cli::{CliError, Extension, Logged};
 use layout::{CLUSTERS, Layout};
 use notice::{notice, print};
 use processes::Fleet;
-use programs::Programs;
+use programs::Executables;
 use state_dir::StateDir;
 use tokio::runtime::Runtime;
 use tokio::signal::unix::{Signal, SignalKind, signal};
@@ -53,7 +53,7 @@ const ADDRESS_BLOCK_MAX: i64 = 250;
 
 /// The commands that this crate adds.
 #[derive(Debug, clap::Subcommand)]
-pub enum Commands {
+pub enum DemoCommands {
     /// Run a service of the sample bookshop
     #[command(after_help = sample::EXAMPLES)]
     SampleApp(Logged<sample::Args>),
@@ -62,7 +62,7 @@ pub enum Commands {
     Demo(Args),
 }
 
-impl Extension for Commands {
+impl Extension for DemoCommands {
     fn run(self) -> Result<(), CliError> {
         match self {
             Self::SampleApp(Logged { args, log }) => {
@@ -99,10 +99,10 @@ pub struct Args {
 /// When the start or the check fails. No process is left behind either way.
 pub async fn run(args: Args) -> anyhow::Result<()> {
     let mut stop = StopSignals::listen()?;
-    let programs = Programs::find()?;
+    let programs = Executables::find()?;
     let directory = StateDir::open(args.state_dir)?;
     let layout = Layout::new(directory.path(), args.address_block);
-    let claim = Claim::take(&layout).inspect_err(|_| directory.discard())?;
+    let claim = DemoLock::take(&layout).inspect_err(|_| directory.discard())?;
     let fleet = Fleet::default();
     notice(format_args!("{CLUSTERS} clusters, state in {}", layout.dir.display()));
     let ended = tokio::select! {
@@ -121,7 +121,7 @@ fn stopped(name: &str, check: bool) -> anyhow::Result<()> {
     if check { bail!("the check was interrupted by {name}") } else { Ok(()) }
 }
 
-async fn play(layout: &Layout, fleet: &Fleet, programs: &Programs, check: bool) -> anyhow::Result<()> {
+async fn play(layout: &Layout, fleet: &Fleet, programs: &Executables, check: bool) -> anyhow::Result<()> {
     let ready = bring_up(layout, fleet, programs).await?;
     if check {
         return Box::pin(check::run(layout, fleet, ready)).await;
@@ -140,7 +140,7 @@ async fn play(layout: &Layout, fleet: &Fleet, programs: &Programs, check: bool) 
 }
 
 /// Starts everything and returns the time that took.
-async fn bring_up(layout: &Layout, fleet: &Fleet, programs: &Programs) -> anyhow::Result<Duration> {
+async fn bring_up(layout: &Layout, fleet: &Fleet, programs: &Executables) -> anyhow::Result<Duration> {
     let begun = Instant::now();
     document::remove(layout)?;
     files::write(layout)?;

@@ -27,7 +27,7 @@ const LOG_TAIL_LINES: usize = 8;
 
 /// The role of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Role {
+pub(super) enum ProcessRole {
     /// A cluster's gateway.
     Gateway,
     /// A workload's application.
@@ -38,27 +38,27 @@ pub(super) enum Role {
 
 /// The name of a process.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Name {
+pub(super) struct ProcessName {
     /// The cluster that it belongs to.
     pub(super) cluster: &'static str,
     /// The process's role.
-    pub(super) role: Role,
+    pub(super) role: ProcessRole,
 }
 
-impl fmt::Display for Name {
+impl fmt::Display for ProcessName {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { cluster, role } = self;
         match role {
-            Role::Gateway => write!(f, "the gateway of {cluster}"),
-            Role::App(service) => write!(f, "the application {service} of {cluster}"),
-            Role::Sidecar(service) => write!(f, "the sidecar of {service} in {cluster}"),
+            ProcessRole::Gateway => write!(f, "the gateway of {cluster}"),
+            ProcessRole::App(service) => write!(f, "the application {service} of {cluster}"),
+            ProcessRole::Sidecar(service) => write!(f, "the sidecar of {service} in {cluster}"),
         }
     }
 }
 
 /// The command that starts a process.
 #[derive(Clone, Debug)]
-pub(super) struct Program {
+pub(super) struct ProcessCommand {
     /// The executable.
     pub(super) binary: PathBuf,
     /// Its arguments.
@@ -68,7 +68,7 @@ pub(super) struct Program {
 }
 
 /// Writes the command line, quoted for a shell.
-impl fmt::Display for Program {
+impl fmt::Display for ProcessCommand {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&quote(&self.binary.to_string_lossy()))?;
         self.args.iter().try_for_each(|arg| write!(f, " {}", quote(&arg.to_string_lossy())))
@@ -89,7 +89,7 @@ pub(super) fn quote(word: &str) -> String {
 #[derive(Debug)]
 pub(super) struct Exit {
     /// The process's name.
-    pub(super) name: Name,
+    pub(super) name: ProcessName,
     status: ExitStatus,
     log: PathBuf,
 }
@@ -113,16 +113,16 @@ impl Exit {
 /// The demo's running processes.
 #[derive(Debug, Default)]
 pub(super) struct Fleet {
-    running: Mutex<BTreeMap<Name, Running>>,
+    running: Mutex<BTreeMap<ProcessName, ChildProcess>>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct ChildProcess {
     child: Child,
     log: PathBuf,
 }
 
-impl Running {
+impl ChildProcess {
     /// Returns `None` once the process has been reaped, because its id may be reused.
     fn pid(&self) -> Option<Pid> {
         self.child.id().and_then(|id| Pid::from_raw(i32::try_from(id).ok()?))
@@ -141,8 +141,8 @@ impl Fleet {
     ///
     /// # Errors
     /// When its log cannot be written or its executable cannot be run.
-    pub(super) fn start(&self, name: Name, program: &Program) -> anyhow::Result<()> {
-        let Program { binary, args, log } = program;
+    pub(super) fn start(&self, name: ProcessName, program: &ProcessCommand) -> anyhow::Result<()> {
+        let ProcessCommand { binary, args, log } = program;
         let output = File::options().create(true).append(true).open(log);
         let output = output.with_context(|| format!("cannot write {}", log.display()))?;
         let child = Command::new(binary)
@@ -154,12 +154,12 @@ impl Fleet {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot run {}", binary.display()))?;
-        self.running.lock().insert(name, Running { child, log: log.clone() });
+        self.running.lock().insert(name, ChildProcess { child, log: log.clone() });
         Ok(())
     }
 
     /// The id of a running process.
-    pub(super) fn pid(&self, name: Name) -> Option<u32> {
+    pub(super) fn pid(&self, name: ProcessName) -> Option<u32> {
         self.running.lock().get(&name).and_then(|running| running.child.id())
     }
 
@@ -190,15 +190,15 @@ impl Fleet {
 
     /// Stops every process: first the workloads, then the gateways, which the workloads still need while they drain.
     pub(super) async fn stop(&self) {
-        self.stop_those(|role| role != Role::Gateway).await;
+        self.stop_those(|role| role != ProcessRole::Gateway).await;
         self.stop_those(|_| true).await;
     }
 
-    async fn stop_those(&self, chosen: impl Fn(Role) -> bool) {
+    async fn stop_those(&self, chosen: impl Fn(ProcessRole) -> bool) {
         let deadline = Instant::now() + TERMINATE_WITHIN;
-        let mut stopping: Vec<Running> = {
+        let mut stopping: Vec<ChildProcess> = {
             let mut running = self.running.lock();
-            let names: Vec<Name> = running.keys().copied().filter(|name| chosen(name.role)).collect();
+            let names: Vec<ProcessName> = running.keys().copied().filter(|name| chosen(name.role)).collect();
             names.iter().filter_map(|name| running.remove(name)).collect()
         };
         for process in &stopping {
@@ -224,11 +224,11 @@ impl Fleet {
 mod tests {
     use super::*;
 
-    const SLEEPER: Name = Name { cluster: "us-east", role: Role::Gateway };
-    const STUBBORN: Name = Name { cluster: "us-east", role: Role::App("reviews") };
+    const SLEEPER: ProcessName = ProcessName { cluster: "us-east", role: ProcessRole::Gateway };
+    const STUBBORN: ProcessName = ProcessName { cluster: "us-east", role: ProcessRole::App("reviews") };
 
-    fn shell(log: PathBuf, script: &str) -> Program {
-        Program { binary: "/bin/sh".into(), args: vec!["-c".into(), script.into()], log }
+    fn shell(log: PathBuf, script: &str) -> ProcessCommand {
+        ProcessCommand { binary: "/bin/sh".into(), args: vec!["-c".into(), script.into()], log }
     }
 
     #[tokio::test]

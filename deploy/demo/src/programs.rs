@@ -5,21 +5,21 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
-use super::layout::{Cluster, GREETER_PORT, Workload, authority, service};
-use super::processes::{Name, Program, Role};
+use super::layout::{DemoCluster, DemoWorkload, GREETER_PORT, authority, service};
+use super::processes::{ProcessCommand, ProcessName, ProcessRole};
 
 /// The sidecar's own binary.
 const PROXY_BINARY: &str = "isthmus-proxy";
 
 /// The executables.
 #[derive(Clone, Debug)]
-pub(super) struct Programs {
+pub(super) struct Executables {
     isthmus: PathBuf,
     /// The small sidecar binary, if it is in the same directory as this one.
     proxy: Option<PathBuf>,
 }
 
-impl Programs {
+impl Executables {
     /// Finds the running binary, and the sidecar binary beside it.
     ///
     /// # Errors
@@ -36,14 +36,15 @@ impl Programs {
     }
 
     /// The command for a cluster's gateway that is already a member, or is the founder.
-    pub(super) fn gateway(&self, cluster: &Cluster) -> (Name, Program) {
+    pub(super) fn gateway(&self, cluster: &DemoCluster) -> (ProcessName, ProcessCommand) {
         let args = ["gateway".into(), "--config".into(), cluster.config_file().into_os_string()];
-        let program = Program { binary: self.isthmus.clone(), args: args.into(), log: log(&cluster.dir, "gateway") };
-        (Name { cluster: cluster.name, role: Role::Gateway }, program)
+        let program =
+            ProcessCommand { binary: self.isthmus.clone(), args: args.into(), log: log(&cluster.dir, "gateway") };
+        (ProcessName { cluster: cluster.name, role: ProcessRole::Gateway }, program)
     }
 
     /// The command for a cluster's gateway that joins with the token in `token_file`.
-    pub(super) fn joining_gateway(&self, cluster: &Cluster, token_file: &Path) -> (Name, Program) {
+    pub(super) fn joining_gateway(&self, cluster: &DemoCluster, token_file: &Path) -> (ProcessName, ProcessCommand) {
         let (name, mut program) = self.gateway(cluster);
         // The token is read from a file, so that the secret does not appear in the process list.
         program.args.extend(["--join".into(), OsString::from(format!("@{}", token_file.display()))]);
@@ -51,7 +52,7 @@ impl Programs {
     }
 
     /// The command for a workload's application.
-    pub(super) fn app(&self, cluster: &Cluster, workload: &Workload) -> (Name, Program) {
+    pub(super) fn app(&self, cluster: &DemoCluster, workload: &DemoWorkload) -> (ProcessName, ProcessCommand) {
         let app = workload.service;
         let mut args: Vec<OsString> = vec!["sample-app".into()];
         let mut flag = |name: &str, value: String| args.extend([name.into(), value.into()]);
@@ -68,19 +69,22 @@ impl Programs {
         for name in app.calls {
             flag("--calls", format!("{name}=http://{}/", authority(service(name))));
         }
-        let program = Program { binary: self.isthmus.clone(), args, log: log(&cluster.dir, app.name) };
-        (Name { cluster: cluster.name, role: Role::App(app.name) }, program)
+        let program = ProcessCommand { binary: self.isthmus.clone(), args, log: log(&cluster.dir, app.name) };
+        (ProcessName { cluster: cluster.name, role: ProcessRole::App(app.name) }, program)
     }
 
     /// The command for a workload's sidecar.
-    pub(super) fn sidecar(&self, cluster: &Cluster, workload: &Workload) -> (Name, Program) {
+    pub(super) fn sidecar(&self, cluster: &DemoCluster, workload: &DemoWorkload) -> (ProcessName, ProcessCommand) {
         let config: [OsString; 2] = ["--config".into(), workload.config_file.clone().into_os_string()];
         let (binary, args) = match &self.proxy {
             Some(proxy) => (proxy.clone(), config.into()),
             None => (self.isthmus.clone(), ["proxy".into()].into_iter().chain(config).collect()),
         };
         let log = log(&cluster.dir, &format!("{}-sidecar", workload.service.name));
-        (Name { cluster: cluster.name, role: Role::Sidecar(workload.service.name) }, Program { binary, args, log })
+        (
+            ProcessName { cluster: cluster.name, role: ProcessRole::Sidecar(workload.service.name) },
+            ProcessCommand { binary, args, log },
+        )
     }
 }
 
@@ -96,7 +100,7 @@ mod tests {
     #[test]
     fn command_lines_name_what_each_process_needs() {
         let layout = Layout::new(Path::new("/demo"), 11);
-        let mut programs = Programs { isthmus: "/bin/isthmus".into(), proxy: None };
+        let mut programs = Executables { isthmus: "/bin/isthmus".into(), proxy: None };
         let east = layout.founder();
         let (name, app) = programs.app(east, east.workload("reviews"));
         assert_eq!(name.to_string(), "the application reviews of us-east");

@@ -16,7 +16,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
 use anyhow::Context;
-use call::Call;
+use call::CallTarget;
 use isthmus_model::name::{ClusterName, Label};
 use tokio::net::TcpListener;
 use tokio::signal::unix::{SignalKind, signal};
@@ -55,7 +55,7 @@ pub struct Args {
     pub proxy: Option<String>,
     /// A service that it calls for each answer, as NAME=URL; may be repeated
     #[arg(long = "calls", value_name = "NAME=URL")]
-    pub calls: Vec<Call>,
+    pub calls: Vec<CallTarget>,
 }
 
 /// The application, bound.

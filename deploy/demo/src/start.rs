@@ -14,10 +14,10 @@ use isthmus_model::name::ClusterName;
 use isthmus_model::value::time::UnixMillis;
 
 use super::admin::{Admin, offering, workload_name};
-use super::layout::{Cluster, Layout, SERVICES, Workload};
+use super::layout::{DemoCluster, DemoWorkload, Layout, SERVICES};
 use super::patience::until;
 use super::processes::Fleet;
-use super::programs::Programs;
+use super::programs::Executables;
 use super::{files, http};
 
 /// How long one part may take to get ready, on a machine that is busy with other things. Usually the whole
@@ -30,7 +30,7 @@ const TOKEN_LIFE_MIN: Duration = Duration::from_secs(24 * 3600);
 ///
 /// # Errors
 /// The part that did not become ready.
-pub(super) async fn start(layout: &Layout, fleet: &Fleet, programs: &Programs) -> anyhow::Result<()> {
+pub(super) async fn start(layout: &Layout, fleet: &Fleet, programs: &Executables) -> anyhow::Result<()> {
     for cluster in &layout.clusters {
         for workload in &cluster.workloads {
             let (name, program) = programs.app(cluster, workload);
@@ -52,7 +52,7 @@ pub(super) async fn start(layout: &Layout, fleet: &Fleet, programs: &Programs) -
 }
 
 /// Splits the clusters into those that can start directly (members and the founder) and those that have to join.
-fn split(layout: &Layout) -> anyhow::Result<(Vec<&Cluster>, Vec<&Cluster>)> {
+fn split(layout: &Layout) -> anyhow::Result<(Vec<&DemoCluster>, Vec<&DemoCluster>)> {
     let (members, newcomers): (Vec<_>, Vec<_>) =
         layout.clusters.iter().partition(|cluster| cluster.is_member() || cluster.config.found);
     let founder = layout.founder();
@@ -66,7 +66,7 @@ fn split(layout: &Layout) -> anyhow::Result<(Vec<&Cluster>, Vec<&Cluster>)> {
     Ok((members, newcomers))
 }
 
-async fn join(layout: &Layout, cluster: &Cluster, fleet: &Fleet, programs: &Programs) -> anyhow::Result<()> {
+async fn join(layout: &Layout, cluster: &DemoCluster, fleet: &Fleet, programs: &Executables) -> anyhow::Result<()> {
     let founder = layout.founder();
     gateway_ready(founder).await?;
     let token = Admin::of(founder).mint_join(cluster).await;
@@ -78,14 +78,14 @@ async fn join(layout: &Layout, cluster: &Cluster, fleet: &Fleet, programs: &Prog
 }
 
 /// Waits until a gateway says that it is ready.
-pub(super) async fn gateway_ready(cluster: &Cluster) -> anyhow::Result<()> {
+pub(super) async fn gateway_ready(cluster: &DemoCluster) -> anyhow::Result<()> {
     let address = cluster.config.listen.readiness;
     let look = async || http::get(address, &address.to_string(), "/readyz").await?.success();
     until(READY_WITHIN, &format!("the gateway of {}", cluster.name), look).await
 }
 
 /// Gives each workload of a cluster its token and starts its sidecar.
-async fn start_sidecars(cluster: &Cluster, fleet: &Fleet, programs: &Programs) -> anyhow::Result<()> {
+async fn start_sidecars(cluster: &DemoCluster, fleet: &Fleet, programs: &Executables) -> anyhow::Result<()> {
     gateway_ready(cluster).await?;
     let admin = Admin::of(cluster);
     let known = admin.tokens().await?;
@@ -104,7 +104,7 @@ async fn start_sidecars(cluster: &Cluster, fleet: &Fleet, programs: &Programs) -
 }
 
 /// Waits until a sidecar has its identity and its first view.
-pub(super) async fn sidecar_ready(workload: &Workload) -> anyhow::Result<()> {
+pub(super) async fn sidecar_ready(workload: &DemoWorkload) -> anyhow::Result<()> {
     let address = workload.status();
     let look = async || http::get(address, &address.to_string(), "/readyz").await?.success();
     let what = format!("the sidecar of {} in {}", workload.service.name, workload.cluster);
@@ -112,7 +112,7 @@ pub(super) async fn sidecar_ready(workload: &Workload) -> anyhow::Result<()> {
 }
 
 /// Whether the token from an earlier start is still valid for at least [`TOKEN_LIFE_MIN`].
-fn has_token(workload: &Workload, known: &Tokens) -> bool {
+fn has_token(workload: &DemoWorkload, known: &Tokens) -> bool {
     let text = std::fs::read_to_string(&workload.token_file).unwrap_or_default();
     let Ok(token) = text.parse::<BearerToken>() else { return false };
     let grant = Grant::Workload { workload: workload_name(workload) };

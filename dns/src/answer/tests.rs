@@ -37,7 +37,7 @@ fn view(coverage: Coverage) -> View {
     View::empty(site, coverage).with_services(services)
 }
 
-fn ask_in(view: &View, name: &str, kind: RecordType) -> Answer {
+fn ask_in(view: &View, name: &str, kind: RecordType) -> DnsAnswer {
     let name = LowerName::from(hickory_proto::rr::Name::from_ascii(name).expect("a domain name"));
     let has_namespace = |namespace: &str| {
         view.services.values().any(|service| service.federated && service.name.namespace.as_str() == namespace)
@@ -45,19 +45,19 @@ fn ask_in(view: &View, name: &str, kind: RecordType) -> Answer {
     answer(view, has_namespace, &name, kind)
 }
 
-fn ask(name: &str, kind: RecordType) -> Answer {
+fn ask(name: &str, kind: RecordType) -> DnsAnswer {
     ask_in(&view(Coverage::Complete), name, kind)
 }
 
-fn ports(ports: &[u16]) -> Answer {
+fn ports(ports: &[u16]) -> DnsAnswer {
     let host = "reviews.shop.svc.clusterset.local".to_owned();
-    let target = Target { host, address: [10, 96, 0, 1].into(), ports: ports.to_vec() };
-    Answer::Records(Content::Targets(vec![target]))
+    let target = SrvTarget { host, address: [10, 96, 0, 1].into(), ports: ports.to_vec() };
+    DnsAnswer::Records(AnswerData::Targets(vec![target]))
 }
 
-fn found(addresses: &[&str]) -> Answer {
+fn found(addresses: &[&str]) -> DnsAnswer {
     let address = |text: &&str| text.parse().expect("an address");
-    Answer::Records(Content::Addresses(addresses.iter().map(address).collect()))
+    DnsAnswer::Records(AnswerData::Addresses(addresses.iter().map(address).collect()))
 }
 
 const REVIEWS: &str = "reviews.shop.svc.clusterset.local.";
@@ -67,11 +67,11 @@ fn a_service_has_its_address_in_one_family() {
     let four = found(&["10.96.0.1"]);
     assert_eq!(ask(REVIEWS, RecordType::A), four);
     assert_eq!(ask("ReViews.SHOP.svc.ClusterSet.LOCAL.", RecordType::A), four);
-    assert_eq!(ask(REVIEWS, RecordType::AAAA), Answer::NoData);
+    assert_eq!(ask(REVIEWS, RecordType::AAAA), DnsAnswer::NoData);
     let six = found(&["fd00::1"]);
     assert_eq!(ask("six.shop.svc.clusterset.local.", RecordType::AAAA), six);
-    assert_eq!(ask("six.shop.svc.clusterset.local.", RecordType::A), Answer::NoData);
-    assert_eq!(ask(REVIEWS, RecordType::MX), Answer::NoData);
+    assert_eq!(ask("six.shop.svc.clusterset.local.", RecordType::A), DnsAnswer::NoData);
+    assert_eq!(ask(REVIEWS, RecordType::MX), DnsAnswer::NoData);
 }
 
 #[test]
@@ -79,10 +79,10 @@ fn named_ports_have_srv_records() {
     assert_eq!(ask("_http._tcp.reviews.shop.svc.clusterset.local.", RecordType::SRV), ports(&[9080]));
     assert_eq!(ask("_GRPC._TCP.reviews.shop.svc.clusterset.local.", RecordType::SRV), ports(&[9090]));
     assert_eq!(ask(REVIEWS, RecordType::SRV), ports(&[9080, 9090]), "all named ports at the service's own name");
-    assert_eq!(ask("_http._tcp.reviews.shop.svc.clusterset.local.", RecordType::A), Answer::NoData);
-    assert_eq!(ask("six.shop.svc.clusterset.local.", RecordType::SRV), Answer::NoData, "unnamed ports have none");
+    assert_eq!(ask("_http._tcp.reviews.shop.svc.clusterset.local.", RecordType::A), DnsAnswer::NoData);
+    assert_eq!(ask("six.shop.svc.clusterset.local.", RecordType::SRV), DnsAnswer::NoData, "unnamed ports have none");
     for absent in ["_https._tcp", "http._tcp", "_http._udp", "_._tcp", "_udp", "_9999._tcp", "_x._http._tcp"] {
-        assert_eq!(ask(&format!("{absent}.{REVIEWS}"), RecordType::SRV), Answer::NxDomain, "{absent}");
+        assert_eq!(ask(&format!("{absent}.{REVIEWS}"), RecordType::SRV), DnsAnswer::NxDomain, "{absent}");
     }
 }
 
@@ -121,27 +121,27 @@ fn instances_of_headless_services_have_names() {
     assert_eq!(ask("", RecordType::AAAA), found(&["fd00::2"]));
     assert_eq!(ask("DB-0.us-west.", RecordType::A), found(&["10.1.0.1"]));
     assert_eq!(ask("db-0.us-west.", RecordType::AAAA), found(&["fd00::2"]));
-    assert_eq!(ask("us-west.", RecordType::A), Answer::NoData, "there are names below it");
+    assert_eq!(ask("us-west.", RecordType::A), DnsAnswer::NoData, "there are names below it");
     for absent in ["db-1.us-west.", "db-1.us-east.", "us-north.", "x.db-0.us-west."] {
-        assert_eq!(ask(absent, RecordType::A), Answer::NxDomain, "{absent}");
+        assert_eq!(ask(absent, RecordType::A), DnsAnswer::NxDomain, "{absent}");
     }
-    let target = |cluster: &str, address: &str| Target {
+    let target = |cluster: &str, address: &str| SrvTarget {
         host: format!("db-0.{cluster}.db.shop.svc.clusterset.local"),
         address: address.parse().expect("an address"),
         ports: vec![8080],
     };
     let targets = vec![target("us-east", "10.0.0.1"), target("us-west", "10.1.0.1"), target("us-west", "fd00::2")];
-    let srv = Answer::Records(Content::Targets(targets));
+    let srv = DnsAnswer::Records(AnswerData::Targets(targets));
     assert_eq!((ask("", RecordType::SRV), ask("_http._tcp.", RecordType::SRV)), (srv.clone(), srv));
 }
 
 #[test]
 fn names_above_other_names_exist() {
     for name in ["svc.clusterset", "shop.svc.clusterset", "_tcp.reviews.shop.svc.clusterset"] {
-        assert_eq!(ask(&format!("{name}.local."), RecordType::A), Answer::NoData, "{name}");
+        assert_eq!(ask(&format!("{name}.local."), RecordType::A), DnsAnswer::NoData, "{name}");
     }
     for name in ["_tcp.six.shop.svc", "home.svc", "nowhere.svc", "other", "a.dns-version"] {
-        assert_eq!(ask(&format!("{name}.clusterset.local."), RecordType::A), Answer::NxDomain, "{name}");
+        assert_eq!(ask(&format!("{name}.clusterset.local."), RecordType::A), DnsAnswer::NxDomain, "{name}");
     }
 }
 
@@ -150,29 +150,29 @@ fn unfederated_names_do_not_exist() {
     for name in ["private.home", "unknown.shop", "us-east.reviews.shop", "pod.us-east.reviews.shop", "a\\.b.shop"] {
         for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV, RecordType::TXT] {
             let name = format!("{name}.svc.clusterset.local.");
-            assert_eq!(ask(&name, kind), Answer::NxDomain, "{name}");
+            assert_eq!(ask(&name, kind), DnsAnswer::NxDomain, "{name}");
         }
     }
 }
 
 #[test]
 fn the_zone_describes_itself() {
-    assert_eq!(ask("clusterset.local.", RecordType::SOA), Answer::Records(Content::Soa));
-    assert_eq!(ask("clusterset.local.", RecordType::NS), Answer::Records(Content::Ns));
-    assert_eq!(ask("clusterset.local.", RecordType::A), Answer::Records(Content::Server(AddressFamily::V4)));
-    assert_eq!(ask("dns-version.clusterset.local.", RecordType::TXT), Answer::Records(Content::SchemaVersion));
-    assert_eq!(ask("dns-version.clusterset.local.", RecordType::A), Answer::NoData);
-    assert_eq!(ask(REVIEWS, RecordType::SOA), Answer::NoData);
+    assert_eq!(ask("clusterset.local.", RecordType::SOA), DnsAnswer::Records(AnswerData::Soa));
+    assert_eq!(ask("clusterset.local.", RecordType::NS), DnsAnswer::Records(AnswerData::Ns));
+    assert_eq!(ask("clusterset.local.", RecordType::A), DnsAnswer::Records(AnswerData::Server(AddressFamily::V4)));
+    assert_eq!(ask("dns-version.clusterset.local.", RecordType::TXT), DnsAnswer::Records(AnswerData::SchemaVersion));
+    assert_eq!(ask("dns-version.clusterset.local.", RecordType::A), DnsAnswer::NoData);
+    assert_eq!(ask(REVIEWS, RecordType::SOA), DnsAnswer::NoData);
 }
 
 #[test]
 fn any_gets_no_more_than_that_the_name_exists() {
     for (name, expected) in [
-        (REVIEWS, Answer::Records(Content::Exists)),
-        ("clusterset.local.", Answer::Records(Content::Exists)),
-        ("1.0.96.10.in-addr.arpa.", Answer::Records(Content::Exists)),
-        ("unknown.shop.svc.clusterset.local.", Answer::NxDomain),
-        ("example.com.", Answer::NotOurs),
+        (REVIEWS, DnsAnswer::Records(AnswerData::Exists)),
+        ("clusterset.local.", DnsAnswer::Records(AnswerData::Exists)),
+        ("1.0.96.10.in-addr.arpa.", DnsAnswer::Records(AnswerData::Exists)),
+        ("unknown.shop.svc.clusterset.local.", DnsAnswer::NxDomain),
+        ("example.com.", DnsAnswer::NotOurs),
     ] {
         assert_eq!(ask(name, RecordType::ANY), expected, "{name}");
     }
@@ -182,30 +182,30 @@ fn any_gets_no_more_than_that_the_name_exists() {
 fn an_exported_service_without_an_address_is_our_fault() {
     let name = "exhausted.full.svc.clusterset.local.";
     for kind in [RecordType::A, RecordType::AAAA, RecordType::SRV] {
-        assert_eq!(ask(name, kind), Answer::Unavailable, "{kind}");
+        assert_eq!(ask(name, kind), DnsAnswer::Unavailable, "{kind}");
     }
-    assert_eq!(ask(name, RecordType::TXT), Answer::NoData);
+    assert_eq!(ask(name, RecordType::TXT), DnsAnswer::NoData);
 }
 
 #[test]
 fn virtual_addresses_have_reverse_names() {
-    let reviews = Answer::Records(Content::Host("shop/reviews".parse().expect("a service name")));
+    let reviews = DnsAnswer::Records(AnswerData::Host("shop/reviews".parse().expect("a service name")));
     assert_eq!(ask("1.0.96.10.in-addr.arpa.", RecordType::PTR), reviews);
     let six = format!("1.{}0.0.d.f.ip6.arpa.", "0.".repeat(27));
-    assert_eq!(ask(&six, RecordType::PTR), Answer::Records(Content::Host("shop/six".parse().expect("valid"))));
+    assert_eq!(ask(&six, RecordType::PTR), DnsAnswer::Records(AnswerData::Host("shop/six".parse().expect("valid"))));
     for name in ["9.0.96.10.in-addr.arpa.", "2.0.96.10.in-addr.arpa.", "96.10.in-addr.arpa.", "x.arpa.", "arpa."] {
-        assert_eq!(ask(name, RecordType::PTR), Answer::NotOurs, "{name}");
+        assert_eq!(ask(name, RecordType::PTR), DnsAnswer::NotOurs, "{name}");
     }
-    assert_eq!(ask("1.0.96.10.in-addr.arpa.", RecordType::TXT), Answer::NotOurs);
+    assert_eq!(ask("1.0.96.10.in-addr.arpa.", RecordType::TXT), DnsAnswer::NotOurs);
 }
 
 #[test]
 fn other_names_are_not_ours_and_query_only_types_are_refused() {
     for name in [".", "local.", "example.com.", "xclusterset.local.", "clusterset.local.example.", "clusterset."] {
-        assert_eq!(ask(name, RecordType::A), Answer::NotOurs, "{name}");
+        assert_eq!(ask(name, RecordType::A), DnsAnswer::NotOurs, "{name}");
         for kind in [RecordType::AXFR, RecordType::IXFR, RecordType::TSIG, RecordType::OPT] {
-            assert_eq!(ask(name, kind), Answer::Refused, "{name} {kind}");
-            assert_eq!(ask(REVIEWS, kind), Answer::Refused, "{kind}");
+            assert_eq!(ask(name, kind), DnsAnswer::Refused, "{name} {kind}");
+            assert_eq!(ask(REVIEWS, kind), DnsAnswer::Refused, "{kind}");
         }
     }
 }
@@ -215,8 +215,8 @@ fn a_partial_view_gives_no_nxdomain_for_unsubscribed_names() {
     let absent = HashSet::from(["shop/gone".parse().expect("a service name")]);
     let partial = view(Coverage::Partial { absent, absent_addresses: HashSet::new() });
     let name = |service: &str| format!("{service}.svc.clusterset.local.");
-    assert_eq!(ask_in(&partial, &name("gone.shop"), RecordType::A), Answer::NxDomain);
-    assert_eq!(ask_in(&partial, &name("other.shop"), RecordType::A), Answer::Unavailable);
-    assert_eq!(ask_in(&partial, &name("elsewhere"), RecordType::A), Answer::Unavailable);
-    assert_eq!(ask_in(&partial, &name("shop"), RecordType::A), Answer::NoData);
+    assert_eq!(ask_in(&partial, &name("gone.shop"), RecordType::A), DnsAnswer::NxDomain);
+    assert_eq!(ask_in(&partial, &name("other.shop"), RecordType::A), DnsAnswer::Unavailable);
+    assert_eq!(ask_in(&partial, &name("elsewhere"), RecordType::A), DnsAnswer::Unavailable);
+    assert_eq!(ask_in(&partial, &name("shop"), RecordType::A), DnsAnswer::NoData);
 }

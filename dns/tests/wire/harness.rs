@@ -6,7 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 use hickory_proto::op::{Message, Query};
 use hickory_proto::rr::{Name, RecordType};
-use isthmus_dns::{DnsConfig, DnsServer, Metrics};
+use isthmus_dns::{DnsConfig, DnsMetrics, DnsServer};
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::{Coverage, Service, Site, View};
 use isthmus_tests::harness::HANG_GUARD;
@@ -46,7 +46,7 @@ pub(crate) fn view(generation: u64, services: Vec<Service>) -> Arc<View> {
 /// A running server; stops when dropped.
 pub(crate) struct Server {
     pub(crate) address: SocketAddr,
-    pub(crate) metrics: Arc<Metrics>,
+    pub(crate) metrics: Arc<DnsMetrics>,
     pub(crate) view: watch::Sender<Arc<View>>,
     _stop: DropGuard,
 }
@@ -59,7 +59,7 @@ impl Server {
             service("shop/many", "10.96.0.2", many),
         ];
         let (view, reader) = watch::channel(view(7, services));
-        let metrics = Arc::new(Metrics::default());
+        let metrics = Arc::new(DnsMetrics::default());
         let config = DnsConfig { listen: vec![([127, 0, 0, 1], 0).into()], ..config };
         let bound = DnsServer::bind(config, reader, metrics.clone()).await.expect("a free port");
         let address = bound.local_addrs()[0];

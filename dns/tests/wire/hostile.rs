@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use hickory_proto::rr::{DNSClass, RecordType};
-use isthmus_dns::{DnsConfig, Limits};
+use isthmus_dns::{DnsConfig, DnsLimits};
 use tokio::io::AsyncWriteExt;
 
 use crate::harness::{REVIEWS, Server, query, read_framed, write_framed};
@@ -146,15 +146,15 @@ async fn noise_of_every_length_is_survived() {
     assert_eq!(alive.answers.len(), 1);
 }
 
-fn limited(limits: Limits) -> DnsConfig {
+fn limited(limits: DnsLimits) -> DnsConfig {
     DnsConfig { limits, ..DnsConfig::default() }
 }
 
 #[tokio::test]
 async fn connections_are_limited_and_make_room_when_they_end() {
     let limits = [
-        Limits { tcp_connections: 2, ..Limits::default() },
-        Limits { tcp_connections_per_source: 2, ..Limits::default() },
+        DnsLimits { tcp_connections: 2, ..DnsLimits::default() },
+        DnsLimits { tcp_connections_per_source: 2, ..DnsLimits::default() },
     ];
     for limits in limits {
         let server = Server::start(limited(limits)).await;
@@ -184,7 +184,7 @@ async fn connections_are_limited_and_make_room_when_they_end() {
 #[tokio::test]
 async fn silent_slow_and_oversized_connections_are_closed() {
     let server =
-        Server::start(limited(Limits { tcp_idle_timeout: Duration::from_millis(50), ..Limits::default() })).await;
+        Server::start(limited(DnsLimits { tcp_idle_timeout: Duration::from_millis(50), ..DnsLimits::default() })).await;
     for sent in [&[][..], &[0], &[0, 51, 1, 2, 3], &[0xff, 0xff, 1, 2, 3], &[0, 0]] {
         let mut stream = server.tcp().await;
         stream.write_all(sent).await.expect("written");

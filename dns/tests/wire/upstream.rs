@@ -8,8 +8,8 @@ use std::time::Duration;
 use hickory_proto::op::{Message, MessageType, Query, ResponseCode};
 use hickory_proto::rr::rdata::{A, CNAME};
 use hickory_proto::rr::{Name, RData, Record, RecordType};
-use isthmus_dns::metrics::Outcome;
-use isthmus_dns::{DnsConfig, Limits};
+use isthmus_dns::metrics::QueryOutcome;
+use isthmus_dns::{DnsConfig, DnsLimits};
 use isthmus_tests::harness::{HANG_GUARD, pace_clock};
 use tokio::net::UdpSocket;
 
@@ -19,7 +19,7 @@ use crate::harness::{REVIEWS, Server, Upstream, Via, query};
 const TRY: Duration = Duration::from_millis(300);
 
 fn forwarding(upstreams: impl IntoIterator<Item = SocketAddr>) -> DnsConfig {
-    let limits = Limits { try_timeout: TRY, ..Limits::default() };
+    let limits = DnsLimits { try_timeout: TRY, ..DnsLimits::default() };
     DnsConfig { upstreams: upstreams.into_iter().collect(), limits, ..DnsConfig::default() }
 }
 
@@ -62,7 +62,7 @@ async fn other_names_are_forwarded_and_ours_never_leave() {
     assert_true(&response);
     assert!(response.metadata.recursion_available && !response.metadata.authoritative);
     assert_eq!(response.queries[0].name().to_ascii(), "WWW.example.com.");
-    assert_eq!((upstream.asked(), server.metrics.count(Outcome::Forwarded)), (1, 1));
+    assert_eq!((upstream.asked(), server.metrics.count(QueryOutcome::Forwarded)), (1, 1));
 
     for name in [REVIEWS, "gone.shop.svc.clusterset.local.", "clusterset.local.", "x.CLUSTERSET.local."] {
         server.ask(name, RecordType::A).await;
@@ -182,7 +182,7 @@ async fn silence_ends_in_a_failure_after_a_bounded_number_of_tries() {
     let server = Server::start(forwarding([upstream.address])).await;
     let response = server.ask("example.com.", RecordType::A).await;
     assert_eq!(response.metadata.response_code, ResponseCode::ServFail);
-    assert_eq!((upstream.asked(), server.metrics.count(Outcome::Failed)), (2, 1));
+    assert_eq!((upstream.asked(), server.metrics.count(QueryOutcome::Failed)), (2, 1));
 }
 
 #[tokio::test(start_paused = true)]
@@ -198,7 +198,7 @@ async fn the_next_upstream_is_asked_when_one_fails() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_silent_upstream_is_asked_last_until_it_answers_again() {
+async fn unresponsive_upstream_is_queried_last_until_it_recovers() {
     pace_clock();
     let is_back = Arc::new(AtomicBool::new(false));
     let answers = is_back.clone();
@@ -226,7 +226,7 @@ async fn a_silent_upstream_is_asked_last_until_it_answers_again() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_alias_of_a_global_name_resolves() {
+async fn upstream_cname_to_clusterset_name_is_resolved_locally() {
     pace_clock();
     for (target, code, addresses) in [
         (REVIEWS, ResponseCode::NoError, &["10.96.0.1"][..]),
@@ -291,7 +291,7 @@ async fn a_crowd_shares_one_exchange() {
     for client in &clients {
         assert_true(&Message::from_vec(&client.receive().await).expect("a message"));
     }
-    assert_eq!((upstream.asked(), server.metrics.count(Outcome::Forwarded)), (2, CROWD));
+    assert_eq!((upstream.asked(), server.metrics.count(QueryOutcome::Forwarded)), (2, CROWD));
 }
 
 #[tokio::test(start_paused = true)]
@@ -329,7 +329,7 @@ async fn too_many_waiting_queries_fail_at_once() {
     pace_clock();
     let upstream = Upstream::start(|_, _, _| vec![]).await;
     let hour = Duration::from_secs(3_600);
-    let limits = Limits { forwards: 1, try_timeout: hour, forward_timeout: hour, ..Limits::default() };
+    let limits = DnsLimits { forwards: 1, try_timeout: hour, forward_timeout: hour, ..DnsLimits::default() };
     let server = Server::start(DnsConfig { limits, ..forwarding([upstream.address]) }).await;
     let udp = server.udp().await;
     udp.send(&bytes(&query("one.example.", RecordType::A))).await;

@@ -2,8 +2,8 @@
 
 use hickory_proto::op::{Edns, Message, ResponseCode};
 use hickory_proto::rr::{RData, RecordType};
-use isthmus_dns::metrics::Outcome;
-use isthmus_dns::{DnsConfig, Metrics};
+use isthmus_dns::metrics::QueryOutcome;
+use isthmus_dns::{DnsConfig, DnsMetrics};
 use prometheus_client::registry::Registry;
 
 use crate::harness::{REVIEWS, Server, query, read_framed, service, view, write_framed};
@@ -26,7 +26,7 @@ async fn a_name_resolves_over_udp_and_tcp_on_one_port() {
         assert!(!response.metadata.recursion_available, "there is no upstream server");
         assert_eq!(texts(&response), ["reviews.shop.svc.clusterset.local. 5 10.96.0.1"]);
     }
-    assert_eq!(server.metrics.count(Outcome::Answered), 2);
+    assert_eq!(server.metrics.count(QueryOutcome::Answered), 2);
 }
 
 #[tokio::test]
@@ -39,13 +39,13 @@ async fn the_question_s_letter_case_comes_back() {
 }
 
 #[tokio::test]
-async fn a_missing_record_may_be_cached_and_an_unknown_name_may_not() {
+async fn nodata_is_cacheable_but_nxdomain_for_unknown_name_is_not() {
     let server = Server::start(DnsConfig::default()).await;
     let absent = [
-        (REVIEWS, RecordType::AAAA, ResponseCode::NoError, Outcome::Nodata),
-        ("shop.svc.clusterset.local.", RecordType::A, ResponseCode::NoError, Outcome::Nodata),
-        ("gone.shop.svc.clusterset.local.", RecordType::A, ResponseCode::NXDomain, Outcome::Nxdomain),
-        ("us-east.reviews.shop.svc.clusterset.local.", RecordType::A, ResponseCode::NXDomain, Outcome::Nxdomain),
+        (REVIEWS, RecordType::AAAA, ResponseCode::NoError, QueryOutcome::Nodata),
+        ("shop.svc.clusterset.local.", RecordType::A, ResponseCode::NoError, QueryOutcome::Nodata),
+        ("gone.shop.svc.clusterset.local.", RecordType::A, ResponseCode::NXDomain, QueryOutcome::Nxdomain),
+        ("us-east.reviews.shop.svc.clusterset.local.", RecordType::A, ResponseCode::NXDomain, QueryOutcome::Nxdomain),
     ];
     for (name, kind, code, outcome) in absent {
         let before = server.metrics.count(outcome);
@@ -147,7 +147,7 @@ async fn outcomes_are_exposed() {
     server.ask(REVIEWS, RecordType::A).await;
     server.ask("example.com.", RecordType::A).await;
     let mut registry = Registry::default();
-    Metrics::register(&server.metrics, &mut registry);
+    DnsMetrics::register(&server.metrics, &mut registry);
     let mut text = String::new();
     prometheus_client::encoding::text::encode(&mut text, &registry).expect("encodes");
     assert!(text.contains("dns_queries_total{outcome=\"answered\"} 1"), "{text}");

@@ -21,7 +21,7 @@ pub use anchor::{ROOT_VALIDITY_LEFT_MIN, RootCertificate};
 pub use cluster::{ClusterAuthority, LiveAuthority};
 pub use root::RootAuthority;
 
-use crate::certificate::Window;
+use crate::certificate::ValidityPeriod;
 use crate::error::IdentityError;
 use crate::key::{KeyMaterial, PrivateKey};
 use crate::request::requested_key;
@@ -45,7 +45,11 @@ const SERIAL_LEN: usize = 16;
 
 /// Parameters that all certificates share: a fresh serial, the issuer's key identifier, and validity
 /// from [`CLOCK_SKEW`] before `now` to `lifetime` after it, within the issuer's own.
-fn dated(now: SystemTime, lifetime: Duration, issuer: Option<Window>) -> Result<CertificateParams, IdentityError> {
+fn dated(
+    now: SystemTime,
+    lifetime: Duration,
+    issuer: Option<ValidityPeriod>,
+) -> Result<CertificateParams, IdentityError> {
     let overflow = || IdentityError::AuthorityNotValid;
     let mut not_before = now.checked_sub(CLOCK_SKEW).ok_or_else(overflow)?;
     let mut not_after = match now.checked_add(lifetime) {

@@ -43,7 +43,7 @@ pub fn certificate_key_digest(der: &[u8]) -> Result<Digest, IdentityError> {
 pub fn certificate_summary(der: &[u8]) -> Result<(String, SystemTime), IdentityError> {
     let certificate =
         parse(der).map_err(|flaw| IdentityError::Certificate { role: "given", reason: flaw.to_owned() })?;
-    Ok((certificate.subject().to_string(), Window::of(&certificate).not_after))
+    Ok((certificate.subject().to_string(), ValidityPeriod::of(&certificate).not_after))
 }
 
 /// Parses exactly one X.509 v3 certificate of bounded size.
@@ -176,12 +176,12 @@ pub(crate) fn check_authority(certificate: &X509Certificate<'_>) -> Result<(), F
 
 /// A certificate's validity period in whole seconds, both ends inclusive.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Window {
+pub(crate) struct ValidityPeriod {
     pub(crate) not_before: SystemTime,
     pub(crate) not_after: SystemTime,
 }
 
-impl Window {
+impl ValidityPeriod {
     pub(crate) fn of(certificate: &X509Certificate<'_>) -> Self {
         let validity = certificate.validity();
         Self { not_before: system_time(validity.not_before), not_after: system_time(validity.not_after) }

@@ -18,7 +18,7 @@ static STEPPED: Notify = Notify::const_new();
 #[cfg(feature = "simulation")]
 thread_local! {
     /// The time by which the simulation on this thread is ahead of the system's clock.
-    pub static SKIPPED: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
+    pub static SIMULATED_OFFSET: std::cell::Cell<Duration> = const { std::cell::Cell::new(Duration::ZERO) };
 }
 
 /// Returns the wall-clock time used to issue and verify the federation's certificates.
@@ -26,7 +26,7 @@ thread_local! {
 pub fn now() -> SystemTime {
     let now = SystemTime::now();
     #[cfg(feature = "simulation")]
-    let now = now + SKIPPED.get();
+    let now = now + SIMULATED_OFFSET.get();
     now
 }
 
@@ -69,7 +69,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_step_of_the_clock_ends_a_pause_at_once() {
+    async fn wall_clock_jump_ends_pause_immediately() {
         let began = tokio::time::Instant::now();
         tokio::join!(pause(Duration::from_secs(60)), async { STEPPED.notify_waiters() });
         assert_eq!(began.elapsed(), Duration::ZERO);

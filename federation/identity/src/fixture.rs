@@ -13,7 +13,7 @@ use crate::verify::TrustBundle;
 
 pub(crate) const HOUR: Duration = Duration::from_secs(3600);
 
-pub(crate) struct Federation {
+pub(crate) struct TestFederation {
     pub(crate) root: RootAuthority,
     pub(crate) now: SystemTime,
 }
@@ -34,7 +34,7 @@ pub(crate) fn ders(chain: &[Vec<u8>]) -> Vec<CertificateDer<'static>> {
     chain.iter().cloned().map(CertificateDer::from).collect()
 }
 
-impl Federation {
+impl TestFederation {
     pub(crate) fn found() -> Self {
         let now = SystemTime::now();
         Self { root: RootAuthority::create(&federation_domain(), now).expect("created"), now }

@@ -7,10 +7,10 @@ use std::time::SystemTime;
 
 use isthmus_model::name::FederationDomain;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::registry::node::{Certificates, Requests};
+use isthmus_model::registry::node::{NodeCertificates, Requests};
 use rustls::pki_types::CertificateDer;
 
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::verify::{PeerUsage, TrustBundle};
 
@@ -27,9 +27,9 @@ pub fn check_issued(
     federation: &FederationDomain,
     requests: &Requests,
     id: &SpiffeId,
-    certificates: &Certificates,
+    certificates: &NodeCertificates,
     now: SystemTime,
-) -> Result<Certificates, IdentityError> {
+) -> Result<NodeCertificates, IdentityError> {
     let flawed = |role: &'static str| move |reason: String| IdentityError::Certificate { role, reason };
     let (gateway, cluster) = (flawed("gateway"), flawed("cluster"));
     let trust = TrustBundle::new(federation.clone(), vec![root.to_vec()])?;
@@ -39,13 +39,13 @@ pub fn check_issued(
     if verified.id() != id {
         return Err(gateway(format!("it is for {}, not for {id}", verified.id())));
     }
-    if !verified.key().same_as(&requests.gateway_key) {
+    if !verified.key().constant_time_eq(&requests.gateway_key) {
         return Err(gateway("it is for another key than was asked for".to_owned()));
     }
     let bad_intermediate = |reason: &str| cluster(reason.to_owned());
     let signer = certificate::parse(root).map_err(bad_intermediate)?;
     let intermediate = certificate::parse(&certificates.intermediate.0).map_err(bad_intermediate)?;
-    if !certificate::key_digest(&intermediate).same_as(&requests.authority_key) {
+    if !certificate::key_digest(&intermediate).constant_time_eq(&requests.authority_key) {
         return Err(bad_intermediate("it is for another key than was asked for"));
     }
     let domain = certificate::signing_domain(&intermediate).map_err(bad_intermediate)?;
@@ -57,7 +57,7 @@ pub fn check_issued(
     if !signed || intermediate.issuer().as_raw() != signer.subject().as_raw() {
         return Err(bad_intermediate("it is not signed by the federation's root"));
     }
-    let window = Window::of(&intermediate);
+    let window = ValidityPeriod::of(&intermediate);
     if !window.contains(now) {
         return Err(bad_intermediate("it is not valid now: check the clocks here and where it was signed"));
     }
@@ -65,7 +65,7 @@ pub fn check_issued(
     if certificates.root != root {
         return Err(bad_intermediate("it names another root as its signer"));
     }
-    Ok(Certificates { root, not_after: verified.not_after().min(window.not_after).into(), ..certificates.clone() })
+    Ok(NodeCertificates { root, not_after: verified.not_after().min(window.not_after).into(), ..certificates.clone() })
 }
 
 /// Whether the certificate's unsigned tail (algorithm and signature) is encoded exactly as our signer writes it. Other
@@ -82,15 +82,15 @@ mod tests {
     use std::time::Duration;
 
     use super::*;
-    use crate::fixture::{Federation, HOUR, federation_domain, id};
+    use crate::fixture::{HOUR, TestFederation, federation_domain, id};
     use crate::keyring::GatewayKeys;
 
     const EAST: &str = "spiffe://us-east.acme.mesh/gateway/gw-1";
 
     struct Case {
-        federation: Federation,
+        federation: TestFederation,
         requests: Requests,
-        good: Certificates,
+        good: NodeCertificates,
     }
 
     fn requests() -> Requests {
@@ -99,19 +99,19 @@ mod tests {
 
     impl Case {
         fn new() -> Self {
-            let (federation, requests) = (Federation::found(), requests());
+            let (federation, requests) = (TestFederation::found(), requests());
             let good = federation.root.certify(&requests, &id(EAST), HOUR, federation.now).expect("signed");
             Self { federation, requests, good }
         }
 
-        fn judge(&self, certificates: &Certificates, at: SystemTime) -> Result<Certificates, String> {
+        fn judge(&self, certificates: &NodeCertificates, at: SystemTime) -> Result<NodeCertificates, String> {
             let root = self.federation.root.certificate();
             let judged = check_issued(root, &federation_domain(), &self.requests, &id(EAST), certificates, at);
             judged.map_err(|error| error.to_string())
         }
 
         #[track_caller]
-        fn refuses(&self, certificates: &Certificates, reason: &str) {
+        fn refuses(&self, certificates: &NodeCertificates, reason: &str) {
             let why = self.judge(certificates, self.federation.now).expect_err("it is refused");
             assert!(why.contains(reason), "{why}");
         }
@@ -120,7 +120,8 @@ mod tests {
     #[test]
     fn the_roots_answer_is_taken_and_its_end_is_read_from_it() {
         let case = Case::new();
-        let claimed = Certificates { not_after: isthmus_model::value::time::UnixMillis(u64::MAX), ..case.good.clone() };
+        let claimed =
+            NodeCertificates { not_after: isthmus_model::value::time::UnixMillis(u64::MAX), ..case.good.clone() };
         assert_eq!(case.judge(&claimed, case.federation.now), Ok(case.good.clone()), "the file's word is not taken");
         let late = case.judge(&case.good, case.federation.now + HOUR + Duration::from_secs(2));
         assert!(late.is_err_and(|why| why.contains("not valid now")));
@@ -130,26 +131,26 @@ mod tests {
     fn another_roots_gateways_or_keys_certificates_are_refused() {
         let case = Case::new();
         let Case { federation, requests: own, good } = &case;
-        let sign = |federation: &Federation, requests: &Requests, identity: &str| {
+        let sign = |federation: &TestFederation, requests: &Requests, identity: &str| {
             federation.root.certify(requests, &id(identity), HOUR, federation.now).expect("signed")
         };
-        case.refuses(&sign(&Federation::found(), own, EAST), "the gateway certificate cannot be used");
+        case.refuses(&sign(&TestFederation::found(), own, EAST), "the gateway certificate cannot be used");
         case.refuses(&sign(federation, own, "spiffe://us-east.acme.mesh/gateway/gw-2"), "not for spiffe://us-east");
         case.refuses(&sign(federation, &requests(), EAST), "another key than was asked for");
 
         // The gateway's certificate is right, the intermediate is not.
-        let with = |other: Certificates| Certificates { intermediate: other.intermediate, ..good.clone() };
+        let with = |other: NodeCertificates| NodeCertificates { intermediate: other.intermediate, ..good.clone() };
         case.refuses(
             &with(sign(federation, &requests(), EAST)),
             "cluster certificate cannot be used: it is for another",
         );
         case.refuses(&with(sign(federation, own, "spiffe://us-west.acme.mesh/gateway/gw-1")), "it is for us-west");
-        case.refuses(&with(sign(&Federation::found(), own, EAST)), "not signed by the federation's root");
-        let swapped = Certificates { gateway: good.intermediate.clone(), ..good.clone() };
+        case.refuses(&with(sign(&TestFederation::found(), own, EAST)), "not signed by the federation's root");
+        let swapped = NodeCertificates { gateway: good.intermediate.clone(), ..good.clone() };
         case.refuses(&swapped, "the gateway certificate cannot be used");
-        let leaf = Certificates { intermediate: good.gateway.clone(), ..good.clone() };
+        let leaf = NodeCertificates { intermediate: good.gateway.clone(), ..good.clone() };
         case.refuses(&leaf, "the cluster certificate cannot be used");
-        let renamed = Certificates { root: own.gateway_key, ..good.clone() };
+        let renamed = NodeCertificates { root: own.gateway_key, ..good.clone() };
         case.refuses(&renamed, "names another root");
     }
 

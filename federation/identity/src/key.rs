@@ -117,10 +117,10 @@ impl PrivateKey {
     /// # Errors
     /// [`IdentityError::Crypto`] when signing fails.
     pub fn csr(&self) -> Result<Vec<u8>, IdentityError> {
-        self.csr_with(Vec::new())
+        self.csr_with_sans(Vec::new())
     }
 
-    pub(crate) fn csr_with(&self, names: Vec<rcgen::SanType>) -> Result<Vec<u8>, IdentityError> {
+    pub(crate) fn csr_with_sans(&self, names: Vec<rcgen::SanType>) -> Result<Vec<u8>, IdentityError> {
         let mut params = CertificateParams::default();
         (params.distinguished_name, params.subject_alt_names) = (DistinguishedName::new(), names);
         let request = params.serialize_request(self.material()).map_err(|_| IdentityError::Crypto("signing"))?;

@@ -13,11 +13,11 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::registry::node::{Certificates, Requests};
+use isthmus_model::registry::node::{NodeCertificates, Requests};
 use rustls::pki_types::CertificateDer;
 
 use crate::authority::ClusterAuthority;
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::file::{self, Secrecy};
 use crate::key::PrivateKey;
@@ -79,7 +79,7 @@ impl GatewayKeys {
     ///
     /// # Errors
     /// When a certificate does not match its key, or is of the wrong kind.
-    pub fn certified(self, certificates: &Certificates) -> Result<GatewayCredentials, IdentityError> {
+    pub fn certified(self, certificates: &NodeCertificates) -> Result<GatewayCredentials, IdentityError> {
         GatewayCredentials::new(self, certificates.gateway.0.clone(), certificates.intermediate.0.clone())
     }
 }
@@ -100,7 +100,7 @@ impl GatewayCredentials {
         let certificate = CertificateDer::from(gateway);
         let id = {
             let parsed = certificate::parse(&certificate).map_err(flawed)?;
-            if !certificate::key_digest(&parsed).same_as(&keys.gateway.digest()) {
+            if !certificate::key_digest(&parsed).constant_time_eq(&keys.gateway.digest()) {
                 return Err(IdentityError::KeyMismatch);
             }
             certificate::spiffe_id(&parsed).map_err(|error| flawed(&error.to_string()))?
@@ -167,7 +167,7 @@ impl GatewayCredentials {
     #[must_use]
     pub fn lifetime(&self) -> (std::time::SystemTime, std::time::SystemTime) {
         let (not_before, not_after) = self.authority.lifetime();
-        let own = certificate::parse(&self.certificate).map(|parsed| Window::of(&parsed));
+        let own = certificate::parse(&self.certificate).map(|parsed| ValidityPeriod::of(&parsed));
         own.map_or((not_before, not_after), |own| (own.not_before.max(not_before), own.not_after.min(not_after)))
     }
 

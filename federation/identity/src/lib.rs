@@ -10,7 +10,7 @@
 //!
 //! Deliberately absent: revocation lists (lifetimes are short, and the registry revokes a cluster's keys), session
 //! resumption (see [`tls`]) and host name verification (identities are SPIFFE IDs, never DNS names). Callers pass the
-//! time in; only handshakes, [`Peer`], [`LiveIdentity::is_valid`] and the timers of [`clock`] read the clock.
+//! time in; only handshakes, [`TlsPeer`], [`LiveIdentity::is_valid`] and the timers of [`clock`] read the clock.
 
 pub mod archive;
 pub mod authority;
@@ -47,8 +47,8 @@ pub use request::{CSR_LEN_MAX, csr_key_digest};
 pub use sealing::{OpeningKey, seal};
 pub use stored::StoredIdentity;
 pub use tls::{
-    Certificate, ClientAuth, ClientAuthorities, Expected, ExportedSvid, FormerIdentity, IngressTls, IngressTlsOptions,
-    LiveIdentity, LoadedCertificates, Peer, PublicCertificates, SelfSigned, pinned_client_config,
+    ClientAuth, ClientAuthorities, Expected, ExportedSvid, FormerIdentity, IngressTls, IngressTlsOptions,
+    InlineCertificate, LiveIdentity, LoadedCertificates, PublicCertificates, SelfSigned, TlsPeer, pinned_client_config,
     unverified_client_config,
 };
 pub use token::{BearerToken, CONTACTS_MAX, TokenParseError, TokenSecret};

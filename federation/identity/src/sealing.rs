@@ -29,9 +29,9 @@ const SEED_LEN: usize = 32;
 
 /// The private half of a sealing key. Clones share it; `Debug` shows the public half.
 #[derive(Clone)]
-pub struct OpeningKey(Arc<Inner>);
+pub struct OpeningKey(Arc<SealingKeyPair>);
 
-struct Inner {
+struct SealingKeyPair {
     seed: Zeroizing<[u8; SEED_LEN]>,
     public: SealingKey,
 }
@@ -57,7 +57,7 @@ impl OpeningKey {
         let key = agreement::PrivateKey::from_private_key(&X25519, &*seed).map_err(|_| IdentityError::SealingKey)?;
         let computed = key.compute_public_key().map_err(|_| IdentityError::SealingKey)?;
         let public = computed.as_ref().try_into().map_err(|_| IdentityError::SealingKey)?;
-        Ok(Self(Arc::new(Inner { seed, public: SealingKey(Digest(public)) })))
+        Ok(Self(Arc::new(SealingKeyPair { seed, public: SealingKey(Digest(public)) })))
     }
 
     /// Reads the key's file.

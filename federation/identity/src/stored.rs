@@ -89,11 +89,11 @@ mod tests {
     use std::os::unix::fs::PermissionsExt;
 
     use super::*;
-    use crate::fixture::{Federation, federation_domain};
+    use crate::fixture::{TestFederation, federation_domain};
 
     #[test]
     fn a_stored_identity_can_be_restored_and_only_its_owner_can_read_it() {
-        let (dir, federation) = (tempfile::tempdir().expect("a directory"), Federation::found());
+        let (dir, federation) = (tempfile::tempdir().expect("a directory"), TestFederation::found());
         let path = dir.path().join("identity.pem");
         assert!(StoredIdentity::load(&path).expect("readable").is_none());
         let live = federation.live("spiffe://us-east.acme.mesh/ns/shop/sa/reviews");

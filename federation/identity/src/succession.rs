@@ -8,14 +8,14 @@ use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::trust::{SUCCESSIONS_MAX, Succession};
 use isthmus_model::value::digest::Digest;
 
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::key::{PrivateKey, has_signed, sha256};
 use crate::verify::{PeerUsage, TrustBundle};
 
 /// Returns the text to sign. Its prefix distinguishes it from certificates and handshakes. It names the federation,
 /// because two federations may share a root.
-fn text(federation: &FederationDomain, root: &[u8]) -> String {
+fn text_to_sign(federation: &FederationDomain, root: &[u8]) -> String {
     format!("isthmus succession\n{federation}\n{}", sha256(root))
 }
 
@@ -29,12 +29,12 @@ pub fn sign(
     signer: &[u8],
     key: &PrivateKey,
 ) -> Result<Succession, IdentityError> {
-    let signature = key.sign(text(federation, root).as_bytes())?.into();
+    let signature = key.sign(text_to_sign(federation, root).as_bytes())?.into();
     Ok(Succession { root: root.to_vec().into(), signer: signer.to_vec().into(), signature })
 }
 
 /// A gateway's last known state of its federation, against which successions are verified.
-pub struct Known<'a> {
+pub struct SuccessionVerifier<'a> {
     /// The federation.
     pub federation: &'a FederationDomain,
     /// The clusters whose gateways may sign in place of a root.
@@ -43,12 +43,12 @@ pub struct Known<'a> {
     pub denied: Arc<BTreeSet<Digest>>,
     /// The time at which this state was current. Signers whose certificates had expired by then are rejected, because
     /// the deny list omits their keys.
-    pub at: SystemTime,
+    pub as_of: SystemTime,
 }
 
-impl Known<'_> {
+impl SuccessionVerifier<'_> {
     /// Appends to `roots` each new root whose succession verifies against a root already in the list.
-    pub fn follow(&self, roots: &mut Vec<Vec<u8>>, successions: &[Succession]) {
+    pub fn extend_roots(&self, roots: &mut Vec<Vec<u8>>, successions: &[Succession]) {
         for succession in successions.iter().take(SUCCESSIONS_MAX) {
             if !roots.contains(&succession.root.0) && roots.iter().any(|root| self.is_signed_under(root, succession)) {
                 roots.push(succession.root.0.clone());
@@ -62,12 +62,13 @@ impl Known<'_> {
             let trust =
                 TrustBundle::new(self.federation.clone(), vec![old.to_vec()]).ok()?.with_denied(self.denied.clone());
             // Verify at `not_before`: the signer's certificate may have expired while this gateway was offline.
-            let verified =
-                trust.verify(&[signer.0.as_slice().into()], PeerUsage::Server, Window::of(&parsed).not_before).ok()?;
-            Some(verified.not_after() > self.at && self.signers.contains(&verified.id().trust_domain.cluster))
+            let verified = trust
+                .verify(&[signer.0.as_slice().into()], PeerUsage::Server, ValidityPeriod::of(&parsed).not_before)
+                .ok()?;
+            Some(verified.not_after() > self.as_of && self.signers.contains(&verified.id().trust_domain.cluster))
         };
         (signer.0 == old || is_deputy() == Some(true))
-            && has_signed(parsed.public_key().raw, text(self.federation, &root.0).as_bytes(), &signature.0)
+            && has_signed(parsed.public_key().raw, text_to_sign(self.federation, &root.0).as_bytes(), &signature.0)
     }
 }
 
@@ -81,7 +82,7 @@ mod tests {
     use crate::RootAuthority;
 
     #[test]
-    fn only_a_known_root_or_its_administrators_lead_to_the_next() {
+    fn succession_must_be_signed_by_known_root_or_administrator_gateway() {
         let (federation, long_ago) =
             (&"acme.mesh".parse().expect("valid"), SystemTime::now() - Duration::from_secs(9_999));
         let [first, second, third, foreign] =
@@ -94,10 +95,15 @@ mod tests {
             sign(federation, third.certificate(), &expired, &key).expect("signed")
         };
         let genuine = first.sign_succession(second.certificate()).expect("signed");
-        let reaches_third_at = |last: Succession, denied: Option<Digest>, at| {
+        let reaches_third_at = |last: Succession, denied: Option<Digest>, as_of| {
             let mut roots = vec![first.certificate().to_vec()];
-            Known { federation, at, signers: [&east].into(), denied: Arc::new(denied.into_iter().collect()) }
-                .follow(&mut roots, &[genuine.clone(), last]);
+            SuccessionVerifier {
+                federation,
+                as_of,
+                signers: [&east].into(),
+                denied: Arc::new(denied.into_iter().collect()),
+            }
+            .extend_roots(&mut roots, &[genuine.clone(), last]);
             roots.len() == 3
         };
         let reaches_third = |last, denied| reaches_third_at(last, denied, long_ago);

@@ -7,7 +7,7 @@ use crate::key::{PrivateKey, has_signed, sha256};
 
 /// Returns the text to sign. The same key signs certificates, but the text cannot be mistaken for a certificate, which
 /// begins with a DER sequence tag.
-fn text(Takeover { federation, cluster, node, replaces, revision, lineage, root }: &Takeover) -> String {
+fn text_to_sign(Takeover { federation, cluster, node, replaces, revision, lineage, root }: &Takeover) -> String {
     let replaces = replaces.map(|lineage| lineage.to_string()).unwrap_or_default();
     format!("isthmus takeover\n{federation}\n{cluster}\n{node}\n{replaces}\n{revision}\n{lineage}\n{root}")
 }
@@ -16,14 +16,15 @@ pub(crate) fn sign(key: &PrivateKey, takeover: Takeover) -> Result<SignedTakeove
     if key.digest() != takeover.root {
         return Err(IdentityError::KeyMismatch);
     }
-    let signature = key.sign(text(&takeover).as_bytes())?.into();
+    let signature = key.sign(text_to_sign(&takeover).as_bytes())?.into();
     Ok(SignedTakeover { takeover, key: key.public().into(), signature })
 }
 
 /// Returns the takeover if the root that it names has signed it.
 #[must_use]
 pub fn verify(SignedTakeover { takeover, key, signature }: &SignedTakeover) -> Option<&Takeover> {
-    (sha256(&key.0) == takeover.root && has_signed(&key.0, text(takeover).as_bytes(), &signature.0)).then_some(takeover)
+    (sha256(&key.0) == takeover.root && has_signed(&key.0, text_to_sign(takeover).as_bytes(), &signature.0))
+        .then_some(takeover)
 }
 
 #[cfg(test)]
@@ -60,7 +61,7 @@ mod tests {
             change(&mut changed.takeover);
             assert_eq!(verify(&changed), None);
         }
-        let signature = other.sign(text(&takeover).as_bytes()).expect("signed").into();
+        let signature = other.sign(text_to_sign(&takeover).as_bytes()).expect("signed").into();
         assert_eq!(verify(&SignedTakeover { takeover, key: other.public().into(), signature }), None);
     }
 }

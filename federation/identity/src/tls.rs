@@ -43,12 +43,12 @@ use tokio::sync::watch;
 
 pub use export::ExportedSvid;
 pub use former::FormerIdentity;
-pub use guarded::Guarded;
+pub use guarded::AbortableStream;
 pub use ingress::{ClientAuthorities, IngressTls, IngressTlsOptions};
-pub use istio::{IstioCredentials, istio_request};
-pub use peer::Peer;
+pub use istio::{IstioCredentials, istio_csr};
+pub use peer::TlsPeer;
 pub use pinned::{pinned_client_config, unverified_client_config};
-pub use public::{Certificate, LoadedCertificates, PublicCertificates};
+pub use public::{InlineCertificate, LoadedCertificates, PublicCertificates};
 pub use self_signed::SelfSigned;
 pub use web::{ServerTlsError, server_name, server_tls_config, web_client_config};
 
@@ -57,7 +57,7 @@ use crate::error::IdentityError;
 use crate::key::PrivateKey;
 use crate::verify::{PeerUsage, TrustBundle};
 use credentials::{Credentials, LiveCredentials};
-use verifier::{JudgesServer, LiveClientVerifier, LiveServerVerifier, ServerVerifier};
+use verifier::{LiveClientVerifier, LiveServerVerifier, ServerChainVerifier, ServerVerifier};
 
 /// A predicate that decides whether a verified server is the intended one.
 pub type Expected = Arc<dyn Fn(&SpiffeId) -> bool + Send + Sync>;
@@ -70,7 +70,7 @@ pub enum ClientAuth {
     /// A certificate is optional, but one that is presented must be valid.
     Optional,
     /// Like `Optional`, but also accepts a workload certificate that has expired or was issued under a replaced root.
-    /// Such a client is not authenticated: it has no [`Peer`], only a [`FormerIdentity`].
+    /// Such a client is not authenticated: it has no [`TlsPeer`], only a [`FormerIdentity`].
     AllowFormer,
     /// No certificate is requested.
     None,
@@ -88,13 +88,13 @@ static PROVIDER: LazyLock<Arc<CryptoProvider>> = LazyLock::new(|| {
 /// This process's certificates and roots, replaceable at any time. Clones share one cell.
 #[derive(Clone, Default)]
 pub struct LiveIdentity {
-    cell: Arc<RwLock<Arc<State>>>,
+    cell: Arc<RwLock<Arc<IdentityState>>>,
     /// Publishes the cell's trust bundle to tasks that wait for changes.
     trust: watch::Sender<Option<Arc<TrustBundle>>>,
 }
 
 #[derive(Clone, Default)]
-struct State {
+struct IdentityState {
     credentials: Option<Credentials>,
     /// The number of times that the credentials were set.
     renewals: u64,
@@ -152,7 +152,7 @@ impl LiveIdentity {
         self.state().renewals
     }
 
-    /// Replaces the roots and the denied keys that peers are verified against. Each [`Peer`] is then verified again.
+    /// Replaces the roots and the denied keys that peers are verified against. Each [`TlsPeer`] is then verified again.
     pub fn set_trust(&self, bundle: TrustBundle) {
         let bundle = Arc::new(bundle);
         self.replace(|state| state.trust = Some(bundle.clone()));
@@ -227,13 +227,13 @@ impl LiveIdentity {
         client_config(verifier, Some(Arc::new(LiveCredentials(self.clone()))), alpn)
     }
 
-    fn state(&self) -> Arc<State> {
+    fn state(&self) -> Arc<IdentityState> {
         self.cell.read().clone()
     }
 
-    fn replace(&self, change: impl FnOnce(&mut State)) {
+    fn replace(&self, change: impl FnOnce(&mut IdentityState)) {
         let mut cell = self.cell.write();
-        let mut state = State::clone(&cell);
+        let mut state = IdentityState::clone(&cell);
         change(&mut state);
         state.server = state.credentials.as_ref().map(|own| own.with_root(state.trust.as_deref()));
         *cell = Arc::new(state);
@@ -247,7 +247,7 @@ impl fmt::Debug for LiveIdentity {
 }
 
 fn client_config(
-    judge: Arc<dyn JudgesServer>,
+    judge: Arc<dyn ServerChainVerifier>,
     own: Option<Arc<dyn ResolvesClientCert>>,
     alpn: &[&[u8]],
 ) -> Arc<ClientConfig> {

@@ -25,7 +25,7 @@ use webpki::{EndEntityCert, KeyUsage};
 use x509_parser::certificate::X509Certificate;
 
 use crate::authority::CLOCK_SKEW;
-use crate::certificate::{self, CERTIFICATE_LEN_MAX, Window};
+use crate::certificate::{self, CERTIFICATE_LEN_MAX, ValidityPeriod};
 use crate::error::{IdentityError, VerifyError};
 
 /// The most certificates that a peer may present: leaf, intermediate, root.
@@ -83,7 +83,7 @@ impl Verified {
 #[derive(Clone)]
 pub struct TrustBundle {
     federation: FederationDomain,
-    roots: Vec<Root>,
+    roots: Vec<ParsedRoot>,
     denied: Arc<BTreeSet<Digest>>,
 }
 
@@ -95,10 +95,10 @@ struct Issuer {
 }
 
 #[derive(Clone)]
-struct Root {
+struct ParsedRoot {
     der: CertificateDer<'static>,
     anchor: TrustAnchor<'static>,
-    window: Window,
+    window: ValidityPeriod,
 }
 
 impl TrustBundle {
@@ -111,7 +111,7 @@ impl TrustBundle {
         if roots.is_empty() || roots.len() > ROOTS_MAX {
             return Err(IdentityError::RootCount(roots.len()));
         }
-        let roots = roots.into_iter().map(Root::read).collect::<Result<_, _>>()?;
+        let roots = roots.into_iter().map(ParsedRoot::read).collect::<Result<_, _>>()?;
         Ok(Self { federation, roots, denied: Arc::default() })
     }
 
@@ -148,7 +148,7 @@ impl TrustBundle {
         let leaf = certificate::parse(leaf_der).map_err(VerifyError::Malformed)?;
         check_leaf(&leaf, usage)?;
         let id = certificate::spiffe_id(&leaf)?;
-        let window = Window::of(&leaf);
+        let window = ValidityPeriod::of(&leaf);
         let at = judged_at(window, now)?;
         let key = certificate::key_digest(&leaf);
         let issuer = self.issuer(leaf_der, issuers, usage, at)?;
@@ -173,7 +173,7 @@ impl TrustBundle {
 
     /// Whether a chain (DER, leaf first) is refused because its root is not in the bundle.
     #[must_use]
-    pub fn lacks_root_of(&self, chain: &[Vec<u8>], now: SystemTime) -> bool {
+    pub fn is_root_unknown(&self, chain: &[Vec<u8>], now: SystemTime) -> bool {
         let chain: Vec<_> = chain.iter().map(|der| CertificateDer::from(der.as_slice())).collect();
         matches!(self.verify(&chain, PeerUsage::Client, now), Err(VerifyError::UnknownRoot(_)))
     }
@@ -226,7 +226,7 @@ impl fmt::Debug for TrustBundle {
     }
 }
 
-impl Root {
+impl ParsedRoot {
     fn read(der: Vec<u8>) -> Result<Self, IdentityError> {
         let flawed = |reason: &str| IdentityError::Certificate { role: "root", reason: reason.to_owned() };
         let der = CertificateDer::from(der);
@@ -237,7 +237,7 @@ impl Root {
             if own && parsed.verify_signature(None).is_err() {
                 return Err(flawed("it is not signed by its own key"));
             }
-            Window::of(&parsed)
+            ValidityPeriod::of(&parsed)
         };
         let anchor = webpki::anchor_from_trusted_cert(&der).map_err(|error| flawed(&error.to_string()))?.to_owned();
         Ok(Self { der, anchor, window })
@@ -289,7 +289,7 @@ pub(crate) fn check_leaf(leaf: &X509Certificate<'_>, usage: PeerUsage) -> Result
 }
 
 /// The moment within the leaf's validity that is nearest to `now`, if that is within [`CLOCK_SKEW`].
-fn judged_at(window: Window, now: SystemTime) -> Result<SystemTime, VerifyError> {
+fn judged_at(window: ValidityPeriod, now: SystemTime) -> Result<SystemTime, VerifyError> {
     if let Ok(in_future) = window.not_before.duration_since(now)
         && in_future > CLOCK_SKEW
     {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::{ClusterName, Label, NamespacedName, ServiceName};
 use crate::registry::Registry;
-use crate::registry::exports::Exported;
+use crate::registry::exports::RegisteredExport;
 use crate::rules::RouteName;
 use crate::rules::authentication::RequestAuthentication;
 use crate::rules::authorization::AuthorizationPolicy;
@@ -20,7 +20,7 @@ use crate::rules::http::HttpRoute;
 use crate::rules::ingress::{IngressGateway, IngressService};
 use crate::rules::plugin::{PullSecret, WasmPlugin};
 use crate::rules::selector::Selector;
-use crate::rules::subsets::{Destination, Subsets};
+use crate::rules::subsets::{DestinationPolicy, Subsets};
 use crate::rules::telemetry::Telemetry;
 use crate::rules::traffic::{LocalityShare, TrafficPolicy};
 use crate::service::headless::EXPORTED_INSTANCES_MAX;
@@ -50,7 +50,7 @@ pub struct LocalCatalog {
     pub subsets: OrdMap<ServiceName, Arc<Subsets>>,
     /// The policies and subsets for clients in namespaces that follow other DestinationRules than the rest.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    pub consumer_traffic: OrdMap<ServiceName, Arc<BTreeMap<Label, Destination>>>,
+    pub consumer_traffic: OrdMap<ServiceName, Arc<BTreeMap<Label, DestinationPolicy>>>,
     /// The localities that each DestinationRule names. Only the registry knows whether they exist.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     pub named_localities: OrdMap<NamespacedName, Vec<LocalityShare>>,
@@ -143,11 +143,16 @@ impl LocalCatalog {
     /// Returns the export of `name` that `cluster` has withdrawn because it is draining. The cluster's own workloads
     /// can still call the service by that name.
     #[must_use]
-    pub fn drained_export(&self, cluster: &ClusterName, registry: &Registry, name: &ServiceName) -> Option<Exported> {
+    pub fn drained_export(
+        &self,
+        cluster: &ClusterName,
+        registry: &Registry,
+        name: &ServiceName,
+    ) -> Option<RegisteredExport> {
         let since = registry.draining_since(cluster)?;
         let is_offered = registry.exports().get(name).is_some_and(|offers| offers.get(cluster).is_some());
         let export = self.export_of(name).filter(|_| !is_offered && registry.may_export(cluster, name))?;
-        Some(Exported { export, since })
+        Some(RegisteredExport { export, since })
     }
 
     /// The ports of a service as its callers use them. If a policy originates TLS to a TCP port, its protocol is

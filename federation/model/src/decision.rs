@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | the destinations of an outgoing request | [`plan`], [`failback`], [`comparison`], [`affinity`] |
 //! | the admission of an incoming request | [`membership`], [`quota`] |
-//! | the roles of gateways | [`voters`], [`speaker`] |
+//! | the roles of gateways | [`voters`], [`export_writer`] |
 //! | the peers that a gateway watches, and the paths to them | [`watches`], [`paths`] |
 //! | the capacity that a draining cluster reports | [`drain`] |
 
@@ -12,12 +12,12 @@ pub mod affinity;
 pub mod caller;
 pub mod comparison;
 pub mod drain;
+pub mod export_writer;
 pub mod failback;
 pub mod membership;
 pub mod paths;
 pub mod plan;
 pub mod quota;
-pub mod speaker;
 pub mod survival;
 pub mod voters;
 pub mod watches;

@@ -2,7 +2,7 @@
 
 use crate::name::FederationDomain;
 use crate::registry::command::Command;
-use crate::registry::node::{Certificates, Introduction, Node, NodeId, Pending, Requests, SealingKey};
+use crate::registry::node::{Introduction, NodeCertificates, NodeId, NodeRecord, PendingCsrs, Requests, SealingKey};
 use crate::registry::token::{Grant, Invitation};
 use crate::registry::trust::{Custody, Envelope, Envelopes, Root};
 use crate::value::blob::Blob;
@@ -42,8 +42,8 @@ pub fn introduction(cluster: &str, gateway: &str, locality: &str, key: u8) -> In
 
 /// Certificates signed by the root with the key `root`. They never expire.
 #[must_use]
-pub fn certificates(root: u8) -> Certificates {
-    Certificates {
+pub fn certificates(root: u8) -> NodeCertificates {
+    NodeCertificates {
         gateway: Blob(vec![3, root]),
         intermediate: Blob(vec![4, root]),
         root: Digest([root; 32]),
@@ -105,11 +105,11 @@ pub fn join(cluster: &str) -> Grant {
 
 /// A certified member.
 #[must_use]
-pub fn member(cluster: &str, locality: &str, key: u8) -> Node {
+pub fn member(cluster: &str, locality: &str, key: u8) -> NodeRecord {
     let introduction = introduction(cluster, "gw-1", locality, key);
     let at = UnixMillis(0);
-    let mut node = Node::from_introduction(&introduction, at);
+    let mut node = NodeRecord::from_introduction(&introduction, at);
     node.pending = None;
-    node.record_certificates(Pending { requests: introduction.requests, since: at }, certificates(ROOT), at);
+    node.record_certificates(PendingCsrs { requests: introduction.requests, since: at }, certificates(ROOT), at);
     node
 }

@@ -10,8 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::node::NodeId;
-use crate::service::headless::Instances;
-use crate::service::selection::{Sidecars, Variants};
+use crate::service::headless::NamedInstances;
+use crate::service::selection::{SidecarGroups, Variants};
 use crate::service::{Capacity, CheckKey};
 use crate::value::time::UnixMillis;
 
@@ -45,14 +45,14 @@ pub struct PeerHealth {
     pub services: OrdMap<ServiceName, Capacity>,
     /// The instances of the headless services that its cluster exports.
     #[serde(default)]
-    pub instances: OrdMap<ServiceName, Instances>,
+    pub instances: OrdMap<ServiceName, NamedInstances>,
     /// The variants of the services that its cluster exports.
     #[serde(default)]
     pub variants: OrdMap<ServiceName, Variants>,
     /// The sidecars of the services that its cluster exports. Omitted from JSON, because their IDs are hashes that mean
     /// nothing to a reader.
     #[serde(skip)]
-    pub sidecars: OrdMap<ServiceName, Sidecars>,
+    pub sidecars: OrdMap<ServiceName, SidecarGroups>,
     /// Whether it supports session affinity: it sends all sessions of a client group to one instance.
     #[serde(default)]
     pub keeps_clients: bool,
@@ -70,7 +70,7 @@ pub struct PeerHealth {
     pub round_trip: Option<Duration>,
     /// The peer's reachability report; `None` if the peer runs version 0.2.0.
     #[serde(skip)]
-    pub links: Option<Arc<Links>>,
+    pub links: Option<Arc<ReachabilityReport>>,
     /// The source addresses of the peer's sidecars, if the peer is in the local cluster.
     #[serde(skip)]
     pub sidecar_sources: Arc<BTreeSet<IpAddr>>,
@@ -88,7 +88,7 @@ pub struct PeerHealth {
 impl PeerHealth {
     /// Whether the peer has a live health stream directly to this gateway.
     #[must_use]
-    pub fn is_heard(&self) -> bool {
+    pub fn has_health_stream(&self) -> bool {
         self.reach == Reach::Up && self.heard_through.is_none()
     }
 
@@ -115,9 +115,9 @@ pub struct Activity {
 
 /// The settings with which one gateway watches another gateway's health.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Watch {
+pub struct WatchTerms {
     /// Whether heartbeats are frequent.
-    pub is_close: bool,
+    pub is_fast: bool,
     /// Whether the watcher's cluster calls the watched gateway's cluster, or would fail over to it next.
     pub is_calling: bool,
     /// Whether the watched gateway acts as a hub: it watches the watcher in return, and forwards summaries.
@@ -128,13 +128,13 @@ pub struct Watch {
 
 /// A gateway's report on which peers it can reach. Peers use it to find relays, and to learn that they need a relay.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Links {
+pub struct ReachabilityReport {
     /// Whether the reporter relays connections to the gateways that attach to it.
-    pub relays: bool,
+    pub is_relay: bool,
     /// The gateways that have a live health stream to the reporter.
-    pub heard: OrdMap<NodeId, Heard>,
+    pub connected: OrdMap<NodeId, PeerReachability>,
     /// The members that the reporter cannot dial.
-    pub undialed: BTreeSet<NodeId>,
+    pub undialable: BTreeSet<NodeId>,
     /// The members that the reporter does not see as up. Sent only to gateways of the same cluster and to older
     /// versions.
     pub absent: BTreeSet<NodeId>,
@@ -142,30 +142,30 @@ pub struct Links {
 
 /// A reachability report's entry for a peer that has a live health stream to the reporter.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Heard {
+pub struct PeerReachability {
     /// The round-trip time from the reporter to the peer, if the reporter relays connections to the peer.
-    pub attached: Option<Duration>,
+    pub relay_round_trip: Option<Duration>,
     /// Whether the reporter can dial the peer.
     pub is_dialed: bool,
     /// Whether the peer uses the reporter as a hub.
-    pub is_client: bool,
+    pub is_hub_client: bool,
     /// Whether the reporter or the peer runs a version without summaries.
     pub is_outdated: bool,
     /// The peer's summary, if the peer uses the reporter as a hub.
     pub summary: Option<SignedSummary>,
 }
 
-impl Links {
+impl ReachabilityReport {
     /// Returns the reporter's round-trip time to gateway `id`, if the reporter relays connections to that gateway.
     #[must_use]
-    pub fn attached(&self, id: NodeId) -> Option<Duration> {
-        self.heard.get(&id)?.attached
+    pub fn relay_round_trip(&self, id: NodeId) -> Option<Duration> {
+        self.connected.get(&id)?.relay_round_trip
     }
 
     /// Returns the only part of a report that is accepted from an untrusted gateway: the members that it cannot dial.
     #[must_use]
-    pub fn about_itself(&self) -> Self {
-        Self { undialed: self.undialed.clone(), ..Self::default() }
+    pub fn only_undialable(&self) -> Self {
+        Self { undialable: self.undialable.clone(), ..Self::default() }
     }
 }
 
@@ -187,7 +187,7 @@ pub type PeerTable = OrdMap<NodeId, PeerHealth>;
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct LocalHealth {
     /// The addresses that fail their probes.
-    pub silent: BTreeSet<SocketAddr>,
+    pub unresponsive: BTreeSet<SocketAddr>,
     /// The health checks that pass. A check that has not run is not among them. `None` if the gateway runs no checks,
     /// because its source reports readiness.
     pub passed: Option<OrdMap<CheckKey, ()>>,
@@ -195,7 +195,7 @@ pub struct LocalHealth {
 
 /// The freshness of this gateway's replica of the registry.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Agreement {
+pub struct ReplicaFreshness {
     /// The cluster whose gateway leads the registry, if one is known.
     pub leader: Option<ClusterName>,
     /// The last time that this gateway knew a quorum to back its state; `None` while a quorum does.

@@ -196,7 +196,7 @@ impl TrustDomain {
 
     /// The relay and the ticket in an SNI of the form of [`dial_back_sni`](Self::dial_back_sni), in lower case.
     #[must_use]
-    pub fn dial_back_of_sni(&self, sni: &str) -> Option<(Label, Label)> {
+    pub fn parse_dial_back_sni(&self, sni: &str) -> Option<(Label, Label)> {
         let (ticket, relay) = sni.strip_suffix(&self.to_string())?.strip_suffix(".relay.")?.split_once('.')?;
         Some((relay.parse().ok()?, ticket.parse().ok()?))
     }

@@ -42,15 +42,15 @@ use crate::name::{ClusterName, FederationDomain};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-use audit::{Event, Record};
-use command::{Command, Entry};
+use audit::{AuditEvent, AuditRecord};
+use command::{Command, RegistryEntry};
 use departure::{Denied, Departure};
 use exporters::ExportRules;
-use exports::{Exports, Offered};
-use node::{Certificates, Introduction, Node, NodeId, Pending};
+use exports::{ClusterExports, Exports};
+use node::{Introduction, NodeCertificates, NodeId, NodeRecord, PendingCsrs};
 use outcome::{Outcome, Refusal};
 use restoration::Lineage;
-use signatures::Accepted;
+use signatures::ReplayWindow;
 use token::{Token, TokenId};
 use trust::{Root, Trust};
 use vip::VipTable;
@@ -117,7 +117,7 @@ pub struct Epoch {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Registry {
     federation: Option<Arc<Federation>>,
-    nodes: OrdMap<NodeId, Node>,
+    nodes: OrdMap<NodeId, NodeRecord>,
     next_node: NodeId,
     tokens: OrdMap<TokenId, Token>,
     /// Revoked workload tokens and their revocation times, by cluster.
@@ -126,7 +126,7 @@ pub struct Registry {
     denied: OrdMap<Digest, Denied>,
     /// The keys that are about to be denied. Since protocol 6.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
-    retiring: OrdMap<Digest, removal::Retiring>,
+    retiring: OrdMap<Digest, removal::RetiringKey>,
     /// Clusters that left or were fenced.
     departed: OrdMap<ClusterName, Departure>,
     /// Draining clusters, with the time at which each drain began.
@@ -134,7 +134,7 @@ pub struct Registry {
     /// Evacuated clusters, with the percentage of their calls that goes elsewhere. Since protocol 5.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
     evacuated: OrdMap<ClusterName, u8>,
-    audit: Vector<Record>,
+    audit: Vector<AuditRecord>,
     exports: Exports,
     /// The rules that restrict which clusters may export a namespace or a service.
     #[serde(default, skip_serializing_if = "OrdMap::is_empty")]
@@ -142,7 +142,7 @@ pub struct Registry {
     vips: VipTable,
     /// The accepted signature numbers, by gateway; `None` until signatures are required.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    signatures: Option<OrdMap<NodeId, Accepted>>,
+    signatures: Option<OrdMap<NodeId, ReplayWindow>>,
     /// The number of entries that changed the state.
     revision: u64,
     /// The latest timestamp of any applied entry.
@@ -162,7 +162,7 @@ impl Registry {
 
     /// Every gateway by id.
     #[must_use]
-    pub fn nodes(&self) -> &OrdMap<NodeId, Node> {
+    pub fn nodes(&self) -> &OrdMap<NodeId, NodeRecord> {
         &self.nodes
     }
 
@@ -173,7 +173,7 @@ impl Registry {
     }
 
     /// The certified gateways. Only these are visible to other members.
-    pub fn members(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
+    pub fn members(&self) -> impl Iterator<Item = (&NodeId, &NodeRecord)> {
         self.nodes.iter().filter(|(_, node)| node.is_certified())
     }
 
@@ -219,7 +219,7 @@ impl Registry {
 
     /// The audit log, oldest record first.
     #[must_use]
-    pub fn audit(&self) -> &Vector<Record> {
+    pub fn audit(&self) -> &Vector<AuditRecord> {
         &self.audit
     }
 
@@ -237,7 +237,7 @@ impl Registry {
 
     /// The recorded exports of `cluster`.
     #[must_use]
-    pub fn exports_of(&self, cluster: &ClusterName) -> Offered {
+    pub fn exports_of(&self, cluster: &ClusterName) -> ClusterExports {
         self.exports.of_cluster(cluster).cloned().unwrap_or_default()
     }
 
@@ -278,7 +278,7 @@ impl Registry {
     ///
     /// # Errors
     /// The refusal, in which case nothing changed.
-    pub fn apply(&mut self, entry: &Entry) -> Result<Outcome, Refusal> {
+    pub fn apply(&mut self, entry: &RegistryEntry) -> Result<Outcome, Refusal> {
         let at = entry.at.max(self.now);
         let admitted_before = self.next_node;
         let signature = self.check_signature(entry)?;
@@ -289,20 +289,20 @@ impl Registry {
         if outcome == Outcome::Changed || self.next_node != admitted_before {
             self.revision += 1;
             if entry.command.needs_protocol_6() {
-                self.begin_terms();
+                self.enable_terms();
             }
         }
         Ok(outcome)
     }
 
-    fn apply_command(&mut self, entry: &Entry, at: UnixMillis) -> Result<Outcome, Refusal> {
+    fn apply_command(&mut self, entry: &RegistryEntry, at: UnixMillis) -> Result<Outcome, Refusal> {
         let origin = &entry.origin;
         self.check_origin(entry)?;
         match &entry.command {
             Command::Found { federation, root, founder, certificates, with_roles } => {
                 let outcome = self.found_federation(federation, root, founder, certificates, at)?;
                 if *with_roles && outcome != Outcome::Unchanged {
-                    self.begin_roles();
+                    self.enable_roles();
                     self.signatures = Some(OrdMap::new());
                 }
                 Ok(outcome)
@@ -367,7 +367,7 @@ impl Registry {
         }
     }
 
-    fn check_origin(&self, Entry { origin, command, .. }: &Entry) -> Result<(), Refusal> {
+    fn check_origin(&self, RegistryEntry { origin, command, .. }: &RegistryEntry) -> Result<(), Refusal> {
         match command {
             Command::Found { .. } => Ok(()),
             // A retry after a lost response: the cluster has already left.
@@ -383,14 +383,14 @@ impl Registry {
     }
 
     /// Returns the gateway `id` if it belongs to `origin`.
-    fn own_node(&mut self, origin: &ClusterName, id: NodeId) -> Result<&mut Node, Refusal> {
+    fn own_node(&mut self, origin: &ClusterName, id: NodeId) -> Result<&mut NodeRecord, Refusal> {
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
         if node.cluster == *origin { Ok(node) } else { Err(Refusal::NotOwner { origin: origin.clone() }) }
     }
 
-    fn record(&mut self, at: UnixMillis, origin: &ClusterName, event: Event) {
+    fn record(&mut self, at: UnixMillis, origin: &ClusterName, event: AuditEvent) {
         audit::make_room(&mut self.audit);
-        self.audit.push_back(Record { at, origin: origin.clone(), event });
+        self.audit.push_back(AuditRecord { at, origin: origin.clone(), event });
     }
 
     fn found_federation(
@@ -398,7 +398,7 @@ impl Registry {
         domain: &FederationDomain,
         root: &Root,
         founder: &Introduction,
-        certificates: &Certificates,
+        certificates: &NodeCertificates,
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         if let Some(federation) = &self.federation {
@@ -413,7 +413,7 @@ impl Registry {
         if let Some(node) = self.nodes.get_mut(&id) {
             node.pending = None;
             node.record_certificates(
-                Pending { requests: founder.requests.clone(), since: at },
+                PendingCsrs { requests: founder.requests.clone(), since: at },
                 certificates.clone(),
                 at,
             );
@@ -431,7 +431,7 @@ impl Registry {
             declaration: None,
             terms: None,
         }));
-        self.record(at, &founder.cluster, Event::Founded);
+        self.record(at, &founder.cluster, AuditEvent::Founded);
         Ok(Outcome::Admitted { node: id })
     }
 }

@@ -16,10 +16,11 @@ use crate::name::spiffe::WorkloadName;
 use crate::name::{ClusterName, Label, ServiceName};
 
 pub use export_to::{ClusterPattern, ClusterTrust, EXPORT_TO_MAX, ExportTo};
-use headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
+use headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
 use selection::{Labels, VariantId};
 pub use settings::{
-    Claim, EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Place, Preference, ServiceSettings, Transport,
+    EXPORTED_LABELS_LEN_MAX, EXPORTED_LABELS_MAX, OtherPort, Preference, ServiceSettings, Topology, TrafficClaim,
+    TransportProtocol,
 };
 
 /// The default opaque ports, on which protocol detection is skipped. On most of them the server speaks first, so a
@@ -113,7 +114,7 @@ impl Endpoint {
 
     /// Whether the endpoint has the labels of `variant`. `None` matches every endpoint.
     #[must_use]
-    pub fn is_of(&self, variant: Option<VariantId>) -> bool {
+    pub fn matches_variant(&self, variant: Option<VariantId>) -> bool {
         variant.is_none() || self.labels.as_deref().map(VariantId::of) == variant
     }
 
@@ -125,20 +126,20 @@ impl Endpoint {
 
     /// Whether the endpoint accepts new traffic on `port` and has not failed its probes there.
     #[must_use]
-    pub fn answers(&self, port: u16) -> bool {
+    pub fn is_healthy_on(&self, port: u16) -> bool {
         self.accepts_traffic() && self.ports.contains_key(&port) && !self.silent.contains(&port)
     }
 
     /// Whether the endpoint accepts new traffic on any port. A failed probe affects only its own port: a database still
     /// serves when its metrics exporter is down.
     #[must_use]
-    pub fn answers_any(&self) -> bool {
-        self.accepts_traffic() && !self.is_silent()
+    pub fn has_healthy_port(&self) -> bool {
+        self.accepts_traffic() && !self.fails_all_probes()
     }
 
     /// Whether all of its ports fail their probes.
     #[must_use]
-    pub fn is_silent(&self) -> bool {
+    pub fn fails_all_probes(&self) -> bool {
         !self.ports.is_empty() && self.ports.keys().all(|port| self.silent.contains(port))
     }
 }
@@ -221,7 +222,7 @@ impl LocalService {
     /// Returns the health check of `endpoint` in this `service`. `None` if the service has no check, or the endpoint
     /// lacks its port.
     #[must_use]
-    pub fn check_of(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<CheckKey> {
+    pub fn health_check_key(&self, service: &ServiceName, endpoint: &Endpoint) -> Option<CheckKey> {
         let HealthCheck { path, port, .. } = self.health.as_deref()?;
         let is_fit = |port: &&ServicePort| path.is_none() || port.protocol != AppProtocol::Tcp;
         let first = || self.ports.iter().find(is_fit).or(self.ports.first()).map(|first| first.port);
@@ -260,9 +261,9 @@ impl LocalService {
 
     /// The named instances of those `endpoints` that are ready and do not fail all probes.
     #[must_use]
-    pub fn instances(&self, endpoints: &[Endpoint]) -> Instances {
+    pub fn instances(&self, endpoints: &[Endpoint]) -> NamedInstances {
         let mut instances: Vec<NamedInstance> = Vec::new();
-        for endpoint in endpoints.iter().filter(|endpoint| endpoint.ready && !endpoint.is_silent()) {
+        for endpoint in endpoints.iter().filter(|endpoint| endpoint.ready && !endpoint.fails_all_probes()) {
             let (address, ports) = (endpoint.address, &endpoint.ports);
             // Endpoints are sorted by address. Several processes at one address are one instance.
             if let Some(last) = instances.last_mut().filter(|last| last.address == address) {
@@ -344,7 +345,7 @@ impl Export {
 
     /// Returns the traffic share or priority that the export requests.
     #[must_use]
-    pub fn claim(&self) -> Option<Claim> {
+    pub fn claim(&self) -> Option<TrafficClaim> {
         self.settings.as_ref()?.claim
     }
 
@@ -356,7 +357,7 @@ impl Export {
 
     /// Whether any setting requires protocol version 5.
     #[must_use]
-    pub fn steers(&self) -> bool {
-        self.settings.as_ref().is_some_and(|settings| settings.steers())
+    pub fn needs_protocol_5(&self) -> bool {
+        self.settings.as_ref().is_some_and(|settings| settings.needs_protocol_5())
     }
 }

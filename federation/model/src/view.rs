@@ -24,32 +24,32 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use crate::health::Agreement;
+use crate::health::ReplicaFreshness;
 use crate::name::locality::Locality;
 use crate::name::{ClusterName, FederationDomain, Label, NameParts, NamespacedName, ServiceName, TrustDomain};
 use crate::registry::Epoch;
 use crate::rules::authentication::RequestAuthentication;
 use crate::rules::authorization::AuthorizationPolicy;
 use crate::rules::external::{self, Egress, EgressPolicy, ExternalHosts};
-use crate::rules::http::Routes;
+use crate::rules::http::RouteTable;
 use crate::rules::plugin::WasmPlugin;
 use crate::rules::telemetry::Telemetry;
 use crate::rules::tenancy::TrustedForwarders;
-use crate::service::headless::{Instances, NamedInstance};
-use crate::service::selection::{SidecarId, Sidecars, Variants};
+use crate::service::headless::{NamedInstance, NamedInstances};
+use crate::service::selection::{SidecarGroups, SidecarId, Variants};
 use crate::service::{AppProtocol, Capacity, ClusterTrust, ServicePort};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
-pub use build::Sources;
+pub use build::ViewSources;
 pub use builder::Builder;
-pub use extent::{ClusterIps, Derived, Extent, NamedCluster};
+pub use extent::{ClusterIps, DerivedService, Extent, NamedCluster};
 pub use ingress::{ChainTls, FilterChain, ISTIO_PORT_OFFSET, IngressPort, IngressPortName, IngressPorts};
 pub use instances::AliasedInstance;
 pub use policies::PolicyTarget;
-pub use remote::{Gateway, RemoteBackend, RemoteCluster};
+pub use remote::{GatewayEndpoint, RemoteBackend, RemoteCluster};
 pub use service::{ConsumerTraffic, InstancesByCluster, Members, RemoteVariant, Service};
-pub use steering::{Standing, Steering};
+pub use steering::{ClusterSteering, Steering};
 
 /// The federation, cluster and locality of a view's reader.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -116,29 +116,29 @@ pub struct View {
     /// The set of (address, service) pairs of headless services' instances in other clusters. Set only on gateways.
     pub remote_instances: OrdMap<Home, ()>,
     /// The services with [aliased instances](Service::aliased_instances). Set only on gateways.
-    pub aliasing: OrdMap<ServiceName, ()>,
+    pub aliased_services: OrdMap<ServiceName, ()>,
     /// Whether all instances of other clusters keep their real addresses. Set only on gateways.
     pub has_flat_network: bool,
     /// The local capacity of each exported service. Set only on gateways.
     pub offered: OrdMap<ServiceName, Capacity>,
     /// The local instances of each exported headless service. Set only on gateways.
-    pub offered_instances: OrdMap<ServiceName, Instances>,
+    pub offered_instances: OrdMap<ServiceName, NamedInstances>,
     /// The local variants of each exported service. Set only on gateways.
     pub offered_variants: OrdMap<ServiceName, Variants>,
     /// The local sidecars of each exported service. Set only on gateways.
-    pub offered_sidecars: OrdMap<ServiceName, Sidecars>,
+    pub offered_sidecars: OrdMap<ServiceName, SidecarGroups>,
     /// The set of services that the view covers.
     pub coverage: Coverage,
     /// The registry's leader, and the staleness of the replicated state.
-    pub agreement: Agreement,
+    pub agreement: ReplicaFreshness,
     /// The routes of the ingress in `gateway.yaml`. Set only on gateways.
-    pub routes: Routes,
+    pub routes: RouteTable,
     /// The ports of Gateway objects. Set only on gateways.
     pub ingress_ports: IngressPorts,
     /// The external hosts that may be called.
     pub outside: ExternalHosts,
     /// The external hosts by client namespace, for namespaces with entries of their own. Set only on gateways.
-    pub outside_by_namespace: Arc<external::ByNamespace>,
+    pub outside_by_namespace: Arc<external::HostsByNamespace>,
     /// The limits on the calls of local workloads. Set only on gateways.
     pub egress_policies: OrdMap<NamespacedName, EgressPolicy>,
     /// The limits on the calls of the own workload. Set only on sidecars.
@@ -182,15 +182,15 @@ impl View {
             vips: OrdMap::new(),
             local_instances: OrdMap::new(),
             remote_instances: OrdMap::new(),
-            aliasing: OrdMap::new(),
+            aliased_services: OrdMap::new(),
             has_flat_network: false,
             offered: OrdMap::new(),
             offered_instances: OrdMap::new(),
             offered_variants: OrdMap::new(),
             offered_sidecars: OrdMap::new(),
             coverage,
-            agreement: Agreement::default(),
-            routes: Routes::default(),
+            agreement: ReplicaFreshness::default(),
+            routes: RouteTable::default(),
             ingress_ports: IngressPorts::default(),
             outside: ExternalHosts::default(),
             outside_by_namespace: Arc::default(),
@@ -229,7 +229,7 @@ impl View {
     /// left. A gateway that announced its shutdown counts as down. `false` for an unknown cluster.
     #[must_use]
     pub fn is_gateway_down(&self, cluster: &ClusterName, east_west: SocketAddr) -> bool {
-        self.clusters.get(cluster).is_some_and(|cluster| cluster.up_at(east_west).next().is_none())
+        self.clusters.get(cluster).is_some_and(|cluster| cluster.live_gateways_at(east_west).next().is_none())
     }
 
     /// Whether the instance with this sidecar in another cluster has stopped serving `service`.
@@ -253,7 +253,7 @@ impl View {
     /// Returns the HTTP protocol that a Service's `appProtocol` declares for the workload of `namespace` at `address`.
     /// The declaration applies to calls through every Service that targets this address.
     #[must_use]
-    pub fn promised_http(&self, address: SocketAddr, namespace: Option<&Label>) -> Option<AppProtocol> {
+    pub fn declared_http_protocol(&self, address: SocketAddr, namespace: Option<&Label>) -> Option<AppProtocol> {
         let promised = |service: &Arc<Service>| {
             let tunnels = service.tunnels.as_ref().filter(|_| service.has_instance_at(address.ip(), namespace))?;
             let mut ports = service.endpoints_at(address.ip()).iter().flat_map(|endpoint| &endpoint.ports);
@@ -338,10 +338,10 @@ impl View {
         }
         self.index_remote_instances(known.as_deref(), Some(&service));
         self.index_exported(&service);
-        if !service.aliased.is_empty() {
-            self.aliasing.insert(name.clone(), ());
-        } else if known.is_some_and(|known| !known.aliased.is_empty()) {
-            self.aliasing.remove(name);
+        if !service.aliased_instances.is_empty() {
+            self.aliased_services.insert(name.clone(), ());
+        } else if known.is_some_and(|known| !known.aliased_instances.is_empty()) {
+            self.aliased_services.remove(name);
         }
     }
 
@@ -351,7 +351,7 @@ impl View {
         if let Some(known) = self.services.remove(name) {
             self.forget_homes(&known);
             self.index_remote_instances(Some(&known), None);
-            self.aliasing.remove(name);
+            self.aliased_services.remove(name);
             self.offered.remove(name);
             self.offered_instances.remove(name);
             self.offered_variants.remove(name);
@@ -362,12 +362,12 @@ impl View {
     /// Updates the local capacity, variants, sidecars and instances that are reported for a service.
     fn index_exported(&mut self, service: &Service) {
         if service.exported_here {
-            self.offered.insert(service.name.clone(), service.own_capacity(|_| true));
+            self.offered.insert(service.name.clone(), service.local_capacity(|_| true));
         } else {
             self.offered.remove(&service.name);
         }
         let variants = if service.exported_here { service.own_variants() } else { Variants::default() };
-        let sidecars = if service.exported_here { service.own_sidecars(&variants) } else { Sidecars::default() };
+        let sidecars = if service.exported_here { service.own_sidecars(&variants) } else { SidecarGroups::default() };
         if variants.is_empty() {
             self.offered_variants.remove(&service.name);
         } else {

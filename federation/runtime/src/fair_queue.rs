@@ -15,12 +15,12 @@ pub struct FairQueue(Arc<QueueState>);
 
 struct QueueState {
     places: SharedLimit,
-    waiting: Mutex<Waiting>,
+    waiting: Mutex<QueueTickets>,
     granted: watch::Sender<BTreeSet<u64>>,
 }
 
 #[derive(Default)]
-struct Waiting {
+struct QueueTickets {
     /// Tickets by namespace, including those that have a slot. Older ones have lower numbers.
     tickets: BTreeMap<Label, BTreeSet<u64>>,
     last: u64,
@@ -51,7 +51,7 @@ impl FairQueue {
         Ticket { queue: self.clone(), namespace: namespace.clone(), number }
     }
 
-    fn change<T>(&self, change: impl FnOnce(&mut Waiting) -> T) -> T {
+    fn change<T>(&self, change: impl FnOnce(&mut QueueTickets) -> T) -> T {
         let QueueState { places, waiting, granted } = &*self.0;
         let mut waiting = waiting.lock();
         let changed = change(&mut waiting);

@@ -3,7 +3,7 @@
 use clap::Command;
 
 /// The heading of the examples in a command's `after_help`. Lines after it are never wrapped.
-const EXAMPLES: &str = "Examples:\n";
+const EXAMPLES_HEADING: &str = "Examples:\n";
 /// clap's default layout.
 const TEMPLATE: &str = "{before-help}{about-with-newline}\n{usage-heading} {usage}\n\n{all-args}{after-help}";
 
@@ -19,8 +19,8 @@ pub fn with_unwrapped_examples(command: Command) -> Command {
 pub fn with_template(command: Command, template: &str) -> Command {
     let command = command.mut_subcommands(with_unwrapped_examples);
     let after_help = command.get_after_help().map(ToString::to_string).unwrap_or_default();
-    let Some((prose, examples)) = after_help.split_once(EXAMPLES) else { return command };
-    let command = command.help_template(format!("{template}\n\n{EXAMPLES}{examples}"));
+    let Some((prose, examples)) = after_help.split_once(EXAMPLES_HEADING) else { return command };
+    let command = command.help_template(format!("{template}\n\n{EXAMPLES_HEADING}{examples}"));
     match prose.trim_end() {
         "" => command.after_help(None),
         prose => command.after_help(prose.to_owned()),

@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use http::uri::Authority;
 use serde::Serialize;
 
-use super::section::{Section, text};
+use super::section::{ConfigSection, text};
 
 /// The default of [`IstioConfig::directory`]: the volume's mount path in pods.
-pub const DIRECTORY: &str = "/var/run/secrets/isthmus-istio";
+pub const DIRECTORY_DEFAULT: &str = "/var/run/secrets/isthmus-istio";
 /// The default of [`IstioConfig::trust_domain`], as in Istio.
 pub const TRUST_DOMAIN: &str = "cluster.local";
 /// The file with the service account's token.
@@ -33,14 +33,14 @@ pub struct IstioConfig {
 }
 
 /// Reads the `istio` section. A relative `directory` is resolved against `base`, the configuration file's directory.
-pub fn read(section: &mut Section<'_>, base: &Path) -> Option<IstioConfig> {
+pub fn read(section: &mut ConfigSection<'_>, base: &Path) -> Option<IstioConfig> {
     let address = section.required("address", |text| match text.parse::<Authority>() {
         Ok(address) if address.port_u16().is_some() => Ok(text.to_owned()),
         _ => Err("write istiod's host and port, such as istiod.istio-system.svc:15012"),
     });
     let cluster_id = section.value("cluster_id", text);
     let trust_domain = section.value("trust_domain", text);
-    let directory = base.join(section.value("directory", text).as_deref().unwrap_or(DIRECTORY));
+    let directory = base.join(section.value("directory", text).as_deref().unwrap_or(DIRECTORY_DEFAULT));
     Some(IstioConfig { address: address?, cluster_id, trust_domain, directory })
 }
 

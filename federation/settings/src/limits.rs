@@ -9,14 +9,14 @@ use serde::Serialize;
 pub const PUBLIC_CONNECTIONS_MAX: usize = 16_384;
 /// Default drain timeout for open connections on shutdown. Together with a gateway's leadership transfer, it stays
 /// below Kubernetes' 30 s grace period.
-pub const DRAIN_WITHIN: Duration = Duration::from_secs(20);
+pub const DRAIN_TIMEOUT_DEFAULT: Duration = Duration::from_secs(20);
 /// The longest drain time allowed. A draining gateway does not follow the registry, so it misses revocations meanwhile.
-pub const DRAIN_WITHIN_MAX: Duration = Duration::from_secs(600);
+pub const DRAIN_TIMEOUT_MAX: Duration = Duration::from_secs(600);
 /// Default idle timeout for the request and response of an external client's stream, as Envoy's `stream_idle_timeout`.
 pub const IDLE_TIMEOUT_DEFAULT: Duration = Duration::from_secs(300);
 /// The longest path of a Unix socket, in bytes. The system's own limit is 107; the rest is for the
 /// temporary name that a socket has before it is renamed.
-pub const PATH_BYTES_MAX: usize = 100;
+pub const SOCKET_PATH_BYTES_MAX: usize = 100;
 /// The uid that Linux reports for a user without a mapping in our user namespace, and for `nobody`.
 const OVERFLOW_UID: u32 = 65_534;
 
@@ -38,7 +38,7 @@ impl ClientLimits {
 /// Whether a uid identifies one user: the kernel reports [`OVERFLOW_UID`] for all users without a mapping, and no
 /// user has −1.
 #[must_use]
-pub fn is_one_user(uid: u32) -> bool {
+pub fn uid_identifies_one_user(uid: u32) -> bool {
     uid != OVERFLOW_UID && uid != u32::MAX
 }
 
@@ -57,8 +57,8 @@ mod tests {
     use super::*;
 
     #[test]
-    fn ids_that_stand_for_nobody_or_many_are_no_user() {
-        assert!(is_one_user(0) && is_one_user(1000));
-        assert!(!is_one_user(65_534) && !is_one_user(u32::MAX));
+    fn overflow_uid_and_minus_one_identify_no_single_user() {
+        assert!(uid_identifies_one_user(0) && uid_identifies_one_user(1000));
+        assert!(!uid_identifies_one_user(65_534) && !uid_identifies_one_user(u32::MAX));
     }
 }

@@ -11,12 +11,12 @@ pub fn has_colours() -> bool {
 /// Writes each event as one line. Many events contain text from clients, plug-ins and objects, which must not be able
 /// to forge log lines.
 #[derive(Clone, Copy)]
-pub struct Lines {
+pub struct SingleLineFormat {
     /// Whether the events have colours.
     pub has_colours: bool,
 }
 
-impl Write for Lines {
+impl Write for SingleLineFormat {
     /// Takes a whole event.
     fn write(&mut self, event: &[u8]) -> io::Result<usize> {
         io::stderr().lock().write_all(one_line(event, self.has_colours).as_bytes())?;

@@ -12,7 +12,7 @@ use isthmus_model::registry::node::NO_ADDRESS;
 
 /// By default, a gateway is readmitted automatically for this long after its certificate expires. Sidecars have the
 /// same default.
-pub const RETURN_WITHIN_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
+pub const READMISSION_WINDOW_DEFAULT: Duration = Duration::from_secs(90 * 24 * 3600);
 /// The default snapshot transfer rate, in bytes per second: two thirds of a 100 Mbit/s link. A registry of 50,000
 /// exports takes a few seconds.
 pub const SNAPSHOT_RATE_DEFAULT: NonZeroU64 = NonZeroU64::new(8 << 20).expect("not zero");
@@ -38,7 +38,7 @@ pub struct GatewayName {
 
 /// The timeouts of a join.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Patience {
+pub struct JoinTimeouts {
     /// The timeout for one contact, which includes the registry's time to commit.
     pub attempt: Duration,
     /// How long unresponsive contacts are retried.
@@ -47,14 +47,14 @@ pub struct Patience {
 
 /// A gateway's addresses, as recorded in the registry.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Addresses {
+pub struct GatewayAddresses {
     /// The one address that gateways of every version dial.
     pub east_west: SocketAddr,
     /// All names and addresses; empty if `east_west` is the only one.
     pub advertised: Vec<HostPort>,
 }
 
-impl Addresses {
+impl GatewayAddresses {
     /// Creates the addresses of a gateway that advertises `hosts`. `east_west`, if set, is one of `hosts`.
     #[must_use]
     pub fn new(east_west: Option<SocketAddr>, mut hosts: Vec<HostPort>) -> Self {

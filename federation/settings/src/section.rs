@@ -1,6 +1,6 @@
 //! Reads a configuration file field by field.
 //!
-//! Typed deserialization stops at the first problem, and an operator wants to see all of them. Therefore a [`Section`]
+//! Typed deserialization stops at the first problem, and an operator wants to see all of them. Therefore a [`ConfigSection`]
 //! is consumed field by field, and any field left over is reported as unknown.
 
 use std::convert::Infallible;
@@ -10,7 +10,7 @@ use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
-use super::tree::{Located, Problem, Value, normalize, parse};
+use super::tree::{ConfigProblem, ConfigValue, Located, normalize, parse};
 
 /// The maximum size of a configuration file. Real ones have under 100 lines, so a file near this is not one.
 const FILE_BYTES_MAX: u64 = 256 * 1024;
@@ -21,7 +21,7 @@ pub struct ConfigError {
     /// The file.
     pub file: PathBuf,
     /// All problems, sorted by line.
-    pub problems: Vec<Problem>,
+    pub problems: Vec<ConfigProblem>,
 }
 
 impl fmt::Display for ConfigError {
@@ -38,8 +38,8 @@ impl fmt::Display for ConfigError {
 ///
 /// # Errors
 /// The reason why the file cannot be read.
-pub fn read_text(file: &Path) -> Result<String, Problem> {
-    let problem = |message: String| Problem { line: 1, message };
+pub fn read_text(file: &Path) -> Result<String, ConfigProblem> {
+    let problem = |message: String| ConfigProblem { line: 1, message };
     let mut text = String::new();
     let opened = File::open(file).and_then(|opened| opened.take(FILE_BYTES_MAX + 1).read_to_string(&mut text));
     let read = opened.map_err(|error| problem(format!("cannot read the file: {error}")))?;
@@ -66,9 +66,9 @@ pub enum Dialect {
 pub fn read<T>(
     dialect: Dialect,
     text: &str,
-    prepare: impl FnOnce(&mut Value),
-    read: impl FnOnce(&mut Section<'_>) -> Option<T>,
-) -> Result<T, Vec<Problem>> {
+    prepare: impl FnOnce(&mut ConfigValue),
+    read: impl FnOnce(&mut ConfigSection<'_>) -> Option<T>,
+) -> Result<T, Vec<ConfigProblem>> {
     // Invalid white space can cause all other problems, so it is reported instead of them.
     read_tree(dialect, text, prepare, read)
         .map_err(|problems| white_space(text).map_or(problems, |problem| vec![problem]))
@@ -77,9 +77,9 @@ pub fn read<T>(
 fn read_tree<T>(
     dialect: Dialect,
     text: &str,
-    prepare: impl FnOnce(&mut Value),
-    read: impl FnOnce(&mut Section<'_>) -> Option<T>,
-) -> Result<T, Vec<Problem>> {
+    prepare: impl FnOnce(&mut ConfigValue),
+    read: impl FnOnce(&mut ConfigSection<'_>) -> Option<T>,
+) -> Result<T, Vec<ConfigProblem>> {
     let plain = if dialect == Dialect::Gateway { normalize } else { str::to_owned };
     let mut root = parse(text, plain).map_err(|problem| vec![problem])?;
     prepare(&mut root.value);
@@ -90,11 +90,11 @@ fn read_tree<T>(
 }
 
 /// Adds the fields that the file does not set, located at its first line.
-pub fn add_missing(root: &mut Value, fields: impl IntoIterator<Item = (&'static str, String)>) {
-    let Value::Map(known) = root else { return };
+pub fn add_missing(root: &mut ConfigValue, fields: impl IntoIterator<Item = (&'static str, String)>) {
+    let ConfigValue::Map(known) = root else { return };
     for (name, value) in fields {
         if known.iter().all(|(key, _)| key.value != name) {
-            let value = Located { line: 1, value: Value::Scalar(value) };
+            let value = Located { line: 1, value: ConfigValue::Scalar(value) };
             known.push((Located { line: 1, value: name.to_owned() }, value));
         }
     }
@@ -102,7 +102,7 @@ pub fn add_missing(root: &mut Value, fields: impl IntoIterator<Item = (&'static 
 
 /// Finds the first line with white space that YAML does not accept: an indenting tab, or a no-break space where a name
 /// or value begins. Tabs are allowed within brackets, so call this only for a text with problems. JSON is skipped.
-fn white_space(text: &str) -> Option<Problem> {
+fn white_space(text: &str) -> Option<ConfigProblem> {
     if text.trim_start().starts_with(['{', '[']) {
         return None;
     }
@@ -118,11 +118,11 @@ fn white_space(text: &str) -> Option<Problem> {
         } else {
             return None;
         };
-        Some(Problem { line: number, message: message.to_owned() })
+        Some(ConfigProblem { line: number, message: message.to_owned() })
     })
 }
 
-/// Parses a number, for the methods of [`Section`].
+/// Parses a number, for the methods of [`ConfigSection`].
 ///
 /// # Errors
 /// When the text is not a number, or is out of range.
@@ -130,7 +130,7 @@ pub fn number<T: FromStr>(text: &str) -> Result<T, T::Err> {
     normalize(text).parse()
 }
 
-/// Accepts any text, for the methods of [`Section`].
+/// Accepts any text, for the methods of [`ConfigSection`].
 ///
 /// # Errors
 /// Never.
@@ -145,34 +145,34 @@ fn meant<'a>(key: &str, known: &[&'a str]) -> Option<&'a str> {
 }
 
 /// A mapping whose fields are taken one by one; errors accumulate in `problems`.
-pub struct Section<'p> {
+pub struct ConfigSection<'p> {
     dialect: Dialect,
     /// The prefix of field names in messages: `listen.` within `listen`, empty at the top level.
     prefix: String,
     line: u64,
-    fields: Vec<(Located<String>, Located<Value>)>,
+    fields: Vec<(Located<String>, Located<ConfigValue>)>,
     known: Vec<&'static str>,
-    problems: &'p mut Vec<Problem>,
+    problems: &'p mut Vec<ConfigProblem>,
 }
 
 /// Reads a section with `read`, and reports the fields that are left over as unknown.
 fn read_section<R>(
     dialect: Dialect,
     prefix: String,
-    node: Located<Value>,
-    problems: &mut Vec<Problem>,
-    read: impl FnOnce(&mut Section<'_>) -> R,
+    node: Located<ConfigValue>,
+    problems: &mut Vec<ConfigProblem>,
+    read: impl FnOnce(&mut ConfigSection<'_>) -> R,
 ) -> R {
     let line = node.line;
-    let mut section = Section { dialect, prefix, line, fields: Vec::new(), known: Vec::new(), problems };
+    let mut section = ConfigSection { dialect, prefix, line, fields: Vec::new(), known: Vec::new(), problems };
     match node.value {
-        Value::Map(fields) => section.fields = fields,
-        Value::Null => {}
-        Value::Scalar(_) | Value::List(_) => {
+        ConfigValue::Map(fields) => section.fields = fields,
+        ConfigValue::Null => {}
+        ConfigValue::Scalar(_) | ConfigValue::List(_) => {
             let place = if section.prefix.is_empty() { "here" } else { section.place() };
             section.report(line, format!("expected fields in {place}, one `name: value` a line"));
             // Do not report the missing fields as further problems.
-            return read(&mut Section { problems: &mut Vec::new(), ..section });
+            return read(&mut ConfigSection { problems: &mut Vec::new(), ..section });
         }
     }
     let result = read(&mut section);
@@ -186,7 +186,7 @@ fn read_section<R>(
     result
 }
 
-impl Section<'_> {
+impl ConfigSection<'_> {
     /// Leaves the remaining fields unread, without reporting them.
     pub(crate) fn skip_rest(&mut self) {
         self.fields.clear();
@@ -194,7 +194,7 @@ impl Section<'_> {
 
     /// Reports a problem of this section.
     pub fn report(&mut self, line: u64, message: String) {
-        self.problems.push(Problem { line, message });
+        self.problems.push(ConfigProblem { line, message });
     }
 
     /// The line on which the section starts, for reporting missing fields.
@@ -209,27 +209,27 @@ impl Section<'_> {
 
     /// Whether the field is a list and has not been read yet.
     pub fn has_list(&self, name: &str) -> bool {
-        self.fields.iter().any(|(key, node)| key.value == name && matches!(node.value, Value::List(_)))
+        self.fields.iter().any(|(key, node)| key.value == name && matches!(node.value, ConfigValue::List(_)))
     }
 
-    fn note(&mut self, name: &'static str) {
+    fn add_known_field(&mut self, name: &'static str) {
         if !self.known.contains(&name) {
             self.known.push(name);
         }
     }
 
-    fn is_absent(&self, value: &Value) -> bool {
-        self.dialect == Dialect::Sidecar && matches!(value, Value::Null)
+    fn is_absent(&self, value: &ConfigValue) -> bool {
+        self.dialect == Dialect::Sidecar && matches!(value, ConfigValue::Null)
     }
 
-    fn take(&mut self, name: &'static str) -> Option<Located<Value>> {
-        self.note(name);
+    fn take(&mut self, name: &'static str) -> Option<Located<ConfigValue>> {
+        self.add_known_field(name);
         let index = self.fields.iter().position(|(key, _)| key.value == name)?;
         let (key, node) = self.fields.remove(index);
         if self.is_absent(&node.value) {
             return None;
         }
-        if matches!(node.value, Value::Null) {
+        if matches!(node.value, ConfigValue::Null) {
             self.report(key.line, format!("`{}{name}` has no value: give one, or remove the line", self.prefix));
             return None;
         }
@@ -237,8 +237,8 @@ impl Section<'_> {
     }
 
     /// Reads the subsection `name` with `read`. A missing subsection is read as an empty one.
-    pub fn section<R>(&mut self, name: &'static str, read: impl FnOnce(&mut Section<'_>) -> R) -> R {
-        let node = self.take(name).unwrap_or(Located { line: self.line, value: Value::Null });
+    pub fn section<R>(&mut self, name: &'static str, read: impl FnOnce(&mut ConfigSection<'_>) -> R) -> R {
+        let node = self.take(name).unwrap_or(Located { line: self.line, value: ConfigValue::Null });
         read_section(self.dialect, format!("{}{name}.", self.prefix), node, self.problems, read)
     }
 
@@ -246,14 +246,14 @@ impl Section<'_> {
     pub fn optional_section<R>(
         &mut self,
         name: &'static str,
-        read: impl FnOnce(&mut Section<'_>) -> Option<R>,
+        read: impl FnOnce(&mut ConfigSection<'_>) -> Option<R>,
     ) -> Option<R> {
         let node = self.take(name)?;
         read_section(self.dialect, format!("{}{name}.", self.prefix), node, self.problems, read)
     }
 
     /// Reads this section as a map from user-chosen names to subsections, each with `read`.
-    pub fn named_sections<R>(&mut self, read: impl Fn(&mut Section<'_>) -> Option<R>) -> Vec<(String, R)> {
+    pub fn named_sections<R>(&mut self, read: impl Fn(&mut ConfigSection<'_>) -> Option<R>) -> Vec<(String, R)> {
         let fields = std::mem::take(&mut self.fields).into_iter();
         let read = fields.filter_map(|(Located { value: name, .. }, node)| {
             let found = read_section(self.dialect, format!("{}{name}.", self.prefix), node, self.problems, &read)?;
@@ -263,9 +263,14 @@ impl Section<'_> {
     }
 
     /// Reads an optional list of at most `max` sections, each with `read`.
-    pub fn sections<R>(&mut self, name: &'static str, max: usize, read: impl Fn(&mut Section<'_>) -> R) -> Vec<R> {
+    pub fn sections<R>(
+        &mut self,
+        name: &'static str,
+        max: usize,
+        read: impl Fn(&mut ConfigSection<'_>) -> R,
+    ) -> Vec<R> {
         let Some(node) = self.take(name) else { return Vec::new() };
-        let Value::List(items) = node.value else {
+        let ConfigValue::List(items) = node.value else {
             self.report(node.line, format!("`{}{name}` takes a list", self.prefix));
             return Vec::new();
         };
@@ -303,7 +308,7 @@ impl Section<'_> {
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Option<T> {
         if !self.has(name) {
-            self.note(name);
+            self.add_known_field(name);
             self.report(self.line, format!("`{}{name}` is missing", self.prefix));
             return None;
         }
@@ -313,15 +318,17 @@ impl Section<'_> {
     /// Reads an optional list of string pairs.
     pub fn pairs(&mut self, name: &'static str) -> Vec<(String, String)> {
         let Some(node) = self.take(name) else { return Vec::new() };
-        let pair = |item: Located<Value>| match item.value {
-            Value::List(pair) => match <[_; 2]>::try_from(pair).ok()?.map(|text: Located<Value>| text.value) {
-                [Value::Scalar(first), Value::Scalar(second)] => Some((first, second)),
-                _ => None,
-            },
+        let pair = |item: Located<ConfigValue>| match item.value {
+            ConfigValue::List(pair) => {
+                match <[_; 2]>::try_from(pair).ok()?.map(|text: Located<ConfigValue>| text.value) {
+                    [ConfigValue::Scalar(first), ConfigValue::Scalar(second)] => Some((first, second)),
+                    _ => None,
+                }
+            }
             _ => None,
         };
         let pairs = match node.value {
-            Value::List(items) => items.into_iter().map(pair).collect(),
+            ConfigValue::List(items) => items.into_iter().map(pair).collect(),
             _ => None,
         };
         pairs.unwrap_or_else(|| {
@@ -332,7 +339,7 @@ impl Section<'_> {
 
     /// Reports a problem if the list `name` is present but empty.
     pub fn refuse_empty_list(&mut self, name: &str) {
-        let is_empty = |value: &Value| matches!(value, Value::List(items) if items.is_empty());
+        let is_empty = |value: &ConfigValue| matches!(value, ConfigValue::List(items) if items.is_empty());
         if let Some((key, _)) = self.fields.iter().find(|(key, node)| key.value == name && is_empty(&node.value)) {
             self.report(key.line, format!("`{}{name}` is empty: list at least one, or remove the line", self.prefix));
         }
@@ -346,7 +353,7 @@ impl Section<'_> {
         parse: impl Fn(&str) -> Result<T, E>,
     ) -> Option<Vec<Located<T>>> {
         let node = self.take(name)?;
-        let Value::List(items) = node.value else {
+        let ConfigValue::List(items) = node.value else {
             self.report(node.line, format!("`{}{name}` takes a list, for example [a, b]", self.prefix));
             return None;
         };
@@ -388,12 +395,12 @@ impl Section<'_> {
     fn parsed<T, E: fmt::Display>(
         &mut self,
         name: &str,
-        node: Located<Value>,
+        node: Located<ConfigValue>,
         parse: &impl Fn(&str) -> Result<T, E>,
     ) -> Option<Located<T>> {
         let line = node.line;
         let parsed = match node.value {
-            Value::Scalar(text) => parse(&text).map_err(|error| error.to_string()),
+            ConfigValue::Scalar(text) => parse(&text).map_err(|error| error.to_string()),
             _ => Err("expected one value, not a list or fields".to_owned()),
         };
         match parsed {

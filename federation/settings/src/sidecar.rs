@@ -5,12 +5,12 @@ use std::path::Path;
 
 use ipnet::IpNet;
 
-use crate::section::{self, ConfigError, Dialect, Section, read_text};
+use crate::section::{self, ConfigError, ConfigSection, Dialect, read_text};
 
 /// Default port for applications' connections.
 pub const OUTBOUND_PORT: u16 = 15_001;
 /// The port for `outbound_sources`, if the outbound listener is on loopback. A gateway on the same machine uses 15001.
-const SOURCES_PORT: u16 = 15_004;
+const OUTBOUND_SOURCES_PORT: u16 = 15_004;
 /// The default port on which a sidecar accepts sessions.
 pub const INBOUND_PORT: u16 = 15_006;
 /// Default port of `/metrics` and `/readyz`. Gateways, which may share the address, use 15020 and 15021.
@@ -20,7 +20,7 @@ const OUTBOUND_SOURCES_MAX: usize = 64;
 
 /// The addresses at which a sidecar listens, and the clients of its outbound listener.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Listeners {
+pub struct SidecarListeners {
     /// The address for applications' connections.
     pub outbound: SocketAddr,
     /// The networks of containers and other machines that may use the outbound listener.
@@ -33,9 +33,9 @@ pub struct Listeners {
     pub metrics_optional: bool,
 }
 
-impl Listeners {
+impl SidecarListeners {
     /// Reads the fields from the top section of a sidecar whose `workload_address` is `own`.
-    pub fn read(top: &mut Section<'_>, own: Option<IpAddr>) -> Option<Self> {
+    pub fn read(top: &mut ConfigSection<'_>, own: Option<IpAddr>) -> Option<Self> {
         let metrics_optional = !top.has("metrics");
         let mut listen = |field, port| {
             let given = top.value(field, str::parse::<SocketAddr>);
@@ -44,16 +44,16 @@ impl Listeners {
         let outbound = listen("outbound", OUTBOUND_PORT);
         let inbound = listen("inbound", INBOUND_PORT);
         let metrics = listen("metrics", METRICS_PORT);
-        let sources = top.list("outbound_sources", OUTBOUND_SOURCES_MAX, network).unwrap_or_default();
+        let sources = top.list("outbound_sources", OUTBOUND_SOURCES_MAX, parse_network).unwrap_or_default();
         let outbound_sources = sources.into_iter().map(|network| network.value).collect();
         Some(Self { outbound: outbound?, outbound_sources, inbound: inbound?, metrics: metrics?, metrics_optional })
     }
 
     /// The address at which `outbound_sources` reach the sidecar, if there are any.
     #[must_use]
-    pub fn for_sources(&self) -> Option<SocketAddr> {
+    pub fn outbound_sources_address(&self) -> Option<SocketAddr> {
         let is_hidden = self.outbound.ip().is_loopback() && !self.inbound.ip().is_loopback();
-        let address = if is_hidden { SocketAddr::new(self.inbound.ip(), SOURCES_PORT) } else { self.outbound };
+        let address = if is_hidden { SocketAddr::new(self.inbound.ip(), OUTBOUND_SOURCES_PORT) } else { self.outbound };
         (!self.outbound_sources.is_empty()).then_some(address)
     }
 
@@ -63,7 +63,7 @@ impl Listeners {
     /// # Errors
     /// If the file cannot be read, or a listener field is invalid.
     pub fn load(file: &Path) -> Result<Self, ConfigError> {
-        let read = |top: &mut Section<'_>| {
+        let read = |top: &mut ConfigSection<'_>| {
             let own = top.required("workload_address", str::parse);
             let found = Self::read(top, own);
             top.skip_rest();
@@ -79,7 +79,7 @@ impl Listeners {
 ///
 /// # Errors
 /// A message that shows the expected format.
-pub fn network(text: &str) -> Result<IpNet, &'static str> {
+pub fn parse_network(text: &str) -> Result<IpNet, &'static str> {
     let network = text.parse::<IpNet>().or_else(|_| text.parse::<IpAddr>().map(IpNet::from));
     network.map_err(|_| "write networks or addresses, like 172.17.0.0/16")
 }

@@ -18,7 +18,7 @@ const MERGE: &str = "<<";
 
 /// A problem at a line of the file, counted from 1.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub struct Problem {
+pub struct ConfigProblem {
     /// The line number.
     pub line: u64,
     /// The problem and its remedy.
@@ -36,18 +36,18 @@ pub struct Located<T> {
 
 /// A value of the file.
 #[derive(Clone, Debug)]
-pub enum Value {
+pub enum ConfigValue {
     /// Nothing after the colon.
     Null,
     /// Any scalar, as text.
     Scalar(String),
     /// A sequence.
-    List(Vec<Located<Value>>),
+    List(Vec<Located<ConfigValue>>),
     /// A mapping in the order of the file.
-    Map(Vec<(Located<String>, Located<Value>)>),
+    Map(Vec<(Located<String>, Located<ConfigValue>)>),
 }
 
-impl Value {
+impl ConfigValue {
     /// Returns the size that counts against [`REPEATED_MAX`].
     fn count(&self) -> usize {
         1 + match self {
@@ -63,7 +63,7 @@ impl Value {
 type Plain = fn(&str) -> String;
 
 /// Reads a text as a tree.
-pub(super) fn parse(text: &str, plain: Plain) -> Result<Located<Value>, Problem> {
+pub(super) fn parse(text: &str, plain: Plain) -> Result<Located<ConfigValue>, ConfigProblem> {
     let events = Parser::new_from_str_with_options(text, options! { emit_comments: false });
     Composer { events, plain, anchors: HashMap::new(), repeated: 0 }.document()
 }
@@ -91,7 +91,7 @@ struct Composer<'t> {
     events: Parser<'t, StrInput<'t>>,
     plain: Plain,
     /// Values that aliases can repeat, by the parser's anchor ID.
-    anchors: HashMap<usize, Value>,
+    anchors: HashMap<usize, ConfigValue>,
     repeated: usize,
 }
 
@@ -99,12 +99,12 @@ fn line(marker: &Marker) -> u64 {
     u64::try_from(marker.line()).unwrap_or(u64::MAX).max(1)
 }
 
-fn problem<T>(line: u64, message: impl Into<String>) -> Result<T, Problem> {
-    Err(Problem { line, message: message.into() })
+fn problem<T>(line: u64, message: impl Into<String>) -> Result<T, ConfigProblem> {
+    Err(ConfigProblem { line, message: message.into() })
 }
 
 impl<'t> Composer<'t> {
-    fn next(&mut self) -> Result<(Event<'t>, u64), Problem> {
+    fn next(&mut self) -> Result<(Event<'t>, u64), ConfigProblem> {
         match self.events.next() {
             Some(Ok((event, span))) => Ok((event, line(&span.start))),
             Some(Err(error)) => problem(line(error.marker()), format!("not valid YAML: {}", error.info())),
@@ -112,11 +112,11 @@ impl<'t> Composer<'t> {
         }
     }
 
-    fn document(mut self) -> Result<Located<Value>, Problem> {
+    fn document(mut self) -> Result<Located<ConfigValue>, ConfigProblem> {
         let mut root = None;
         loop {
             match self.next()? {
-                (Event::StreamEnd, _) => return Ok(root.unwrap_or(Located { line: 1, value: Value::Null })),
+                (Event::StreamEnd, _) => return Ok(root.unwrap_or(Located { line: 1, value: ConfigValue::Null })),
                 (Event::DocumentStart(..), line) if root.is_some() => {
                     return problem(line, "`---` begins another document: keep one");
                 }
@@ -127,17 +127,17 @@ impl<'t> Composer<'t> {
     }
 
     /// Reads the value that begins with `event`.
-    fn value(&mut self, event: Event<'t>, line: u64, plain: Plain) -> Result<Located<Value>, Problem> {
+    fn value(&mut self, event: Event<'t>, line: u64, plain: Plain) -> Result<Located<ConfigValue>, ConfigProblem> {
         let (value, anchor) = match event {
             Event::Scalar(text, style, anchor, tag) => {
                 let is_text = tag.is_some_and(|tag| tag.core_suffix() == Some("str"));
                 let is_plain = style == ScalarStyle::Plain && !is_text;
-                (if is_plain { scalar(&text, plain) } else { Value::Scalar(text.into_owned()) }, anchor)
+                (if is_plain { scalar(&text, plain) } else { ConfigValue::Scalar(text.into_owned()) }, anchor)
             }
             Event::SequenceStart(_, anchor, _) => (self.list()?, anchor),
             Event::MappingStart(_, anchor, _) => (self.map()?, anchor),
             Event::Alias(anchor) => {
-                let Some(count) = self.anchors.get(&anchor).map(Value::count) else {
+                let Some(count) = self.anchors.get(&anchor).map(ConfigValue::count) else {
                     return problem(line, "an alias is within what it repeats");
                 };
                 self.repeat(count, line)?;
@@ -152,7 +152,7 @@ impl<'t> Composer<'t> {
         Ok(Located { line, value })
     }
 
-    fn repeat(&mut self, count: usize, line: u64) -> Result<(), Problem> {
+    fn repeat(&mut self, count: usize, line: u64) -> Result<(), ConfigProblem> {
         self.repeated += count;
         if self.repeated > REPEATED_MAX {
             return problem(line, "aliases repeat too much: write out what they stand for");
@@ -160,17 +160,17 @@ impl<'t> Composer<'t> {
         Ok(())
     }
 
-    fn list(&mut self) -> Result<Value, Problem> {
+    fn list(&mut self) -> Result<ConfigValue, ConfigProblem> {
         let mut items = Vec::new();
         loop {
             match self.next()? {
-                (Event::SequenceEnd, _) => return Ok(Value::List(items)),
+                (Event::SequenceEnd, _) => return Ok(ConfigValue::List(items)),
                 (event, line) => items.push(self.value(event, line, self.plain)?),
             }
         }
     }
 
-    fn map(&mut self) -> Result<Value, Problem> {
+    fn map(&mut self) -> Result<ConfigValue, ConfigProblem> {
         let (mut fields, mut names, mut merged) = (Vec::new(), HashSet::new(), Vec::new());
         loop {
             let (event, line) = self.next()?;
@@ -178,7 +178,7 @@ impl<'t> Composer<'t> {
                 break;
             }
             let is_merge = matches!(&event, Event::Scalar(text, ScalarStyle::Plain, ..) if text == MERGE);
-            let Value::Scalar(name) = self.value(event, line, str::to_owned)?.value else {
+            let ConfigValue::Scalar(name) = self.value(event, line, str::to_owned)?.value else {
                 return problem(line, "the name of a field has to be text");
             };
             let (event, begin) = self.next()?;
@@ -192,22 +192,22 @@ impl<'t> Composer<'t> {
             }
         }
         let merged = merged.into_iter().flat_map(|merged| match merged.value {
-            Value::List(maps) => maps,
+            ConfigValue::List(maps) => maps,
             value => vec![Located { line: merged.line, value }],
         });
         for Located { line, value } in merged {
-            let Value::Map(more) = value else { return problem(line, format!("`{MERGE}` takes fields")) };
+            let ConfigValue::Map(more) = value else { return problem(line, format!("`{MERGE}` takes fields")) };
             fields.extend(more.into_iter().filter(|(name, _)| names.insert(name.value.clone())));
         }
-        Ok(Value::Map(fields))
+        Ok(ConfigValue::Map(fields))
     }
 }
 
 /// Interprets an unquoted scalar: as null, or with `plain`.
-fn scalar(text: &str, plain: Plain) -> Value {
+fn scalar(text: &str, plain: Plain) -> ConfigValue {
     match text {
-        "" | "~" | "null" | "Null" | "NULL" => Value::Null,
-        text => Value::Scalar(plain(text)),
+        "" | "~" | "null" | "Null" | "NULL" => ConfigValue::Null,
+        text => ConfigValue::Scalar(plain(text)),
     }
 }
 
@@ -216,12 +216,14 @@ mod tests {
     use super::*;
 
     /// Converts a tree to JSON, without its line numbers.
-    fn json(value: &Value) -> serde_json::Value {
+    fn json(value: &ConfigValue) -> serde_json::Value {
         match value {
-            Value::Null => serde_json::Value::Null,
-            Value::Scalar(text) => text.as_str().into(),
-            Value::List(items) => items.iter().map(|item| json(&item.value)).collect(),
-            Value::Map(fields) => fields.iter().map(|(name, value)| (name.value.clone(), json(&value.value))).collect(),
+            ConfigValue::Null => serde_json::Value::Null,
+            ConfigValue::Scalar(text) => text.as_str().into(),
+            ConfigValue::List(items) => items.iter().map(|item| json(&item.value)).collect(),
+            ConfigValue::Map(fields) => {
+                fields.iter().map(|(name, value)| (name.value.clone(), json(&value.value))).collect()
+            }
         }
     }
 

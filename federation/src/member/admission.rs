@@ -14,9 +14,9 @@ use isthmus_identity::{csr_key_digest, sha256};
 use isthmus_model::name::FederationDomain;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Introduction, Issued, NO_ADDRESS, Node, NodeId, Requests, SealingKey};
+use isthmus_model::registry::node::{Introduction, Issued, NO_ADDRESS, NodeId, NodeRecord, Requests, SealingKey};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
-use isthmus_model::registry::token::{Admitted, Grant, Redemption, Token, TokenId};
+use isthmus_model::registry::token::{Grant, Redemption, Token, TokenAdmission, TokenId};
 use isthmus_model::registry::trust::Custody;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
@@ -28,13 +28,13 @@ use tonic::{Request, Response, Status};
 use zeroize::Zeroizing;
 
 use super::data_dir::IndirectPaths;
-use super::rate_limit::Attempts;
-use crate::raft::lineage::Origin;
+use super::rate_limit::FailureLimiter;
+use crate::raft::lineage::BootstrapTrust;
 use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::protocol::{self, ADDRESS_LISTS, Spoken};
 use crate::raft::status::RegistryStatus;
 use crate::rpc::caller;
-use crate::rpc::greet::{Answer, greet};
+use crate::rpc::greet::{GreetingResult, greet};
 
 /// Concurrent joins. Each costs at most one write; further ones are asked to retry.
 const JOINS_AT_ONCE: usize = 8;
@@ -42,7 +42,7 @@ const JOINS_AT_ONCE: usize = 8;
 const TOKEN_ARRIVAL: Duration = Duration::from_secs(1);
 /// How long the reply waits for the root's signature, which takes a voter one write. Well below the newcomer's timeout
 /// for one attempt.
-pub(super) const SIGNED_WITHIN: Duration = Duration::from_secs(2);
+pub(super) const SIGNING_TIMEOUT: Duration = Duration::from_secs(2);
 /// A CSR for a P-256 key is under 300 bytes.
 const CSR_LEN_MAX: usize = 4 << 10;
 
@@ -58,8 +58,8 @@ pub(crate) struct JoinService {
     status: watch::Receiver<RegistryStatus>,
     /// The reason why this gateway may use relays by default, if any. New gateways may inherit it.
     indirect_paths: Option<IndirectPaths>,
-    at_once: Semaphore,
-    attempts: Mutex<Attempts>,
+    join_permits: Semaphore,
+    attempts: Mutex<FailureLimiter>,
 }
 
 impl JoinService {
@@ -70,8 +70,8 @@ impl JoinService {
         status: watch::Receiver<RegistryStatus>,
         indirect_paths: Option<IndirectPaths>,
     ) -> Self {
-        let (at_once, attempts) = (Semaphore::new(JOINS_AT_ONCE), Mutex::default());
-        Self { federation, proposer, registry, status, indirect_paths, at_once, attempts }
+        let (join_permits, attempts) = (Semaphore::new(JOINS_AT_ONCE), Mutex::default());
+        Self { federation, proposer, registry, status, indirect_paths, join_permits, attempts }
     }
 
     /// Validates the request and redeems its token.
@@ -87,7 +87,7 @@ impl JoinService {
         let registry = self.registry.borrow().clone();
         protocol::check_newcomer(&registry, &spoken, &newcomer)?;
         let leader = self.proposer.local.raft.metrics().borrow().current_leader;
-        let lacks_paths = |leader| self.proposer.local.protocols.lacks(leader, ADDRESS_LISTS) == Some(true);
+        let lacks_paths = |leader| self.proposer.local.protocols.is_older_than(leader, ADDRESS_LISTS) == Some(true);
         if introduction.east_west == NO_ADDRESS && leader.is_some_and(lacks_paths) {
             // Version 0.2.0 refuses such a join too. Under this leader, the gateway could not record an address later
             // either.
@@ -144,11 +144,11 @@ impl JoinService {
         let _ = tokio::time::timeout(TOKEN_ARRIVAL, known).await;
         let registry = self.registry.borrow().clone();
         match registry.token(id)?.check_join(secret_hash, newcomer, from, self.proposer.local.clocks.local_time())? {
-            Admitted::Again(Redemption { node, .. }) if registry.nodes().contains_key(&node) => Ok(Some(node)),
-            Admitted::Again(_) => Ok(None),
-            Admitted::New => {
+            TokenAdmission::Again(Redemption { node, .. }) if registry.nodes().contains_key(&node) => Ok(Some(node)),
+            TokenAdmission::Again(_) => Ok(None),
+            TokenAdmission::New => {
                 registry.check_chosen_name(registry.token(id)?, newcomer)?;
-                self.check_name(&registry, registry.token(id)?, newcomer).await.map(|()| None)
+                self.check_replacement(&registry, registry.token(id)?, newcomer).await.map(|()| None)
             }
         }
     }
@@ -156,15 +156,24 @@ impl JoinService {
     /// Refuses a join that would replace a running gateway, unless the token allows replacement. A join with a
     /// credential replaces all gateways of its cluster. The leader also checks that they are unresponsive, but cannot
     /// detect a running gateway whose Raft replica has stopped.
-    async fn check_name(&self, registry: &Registry, token: &Token, newcomer: &Introduction) -> Result<(), Refusal> {
+    async fn check_replacement(
+        &self,
+        registry: &Registry,
+        token: &Token,
+        newcomer: &Introduction,
+    ) -> Result<(), Refusal> {
         if matches!(&token.grant, Grant::Join(invitation) if invitation.replaces) {
             return Ok(());
         }
         let (cluster, credential) = (newcomer.cluster.clone(), token.credential());
-        let is_replaced = |node: &Node| node.is_gateway(newcomer) || (credential.is_some() && node.cluster == cluster);
-        let runs = async |id: NodeId, node: &Node| {
+        let is_replaced =
+            |node: &NodeRecord| node.is_gateway(newcomer) || (credential.is_some() && node.cluster == cluster);
+        let runs = async |id: NodeId, node: &NodeRecord| {
             id == self.own_id()
-                || !matches!(greet(&self.proposer.dialer, &node.into(), Greeting::default()).await, Answer::Silence)
+                || !matches!(
+                    greet(&self.proposer.dialer, &node.into(), Greeting::default()).await,
+                    GreetingResult::NoResponse
+                )
         };
         let mut asked = Vec::new();
         for (id, node) in registry.members().filter(|(_, node)| is_replaced(node)) {
@@ -199,7 +208,7 @@ impl JoinService {
         let mut registry = self.registry.clone();
         let answered =
             registry.wait_for(|registry| issued_for(registry, id, requests).is_some() || is_offline(registry));
-        let _ = tokio::time::timeout(SIGNED_WITHIN, answered).await;
+        let _ = tokio::time::timeout(SIGNING_TIMEOUT, answered).await;
         let registry = self.registry.borrow().clone();
         let result = match issued_for(&registry, id, requests) {
             Some(issued) => ReplyResult::Admission(Admission {
@@ -208,7 +217,7 @@ impl JoinService {
                 certificate: issued.certificates.gateway.0.clone(),
                 roots: registry.root_certificates(),
                 federation: self.federation.to_string(),
-                origin: serde_json::to_vec(&Origin::of(&registry)).unwrap_or_default(),
+                origin: serde_json::to_vec(&BootstrapTrust::of(&registry)).unwrap_or_default(),
                 seeds: serde_json::to_vec(&registry.seeds(self.own_id())).unwrap_or_default(),
                 indirect_paths: serde_json::to_vec(&self.indirect_paths_of(&registry, id)).unwrap_or_default(),
             }),
@@ -288,7 +297,7 @@ impl join_server::Join for JoinService {
         }
         let busy = |_| Status::resource_exhausted("too many joins at once: try again");
         let admitted = {
-            let _permit = self.at_once.try_acquire().map_err(busy)?;
+            let _permit = self.join_permits.try_acquire().map_err(busy)?;
             self.admit_gateway(request.into_inner(), from).await?
         };
         // The permit is released, so waiting for the signature blocks no other join.

@@ -33,7 +33,7 @@ pub const BACKUP_LEN_MAX: usize = 256 << 20;
 
 /// The registry at one moment.
 #[derive(Clone, Debug, Serialize, Deserialize)]
-pub struct Image {
+pub struct BackupImage {
     format: u32,
     /// The time of the backup, by the clock of the gateway that made it.
     pub taken_at: UnixMillis,
@@ -99,7 +99,7 @@ pub fn create(
     let federation = registry.federation().ok_or(BackupError::NotFounded)?;
     let sealed = federation.trust.roots().iter().filter(|root| matches!(root.custody, Custody::Sealed { .. }));
     let root_keys = sealed.map(|root| seal_root(registry, federation, root, author, recipient));
-    let image = Image {
+    let image = BackupImage {
         format: FORMAT,
         taken_at: now,
         cluster: author.cluster.clone(),
@@ -155,7 +155,7 @@ fn write_error(error: io::Error) -> BackupError {
 
 /// An error in reading a backup.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError {
+pub enum BackupReadError {
     /// The file cannot be read, was altered, or is sealed to another key.
     #[error("the backup cannot be opened: {0}")]
     Archive(io::Error),
@@ -170,21 +170,21 @@ pub enum ReadError {
     NotFounded,
 }
 
-impl Image {
+impl BackupImage {
     /// Reads a backup to its end, so the returned image is complete and unaltered.
     ///
     /// # Errors
-    /// [`ReadError`].
-    pub fn read(source: impl Read, identity: &OpeningKey) -> Result<Self, ReadError> {
+    /// [`BackupReadError`].
+    pub fn read(source: impl Read, identity: &OpeningKey) -> Result<Self, BackupReadError> {
         let mut content = Vec::new();
-        let archive = ArchiveReader::new(source, identity).map_err(ReadError::Archive)?;
-        BufReader::new(archive).read_to_end(&mut content).map_err(ReadError::Archive)?;
-        let image: Self = codec::read(&content).map_err(ReadError::Content)?;
+        let archive = ArchiveReader::new(source, identity).map_err(BackupReadError::Archive)?;
+        BufReader::new(archive).read_to_end(&mut content).map_err(BackupReadError::Archive)?;
+        let image: Self = codec::read(&content).map_err(BackupReadError::Content)?;
         if image.format != FORMAT {
-            return Err(ReadError::Format(image.format));
+            return Err(BackupReadError::Format(image.format));
         }
         if image.registry.federation().is_none() {
-            return Err(ReadError::NotFounded);
+            return Err(BackupReadError::NotFounded);
         }
         Ok(image)
     }
@@ -217,12 +217,12 @@ impl Image {
 
 #[cfg(test)]
 pub(crate) mod tests {
-    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::command::RegistryEntry;
     use tempfile::TempDir;
 
     use super::*;
     use crate::member::data_dir::DataDir;
-    use crate::member::enroll::Member;
+    use crate::member::enroll::EnrolledGateway;
     use crate::member::found;
     use isthmus_settings::registry::GatewayName;
 
@@ -239,17 +239,21 @@ pub(crate) mod tests {
     }
 
     /// A founder and the registry that it founds.
-    pub(crate) fn founded(dir: &TempDir) -> (Member, Registry) {
+    pub(crate) fn founded(dir: &TempDir) -> (EnrolledGateway, Registry) {
         let data = DataDir::open(dir.path()).expect("opens");
         let member = found::found(&name(), &data).expect("founds");
         let mut registry = Registry::default();
         let command = member.founding.clone().expect("the founding");
-        let entry = Entry::new(name().cluster, UnixMillis(1), command);
+        let entry = RegistryEntry::new(name().cluster, UnixMillis(1), command);
         registry.apply(&entry).expect("founded");
         (member, registry)
     }
 
-    pub(crate) fn backup(member: &Member, registry: &Registry, key: &OpeningKey) -> Result<Vec<u8>, BackupError> {
+    pub(crate) fn backup(
+        member: &EnrolledGateway,
+        registry: &Registry,
+        key: &OpeningKey,
+    ) -> Result<Vec<u8>, BackupError> {
         let (cluster, gateway) = (&member.name.cluster, &member.name.gateway);
         let author =
             Author { cluster, gateway, node: member.node, opening_key: &member.opening_key, stale_since: None };
@@ -262,7 +266,7 @@ pub(crate) mod tests {
         let (member, registry) = founded(&dir);
         let (key, other) = (OpeningKey::generate().expect("made"), OpeningKey::generate().expect("made"));
         let sealed = backup(&member, &registry, &key).expect("made");
-        let image = Image::read(sealed.as_slice(), &key).expect("read");
+        let image = BackupImage::read(sealed.as_slice(), &key).expect("read");
         assert_eq!((&image.registry, image.taken_at, image.has_root_key()), (&registry, UnixMillis(7), true));
         let roots = image.open_roots(&key).expect("opens");
         assert_eq!(
@@ -270,11 +274,11 @@ pub(crate) mod tests {
             [registry.trust().expect("one").issuer().key]
         );
         assert!(image.open_roots(&other).is_err());
-        let refused = Image::read(sealed.as_slice(), &other);
-        assert!(matches!(refused, Err(ReadError::Archive(_))), "{refused:?}");
+        let refused = BackupImage::read(sealed.as_slice(), &other);
+        assert!(matches!(refused, Err(BackupReadError::Archive(_))), "{refused:?}");
         // A truncated file still has complete JSON, so only the check for the archive's end detects it.
-        let refused = Image::read(&sealed[..sealed.len() - 1], &key);
-        assert!(matches!(refused, Err(ReadError::Archive(_))), "{refused:?}");
+        let refused = BackupImage::read(&sealed[..sealed.len() - 1], &key);
+        assert!(matches!(refused, Err(BackupReadError::Archive(_))), "{refused:?}");
     }
 
     #[test]
@@ -298,7 +302,7 @@ pub(crate) mod tests {
         let mut writer = ArchiveWriter::new(Vec::new(), Recipient(key.public())).expect("begun");
         writer.write_all(b"{}").expect("written");
         let sealed = writer.finish().expect("finished");
-        let refused = Image::read(sealed.as_slice(), &key);
-        assert!(matches!(refused, Err(ReadError::Content(_))), "{refused:?}");
+        let refused = BackupImage::read(sealed.as_slice(), &key);
+        assert!(matches!(refused, Err(BackupReadError::Content(_))), "{refused:?}");
     }
 }

@@ -35,7 +35,7 @@ const STANDBY: Duration = Duration::from_secs(3);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
 
 /// A gateway's state as a keeper of the root key.
-pub(crate) struct Keeper {
+pub(crate) struct RootKeyKeeper {
     pub(crate) node: NodeId,
     pub(crate) federation: FederationDomain,
     pub(crate) opening_key: OpeningKey,
@@ -46,7 +46,7 @@ pub(crate) struct Keeper {
 
 /// A task that needs the root key.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Task {
+enum KeeperTask {
     /// A root key is not sealed to exactly its intended keepers.
     Reseal { root: Digest, keepers: BTreeSet<NodeId> },
     /// A gateway waits for certificates for this authority key.
@@ -55,20 +55,20 @@ enum Task {
 
 /// A pending task with its own timers, so that a failing task delays no other.
 #[derive(Clone, Debug)]
-struct Seen {
-    task: Task,
+struct ScheduledTask {
+    task: KeeperTask,
     since: Instant,
     not_before: Instant,
 }
 
-impl Seen {
+impl ScheduledTask {
     fn is_due(&self, leads: bool) -> bool {
         (leads || self.since.elapsed() >= STANDBY) && Instant::now() >= self.not_before
     }
 }
 
 /// Returns the tasks of `keeper`, given the current voters.
-fn keeper_tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Task> {
+fn keeper_tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) -> Vec<KeeperTask> {
     let Some(trust) = registry.trust() else { return Vec::new() };
     // Computed lazily, because it scans all members and only keepers need the result.
     let keepers = LazyCell::new(|| registry.keepers(voters));
@@ -77,12 +77,12 @@ fn keeper_tasks(registry: &Registry, keeper: NodeId, voters: &BTreeSet<NodeId>) 
         let Custody::Sealed { envelopes } = &root.custody else { continue };
         let kept = envelopes.0.contains_key(&keeper);
         if kept && !keepers.is_empty() && !envelopes.0.keys().eq(&*keepers) {
-            tasks.push(Task::Reseal { root: root.key, keepers: keepers.clone() });
+            tasks.push(KeeperTask::Reseal { root: root.key, keepers: keepers.clone() });
         }
     }
     if trust.is_keeper(&trust.issuer().key, keeper) {
         let waiting = registry.nodes().iter().filter_map(|(id, node)| Some((*id, node.pending.as_ref()?)));
-        let sign = |(node, pending): (_, &isthmus_model::registry::node::Pending)| Task::Sign {
+        let sign = |(node, pending): (_, &isthmus_model::registry::node::PendingCsrs)| KeeperTask::Sign {
             node,
             authority_key: pending.requests.authority_key,
         };
@@ -102,16 +102,16 @@ enum TaskError {
     Outdated,
 }
 
-impl Keeper {
+impl RootKeyKeeper {
     fn open(&self, root: &Root) -> Result<RootAuthority, IdentityError> {
         RootAuthority::unseal(&self.federation, root, self.node, &self.opening_key)
     }
 
     /// Performs a task, based on the state in `registry`.
-    async fn carry_out(&self, registry: &Registry, task: &Task) -> Result<(), TaskError> {
+    async fn carry_out(&self, registry: &Registry, task: &KeeperTask) -> Result<(), TaskError> {
         let command = match task {
-            Task::Reseal { root, keepers } => self.reseal_command(registry, root, keepers)?,
-            Task::Sign { node, authority_key } => self.sign(registry, *node, authority_key)?,
+            KeeperTask::Reseal { root, keepers } => self.reseal_command(registry, root, keepers)?,
+            KeeperTask::Sign { node, authority_key } => self.sign(registry, *node, authority_key)?,
         };
         self.proposer.propose(command).await?;
         Ok(())
@@ -153,13 +153,13 @@ impl Keeper {
         mut registry: watch::Receiver<Arc<Registry>>,
         shutdown: CancellationToken,
     ) {
-        let mut seen: Vec<Seen> = Vec::new();
+        let mut seen: Vec<ScheduledTask> = Vec::new();
         loop {
             let current = registry.borrow_and_update().clone();
             let (leads, voters) = leadership();
-            let known = |task: Task| match seen.iter().find(|seen| seen.task == task) {
+            let known = |task: KeeperTask| match seen.iter().find(|seen| seen.task == task) {
                 Some(seen) => seen.clone(),
-                None => Seen { task, since: Instant::now(), not_before: Instant::now() },
+                None => ScheduledTask { task, since: Instant::now(), not_before: Instant::now() },
             };
             seen = keeper_tasks(&current, self.node, &voters).into_iter().map(known).collect();
             for seen in seen.iter_mut().filter(|seen| seen.is_due(leads)) {
@@ -182,14 +182,14 @@ impl Keeper {
 #[cfg(test)]
 mod tests {
     use isthmus_model::fixture::{self, FOUNDER, ROOT};
-    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::command::RegistryEntry;
     use isthmus_model::registry::token::TokenId;
     use isthmus_model::value::time::UnixMillis;
 
     use super::*;
 
     fn apply(registry: &mut Registry, command: Command) {
-        let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
+        let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
         registry.apply(&entry).expect("a legal command");
     }
 
@@ -215,7 +215,7 @@ mod tests {
         );
         let newcomer = fixture::introduction("us-west", "gw-1", "r2", 2);
         apply(&mut registry, Command::RedeemToken { id, secret_hash, newcomer, from: None });
-        let sign = Task::Sign { node: 2, authority_key: fixture::requests(2).authority_key };
+        let sign = KeeperTask::Sign { node: 2, authority_key: fixture::requests(2).authority_key };
         assert_eq!(
             keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])),
             [sign],
@@ -223,7 +223,7 @@ mod tests {
         );
         assert_eq!(keeper_tasks(&registry, 2, &voters(&[1])), [], "it does not keep the root");
         apply(&mut registry, fixture::issue(2, 2, ROOT));
-        let reseal = |to: &[NodeId]| Task::Reseal { root: Digest([ROOT; 32]), keepers: voters(to) };
+        let reseal = |to: &[NodeId]| KeeperTask::Reseal { root: Digest([ROOT; 32]), keepers: voters(to) };
         assert_eq!(keeper_tasks(&registry, FOUNDER, &voters(&[1, 2])), [reseal(&[1, 2])]);
         let keepers = |name: &str| Command::SetKeepers { clusters: [name.parse().expect("valid")].into() };
         apply(&mut registry, keepers("us-east"));

@@ -17,7 +17,7 @@ use parking_lot::Mutex;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::raft::lineage::Origin;
+use crate::raft::lineage::BootstrapTrust;
 
 /// A gateway's data directory.
 #[derive(Clone, Debug)]
@@ -58,7 +58,7 @@ pub struct NodeFile {
     pub indirect_paths: Option<IndirectPaths>,
     /// The federation metadata that the gateway needs while it has no registry.
     #[serde(default)]
-    pub origin: Origin,
+    pub origin: BootstrapTrust,
     /// The key digests of roots that are newer than those in the local registry, kept until the registry catches up.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub successors: Vec<Digest>,
@@ -363,7 +363,7 @@ impl NodeFile {
             discarded: Vec::new(),
             rolled_back: false,
             indirect_paths: None,
-            origin: Origin::default(),
+            origin: BootstrapTrust::default(),
             successors: Vec::new(),
         }
     }

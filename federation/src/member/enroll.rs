@@ -8,15 +8,15 @@ use isthmus_identity::{IdentityError, OpeningKey};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Certificates, Introduction, NodeId};
+use isthmus_model::registry::node::{Introduction, NodeCertificates, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_settings::registry::GatewayName;
 
 use super::data_dir::{DataDir, DataDirError, IndirectPaths, NodeFile};
-use crate::raft::lineage::Origin;
+use crate::raft::lineage::BootstrapTrust;
 
 /// A gateway with its membership.
-pub struct Member {
+pub struct EnrolledGateway {
     /// Its names and addresses.
     pub name: GatewayName,
     /// Its id among the replicas.
@@ -72,10 +72,10 @@ impl NewGateway {
         name: &GatewayName,
         data: &DataDir,
         node: NodeId,
-        certificates: &Certificates,
+        certificates: &NodeCertificates,
         roots: Vec<Vec<u8>>,
-        (indirect_paths, origin): (Option<IndirectPaths>, Origin),
-    ) -> Result<Member, EnrollError> {
+        (indirect_paths, origin): (Option<IndirectPaths>, BootstrapTrust),
+    ) -> Result<EnrolledGateway, EnrollError> {
         let credentials = self.keys.certified(certificates)?;
         credentials.install(&data.next_identity(), &data.identity_path())?;
         let (federation, cluster, gateway) = (name.federation.clone(), name.cluster.clone(), name.gateway.clone());
@@ -83,7 +83,7 @@ impl NewGateway {
         (file.indirect_paths, file.origin) = (indirect_paths, origin);
         data.write_node(&file)?;
         let (name, data, opening_key) = (name.clone(), data.clone(), self.opening_key);
-        Ok(Member { name, node, credentials, opening_key, roots, founding: None, data })
+        Ok(EnrolledGateway { name, node, credentials, opening_key, roots, founding: None, data })
     }
 }
 
@@ -185,7 +185,7 @@ pub enum EnrollError {
 impl EnrollError {
     /// Whether the token is used, expired, revoked or unknown, so that a retry would be refused too.
     #[must_use]
-    pub fn is_final(&self) -> bool {
+    pub fn is_token_unusable(&self) -> bool {
         matches!(
             self,
             Self::Refused(Refusal::TokenUsed | Refusal::TokenExpired | Refusal::TokenRevoked | Refusal::TokenUnknown)
@@ -195,7 +195,7 @@ impl EnrollError {
     /// Whether a join with a credential may succeed later: once the federation is reachable, the credential is
     /// declared, or the cluster's old gateways stop responding.
     #[must_use]
-    pub fn is_early(&self) -> bool {
+    pub fn may_succeed_later(&self) -> bool {
         matches!(self, Self::Unreachable { .. } | Self::Refused(Refusal::TokenUnknown | Refusal::ClusterAnswers { .. }))
     }
 }
@@ -204,14 +204,15 @@ impl EnrollError {
 ///
 /// # Errors
 /// [`EnrollError`] when the directory is damaged or another gateway's.
-pub fn resume(name: &GatewayName, data: &DataDir) -> Result<Option<Member>, EnrollError> {
+pub fn resume(name: &GatewayName, data: &DataDir) -> Result<Option<EnrolledGateway>, EnrollError> {
     let Some(file) = data.read_node()? else { return Ok(None) };
     data.check_owner(&file, &name.federation, &name.cluster, &name.gateway)?;
-    let roots = file
-        .roots()
-        .map_err(|error| DataDirError::Damaged { path: "node.json".to_owned(), reason: format!("a root certificate is not valid base64: {error}") })?;
+    let roots = file.roots().map_err(|error| DataDirError::Damaged {
+        path: "node.json".to_owned(),
+        reason: format!("a root certificate is not valid base64: {error}"),
+    })?;
     keyring::recover(&data.next_identity(), &data.identity_path())?;
-    Ok(Some(Member {
+    Ok(Some(EnrolledGateway {
         name: name.clone(),
         node: file.node,
         credentials: GatewayCredentials::load(&data.identity_path())?,

@@ -9,7 +9,7 @@ use std::time::SystemTime;
 use isthmus_identity::{INTERMEDIATE_LIFETIME, IdentityError, RootAuthority, RootCertificate, check_issued, clock};
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Certificates, NodeId, Requests};
+use isthmus_model::registry::node::{NodeCertificates, NodeId, Requests};
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
@@ -17,8 +17,8 @@ use isthmus_settings::registry::GatewayName;
 use serde::{Deserialize, Serialize};
 
 use super::data_dir::{DataDir, IndirectPaths};
-use super::enroll::{EnrollError, Member, NewGateway};
-use crate::raft::lineage::Origin;
+use super::enroll::{EnrollError, EnrolledGateway, NewGateway};
+use crate::raft::lineage::BootstrapTrust;
 
 /// The node id that the first gateway gets.
 pub const FOUNDER: NodeId = 1;
@@ -43,7 +43,7 @@ pub fn founder_key(name: &GatewayName, data: &DataDir) -> Result<Digest, EnrollE
 ///
 /// # Errors
 /// [`EnrollError`] if keys or certificates cannot be generated or stored.
-pub fn found(name: &GatewayName, data: &DataDir) -> Result<Member, EnrollError> {
+pub fn found(name: &GatewayName, data: &DataDir) -> Result<EnrolledGateway, EnrollError> {
     found_under(name, data, || RootAuthority::create(&name.federation, clock::now()))
 }
 
@@ -56,7 +56,7 @@ pub fn found_under(
     name: &GatewayName,
     data: &DataDir,
     root: impl FnOnce() -> Result<RootAuthority, IdentityError>,
-) -> Result<Member, EnrollError> {
+) -> Result<EnrolledGateway, EnrollError> {
     if data.founding_request().exists() {
         return Err(EnrollError::WaitsForRoot { path: data.founding_request().display().to_string() });
     }
@@ -90,8 +90,8 @@ pub fn ask_root(name: &GatewayName, data: &DataDir, root: &RootCertificate) -> R
 pub fn found_signed(
     name: &GatewayName,
     data: &DataDir,
-    answer: impl FnOnce(&Requests) -> Option<Certificates>,
-) -> Result<Member, EnrollError> {
+    answer: impl FnOnce(&Requests) -> Option<NodeCertificates>,
+) -> Result<EnrolledGateway, EnrollError> {
     let asked: RootRequest = data.read_json(&data.founding_request())?.ok_or(EnrollError::NothingAsked)?;
     let now = clock::now();
     let root = RootCertificate::new(asked.root.0, &name.federation, now)?;
@@ -113,23 +113,23 @@ fn gateway_id(name: &GatewayName) -> SpiffeId {
 /// Verifies that other gateways will accept the certificates, before anything depends on them.
 fn verify_certificates(
     name: &GatewayName,
-    newborn: &NewGateway,
+    new_gateway: &NewGateway,
     root: &[u8],
-    certificates: &Certificates,
+    certificates: &NodeCertificates,
     now: SystemTime,
-) -> Result<Certificates, IdentityError> {
-    check_issued(root, &name.federation, &newborn.introduction.requests, &gateway_id(name), certificates, now)
+) -> Result<NodeCertificates, IdentityError> {
+    check_issued(root, &name.federation, &new_gateway.introduction.requests, &gateway_id(name), certificates, now)
 }
 
 fn founding_command(
     name: &GatewayName,
-    newborn: &NewGateway,
+    new_gateway: &NewGateway,
     authority: &RootAuthority,
 ) -> Result<Command, EnrollError> {
     let now = clock::now();
-    let founder = newborn.introduction.clone();
+    let founder = new_gateway.introduction.clone();
     let certificates = authority.certify(&founder.requests, &gateway_id(name), INTERMEDIATE_LIFETIME, now)?;
-    let certificates = verify_certificates(name, newborn, authority.certificate(), &certificates, now)?;
+    let certificates = verify_certificates(name, new_gateway, authority.certificate(), &certificates, now)?;
     let envelope = authority.seal(FOUNDER, &founder.sealing_key)?;
     let root = Root {
         certificate: authority.certificate().to_vec().into(),
@@ -141,21 +141,21 @@ fn founding_command(
 
 /// Stores the founding command, and becomes the first member.
 fn store_founding(
-    newborn: NewGateway,
+    new_gateway: NewGateway,
     name: &GatewayName,
     data: &DataDir,
     command: Command,
-) -> Result<Member, EnrollError> {
+) -> Result<EnrolledGateway, EnrollError> {
     data.write_json(&data.founding_path(), &command)?;
     let Command::Found { root, certificates, .. } = &command else { return Err(EnrollError::NotAFounding) };
     let roots = vec![root.certificate.0.clone()];
-    let mut member = newborn.into_member(
+    let mut member = new_gateway.into_member(
         name,
         data,
         FOUNDER,
         certificates,
         roots,
-        (Some(IndirectPaths::NewFederation), Origin::default()),
+        (Some(IndirectPaths::NewFederation), BootstrapTrust::default()),
     )?;
     member.founding = Some(command);
     Ok(member)

@@ -12,10 +12,10 @@ use isthmus_identity::{
 };
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::registry::node::{Certificates, Contact, NO_ADDRESS, NodeId};
+use isthmus_model::registry::node::{Contact, NO_ADDRESS, NodeCertificates, NodeId};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::value::digest::Digest;
-use isthmus_settings::registry::{GatewayName, Patience};
+use isthmus_settings::registry::{GatewayName, JoinTimeouts};
 use isthmus_wire::peer::join_client::JoinClient;
 use isthmus_wire::peer::join_reply::Result as ReplyResult;
 use isthmus_wire::peer::{Admission, JoinRequest};
@@ -24,7 +24,7 @@ use tokio_rustls::rustls::pki_types::CertificateDer;
 use tonic::{Code, Request};
 
 use super::data_dir::DataDir;
-use super::enroll::{EnrollError, Member, NewGateway};
+use super::enroll::{EnrollError, EnrolledGateway, NewGateway};
 use crate::raft::protocol::Spoken;
 use crate::rpc::dial::{self, ALPN_H2};
 use crate::rpc::route::Connect;
@@ -32,15 +32,15 @@ use crate::rpc::route::Connect;
 /// Pause before the contacts are tried again.
 const RETRY_PAUSE: Duration = Duration::from_millis(200);
 /// The delay before a join also tries the next contact.
-const NEXT_CONTACT_AFTER: Duration = Duration::from_secs(2);
+const CONTACT_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// Pause before an admitted gateway polls for its certificates again. With an offline root, an operator has to sign
 /// them by hand.
-const SIGNED_PAUSE: Duration = Duration::from_secs(2);
+const SIGNING_POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// How long a join is retried at a contact that does not know the token, because its replica may lag behind the
 /// issuer's.
-const TOKEN_ARRIVES_WITHIN: Duration = Duration::from_secs(10);
+const TOKEN_REPLICATION_TIMEOUT: Duration = Duration::from_secs(10);
 /// After this long without an answer, a progress message is logged.
-const PROGRESS_AFTER: Duration = Duration::from_secs(2);
+const PROGRESS_LOG_DELAY: Duration = Duration::from_secs(2);
 
 /// Joins with a token. Each contact is tried with each of `connectors`, in order.
 ///
@@ -51,9 +51,9 @@ pub async fn join(
     name: &GatewayName,
     data: &DataDir,
     token: &BearerToken,
-    patience: Patience,
+    timeouts: JoinTimeouts,
     connectors: &[Connect],
-) -> Result<Member, EnrollError> {
+) -> Result<EnrolledGateway, EnrollError> {
     check_token(name, token)?;
     let newborn = NewGateway::load_or_generate(name, data)?;
     let introduction = &newborn.introduction;
@@ -70,7 +70,7 @@ pub async fn join(
         sealing_key: introduction.sealing_key.0.0.to_vec(),
         spoken: Some(Spoken::supported().to_wire()),
     };
-    let (contact, admission) = ask_contacts(token, &request, patience, connectors).await?;
+    let (contact, admission) = ask_contacts(token, &request, timeouts, connectors).await?;
     let bad = |reason: String| EnrollError::BadAdmission { contact: contact.clone(), reason };
     // Trust only the root that the token pins. Any other roots arrive with the registry.
     let known = |root: &Vec<u8>| certificate_key_digest(root).is_ok_and(|digest| digest == token.root);
@@ -87,7 +87,7 @@ pub async fn join(
     if *verified.id() != meant {
         return Err(bad(format!("the certificate is for {}", verified.id())));
     }
-    let certificates = Certificates {
+    let certificates = NodeCertificates {
         gateway: admission.certificate.into(),
         intermediate: admission.intermediate.into(),
         root: token.root,
@@ -106,18 +106,18 @@ pub async fn join(
 pub async fn find_peer(
     name: &GatewayName,
     peers: &[HostPort],
-    patience: Patience,
+    timeouts: JoinTimeouts,
     connectors: &[Connect],
 ) -> Option<HostPort> {
     if peers.is_empty() {
         return None;
     }
-    let seconds = patience.deadline.as_secs();
+    let seconds = timeouts.deadline.as_secs();
     tracing::info!(seconds, "checking `join.peers` for an existing federation before founding a new one");
     // No root has this digest, so the handshake ends at the peer's certificate, and nothing is sent.
     let nothing = BearerToken::mint(name.federation.clone(), None, Vec::new(), Digest([0; 32]));
     let token = BearerToken { contacts: peers.to_vec(), ..nothing };
-    match ask_contacts(&token, &JoinRequest::default(), patience, connectors).await {
+    match ask_contacts(&token, &JoinRequest::default(), timeouts, connectors).await {
         Err(EnrollError::WrongRoot { contact }) => Some(contact),
         _ => None,
     }
@@ -138,60 +138,62 @@ fn check_token(name: &GatewayName, token: &BearerToken) -> Result<(), EnrollErro
 async fn ask_contacts(
     token: &BearerToken,
     request: &JoinRequest,
-    patience: Patience,
+    timeouts: JoinTimeouts,
     connectors: &[Connect],
 ) -> Result<(HostPort, Admission), EnrollError> {
     let started = Instant::now();
     let mut last = String::new();
     let (mut logged, mut waits) = (false, false);
     loop {
-        match ask_each(token, request, patience.attempt, connectors).await {
-            Ok((contact, Answer::Admitted(admission))) => return Ok((contact, admission)),
-            Ok((_, Answer::Waiting { offline })) => {
+        match hedge_join_request(token, request, timeouts.attempt, connectors).await {
+            Ok((contact, JoinOutcome::Admitted(admission))) => return Ok((contact, admission)),
+            Ok((_, JoinOutcome::Waiting { offline })) => {
                 if !std::mem::replace(&mut waits, true) {
-                    wait_for_signature(token, offline);
+                    log_waiting_for_signature(token, offline);
                 }
             }
-            Ok((_, Answer::MayLag)) if started.elapsed() < TOKEN_ARRIVES_WITHIN.min(patience.deadline) => {
-                tokio::time::sleep(SIGNED_PAUSE).await;
+            Ok((_, JoinOutcome::TokenNotReplicated))
+                if started.elapsed() < TOKEN_REPLICATION_TIMEOUT.min(timeouts.deadline) =>
+            {
+                tokio::time::sleep(SIGNING_POLL_INTERVAL).await;
                 continue;
             }
-            Ok((_, Answer::MayLag)) => return Err(Refusal::TokenUnknown.into()),
+            Ok((_, JoinOutcome::TokenNotReplicated)) => return Err(Refusal::TokenUnknown.into()),
             Err(EnrollError::Unreachable { last: why }) => last = why,
             Err(error) => return Err(error),
         }
         // The deadline does not apply to an admitted gateway, which may be waiting for an operator.
-        if !waits && started.elapsed() > patience.deadline {
+        if !waits && started.elapsed() > timeouts.deadline {
             return Err(EnrollError::Unreachable { last });
         }
-        if !logged && !waits && started.elapsed() > PROGRESS_AFTER {
+        if !logged && !waits && started.elapsed() > PROGRESS_LOG_DELAY {
             tracing::info!(federation = %token.federation, %last, "still waiting for a contact to answer the join");
             logged = true;
         }
-        tokio::time::sleep(if waits { SIGNED_PAUSE } else { RETRY_PAUSE }).await;
+        tokio::time::sleep(if waits { SIGNING_POLL_INTERVAL } else { RETRY_PAUSE }).await;
     }
 }
 
 /// Returns the first answer of a contact. Tries the next contact when one fails or is slow. A join is idempotent, so it
 /// does no harm if two contacts get it.
-async fn ask_each(
+async fn hedge_join_request(
     token: &BearerToken,
     request: &JoinRequest,
     timeout: Duration,
     connectors: &[Connect],
-) -> Result<(HostPort, Answer), EnrollError> {
+) -> Result<(HostPort, JoinOutcome), EnrollError> {
     let ways = token.contacts.iter().flat_map(|contact| connectors.iter().map(move |connect| (contact, connect)));
     let (mut ways, mut asked, mut errors) = (Vec::from_iter(ways).into_iter(), FuturesUnordered::new(), Vec::new());
     loop {
         if let Some((contact, connect)) = ways.next() {
             asked.push(async move { (contact, request_admission(contact, token, request, timeout, connect).await) });
         }
-        match tokio::time::timeout(NEXT_CONTACT_AFTER, asked.next()).await {
+        match tokio::time::timeout(CONTACT_HEDGE_DELAY, asked.next()).await {
             Ok(Some((contact, Err(EnrollError::Unreachable { last })))) => errors.push(format!("{contact}: {last}")),
             Ok(Some((contact, Err(EnrollError::Refused(Refusal::TokenUnknown)))))
                 if Some(contact) != token.contacts.first() =>
             {
-                return Ok((contact.clone(), Answer::MayLag));
+                return Ok((contact.clone(), JoinOutcome::TokenNotReplicated));
             }
             Ok(Some((contact, answer))) => return answer.map(|answer| (contact.clone(), answer)),
             Ok(None) if errors.is_empty() => {
@@ -204,7 +206,7 @@ async fn ask_each(
 }
 
 /// Logs that the gateway is admitted and waits for its certificates. Called once.
-fn wait_for_signature(token: &BearerToken, offline: bool) {
+fn log_waiting_for_signature(token: &BearerToken, offline: bool) {
     let cluster = token.cluster.as_ref().map(ToString::to_string);
     if offline {
         tracing::info!(
@@ -219,14 +221,14 @@ fn wait_for_signature(token: &BearerToken, offline: bool) {
 }
 
 /// A contact's reply.
-enum Answer {
+enum JoinOutcome {
     Admitted(Admission),
     Waiting {
         offline: bool,
     },
     /// The first contact is slow or busy, and a later contact does not know the token, perhaps because its replica
     /// lags.
-    MayLag,
+    TokenNotReplicated,
 }
 
 async fn request_admission(
@@ -235,7 +237,7 @@ async fn request_admission(
     request: &JoinRequest,
     timeout: Duration,
     connect: &Connect,
-) -> Result<Answer, EnrollError> {
+) -> Result<JoinOutcome, EnrollError> {
     let expected: Expected = Arc::new(SpiffeId::is_gateway);
     let tls = pinned_client_config(token.root, token.federation.clone(), expected, None, &[ALPN_H2]);
     let mut client = JoinClient::new(dial::tls_channel(connect, contact.clone(), token.federation.join_sni(), tls));
@@ -263,8 +265,8 @@ async fn request_admission(
     })?;
     let bad = |reason| EnrollError::BadAdmission { contact: contact.clone(), reason };
     match reply.into_inner().result {
-        Some(ReplyResult::Admission(admission)) => Ok(Answer::Admitted(admission)),
-        Some(ReplyResult::Waiting(waiting)) => Ok(Answer::Waiting { offline: waiting.offline }),
+        Some(ReplyResult::Admission(admission)) => Ok(JoinOutcome::Admitted(admission)),
+        Some(ReplyResult::Waiting(waiting)) => Ok(JoinOutcome::Waiting { offline: waiting.offline }),
         Some(ReplyResult::Refusal(refusal)) => {
             Err(serde_json::from_slice::<Refusal>(&refusal).map_err(|error| bad(error.to_string()))?.into())
         }

@@ -17,18 +17,18 @@ const SOURCES_MAX: usize = 4_096;
 
 /// The sources with recent failures.
 #[derive(Debug, Default)]
-pub(crate) struct Attempts {
-    failures: HashMap<IpAddr, Failures>,
+pub(crate) struct FailureLimiter {
+    failures: HashMap<IpAddr, SourceFailures>,
 }
 
 #[derive(Clone, Copy, Debug)]
-struct Failures {
+struct SourceFailures {
     count: u32,
     /// The time up to which failures have been forgiven.
     since: Instant,
 }
 
-impl Failures {
+impl SourceFailures {
     /// Returns the failure count after its decay up to `now`.
     fn decayed_at(self, now: Instant) -> Self {
         let forgiven = now.saturating_duration_since(self.since).as_secs() / FORGIVEN_EVERY.as_secs();
@@ -49,7 +49,7 @@ fn source_key(from: IpAddr) -> IpAddr {
     }
 }
 
-impl Attempts {
+impl FailureLimiter {
     /// Whether `from` may try again. An unknown source is not limited.
     pub(crate) fn may_try(&self, from: Option<IpAddr>, now: Instant) -> bool {
         let known = from.and_then(|from| self.failures.get(&source_key(from)));
@@ -66,7 +66,7 @@ impl Attempts {
                 oldest.map(|ip| self.failures.remove(&ip));
             }
         }
-        let failures = self.failures.entry(from).or_insert(Failures { count: 0, since: now });
+        let failures = self.failures.entry(from).or_insert(SourceFailures { count: 0, since: now });
         *failures = failures.decayed_at(now);
         failures.count = (failures.count + 1).min(BURST);
     }
@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn a_source_that_keeps_failing_has_to_wait_and_others_do_not() {
-        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        let (mut attempts, now) = (FailureLimiter::default(), Instant::now());
         let (bad, good) = (Some([10, 0, 0, 1].into()), Some([10, 0, 0, 2].into()));
         for _ in 0..BURST {
             assert!(attempts.may_try(bad, now));
@@ -94,7 +94,7 @@ mod tests {
 
     #[test]
     fn neighbours_in_one_ipv6_network_are_one_source() {
-        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        let (mut attempts, now) = (FailureLimiter::default(), Instant::now());
         let address = |last: u16| Some(IpAddr::from([0x2001, 0xdb8, 0, 7, 0, 0, 0, last]));
         (0..BURST).for_each(|last| attempts.record_failure(address(u16::try_from(last).expect("small")), now));
         assert!(!attempts.may_try(address(999), now));
@@ -102,7 +102,7 @@ mod tests {
 
     #[test]
     fn sources_are_bounded() {
-        let (mut attempts, now) = (Attempts::default(), Instant::now());
+        let (mut attempts, now) = (FailureLimiter::default(), Instant::now());
         for number in 0..=SOURCES_MAX as u32 {
             attempts.record_failure(Some(std::net::Ipv4Addr::from(number).into()), now);
         }

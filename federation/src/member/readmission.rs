@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Certificates, NodeId};
+use isthmus_model::registry::node::{NodeCertificates, NodeId};
 use isthmus_model::registry::readmission::Readmission;
 use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::digest::Digest;
@@ -16,43 +16,47 @@ use parking_lot::Mutex;
 use tokio::time::{Instant, timeout};
 use tonic::{Request, Response, Status};
 
-use super::admission::SIGNED_WITHIN;
+use super::admission::SIGNING_TIMEOUT;
 use crate::raft::propose::{ProposeError, Proposer};
 use crate::raft::signature::verify_readmission;
 use crate::raft::status::{QuorumAck, RegistryWatch};
 
 /// A gateway answers membership inquiries only if its last quorum contact is at most this old: a few election timeouts.
-const FRESH_FOR: Duration = Duration::from_secs(15);
+const QUORUM_CONTACT_AGE_MAX: Duration = Duration::from_secs(15);
 
 /// The minimum interval between readmission writes for one gateway. The writes count against this cluster's quota.
-const WRITE_PAUSE: Duration = Duration::from_secs(1);
+const WRITE_INTERVAL_MIN: Duration = Duration::from_secs(1);
 
 pub(crate) struct ReadmissionService {
     pub(crate) proposer: Proposer,
     pub(crate) registry: RegistryWatch,
     pub(crate) quorum: QuorumAck,
     /// The time of the last write for each gateway that is still rate limited.
-    pub(crate) written: Mutex<BTreeMap<NodeId, Instant>>,
+    pub(crate) last_write_at: Mutex<BTreeMap<NodeId, Instant>>,
 }
 
 impl ReadmissionService {
-    fn may_write(&self, node: NodeId) -> bool {
-        let mut written = self.written.lock();
-        written.retain(|_, at| at.elapsed() < WRITE_PAUSE);
+    fn try_reserve_write(&self, node: NodeId) -> bool {
+        let mut written = self.last_write_at.lock();
+        written.retain(|_, at| at.elapsed() < WRITE_INTERVAL_MIN);
         !written.contains_key(&node) && written.insert(node, Instant::now()).is_none()
     }
 
     /// Commits the readmission request, and returns the certificates if they are issued in time.
-    async fn readmit(&self, registry: &Registry, request: Readmission) -> Result<Option<Certificates>, ProposeError> {
+    async fn readmit(
+        &self,
+        registry: &Registry,
+        request: Readmission,
+    ) -> Result<Option<NodeCertificates>, ProposeError> {
         verify_readmission(&request)?;
-        if registry.check_readmission(&request)?.is_some() && self.may_write(request.node) {
+        if registry.check_readmission(&request)?.is_some() && self.try_reserve_write(request.node) {
             self.proposer.propose(Command::Readmit { request: request.clone() }).await?;
             tracing::info!(node = request.node, "readmitted a gateway that has no valid certificate");
         }
         let issued = |registry: &Registry| {
             Some(registry.nodes().get(&request.node)?.issued_for(&request.requests)?.certificates.clone())
         };
-        let _ = timeout(SIGNED_WITHIN, self.registry.clone().wait_for(|registry| issued(registry).is_some())).await;
+        let _ = timeout(SIGNING_TIMEOUT, self.registry.clone().wait_for(|registry| issued(registry).is_some())).await;
         let registry = self.registry.borrow().clone();
         Ok(issued(&registry))
     }
@@ -69,15 +73,17 @@ impl readmission_server::Readmission for ReadmissionService {
     async fn inquire(&self, request: Request<Inquiry>) -> Result<Response<InquiryReply>, Status> {
         let (Inquiry { node, key, founded_at, readmission }, registry) =
             (request.into_inner(), self.registry.borrow().clone());
-        if registry.predates(node) || self.quorum.age().is_none_or(|age| age > FRESH_FOR) {
+        if registry.predates(node) || self.quorum.age().is_none_or(|age| age > QUORUM_CONTACT_AGE_MAX) {
             return Err(Status::unavailable("the contacted gateway has no contact with a quorum"));
         }
         if founded_at.is_some() && founded_at != self.proposer.local.lineage.founded_at() {
-            return Err(Status::failed_precondition("the contacted gateway belongs to another founding of the federation"));
+            return Err(Status::failed_precondition(
+                "the contacted gateway belongs to another founding of the federation",
+            ));
         }
         let key = Digest(key.try_into().map_err(|_| Status::invalid_argument("key: expected 32 bytes"))?);
         let result = if readmission.is_empty() {
-            registry.expulsion(node, &key).map_or(Ok(None), |refusal| Err(refusal.into()))
+            registry.denial_reason(node, &key).map_or(Ok(None), |refusal| Err(refusal.into()))
         } else {
             let request = serde_json::from_slice(&readmission)
                 .map_err(|error| Status::invalid_argument(format!("readmission: {error}")))?;

@@ -14,11 +14,11 @@ use isthmus_identity::Recipient;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_settings::registry::GatewayName;
 
-use super::backup::{self, Author, BackupError, Image, ReadError};
+use super::backup::{self, Author, BackupError, BackupImage, BackupReadError};
 use super::data_dir::{DataDir, DataDirError};
-use super::enroll::{EnrollError, Member, resume};
+use super::enroll::{EnrollError, EnrolledGateway, resume};
 use super::restore::{RestoreError, Restored, restore};
-use crate::raft::store::{self, Survey};
+use crate::raft::store::{self, StoreContents};
 
 /// An error in a recovery.
 #[derive(Debug, thiserror::Error)]
@@ -55,7 +55,7 @@ pub enum RecoverError {
         /// The file.
         path: String,
         /// The read error.
-        reason: ReadError,
+        reason: BackupReadError,
     },
     /// A file could not be written or moved.
     #[error("cannot {action} {path}: {source}")]
@@ -91,7 +91,7 @@ impl From<DataDirError> for RecoverError {
 #[derive(Clone, Debug)]
 pub struct Remains {
     /// The contents of this gateway's store.
-    pub survey: Survey,
+    pub survey: StoreContents,
     /// Its node id.
     pub node: u64,
 }
@@ -100,7 +100,7 @@ pub struct Remains {
 ///
 /// # Errors
 /// [`RecoverError`].
-pub fn read_remains(name: &GatewayName, data: &DataDir) -> Result<Remains, RecoverError> {
+pub fn read_surviving_state(name: &GatewayName, data: &DataDir) -> Result<Remains, RecoverError> {
     let member = load_member(name, data)?;
     let path = data.registry_path();
     if !path.exists() {
@@ -111,7 +111,7 @@ pub fn read_remains(name: &GatewayName, data: &DataDir) -> Result<Remains, Recov
     Ok(Remains { survey: store::inspect_file(&path)?, node: member.node })
 }
 
-fn load_member(name: &GatewayName, data: &DataDir) -> Result<Member, RecoverError> {
+fn load_member(name: &GatewayName, data: &DataDir) -> Result<EnrolledGateway, RecoverError> {
     let path = data.path().display().to_string();
     resume(name, data)?.ok_or(RecoverError::NoMember { path })
 }
@@ -124,13 +124,13 @@ pub fn recover(name: &GatewayName, data: &DataDir) -> Result<Restored, RecoverEr
     let (member, now) = (load_member(name, data)?, SystemTime::now().into());
     let (registry, saved) = (data.registry_path(), data.recovery_path());
     if registry.exists() {
-        save(&member, data, now)?;
-        put_aside(&registry, now)?;
+        save_recovery_backup(&member, data, now)?;
+        archive_registry(&registry, now)?;
     } else if !saved.exists() {
         return Err(RecoverError::NoRegistry { path: registry.display().to_string() });
     }
     let file = fs::File::open(&saved).map_err(|source| file_error("open", &saved, source))?;
-    let image = Image::read(io::BufReader::new(file), &member.opening_key);
+    let image = BackupImage::read(io::BufReader::new(file), &member.opening_key);
     let image = image.map_err(|reason| RecoverError::Saved { path: saved.display().to_string(), reason })?;
     let restored = restore(image, &member.opening_key, name, data)?;
     data.remove(&saved)?;
@@ -165,24 +165,24 @@ pub fn discard(name: &GatewayName, data: &DataDir) -> Result<Discarded, RecoverE
     }
     let now = SystemTime::now().into();
     if file.rolled_back {
-        data.put_membership_aside(now)?;
+        data.archive_membership(now)?;
         return Ok(Discarded::Membership);
     }
     data.write_node(&file.without_registry())?;
     if registry.exists() {
-        put_aside(&registry, now)?;
+        archive_registry(&registry, now)?;
     }
     Ok(Discarded::Registry)
 }
 
-fn put_aside(registry: &Path, now: UnixMillis) -> Result<(), RecoverError> {
+fn archive_registry(registry: &Path, now: UnixMillis) -> Result<(), RecoverError> {
     let aside = registry.with_extension(format!("redb.lost-{}", now.0));
     fs::rename(registry, &aside).map_err(|source| file_error("move away", registry, source))
 }
 
 /// Writes a backup of the registry, sealed to the gateway's own key.
-fn save(member: &Member, data: &DataDir, now: UnixMillis) -> Result<(), RecoverError> {
-    let Survey { registry, .. } = store::inspect_file(&data.registry_path())?;
+fn save_recovery_backup(member: &EnrolledGateway, data: &DataDir, now: UnixMillis) -> Result<(), RecoverError> {
+    let StoreContents { registry, .. } = store::inspect_file(&data.registry_path())?;
     let (cluster, gateway, opening_key) = (&member.name.cluster, &member.name.gateway, &member.opening_key);
     let author = Author { cluster, gateway, node: member.node, opening_key, stale_since: None };
     let sealed = backup::create(&registry, &author, Recipient(opening_key.public()), now)?;
@@ -199,18 +199,18 @@ fn file_error(action: &'static str, path: &Path, source: io::Error) -> RecoverEr
 mod tests {
     use isthmus_identity::OpeningKey;
     use isthmus_model::registry::Registry;
-    use isthmus_model::registry::command::{Command, Entry, Signature};
+    use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
     use isthmus_model::registry::trust::Envelopes;
     use isthmus_model::value::blob::Blob;
 
     use super::*;
     use crate::member::backup::tests::{founded, name};
-    use crate::rpc::peer::{Peer, PeerAddress};
+    use crate::rpc::peer::{PeerAddress, RaftPeer};
 
-    fn seeded(member: &Member, registry: &Registry) {
+    fn seeded(member: &EnrolledGateway, registry: &Registry) {
         let name = name();
         let (cluster, gateway) = (name.cluster, name.gateway);
-        let peer = Peer(Some(PeerAddress { cluster, gateway, east_west: name.east_west }));
+        let peer = RaftPeer(Some(PeerAddress { cluster, gateway, east_west: name.east_west }));
         let id = isthmus_identity::random_digest().expect("drawn");
         store::seed(&member.data.registry_path(), id, member.node, peer, registry).expect("seeded");
     }
@@ -219,10 +219,10 @@ mod tests {
     fn a_surviving_gateway_recovers_with_its_keys_and_registry() {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
-        let nothing = read_remains(&name(), &member.data);
+        let nothing = read_surviving_state(&name(), &member.data);
         assert!(matches!(nothing, Err(RecoverError::NoRegistry { .. })), "{nothing:?}");
         seeded(&member, &registry);
-        let left = read_remains(&name(), &member.data).expect("readable");
+        let left = read_surviving_state(&name(), &member.data).expect("readable");
         assert_eq!((left.node, &left.survey.registry, left.survey.voters.len()), (member.node, &registry, 1));
         let recovered = recover(&name(), &member.data).expect("recovered");
         assert!(recovered.kept_identity && recovered.registry.lineage().is_some());
@@ -240,7 +240,7 @@ mod tests {
         let dir = tempfile::tempdir().expect("a directory");
         let (member, registry) = founded(&dir);
         seeded(&member, &registry);
-        save(&member, &member.data, UnixMillis(1)).expect("saved");
+        save_recovery_backup(&member, &member.data, UnixMillis(1)).expect("saved");
         // Simulate a crash after the registry file was moved away.
         fs::remove_file(member.data.registry_path()).expect("there");
         let recovered = recover(&name(), &member.data).expect("goes on");
@@ -261,7 +261,7 @@ mod tests {
         let envelopes = Envelopes([(member.node, envelope)].into());
         let command = Command::Reseal { root: key, envelopes };
         let signature = Some(Signature { node: member.node, number: 1, key: Blob::default(), bytes: Blob::default() });
-        without.apply(&Entry { signature, ..Entry::new(name().cluster, at, command) }).expect("taken");
+        without.apply(&RegistryEntry { signature, ..RegistryEntry::new(name().cluster, at, command) }).expect("taken");
         fs::remove_file(member.data.registry_path()).expect("there");
         seeded(&member, &without);
         let refused = recover(&name(), &member.data);

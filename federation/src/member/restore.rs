@@ -14,17 +14,17 @@ use isthmus_identity::{INTERMEDIATE_LIFETIME, IdentityError, OpeningKey, RootAut
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::restoration::{Restoration, Survivor};
 use isthmus_settings::registry::GatewayName;
 
-use super::backup::Image;
+use super::backup::BackupImage;
 use super::data_dir::{DataDir, DataDirError};
-use super::enroll::{EnrollError, Member, NewGateway, resume};
-use crate::raft::lineage::Origin;
+use super::enroll::{EnrollError, EnrolledGateway, NewGateway, resume};
+use crate::raft::lineage::BootstrapTrust;
 use crate::raft::{lineage, store};
-use crate::rpc::peer::{Peer, PeerAddress};
+use crate::rpc::peer::{PeerAddress, RaftPeer};
 
 /// An error in a restore.
 #[derive(Debug, thiserror::Error)]
@@ -102,7 +102,7 @@ pub struct Restored {
 /// # Errors
 /// [`RestoreError`], before anything of the registry was written.
 pub fn restore(
-    image: Image,
+    image: BackupImage,
     identity: &OpeningKey,
     name: &GatewayName,
     data: &DataDir,
@@ -136,7 +136,7 @@ pub fn restore(
                 restored.1,
                 &certificates,
                 restored.0.root_certificates(),
-                (None, Origin::default()),
+                (None, BootstrapTrust::default()),
             )?;
             (false, restored)
         }
@@ -148,12 +148,12 @@ pub fn restore(
     data.update_node(|file| file.with_restored(id, lineage::lineage_mark(&registry)))?;
     let (cluster, gateway) = (name.cluster.clone(), name.gateway.clone());
     let address = PeerAddress { cluster, gateway, east_west: name.east_west };
-    store::seed(&data.registry_path(), id, node, Peer(Some(address)), &registry)?;
+    store::seed(&data.registry_path(), id, node, RaftPeer(Some(address)), &registry)?;
     Ok(Restored { node, kept_identity, registry })
 }
 
 /// The gateway's record in the backup.
-fn find_gateway<'a>(image: &'a Image, name: &GatewayName) -> Result<(NodeId, &'a Node), RestoreError> {
+fn find_gateway<'a>(image: &'a BackupImage, name: &GatewayName) -> Result<(NodeId, &'a NodeRecord), RestoreError> {
     let configured = name.federation.clone();
     if let Some(found) = image.domain().filter(|found| **found != configured).cloned() {
         return Err(RestoreError::WrongFederation { found, configured });
@@ -166,7 +166,7 @@ fn find_gateway<'a>(image: &'a Image, name: &GatewayName) -> Result<(NodeId, &'a
 }
 
 /// Whether the keys in the data directory are those that the backup has on record.
-fn is_on_record(member: &Member, id: NodeId, node: &Node) -> bool {
+fn is_on_record(member: &EnrolledGateway, id: NodeId, node: &NodeRecord) -> bool {
     let key = member.credentials.key().digest();
     let certified = node.issued.iter().any(|issued| issued.gateway_key == key);
     member.node == id && certified && node.sealing_key == member.opening_key.public()
@@ -190,8 +190,8 @@ mod tests {
     use super::*;
     use crate::member::backup::tests::{backup, founded, name};
 
-    fn image(member: &Member, registry: &Registry, key: &OpeningKey) -> Image {
-        Image::read(backup(member, registry, key).expect("made").as_slice(), key).expect("read")
+    fn image(member: &EnrolledGateway, registry: &Registry, key: &OpeningKey) -> BackupImage {
+        BackupImage::read(backup(member, registry, key).expect("made").as_slice(), key).expect("read")
     }
 
     fn stored(data: &DataDir) -> Registry {

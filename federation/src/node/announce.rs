@@ -7,44 +7,44 @@ use std::time::Duration;
 use isthmus_model::registry::trust::Custody;
 use tokio::time::{Instant, sleep, timeout};
 
-use super::context::Context;
+use super::context::NodeContext;
 use crate::raft::resignations::Resignation;
 use crate::raft::status::{RegistryStatus, Role};
 
 /// The pause between two announcements.
-const REPEAT_EVERY: Duration = Duration::from_secs(1);
+const ANNOUNCE_INTERVAL: Duration = Duration::from_secs(1);
 /// The maximum backoff between announcements that have no effect.
-const PAUSE_MAX: Duration = Duration::from_secs(20);
+const ANNOUNCE_INTERVAL_MAX: Duration = Duration::from_secs(20);
 
 /// How many heartbeats a vote handover waits for the leader to start changing the voters.
-const BEGINS_WITHIN: u32 = 3;
+const HANDOVER_START_HEARTBEATS: u32 = 3;
 /// The timeout for completing a vote handover. It covers an election, and a keeper's standby delay before resealing the
 /// root key.
-const ENDS_WITHIN: Duration = Duration::from_secs(6);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(6);
 
 /// Repeats the announcement while this gateway's new address is not in the registry, or while it is shutting down.
-pub(super) async fn repeat(context: Arc<Context>) {
+pub(super) async fn repeat(context: Arc<NodeContext>) {
     let mut unchanged = (None, Instant::now());
     let mut due_at = Instant::now();
     loop {
-        if context.moved_to() != unchanged.0 {
-            (unchanged, due_at) = ((context.moved_to(), Instant::now()), Instant::now());
+        if context.changed_address() != unchanged.0 {
+            (unchanged, due_at) = ((context.changed_address(), Instant::now()), Instant::now());
         }
         if due_at <= Instant::now() || context.is_stopping.load(Ordering::Relaxed) {
             announce(&context).await;
-            due_at = Instant::now() + pause_after(unchanged.1);
+            due_at = Instant::now() + backoff_since(unchanged.1);
         }
-        sleep(REPEAT_EVERY).await;
+        sleep(ANNOUNCE_INTERVAL).await;
     }
 }
 
-fn pause_after(first: Instant) -> Duration {
-    (first.elapsed() / 4).clamp(REPEAT_EVERY, PAUSE_MAX)
+fn backoff_since(first: Instant) -> Duration {
+    (first.elapsed() / 4).clamp(ANNOUNCE_INTERVAL, ANNOUNCE_INTERVAL_MAX)
 }
 
 /// Prompts the leader to resume heartbeats to this learner, in case it has backed off. Sends a `Greeting` to the last
 /// leader at startup, and to all voters while no heartbeats arrive.
-pub(super) async fn ask_for_heartbeats(context: Arc<Context>) {
+pub(super) async fn ask_for_heartbeats(context: Arc<NodeContext>) {
     let is_left_out = |status: &RegistryStatus| status.role == Role::Learner && status.stale_since.is_some();
     let mut status = context.status.subscribe();
     let RegistryStatus { role, leader, .. } = *status.borrow();
@@ -58,19 +58,19 @@ pub(super) async fn ask_for_heartbeats(context: Arc<Context>) {
         loop {
             let voters = status.borrow().voters.clone();
             context.greet(|id, _| voters.contains(&id)).await;
-            if timeout(pause_after(began), status.wait_for(|status| !is_left_out(status))).await.is_ok() {
+            if timeout(backoff_since(began), status.wait_for(|status| !is_left_out(status))).await.is_ok() {
                 break;
             }
         }
     }
 }
 
-async fn announce(context: &Context) {
+async fn announce(context: &NodeContext) {
     let is_stopping = context.is_stopping.load(Ordering::Relaxed);
     if is_stopping {
         context.resignations.record(Resignation::Stopping, context.node);
     }
-    if context.moved_to().is_some() {
+    if context.changed_address().is_some() {
         context.greet(|_, _| true).await;
     } else if is_stopping {
         // Notify the voters and the local cluster's gateways, because any of them may become leader.
@@ -81,7 +81,7 @@ async fn announce(context: &Context) {
 
 /// Asks the leader to move this gateway's vote to another gateway, and returns whether that succeeded. A stopping
 /// gateway may not restart: its volume may be bound to a node that is being drained.
-pub(super) async fn hand_over_vote(context: &Arc<Context>) -> bool {
+pub(super) async fn hand_over_vote(context: &Arc<NodeContext>) -> bool {
     context.is_stopping.store(true, Ordering::Relaxed);
     let (own, mut status, announcer) = (context.node, context.status.subscribe(), context.clone());
     let before = status.borrow().clone();
@@ -92,7 +92,7 @@ pub(super) async fn hand_over_vote(context: &Arc<Context>) -> bool {
         return false;
     }
     let has_begun = status.wait_for(|status| status.voters != before.voters);
-    if timeout(context.options.timing.heartbeat * BEGINS_WITHIN, has_begun).await.is_err() {
+    if timeout(context.options.timing.heartbeat * HANDOVER_START_HEARTBEATS, has_begun).await.is_err() {
         return false;
     }
     // In a registry without roles, the voters hold the root key, so wait until another gateway has it.
@@ -104,5 +104,5 @@ pub(super) async fn hand_over_vote(context: &Arc<Context>) -> bool {
     };
     let is_done =
         |status: &RegistryStatus| !status.voters.contains(&own) && status.role != Role::Leader && is_key_elsewhere();
-    timeout(ENDS_WITHIN, status.wait_for(is_done)).await.is_ok()
+    timeout(HANDOVER_TIMEOUT, status.wait_for(is_done)).await.is_ok()
 }

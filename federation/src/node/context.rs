@@ -7,37 +7,37 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use futures_util::StreamExt;
 use isthmus_identity::{LiveIdentity, OpeningKey};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{Node, NodeId};
-use isthmus_settings::registry::{Addresses, GatewayName};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
+use isthmus_settings::registry::{GatewayAddresses, GatewayName};
 use isthmus_wire::peer::{Choice, Greeting};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 
-use crate::member::Member;
+use crate::member::EnrolledGateway;
 use crate::member::data_dir::DataDir;
-use crate::raft::config::Options;
-use crate::raft::protocol::LastSpoken;
+use crate::raft::config::ReplicaOptions;
+use crate::raft::protocol::PeerProtocols;
 use crate::raft::resignations::Resignations;
 use crate::raft::status::RegistryStatus;
 use crate::rpc::dial::Dialer;
-use crate::rpc::greet::{Answer, greet};
+use crate::rpc::greet::{GreetingResult, greet};
 use crate::rpc::peer::PeerAddress;
 
 /// Maximum number of concurrent `Greet` calls. One round covers the design target of 200 gateways.
-const GREETINGS_AT_ONCE: usize = 256;
+const CONCURRENT_GREETINGS_MAX: usize = 256;
 
-pub(super) struct Context {
+pub(super) struct NodeContext {
     pub(super) node: NodeId,
     pub(super) name: GatewayName,
     pub(super) data: DataDir,
     pub(super) opening_key: OpeningKey,
     pub(super) identity: LiveIdentity,
-    pub(super) options: Options,
+    pub(super) options: ReplicaOptions,
     pub(super) dialer: Dialer,
     pub(super) registry: watch::Sender<Arc<Registry>>,
     pub(super) status: watch::Sender<RegistryStatus>,
     pub(super) resignations: Resignations,
-    pub(super) last_spoken: LastSpoken,
+    pub(super) peer_protocols: PeerProtocols,
     pub(super) is_stopping: AtomicBool,
     /// The operator's last choice of a registry to follow (`isthmus registry follow`) at this gateway.
     pub(super) choice: watch::Sender<Option<Choice>>,
@@ -45,14 +45,19 @@ pub(super) struct Context {
 }
 
 /// A member and its response to a `Greet` call.
-pub(super) struct Greeted {
+pub(super) struct GreetedPeer {
     pub(super) node: NodeId,
     pub(super) peer: PeerAddress,
-    pub(super) answer: Answer,
+    pub(super) answer: GreetingResult,
 }
 
-impl Context {
-    pub(super) fn new(member: &Member, identity: LiveIdentity, options: Options, shutdown: CancellationToken) -> Self {
+impl NodeContext {
+    pub(super) fn new(
+        member: &EnrolledGateway,
+        identity: LiveIdentity,
+        options: ReplicaOptions,
+        shutdown: CancellationToken,
+    ) -> Self {
         let dialer = Dialer::new(member.name.federation.clone(), identity.clone(), options.connect.clone());
         // Ignore a damaged file: it is rewritten later.
         let last_spoken = member.data.read_json(&member.data.protocols_path()).ok().flatten().unwrap_or_default();
@@ -67,7 +72,7 @@ impl Context {
             registry: watch::Sender::default(),
             status: watch::Sender::default(),
             resignations: Resignations::default(),
-            last_spoken: LastSpoken(watch::Sender::new(last_spoken)),
+            peer_protocols: PeerProtocols(watch::Sender::new(last_spoken)),
             is_stopping: AtomicBool::default(),
             choice: watch::Sender::default(),
             shutdown,
@@ -84,33 +89,33 @@ impl Context {
     }
 
     /// This gateway's addresses, if they are known.
-    pub(super) fn addresses(&self) -> Option<Addresses> {
-        match &self.options.outside {
+    pub(super) fn addresses(&self) -> Option<GatewayAddresses> {
+        match &self.options.discovered_addresses {
             Some(outside) => outside.borrow().clone(),
-            None => Some(Addresses { east_west: self.name.east_west, advertised: self.name.advertised.clone() }),
+            None => Some(GatewayAddresses { east_west: self.name.east_west, advertised: self.name.advertised.clone() }),
         }
     }
 
     /// Returns this gateway's current address, if it differs from the address in the registry.
-    pub(super) fn moved_to(&self) -> Option<SocketAddr> {
+    pub(super) fn changed_address(&self) -> Option<SocketAddr> {
         let recorded = self.committed().nodes().get(&self.node)?.east_west;
         self.addresses().map(|present| present.east_west).filter(|present| *present != recorded)
     }
 
     /// Sends a `Greeting` to each other member that matches `is_selected`, and returns the responses.
-    pub(super) async fn greet(&self, is_meant: impl Fn(NodeId, &Node) -> bool) -> Vec<Greeted> {
-        let moved_to = self.moved_to().map(|address| address.to_string()).unwrap_or_default();
+    pub(super) async fn greet(&self, is_selected: impl Fn(NodeId, &NodeRecord) -> bool) -> Vec<GreetedPeer> {
+        let moved_to = self.changed_address().map(|address| address.to_string()).unwrap_or_default();
         let registry = self.committed();
         let (stopping, founded_at) = (self.is_stopping.load(Ordering::Relaxed), registry.founded_at().map(|at| at.0));
         let greeting = &Greeting { moved_to, stopping, founded_at };
         let others: Vec<(NodeId, PeerAddress)> = registry
             .members()
-            .filter(|(id, node)| **id != self.node && is_meant(**id, node))
+            .filter(|(id, node)| **id != self.node && is_selected(**id, node))
             .map(|(id, node)| (*id, node.into()))
             .collect();
         let greetings = others.into_iter().map(|(node, peer)| async move {
-            Greeted { node, answer: greet(&self.dialer, &peer, greeting.clone()).await, peer }
+            GreetedPeer { node, answer: greet(&self.dialer, &peer, greeting.clone()).await, peer }
         });
-        futures_util::stream::iter(greetings).buffered(GREETINGS_AT_ONCE).collect().await
+        futures_util::stream::iter(greetings).buffered(CONCURRENT_GREETINGS_MAX).collect().await
     }
 }

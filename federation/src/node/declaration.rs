@@ -4,39 +4,39 @@ use std::time::Duration;
 
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::declaration::{Declaration, History};
+use isthmus_model::registry::declaration::{Declaration, DeclarationHistory};
 use tokio::time::{Instant, sleep};
 
 use super::Handle;
-use super::context::Context;
+use super::context::NodeContext;
 
 /// How often the registry is compared with the declaration.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const RECONCILE_INTERVAL: Duration = Duration::from_secs(1);
 /// The retry delay after a failure. Each attempt may add an entry to the Raft log.
 const RETRY_PAUSE: Duration = Duration::from_secs(10);
 /// How long another gateway's write that reapplies the previous declaration may remain in flight: writes time out after
 /// ten seconds. Such a write would undo this gateway's declaration, and the merge after a takeover triggers both writes
 /// at once.
-const REPAIR_LANDS_WITHIN: Duration = Duration::from_secs(12);
+const STALE_WRITE_WINDOW: Duration = Duration::from_secs(12);
 
 impl Handle {
     /// Applies `configured` unless it may be older than the registry's declaration, and reapplies it whenever the
     /// registry drifts. Runs forever unless `configured` is `None`.
-    pub async fn keep_declared(self, configured: Option<Declaration>) {
+    pub async fn reconcile_declaration(self, configured: Option<Declaration>) {
         let context = &self.0.context;
         let stored = context.data.read_json(&context.data.declaration_path()).ok().flatten();
-        let mut history = History::at_start(stored, configured.clone());
-        store(context, &history);
+        let mut history = DeclarationHistory::at_start(stored, configured.clone());
+        save_history(context, &history);
         let Some(declaration) = configured else { return };
         // The declaration that this gateway has replaced, and when.
         let mut former: Option<(Declaration, Instant)> = None;
         loop {
-            former.take_if(|(_, at)| at.elapsed() > REPAIR_LANDS_WITHIN);
+            former.take_if(|(_, at)| at.elapsed() > STALE_WRITE_WINDOW);
             let is_undone =
                 |registry: &Registry| former.as_ref().is_some_and(|(former, _)| registry.declaration() == Some(former));
-            let is_due = |registry: &Registry| history.is_due(registry, context.node) || is_undone(registry);
+            let is_due = |registry: &Registry| history.should_apply(registry, context.node) || is_undone(registry);
             let known = context.committed();
-            if (is_due(&known) || history.seen_in(&known).is_some()) && self.catch_up().await {
+            if (is_due(&known) || history.updated_from(&known).is_some()) && self.catch_up().await {
                 let before = context.committed();
                 if is_due(&before) {
                     let command =
@@ -51,12 +51,12 @@ impl Handle {
                             .map(|before| (before.clone(), Instant::now()));
                     }
                 }
-                if let Some(next) = history.seen_in(&context.committed()) {
+                if let Some(next) = history.updated_from(&context.committed()) {
                     history = next;
-                    store(context, &history);
+                    save_history(context, &history);
                 }
             }
-            sleep(LOOK_INTERVAL).await;
+            sleep(RECONCILE_INTERVAL).await;
         }
     }
 
@@ -68,7 +68,7 @@ impl Handle {
     }
 }
 
-fn store(context: &Context, history: &History) {
+fn save_history(context: &NodeContext, history: &DeclarationHistory) {
     if let Err(error) = context.data.write_json(&context.data.declaration_path(), history) {
         tracing::error!(%error, "cannot save the history of the `declare` section in the data directory");
     }

@@ -8,13 +8,13 @@ use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 use tokio::time::Instant;
 
-use super::context::Context;
+use super::context::NodeContext;
 use crate::member::data_dir::DataDirError;
-use crate::raft::store::{self, LogStore, OpenError, SeedError, StateMachine, Survey};
+use crate::raft::store::{self, LogStore, OpenError, SeedError, StateMachine, StoreContents};
 
 /// How long to wait for the registry file's lock, which the previous gateway process, or a request to a stopped
 /// replica, may still hold.
-const PREDECESSOR_PATIENCE: Duration = Duration::from_secs(5);
+const FILE_LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 const REOPEN_PAUSE: Duration = Duration::from_millis(20);
 
 /// An error in starting a replica.
@@ -38,9 +38,7 @@ pub enum StartError {
         path: String,
     },
     /// The registry file's id differs from the id in `node.json`.
-    #[error(
-        "the registry at {path} is not the one that this gateway had: restore the data directory's original files"
-    )]
+    #[error("the registry at {path} is not the one that this gateway had: restore the data directory's original files")]
     RegistrySwapped {
         /// The file's path.
         path: String,
@@ -63,14 +61,14 @@ pub(super) fn start_error(error: impl std::fmt::Display) -> StartError {
 /// Opens the gateway's store. A gateway that had a registry never starts with an empty one: as a voter it would have
 /// forgotten entries that it acknowledged.
 pub(super) async fn open(
-    Context { data, options, registry, .. }: &Context,
+    NodeContext { data, options, registry, .. }: &NodeContext,
 ) -> Result<(LogStore, StateMachine), StartError> {
     let (path, shown) = (data.registry_path(), || data.registry_path().display().to_string());
     let known = data.read_node()?.and_then(|file| file.registry);
     if known.is_some() && !path.exists() {
         return Err(StartError::RegistryGone { path: shown() });
     }
-    let (log, machine) = when_free(|| store::open(&path, &options.disk)).await?;
+    let (log, machine) = retry_while_locked(|| store::open(&path, &options.disk)).await?;
     let found = log.id().map_err(start_error)?;
     if known.is_some() && found != known {
         return Err(StartError::RegistrySwapped { path: shown() });
@@ -84,13 +82,13 @@ pub(super) async fn open(
 }
 
 /// Reads the whole log of the stopped replica.
-pub(super) async fn survey(context: &Context) -> Result<Survey, StartError> {
-    Ok(when_free(|| store::inspect_file(&context.data.registry_path())).await?)
+pub(super) async fn inspect(context: &NodeContext) -> Result<StoreContents, StartError> {
+    Ok(retry_while_locked(|| store::inspect_file(&context.data.registry_path())).await?)
 }
 
 /// Retries `open` while the file is locked, for up to [`FILE_LOCK_TIMEOUT`].
-async fn when_free<T>(open: impl Fn() -> Result<T, OpenError>) -> Result<T, OpenError> {
-    let deadline = Instant::now() + PREDECESSOR_PATIENCE;
+async fn retry_while_locked<T>(open: impl Fn() -> Result<T, OpenError>) -> Result<T, OpenError> {
+    let deadline = Instant::now() + FILE_LOCK_TIMEOUT;
     loop {
         match open() {
             Err(OpenError::InUse { .. }) if Instant::now() < deadline => tokio::time::sleep(REOPEN_PAUSE).await,
@@ -102,7 +100,7 @@ async fn when_free<T>(open: impl Fn() -> Result<T, OpenError>) -> Result<T, Open
 /// Calls `seed` to replace the stopped replica's file with a registry of lineage `mark`. The new file keeps the id, so
 /// a single rename decides which registry survives a crash. The old file is kept as `registry.redb.lost`.
 pub(super) async fn replace(
-    context: &Context,
+    context: &NodeContext,
     mark: Blob,
     seed: impl FnOnce(&Path, Digest) -> Result<(), SeedError> + Send + 'static,
 ) -> Result<(), StartError> {

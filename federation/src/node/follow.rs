@@ -10,8 +10,8 @@ use std::time::Duration;
 use isthmus_identity::takeover;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::merge::Consent;
-use isthmus_model::registry::takeover::{FORKS_MAX, Objection, Takeover};
+use isthmus_model::registry::merge::RejoinMode;
+use isthmus_model::registry::takeover::{FORKS_MAX, Takeover, TakeoverRejection};
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::digest::Digest;
 use isthmus_wire::peer::peering_client::PeeringClient;
@@ -19,23 +19,23 @@ use isthmus_wire::peer::{Choice, RejoinRequest, ReplicaState};
 use tokio::time::{sleep, timeout};
 use tonic::{Code, Status};
 
-use super::context::{Context, Greeted};
+use super::context::{GreetedPeer, NodeContext};
 use super::file::{self, StartError};
 use super::supervisor::Supervisor;
-use crate::raft::lineage::{TAKEN_OVER, has_replaced, lineage_mark};
+use crate::raft::lineage::{TAKEOVER_SUFFIX, has_replaced, lineage_mark};
 use crate::raft::snapshot::SNAPSHOT_LEN_MAX;
 use crate::raft::store;
 use crate::raft::types::Encoded;
-use crate::rpc::greet::Answer;
+use crate::rpc::greet::GreetingResult;
 use crate::rpc::peer::PeerAddress;
 
 /// How often a gateway checks whether it has received messages from a registry of another lineage.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The delay before trying again to follow a takeover. A conflict can resolve itself, for example when a keeper
 /// rejoins.
 const RETRY_PAUSE: Duration = Duration::from_secs(3);
 /// The timeout for the peer to commit the rejoin, and then for each snapshot chunk.
-const ANSWER_WITHIN: Duration = Duration::from_secs(15);
+const REJOIN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An error in switching to another cluster's registry.
 #[derive(Debug, thiserror::Error)]
@@ -64,7 +64,7 @@ impl From<Status> for FollowError {
     }
 }
 
-fn failed(error: impl ToString) -> FollowError {
+fn transfer_error(error: impl ToString) -> FollowError {
     FollowError::Transfer(error.to_string())
 }
 
@@ -72,48 +72,57 @@ fn failed(error: impl ToString) -> FollowError {
 pub(super) fn verified_takeovers(state: &ReplicaState) -> Vec<Takeover> {
     let verify = |json: &Vec<u8>| takeover::verify(&serde_json::from_slice(json).ok()?).cloned();
     let all: Option<Vec<Takeover>> = state.takeovers.iter().take(FORKS_MAX).map(verify).collect();
-    all.filter(|all| all.last().is_some_and(|last| state.lineage.split_last() == Some((&TAKEN_OVER, &last.lineage.0))))
-        .unwrap_or_default()
+    all.filter(|all| {
+        all.last().is_some_and(|last| state.lineage.split_last() == Some((&TAKEOVER_SUFFIX, &last.lineage.0)))
+    })
+    .unwrap_or_default()
 }
 
 /// Follows takeovers automatically where possible, and reports conflicts that need an operator.
 pub(super) async fn follow_takeovers(supervisor: Arc<Supervisor>) {
     loop {
-        sleep(LOOK_INTERVAL).await;
-        if supervisor.running().is_some_and(|instance| instance.lineage().has_rival()) {
-            examine_rivals(&supervisor).await;
+        sleep(CHECK_INTERVAL).await;
+        if supervisor.running().is_some_and(|instance| instance.lineage().has_competing_registry()) {
+            follow_or_report_conflict(&supervisor).await;
             sleep(RETRY_PAUSE).await;
         }
     }
 }
 
 /// Returns the gateways in the selected clusters whose registry has a different lineage and a quorum.
-async fn rivals(context: &Context, is_meant: impl Fn(&ClusterName) -> bool) -> Vec<(PeerAddress, ReplicaState)> {
-    let greeted = context.greet(|_, node| is_meant(&node.cluster)).await;
+async fn diverged_peers(
+    context: &NodeContext,
+    is_selected: impl Fn(&ClusterName) -> bool,
+) -> Vec<(PeerAddress, ReplicaState)> {
+    let greeted = context.greet(|_, node| is_selected(&node.cluster)).await;
     let own = lineage_mark(&context.committed());
-    let rival = |Greeted { peer, answer, .. }| match answer {
-        Answer::State(state) if state.lineage != own.0 && state.has_quorum => Some((peer, state)),
+    let rival = |GreetedPeer { peer, answer, .. }| match answer {
+        GreetingResult::State(state) if state.lineage != own.0 && state.has_quorum => Some((peer, state)),
         _ => None,
     };
     greeted.into_iter().filter_map(rival).collect()
 }
 
 /// Returns the cluster that took over if this gateway accepts its takeover, and otherwise the objection.
-fn judge<'a>(context: &Context, registry: &Registry, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, Objection> {
+fn check_takeovers<'a>(
+    context: &NodeContext,
+    registry: &Registry,
+    takeovers: &'a [Takeover],
+) -> Result<&'a ClusterName, TakeoverRejection> {
     if registry.role_of(&context.name.cluster).may_vote() || context.status.borrow().stale_since.is_none() {
-        return registry.yields_to(takeovers);
+        return registry.check_takeovers(takeovers);
     }
-    registry.yields_after_absence(takeovers, &successors(context))
+    registry.check_takeovers_after_absence(takeovers, &successor_root_keys(context))
 }
 
-fn successors(context: &Context) -> Vec<Digest> {
+fn successor_root_keys(context: &NodeContext) -> Vec<Digest> {
     context.data.read_node().ok().flatten().map(|file| file.successors).unwrap_or_default()
 }
 
-async fn examine_rivals(supervisor: &Supervisor) {
+async fn follow_or_report_conflict(supervisor: &Supervisor) {
     let (context, mut conflict) = (&supervisor.context, None);
     let (own, known) = (&context.name.cluster, context.committed());
-    let rivals = rivals(context, |cluster| cluster == own || !known.is_untrusted(cluster)).await;
+    let rivals = diverged_peers(context, |cluster| cluster == own || !known.is_untrusted(cluster)).await;
     for (peer, state) in &rivals {
         let (registry, takeovers) = (context.committed(), verified_takeovers(state));
         let choice =
@@ -121,21 +130,23 @@ async fn examine_rivals(supervisor: &Supervisor) {
         let Some(last) = takeovers.last().filter(|_| !has_replaced(&registry, &state.lineage)) else { continue };
         // Require a known root, because any member could sign a takeover with a self-generated key.
         let is_genuine = registry.trust().is_some_and(|trust| trust.roots().iter().any(|root| root.key == last.root))
-            || successors(context).contains(&last.root);
+            || successor_root_keys(context).contains(&last.root);
         let (role, taker_answers) =
             (registry.role_of(&peer.cluster), rivals.iter().any(|(one, _)| one.cluster == last.cluster));
         let can_stand_in = role == ClusterRole::Keeper || (role.may_vote() && !registry.role_of(own).may_vote());
-        let followed =
-            match (choice.and_then(|choice| choice.cluster.parse().ok()), judge(context, &registry, &takeovers)) {
-                (Some(chosen), _) => follow_chosen(supervisor, &chosen).await,
-                (None, Ok(taker)) if *taker == peer.cluster || (can_stand_in && !taker_answers) => {
-                    follow(supervisor, &registry, peer, state, Consent::Automatic).await
-                }
-                (None, Ok(_)) if taker_answers || conflict.is_some() => continue,
-                (None, Ok(_)) => Err(FollowError::Conflict("none of its gateways answers".to_owned())),
-                (None, Err(objection)) if is_genuine => Err(FollowError::Conflict(objection.to_string())),
-                (None, Err(_)) => continue,
-            };
+        let followed = match (
+            choice.and_then(|choice| choice.cluster.parse().ok()),
+            check_takeovers(context, &registry, &takeovers),
+        ) {
+            (Some(chosen), _) => follow_chosen(supervisor, &chosen).await,
+            (None, Ok(taker)) if *taker == peer.cluster || (can_stand_in && !taker_answers) => {
+                follow(supervisor, &registry, peer, state, RejoinMode::Automatic).await
+            }
+            (None, Ok(_)) if taker_answers || conflict.is_some() => continue,
+            (None, Ok(_)) => Err(FollowError::Conflict("none of its gateways answers".to_owned())),
+            (None, Err(objection)) if is_genuine => Err(FollowError::Conflict(objection.to_string())),
+            (None, Err(_)) => continue,
+        };
         let source = if taker_answers { &last.cluster } else { &peer.cluster };
         match followed {
             Ok(()) => return,
@@ -156,9 +167,9 @@ async fn examine_rivals(supervisor: &Supervisor) {
 /// Follows the registry that an operator chose.
 pub(super) async fn follow_chosen(supervisor: &Supervisor, cluster: &ClusterName) -> Result<(), FollowError> {
     let (context, registry) = (&supervisor.context, supervisor.context.committed());
-    let source = rivals(context, |known| known == cluster).await.into_iter().next();
+    let source = diverged_peers(context, |known| known == cluster).await.into_iter().next();
     let (peer, state) = source.ok_or_else(|| FollowError::NoSource(cluster.clone()))?;
-    follow(supervisor, &registry, &peer, &state, Consent::Operator).await?;
+    follow(supervisor, &registry, &peer, &state, RejoinMode::Operator).await?;
     context.choice.send_replace(Some(Choice { lineage: lineage_mark(&registry).0, cluster: cluster.to_string() }));
     Ok(())
 }
@@ -170,7 +181,7 @@ async fn follow(
     own: &Registry,
     peer: &PeerAddress,
     state: &ReplicaState,
-    consent: Consent,
+    consent: RejoinMode,
 ) -> Result<(), FollowError> {
     let context = &supervisor.context;
     let has_left = has_replaced(own, &state.lineage)
@@ -179,27 +190,33 @@ async fn follow(
         return Err(FollowError::NoTakeover(peer.cluster.clone()));
     }
     let request = |registry: &Registry, dry_run| {
-        let report = serde_json::to_vec(&registry.report(context.committed().revision())).map_err(failed)?;
+        let report = serde_json::to_vec(&registry.report(context.committed().revision())).map_err(transfer_error)?;
         Ok::<_, FollowError>(RejoinRequest {
             node: context.node,
             report,
-            chosen: consent == Consent::Operator,
-            ended_maintenance: serde_json::to_vec(&registry.ended_maintenance()).map_err(failed)?,
+            chosen: consent == RejoinMode::Operator,
+            ended_maintenance: serde_json::to_vec(&registry.ended_maintenance()).map_err(transfer_error)?,
             dry_run,
         })
     };
     // Dry run: detect conflicts before stopping Raft.
     rejoin(context, peer, request(own, true)?).await?;
     let replace = async {
-        let whole = file::survey(context).await?.registry;
+        let whole = file::inspect(context).await?.registry;
         if whole.lineage() != own.lineage() {
-            return Err(failed("the local registry was replaced during the transfer"));
+            return Err(transfer_error("the local registry was replaced during the transfer"));
         }
         let bytes = rejoin(context, peer, request(&whole, false)?).await?;
-        let image = context.options.disk.run(|| Encoded::new(bytes).read()).await.map_err(failed)?.map_err(failed)?;
+        let image = context
+            .options
+            .disk
+            .run(|| Encoded::new(bytes).read())
+            .await
+            .map_err(transfer_error)?
+            .map_err(transfer_error)?;
         let mark = lineage_mark(&image.registry);
         if mark.0 != state.lineage || image.registry.epoch() <= whole.epoch() {
-            return Err(failed("the snapshot has an unexpected lineage or no newer epoch; check the clocks"));
+            return Err(transfer_error("the snapshot has an unexpected lineage or no newer epoch; check the clocks"));
         }
         file::replace(context, mark, move |path, id| store::seed_image(path, id, &image)).await?;
         tracing::warn!(cluster = %peer.cluster, "this gateway has given up its registry for one that was taken over");
@@ -209,15 +226,15 @@ async fn follow(
 }
 
 /// Sends this gateway's registry report to `peer`, and returns the peer's snapshot.
-async fn rejoin(context: &Context, peer: &PeerAddress, request: RejoinRequest) -> Result<Vec<u8>, FollowError> {
+async fn rejoin(context: &NodeContext, peer: &PeerAddress, request: RejoinRequest) -> Result<Vec<u8>, FollowError> {
     let mut client = PeeringClient::new(context.dialer.channel(peer));
-    let mut pieces = timeout(ANSWER_WITHIN, client.rejoin(request)).await.map_err(failed)??.into_inner();
+    let mut pieces = timeout(REJOIN_TIMEOUT, client.rejoin(request)).await.map_err(transfer_error)??.into_inner();
     let mut bytes = Vec::new();
-    while let Some(piece) = timeout(ANSWER_WITHIN, pieces.message()).await.map_err(failed)?? {
+    while let Some(piece) = timeout(REJOIN_TIMEOUT, pieces.message()).await.map_err(transfer_error)?? {
         context.dialer.link(peer).keep_open();
         bytes.extend(piece.data);
         if bytes.len() as u64 > SNAPSHOT_LEN_MAX {
-            return Err(failed(format_args!("the snapshot exceeds {SNAPSHOT_LEN_MAX} bytes")));
+            return Err(transfer_error(format_args!("the snapshot exceeds {SNAPSHOT_LEN_MAX} bytes")));
         }
     }
     Ok(bytes)

@@ -17,44 +17,44 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tonic::service::Routes;
 
-use super::context::Context;
+use super::context::NodeContext;
 use super::file::{self, StartError, start_error};
 use super::records;
 use crate::member::data_dir::{DataDirError, IndirectPaths};
-use crate::member::{JoinService, Keeper, ReadmissionService};
-use crate::raft::config::{Options, raft_config};
+use crate::member::{JoinService, ReadmissionService, RootKeyKeeper};
+use crate::raft::config::{ReplicaOptions, raft_config};
 use crate::raft::election::{Election, ElectionService};
 use crate::raft::leadership::Leadership;
 use crate::raft::lineage::{LineageCheck, RolledBack};
-use crate::raft::network::{MESSAGE_LEN_MAX, Network};
-use crate::raft::pace::Pace;
+use crate::raft::network::{MESSAGE_LEN_MAX, RaftClientFactory};
+use crate::raft::pace::AdaptiveTiming;
 use crate::raft::peer_state::PeerStates;
 use crate::raft::problems::ReplicationProblems;
 use crate::raft::propose::{Local, Proposer, RegistryService};
 use crate::raft::protocol::Protocols;
-use crate::raft::quota::Quotas;
-use crate::raft::replicas::{Growth, Replicating};
+use crate::raft::quota::WriteQuotas;
+use crate::raft::replicas::{LogGrowth, ReplicationMonitor};
 use crate::raft::service::RaftService;
 use crate::raft::signature::Signer;
-use crate::raft::snapshot::{self, Agreement, Receiver, Sending};
+use crate::raft::snapshot::{self, Receiver, SnapshotVerifier, TransferLimits};
 use crate::raft::status::{self, QuorumAck, RegistryStatus};
 use crate::raft::store::{Checkpoint, LogStore};
-use crate::raft::types::{Image, Raft};
+use crate::raft::types::{Raft, SnapshotImage};
 use crate::raft::writer::{Suspension, Writer};
 use crate::raft::{clocks, membership};
-use crate::rpc::peer::{Peer, PeerAddress};
+use crate::rpc::peer::{PeerAddress, RaftPeer};
 
 /// The size of a JSON command for the largest export (64 ports and 64 identities), with headroom.
 pub(super) const COMMAND_LEN_MAX: usize = 64 << 10;
 
 /// A running replica.
-pub(super) struct Instance {
+pub(super) struct RaftInstance {
     pub(super) proposer: Proposer,
     pub(super) election: Election,
     pub(super) quorum: QuorumAck,
-    pub(super) replicating: Replicating,
+    pub(super) replicating: ReplicationMonitor,
     /// The state of the latest snapshot.
-    pub(super) snapshot: watch::Receiver<Image>,
+    pub(super) snapshot: watch::Receiver<SnapshotImage>,
     pub(super) services: Routes,
     /// Cancelled when the replica stops.
     pub(super) stop: CancellationToken,
@@ -62,16 +62,17 @@ pub(super) struct Instance {
     checkpoint: Checkpoint,
 }
 
-impl Instance {
+impl RaftInstance {
     /// Opens the file and starts Raft. With `founding`, an empty replica becomes the only voter.
-    pub(super) async fn start(context: &Arc<Context>, founding: Option<Command>) -> Result<Self, StartError> {
-        let Options { timing, voting, clocks, disk, entries_per_snapshot, return_within, .. } = context.options.clone();
+    pub(super) async fn start(context: &Arc<NodeContext>, founding: Option<Command>) -> Result<Self, StartError> {
+        let ReplicaOptions { timing, voting, clocks, disk, entries_per_snapshot, return_within, .. } =
+            context.options.clone();
         let (log, machine) = file::open(context).await?;
         let (registry, due, digests, checkpoint) =
-            (machine.watch(), machine.due(), machine.digests(), machine.checkpoint());
+            (machine.watch(), machine.watch_next_snapshot(), machine.digests(), machine.checkpoint());
         let (rolled_back, stop) = (RolledBack::new(), context.shutdown.child_token());
         let network = network(context, registry.clone(), log.clone(), rolled_back.clone(), founding.is_some())?;
-        let Network { dialer, quorum, lineage, protocols, problems, pace, .. } = network.clone();
+        let RaftClientFactory { dialer, quorum, lineage, protocols, problems, pace, .. } = network.clone();
         let config = Arc::new(raft_config(&context.name.federation, timing, entries_per_snapshot)?);
         let raft = Raft::new(context.node, config, network.clone(), log.clone(), machine).await.map_err(start_error)?;
         network.state.get_or_init(|| raft.server_metrics());
@@ -80,7 +81,7 @@ impl Instance {
         }
         let (writer, writing) = Writer::new(raft.clone(), stop.clone());
         let election = Election::new(raft.clone(), writer.clone(), network);
-        let agreement = Agreement::new(dialer.clone(), lineage.clone(), registry.clone(), voting.voters_max);
+        let agreement = SnapshotVerifier::new(dialer.clone(), lineage.clone(), registry.clone(), voting.voters_max);
         let service = RaftService {
             raft: raft.clone(),
             quorum: quorum.clone(),
@@ -94,9 +95,14 @@ impl Instance {
             log,
         };
         let (file, lately) = (context.data.registry_path(), timing.election_max);
-        let replicating =
-            Replicating { raft: raft.clone(), clocks: clocks.clone(), growth: Growth::default(), file, lately };
-        let (quotas, resignations) = (Quotas::new(registry.clone()), context.resignations.clone());
+        let replicating = ReplicationMonitor {
+            raft: raft.clone(),
+            clocks: clocks.clone(),
+            growth: LogGrowth::default(),
+            file,
+            lately,
+        };
+        let (quotas, resignations) = (WriteQuotas::new(registry.clone()), context.resignations.clone());
         let local = Local { raft, clocks, protocols, quotas, writer, lineage, resignations, return_within };
         let signer = Signer::new(context.node, context.identity.clone(), registry.clone());
         let proposer = Proposer { cluster: context.name.cluster.clone(), signer, local, dialer };
@@ -131,9 +137,9 @@ impl Instance {
         self.tasks.spawn(self.stop.clone().run_until_cancelled_owned(task));
     }
 
-    fn start_raft_tasks(&self, context: &Context, pace: Pace) {
+    fn start_raft_tasks(&self, context: &NodeContext, pace: AdaptiveTiming) {
         let (local, stop) = (self.proposer.local.clone(), || self.stop.clone());
-        let Replicating { raft, clocks, growth, lately, .. } = self.replicating.clone();
+        let ReplicationMonitor { raft, clocks, growth, lately, .. } = self.replicating.clone();
         self.spawn(clocks::monitor_clock(raft.clone(), clocks.clone(), stop()));
         self.spawn(snapshot::build(raft.clone(), self.snapshot.clone(), stop()));
         let sources = status::StatusSources {
@@ -156,8 +162,8 @@ impl Instance {
         self.tasks.spawn(self.election.clone().run(stop()));
     }
 
-    fn start_member_tasks(&self, context: &Arc<Context>, rolled_back: RolledBack, founding: Option<Command>) {
-        let keeper = Keeper {
+    fn start_member_tasks(&self, context: &Arc<NodeContext>, rolled_back: RolledBack, founding: Option<Command>) {
+        let keeper = RootKeyKeeper {
             node: context.node,
             federation: context.name.federation.clone(),
             opening_key: context.opening_key.clone(),
@@ -173,7 +179,7 @@ impl Instance {
         if let Some(founding) = founding {
             self.spawn(records::propose_founding(context.clone(), self.proposer.clone(), founding));
         }
-        self.spawn(records::keep_lineage(context.data.clone(), context.registry.subscribe()));
+        self.spawn(records::persist_lineage(context.data.clone(), context.registry.subscribe()));
         self.spawn(records::record_rollback(context.data.clone(), self.lineage().clone(), rolled_back));
         self.spawn(records::deny_retired(context.clone(), self.proposer.clone()));
         self.spawn(records::propose_addresses(context.clone(), self.proposer.clone()));
@@ -193,20 +199,20 @@ impl Instance {
 
 /// Builds the Raft network layer, with the lineage and rollback state from the data directory.
 fn network(
-    context: &Context,
+    context: &NodeContext,
     registry: watch::Receiver<Arc<Registry>>,
     log: LogStore,
     rolled_back: RolledBack,
     is_founder: bool,
-) -> Result<Network, DataDirError> {
+) -> Result<RaftClientFactory, DataDirError> {
     let (file, problems) = (context.data.read_node()?, ReplicationProblems::default());
     if file.as_ref().is_some_and(|file| file.rolled_back) {
         rolled_back.cancel();
     }
     let (discarded, mut origin) = file.map(|file| (file.discarded, file.origin)).unwrap_or_default();
     origin.is_founder = is_founder;
-    Ok(Network {
-        pace: Pace::new(context.options.timing),
+    Ok(RaftClientFactory {
+        pace: AdaptiveTiming::new(context.options.timing),
         dialer: context.dialer.clone(),
         quorum: QuorumAck::default(),
         lineage: LineageCheck::new(
@@ -218,8 +224,8 @@ fn network(
             problems.clone(),
         ),
         clocks: context.options.clocks.clone(),
-        protocols: Protocols::new(registry, context.last_spoken.clone()),
-        sending: Sending::new(context.options.snapshot_rate),
+        protocols: Protocols::new(registry, context.peer_protocols.clone()),
+        sending: TransferLimits::new(context.options.snapshot_rate),
         rest: Suspension::default(),
         problems,
         peer_states: PeerStates::default(),
@@ -229,13 +235,13 @@ fn network(
 }
 
 /// Initializes Raft with this replica as the only voter, unless it is already initialized.
-async fn initialize(raft: &Raft, Context { node, name, .. }: &Context) -> Result<(), StartError> {
+async fn initialize(raft: &Raft, NodeContext { node, name, .. }: &NodeContext) -> Result<(), StartError> {
     if raft.is_initialized().await.map_err(start_error)? {
         return Ok(());
     }
     let address =
         PeerAddress { cluster: name.cluster.clone(), gateway: name.gateway.clone(), east_west: name.east_west };
-    raft.initialize(BTreeMap::from([(*node, Peer(Some(address)))])).await.map_err(start_error)
+    raft.initialize(BTreeMap::from([(*node, RaftPeer(Some(address)))])).await.map_err(start_error)
 }
 
 fn services(
@@ -250,7 +256,7 @@ fn services(
         proposer: proposer.clone(),
         registry: registry.clone(),
         quorum: raft.quorum.clone(),
-        written: Mutex::default(),
+        last_write_at: Mutex::default(),
     };
     let joins =
         JoinService::new(proposer.dialer.federation().clone(), proposer.clone(), registry, status, indirect_paths);

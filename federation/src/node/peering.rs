@@ -7,8 +7,8 @@ use std::time::Duration;
 
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::Principal;
-use isthmus_model::registry::command::{Carried, Command};
-use isthmus_model::registry::merge::Consent;
+use isthmus_model::registry::command::{CarriedChange, Command};
+use isthmus_model::registry::merge::RejoinMode;
 use isthmus_model::rules::external::is_metadata_service;
 use isthmus_wire::peer::{Greeting, RejoinPiece, RejoinRequest, ReplicaState, peering_server};
 use tokio::sync::{Mutex, mpsc};
@@ -17,42 +17,42 @@ use tokio_stream::wrappers::ReceiverStream;
 use tonic::{Request, Response, Status};
 
 use super::instance::COMMAND_LEN_MAX;
-use super::repeats::RepeatedReturns;
+use super::rejoin_backoff::RejoinBackoff;
 use super::supervisor::Supervisor;
 use crate::raft::codec;
 use crate::raft::lineage::lineage_mark;
 use crate::raft::propose::ProposeError;
 use crate::raft::resignations::Resignation;
 use crate::raft::status::Role;
-use crate::raft::types::{Encoded, Image};
+use crate::raft::types::{Encoded, SnapshotImage};
 use crate::rpc::caller::{self, GatewayCaller};
 use crate::rpc::peer::PeerAddress;
 
 /// Maximum number of clusters that rejoin concurrently; keepers are exempt. Each rejoin holds a snapshot in memory.
 /// Refused clusters retry.
-const RETURNS_AT_ONCE: usize = 4;
+const CONCURRENT_REJOINS_MAX: usize = 4;
 /// How long a rejoining gateway may take to read one snapshot chunk.
-const PIECE_WITHIN: Duration = Duration::from_secs(15);
+const CHUNK_TIMEOUT: Duration = Duration::from_secs(15);
 /// The size of a snapshot chunk in bytes. A chunk takes 2 s on a 1 Mbit/s link.
-const PIECE_LEN: usize = 256 << 10;
+const CHUNK_LEN: usize = 256 << 10;
 
-type Piece = Result<RejoinPiece, Status>;
+type RejoinItem = Result<RejoinPiece, Status>;
 
 pub(super) struct PeeringService {
     supervisor: Arc<Supervisor>,
     /// The snapshot stream of each cluster with a rejoin in progress.
-    returns: Mutex<BTreeMap<ClusterName, mpsc::WeakSender<Piece>>>,
+    rejoins: Mutex<BTreeMap<ClusterName, mpsc::WeakSender<RejoinItem>>>,
     /// Locked from planning a merge until its last write, so that the next merge is planned on the updated registry.
-    merging: Mutex<RepeatedReturns>,
+    merge_lock: Mutex<RejoinBackoff>,
 }
 
 impl PeeringService {
     pub(super) fn new(supervisor: Arc<Supervisor>) -> Self {
-        Self { supervisor, returns: Mutex::default(), merging: Mutex::default() }
+        Self { supervisor, rejoins: Mutex::default(), merge_lock: Mutex::default() }
     }
 
     /// Records the shutdown or address change that a member announces in its greeting.
-    fn hear(&self, caller: &GatewayCaller, greeting: &Greeting) {
+    fn record_greeting(&self, caller: &GatewayCaller, greeting: &Greeting) {
         let (context, registry) = (&self.supervisor.context, self.supervisor.context.committed());
         let Principal::Gateway(name) = &caller.id().principal else { return };
         let Some((id, node)) = registry.member(caller.cluster(), name) else { return };
@@ -64,17 +64,20 @@ impl PeeringService {
         let is_valid =
             |address: &SocketAddr| registry.check_address(address).is_ok() && !is_metadata_service(address.ip());
         if let Some(east_west) = greeting.moved_to.parse().ok().filter(is_valid) {
-            context.dialer.record_move(PeerAddress { east_west, ..node.into() });
+            context.dialer.record_announced_address(PeerAddress { east_west, ..node.into() });
         }
     }
 
     /// Opens the snapshot stream for a rejoin, which occupies a slot until the sender is dropped. Keepers are exempt
     /// from the limit, so other clusters cannot block them.
-    async fn admit(&self, cluster: &ClusterName) -> Result<(mpsc::Sender<Piece>, ReceiverStream<Piece>), Status> {
+    async fn admit_rejoin(
+        &self,
+        cluster: &ClusterName,
+    ) -> Result<(mpsc::Sender<RejoinItem>, ReceiverStream<RejoinItem>), Status> {
         let is_keeper = self.supervisor.context.committed().keeper_clusters().contains(cluster);
-        let mut returns = self.returns.lock().await;
+        let mut returns = self.rejoins.lock().await;
         returns.retain(|_, sender| sender.strong_count() > 0);
-        if returns.contains_key(cluster) || (returns.len() >= RETURNS_AT_ONCE && !is_keeper) {
+        if returns.contains_key(cluster) || (returns.len() >= CONCURRENT_REJOINS_MAX && !is_keeper) {
             return Err(Status::resource_exhausted("too many gateways are rejoining at once: try again"));
         }
         let (sender, receiver) = mpsc::channel(1);
@@ -83,9 +86,9 @@ impl PeeringService {
     }
 
     /// Commits the changes from the caller's registry, and returns the resulting snapshot; `None` for a dry run.
-    async fn merge(&self, caller: &GatewayCaller, request: RejoinRequest) -> Result<Option<Image>, Status> {
-        let (context, mut repeats) = (&self.supervisor.context, self.merging.lock().await);
-        if let Some(wait) = repeats.wait_of(request.node, Instant::now()) {
+    async fn merge(&self, caller: &GatewayCaller, request: RejoinRequest) -> Result<Option<SnapshotImage>, Status> {
+        let (context, mut repeats) = (&self.supervisor.context, self.merge_lock.lock().await);
+        if let Some(wait) = repeats.remaining_delay(request.node, Instant::now()) {
             let seconds = wait.as_secs() + 1;
             return Err(Status::resource_exhausted(format!(
                 "this gateway rejoined too recently: try again in {seconds} s"
@@ -93,16 +96,16 @@ impl PeeringService {
         }
         let conflict = |why: &dyn ToString| Status::failed_precondition(why.to_string());
         let report = codec::read(&request.report).map_err(|error| conflict(&error))?;
-        let consent = if request.chosen { Consent::Operator } else { Consent::Automatic };
+        let consent = if request.chosen { RejoinMode::Operator } else { RejoinMode::Automatic };
         let planned =
-            context.committed().plan_return(&context.name.cluster, (caller.cluster(), request.node), &report, consent);
+            context.committed().plan_rejoin(&context.name.cluster, (caller.cluster(), request.node), &report, consent);
         let changes = planned.map_err(|error| conflict(&error))?;
         if request.dry_run {
             return Ok(None);
         }
         repeats.record(request.node, Instant::now());
         let ended: Vec<_> = serde_json::from_slice(&request.ended_maintenance).unwrap_or_default();
-        for command in context.committed().ended_elsewhere(caller.cluster(), &ended) {
+        for command in context.committed().maintenance_to_end(caller.cluster(), &ended) {
             if let Err(error) = self.supervisor.propose(command).await {
                 tracing::warn!(%error, "cannot end a drain or evacuation that the rejoining cluster has ended");
             }
@@ -125,8 +128,8 @@ impl PeeringService {
 }
 
 /// Divides changes into commands that can be forwarded to the leader.
-fn in_batches(changes: Vec<Carried>) -> Vec<Vec<Carried>> {
-    let (mut batches, mut room) = (Vec::<Vec<Carried>>::new(), 0);
+fn in_batches(changes: Vec<CarriedChange>) -> Vec<Vec<CarriedChange>> {
+    let (mut batches, mut room) = (Vec::<Vec<CarriedChange>>::new(), 0);
     for change in changes {
         let len = serde_json::to_vec(&change).map_or(0, |json| json.len());
         match batches.last_mut().filter(|_| len <= room) {
@@ -143,12 +146,12 @@ fn in_batches(changes: Vec<Carried>) -> Vec<Vec<Carried>> {
 
 #[tonic::async_trait]
 impl peering_server::Peering for PeeringService {
-    type RejoinStream = ReceiverStream<Piece>;
+    type RejoinStream = ReceiverStream<RejoinItem>;
 
     async fn greet(&self, request: Request<Greeting>) -> Result<Response<ReplicaState>, Status> {
         let caller = caller::calling_gateway(&request)?;
         self.supervisor.check_founding(request.get_ref().founded_at, &caller)?;
-        self.hear(&caller, request.get_ref());
+        self.record_greeting(&caller, request.get_ref());
         let context = &self.supervisor.context;
         let (registry, status) = (context.committed(), context.status.borrow().clone());
         let takes_part = status.role != Role::Stopped
@@ -165,15 +168,15 @@ impl peering_server::Peering for PeeringService {
 
     async fn rejoin(&self, request: Request<RejoinRequest>) -> Result<Response<Self::RejoinStream>, Status> {
         let caller = caller::calling_gateway(&request)?;
-        let (sender, pieces) = self.admit(caller.cluster()).await?;
+        let (sender, pieces) = self.admit_rejoin(caller.cluster()).await?;
         let Some(image) = self.merge(&caller, request.into_inner()).await? else {
             return Ok(Response::new(pieces));
         };
         let encoded = self.supervisor.context.options.disk.run(move || Encoded::from_image(&image).ok()).await;
         let bytes = encoded.ok().flatten().ok_or_else(|| Status::internal("the snapshot cannot be encoded"))?.bytes;
         tokio::spawn(async move {
-            for data in bytes.chunks(PIECE_LEN) {
-                if sender.send_timeout(Ok(RejoinPiece { data: data.to_vec() }), PIECE_WITHIN).await.is_err() {
+            for data in bytes.chunks(CHUNK_LEN) {
+                if sender.send_timeout(Ok(RejoinPiece { data: data.to_vec() }), CHUNK_TIMEOUT).await.is_err() {
                     return;
                 }
             }

@@ -6,19 +6,19 @@ use std::time::Duration;
 
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_settings::registry::Addresses;
+use isthmus_settings::registry::GatewayAddresses;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::context::Context;
+use super::context::NodeContext;
 use crate::member::data_dir::{DataDir, NodeFile};
-use crate::raft::lineage::{self, LineageCheck, Origin, RolledBack};
+use crate::raft::lineage::{self, BootstrapTrust, LineageCheck, RolledBack};
 use crate::raft::propose::{ProposeError, Proposer};
 
 /// How often the gateway's address is compared with its record, while the registry does not change.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const CHECK_INTERVAL: Duration = Duration::from_millis(500);
 /// The retry delay after the registry refuses an address. Each attempt adds an entry to the Raft log.
-const REFUSED_PAUSE: Duration = Duration::from_secs(30);
+const REFUSAL_RETRY_DELAY: Duration = Duration::from_secs(30);
 
 /// Records in the data directory that it was rolled back, so that the gateway knows after a restart.
 pub(super) async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled_back: RolledBack) {
@@ -30,11 +30,11 @@ pub(super) async fn record_rollback(data: DataDir, lineage: LineageCheck, rolled
 }
 
 /// Records the registry's lineage and origin in the data directory whenever they change.
-pub(super) async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Arc<Registry>>) {
+pub(super) async fn persist_lineage(data: DataDir, mut registry: watch::Receiver<Arc<Registry>>) {
     loop {
         let noted = registry.borrow_and_update().clone();
         let note = |mut file: NodeFile| {
-            file.origin = Origin::of(&noted).filter(|_| !noted.predates(file.node)).unwrap_or(file.origin);
+            file.origin = BootstrapTrust::of(&noted).filter(|_| !noted.predates(file.node)).unwrap_or(file.origin);
             file.with_lineage(lineage::lineage_mark(&noted))
         };
         if let Err(error) = data.update_node(note) {
@@ -49,8 +49,8 @@ pub(super) async fn keep_lineage(data: DataDir, mut registry: watch::Receiver<Ar
 }
 
 /// Saves the members' protocol versions in the data directory whenever they change.
-pub(super) async fn keep_protocols(context: Arc<Context>) {
-    let (spoken, mut written) = (&context.last_spoken.0, BTreeMap::new());
+pub(super) async fn persist_protocols(context: Arc<NodeContext>) {
+    let (spoken, mut written) = (&context.peer_protocols.0, BTreeMap::new());
     while spoken.subscribe().wait_for(|all| *all != written).await.is_ok() {
         let registry = context.committed();
         spoken.send_modify(|all| {
@@ -60,12 +60,12 @@ pub(super) async fn keep_protocols(context: Arc<Context>) {
         if let Err(error) = context.data.write_json(&context.data.protocols_path(), &written) {
             tracing::warn!(%error, "cannot save the other gateways' protocol versions in the data directory");
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// While this gateway is the leader, proposes denying the keys of removed gateways once their grace period ends.
-pub(super) async fn deny_retired(context: Arc<Context>, proposer: Proposer) {
+pub(super) async fn deny_retired(context: Arc<NodeContext>, proposer: Proposer) {
     let mut registry = context.registry.subscribe();
     while registry.wait_for(|registry| registry.next_retirement().is_some()).await.is_ok() {
         let is_due =
@@ -77,13 +77,13 @@ pub(super) async fn deny_retired(context: Arc<Context>, proposer: Proposer) {
         {
             tracing::warn!(%error, "denying the key of a removed gateway failed; retrying");
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(CHECK_INTERVAL).await;
     }
 }
 
 /// Proposes the founding until it is committed. After a restart, replaying the log usually suffices; repeating the
 /// founding changes nothing.
-pub(super) async fn propose_founding(context: Arc<Context>, proposer: Proposer, founding: Command) {
+pub(super) async fn propose_founding(context: Arc<NodeContext>, proposer: Proposer, founding: Command) {
     while context.committed().federation().is_none() {
         match proposer.propose(founding.clone()).await {
             Ok(_) => tracing::info!(cluster = %proposer.cluster, "founded the federation"),
@@ -97,14 +97,14 @@ pub(super) async fn propose_founding(context: Arc<Context>, proposer: Proposer, 
 }
 
 /// Proposes this gateway's addresses and locality for as long as they differ from the recorded ones.
-pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer) {
+pub(super) async fn propose_addresses(context: Arc<NodeContext>, proposer: Proposer) {
     let node = context.node;
     let mut registry = context.registry.subscribe();
     loop {
         let agreed = context.committed();
-        let locality = &agreed.bound_locality(&context.name.cluster, &context.name.locality);
+        let locality = &agreed.effective_locality(&context.name.cluster, &context.name.locality);
         let known = agreed.nodes().get(&node).map(|known| {
-            let addresses = Addresses { east_west: known.east_west, advertised: known.advertised.clone() };
+            let addresses = GatewayAddresses { east_west: known.east_west, advertised: known.advertised.clone() };
             (addresses, known.control, &known.locality)
         });
         // Omit a control address that the registry would refuse: a gateway without an external address may listen only
@@ -112,7 +112,7 @@ pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer)
         let control = context.name.control.filter(|control| agreed.check_address(control).is_ok());
         let present =
             known.as_ref().map(|(known, ..)| (context.addresses().unwrap_or_else(|| known.clone()), control, locality));
-        if let Some((Addresses { east_west, advertised }, ..)) =
+        if let Some((GatewayAddresses { east_west, advertised }, ..)) =
             present.filter(|present| Some(present) != known.as_ref())
         {
             let command = Command::UpdateNode { node, east_west, advertised, control, locality: locality.clone() };
@@ -120,11 +120,11 @@ pub(super) async fn propose_addresses(context: Arc<Context>, proposer: Proposer)
                 Ok(_) => tracing::info!(%east_west, "updated this gateway's address in the registry"),
                 Err(ProposeError::Refused(refusal)) => {
                     tracing::error!(%refusal, "the registry refuses this gateway's address");
-                    sleep(REFUSED_PAUSE).await;
+                    sleep(REFUSAL_RETRY_DELAY).await;
                 }
                 Err(error) => tracing::warn!(%error, "committing this gateway's address failed; retrying"),
             }
         }
-        let _ = timeout(LOOK_INTERVAL, registry.changed()).await;
+        let _ = timeout(CHECK_INTERVAL, registry.changed()).await;
     }
 }

@@ -6,11 +6,11 @@ use isthmus_identity::{RootAuthority, succession};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::outcome::Outcome;
-use isthmus_model::registry::trust::{Phase, Succession};
+use isthmus_model::registry::trust::{RotationPhase, Succession};
 use isthmus_model::value::digest::Digest;
 
 use super::Handle;
-use super::context::Context;
+use super::context::NodeContext;
 use crate::raft::propose::ProposeError;
 
 impl Handle {
@@ -19,17 +19,17 @@ impl Handle {
     /// # Errors
     /// [`ProposeError`].
     pub async fn skip_guests(&self, root: Digest, nodes: BTreeSet<NodeId>) -> Result<Outcome, ProposeError> {
-        self.propose(Command::SkipGuests { root, nodes, succession: sign(&self.0.context) }).await
+        self.propose(Command::SkipGuests { root, nodes, succession: sign_new_root(&self.0.context) }).await
     }
 }
 
 /// Signs the new root with the old root's key, which every guest trusts. Falls back to this gateway's key if the root
 /// key is unavailable.
-fn sign(context: &Context) -> Option<Succession> {
+fn sign_new_root(context: &NodeContext) -> Option<Succession> {
     let (registry, federation) = (context.committed(), &context.name.federation);
     let trust = registry
         .trust()
-        .filter(|trust| trust.rotation().is_some_and(|rotation| rotation.phase == Phase::Distribute))?;
+        .filter(|trust| trust.rotation().is_some_and(|rotation| rotation.phase == RotationPhase::Distribute))?;
     let next = &trust.roots().last()?.certificate.0;
     if let Ok(root) = RootAuthority::unseal(federation, trust.issuer(), context.node, &context.opening_key) {
         return root.sign_succession(next).ok();

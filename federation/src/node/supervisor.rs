@@ -16,38 +16,38 @@ use tonic::codegen::{BoxFuture, http};
 use tonic::server::NamedService;
 use tower::{Service, ServiceExt};
 
-use super::context::Context;
+use super::context::NodeContext;
 use super::file::StartError;
-use super::instance::Instance;
+use super::instance::RaftInstance;
 use crate::raft::propose::{PROPOSE_TIMEOUT, ProposeError};
 use crate::raft::replicas::{DISK_FREE_MIN, disk_usage};
 use crate::raft::status::Role;
 use crate::rpc::caller::GatewayCaller;
 
 /// The interval between attempts to restart a stopped replica.
-const RESUME_EVERY: Duration = Duration::from_secs(2);
-const STOPPED: &str = "this gateway's replica of the registry is stopped";
+const RESTART_INTERVAL: Duration = Duration::from_secs(2);
+const STOPPED_MESSAGE: &str = "this gateway's replica of the registry is stopped";
 
 pub(super) struct Supervisor {
-    pub(super) context: Arc<Context>,
+    pub(super) context: Arc<NodeContext>,
     /// The command that founds the federation, kept in case the replica restarts before committing it.
     founding: Option<Command>,
-    running: watch::Sender<Option<Arc<Instance>>>,
+    running: watch::Sender<Option<Arc<RaftInstance>>>,
     /// Serializes restarts: held from stopping the replica until it has started again.
-    restarting: Mutex<()>,
+    restart_lock: Mutex<()>,
 }
 
 impl Supervisor {
-    pub(super) async fn start(context: Context, founding: Option<Command>) -> Result<Self, StartError> {
+    pub(super) async fn start(context: NodeContext, founding: Option<Command>) -> Result<Self, StartError> {
         let context = Arc::new(context);
-        let running = watch::Sender::new(Some(Arc::new(Instance::start(&context, founding.clone()).await?)));
+        let running = watch::Sender::new(Some(Arc::new(RaftInstance::start(&context, founding.clone()).await?)));
         // Wait for the first real status, so that no caller sees the default one.
         let _ = context.status.subscribe().wait_for(|status| status.node == context.node).await;
-        Ok(Self { context, founding, running, restarting: Mutex::default() })
+        Ok(Self { context, founding, running, restart_lock: Mutex::default() })
     }
 
     /// The running replica. It keeps the file open, so it must not be held for long.
-    pub(super) fn running(&self) -> Option<Arc<Instance>> {
+    pub(super) fn running(&self) -> Option<Arc<RaftInstance>> {
         self.running.borrow().clone()
     }
 
@@ -58,7 +58,7 @@ impl Supervisor {
     /// Proposes a command. A proposal that is in flight when the replica stops is not retried, because the registry may
     /// be replaced.
     pub(super) async fn propose(&self, command: Command) -> Result<Outcome, ProposeError> {
-        let stopped = || ProposeError::NoQuorum { last: STOPPED.to_owned() };
+        let stopped = || ProposeError::NoQuorum { last: STOPPED_MESSAGE.to_owned() };
         if !self.context.shutdown.is_cancelled() {
             let _ = timeout(PROPOSE_TIMEOUT, self.running.subscribe().wait_for(Option::is_some)).await;
         }
@@ -69,15 +69,15 @@ impl Supervisor {
     /// Stops the replica, awaits `while_stopped`, which may replace the registry file, and starts the replica again.
     pub(super) async fn restart<E: From<StartError>>(
         &self,
-        meanwhile: impl Future<Output = Result<(), E>>,
+        while_stopped: impl Future<Output = Result<(), E>>,
     ) -> Result<(), E> {
-        let _turn = self.restarting.lock().await;
+        let _turn = self.restart_lock.lock().await;
         self.stop_instance().await;
-        let result = meanwhile.await;
+        let result = while_stopped.await;
         if self.context.shutdown.is_cancelled() {
             return result;
         }
-        let started = Instance::start(&self.context, self.founding.clone()).await.inspect_err(|_| {
+        let started = RaftInstance::start(&self.context, self.founding.clone()).await.inspect_err(|_| {
             self.context.status.send_modify(|status| {
                 (status.role, status.leader) = (Role::Stopped, None);
                 status.stale_since.get_or_insert(self.context.options.clocks.local_time());
@@ -94,14 +94,14 @@ impl Supervisor {
     }
 
     pub(super) async fn stop(&self) {
-        let _turn = self.restarting.lock().await;
+        let _turn = self.restart_lock.lock().await;
         self.stop_instance().await;
     }
 
     /// Restarts the replica after a disk error has stopped it. Both Raft and redb refuse all work after such an error.
     pub(super) async fn resume_after_errors(self: Arc<Self>) {
         loop {
-            sleep(RESUME_EVERY).await;
+            sleep(RESTART_INTERVAL).await;
             let is_stopped = self.context.status.borrow().role == Role::Stopped;
             if is_stopped && disk_usage(&self.context.data.registry_path()).1 >= DISK_FREE_MIN {
                 match self.restart::<StartError>(async { Ok(()) }).await {
@@ -114,19 +114,19 @@ impl Supervisor {
 
     /// Returns a proxy for the gRPC service `S` of the currently running replica, because connections outlive replica
     /// restarts.
-    pub(super) fn service<S>(&self) -> Current<S> {
-        Current(self.running.subscribe(), PhantomData)
+    pub(super) fn service<S>(&self) -> ReplicaServiceProxy<S> {
+        ReplicaServiceProxy(self.running.subscribe(), PhantomData)
     }
 }
 
 #[derive(Clone)]
-pub(super) struct Current<S>(watch::Receiver<Option<Arc<Instance>>>, PhantomData<fn() -> S>);
+pub(super) struct ReplicaServiceProxy<S>(watch::Receiver<Option<Arc<RaftInstance>>>, PhantomData<fn() -> S>);
 
-impl<S: NamedService> NamedService for Current<S> {
+impl<S: NamedService> NamedService for ReplicaServiceProxy<S> {
     const NAME: &'static str = S::NAME;
 }
 
-impl<S> Service<http::Request<Body>> for Current<S> {
+impl<S> Service<http::Request<Body>> for ReplicaServiceProxy<S> {
     type Response = http::Response<Body>;
     type Error = Infallible;
     type Future = BoxFuture<Self::Response, Infallible>;
@@ -137,7 +137,7 @@ impl<S> Service<http::Request<Body>> for Current<S> {
 
     fn call(&mut self, request: http::Request<Body>) -> Self::Future {
         let instance = self.0.borrow().clone();
-        let stopped = || Ok(Status::unavailable(STOPPED).into_http());
+        let stopped = || Ok(Status::unavailable(STOPPED_MESSAGE).into_http());
         Box::pin(async move {
             let Some(instance) = instance else { return stopped() };
             instance.stop.run_until_cancelled(instance.services.clone().oneshot(request)).await.unwrap_or_else(stopped)

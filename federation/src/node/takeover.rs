@@ -10,14 +10,14 @@ use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
 use isthmus_model::registry::trust::Custody;
 
-use super::context::{Context, Greeted};
+use super::context::{GreetedPeer, NodeContext};
 use super::file::{self, StartError};
 use super::follow::verified_takeovers;
 use super::supervisor::Supervisor;
 use crate::raft::lineage::lineage_mark;
 use crate::raft::store;
-use crate::rpc::greet::Answer;
-use crate::rpc::peer::Peer;
+use crate::rpc::greet::GreetingResult;
+use crate::rpc::peer::RaftPeer;
 
 /// The preview of a takeover.
 #[derive(Clone, Debug)]
@@ -25,7 +25,7 @@ pub struct TakeoverPlan {
     /// The statement for the root to sign.
     pub takeover: Takeover,
     /// The gateways that do not answer.
-    pub silent: Vec<NodeId>,
+    pub unresponsive: Vec<NodeId>,
     /// The reachable gateways whose registry revision is newer than this gateway's.
     pub ahead: Vec<NodeId>,
 }
@@ -74,42 +74,44 @@ pub(super) async fn plan(supervisor: &Supervisor, despite_quorum: bool) -> Resul
     let has_conflict = lineage.as_ref().is_some_and(|lineage| lineage.conflict().is_some());
     let takes_part = lineage.is_some_and(|lineage| lineage.may_participate());
     let voters: BTreeSet<NodeId> = status.voters.into_iter().collect();
-    let (mut answering, mut silent, mut ahead) =
+    let (mut answering, mut unresponsive, mut ahead) =
         (Vec::from_iter(takes_part.then_some(context.node)), Vec::new(), Vec::new());
     // A learner receives heartbeats rarely, so its status may not yet show that the leader is down.
     let misses_leader = !voters.contains(&context.node)
-        && greeted.iter().any(|one| Some(one.node) == status.leader && matches!(one.answer, Answer::Silence));
+        && greeted
+            .iter()
+            .any(|one| Some(one.node) == status.leader && matches!(one.answer, GreetingResult::NoResponse));
     let mut has_quorum = takes_part && status.stale_since.is_none() && !misses_leader;
-    for Greeted { node, peer, answer } in greeted {
+    for GreetedPeer { node, peer, answer } in greeted {
         match answer {
-            Answer::Silence => silent.push(node),
+            GreetingResult::NoResponse => unresponsive.push(node),
             // Treat the member as unresponsive: a registry with roles has no outdated members, and a guest must not
             // block a takeover by posing as one.
-            Answer::Outdated if registry.roles().is_some() => silent.push(node),
-            Answer::Outdated => return Err(TakeoverError::Outdated(peer.cluster)),
-            Answer::State(state) if state.lineage == lineage_mark(&registry).0 => {
+            GreetingResult::Outdated if registry.roles().is_some() => unresponsive.push(node),
+            GreetingResult::Outdated => return Err(TakeoverError::Outdated(peer.cluster)),
+            GreetingResult::State(state) if state.lineage == lineage_mark(&registry).0 => {
                 answering.extend(state.takes_part.then_some(node));
                 ahead.extend((state.revision > registry.revision()).then_some(node));
                 // A single voter's report of a quorum is enough, unless the operator overrides it with
                 // `despite_quorum`.
                 has_quorum |= state.has_quorum && voters.contains(&node) && !despite_quorum;
             }
-            Answer::State(state) => {
-                if !has_conflict && registry.yields_to(&verified_takeovers(&state)) == Ok(&peer.cluster) {
+            GreetingResult::State(state) => {
+                if !has_conflict && registry.check_takeovers(&verified_takeovers(&state)) == Ok(&peer.cluster) {
                     return Err(TakeoverError::TakenOver(peer.cluster));
                 }
             }
         }
     }
     if !has_conflict && (has_quorum || is_majority(&voters, |voter| answering.contains(voter))) {
-        if registry.members().any(|(id, node)| registry.is_administrator(&node.cluster) && !silent.contains(id)) {
+        if registry.members().any(|(id, node)| registry.is_administrator(&node.cluster) && !unresponsive.contains(id)) {
             return Err(TakeoverError::MajorityAnswers);
         }
         if !despite_quorum {
             return Err(TakeoverError::OnlyAdministratorsLost);
         }
     }
-    Ok(TakeoverPlan { takeover: registry.takeover_by(context.node, random_digest()?)?, silent, ahead })
+    Ok(TakeoverPlan { takeover: registry.takeover_by(context.node, random_digest()?)?, unresponsive, ahead })
 }
 
 /// Makes this gateway the only voter of a new registry. Without `signed`, it signs with the key that it keeps.
@@ -124,9 +126,9 @@ pub(super) async fn take_over(
     let replace = async {
         // Check the signature again, now that the replica is stopped and the registry cannot change.
         check_signature(context, &signed)?;
-        let (whole, now) = (file::survey(context).await?.registry, context.options.clocks.local_time());
+        let (whole, now) = (file::inspect(context).await?.registry, context.options.clocks.local_time());
         let (registry, node) = (whole.into_taken_over(signed.clone(), now)?, context.node);
-        let peer = registry.nodes().get(&node).map(Peer::from).unwrap_or_default();
+        let peer = registry.nodes().get(&node).map(RaftPeer::from).unwrap_or_default();
         file::replace(context, lineage_mark(&registry), move |path, id| store::seed(path, id, node, peer, &registry))
             .await?;
         tracing::warn!(revision = signed.takeover.revision, "this gateway has taken the registry over");
@@ -135,7 +137,7 @@ pub(super) async fn take_over(
     supervisor.restart(replace).await
 }
 
-fn sign(context: &Context, takeover: Takeover) -> Result<SignedTakeover, TakeoverError> {
+fn sign(context: &NodeContext, takeover: Takeover) -> Result<SignedTakeover, TakeoverError> {
     let registry = context.committed();
     let root = registry.trust().ok_or(Refusal::NotFounded)?.issuer();
     if root.custody == Custody::Offline {
@@ -145,7 +147,7 @@ fn sign(context: &Context, takeover: Takeover) -> Result<SignedTakeover, Takeove
         .sign_takeover(takeover)?)
 }
 
-fn check_signature(context: &Context, signed: &SignedTakeover) -> Result<(), TakeoverError> {
+fn check_signature(context: &NodeContext, signed: &SignedTakeover) -> Result<(), TakeoverError> {
     let expected = context.committed().takeover_by(context.node, signed.takeover.lineage)?;
     if takeover::verify(signed) == Some(&expected) { Ok(()) } else { Err(TakeoverError::WrongSignature) }
 }

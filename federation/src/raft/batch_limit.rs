@@ -6,7 +6,7 @@
 
 /// The lowest batch limit, in entries (about 10 kB). A replica that was unreachable rather than slow then catches up in
 /// few round trips.
-const LEN_MIN: usize = 16;
+const BATCH_LEN_MIN: usize = 16;
 
 /// The batch size limit for one replica. It halves after a late message, and grows after a full batch is acknowledged
 /// in time.
@@ -14,12 +14,12 @@ const LEN_MIN: usize = 16;
 pub(super) struct BatchLimit {
     len_max: usize,
     /// The next limit if the message in flight is acknowledged in time.
-    if_in_time: usize,
+    len_max_on_success: usize,
 }
 
 impl Default for BatchLimit {
     fn default() -> Self {
-        Self { len_max: usize::MAX, if_in_time: usize::MAX }
+        Self { len_max: usize::MAX, len_max_on_success: usize::MAX }
     }
 }
 
@@ -31,13 +31,13 @@ impl BatchLimit {
     /// Lowers the limit before `len` entries are sent, because the library cancels a late call. `record_timely_ack`
     /// raises it again.
     pub(super) fn begin(&mut self, len: usize) {
-        self.if_in_time = self.len_max.max(len + len / 2);
-        if len > LEN_MIN {
-            self.len_max = LEN_MIN.max(len / 2);
+        self.len_max_on_success = self.len_max.max(len + len / 2);
+        if len > BATCH_LEN_MIN {
+            self.len_max = BATCH_LEN_MIN.max(len / 2);
         }
     }
 
-    pub(super) fn end_in_time(&mut self) {
-        self.len_max = self.if_in_time;
+    pub(super) fn record_timely_ack(&mut self) {
+        self.len_max = self.len_max_on_success;
     }
 }

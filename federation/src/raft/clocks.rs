@@ -47,14 +47,14 @@ struct ClockSample {
     clock: UnixMillis,
     at: Instant,
     /// The last time that the replica responded, or that the leader deliberately skipped its heartbeat.
-    excused_at: Instant,
+    presumed_alive_at: Instant,
     /// The round-trip time of the last request that the replica answered.
     round_trip: Option<Duration>,
 }
 
 impl ClockSample {
     /// Extrapolates the reading to `now`, unless it is too old.
-    fn carried_to(&self, now: Instant) -> Option<UnixMillis> {
+    fn extrapolate_to(&self, now: Instant) -> Option<UnixMillis> {
         let age = now.saturating_duration_since(self.at);
         (age <= FRESH).then(|| self.clock.saturating_add(age))
     }
@@ -77,7 +77,7 @@ impl fmt::Display for Outvoted {
 
 /// The result of comparing the local clock with the voters'.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Verdict {
+enum ClockStatus {
     InSync,
     Outvoted(Outvoted),
     /// Too few voters were heard, so the previous verdict holds.
@@ -90,30 +90,30 @@ fn clocks_agree(one: UnixMillis, other: UnixMillis) -> bool {
 
 /// Compares a voter's clock with the median. `others` are the available samples, and `voters` is the total number of
 /// voters.
-fn compare_with_median(own: UnixMillis, others: &[UnixMillis], voters: usize) -> Verdict {
+fn compare_with_median(own: UnixMillis, others: &[UnixMillis], voters: usize) -> ClockStatus {
     let mut clocks: Vec<UnixMillis> = others.iter().copied().chain([own]).collect();
     if voters <= 1 {
         // A single voter is always in sync, because no other replica could lead.
-        return Verdict::InSync;
+        return ClockStatus::InSync;
     }
     if clocks.len() * 2 <= voters {
-        return Verdict::Open;
+        return ClockStatus::Open;
     }
     clocks.sort_unstable();
     let (lower, upper) = (clocks[(clocks.len() - 1) / 2], clocks[clocks.len() / 2]);
     match (clocks_agree(own, lower), clocks_agree(own, upper)) {
-        (true, true) => Verdict::InSync,
-        (false, false) => Verdict::Outvoted(Outvoted { own, voters: lower }),
+        (true, true) => ClockStatus::InSync,
+        (false, false) => ClockStatus::Outvoted(Outvoted { own, voters: lower }),
         // The voters are split. A slow clock is harmless, because the registry's time never goes back.
-        (true, false) => Verdict::InSync,
-        (false, true) => Verdict::Outvoted(Outvoted { own, voters: lower }),
+        (true, false) => ClockStatus::InSync,
+        (false, true) => ClockStatus::Outvoted(Outvoted { own, voters: lower }),
     }
 }
 
 /// Compares the clock of a gateway in `cluster` with the other `voters`, given as their cluster and sampled time, if
 /// any. Each cluster is represented by its slowest clock. Voters of the same cluster are used only if no other cluster
 /// has a sample.
-fn compare_with_clusters<C: Ord>(own: UnixMillis, cluster: &C, voters: &[(C, Option<UnixMillis>)]) -> Verdict {
+fn compare_with_clusters<C: Ord>(own: UnixMillis, cluster: &C, voters: &[(C, Option<UnixMillis>)]) -> ClockStatus {
     let mut others: BTreeMap<&C, Option<UnixMillis>> = BTreeMap::new();
     for (other, time) in voters.iter().filter(|(other, _)| other != cluster) {
         let slowest = others.entry(other).or_default();
@@ -158,28 +158,28 @@ impl Clocks {
         let mut others = self.others.lock();
         // Members join and leave. Stale samples are pruned only when the map is full.
         if others.len() >= NODES_MAX && !others.contains_key(&replica) {
-            others.retain(|_, sample| sample.carried_to(now).is_some());
+            others.retain(|_, sample| sample.extrapolate_to(now).is_some());
             if others.len() >= NODES_MAX {
                 return;
             }
         }
         let round_trip = round_trip.or_else(|| others.get(&replica)?.round_trip);
-        others.insert(replica, ClockSample { clock, at: now, excused_at: now, round_trip });
+        others.insert(replica, ClockSample { clock, at: now, presumed_alive_at: now, round_trip });
     }
 
     /// Returns the age of a replica's last clock sample, if there is one.
-    pub(crate) fn last_heard(&self, replica: NodeId) -> Option<Duration> {
+    pub(crate) fn since_last_contact(&self, replica: NodeId) -> Option<Duration> {
         self.others.lock().get(&replica).map(|sample| sample.at.elapsed())
     }
 
     /// Records that the leader skipped a heartbeat to a learner, so that the learner is not considered unresponsive.
-    pub(crate) fn excuse(&self, replica: NodeId) {
-        self.others.lock().entry(replica).and_modify(|sample| sample.excused_at = Instant::now());
+    pub(crate) fn record_skipped_heartbeat(&self, replica: NodeId) {
+        self.others.lock().entry(replica).and_modify(|sample| sample.presumed_alive_at = Instant::now());
     }
 
     /// Returns how long a replica has left heartbeats unanswered; `None` if it has never responded.
     pub(crate) fn unanswered_for(&self, replica: NodeId) -> Option<Duration> {
-        self.others.lock().get(&replica).map(|sample| sample.excused_at.elapsed())
+        self.others.lock().get(&replica).map(|sample| sample.presumed_alive_at.elapsed())
     }
 
     /// Records whether this replica leads.
@@ -189,7 +189,7 @@ impl Clocks {
     }
 
     /// Returns how long a replica has been unresponsive, at most the time since this replica became leader.
-    pub(crate) fn silence_of(&self, replica: NodeId) -> Duration {
+    pub(crate) fn unresponsive_for(&self, replica: NodeId) -> Duration {
         let since = *self.leading_since.lock();
         let led_for = since.map(|since| since.elapsed()).unwrap_or_default();
         self.unanswered_for(replica).unwrap_or(led_for).min(led_for)
@@ -202,12 +202,12 @@ impl Clocks {
 
     /// Returns the current time by a replica's clock, if there is a recent sample.
     fn time_of(&self, replica: NodeId) -> Option<UnixMillis> {
-        self.others.lock().get(&replica)?.carried_to(Instant::now())
+        self.others.lock().get(&replica)?.extrapolate_to(Instant::now())
     }
 
     /// Compares a leader's clock with the voters' clocks, and a follower's with the leader's. A follower is also in
     /// sync if it agrees with the sampled voters, because there may be no leader until it becomes a candidate.
-    fn check_clock(&self, raft: &Raft) -> Verdict {
+    fn check_clock(&self, raft: &Raft) -> ClockStatus {
         let metrics = raft.metrics().borrow().clone();
         let (own, leads) = (self.local_time(), metrics.state.is_leader());
         let membership = metrics.membership_config.membership();
@@ -219,8 +219,8 @@ impl Clocks {
             return by_voters;
         }
         let leader = metrics.current_leader.filter(|leader| *leader != metrics.id).and_then(|id| self.time_of(id));
-        let in_sync = by_voters == Verdict::InSync || leader.is_some_and(|leader| clocks_agree(own, leader));
-        if in_sync { Verdict::InSync } else { Verdict::Open }
+        let in_sync = by_voters == ClockStatus::InSync || leader.is_some_and(|leader| clocks_agree(own, leader));
+        if in_sync { ClockStatus::InSync } else { ClockStatus::Open }
     }
 
     /// Whether this replica's clock allowed it to lead at the last check.
@@ -234,9 +234,9 @@ impl Clocks {
     /// The reason that its clock is not trusted.
     pub(crate) fn entry_timestamp(&self, raft: &Raft) -> Result<UnixMillis, UntrustedClock> {
         match self.check_clock(raft) {
-            Verdict::Outvoted(outvoted) => Err(UntrustedClock::Outvoted(outvoted)),
-            Verdict::Open if !self.is_in_sync() => Err(UntrustedClock::Unconfirmed),
-            Verdict::InSync | Verdict::Open => Ok(self.local_time()),
+            ClockStatus::Outvoted(outvoted) => Err(UntrustedClock::Outvoted(outvoted)),
+            ClockStatus::Open if !self.is_in_sync() => Err(UntrustedClock::Unconfirmed),
+            ClockStatus::InSync | ClockStatus::Open => Ok(self.local_time()),
         }
     }
 }
@@ -247,13 +247,15 @@ impl Clocks {
 pub(crate) async fn monitor_clock(raft: Raft, clocks: Clocks, shutdown: CancellationToken) {
     loop {
         let in_sync = match clocks.check_clock(&raft) {
-            Verdict::InSync => true,
-            Verdict::Outvoted(_) => false,
-            Verdict::Open => clocks.is_in_sync(),
+            ClockStatus::InSync => true,
+            ClockStatus::Outvoted(_) => false,
+            ClockStatus::Open => clocks.is_in_sync(),
         };
         if clocks.in_sync.swap(in_sync, Ordering::Relaxed) != in_sync {
             match clocks.check_clock(&raft) {
-                Verdict::Outvoted(outvoted) => tracing::error!("this gateway leads the registry no more: {outvoted}"),
+                ClockStatus::Outvoted(outvoted) => {
+                    tracing::error!("this gateway leads the registry no more: {outvoted}")
+                }
                 _ => tracing::info!(fit = in_sync, "this gateway's clock sync status changed"),
             }
         }
@@ -296,9 +298,9 @@ mod tests {
         for (others, voters, expected) in cases {
             let others: Vec<_> = others.iter().copied().map(UnixMillis).collect();
             let found = match compare_with_median(UnixMillis(NOW), &others, voters) {
-                Verdict::InSync => None,
-                Verdict::Open => Some(None),
-                Verdict::Outvoted(outvoted) => Some(Some(outvoted.voters.0)),
+                ClockStatus::InSync => None,
+                ClockStatus::Open => Some(None),
+                ClockStatus::Outvoted(outvoted) => Some(Some(outvoted.voters.0)),
             };
             assert_eq!(found, expected, "{others:?} of {voters}");
         }
@@ -307,16 +309,16 @@ mod tests {
     }
 
     #[test]
-    fn the_voters_of_one_cluster_have_one_clock() {
+    fn voters_of_one_cluster_count_as_one_clock_in_the_skew_check() {
         let (right, ahead) = (Some(UnixMillis(NOW)), Some(UnixMillis(NOW + HOUR)));
-        let outvoted = Verdict::Outvoted(Outvoted { own: UnixMillis(NOW + HOUR), voters: UnixMillis(NOW) });
+        let outvoted = ClockStatus::Outvoted(Outvoted { own: UnixMillis(NOW + HOUR), voters: UnixMillis(NOW) });
         for (own, others, expected) in [
             (ahead, [("own", ahead), ("other", right)], outvoted),
-            (right, [("other", ahead), ("other", ahead)], Verdict::InSync),
+            (right, [("other", ahead), ("other", ahead)], ClockStatus::InSync),
             (ahead, [("other", ahead), ("other", right)], outvoted),
             (ahead, [("own", right), ("own", right)], outvoted),
             // While the other cluster is down, only the local cluster's voters are compared.
-            (right, [("own", right), ("other", None)], Verdict::InSync),
+            (right, [("own", right), ("other", None)], ClockStatus::InSync),
             (ahead, [("own", right), ("other", None)], outvoted),
         ] {
             assert_eq!(compare_with_clusters(own.expect("set"), &"own", &others), expected, "{own:?} {others:?}");
@@ -324,11 +326,11 @@ mod tests {
     }
 
     #[test]
-    fn samples_go_on_by_the_stopwatch_until_they_are_too_old_and_are_bounded() {
+    fn clock_samples_are_extrapolated_until_stale_and_limited_in_number() {
         let at = Instant::now();
-        let sample = ClockSample { clock: UnixMillis(NOW), at, excused_at: at, round_trip: None };
-        assert_eq!(sample.carried_to(at + Duration::from_secs(7)), Some(UnixMillis(NOW + 7_000)));
-        assert_eq!(sample.carried_to(at + FRESH + Duration::from_secs(1)), None);
+        let sample = ClockSample { clock: UnixMillis(NOW), at, presumed_alive_at: at, round_trip: None };
+        assert_eq!(sample.extrapolate_to(at + Duration::from_secs(7)), Some(UnixMillis(NOW + 7_000)));
+        assert_eq!(sample.extrapolate_to(at + FRESH + Duration::from_secs(1)), None);
         let clocks = Clocks::new(SystemTime::now);
         for replica in 0..2 * NODES_MAX as u64 {
             clocks.record_sample(replica, Some(NOW), None);

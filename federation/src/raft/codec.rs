@@ -42,14 +42,14 @@ pub(crate) fn read<T: Serialize + DeserializeOwned>(bytes: &[u8]) -> Result<T, N
 }
 
 fn round_trips<T: Serialize>(record: &T, bytes: &[u8]) -> bool {
-    let mut left = Suspension(bytes);
+    let mut left = ComparingWriter(bytes);
     serde_json::to_writer(&mut left, record).is_ok() && left.0.is_empty()
 }
 
 /// A writer that accepts only the expected bytes.
-struct Suspension<'a>(&'a [u8]);
+struct ComparingWriter<'a>(&'a [u8]);
 
-impl Write for Suspension<'_> {
+impl Write for ComparingWriter<'_> {
     fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
         self.0 = self.0.strip_prefix(bytes).ok_or(io::ErrorKind::InvalidData)?;
         Ok(bytes.len())
@@ -137,7 +137,7 @@ mod tests {
     }
 
     #[test]
-    fn an_unknown_field_is_named() {
+    fn decode_error_names_the_unknown_field() {
         for (text, what) in [
             (r#"{"kind":"one","inner":[{"name":"a","weight":5}]}"#, "`inner.0.weight`"),
             (r#"{"kind":"two","later":false}"#, "`later`"),

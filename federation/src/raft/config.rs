@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::FederationDomain;
-use isthmus_settings::registry::{Addresses, RETURN_WITHIN_DEFAULT, SNAPSHOT_RATE_DEFAULT, Timing, Voting};
+use isthmus_settings::registry::{GatewayAddresses, READMISSION_WINDOW_DEFAULT, SNAPSHOT_RATE_DEFAULT, Timing, Voting};
 use openraft::{Config, ConfigError, SnapshotPolicy};
 use tokio::sync::watch;
 
@@ -19,7 +19,7 @@ const ENTRIES_PER_SNAPSHOT: NonZeroU64 = NonZeroU64::new(5_000).expect("not zero
 
 /// The options of a replica.
 #[derive(Clone)]
-pub struct Options {
+pub struct ReplicaOptions {
     /// Raft's timeouts.
     pub timing: Timing,
     /// The voter settings that apply while this replica leads.
@@ -34,7 +34,7 @@ pub struct Options {
     pub siblings: Option<Siblings>,
     /// The gateway's addresses, if they are discovered at run time. While they are unknown, the registry keeps the
     /// previous addresses. With `None`, the addresses in `GatewayName` are used.
-    pub outside: Option<watch::Receiver<Option<Addresses>>>,
+    pub discovered_addresses: Option<watch::Receiver<Option<GatewayAddresses>>>,
     /// The disk that holds the registry file.
     pub disk: Disk,
     /// The rate limit for all outgoing snapshots together, in bytes per second.
@@ -45,17 +45,17 @@ pub struct Options {
     pub entries_per_snapshot: NonZeroU64,
 }
 
-impl Default for Options {
+impl Default for ReplicaOptions {
     /// Uses the real clock, network and disk.
     fn default() -> Self {
         Self {
             timing: Timing::default(),
             voting: Voting::default(),
-            return_within: RETURN_WITHIN_DEFAULT,
+            return_within: READMISSION_WINDOW_DEFAULT,
             clocks: Clocks::new(SystemTime::now),
             connect: Connect::tcp(),
             siblings: None,
-            outside: None,
+            discovered_addresses: None,
             disk: Disk::default(),
             snapshot_rate: SNAPSHOT_RATE_DEFAULT,
             entries_per_snapshot: ENTRIES_PER_SNAPSHOT,

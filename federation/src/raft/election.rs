@@ -40,7 +40,7 @@ pub use transfer::NotHandedOver;
 /// How often voters measure their round trips, and a leader checks whether another voter is better placed.
 const PROBE_INTERVAL: Duration = Duration::from_secs(10);
 /// How often a learner adapts its timeouts to the round trips. It has no election timer.
-const LEARNER_LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const LEARNER_TICK_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a replica leads before it may transfer leadership to a better placed voter. Round-trip times have settled
 /// by then.
 const PLACEMENT_AFTER: Duration = Duration::from_secs(60);
@@ -70,7 +70,7 @@ impl Election {
                     let metrics = metrics.borrow().clone();
                     (metrics.id, voters(&metrics), metrics.state.is_leader())
                 };
-                self.pace.follow(self.round_trips(own, &voters).into_iter().flatten().collect());
+                self.pace.adapt_to(self.round_trips(own, &voters).into_iter().flatten().collect());
                 timer.timing = self.pace.timing();
                 if !self.lineage.may_participate() {
                     // Let the others elect a leader that has the committed entries.
@@ -92,7 +92,7 @@ impl Election {
                     } else {
                         let promoted =
                             state.wait_for(|state| state.membership_config.voter_ids().any(|voter| voter == own));
-                        let _ = tokio::time::timeout(LEARNER_LOOK_INTERVAL, promoted).await;
+                        let _ = tokio::time::timeout(LEARNER_TICK_INTERVAL, promoted).await;
                     }
                 }
                 tokio::time::sleep(LOOK_INTERVAL).await;
@@ -188,22 +188,22 @@ impl Election {
 struct ElectionTimer {
     timing: Timing,
     /// The position of the election timeout in its range, from 0 to 1.
-    draw: f64,
+    jitter: f64,
     /// The earliest time of the next attempt.
     not_before: Option<Instant>,
 }
 
-fn draw() -> f64 {
+fn random_fraction() -> f64 {
     <Runtime as AsyncRuntime>::thread_rng().r#gen()
 }
 
-fn between(from: Duration, to: Duration, draw: f64) -> Duration {
+fn interpolate(from: Duration, to: Duration, draw: f64) -> Duration {
     from + to.saturating_sub(from).mul_f64(draw)
 }
 
 impl ElectionTimer {
     fn new(timing: Timing) -> Self {
-        Self { timing, draw: draw(), not_before: None }
+        Self { timing, jitter: random_fraction(), not_before: None }
     }
 
     /// Whether the timer has expired at `now`. `heard` is when a leader was last heard, or this voter last campaigned
@@ -211,7 +211,7 @@ impl ElectionTimer {
     /// it knows of. The outranked candidates have learnt of it, and wait longer.
     fn is_over(&self, heard: Instant, foremost: bool, now: Instant) -> bool {
         let silence =
-            between(self.timing.election_min, self.timing.election_max, if foremost { 0.0 } else { self.draw });
+            interpolate(self.timing.election_min, self.timing.election_max, if foremost { 0.0 } else { self.jitter });
         now >= heard + silence && self.may_retry(now)
     }
 
@@ -222,13 +222,15 @@ impl ElectionTimer {
 
     /// Backs off after a failed pre-vote. A pre-vote disturbs nothing, so the backoff is short.
     fn pre_vote_failed(&mut self, now: Instant) {
-        self.not_before = Some(now + between(self.timing.election_min / 8, self.timing.election_min / 4, draw()));
+        self.not_before =
+            Some(now + interpolate(self.timing.election_min / 8, self.timing.election_min / 4, random_fraction()));
     }
 
     /// Backs off after starting an election. If the vote was split, the same candidates should not collide again.
     fn back_off(&mut self, now: Instant) {
         *self = Self::new(self.timing);
-        self.not_before = Some(now + between(self.timing.election_min / 2, self.timing.election_min, draw()));
+        self.not_before =
+            Some(now + interpolate(self.timing.election_min / 2, self.timing.election_min, random_fraction()));
     }
 }
 

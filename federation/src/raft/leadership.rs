@@ -29,7 +29,7 @@ use tonic::{Request, Status};
 use super::lineage::LineageCheck;
 use crate::rpc::caller::GatewayCaller;
 use crate::rpc::dial::Dialer;
-use crate::rpc::peer::{Peer, PeerAddress, peer_name};
+use crate::rpc::peer::{PeerAddress, RaftPeer, peer_name};
 
 /// How long a leader may take to finish a membership change that removes its own vote. It transfers leadership right
 /// after.
@@ -47,7 +47,7 @@ pub(crate) struct Leadership {
     dialer: Dialer,
     lineage: LineageCheck,
     registry: watch::Receiver<Arc<Registry>>,
-    known: Arc<Mutex<CheckedClaims>>,
+    checked_claims: Arc<Mutex<CheckedClaims>>,
 }
 
 #[derive(Default)]
@@ -79,7 +79,7 @@ struct Witnesses {
 
 impl Leadership {
     pub(crate) fn new(dialer: Dialer, lineage: LineageCheck, registry: watch::Receiver<Arc<Registry>>) -> Self {
-        Self { dialer, lineage, registry, known: Arc::default() }
+        Self { dialer, lineage, registry, checked_claims: Arc::default() }
     }
 
     /// Checks that `caller`, which claims to be the leader or candidate `claimed`, is a voter. A replica with an empty
@@ -91,9 +91,9 @@ impl Leadership {
         &self,
         caller: &GatewayCaller,
         claimed: LeaderId<NodeId>,
-        metrics: &RaftMetrics<NodeId, Peer>,
+        metrics: &RaftMetrics<NodeId, RaftPeer>,
     ) -> Result<(), Status> {
-        let mut known = self.known.lock();
+        let mut known = self.checked_claims.lock();
         if metrics.membership_config.membership().voter_ids().any(|voter| voter == claimed.node_id) {
             known.voter = Some((claimed, Instant::now()));
             return Ok(());
@@ -109,7 +109,12 @@ impl Leadership {
 
     /// Whether `caller`, as `node`, is known to be a voter. If that is unclear, members are asked in the background,
     /// and later calls use their answer.
-    pub(crate) fn is_voter(&self, caller: &GatewayCaller, node: NodeId, metrics: &RaftMetrics<NodeId, Peer>) -> bool {
+    pub(crate) fn is_voter(
+        &self,
+        caller: &GatewayCaller,
+        node: NodeId,
+        metrics: &RaftMetrics<NodeId, RaftPeer>,
+    ) -> bool {
         let members = metrics.membership_config.membership();
         if members.voter_ids().any(|voter| voter == node) {
             return true;
@@ -119,7 +124,7 @@ impl Leadership {
             return is_trusted;
         }
         let name = caller.name();
-        let mut known = self.known.lock();
+        let mut known = self.checked_claims.lock();
         if let Some(judged) = known.claims.get(&name).filter(|judged| judged.node == node && judged.is_fresh()) {
             return judged.votes;
         }
@@ -148,7 +153,7 @@ impl Leadership {
         if votes {
             tracing::info!(gateway = name, "this gateway votes in the registry by now, as far as others know");
         }
-        let mut known = self.known.lock();
+        let mut known = self.checked_claims.lock();
         if let Some(judged) = known.claims.get_mut(&name).filter(|judged| judged.node == node) {
             *judged = Judgement { node, at: Instant::now(), votes };
         }
@@ -184,15 +189,17 @@ impl Leadership {
     async fn ask_witness(&self, witness: &PeerAddress, claim: Claim) -> Option<bool> {
         let mut client = ElectionClient::new(self.dialer.channel(witness));
         let answer =
-            timeout(self.dialer.link(witness).allow(ANSWER_WITHIN), client.confirm(Request::new(claim))).await.ok()?;
+            timeout(self.dialer.link(witness).call_timeout(ANSWER_WITHIN), client.confirm(Request::new(claim)))
+                .await
+                .ok()?;
         answer.ok().map(|answer| answer.into_inner().votes)
     }
 }
 
 impl Witnesses {
-    fn for_claim(caller: &GatewayCaller, own: NodeId, claimed: NodeId, members: &Membership<NodeId, Peer>) -> Self {
+    fn for_claim(caller: &GatewayCaller, own: NodeId, claimed: NodeId, members: &Membership<NodeId, RaftPeer>) -> Self {
         let (mut voters, mut others) = (Vec::new(), Vec::new());
-        for (id, Peer(address)) in members.nodes().filter(|(id, _)| **id != own && **id != claimed) {
+        for (id, RaftPeer(address)) in members.nodes().filter(|(id, _)| **id != own && **id != claimed) {
             let Some(address) = address.clone() else { continue };
             if members.voter_ids().any(|voter| voter == *id) {
                 voters.push(address);
@@ -211,7 +218,7 @@ fn by_cluster(gateways: &[PeerAddress]) -> impl Iterator<Item = Vec<&PeerAddress
 }
 
 /// Whether `members` lists the claimed node as a voter, under the claimed gateway name.
-pub(super) fn confirms_claim(claim: &Claim, members: &Membership<NodeId, Peer>) -> bool {
+pub(super) fn confirms_claim(claim: &Claim, members: &Membership<NodeId, RaftPeer>) -> bool {
     members.voter_ids().any(|voter| voter == claim.node)
         && peer_name(claim.node, members.get_node(&claim.node)) == claim.gateway
 }

@@ -12,23 +12,23 @@ use openraft::raft::AppendEntriesRequest;
 use tokio::time::Instant;
 
 use super::types::{LogId, RegistryRaft};
-use crate::rpc::link::{Backoff, Link, QUIET_HEARTBEAT};
+use crate::rpc::link::{LinkBackoff, PeerLink, QUIET_HEARTBEAT};
 
 /// The maximum backoff for an unresponsive learner. A learner that comes back notifies the voters, which ends the
 /// backoff.
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(60);
 
-type Append = AppendEntriesRequest<RegistryRaft>;
+type LearnerAppend = AppendEntriesRequest<RegistryRaft>;
 
 /// A learner's state after accepting a message: the leader's vote, the last entry, and the last committed entry.
-type Progress = (Vote<NodeId>, Option<LogId>, Option<LogId>);
+type LearnerProgress = (Vote<NodeId>, Option<LogId>, Option<LogId>);
 
-fn progress(rpc: &Append) -> Progress {
+fn progress(rpc: &LearnerAppend) -> LearnerProgress {
     (rpc.vote, rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id), rpc.leader_commit)
 }
 
 /// Whether to send a message to a learner.
-pub(super) enum Turn {
+pub(super) enum AppendDecision {
     Send,
     /// Skip the message: the learner has already acknowledged the same state.
     Redundant,
@@ -36,51 +36,52 @@ pub(super) enum Turn {
     Deferred,
 }
 
-enum Last {
-    Acknowledged { progress: Progress, connection: u64 },
+enum LastAppend {
+    Acknowledged { progress: LearnerProgress, connection: u64 },
     Unanswered,
 }
 
 /// Throttles the AppendEntries messages to one learner.
-pub(super) struct Thinning {
-    link: Link,
-    backoff: Backoff,
+pub(super) struct LearnerThrottle {
+    link: PeerLink,
+    backoff: LinkBackoff,
     /// The outcome of the last message, and when that outcome expires.
-    last: Option<(Last, Instant)>,
+    last: Option<(LastAppend, Instant)>,
 }
 
-impl Thinning {
-    pub(super) fn new(link: Link) -> Self {
+impl LearnerThrottle {
+    pub(super) fn new(link: PeerLink) -> Self {
         Self { backoff: link.backoff(), link, last: None }
     }
 
     /// Decides whether to send `rpc`. A sent message is recorded as unanswered up front, because the library cancels
     /// slow calls.
-    pub(super) fn turn(&mut self, rpc: &Append, has_quorum: bool) -> Turn {
-        let (is_woken, open) = (self.backoff.take_wake(), self.link.connection());
+    pub(super) fn decide(&mut self, rpc: &LearnerAppend, has_quorum: bool) -> AppendDecision {
+        let (is_woken, open) = (self.backoff.take_wake(), self.link.connection_id());
         match self.last.as_ref().filter(|(_, until)| !is_woken && Instant::now() < *until) {
-            Some((Last::Acknowledged { progress: known, connection }, _))
+            Some((LastAppend::Acknowledged { progress: known, connection }, _))
                 if has_quorum && rpc.entries.is_empty() && *known == progress(rpc) && open == Some(*connection) =>
             {
-                Turn::Redundant
+                AppendDecision::Redundant
             }
-            Some((Last::Unanswered, _)) if open.is_none() => Turn::Deferred,
+            Some((LastAppend::Unanswered, _)) if open.is_none() => AppendDecision::Deferred,
             _ => {
-                self.last = Some((Last::Unanswered, Instant::now() + self.backoff.next_pause().min(RETRY_PAUSE_MAX)));
-                Turn::Send
+                self.last =
+                    Some((LastAppend::Unanswered, Instant::now() + self.backoff.next_pause().min(RETRY_PAUSE_MAX)));
+                AppendDecision::Send
             }
         }
     }
 
     /// Records a response. `may_pause` is true if the learner accepted all of `rpc` and agreed to a pause in
     /// heartbeats.
-    pub(super) fn record_answer(&mut self, rpc: &Append, is_quiet: bool) {
+    pub(super) fn record_answer(&mut self, rpc: &LearnerAppend, may_pause: bool) {
         self.backoff.reset();
         let last = self
             .link
-            .connection()
-            .filter(|_| is_quiet)
-            .map(|connection| Last::Acknowledged { progress: progress(rpc), connection });
+            .connection_id()
+            .filter(|_| may_pause)
+            .map(|connection| LastAppend::Acknowledged { progress: progress(rpc), connection });
         self.last = last.map(|last| (last, Instant::now() + self.link.jitter(QUIET_HEARTBEAT)));
     }
 }

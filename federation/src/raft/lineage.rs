@@ -24,17 +24,17 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 use tonic::Status;
 
-use super::problems::{Direction, ReplicationProblems};
+use super::problems::{MessageDirection, ReplicationProblems};
 use crate::rpc::caller::GatewayCaller;
 
 /// The byte appended to the lineage mark of a registry that a takeover created.
-pub(crate) const TAKEN_OVER: u8 = 1;
+pub(crate) const TAKEOVER_SUFFIX: u8 = 1;
 /// How long a competing registry is remembered after its last message. Its leader retries at least every 5 s.
-const RIVAL_FOR: Duration = Duration::from_secs(15);
+const COMPETING_REGISTRY_TTL: Duration = Duration::from_secs(15);
 
 /// A registry from another gateway's takeover, which the local registry has not superseded.
-struct Rival {
-    heard: Instant,
+struct CompetingRegistry {
+    last_message_at: Instant,
     /// The reason why this replica does not switch to the competing registry, with the remedy.
     conflict: Option<String>,
 }
@@ -42,7 +42,7 @@ struct Rival {
 /// The federation metadata that a replica uses to validate its first leader, while its registry is empty.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
-pub struct Origin {
+pub struct BootstrapTrust {
     founded_at: Option<UnixMillis>,
     untrusted: BTreeSet<ClusterName>,
     /// Whether the replica has yet to found the federation, and so has no leader but itself.
@@ -50,7 +50,7 @@ pub struct Origin {
     pub(crate) is_founder: bool,
 }
 
-impl Origin {
+impl BootstrapTrust {
     /// Extracts the metadata from `registry`. Returns `None` while the registry is empty.
     pub(crate) fn of(registry: &Registry) -> Option<Self> {
         let clusters = registry.nodes().values().map(|node| &node.cluster);
@@ -67,10 +67,10 @@ pub struct LineageCheck {
     registry: watch::Receiver<Arc<Registry>>,
     /// The lineages of registries that this gateway discarded.
     discarded: Arc<[Blob]>,
-    origin: Arc<Origin>,
+    origin: Arc<BootstrapTrust>,
     rolled_back: RolledBack,
     problems: ReplicationProblems,
-    rival: Arc<Mutex<Option<Rival>>>,
+    competing_registry: Arc<Mutex<Option<CompetingRegistry>>>,
 }
 
 /// Cancelled when the log on disk lacks entries that this replica had acknowledged, for example because its virtual machine was
@@ -83,7 +83,7 @@ impl LineageCheck {
         own_name: String,
         registry: watch::Receiver<Arc<Registry>>,
         discarded: Vec<Blob>,
-        origin: Origin,
+        origin: BootstrapTrust,
         rolled_back: RolledBack,
         problems: ReplicationProblems,
     ) -> Self {
@@ -94,7 +94,7 @@ impl LineageCheck {
             origin: origin.into(),
             rolled_back,
             problems,
-            rival: Arc::default(),
+            competing_registry: Arc::default(),
         }
     }
 
@@ -109,7 +109,7 @@ impl LineageCheck {
         self.registry.borrow().founded_at().or(self.origin.founded_at).map(|at| at.0)
     }
 
-    /// Whether a cluster is untrusted according to the registry or, if it has no role there, the stored [`Origin`].
+    /// Whether a cluster is untrusted according to the registry or, if it has no role there, the stored [`BootstrapTrust`].
     pub(crate) fn is_untrusted(&self, cluster: &ClusterName) -> bool {
         let registry = self.registry.borrow().clone();
         let is_known = registry.roles().is_some_and(|roles| roles.contains_key(cluster));
@@ -120,7 +120,7 @@ impl LineageCheck {
     /// suggested remedies discard data.
     fn refuse(&self, caller: &GatewayCaller, why: String) -> Status {
         if !self.is_untrusted(caller.cluster()) {
-            self.problems.record(Direction::Incoming, &caller.name(), &why);
+            self.problems.record(MessageDirection::Incoming, &caller.name(), &why);
         }
         Status::failed_precondition(why)
     }
@@ -134,7 +134,7 @@ impl LineageCheck {
         }
         let Some((ours, theirs)) = ours.zip(theirs).filter(|(ours, theirs)| ours != theirs) else { return Ok(()) };
         let peer = caller.name();
-        let why = second_founding(if ours > theirs { &self.own_name } else { &peer });
+        let why = second_founding_message(if ours > theirs { &self.own_name } else { &peer });
         Err(self.refuse(caller, why))
     }
 
@@ -157,8 +157,8 @@ impl LineageCheck {
             return Ok(());
         } else {
             two_registries(
-                Side { gateway: own_name, lineage: &lineage_mark(&registry).0 },
-                Side { gateway: &peer, lineage: theirs },
+                GatewayLineage { gateway: own_name, lineage: &lineage_mark(&registry).0 },
+                GatewayLineage { gateway: &peer, lineage: theirs },
             )
         };
         Err(self.refuse(caller, why))
@@ -174,30 +174,30 @@ impl LineageCheck {
         if has_replaced(&registry, theirs) || (!registry.forks().is_empty() && self.has_discarded(theirs)) {
             return Err(Status::unavailable("this registry was taken over"));
         }
-        if theirs.get(size_of::<Lineage>()..) != Some(&[TAKEN_OVER]) {
+        if theirs.get(size_of::<Lineage>()..) != Some(&[TAKEOVER_SUFFIX]) {
             return Ok(());
         }
-        let mut rival = self.lock_rival();
+        let mut rival = self.lock_competing_registry();
         let conflict = rival.take().and_then(|rival| rival.conflict);
-        *rival = Some(Rival { heard: Instant::now(), conflict: conflict.clone() });
+        *rival = Some(CompetingRegistry { last_message_at: Instant::now(), conflict: conflict.clone() });
         Err(conflict
             .map_or_else(|| Status::unavailable("this gateway is checking the takeover"), Status::failed_precondition))
     }
 
-    fn lock_rival(&self) -> MutexGuard<'_, Option<Rival>> {
-        let mut rival = self.rival.lock();
-        rival.take_if(|rival| rival.heard.elapsed() > RIVAL_FOR);
+    fn lock_competing_registry(&self) -> MutexGuard<'_, Option<CompetingRegistry>> {
+        let mut rival = self.competing_registry.lock();
+        rival.take_if(|rival| rival.last_message_at.elapsed() > COMPETING_REGISTRY_TTL);
         rival
     }
 
     /// Whether this replica recently received messages from a registry that another takeover created.
-    pub(crate) fn has_rival(&self) -> bool {
-        self.lock_rival().is_some()
+    pub(crate) fn has_competing_registry(&self) -> bool {
+        self.lock_competing_registry().is_some()
     }
 
     /// Returns the reason why this replica does not switch to the competing registry, if any.
     pub(crate) fn conflict(&self) -> Option<String> {
-        self.lock_rival().as_ref()?.conflict.clone()
+        self.lock_competing_registry().as_ref()?.conflict.clone()
     }
 
     /// Records why this replica does not switch to the competing registry, and logs the reason if it changed.
@@ -205,7 +205,8 @@ impl LineageCheck {
         if self.conflict().as_ref() != Some(&conflict) {
             tracing::error!("{conflict}");
         }
-        *self.lock_rival() = Some(Rival { heard: Instant::now(), conflict: Some(conflict) });
+        *self.lock_competing_registry() =
+            Some(CompetingRegistry { last_message_at: Instant::now(), conflict: Some(conflict) });
     }
 
     /// Whether this gateway has discarded the registry of lineage `mark`, including the entries that it acknowledged.
@@ -244,7 +245,7 @@ impl LineageCheck {
 
 /// Returns the problem message for a `gateway` whose cluster has founded the federation a second time.
 #[must_use]
-pub fn second_founding(gateway: &str) -> String {
+pub fn second_founding_message(gateway: &str) -> String {
     format!(
         "the cluster of {gateway} has founded the federation again, under the same root, so the other clusters do not call it. \
          Remove `found` there, empty its data directories, and let it join. If the others have no quorum, run \
@@ -254,15 +255,16 @@ pub fn second_founding(gateway: &str) -> String {
 
 /// A gateway, and the lineage of its registry.
 #[derive(Clone, Copy)]
-struct Side<'a> {
+struct GatewayLineage<'a> {
     gateway: &'a str,
     lineage: &'a [u8],
 }
 
 /// Returns a message that says which of two gateways has the outdated registry. Each argument is a gateway's name and
 /// its lineage mark.
-fn two_registries(one: Side<'_>, other: Side<'_>) -> String {
-    let (Side { gateway: one, lineage: ours }, Side { gateway: other, lineage: theirs }) = (one, other);
+fn two_registries(one: GatewayLineage<'_>, other: GatewayLineage<'_>) -> String {
+    let (GatewayLineage { gateway: one, lineage: ours }, GatewayLineage { gateway: other, lineage: theirs }) =
+        (one, other);
     let (outdated, restored) = match (ours, theirs) {
         ([], _) => (one, other),
         (_, []) => (other, one),
@@ -282,7 +284,7 @@ fn two_registries(one: Side<'_>, other: Side<'_>) -> String {
 /// Returns the bytes that identify a registry's lineage in messages and files.
 pub(crate) fn lineage_mark(registry: &Registry) -> Blob {
     let lineage = registry.lineage().into_iter().flat_map(|lineage| lineage.0);
-    Blob(lineage.chain(registry.forks().last().map(|_| TAKEN_OVER)).collect())
+    Blob(lineage.chain(registry.forks().last().map(|_| TAKEOVER_SUFFIX)).collect())
 }
 
 /// Whether a takeover in the history of `own` replaced the registry of lineage `theirs`.
@@ -298,7 +300,7 @@ fn is_same_lineage(own: &Registry, theirs: &[u8]) -> bool {
 #[cfg(test)]
 mod tests {
     use isthmus_model::fixture;
-    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::command::RegistryEntry;
     use isthmus_model::registry::outcome::Refusal;
     use isthmus_model::registry::restoration::{Restoration, Survivor};
     use isthmus_model::registry::trust::Envelope;
@@ -309,12 +311,14 @@ mod tests {
 
     #[test]
     fn the_gateway_that_has_to_give_up_its_registry_is_named() {
-        let (old, new) =
-            (Side { gateway: "us-east/gw-1", lineage: &[] }, Side { gateway: "us-west/gw-1", lineage: &[7; 32] });
+        let (old, new) = (
+            GatewayLineage { gateway: "us-east/gw-1", lineage: &[] },
+            GatewayLineage { gateway: "us-west/gw-1", lineage: &[7; 32] },
+        );
         let text = two_registries(old, new);
         assert!(text.contains("On us-east/gw-1: stop the gateway, run `isthmus registry discard`"), "{text}");
         assert_eq!(two_registries(new, old), text, "both sides say the same");
-        let later = two_registries(Side { gateway: "us-east/gw-1", lineage: &[8; 32] }, new);
+        let later = two_registries(GatewayLineage { gateway: "us-east/gw-1", lineage: &[8; 32] }, new);
         assert!(later.contains("whose registry was restored first"), "{later}");
     }
 
@@ -324,7 +328,7 @@ mod tests {
         let mut lost = Registry::default();
         let command =
             fixture::found("acme.mesh".parse().expect("valid"), fixture::introduction("us-east", "gw-1", "r1", 1));
-        let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
+        let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
         lost.apply(&entry).expect("founded");
         let (lineage, survivor) = (Digest([7; 32]), Survivor::Known(1));
         let restoration = Restoration { lineage, survivor, taken_at: UnixMillis(1), at: UnixMillis(2) };

@@ -8,10 +8,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::voters::{self, Candidate, VOTERS_MIN, VoterLimits, is_majority};
+use isthmus_model::decision::voters::{self, VOTERS_MIN, VoterCandidate, VoterLimits, is_majority};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::trust::Trust;
 use isthmus_settings::registry::Voting;
 use openraft::error::{ClientWriteError, RaftError};
@@ -25,7 +25,7 @@ use super::protocol::{Protocols, ROLES};
 use super::resignations::Resignation;
 use super::types::Raft;
 use crate::rpc::dial::Dialer;
-use crate::rpc::peer::Peer;
+use crate::rpc::peer::RaftPeer;
 
 /// How far behind the log's end a learner may be to become a voter. A voter further behind would hold up
 /// commits until it caught up.
@@ -34,23 +34,23 @@ const PROMOTION_LAG_MAX: u64 = 64;
 const STEP_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long adding learners is deferred while a replica catches up: this much per replica, up to [`CATCH_UP_MAX`] in
 /// total.
-const CATCH_UP_PER_NODE: Duration = Duration::from_millis(200);
+const CATCH_UP_WAIT_PER_NODE: Duration = Duration::from_millis(200);
 const CATCH_UP_MAX: Duration = Duration::from_secs(30);
 /// A lagging replica that has not responded for this long no longer delays new learners. This allows for a few message
 /// timeouts.
-const CATCH_UP_SILENCE_MAX: Duration = Duration::from_secs(10);
+const CATCH_UP_CONTACT_TIMEOUT: Duration = Duration::from_secs(10);
 /// The round-trip time assumed for a member that has never responded, so that it ranks last.
-const FAR: Duration = Duration::MAX;
+const UNKNOWN_DISTANCE: Duration = Duration::MAX;
 /// Polling interval while the registry does not change: replication progress has no event of its own.
 const LOOK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// A change of the Raft membership.
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Step {
+enum MembershipStep {
     /// Start replicating to new members.
-    AddLearners(BTreeMap<NodeId, Peer>),
+    AddLearners(BTreeMap<NodeId, RaftPeer>),
     /// A member has a new address.
-    Readdress(NodeId, Peer),
+    Readdress(NodeId, RaftPeer),
     /// Other nodes should vote.
     SetVoters(BTreeSet<NodeId>),
     /// Stop replicating to a former member.
@@ -58,10 +58,10 @@ enum Step {
 }
 
 /// The Raft membership as the leader sees it.
-struct View {
+struct MembershipView {
     /// The leader itself.
     own: NodeId,
-    nodes: BTreeMap<NodeId, Peer>,
+    nodes: BTreeMap<NodeId, RaftPeer>,
     voters: BTreeSet<NodeId>,
     /// Nodes whose log is near the end.
     in_step: BTreeSet<NodeId>,
@@ -78,26 +78,26 @@ struct View {
     /// Nodes that are about to be removed from the registry.
     departing: BTreeSet<NodeId>,
     /// Whether a replica is catching up.
-    has_laggard: bool,
+    has_lagging_replica: bool,
     /// The time since this leader's last membership change.
     unchanged_for: Duration,
 }
 
 /// How long a member may be unresponsive.
 #[derive(Clone, Copy, Debug)]
-pub(crate) struct Patience {
+pub(crate) struct MemberTimeouts {
     /// The limit for a voter to remain one.
     pub(crate) replace_after: Duration,
     /// The limit for a learner to be promoted: several heartbeats.
     pub(crate) lately: Duration,
 }
 
-impl View {
+impl MembershipView {
     /// Builds the view of the replica that leads.
     fn from_metrics(
-        metrics: &RaftMetrics<NodeId, Peer>,
+        metrics: &RaftMetrics<NodeId, RaftPeer>,
         Local { clocks, resignations, .. }: &Local,
-        patience: &Patience,
+        timeouts: &MemberTimeouts,
         unchanged_for: Duration,
     ) -> Self {
         let membership = metrics.membership_config.membership();
@@ -105,23 +105,25 @@ impl View {
         let matched = metrics.replication.iter().flatten();
         let in_step = matched.filter(|(_, log)| log.is_some_and(|log| log.index + PROMOTION_LAG_MAX >= end));
         let in_step: BTreeSet<NodeId> = in_step.map(|(id, _)| *id).collect();
-        let lags = |id| !in_step.contains(&id) && clocks.last_heard(id).is_some_and(|ago| ago <= CATCH_UP_SILENCE_MAX);
+        let lags = |id| {
+            !in_step.contains(&id) && clocks.since_last_contact(id).is_some_and(|ago| ago <= CATCH_UP_CONTACT_TIMEOUT)
+        };
         let voters: BTreeSet<NodeId> = membership.voter_ids().collect();
         let silent = |id: &NodeId| {
-            let patience = if voters.contains(id) { patience.replace_after } else { patience.lately };
-            *id != metrics.id && clocks.silence_of(*id) > patience
+            let patience = if voters.contains(id) { timeouts.replace_after } else { timeouts.lately };
+            *id != metrics.id && clocks.unresponsive_for(*id) > patience
         };
         let ids = || membership.nodes().map(|(id, _)| *id);
         Self {
             own: metrics.id,
-            has_laggard: ids().any(lags),
+            has_lagging_replica: ids().any(lags),
             unchanged_for,
             stopping: resignations.gateways(Resignation::Stopping),
             departing: resignations.gateways(Resignation::Departing),
             joint: membership.get_joint_config().len() > 1,
             silent: ids().filter(silent).collect(),
             answering: ids()
-                .filter(|id| *id == metrics.id || clocks.unanswered_for(*id).is_some_and(|ago| ago <= patience.lately))
+                .filter(|id| *id == metrics.id || clocks.unanswered_for(*id).is_some_and(|ago| ago <= timeouts.lately))
                 .collect(),
             distance: ids().filter_map(|id| Some((id, clocks.round_trip(id)?))).collect(),
             nodes: membership.nodes().map(|(id, peer)| (*id, peer.clone())).collect(),
@@ -133,7 +135,8 @@ impl View {
     /// Whether new members wait for replicas that are catching up. Each step makes the library discard all messages in flight,
     /// so in a wave of joins the slowest replicas would get the same entries again and again.
     fn defers_learners(&self) -> bool {
-        self.has_laggard && self.unchanged_for < (CATCH_UP_PER_NODE * self.nodes.len() as u32).min(CATCH_UP_MAX)
+        self.has_lagging_replica
+            && self.unchanged_for < (CATCH_UP_WAIT_PER_NODE * self.nodes.len() as u32).min(CATCH_UP_MAX)
     }
 
     fn voting_clusters(&self) -> BTreeSet<&ClusterName> {
@@ -146,20 +149,20 @@ impl View {
 }
 
 /// The gateways that may vote.
-struct Electorate<'a> {
+struct VoterEligibility<'a> {
     clusters: BTreeSet<&'a ClusterName>,
     administrators: BTreeSet<&'a ClusterName>,
     /// The voters change only once each of these clusters has a candidate.
-    awaited: BTreeSet<&'a ClusterName>,
+    required_clusters: BTreeSet<&'a ClusterName>,
     /// The clusters that administrators named to keep the root key.
-    trusted: Option<&'a BTreeSet<ClusterName>>,
+    keepers: Option<&'a BTreeSet<ClusterName>>,
     limits: VoterLimits,
 }
 
-impl<'a> Electorate<'a> {
-    fn of(registry: &'a Registry, view: &View, protocols: &Protocols, voters_max: usize) -> Self {
-        let lacking = || view.nodes.keys().filter(|id| **id != view.own).map(|id| protocols.lacks(*id, ROLES));
-        let (mut clusters, mut awaited) = (registry.clusters(), BTreeSet::new());
+impl<'a> VoterEligibility<'a> {
+    fn of(registry: &'a Registry, view: &MembershipView, protocols: &Protocols, voters_max: usize) -> Self {
+        let lacking = || view.nodes.keys().filter(|id| **id != view.own).map(|id| protocols.is_older_than(*id, ROLES));
+        let (mut clusters, mut required_clusters) = (registry.clusters(), BTreeSet::new());
         let allows_siblings = if registry.roles().is_some() {
             clusters.retain(|cluster| registry.role_of(cluster).may_vote());
             true
@@ -183,7 +186,7 @@ impl<'a> Electorate<'a> {
             }
             // A cluster that lost its vote would never regain it. So its vote must neither move to a second gateway of
             // another cluster, nor be lost when its gateway is replaced.
-            awaited = voting
+            required_clusters = voting
                 .iter()
                 .filter_map(|cluster| {
                     registry.nodes().values().map(|node| &node.cluster).find(|known| known == cluster)
@@ -194,60 +197,66 @@ impl<'a> Electorate<'a> {
         Self {
             administrators: clusters.iter().copied().filter(|cluster| registry.is_administrator(cluster)).collect(),
             clusters,
-            awaited,
-            trusted: registry.trust().and_then(Trust::keepers),
+            required_clusters,
+            keepers: registry.trust().and_then(Trust::keepers),
             limits: VoterLimits { voters_max, allows_siblings },
         }
     }
 }
 
 /// Returns the next step, if any, from `view` toward `members`.
-fn next_step(members: &BTreeMap<NodeId, Node>, electorate: &Electorate<'_>, view: &View) -> Option<Step> {
+fn next_step(
+    members: &BTreeMap<NodeId, NodeRecord>,
+    electorate: &VoterEligibility<'_>,
+    view: &MembershipView,
+) -> Option<MembershipStep> {
     if members.is_empty() {
         return None;
     }
-    let peers = || members.iter().map(|(id, member)| (*id, Peer::from(member)));
+    let peers = || members.iter().map(|(id, member)| (*id, RaftPeer::from(member)));
     let new: BTreeMap<_, _> = peers().filter(|(id, _)| !view.nodes.contains_key(id)).collect();
     if !new.is_empty() && !view.defers_learners() {
-        return Some(Step::AddLearners(new));
+        return Some(MembershipStep::AddLearners(new));
     }
     if let Some((id, peer)) = peers().find(|(id, peer)| view.nodes.get(id).is_some_and(|known| known != peer)) {
-        return Some(Step::Readdress(id, peer));
+        return Some(MembershipStep::Readdress(id, peer));
     }
-    let candidate = |(id, member): (&NodeId, &Node)| {
+    let candidate = |(id, member): (&NodeId, &NodeRecord)| {
         let is_voter = view.voters.contains(id);
         let follows = is_voter || (view.in_step.contains(id) && !view.stopping.contains(id));
-        let distance = if *id == view.own { Duration::ZERO } else { view.distance.get(id).copied().unwrap_or(FAR) };
+        let round_trip =
+            if *id == view.own { Duration::ZERO } else { view.distance.get(id).copied().unwrap_or(UNKNOWN_DISTANCE) };
         (
             *id,
-            Candidate {
+            VoterCandidate {
                 eligible: follows && !view.silent.contains(id),
-                distance,
+                round_trip,
                 is_administrator: electorate.administrators.contains(&member.cluster),
-                ..Candidate::from_node(member, is_voter)
+                ..VoterCandidate::from_node(member, is_voter)
             },
         )
     };
-    let may_vote =
-        |(id, member): &(&NodeId, &Node)| electorate.clusters.contains(&member.cluster) && !view.departing.contains(id);
+    let may_vote = |(id, member): &(&NodeId, &NodeRecord)| {
+        electorate.clusters.contains(&member.cluster) && !view.departing.contains(id)
+    };
     let wanted = wanted_voters(members.iter().filter(may_vote).map(candidate).collect(), electorate, view);
     if !wanted.is_empty() && (wanted != view.voters || view.joint) {
-        return Some(Step::SetVoters(wanted));
+        return Some(MembershipStep::SetVoters(wanted));
     }
     let gone = view.nodes.keys().find(|id| !members.contains_key(id) && !view.voters.contains(id));
-    gone.map(|id| Step::Remove(*id))
+    gone.map(|id| MembershipStep::Remove(*id))
 }
 
 /// Returns the desired voter set. Empty if the current voters must stay.
 fn wanted_voters(
-    mut candidates: BTreeMap<NodeId, Candidate>,
-    electorate: &Electorate<'_>,
-    view: &View,
+    mut candidates: BTreeMap<NodeId, VoterCandidate>,
+    electorate: &VoterEligibility<'_>,
+    view: &MembershipView,
 ) -> BTreeSet<NodeId> {
     let has_candidate = |cluster: &&ClusterName| {
         candidates.values().any(|one| one.cluster == **cluster && (one.is_voter || one.eligible))
     };
-    if view.departing.is_empty() && !electorate.awaited.iter().all(has_candidate) {
+    if view.departing.is_empty() && !electorate.required_clusters.iter().all(has_candidate) {
         return BTreeSet::new();
     }
     let stays = |id: &NodeId| view.answering.contains(id) && !view.stopping.contains(id);
@@ -256,8 +265,9 @@ fn wanted_voters(
     let takes_quorum = stopping.peek().is_some() && view.has_sibling_voters() && !is_majority(&view.voters, stays);
     let handover = stopping.find_map(|voter| {
         let cluster = &candidates.get(voter)?.cluster;
-        let is_heir =
-            |(id, one): &(&NodeId, &Candidate)| one.cluster == *cluster && one.eligible && !one.is_voter && stays(id);
+        let is_heir = |(id, one): &(&NodeId, &VoterCandidate)| {
+            one.cluster == *cluster && one.eligible && !one.is_voter && stays(id)
+        };
         Some((voter, candidates.iter().find(is_heir)?.0))
     });
     if let Some((voter, heir)) = handover.filter(|_| !view.joint) {
@@ -266,7 +276,7 @@ fn wanted_voters(
     if takes_quorum || !view.departing.is_empty() {
         candidates.retain(|id, _| stays(id));
     }
-    let named = electorate.trusted.and_then(|trusted| trusted_voters(&candidates, trusted, view, electorate.limits));
+    let named = electorate.keepers.and_then(|trusted| trusted_voters(&candidates, trusted, view, electorate.limits));
     let wanted = named.unwrap_or_else(|| voters::next_voters(&candidates, electorate.limits));
     // Require a responsive majority of the new voters, or joint consensus could be neither completed nor undone.
     if is_majority(&wanted, |id| view.answering.contains(id)) { wanted } else { BTreeSet::new() }
@@ -276,13 +286,13 @@ fn wanted_voters(
 /// registry. `None` if these are too few, or if the first such voter set would include unresponsive members: the change
 /// could then not even be undone.
 fn trusted_voters(
-    candidates: &BTreeMap<NodeId, Candidate>,
+    candidates: &BTreeMap<NodeId, VoterCandidate>,
     trusted: &BTreeSet<ClusterName>,
-    view: &View,
+    view: &MembershipView,
     limits: VoterLimits,
 ) -> Option<BTreeSet<NodeId>> {
     let named = candidates.iter().filter(|(_, one)| trusted.contains(&one.cluster));
-    let named: BTreeMap<NodeId, Candidate> = named.map(|(id, one)| (*id, one.clone())).collect();
+    let named: BTreeMap<NodeId, VoterCandidate> = named.map(|(id, one)| (*id, one.clone())).collect();
     let votes_already = view.voters.iter().all(|voter| named.contains_key(voter));
     let able = named.values().filter(|one| votes_already || one.eligible || one.is_voter).map(|one| &one.cluster);
     if able.collect::<BTreeSet<_>>().len() < VOTERS_MIN {
@@ -292,12 +302,15 @@ fn trusted_voters(
     (votes_already || wanted.is_subset(&view.answering)).then_some(wanted)
 }
 
-async fn apply_step(raft: &Raft, step: Step) -> Result<(), RaftError<NodeId, ClientWriteError<NodeId, Peer>>> {
+async fn apply_step(
+    raft: &Raft,
+    step: MembershipStep,
+) -> Result<(), RaftError<NodeId, ClientWriteError<NodeId, RaftPeer>>> {
     let change = match step {
-        Step::AddLearners(new) => ChangeMembers::AddNodes(new),
-        Step::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
-        Step::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
-        Step::Remove(id) => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
+        MembershipStep::AddLearners(new) => ChangeMembers::AddNodes(new),
+        MembershipStep::Readdress(id, peer) => ChangeMembers::SetNodes(BTreeMap::from([(id, peer)])),
+        MembershipStep::SetVoters(voters) => ChangeMembers::ReplaceAllVoters(voters),
+        MembershipStep::Remove(id) => ChangeMembers::RemoveNodes(BTreeSet::from([id])),
     };
     // Former voters are still members, so they stay as learners.
     raft.change_membership(change, true).await.map(drop)
@@ -305,12 +318,12 @@ async fn apply_step(raft: &Raft, step: Step) -> Result<(), RaftError<NodeId, Cli
 
 /// Whether all learners that `step` promotes have responded within `response_window`. Triggers a heartbeat to learners
 /// whose heartbeats were skipped.
-async fn is_ready_for(step: &Step, local: &Local, dialer: &Dialer, lately: Duration) -> bool {
-    let Step::SetVoters(wanted) = step else { return true };
+async fn is_ready_for(step: &MembershipStep, local: &Local, dialer: &Dialer, response_window: Duration) -> bool {
+    let MembershipStep::SetVoters(wanted) = step else { return true };
     let (members, mut is_ready) = (local.raft.metrics().borrow().membership_config.clone(), true);
-    let is_recent = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= lately);
-    for (id, Peer(address)) in members.nodes().filter(|(id, _)| wanted.contains(id)) {
-        if is_recent(local.clocks.unanswered_for(*id)) && !is_recent(local.clocks.last_heard(*id)) {
+    let is_recent = |ago: Option<Duration>| ago.is_some_and(|ago| ago <= response_window);
+    for (id, RaftPeer(address)) in members.nodes().filter(|(id, _)| wanted.contains(id)) {
+        if is_recent(local.clocks.unanswered_for(*id)) && !is_recent(local.clocks.since_last_contact(*id)) {
             address.iter().for_each(|address| dialer.link(address).wake());
             is_ready = false;
         }
@@ -326,14 +339,14 @@ async fn is_ready_for(step: &Step, local: &Local, dialer: &Dialer, lately: Durat
 pub(crate) async fn reconcile_membership(
     Proposer { local, dialer, .. }: Proposer,
     voting: Voting,
-    lately: Duration,
+    response_window: Duration,
     mut registry: watch::Receiver<Arc<Registry>>,
     shutdown: CancellationToken,
 ) {
     let (metrics, mut state) = (local.raft.metrics(), local.raft.server_metrics());
     // Reset the leader state in `clocks`, which survives a takeover: this Raft instance has not led yet.
     local.clocks.record_leading(false);
-    let patience = Patience { replace_after: voting.replace_after, lately };
+    let patience = MemberTimeouts { replace_after: voting.replace_after, lately: response_window };
     // The step that failed last. It is logged once, because it fails ten times a second without a quorum.
     let mut failed = None;
     let mut changed_at = Instant::now();
@@ -349,17 +362,23 @@ pub(crate) async fn reconcile_membership(
             let registry = registry.borrow_and_update().clone();
             let members = || registry.members().map(|(id, node)| (*id, node.clone())).collect();
             local.clocks.record_leading(leads);
-            leads.then(|| View::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(|mut view| {
-                if registry.roles().is_none() {
-                    // Without roles, a gateway that is reachable only through a relay is never promoted to voter.
-                    let is_relayed = |peer: &Peer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));
-                    view.in_step.retain(|id| !view.nodes.get(id).is_some_and(is_relayed));
-                }
-                next_step(&members(), &Electorate::of(&registry, &view, &local.protocols, voting.voters_max), &view)
-            })
+            leads.then(|| MembershipView::from_metrics(&metrics, &local, &patience, changed_at.elapsed())).and_then(
+                |mut view| {
+                    if registry.roles().is_none() {
+                        // Without roles, a gateway that is reachable only through a relay is never promoted to voter.
+                        let is_relayed = |peer: &RaftPeer| peer.0.as_ref().is_some_and(|peer| dialer.is_relayed(peer));
+                        view.in_step.retain(|id| !view.nodes.get(id).is_some_and(is_relayed));
+                    }
+                    next_step(
+                        &members(),
+                        &VoterEligibility::of(&registry, &view, &local.protocols, voting.voters_max),
+                        &view,
+                    )
+                },
+            )
         };
         if let Some(step) = step
-            && is_ready_for(&step, &local, &dialer, lately).await
+            && is_ready_for(&step, &local, &dialer, response_window).await
         {
             let about = format!("{step:?}");
             let failure = match tokio::time::timeout(STEP_TIMEOUT, apply_step(&local.raft, step)).await {

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use tonic::{Code, Status};
 
 use super::types::{LogId, RegistryRaft};
-use crate::rpc::peer::Peer;
+use crate::rpc::peer::RaftPeer;
 
 /// How far a message's term may be ahead: half a year of elections by a partitioned voter, at one every second or two.
 /// With this bound, the maximum term is out of reach.
@@ -29,9 +29,9 @@ pub(crate) fn check_term(term: u64, own: u64) -> Result<(), Status> {
 }
 
 /// A log entry in messages: the term, the leader that wrote it, and the index. All 0 without one.
-pub(crate) type Position = (u64, NodeId, u64);
+pub(crate) type WireLogId = (u64, NodeId, u64);
 
-pub(crate) fn position(last: Option<LogId>) -> Position {
+pub(crate) fn position(last: Option<LogId>) -> WireLogId {
     last.map_or((0, 0, 0), |last| (last.leader_id.term, last.leader_id.node_id, last.index))
 }
 
@@ -41,7 +41,7 @@ pub(crate) struct Head {
     /// The leader's vote.
     pub(crate) vote: Vote<NodeId>,
     /// The snapshot's last log id and membership.
-    pub(crate) meta: SnapshotMeta<NodeId, Peer>,
+    pub(crate) meta: SnapshotMeta<NodeId, RaftPeer>,
     /// The size of the whole snapshot, in bytes.
     pub(crate) len: u64,
     /// SHA-256 of the whole snapshot.
@@ -51,7 +51,7 @@ pub(crate) struct Head {
 /// The response to a chunk.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub(crate) enum Answer {
+pub(crate) enum ChunkResponse {
     /// The offset at which the sender should continue.
     Next(u64),
     /// The receiver's vote. It has the whole snapshot, or has voted for another leader.
@@ -97,7 +97,7 @@ impl Voted for Head {
     }
 }
 
-impl Voted for Answer {
+impl Voted for ChunkResponse {
     fn vote(&self) -> Option<&Vote<NodeId>> {
         match self {
             Self::Settled(vote) => Some(vote),

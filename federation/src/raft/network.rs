@@ -21,21 +21,21 @@ use tonic::transport::Channel;
 use tonic::{Code, Request, Status};
 
 use super::clocks::Clocks;
-use super::learner::{Thinning, Turn};
+use super::learner::{AppendDecision, LearnerThrottle};
 use super::lineage::LineageCheck;
-use super::message::{Answer, Head, LACKS_COMMITTED, Voted, check_term};
-use super::pace::Pace;
+use super::message::{ChunkResponse, Head, LACKS_COMMITTED, Voted, check_term};
+use super::pace::AdaptiveTiming;
 use super::peer_state::{PeerState, PeerStates};
-use super::problems::{Direction, ReplicationProblems};
+use super::problems::{MessageDirection, ReplicationProblems};
 use super::protocol::{Protocols, Spoken};
-use super::snapshot::{Sending, Transfer};
+use super::snapshot::{Transfer, TransferLimits};
 use super::status::QuorumAck;
 use super::store::LogStore;
 use super::types::{Encoded, LogId, RegistryRaft};
 use super::writer::Suspension;
 use crate::rpc::dial::Dialer;
 use crate::rpc::link::QUIET_HEARTBEAT;
-use crate::rpc::peer::{Peer, peer_name};
+use crate::rpc::peer::{RaftPeer, peer_name};
 
 /// The largest Raft message in either direction: a batch of entries, which the store limits to fit, or a snapshot
 /// chunk.
@@ -58,24 +58,24 @@ const BROKEN_PAUSE: Duration = Duration::from_millis(500);
 
 /// Makes clients to other replicas.
 #[derive(Clone)]
-pub struct Network {
+pub struct RaftClientFactory {
     pub(crate) dialer: Dialer,
     pub(crate) quorum: QuorumAck,
     pub(crate) lineage: LineageCheck,
     pub(crate) clocks: Clocks,
     pub(crate) protocols: Protocols,
-    pub(crate) sending: Sending,
+    pub(crate) sending: TransferLimits,
     /// While it is set, no entries are sent.
     pub(crate) rest: Suspension,
     pub(crate) problems: ReplicationProblems,
     pub(crate) peer_states: PeerStates,
     pub(crate) log: LogStore,
-    pub(crate) pace: Pace,
+    pub(crate) pace: AdaptiveTiming,
     /// The Raft library's server metrics, set once Raft has started.
-    pub(crate) state: Arc<OnceLock<watch::Receiver<RaftServerMetrics<NodeId, Peer>>>>,
+    pub(crate) state: Arc<OnceLock<watch::Receiver<RaftServerMetrics<NodeId, RaftPeer>>>>,
 }
 
-impl Network {
+impl RaftClientFactory {
     /// Whether a replica is a member but not a voter, in either half of a joint configuration.
     fn is_learner(&self, replica: NodeId) -> bool {
         let Some(state) = self.state.get() else { return false };
@@ -85,43 +85,43 @@ impl Network {
 }
 
 /// The client for one other replica.
-pub struct Replica {
+pub struct ReplicaClient {
     id: NodeId,
-    peer: Peer,
-    thinning: Option<Thinning>,
-    network: Network,
+    peer: RaftPeer,
+    throttle: Option<LearnerThrottle>,
+    network: RaftClientFactory,
     /// Whether the last request to the replica timed out. Consecutive timeouts are logged only once.
-    late: AtomicBool,
+    has_timed_out: AtomicBool,
     /// The replica may already have all entries before this index, from an earlier leader. `None` once a probe has
     /// found an entry missing.
-    may_have_before: Option<u64>,
+    presumed_log_end: Option<u64>,
     peer_state: PeerState,
 }
 
-impl RaftNetworkFactory<RegistryRaft> for Network {
-    type Network = Replica;
+impl RaftNetworkFactory<RegistryRaft> for RaftClientFactory {
+    type Network = ReplicaClient;
 
-    async fn new_client(&mut self, target: NodeId, node: &Peer) -> Replica {
-        let thinning = node.0.as_ref().map(|address| Thinning::new(self.dialer.link(address)));
-        let (late, peer_state) = (AtomicBool::default(), self.peer_states.get(target));
-        Replica {
+    async fn new_client(&mut self, target: NodeId, node: &RaftPeer) -> ReplicaClient {
+        let throttle = node.0.as_ref().map(|address| LearnerThrottle::new(self.dialer.link(address)));
+        let (has_timed_out, peer_state) = (AtomicBool::default(), self.peer_states.get(target));
+        ReplicaClient {
             id: target,
             peer: node.clone(),
-            thinning,
+            throttle,
             network: self.clone(),
-            late,
-            may_have_before: self.log.last_index(),
+            has_timed_out,
+            presumed_log_end: self.log.last_index(),
             peer_state,
         }
     }
 }
 
-type CallError = RPCError<NodeId, Peer, RaftError<NodeId>>;
+type CallError = RPCError<NodeId, RaftPeer, RaftError<NodeId>>;
 type TransferError = StreamingError<RegistryRaft, Fatal<NodeId>>;
 
 /// The kind of RPC.
 #[derive(Clone, Copy)]
-enum Call<'a> {
+enum RaftRpc<'a> {
     Append { quiet_for_ms: u32 },
     Vote,
     Snapshot { offset: u64, data: &'a [u8] },
@@ -129,7 +129,7 @@ enum Call<'a> {
 
 /// The reason that an RPC failed.
 #[derive(Debug, thiserror::Error)]
-enum Failure {
+enum RaftRpcError {
     #[error("the replica has no address")]
     NoAddress,
     #[error("{0}")]
@@ -138,7 +138,7 @@ enum Failure {
     Answer(String),
 }
 
-impl Failure {
+impl RaftRpcError {
     /// Whether the replica did not answer in time.
     fn is_late(&self) -> bool {
         matches!(self, Self::Refused(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded))
@@ -147,51 +147,51 @@ impl Failure {
 
 /// The library backs off only from `Unreachable`. Every immediate error is reported as that, or the library would repeat the message
 /// thousands of times a second.
-impl From<Failure> for CallError {
-    fn from(failure: Failure) -> Self {
+impl From<RaftRpcError> for CallError {
+    fn from(failure: RaftRpcError) -> Self {
         if failure.is_late() { NetworkError::new(&failure).into() } else { Unreachable::new(&failure).into() }
     }
 }
 
-impl From<Failure> for TransferError {
-    fn from(failure: Failure) -> Self {
+impl From<RaftRpcError> for TransferError {
+    fn from(failure: RaftRpcError) -> Self {
         if failure.is_late() { NetworkError::new(&failure).into() } else { Unreachable::new(&failure).into() }
     }
 }
 
-impl Replica {
+impl ReplicaClient {
     /// Sends `rpc`. Returns the response, and whether the replica accepts a pause in heartbeats.
-    async fn call<Q, A>(&self, call: Call<'_>, rpc: &Q, patience: Duration) -> Result<(A, bool), Failure>
+    async fn call<Q, A>(&self, call: RaftRpc<'_>, rpc: &Q, timeout: Duration) -> Result<(A, bool), RaftRpcError>
     where
         Q: Serialize + Voted,
         A: DeserializeOwned + Voted,
     {
-        let channel = self.network.dialer.channel(self.peer.0.as_ref().ok_or(Failure::NoAddress)?);
-        let unreadable = |error: serde_json::Error| Failure::Answer(error.to_string());
+        let channel = self.network.dialer.channel(self.peer.0.as_ref().ok_or(RaftRpcError::NoAddress)?);
+        let unreadable = |error: serde_json::Error| RaftRpcError::Answer(error.to_string());
         let leader = rpc.vote().map(|vote| vote.leader_id);
         let acknowledged = leader.and_then(|leader| self.peer_state.acknowledged_index(&leader));
         let acknowledged = acknowledged.map(|last| Acknowledged { replica: self.id, last });
         let message = self.wrap_message(serde_json::to_vec(rpc).map_err(unreadable)?, acknowledged);
         let asked = Instant::now();
-        let mut waiting = Waiting { to: self, patience, over: matches!(call, Call::Snapshot { .. }) };
-        let reply = send_message(channel, call, message, patience).await;
+        let mut waiting = RpcGuard { to: self, patience: timeout, over: matches!(call, RaftRpc::Snapshot { .. }) };
+        let reply = send_message(channel, call, message, timeout).await;
         waiting.over |=
             !matches!(&reply, Err(status) if matches!(status.code(), Code::Cancelled | Code::DeadlineExceeded));
         drop(waiting);
         let reply = reply.map_err(|status| self.classify_failure(status))?;
-        self.late.store(false, Ordering::Relaxed);
+        self.has_timed_out.store(false, Ordering::Relaxed);
         if self.peer_state.set_refuses(false) {
-            self.network.problems.resolve(Direction::Outgoing, &peer_name(self.id, Some(&self.peer)));
+            self.network.problems.resolve(MessageDirection::Outgoing, &peer_name(self.id, Some(&self.peer)));
         }
         self.network.clocks.record_sample(self.id, reply.clock_ms, Some(asked.elapsed()));
         self.network.protocols.record_range(self.id, Spoken::from_wire(reply.spoken));
         let answer: Result<A, RaftError<NodeId>> = serde_json::from_slice(&reply.body).map_err(unreadable)?;
-        let answer = answer.map_err(|error| Failure::Answer(error.to_string()))?;
+        let answer = answer.map_err(|error| RaftRpcError::Answer(error.to_string()))?;
         // The library adopts a higher term from a response as it does from a request.
         if let (Some(theirs), Some(ours)) = (answer.vote(), rpc.vote()) {
-            check_term(theirs.leader_id().term, ours.leader_id().term).map_err(Failure::Refused)?;
+            check_term(theirs.leader_id().term, ours.leader_id().term).map_err(RaftRpcError::Refused)?;
             if theirs > ours && self.is_untrusted() {
-                return Err(Failure::Answer("an untrusted gateway reports a later leader".to_owned()));
+                return Err(RaftRpcError::Answer("an untrusted gateway reports a later leader".to_owned()));
             }
         }
         Ok((answer, reply.quiet_for_ms > 0))
@@ -200,24 +200,24 @@ impl Replica {
     /// Probes the replica's log with empty messages; the library would probe with full batches, after an election and
     /// for a new member. Returns a response for `rpc` if the replica already has its older entries or would reject it,
     /// and `None` if `rpc` must be sent.
-    async fn search_log(
+    async fn probe_log(
         &mut self,
         rpc: &AppendEntriesRequest<RegistryRaft>,
-        patience: Duration,
-    ) -> Result<Option<AppendEntriesResponse<NodeId>>, Failure> {
+        timeout: Duration,
+    ) -> Result<Option<AppendEntriesResponse<NodeId>>, RaftRpcError> {
         let older =
-            rpc.entries.iter().skip(1).map(|entry| entry.log_id).rfind(|id| Some(id.index) < self.may_have_before);
+            rpc.entries.iter().skip(1).map(|entry| entry.log_id).rfind(|id| Some(id.index) < self.presumed_log_end);
         if older.is_some() {
-            if self.ask_for(older, rpc, patience).await?.is_success() {
+            if self.probe_entry(older, rpc, timeout).await?.is_success() {
                 return Ok(Some(AppendEntriesResponse::PartialSuccess(older)));
             }
-            self.may_have_before = None;
+            self.presumed_log_end = None;
         }
         let acknowledged = self.peer_state.acknowledged_index(&rpc.vote.leader_id);
         if rpc.entries.len() < 2 || rpc.prev_log_id.map(|id| id.index) <= acknowledged {
             return Ok(None);
         }
-        let answer = self.ask_for(rpc.prev_log_id, rpc, patience).await?;
+        let answer = self.probe_entry(rpc.prev_log_id, rpc, timeout).await?;
         match rpc.prev_log_id.filter(|_| answer.is_success()) {
             Some(last) => {
                 // Record the match now, so that the probe is not repeated if the library cancels this call on a
@@ -230,14 +230,14 @@ impl Replica {
     }
 
     /// Asks whether the replica has `entry`.
-    async fn ask_for(
+    async fn probe_entry(
         &self,
         entry: Option<LogId>,
         rpc: &AppendEntriesRequest<RegistryRaft>,
-        patience: Duration,
-    ) -> Result<AppendEntriesResponse<NodeId>, Failure> {
+        timeout: Duration,
+    ) -> Result<AppendEntriesResponse<NodeId>, RaftRpcError> {
         let question = AppendEntriesRequest::<RegistryRaft> { prev_log_id: entry, entries: Vec::new(), ..*rpc };
-        Ok(self.call(Call::Append { quiet_for_ms: 0 }, &question, patience).await?.0)
+        Ok(self.call(RaftRpc::Append { quiet_for_ms: 0 }, &question, timeout).await?.0)
     }
 
     fn is_untrusted(&self) -> bool {
@@ -245,12 +245,12 @@ impl Replica {
     }
 
     fn round_trip(&self) -> Duration {
-        let usual = |address| self.network.dialer.link(address).round_trip().usual();
+        let usual = |address| self.network.dialer.link(address).round_trip().median();
         self.peer.0.as_ref().and_then(usual).unwrap_or_default()
     }
 
     fn wrap_message(&self, body: Vec<u8>, acknowledged: Option<Acknowledged>) -> RaftMessage {
-        let Network { quorum, lineage, clocks, protocols, log, .. } = &self.network;
+        let RaftClientFactory { quorum, lineage, clocks, protocols, log, .. } = &self.network;
         RaftMessage {
             format: protocols.protocol_for(self.id),
             body,
@@ -265,7 +265,7 @@ impl Replica {
         }
     }
 
-    fn classify_failure(&self, status: Status) -> Failure {
+    fn classify_failure(&self, status: Status) -> RaftRpcError {
         let (replica, peer) = (self.id, peer_name(self.id, Some(&self.peer)));
         match status.code() {
             // The peer has an incompatible version or a different registry, so an operator has to act.
@@ -273,7 +273,7 @@ impl Replica {
                 self.network.protocols.forget_range(replica);
                 self.peer_state.set_refuses(true);
                 let why = if self.is_untrusted() { "see `isthmus problem list` there" } else { status.message() };
-                self.network.problems.record(Direction::Outgoing, &peer, why);
+                self.network.problems.record(MessageDirection::Outgoing, &peer, why);
             }
             LACKS_COMMITTED if !self.is_untrusted() => {
                 let committed = status.details().try_into().map(u64::from_be_bytes).ok();
@@ -284,7 +284,7 @@ impl Replica {
             _ => {}
         }
         tracing::debug!(replica, %peer, %status, "a raft call failed");
-        Failure::Refused(status)
+        RaftRpcError::Refused(status)
     }
 
     /// Sends a snapshot from the offset that the receiver asks for, until it is complete or the transfer stalls.
@@ -302,14 +302,16 @@ impl Replica {
             sent += data.len();
             // An empty probe can also be the last request, if all bytes arrived and only the response was lost.
             let patience = if piece.end == head.len || data.is_empty() { INSTALL_TIMEOUT } else { PIECE_TIMEOUT };
-            let call = Call::Snapshot { offset: piece.start, data };
+            let call = RaftRpc::Snapshot { offset: piece.start, data };
             match self.call(call, &head, patience).await.map(|(answer, _)| answer) {
-                Ok(Answer::Settled(vote)) => {
+                Ok(ChunkResponse::Settled(vote)) => {
                     let took = started.elapsed();
                     tracing::info!(%peer, len = head.len, sent, ?took, "a snapshot of the registry went to a gateway");
                     return Ok(vote);
                 }
-                Ok(Answer::Next(next)) => transfer.go_on(next).map_err(|error| Failure::Answer(error.to_string()))?,
+                Ok(ChunkResponse::Next(next)) => {
+                    transfer.go_on(next).map_err(|error| RaftRpcError::Answer(error.to_string()))?
+                }
                 Err(failure) => {
                     tokio::time::sleep(BROKEN_PAUSE).await;
                     if is_final(&failure) || transfer.record_failure().is_err() {
@@ -323,35 +325,35 @@ impl Replica {
 
 async fn send_message(
     channel: Channel,
-    call: Call<'_>,
+    call: RaftRpc<'_>,
     message: RaftMessage,
-    patience: Duration,
+    timeout: Duration,
 ) -> Result<RaftMessage, Status> {
-    fn with_timeout<T>(message: T, patience: Duration) -> Request<T> {
+    fn with_timeout<T>(message: T, timeout: Duration) -> Request<T> {
         let mut request = Request::new(message);
-        request.set_timeout(patience);
+        request.set_timeout(timeout);
         request
     }
     let mut client =
         RaftClient::new(channel).max_decoding_message_size(MESSAGE_LEN_MAX).max_encoding_message_size(MESSAGE_LEN_MAX);
     let reply = match call {
-        Call::Append { quiet_for_ms } => {
-            client.append(with_timeout(RaftMessage { quiet_for_ms, ..message }, patience)).await
+        RaftRpc::Append { quiet_for_ms } => {
+            client.append(with_timeout(RaftMessage { quiet_for_ms, ..message }, timeout)).await
         }
-        Call::Vote => client.vote(with_timeout(message, patience)).await,
-        Call::Snapshot { offset, data } => {
+        RaftRpc::Vote => client.vote(with_timeout(message, timeout)).await,
+        RaftRpc::Snapshot { offset, data } => {
             let piece = SnapshotPiece { message: Some(message), offset, data: data.to_vec() };
-            client.snapshot(with_timeout(piece, patience)).await
+            client.snapshot(with_timeout(piece, timeout)).await
         }
     };
     reply.map(tonic::Response::into_inner)
 }
 
 /// Whether an immediate retry would fail in the same way.
-fn is_final(failure: &Failure) -> bool {
+fn is_final(failure: &RaftRpcError) -> bool {
     match failure {
-        Failure::NoAddress | Failure::Answer(_) => true,
-        Failure::Refused(status) => !matches!(
+        RaftRpcError::NoAddress | RaftRpcError::Answer(_) => true,
+        RaftRpcError::Refused(status) => !matches!(
             status.code(),
             Code::Unavailable
                 | Code::Cancelled
@@ -364,16 +366,16 @@ fn is_final(failure: &Failure) -> bool {
 }
 
 /// A guard for a request in flight, which logs a timeout. The library drops the request when its own timeout expires.
-struct Waiting<'a> {
-    to: &'a Replica,
+struct RpcGuard<'a> {
+    to: &'a ReplicaClient,
     patience: Duration,
     over: bool,
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for RpcGuard<'_> {
     fn drop(&mut self) {
-        let Replica { id, peer, late, .. } = self.to;
-        if !self.over && !late.swap(true, Ordering::Relaxed) {
+        let ReplicaClient { id, peer, has_timed_out, .. } = self.to;
+        if !self.over && !has_timed_out.swap(true, Ordering::Relaxed) {
             tracing::warn!(
                 replica = id,
                 address = ?peer.0,
@@ -384,7 +386,7 @@ impl Drop for Waiting<'_> {
     }
 }
 
-impl RaftNetwork<RegistryRaft> for Replica {
+impl RaftNetwork<RegistryRaft> for ReplicaClient {
     async fn append_entries(
         &mut self,
         mut rpc: AppendEntriesRequest<RegistryRaft>,
@@ -395,30 +397,36 @@ impl RaftNetwork<RegistryRaft> for Replica {
         }
         let is_learner = self.network.is_learner(self.id);
         let has_quorum = self.network.quorum.age().is_some_and(|age| age <= self.network.pace.timing().election_min);
-        match self.thinning.as_mut().filter(|_| is_learner).map_or(Turn::Send, |learner| learner.turn(&rpc, has_quorum))
+        match self
+            .throttle
+            .as_mut()
+            .filter(|_| is_learner)
+            .map_or(AppendDecision::Send, |learner| learner.decide(&rpc, has_quorum))
         {
-            Turn::Send => {}
-            Turn::Redundant => {
-                self.network.clocks.excuse(self.id);
+            AppendDecision::Send => {}
+            AppendDecision::Redundant => {
+                self.network.clocks.record_skipped_heartbeat(self.id);
                 return Ok(AppendEntriesResponse::Success);
             }
-            Turn::Deferred => return Err(Unreachable::new(&std::io::Error::other("the learner is unreachable")).into()),
+            AppendDecision::Deferred => {
+                return Err(Unreachable::new(&std::io::Error::other("the learner is unreachable")).into());
+            }
         }
-        if is_learner && let Some(answer) = self.search_log(&rpc, option.hard_ttl()).await? {
+        if is_learner && let Some(answer) = self.probe_log(&rpc, option.hard_ttl()).await? {
             return Ok(answer);
         }
         let quiet_for_ms = if is_learner && has_quorum { QUIET_HEARTBEAT.as_millis() as u32 } else { 0 };
-        let len_max = self.peer_state.batch().len_max();
+        let len_max = self.peer_state.batch_limit().len_max();
         let is_cut = rpc.entries.len() > len_max;
         rpc.entries.truncate(len_max);
-        self.peer_state.batch().begin(rpc.entries.len());
+        self.peer_state.batch_limit().begin(rpc.entries.len());
         let (sent, in_time) = (Instant::now(), self.network.pace.configured().heartbeat + self.round_trip());
-        let answer = self.call(Call::Append { quiet_for_ms }, &rpc, option.hard_ttl()).await;
+        let answer = self.call(RaftRpc::Append { quiet_for_ms }, &rpc, option.hard_ttl()).await;
         if sent.elapsed() <= in_time {
-            self.peer_state.batch().end_in_time();
+            self.peer_state.batch_limit().record_timely_ack();
         }
         let (answer, is_quiet) = answer?;
-        if let Some(thinning) = &mut self.thinning {
+        if let Some(thinning) = &mut self.throttle {
             thinning
                 .record_answer(&rpc, is_quiet && quiet_for_ms > 0 && matches!(answer, AppendEntriesResponse::Success));
         }
@@ -440,7 +448,7 @@ impl RaftNetwork<RegistryRaft> for Replica {
     }
 
     async fn vote(&mut self, rpc: VoteRequest<NodeId>, option: RPCOption) -> Result<VoteResponse<NodeId>, CallError> {
-        Ok(self.call(Call::Vote, &rpc, option.hard_ttl()).await?.0)
+        Ok(self.call(RaftRpc::Vote, &rpc, option.hard_ttl()).await?.0)
     }
 
     async fn full_snapshot(

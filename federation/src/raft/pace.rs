@@ -12,13 +12,13 @@ pub(crate) const ROUND_TRIP_MAX: Duration = Duration::from_secs(3);
 
 /// The timeouts of one replica. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Pace {
+pub(crate) struct AdaptiveTiming {
     configured: Timing,
     /// The amount by which the round-trip time exceeds half of the configured heartbeat.
     excess: Arc<Mutex<Duration>>,
 }
 
-impl Pace {
+impl AdaptiveTiming {
     pub(crate) fn new(configured: Timing) -> Self {
         Self { configured, excess: Arc::default() }
     }
@@ -30,7 +30,7 @@ impl Pace {
 
     /// Adapts the timeouts to the round trips to the other voters. Uses the longest round trip that a majority needs if
     /// the nearest voter fails. Round trips of up to half a heartbeat have no effect.
-    pub(crate) fn follow(&self, mut round_trips: Vec<Duration>) {
+    pub(crate) fn adapt_to(&self, mut round_trips: Vec<Duration>) {
         round_trips.sort_unstable();
         let round_trip = round_trips.get(round_trips.len() / 2).copied().unwrap_or_default();
         let excess = round_trip.min(ROUND_TRIP_MAX).saturating_sub(self.configured.heartbeat / 2);
@@ -55,10 +55,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_long_round_trips_stretch_the_timeouts() {
-        let pace = Pace::new(Timing::default());
+    fn timeouts_grow_only_when_round_trips_exceed_half_a_heartbeat() {
+        let pace = AdaptiveTiming::new(Timing::default());
         let at = |millis| {
-            pace.follow([0, millis, 60_000, 0].map(Duration::from_millis).into());
+            pace.adapt_to([0, millis, 60_000, 0].map(Duration::from_millis).into());
             let Timing { heartbeat, election_min, election_max } = pace.timing();
             [heartbeat, election_min, election_max].map(|timeout| timeout.as_millis())
         };

@@ -16,10 +16,10 @@ use super::batch_limit::BatchLimit;
 
 /// The state of one peer. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct PeerState(Arc<Inner>);
+pub(crate) struct PeerState(Arc<PeerReplicationState>);
 
 #[derive(Debug, Default)]
-struct Inner {
+struct PeerReplicationState {
     /// Whether it refused the last message with `FAILED_PRECONDITION`.
     refuses: AtomicBool,
     /// The highest log index that the peer acknowledged, and to which leader. A new leader may truncate the peer's log.
@@ -28,7 +28,7 @@ struct Inner {
 }
 
 impl PeerState {
-    pub(super) fn batch(&self) -> MutexGuard<'_, BatchLimit> {
+    pub(super) fn batch_limit(&self) -> MutexGuard<'_, BatchLimit> {
         self.0.batch.lock()
     }
 

@@ -12,7 +12,7 @@ const REPORTED_FOR: Duration = Duration::from_secs(20);
 
 /// The direction of the refused messages.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Direction {
+pub(crate) enum MessageDirection {
     /// This gateway refuses the peer's messages.
     Incoming,
     /// The peer refuses this gateway's messages.
@@ -21,23 +21,25 @@ pub(crate) enum Direction {
 
 /// The problems of one replica, by direction and peer. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct ReplicationProblems(Arc<Mutex<BTreeMap<(Direction, String), Problem>>>);
+pub(crate) struct ReplicationProblems(Arc<Mutex<BTreeMap<(MessageDirection, String), ReplicationProblem>>>);
 
 #[derive(Debug)]
-struct Problem {
+struct ReplicationProblem {
     text: String,
     last_seen: Instant,
 }
 
 impl ReplicationProblems {
     /// Records a problem with `peer`. It is logged only when it is new, because it recurs with every message.
-    pub(crate) fn record(&self, direction: Direction, peer: &str, text: &str) {
+    pub(crate) fn record(&self, direction: MessageDirection, peer: &str, text: &str) {
         let text = match direction {
-            Direction::Outgoing if !text.contains(peer) => format!("{peer} refuses messages of the registry: {text}"),
+            MessageDirection::Outgoing if !text.contains(peer) => {
+                format!("{peer} refuses messages of the registry: {text}")
+            }
             _ => text.to_owned(),
         };
         let mut problems = self.0.lock();
-        let problem = Problem { text, last_seen: Instant::now() };
+        let problem = ReplicationProblem { text, last_seen: Instant::now() };
         let known = problems.get(&(direction, peer.to_owned()));
         if !known.is_some_and(|known| known.is_current() && known.text == problem.text) {
             tracing::error!("{}", problem.text);
@@ -46,7 +48,7 @@ impl ReplicationProblems {
     }
 
     /// Removes the problem with `peer`: a message was accepted.
-    pub(crate) fn resolve(&self, direction: Direction, peer: &str) {
+    pub(crate) fn resolve(&self, direction: MessageDirection, peer: &str) {
         self.0.lock().remove(&(direction, peer.to_owned()));
     }
 
@@ -58,7 +60,7 @@ impl ReplicationProblems {
     }
 }
 
-impl Problem {
+impl ReplicationProblem {
     fn is_current(&self) -> bool {
         self.last_seen.elapsed() <= REPORTED_FOR
     }
@@ -72,17 +74,17 @@ mod tests {
     async fn a_problem_is_reported_while_it_recurs() {
         let (problems, only) = (ReplicationProblems::default(), |text: &str| BTreeSet::from([text.to_owned()]));
         for _ in 0..5 {
-            problems.record(Direction::Incoming, "us-west/gw-1", "another registry");
+            problems.record(MessageDirection::Incoming, "us-west/gw-1", "another registry");
             tokio::time::advance(REPORTED_FOR).await;
             assert_eq!(problems.current(), only("another registry"));
         }
-        problems.record(Direction::Incoming, "us-west/gw-1", "protocol 9");
+        problems.record(MessageDirection::Incoming, "us-west/gw-1", "protocol 9");
         assert_eq!(problems.current(), only("protocol 9"), "the latest replaces the one before");
         tokio::time::advance(REPORTED_FOR + Duration::from_secs(1)).await;
         assert!(problems.current().is_empty());
-        problems.record(Direction::Outgoing, "us-west/gw-1", "upgrade it");
+        problems.record(MessageDirection::Outgoing, "us-west/gw-1", "upgrade it");
         assert_eq!(problems.current(), only("us-west/gw-1 refuses messages of the registry: upgrade it"));
-        problems.resolve(Direction::Outgoing, "us-west/gw-1");
+        problems.resolve(MessageDirection::Outgoing, "us-west/gw-1");
         assert!(problems.current().is_empty());
     }
 }

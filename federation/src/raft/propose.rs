@@ -12,8 +12,8 @@ use isthmus_model::decision::voters::is_majority;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::{Command, Entry, Signature};
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::rules::external::is_metadata_service;
 use isthmus_wire::peer::propose_reply::Result as ReplyResult;
@@ -28,14 +28,14 @@ use super::clocks::Clocks;
 use super::codec;
 use super::lineage::LineageCheck;
 use super::protocol::Protocols;
-use super::quota::Quotas;
+use super::quota::WriteQuotas;
 use super::resignations::{Resignation, Resignations};
 use super::signature::{self, Signer};
 use super::types::Raft;
-use super::writer::{Writer, Written};
+use super::writer::{WriteOutcome, Writer};
 use crate::rpc::caller;
 use crate::rpc::dial::Dialer;
-use crate::rpc::peer::Peer;
+use crate::rpc::peer::RaftPeer;
 
 /// How long a write may look for a leader and a quorum. Longer than two elections on a slow WAN.
 pub const PROPOSE_TIMEOUT: Duration = Duration::from_secs(10);
@@ -74,7 +74,7 @@ pub(crate) struct Proposer {
 }
 
 /// The result of one attempt.
-enum Attempt {
+enum ProposeOutcome {
     /// The outcome, and the index of the entry that produced it.
     Settled(Result<Outcome, Refusal>, u64),
     /// This replica is not the leader. Contains the leader's id, if it is known.
@@ -96,10 +96,10 @@ impl Proposer {
             match attempt {
                 // The local replica was behind, or many writes have overtaken this one. The next attempt has a new
                 // signature.
-                Ok(Attempt::Settled(Err(refusal @ Refusal::NotSigned { .. }), _)) => last = refusal.to_string(),
-                Ok(Attempt::Settled(result, _)) => return Ok(result?),
-                Ok(Attempt::Elsewhere(_)) => {}
-                Ok(Attempt::Failed(why)) => last = why,
+                Ok(ProposeOutcome::Settled(Err(refusal @ Refusal::NotSigned { .. }), _)) => last = refusal.to_string(),
+                Ok(ProposeOutcome::Settled(result, _)) => return Ok(result?),
+                Ok(ProposeOutcome::Elsewhere(_)) => {}
+                Ok(ProposeOutcome::Failed(why)) => last = why,
                 Err(_) => return Err(ProposeError::NoQuorum { last }),
             }
             if Instant::now() + RETRY_PAUSE >= deadline {
@@ -114,8 +114,8 @@ impl Proposer {
     #[cfg(feature = "simulation")]
     pub(crate) async fn try_once(&self, command: &Command) -> Option<Result<Outcome, Refusal>> {
         match self.try_propose(command, &[]).await {
-            Attempt::Settled(result, _) => Some(result),
-            Attempt::Elsewhere(_) | Attempt::Failed(_) => None,
+            ProposeOutcome::Settled(result, _) => Some(result),
+            ProposeOutcome::Elsewhere(_) | ProposeOutcome::Failed(_) => None,
         }
     }
 
@@ -125,15 +125,15 @@ impl Proposer {
         // administrator, and is refused for other clusters.
         let command = Command::SetAdministrator { cluster: self.cluster.clone(), administrator: true };
         let attempt = tokio::time::timeout(PROPOSE_TIMEOUT, self.try_propose(&command, &[])).await;
-        matches!(attempt, Ok(Attempt::Settled(_, index @ 1..)) if self.catch_up(index).await)
+        matches!(attempt, Ok(ProposeOutcome::Settled(_, index @ 1..)) if self.catch_up(index).await)
     }
 
-    async fn try_propose(&self, command: &Command, token_secret: &[u8]) -> Attempt {
+    async fn try_propose(&self, command: &Command, token_secret: &[u8]) -> ProposeOutcome {
         let signature = self.signer.sign(command);
         match self.local.write(self.cluster.clone(), command.clone(), signature.clone()).await {
-            Attempt::Elsewhere(Some(leader)) => {
+            ProposeOutcome::Elsewhere(Some(leader)) => {
                 let attempt = self.forward(leader, command, signature, token_secret).await;
-                if let Attempt::Settled(_, index) = &attempt {
+                if let ProposeOutcome::Settled(_, index) = &attempt {
                     self.catch_up(*index).await;
                 }
                 attempt
@@ -147,7 +147,9 @@ impl Proposer {
     async fn catch_up(&self, index: u64) -> bool {
         let applied =
             self.local.raft.wait(Some(CATCH_UP_MAX)).applied_index_at_least(Some(index), "the own write").await;
-        applied.inspect_err(|error| tracing::debug!(index, %error, "a committed write is not applied locally yet")).is_ok()
+        applied
+            .inspect_err(|error| tracing::debug!(index, %error, "a committed write is not applied locally yet"))
+            .is_ok()
     }
 
     async fn forward(
@@ -156,25 +158,32 @@ impl Proposer {
         command: &Command,
         signature: Option<Signature>,
         token_secret: &[u8],
-    ) -> Attempt {
+    ) -> ProposeOutcome {
         let metrics = self.local.raft.metrics();
         let peer = metrics.borrow().membership_config.membership().get_node(&leader).and_then(|peer| peer.0.clone());
-        let Some(peer) = peer else { return Attempt::Elsewhere(None) };
+        let Some(peer) = peer else { return ProposeOutcome::Elsewhere(None) };
         let command = match serde_json::to_vec(command) {
             Ok(command) => command,
-            Err(error) => return Attempt::Failed(error.to_string()),
+            Err(error) => return ProposeOutcome::Failed(error.to_string()),
         };
         let signature = signature.map(signature::to_wire);
         let mut request = Request::new(ProposeRequest { command, token_secret: token_secret.to_vec(), signature });
-        let within = self.dialer.link(&peer).allow(FORWARD_TIMEOUT);
+        let within = self.dialer.link(&peer).call_timeout(FORWARD_TIMEOUT);
         let mut client = RegistryClient::new(self.dialer.channel(&peer));
         // Set both timeouts: `grpc-timeout` cancels the leader's work, but does not cover connecting.
         request.set_timeout(within);
         let reply = tokio::time::timeout(within, client.propose(request)).await;
-        match reply.unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out"))).map(Response::into_inner) {
+        match reply
+            .unwrap_or_else(|_| Err(Status::deadline_exceeded("the request timed out")))
+            .map(Response::into_inner)
+        {
             Ok(ProposeReply { result: Some(result), index }) => read_reply(result, index),
-            Ok(ProposeReply { result: None, .. }) => Attempt::Failed("the leader gave an empty answer".to_owned()),
-            Err(status) => Attempt::Failed(format!("{} at {}: {}", peer.cluster, peer.east_west, status.message())),
+            Ok(ProposeReply { result: None, .. }) => {
+                ProposeOutcome::Failed("the leader gave an empty answer".to_owned())
+            }
+            Err(status) => {
+                ProposeOutcome::Failed(format!("{} at {}: {}", peer.cluster, peer.east_west, status.message()))
+            }
         }
     }
 }
@@ -185,7 +194,7 @@ pub(crate) struct Local {
     pub(crate) raft: Raft,
     pub(crate) clocks: Clocks,
     pub(crate) protocols: Protocols,
-    pub(crate) quotas: Quotas,
+    pub(crate) quotas: WriteQuotas,
     pub(crate) writer: Writer,
     pub(crate) lineage: LineageCheck,
     pub(crate) resignations: Resignations,
@@ -193,18 +202,18 @@ pub(crate) struct Local {
 }
 
 impl Local {
-    async fn write(&self, origin: ClusterName, command: Command, signature: Option<Signature>) -> Attempt {
+    async fn write(&self, origin: ClusterName, command: Command, signature: Option<Signature>) -> ProposeOutcome {
         if !self.lineage.may_participate() {
-            return Attempt::Failed(self.lineage.rollback_message());
+            return ProposeOutcome::Failed(self.lineage.rollback_message());
         }
         if let Err(refusal) = check_addresses(&command) {
-            return Attempt::Settled(Err(refusal), 0);
+            return ProposeOutcome::Settled(Err(refusal), 0);
         }
         let metrics = self.raft.metrics().borrow().clone();
         if !metrics.state.is_leader() {
             // A newly elected replica may not show as leader yet. Then no leader is returned, and the next attempt
             // finds it.
-            return Attempt::Elsewhere(metrics.current_leader.filter(|leader| *leader != metrics.id));
+            return ProposeOutcome::Elsewhere(metrics.current_leader.filter(|leader| *leader != metrics.id));
         }
         let replicas = metrics.membership_config.membership();
         if let Command::Readmit { request } = &command
@@ -214,47 +223,47 @@ impl Local {
             self.protocols.record_readmission(request.node);
         }
         if let Err(why) = self.protocols.check_command(&command, metrics.id, replicas) {
-            return Attempt::Failed(why.to_string());
+            return ProposeOutcome::Failed(why.to_string());
         }
         let _turn = self.quotas.acquire_permit(&origin).await;
         if let Err(refusal) = self.quotas.check_command(&origin, &command) {
-            return Attempt::Settled(Err(refusal), 0);
+            return ProposeOutcome::Settled(Err(refusal), 0);
         }
         let at = match self.clocks.entry_timestamp(&self.raft) {
             Ok(at) => at,
-            Err(why) => return Attempt::Failed(format!("the registry's leader refused the write: {why}")),
+            Err(why) => return ProposeOutcome::Failed(format!("the registry's leader refused the write: {why}")),
         };
         let is_urgent = self.quotas.is_urgent(&origin, &command);
         let registry = self.protocols.registry();
         // Gateways of earlier versions do not understand signed entries.
         let signature = signature.filter(|_| registry.requires_signatures());
-        let entry = Entry { origin, at, command, signature };
+        let entry = RegistryEntry { origin, at, command, signature };
         // Refuse a badly signed entry before appending it, so that such entries cannot fill the log.
         let signed = signature::verify_signature(&registry, &entry).and_then(|()| registry.expects_signature(&entry));
         if let Err(refusal) = signed
             .and_then(|()| self.check_redemption(&registry, &entry, metrics.id))
-            .and_then(|()| self.check_absence(&registry, &entry))
+            .and_then(|()| self.check_readmission_window(&registry, &entry))
         {
-            return Attempt::Settled(Err(refusal), 0);
+            return ProposeOutcome::Settled(Err(refusal), 0);
         }
-        if let Some(gateways) = depart_with_quorum(&registry, &entry, replicas) {
+        if let Some(gateways) = gateways_to_demote_first(&registry, &entry, replicas) {
             gateways.into_iter().for_each(|id| self.resignations.record(Resignation::Departing, id));
-            return Attempt::Failed(
+            return ProposeOutcome::Failed(
                 "the gateways that this removes have not handed their votes to others yet".to_owned(),
             );
         }
         match self.writer.write(entry, is_urgent).await {
-            Written::Settled(result, index) => Attempt::Settled(result, index),
-            Written::Elsewhere(leader) => Attempt::Elsewhere(leader),
-            Written::Unclear(why) => Attempt::Failed(why),
+            WriteOutcome::Settled(result, index) => ProposeOutcome::Settled(result, index),
+            WriteOutcome::Elsewhere(leader) => ProposeOutcome::Elsewhere(leader),
+            WriteOutcome::Unclear(why) => ProposeOutcome::Failed(why),
         }
     }
 
     /// Refuses to readmit a gateway whose certificate expired more than `return_within` ago. The leader enforces its
     /// own setting, because any member can propose a readmission.
-    fn check_absence(&self, registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
+    fn check_readmission_window(&self, registry: &Registry, entry: &RegistryEntry) -> Result<(), Refusal> {
         let Command::Readmit { request } = &entry.command else { return Ok(()) };
-        let latest = registry.check_readmission(request)?.and_then(Node::latest);
+        let latest = registry.check_readmission(request)?.and_then(NodeRecord::latest);
         let is_late = latest.is_some_and(|latest| entry.at.since(latest.certificates.not_after) > self.return_within);
         if is_late { Err(Refusal::ReturnsTooLate) } else { Ok(()) }
     }
@@ -262,16 +271,17 @@ impl Local {
     /// Refuses a join with a credential unless all gateways of its cluster have been unresponsive for the credential's
     /// `silence_secs`. Only the leader, `own`, is in contact with all of them. Also refuses a name that the token does
     /// not permit, which older replicas would accept.
-    fn check_redemption(&self, registry: &Registry, entry: &Entry, own: NodeId) -> Result<(), Refusal> {
+    fn check_redemption(&self, registry: &Registry, entry: &RegistryEntry, own: NodeId) -> Result<(), Refusal> {
         let Command::RedeemToken { id, newcomer, .. } = &entry.command else { return Ok(()) };
         let Ok(token) = registry.token(id) else { return Ok(()) };
         let Some((cluster, _, terms)) = token.credential() else { return registry.check_chosen_name(token, newcomer) };
         let silence = Duration::from_secs(terms.silence_secs);
         // Ignore the joining gateway itself, which is already registered if this redemption is a retry.
         let is_former =
-            |node: &Node| node.cluster == *cluster && node.keys().all(|key| key != newcomer.requests.gateway_key);
-        let was_heard = |(id, node): (&NodeId, &Node)| {
-            is_former(node) && (*id == own || self.clocks.silence_of(*id).min(entry.at.since(node.joined_at)) < silence)
+            |node: &NodeRecord| node.cluster == *cluster && node.keys().all(|key| key != newcomer.requests.gateway_key);
+        let was_heard = |(id, node): (&NodeId, &NodeRecord)| {
+            is_former(node)
+                && (*id == own || self.clocks.unresponsive_for(*id).min(entry.at.since(node.joined_at)) < silence)
         };
         if registry.nodes().iter().any(was_heard) {
             return Err(Refusal::ClusterAnswers { cluster: cluster.clone(), silence_secs: terms.silence_secs });
@@ -282,7 +292,11 @@ impl Local {
 
 /// Returns the gateways that `entry` removes, if their votes must move first: the remaining voters would have no
 /// majority to replace them. `RemoveGateways` is not urgent, so it waits whenever it removes a voter.
-fn depart_with_quorum(registry: &Registry, entry: &Entry, replicas: &Membership<NodeId, Peer>) -> Option<Vec<NodeId>> {
+fn gateways_to_demote_first(
+    registry: &Registry,
+    entry: &RegistryEntry,
+    replicas: &Membership<NodeId, RaftPeer>,
+) -> Option<Vec<NodeId>> {
     if !matches!(
         entry.command,
         Command::Leave { .. }
@@ -321,15 +335,15 @@ fn check_addresses(command: &Command) -> Result<(), Refusal> {
     }
 }
 
-fn read_reply(result: ReplyResult, index: u64) -> Attempt {
+fn read_reply(result: ReplyResult, index: u64) -> ProposeOutcome {
     let settled = match &result {
         ReplyResult::Outcome(outcome) => serde_json::from_slice(outcome).map(Ok),
         ReplyResult::Refusal(refusal) => serde_json::from_slice(refusal).map(Err),
-        ReplyResult::NotLeader(leader) => return Attempt::Elsewhere((*leader != 0).then_some(*leader)),
+        ReplyResult::NotLeader(leader) => return ProposeOutcome::Elsewhere((*leader != 0).then_some(*leader)),
     };
     match settled {
-        Ok(settled) => Attempt::Settled(settled, index),
-        Err(error) => Attempt::Failed(format!("the leader's answer is unreadable: {error}")),
+        Ok(settled) => ProposeOutcome::Settled(settled, index),
+        Err(error) => ProposeOutcome::Failed(format!("the leader's answer is unreadable: {error}")),
     }
 }
 
@@ -341,7 +355,7 @@ pub(crate) struct RegistryService(pub(crate) Local);
 fn check_proposal(command: &Command, token_secret: &[u8]) -> Result<(), Status> {
     match command {
         Command::Found { .. } => Err(Status::permission_denied("a federation is founded by its own first gateway")),
-        Command::RedeemToken { secret_hash, .. } if !sha256(token_secret).same_as(secret_hash) => {
+        Command::RedeemToken { secret_hash, .. } if !sha256(token_secret).constant_time_eq(secret_hash) => {
             Err(Status::permission_denied("a token is redeemed with its secret"))
         }
         Command::ReleaseAddresses { .. } | Command::RequireSignatures | Command::DenyRetired => {
@@ -366,15 +380,15 @@ impl registry_server::Registry for RegistryService {
         let internal = |error: serde_json::Error| Status::internal(error.to_string());
         let mut index = 0;
         let result = match self.0.write(origin, command, signature.map(signature::from_wire)).await {
-            Attempt::Settled(settled, at) => {
+            ProposeOutcome::Settled(settled, at) => {
                 index = at;
                 match settled {
                     Ok(outcome) => ReplyResult::Outcome(serde_json::to_vec(&outcome).map_err(internal)?),
                     Err(refusal) => ReplyResult::Refusal(serde_json::to_vec(&refusal).map_err(internal)?),
                 }
             }
-            Attempt::Elsewhere(leader) => ReplyResult::NotLeader(leader.unwrap_or(0)),
-            Attempt::Failed(why) => return Err(Status::unavailable(why)),
+            ProposeOutcome::Elsewhere(leader) => ReplyResult::NotLeader(leader.unwrap_or(0)),
+            ProposeOutcome::Failed(why) => return Err(Status::unavailable(why)),
         };
         Ok(Response::new(ProposeReply { result: Some(result), index }))
     }

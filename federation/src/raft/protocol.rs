@@ -20,7 +20,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use isthmus_model::health::PeerTable;
-use isthmus_model::registry::audit::{Event, Record};
+use isthmus_model::registry::audit::{AuditEvent, AuditRecord};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::{Introduction, NodeId};
 use isthmus_model::registry::token::Grant;
@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tonic::Status;
 
-use crate::rpc::peer::{Peer, peer_name};
+use crate::rpc::peer::{RaftPeer, peer_name};
 
 /// The earliest protocol that this version speaks.
 pub const EARLIEST: u32 = 3;
@@ -148,7 +148,7 @@ fn introduced_in(command: &Command) -> u32 {
         | Command::DenyRetired
         | Command::RemoveGateways { .. } => TERMS,
         _ if command.needs_protocol_6() => TERMS,
-        Command::SetExport { export, .. } if export.steers() => STEERING,
+        Command::SetExport { export, .. } if export.needs_protocol_5() => STEERING,
         Command::Evacuate { .. } => STEERING,
         Command::SetExport { export, .. } if export.settings.is_some() => SETTINGS,
         Command::MintToken { grant, .. } if needs_roles(grant) => ROLES,
@@ -206,8 +206,8 @@ pub fn in_use(registry: &Registry) -> u32 {
         return ADDRESS_LISTS;
     }
     if !registry.evacuated().is_empty()
-        || registry.audit().iter().any(|record| matches!(record.event, Event::Evacuated { .. }))
-        || registry.exports().any_steers()
+        || registry.audit().iter().any(|record| matches!(record.event, AuditEvent::Evacuated { .. }))
+        || registry.exports().uses_steering()
     {
         return STEERING;
     }
@@ -220,8 +220,11 @@ pub fn in_use(registry: &Registry) -> u32 {
     if registry.vips().needs_protocol_4() {
         return RELEASES;
     }
-    let is_new = |record: &Record| {
-        matches!(record.event, Event::KeepersSet { .. } | Event::ExportersSet { .. } | Event::SignaturesRequired)
+    let is_new = |record: &AuditRecord| {
+        matches!(
+            record.event,
+            AuditEvent::KeepersSet { .. } | AuditEvent::ExportersSet { .. } | AuditEvent::SignaturesRequired
+        )
     };
     if !registry.export_rules().is_empty() || registry.audit().iter().any(is_new) {
         return EXPORTERS;
@@ -232,14 +235,14 @@ pub fn in_use(registry: &Registry) -> u32 {
 
 /// Whether every gateway supports `protocol`, according to the reports that gateway `own` has received.
 #[must_use]
-pub fn is_spoken(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> bool {
-    held_back_by(protocol, registry, own, known).is_empty()
+pub fn is_supported_by_all(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> bool {
+    blocking_gateways(protocol, registry, own, known).is_empty()
 }
 
 /// Returns the gateways that block the use of `protocol`: they do not support it, or have never reported to gateway
 /// `own`.
 #[must_use]
-pub fn held_back_by(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> Vec<NodeId> {
+pub fn blocking_gateways(protocol: u32, registry: &Registry, own: NodeId, known: &PeerTable) -> Vec<NodeId> {
     let lacks = |id: &NodeId| *id != own && known.get(id).is_none_or(|peer| peer.protocol < protocol);
     let lacking: Vec<NodeId> = registry.members().map(|(id, _)| *id).filter(lacks).collect();
     // The cheaper check comes first: `in_use` scans all exports.
@@ -249,12 +252,12 @@ pub fn held_back_by(protocol: u32, registry: &Registry, own: NodeId, known: &Pee
 /// The latest protocol version that each gateway has reported. It is persisted, so that an upgraded gateway does not
 /// block new features while it is offline. Clones share the state.
 #[derive(Clone, Debug, Default)]
-pub struct LastSpoken(pub(crate) watch::Sender<BTreeMap<NodeId, u32>>);
+pub struct PeerProtocols(pub(crate) watch::Sender<BTreeMap<NodeId, u32>>);
 
-impl LastSpoken {
+impl PeerProtocols {
     /// Returns a gateway's last reported protocol version; 0 if it has never reported.
     #[must_use]
-    pub fn of(&self, gateway: NodeId) -> u32 {
+    pub fn version_of(&self, gateway: NodeId) -> u32 {
         self.0.borrow().get(&gateway).copied().unwrap_or(0)
     }
 
@@ -268,7 +271,7 @@ impl LastSpoken {
 #[derive(Clone, Debug)]
 pub struct Protocols {
     reported: Arc<Mutex<BTreeMap<NodeId, Spoken>>>,
-    last: LastSpoken,
+    last_known: PeerProtocols,
     registry: watch::Receiver<Arc<Registry>>,
 }
 
@@ -285,8 +288,8 @@ pub(crate) enum Unsupported {
 
 impl Protocols {
     /// Starts with no known ranges. `registry` shows which protocols are in use.
-    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, last: LastSpoken) -> Self {
-        Self { reported: Arc::default(), last, registry }
+    pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>, last_known: PeerProtocols) -> Self {
+        Self { reported: Arc::default(), last_known, registry }
     }
 
     /// Records a member's protocol range.
@@ -300,7 +303,7 @@ impl Protocols {
             known.clear();
         }
         tracing::info!(replica, "the gateway {spoken}");
-        self.last.record(replica, spoken.latest);
+        self.last_known.record(replica, spoken.latest);
         known.insert(replica, spoken);
     }
 
@@ -314,7 +317,7 @@ impl Protocols {
     /// report its version.
     pub(crate) fn record_readmission(&self, replica: NodeId) {
         self.forget_range(replica);
-        self.last.record(replica, self.last.of(replica).max(TERMS));
+        self.last_known.record(replica, self.last_known.version_of(replica).max(TERMS));
     }
 
     /// The protocol to use with a replica.
@@ -339,7 +342,7 @@ impl Protocols {
         &self,
         command: &Command,
         own: NodeId,
-        replicas: &Membership<NodeId, Peer>,
+        replicas: &Membership<NodeId, RaftPeer>,
     ) -> Result<(), Unsupported> {
         let needed = introduced_in(command);
         let registry = self.registry();
@@ -352,7 +355,7 @@ impl Protocols {
     }
 
     /// Whether a replica's latest version is older than `protocol`; `None` until it has reported its range.
-    pub(crate) fn lacks(&self, replica: NodeId, protocol: u32) -> Option<bool> {
+    pub(crate) fn is_older_than(&self, replica: NodeId, protocol: u32) -> Option<bool> {
         self.reported.lock().get(&replica).map(|spoken| spoken.latest < protocol)
     }
 
@@ -360,7 +363,7 @@ impl Protocols {
         &self,
         needed: u32,
         is_exempt: impl Fn(NodeId) -> bool,
-        replicas: &Membership<NodeId, Peer>,
+        replicas: &Membership<NodeId, RaftPeer>,
     ) -> Result<(), Unsupported> {
         if needed <= EARLIEST {
             return Ok(());
@@ -374,7 +377,7 @@ impl Protocols {
                 Some(spoken) => {
                     return Err(Unsupported::Outdated { needed, gateway: gateway(), spoken: spoken.clone() });
                 }
-                None if self.last.of(*id) >= needed => {}
+                None if self.last_known.version_of(*id) >= needed => {}
                 None => return Err(Unsupported::Unknown { needed, gateway: gateway() }),
             }
         }
@@ -395,7 +398,7 @@ mod tests {
     }
 
     #[test]
-    fn the_latest_common_protocol_is_used_or_the_outdated_gateway_is_named() {
+    fn negotiation_picks_latest_common_protocol_or_names_the_outdated_gateway() {
         let own = spoken(3, 4);
         for (theirs, common) in
             [((2, 3), Some(3)), ((3, 3), Some(3)), ((3, 4), Some(4)), ((4, 5), Some(4)), ((1, 9), Some(4))]
@@ -412,7 +415,7 @@ mod tests {
     }
 
     #[test]
-    fn a_peer_without_a_range_is_incompatible_and_long_names_are_cut() {
+    fn missing_protocol_range_is_incompatible_and_long_version_is_truncated() {
         assert_eq!(Spoken::supported().latest_common(&Spoken::from_wire(None)), None);
         let long = peer::Spoken { software: "1.0\n".repeat(1_000), ..Spoken::supported().to_wire() };
         assert_eq!(Spoken::from_wire(Some(long)).software.len(), SOFTWARE_LEN_MAX);
@@ -420,10 +423,10 @@ mod tests {
 
     #[test]
     fn a_command_that_a_replica_does_not_know_is_not_written() {
-        let nodes: BTreeMap<NodeId, Peer> =
-            (1..=3).map(|id| (id, Peer::from(&fixture::member(&format!("c{id}"), "r1", 1)))).collect();
+        let nodes: BTreeMap<NodeId, RaftPeer> =
+            (1..=3).map(|id| (id, RaftPeer::from(&fixture::member(&format!("c{id}"), "r1", 1)))).collect();
         let membership = Membership::new(vec![BTreeSet::from([1, 2])], nodes);
-        let protocols = Protocols::new(watch::Sender::default().subscribe(), LastSpoken::default());
+        let protocols = Protocols::new(watch::Sender::default().subscribe(), PeerProtocols::default());
         let refused =
             |needed| protocols.check_replicas(needed, |id| id == 1, &membership).err().map(|error| error.to_string());
         let next = LATEST + 1;

@@ -25,12 +25,12 @@ const COUNTED_MAX: usize = 1_024;
 
 /// The quotas of one replica. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Quotas {
+pub(crate) struct WriteQuotas {
     registry: watch::Receiver<Arc<Registry>>,
     writes: Arc<Mutex<HashMap<ClusterName, Arc<Semaphore>>>>,
 }
 
-impl Quotas {
+impl WriteQuotas {
     pub(crate) fn new(registry: watch::Receiver<Arc<Registry>>) -> Self {
         Self { registry, writes: Arc::default() }
     }
@@ -111,7 +111,7 @@ fn check_quotas(registry: &Registry, origin: &ClusterName, command: &Command) ->
 #[cfg(test)]
 mod tests {
     use isthmus_model::fixture;
-    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::command::RegistryEntry;
     use isthmus_model::registry::token::{Grant, Invitation, TokenId};
     use isthmus_model::service::{Export, ServiceSettings};
     use isthmus_model::value::digest::Digest;
@@ -128,7 +128,7 @@ mod tests {
     }
 
     fn apply(registry: &mut Registry, command: Command) {
-        let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
+        let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
         registry.apply(&entry).expect("a legal command");
     }
 
@@ -160,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn one_cluster_cannot_use_up_the_limit_of_gateways() {
+    fn join_beyond_the_per_cluster_gateway_quota_is_refused() {
         let mut registry = founded();
         let redeem = |number: u8| Command::RedeemToken {
             id: TokenId::from_random([1; 8]),
@@ -192,7 +192,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_cluster_that_writes_without_end_waits_alone() {
-        let quotas = Quotas::new(watch::Sender::default().subscribe());
+        let quotas = WriteQuotas::new(watch::Sender::default().subscribe());
         let (greedy, other) = ("us-east".parse().expect("valid"), "us-west".parse().expect("valid"));
         let mut turns = Vec::new();
         for _ in 0..WRITES_PER_CLUSTER_MAX {

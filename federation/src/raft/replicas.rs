@@ -14,27 +14,27 @@ use tokio::time::Instant;
 
 use super::clocks::Clocks;
 use super::types::Raft;
-use crate::rpc::peer::Peer;
+use crate::rpc::peer::RaftPeer;
 
 /// A replica's last contact is reported only if it is this recent.
-const HEARD_WITHIN: Duration = Duration::from_secs(60);
+const LAST_CONTACT_AGE_MAX: Duration = Duration::from_secs(60);
 /// The free space below which a disk counts as full: room for a few batches of entries.
 pub const DISK_FREE_MIN: u64 = 1 << 20;
 /// Maximum number of samples of the log's length: more than a minute's worth at one sample per 100 ms.
-const STEPS_MAX: usize = 1_024;
+const SAMPLES_MAX: usize = 1_024;
 
 /// The history of the log's length. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Growth(Arc<Mutex<VecDeque<(u64, Instant)>>>);
+pub(crate) struct LogGrowth(Arc<Mutex<VecDeque<(u64, Instant)>>>);
 
-impl Growth {
+impl LogGrowth {
     /// Records that the log ends with entry `last`.
     pub(crate) fn record_last_index(&self, last: u64) {
         let mut steps = self.0.lock();
         if steps.back().is_some_and(|(known, _)| *known == last) {
             return;
         }
-        if steps.len() >= STEPS_MAX {
+        if steps.len() >= SAMPLES_MAX {
             steps.pop_front();
         }
         steps.push_back((last, Instant::now()));
@@ -83,16 +83,16 @@ pub struct Replicas {
 
 /// Reports the replicas' progress.
 #[derive(Clone)]
-pub(crate) struct Replicating {
+pub(crate) struct ReplicationMonitor {
     pub(crate) raft: Raft,
     pub(crate) clocks: Clocks,
-    pub(crate) growth: Growth,
+    pub(crate) growth: LogGrowth,
     pub(crate) file: PathBuf,
     /// How long a voter may be unresponsive and still count toward the quorum.
     pub(crate) lately: Duration,
 }
 
-impl Replicating {
+impl ReplicationMonitor {
     /// Returns the current state of the replicas.
     pub(crate) fn current_state(&self) -> Replicas {
         let (file_bytes, disk_free_bytes) = disk_usage(&self.file);
@@ -109,21 +109,25 @@ impl Replicating {
         }
     }
 
-    fn replica_views(&self, metrics: &RaftMetrics<NodeId, Peer>) -> Vec<ReplicaView> {
+    fn replica_views(&self, metrics: &RaftMetrics<NodeId, RaftPeer>) -> Vec<ReplicaView> {
         let membership = metrics.membership_config.membership();
         let end = metrics.last_log_index.unwrap_or(0);
         let matched = |node: NodeId| {
             let replication = metrics.replication.as_ref()?;
             Some(replication.get(&node)?.map_or(0, |log| log.index))
         };
-        let view = |(node, _): (&NodeId, &Peer)| {
+        let view = |(node, _): (&NodeId, &RaftPeer)| {
             let matched = matched(*node);
             ReplicaView {
                 node: *node,
                 votes: membership.voter_ids().any(|voter| voter == *node),
                 lag_entries: matched.map(|matched| end.saturating_sub(matched)),
                 lag_ms: matched.map(|matched| millis(self.growth.lag_of(matched))),
-                heard_ms_ago: self.clocks.last_heard(*node).filter(|ago| *ago <= HEARD_WITHIN).map(millis),
+                heard_ms_ago: self
+                    .clocks
+                    .since_last_contact(*node)
+                    .filter(|ago| *ago <= LAST_CONTACT_AGE_MAX)
+                    .map(millis),
             }
         };
         membership.nodes().map(view).collect()
@@ -135,10 +139,11 @@ fn millis(duration: Duration) -> u64 {
 }
 
 /// The number of responsive voters beyond a quorum.
-fn quorum_margin(own: NodeId, replicas: &[ReplicaView], lately: Duration) -> i64 {
+fn quorum_margin(own: NodeId, replicas: &[ReplicaView], response_window: Duration) -> i64 {
     let voters = || replicas.iter().filter(|replica| replica.votes);
-    let is_there =
-        |replica: &&ReplicaView| replica.node == own || replica.heard_ms_ago.is_some_and(|ago| ago <= millis(lately));
+    let is_there = |replica: &&ReplicaView| {
+        replica.node == own || replica.heard_ms_ago.is_some_and(|ago| ago <= millis(response_window))
+    };
     let count = |number: usize| i64::try_from(number).unwrap_or(i64::MAX);
     let needed = voters().count() / 2 + 1;
     count(voters().filter(is_there).count()) - count(needed)
@@ -172,14 +177,14 @@ mod tests {
 
     #[test]
     fn a_replica_with_the_whole_log_has_no_lag() {
-        let growth = Growth::default();
+        let growth = LogGrowth::default();
         for last in [1, 1, 2] {
             growth.record_last_index(last);
         }
         assert_eq!(growth.lag_of(2), Duration::ZERO);
         std::thread::sleep(Duration::from_millis(2));
         assert!(growth.lag_of(1) >= Duration::from_millis(2) && growth.lag_of(0) >= growth.lag_of(1));
-        (0..2 * STEPS_MAX as u64).for_each(|last| growth.record_last_index(last));
-        assert_eq!(growth.0.lock().len(), STEPS_MAX);
+        (0..2 * SAMPLES_MAX as u64).for_each(|last| growth.record_last_index(last));
+        assert_eq!(growth.0.lock().len(), SAMPLES_MAX);
     }
 }

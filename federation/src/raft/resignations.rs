@@ -10,7 +10,7 @@ use tokio::time::Instant;
 
 /// How long a resignation stays valid unless it is repeated. By then, the leader has detected that a stopped gateway is
 /// unresponsive.
-const VALID_FOR: Duration = Duration::from_secs(5);
+const RESIGNATION_TTL: Duration = Duration::from_secs(5);
 
 /// The reason why a gateway gives up its vote.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -28,14 +28,14 @@ pub(crate) struct Resignations(Arc<Mutex<BTreeMap<(Resignation, NodeId), Instant
 impl Resignations {
     pub(crate) fn record(&self, why: Resignation, node: NodeId) {
         let mut all = self.0.lock();
-        all.retain(|_, at| at.elapsed() < VALID_FOR);
+        all.retain(|_, at| at.elapsed() < RESIGNATION_TTL);
         all.insert((why, node), Instant::now());
     }
 
     pub(crate) fn gateways(&self, why: Resignation) -> BTreeSet<NodeId> {
         let all = self.0.lock();
         all.iter()
-            .filter(|((known, _), at)| *known == why && at.elapsed() < VALID_FOR)
+            .filter(|((known, _), at)| *known == why && at.elapsed() < RESIGNATION_TTL)
             .map(|((_, node), _)| *node)
             .collect()
     }

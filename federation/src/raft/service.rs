@@ -16,7 +16,7 @@ use super::election::Election;
 use super::leadership::Leadership;
 use super::lineage::LineageCheck;
 use super::message::{Head, LACKS_COMMITTED, Voted, check_term};
-use super::problems::{Direction, ReplicationProblems};
+use super::problems::{MessageDirection, ReplicationProblems};
 use super::protocol::{self, LATEST, Protocols, Spoken};
 use super::snapshot::Receiver;
 use super::status::QuorumAck;
@@ -40,10 +40,10 @@ pub(crate) struct RaftService {
     pub(crate) log: LogStore,
 }
 
-type Append = AppendEntriesRequest<RegistryRaft>;
+type IncomingAppend = AppendEntriesRequest<RegistryRaft>;
 
 /// A message, with the protocol in which its sender understands the answer.
-struct Received<T> {
+struct ReceivedMessage<T> {
     message: T,
     protocol: u32,
     quorum_age_ms: Option<u64>,
@@ -65,7 +65,7 @@ impl RaftService {
     }
 
     /// Decodes a message, and checks that `caller` may send it as the node that it names.
-    fn decode_checked<T>(&self, caller: &GatewayCaller, message: RaftMessage) -> Result<Received<T>, Status>
+    fn decode_checked<T>(&self, caller: &GatewayCaller, message: RaftMessage) -> Result<ReceivedMessage<T>, Status>
     where
         T: Serialize + DeserializeOwned + Voted,
     {
@@ -89,7 +89,7 @@ impl RaftService {
             let peer = caller.name();
             let what =
                 format!("replication of the registry has stopped: a message from {peer} cannot be read: {error}");
-            self.problems.record(Direction::Incoming, &peer, &what);
+            self.problems.record(MessageDirection::Incoming, &peer, &what);
             Status::failed_precondition(error.to_string())
         })?;
         let metrics = self.raft.metrics().borrow().clone();
@@ -108,12 +108,16 @@ impl RaftService {
                 self.protocols.record_range(claimed, spoken);
             }
         }
-        Ok(Received { message, protocol, quorum_age_ms, acknowledged, last_log })
+        Ok(ReceivedMessage { message, protocol, quorum_age_ms, acknowledged, last_log })
     }
 
     /// Detects a data directory that was rolled back: this replica's, if its log ends before an entry that it acknowledged to the
     /// leader, or the leader's, if its log ends before an entry that is committed.
-    async fn check_rollback(&self, caller: &GatewayCaller, message: &Received<Append>) -> Result<(), Status> {
+    async fn check_rollback(
+        &self,
+        caller: &GatewayCaller,
+        message: &ReceivedMessage<IncomingAppend>,
+    ) -> Result<(), Status> {
         let metrics = self.raft.metrics().borrow().clone();
         let own = |acknowledged: &&Acknowledged| acknowledged.replica == metrics.id;
         let acknowledged = message.acknowledged.as_ref().filter(own).map(|acknowledged| acknowledged.last);
@@ -151,7 +155,7 @@ impl RaftService {
         let own_name = peer_name(metrics.id, metrics.membership_config.membership().get_node(&metrics.id));
         let common =
             protocol::negotiate(&Spoken::supported(), &own_name, spoken, &caller.name()).inspect_err(|apart| {
-                self.problems.record(Direction::Incoming, &caller.name(), &apart.to_string());
+                self.problems.record(MessageDirection::Incoming, &caller.name(), &apart.to_string());
             })?;
         if (protocol::OPENING..=LATEST).contains(&format) {
             return Ok(common);
@@ -168,7 +172,7 @@ impl raft_server::Raft for RaftService {
     async fn append(&self, request: Request<RaftMessage>) -> Result<Response<RaftMessage>, Status> {
         let caller = caller::calling_gateway(&request)?;
         let (quiet_for_ms, connection) = (request.get_ref().quiet_for_ms, caller::connection_proof(&request));
-        let received: Received<Append> = self.decode_checked(&caller, request.into_inner())?;
+        let received: ReceivedMessage<IncomingAppend> = self.decode_checked(&caller, request.into_inner())?;
         self.check_rollback(&caller, &received).await?;
         let answer = self.raft.append_entries(received.message).await;
         if matches!(answer, Ok(AppendEntriesResponse::Success | AppendEntriesResponse::PartialSuccess(_))) {
@@ -195,7 +199,7 @@ impl raft_server::Raft for RaftService {
         let SnapshotPiece { message, offset, data } = request.into_inner();
         let message =
             message.ok_or_else(|| Status::invalid_argument("the chunk does not say which snapshot it belongs to"))?;
-        let received: Received<Head> = self.decode_checked(&caller, message)?;
+        let received: ReceivedMessage<Head> = self.decode_checked(&caller, message)?;
         let leader = received.message.vote;
         let answer = self.receiver.receive_chunk(&caller, received.message, offset, &data).await?;
         // Only the current leader resets the election timer: any gateway can send the beginning of a snapshot.

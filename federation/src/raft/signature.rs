@@ -1,12 +1,12 @@
 //! Commands are signed by the gateway that proposes them. Each replica verifies them when it applies the log, so that a leader with modified
-//! software cannot append entries in the name of another cluster. Snapshots are not signed, but compared (`snapshot/agreed.rs`).
+//! software cannot append entries in the name of another cluster. Snapshots are not signed, but compared (`snapshot/verification.rs`).
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use isthmus_identity::{IdentityError, LiveIdentity, PrivateKey, has_signed, sha256};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::{Command, Entry, Signature};
+use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
 use isthmus_model::registry::node::{NodeId, Requests};
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::registry::readmission::Readmission;
@@ -88,14 +88,14 @@ pub(crate) fn verify_readmission(request: &Readmission) -> Result<(), Refusal> {
 }
 
 /// Applies an entry, if its signature is genuine.
-pub(crate) fn apply(registry: &mut Registry, entry: &Entry) -> Result<Outcome, Refusal> {
+pub(crate) fn apply(registry: &mut Registry, entry: &RegistryEntry) -> Result<Outcome, Refusal> {
     verify_signature(registry, entry)?;
     registry.apply(entry)
 }
 
 /// Checks that the gateway named in the signature signed the entry. The registry checks that gateway's cluster, and
 /// that a signature is present.
-pub(crate) fn verify_signature(registry: &Registry, entry: &Entry) -> Result<(), Refusal> {
+pub(crate) fn verify_signature(registry: &Registry, entry: &RegistryEntry) -> Result<(), Refusal> {
     if let Command::Readmit { request } = &entry.command {
         verify_readmission(request)?;
     }
@@ -125,12 +125,12 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_readmission_counts_only_as_its_gateway_has_signed_it() {
+    fn readmission_modified_after_signing_is_refused() {
         let signed = || sign_readmission(&PrivateKey::generate().expect("a key"), 2, requests(1)).expect("signed");
         let verify = |request| {
             verify_signature(
                 &Registry::default(),
-                &Entry::new("eu".parse().expect("valid"), Default::default(), Command::Readmit { request }),
+                &RegistryEntry::new("eu".parse().expect("valid"), Default::default(), Command::Readmit { request }),
             )
         };
         assert_eq!(verify(signed()), Ok(()));

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-use isthmus_model::health::Agreement;
+use isthmus_model::health::ReplicaFreshness;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
@@ -21,12 +21,12 @@ use tokio_util::sync::CancellationToken;
 
 use super::clocks::Clocks;
 use super::lineage::LineageCheck;
-use super::pace::Pace;
-use super::replicas::Growth;
+use super::pace::AdaptiveTiming;
+use super::replicas::LogGrowth;
 use super::types::Raft;
-use crate::rpc::caller::Proof;
+use crate::rpc::caller::CallerState;
 use crate::rpc::link::QUIET_HEARTBEAT;
-use crate::rpc::peer::Peer;
+use crate::rpc::peer::RaftPeer;
 
 /// How often the status is sampled. Staleness grows with time, not with events.
 const INTERVAL: Duration = Duration::from_millis(100);
@@ -76,9 +76,9 @@ pub struct RegistryStatus {
 impl RegistryStatus {
     /// The part of the status that a `View` carries.
     #[must_use]
-    pub fn agreement(&self, registry: &Registry) -> Agreement {
+    pub fn agreement(&self, registry: &Registry) -> ReplicaFreshness {
         let leader = self.leader.and_then(|leader| registry.nodes().get(&leader));
-        Agreement { leader: leader.map(|node| node.cluster.clone()), stale_since: self.stale_since }
+        ReplicaFreshness { leader: leader.map(|node| node.cluster.clone()), stale_since: self.stale_since }
     }
 }
 
@@ -89,7 +89,7 @@ fn stale_since(silence: Duration, patience: Duration, now: UnixMillis) -> Option
 }
 
 fn status(
-    metrics: &RaftMetrics<NodeId, Peer>,
+    metrics: &RaftMetrics<NodeId, RaftPeer>,
     stale_since: Option<UnixMillis>,
     problems: Vec<String>,
 ) -> RegistryStatus {
@@ -122,20 +122,20 @@ fn status(
 pub(crate) struct StatusSources {
     pub(crate) raft: Raft,
     pub(crate) quorum: QuorumAck,
-    pub(crate) growth: Growth,
+    pub(crate) growth: LogGrowth,
     pub(crate) clocks: Clocks,
     pub(crate) lineage: LineageCheck,
     /// Provides the election timeout. The state is stale when no quorum has acknowledged for that long.
-    pub(crate) pace: Pace,
+    pub(crate) pace: AdaptiveTiming,
 }
 
 /// Publishes the status until shutdown.
 pub(crate) async fn publish_status(
-    looking: StatusSources,
+    sources: StatusSources,
     publish: watch::Sender<RegistryStatus>,
     shutdown: CancellationToken,
 ) {
-    let StatusSources { raft, quorum, growth, clocks, lineage, pace } = looking;
+    let StatusSources { raft, quorum, growth, clocks, lineage, pace } = sources;
     let metrics = raft.metrics();
     let mut stopped = false;
     loop {
@@ -178,21 +178,21 @@ pub type RegistryWatch = watch::Receiver<Arc<Registry>>;
 
 /// The time of the last acknowledgement by a quorum. Clones share it.
 #[derive(Clone, Debug)]
-pub struct QuorumAck(Arc<Inner>);
+pub struct QuorumAck(Arc<QuorumAckState>);
 
 #[derive(Debug)]
-struct Inner {
+struct QuorumAckState {
     started: Instant,
     /// The last acknowledgement, in milliseconds after `started`; 0 before the first.
     last: AtomicU64,
     /// The end of the heartbeat pause that the leader announced to this learner, and the connection that carried the
     /// announcement.
-    pause: Mutex<Option<(Instant, Proof)>>,
+    pause: Mutex<Option<(Instant, CallerState)>>,
 }
 
 impl Default for QuorumAck {
     fn default() -> Self {
-        Self(Arc::new(Inner { started: Instant::now(), last: AtomicU64::new(0), pause: Mutex::default() }))
+        Self(Arc::new(QuorumAckState { started: Instant::now(), last: AtomicU64::new(0), pause: Mutex::default() }))
     }
 }
 
@@ -208,7 +208,7 @@ impl QuorumAck {
 
     /// Records that the leader will send no heartbeats for `pause`, unless it loses its quorum. `age` is the leader's
     /// reported time since the last quorum acknowledgement, and replaces the age assumed during the previous pause.
-    pub(crate) fn begin_pause(&self, pause: Duration, connection: Proof, age: Option<Duration>) {
+    pub(crate) fn begin_pause(&self, pause: Duration, connection: CallerState, age: Option<Duration>) {
         let next = (!pause.is_zero()).then(|| (Instant::now() + pause.min(QUIET_HEARTBEAT), connection));
         let last = std::mem::replace(&mut *self.0.pause.lock(), next);
         if let Some(age) = last.and(age) {

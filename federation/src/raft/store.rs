@@ -24,9 +24,9 @@ use openraft::{CommittedLeaderId, Membership, SnapshotMeta, Vote};
 use redb::{Database, DatabaseError, ReadableTable};
 
 use crate::raft::codec::NotUnderstood;
-use crate::raft::types::{Encoded, Image, LogId, StoredMembership};
-use crate::rpc::peer::Peer;
-use file::{Failure, File, ID, LOG, META};
+use crate::raft::types::{Encoded, LogId, SnapshotImage, StoredMembership};
+use crate::rpc::peer::RaftPeer;
+use file::{File, ID, LOG, META, StoreFileError};
 use log::{last_committed, read_range};
 use snapshot::{PIECES, Writing};
 
@@ -120,12 +120,12 @@ impl OpenError {
         }
     }
 
-    fn from_read(path: &Path, failure: Failure) -> Self {
+    fn from_read(path: &Path, failure: StoreFileError) -> Self {
         let path = path.display().to_string();
         match failure {
-            Failure::NotUnderstood(reason) => Self::NotUnderstood { path, reason },
-            Failure::Disk(source) => Self::Unreadable { path, source },
-            Failure::Snapshot => {
+            StoreFileError::NotUnderstood(reason) => Self::NotUnderstood { path, reason },
+            StoreFileError::Disk(source) => Self::Unreadable { path, source },
+            StoreFileError::Snapshot => {
                 Self::Damaged { path, source: redb::StorageError::Corrupted(failure.to_string()).into() }
             }
             failure => Self::Unreadable { path, source: redb::Error::Corrupted(failure.to_string()) },
@@ -140,8 +140,8 @@ impl OpenError {
 pub fn open(path: &Path, disk: &Disk) -> Result<(LogStore, StateMachine), OpenError> {
     let file = open_file(path, disk)?;
     let machine = StateMachine::load(file.clone()).map_err(|failure| OpenError::from_read(path, failure))?;
-    let has_checkpoint = machine.last() > machine.due().borrow().meta.last_log_id;
-    let unchecked = machine.last().filter(|_| has_checkpoint).map_or(0, |last| last.index + 1);
+    let has_checkpoint = machine.last_applied() > machine.watch_next_snapshot().borrow().meta.last_log_id;
+    let unchecked = machine.last_applied().filter(|_| has_checkpoint).map_or(0, |last| last.index + 1);
     // Fail at start on an entry that this version does not understand, and not when the entry is applied.
     log::read_range(&file, unchecked..).map_err(|failure| OpenError::from_read(path, failure))?;
     Ok((LogStore::new(file), machine))
@@ -246,7 +246,7 @@ pub enum SeedError {
 ///
 /// # Errors
 /// [`SeedError`].
-pub fn seed(path: &Path, id: Digest, node: NodeId, peer: Peer, registry: &Registry) -> Result<(), SeedError> {
+pub fn seed(path: &Path, id: Digest, node: NodeId, peer: RaftPeer, registry: &Registry) -> Result<(), SeedError> {
     let first = LogId::new(CommittedLeaderId::new(0, 0), 0);
     let membership = Membership::new(vec![[node].into()], BTreeMap::from([(node, peer)]));
     let meta = SnapshotMeta {
@@ -254,11 +254,11 @@ pub fn seed(path: &Path, id: Digest, node: NodeId, peer: Peer, registry: &Regist
         last_membership: StoredMembership::new(Some(first), membership),
         snapshot_id: "restored".to_owned(),
     };
-    seed_image(path, id, &Image { meta, registry: Arc::new(registry.clone()) })
+    seed_image(path, id, &SnapshotImage { meta, registry: Arc::new(registry.clone()) })
 }
 
 /// Like [`seed`], for a replica that starts from any snapshot.
-pub(crate) fn seed_image(path: &Path, id: Digest, image: &Image) -> Result<(), SeedError> {
+pub(crate) fn seed_image(path: &Path, id: Digest, image: &SnapshotImage) -> Result<(), SeedError> {
     let draft = path.with_extension("redb.seed");
     let write = |reason: String| SeedError::Write { path: draft.display().to_string(), reason };
     match fs::remove_file(&draft) {
@@ -273,7 +273,7 @@ pub(crate) fn seed_image(path: &Path, id: Digest, image: &Image) -> Result<(), S
     fs::rename(&draft, path).and_then(|()| sync_parent(path)).map_err(|error| write(error.to_string()))
 }
 
-fn write_seed(file: &File, id: Digest, image: &Image) -> Result<(), Failure> {
+fn write_seed(file: &File, id: Digest, image: &SnapshotImage) -> Result<(), StoreFileError> {
     file.create_tables(id)?;
     // A replica's term is never behind that of its last entry.
     if let Some(last) = image.meta.last_log_id {
@@ -287,7 +287,7 @@ fn write_seed(file: &File, id: Digest, image: &Image) -> Result<(), Failure> {
 
 /// The contents of a replica's store.
 #[derive(Clone, Debug)]
-pub struct Survey {
+pub struct StoreContents {
     /// The registry with the whole log applied. The last entries may never have been committed; no committed entry that
     /// the replica had is missing.
     pub registry: Registry,
@@ -304,16 +304,16 @@ pub struct Survey {
 ///
 /// # Errors
 /// [`OpenError`].
-pub fn inspect_file(path: &Path) -> Result<Survey, OpenError> {
-    let unreadable = |failure: Failure| OpenError::from_read(path, failure);
+pub fn inspect_file(path: &Path) -> Result<StoreContents, OpenError> {
+    let unreadable = |failure: StoreFileError| OpenError::from_read(path, failure);
     let file = open_file(path, &Disk::Real)?;
     let mut machine = StateMachine::load(file.clone()).map_err(unreadable)?;
-    let after = machine.last().map_or(0, |log| log.index + 1);
+    let after = machine.last_applied().map_or(0, |log| log.index + 1);
     let committed = last_committed(&file).map_err(unreadable)?.map_or(0, |log| log.index);
     machine.apply_batch(read_range(&file, after..).map_err(unreadable)?);
     let registry = machine.watch().borrow().as_ref().clone();
-    let last = machine.last().map_or((0, 0), |log| (log.leader_id.term, log.index));
-    Ok(Survey { registry, last, committed, voters: machine.voters() })
+    let last = machine.last_applied().map_or((0, 0), |log| (log.leader_id.term, log.index));
+    Ok(StoreContents { registry, last, committed, voters: machine.voters() })
 }
 
 #[cfg(all(test, feature = "simulation"))]

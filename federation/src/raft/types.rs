@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use isthmus_identity::sha256;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::Entry;
+use isthmus_model::registry::command::RegistryEntry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::value::digest::Digest;
@@ -16,7 +16,7 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 use super::codec::{self, NotUnderstood};
 
-pub use crate::rpc::peer::{Peer, PeerAddress};
+pub use crate::rpc::peer::{PeerAddress, RaftPeer};
 
 /// The Raft library's async runtime.
 #[cfg(not(feature = "simulation"))]
@@ -28,10 +28,10 @@ pub type Runtime = crate::simulation::SeedableRuntime;
 openraft::declare_raft_types!(
     /// The registry as a replicated state machine.
     pub RegistryRaft:
-        D = Batch,
+        D = WriteBatch,
         R = Applied,
         NodeId = NodeId,
-        Node = Peer,
+        Node = RaftPeer,
         SnapshotData = Encoded,
         AsyncRuntime = Runtime,
 );
@@ -45,7 +45,7 @@ pub type LogId = openraft::LogId<NodeId>;
 /// A read or write error of the store.
 pub type StorageError = openraft::StorageError<NodeId>;
 /// The last membership in the log.
-pub type StoredMembership = openraft::StoredMembership<NodeId, Peer>;
+pub type StoredMembership = openraft::StoredMembership<NodeId, RaftPeer>;
 
 /// The result of applying a committed entry.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -56,7 +56,7 @@ pub enum Applied {
     Each(Vec<Result<Outcome, Refusal>>),
 }
 
-/// A snapshot in its disk and wire form: JSON of [`Image`], with the digest that identifies it. Transfers share one
+/// A snapshot in its disk and wire form: JSON of [`SnapshotImage`], with the digest that identifies it. Transfers share one
 /// copy.
 #[derive(Clone, Debug)]
 pub struct Encoded {
@@ -68,8 +68,8 @@ pub struct Encoded {
 
 /// The content of a snapshot.
 #[derive(Clone, Serialize, Deserialize)]
-pub(crate) struct Image {
-    pub(crate) meta: SnapshotMeta<NodeId, Peer>,
+pub(crate) struct SnapshotImage {
+    pub(crate) meta: SnapshotMeta<NodeId, RaftPeer>,
     pub(crate) registry: Arc<Registry>,
 }
 
@@ -79,39 +79,39 @@ impl Encoded {
     }
 
     /// The snapshot of a registry.
-    pub(crate) fn from_image(image: &Image) -> Result<Self, serde_json::Error> {
+    pub(crate) fn from_image(image: &SnapshotImage) -> Result<Self, serde_json::Error> {
         serde_json::to_vec(image).map(Self::new)
     }
 
     /// Decodes the snapshot, if this version understands all of it.
-    pub(crate) fn read(&self) -> Result<Image, NotUnderstood> {
+    pub(crate) fn read(&self) -> Result<SnapshotImage, NotUnderstood> {
         codec::read(&self.bytes)
     }
 }
 
 /// The writes of one log entry, in order.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Batch(Vec<Entry>);
+pub struct WriteBatch(Vec<RegistryEntry>);
 
-impl Batch {
-    pub(crate) fn new(entries: Vec<Entry>) -> Self {
+impl WriteBatch {
+    pub(crate) fn new(entries: Vec<RegistryEntry>) -> Self {
         Self(entries)
     }
 
     /// Its writes.
     #[must_use]
-    pub fn entries(&self) -> &[Entry] {
+    pub fn entries(&self) -> &[RegistryEntry] {
         &self.0
     }
 }
 
-impl From<Entry> for Batch {
-    fn from(entry: Entry) -> Self {
+impl From<RegistryEntry> for WriteBatch {
+    fn from(entry: RegistryEntry) -> Self {
         Self(vec![entry])
     }
 }
 
-impl Serialize for Batch {
+impl Serialize for WriteBatch {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         match &self.0[..] {
             [one] => one.serialize(serializer),
@@ -120,7 +120,7 @@ impl Serialize for Batch {
     }
 }
 
-impl<'de> Deserialize<'de> for Batch {
+impl<'de> Deserialize<'de> for WriteBatch {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(OneOrSeveral)
     }
@@ -129,18 +129,18 @@ impl<'de> Deserialize<'de> for Batch {
 struct OneOrSeveral;
 
 impl<'de> Visitor<'de> for OneOrSeveral {
-    type Value = Batch;
+    type Value = WriteBatch;
 
     fn expecting(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
         formatter.write_str("a write of the registry, or a list of them")
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, one: A) -> Result<Batch, A::Error> {
-        Entry::deserialize(MapAccessDeserializer::new(one)).map(Batch::from)
+    fn visit_map<A: MapAccess<'de>>(self, one: A) -> Result<WriteBatch, A::Error> {
+        RegistryEntry::deserialize(MapAccessDeserializer::new(one)).map(WriteBatch::from)
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, several: A) -> Result<Batch, A::Error> {
-        Vec::deserialize(SeqAccessDeserializer::new(several)).map(Batch)
+    fn visit_seq<A: SeqAccess<'de>>(self, several: A) -> Result<WriteBatch, A::Error> {
+        Vec::deserialize(SeqAccessDeserializer::new(several)).map(WriteBatch)
     }
 }
 
@@ -151,20 +151,20 @@ mod tests {
 
     use super::*;
 
-    fn entry(at: u64) -> Entry {
+    fn entry(at: u64) -> RegistryEntry {
         let command = Command::WithdrawExport { service: "shop/reviews".parse().expect("valid") };
-        Entry::new("us-east".parse().expect("valid"), UnixMillis(at), command)
+        RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(at), command)
     }
 
     #[test]
     fn one_write_is_written_as_itself_and_several_as_a_list() {
-        let one = serde_json::to_string(&Batch::from(entry(1))).expect("serializable");
+        let one = serde_json::to_string(&WriteBatch::from(entry(1))).expect("serializable");
         assert_eq!(one, serde_json::to_string(&entry(1)).expect("serializable"));
-        let several = Batch::new(vec![entry(1), entry(2)]);
+        let several = WriteBatch::new(vec![entry(1), entry(2)]);
         let written = serde_json::to_string(&several).expect("serializable");
         assert!(written.starts_with('['), "{written}");
-        assert_eq!(serde_json::from_str::<Batch>(&written).expect("reads"), several);
-        assert_eq!(serde_json::from_str::<Batch>(&one).expect("reads"), Batch::from(entry(1)));
-        assert!(serde_json::from_str::<Batch>("7").is_err());
+        assert_eq!(serde_json::from_str::<WriteBatch>(&written).expect("reads"), several);
+        assert_eq!(serde_json::from_str::<WriteBatch>(&one).expect("reads"), WriteBatch::from(entry(1)));
+        assert!(serde_json::from_str::<WriteBatch>("7").is_err());
     }
 }

@@ -6,7 +6,7 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use isthmus_model::registry::command::Entry;
+use isthmus_model::registry::command::RegistryEntry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use openraft::LeaderId;
@@ -16,8 +16,8 @@ use openraft::raft::ClientWriteResponse;
 use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio_util::sync::CancellationToken;
 
-use super::types::{Applied, Batch, Raft, RegistryRaft};
-use crate::rpc::peer::Peer;
+use super::types::{Applied, Raft, RegistryRaft, WriteBatch};
+use crate::rpc::peer::RaftPeer;
 
 /// Queued writes. Further callers wait for room in the queue.
 const WAITING_MAX: usize = 1_024;
@@ -30,7 +30,7 @@ const BATCH_LEN_MAX: usize = 64 << 10;
 const UNDER_WAY_MAX: usize = 2;
 
 /// The result of a write.
-pub(crate) enum Written {
+pub(crate) enum WriteOutcome {
     /// The outcome, and the index of the entry that produced it.
     Settled(Result<Outcome, Refusal>, u64),
     /// This replica is not the leader. Contains the leader's id, if it is known.
@@ -39,9 +39,9 @@ pub(crate) enum Written {
     Unclear(String),
 }
 
-struct Waiting {
-    entry: Entry,
-    answer: oneshot::Sender<Written>,
+struct QueuedWrite {
+    entry: RegistryEntry,
+    answer: oneshot::Sender<WriteOutcome>,
 }
 
 /// A flag that suspends a leader: it accepts no writes and sends no entries. Clones share it.
@@ -61,9 +61,9 @@ impl Suspension {
 /// The queue of writes. Clones share it.
 #[derive(Clone)]
 pub(crate) struct Writer {
-    queue: mpsc::Sender<Waiting>,
+    queue: mpsc::Sender<QueuedWrite>,
     /// Writes that are taken before those in `queue`.
-    urgent: mpsc::Sender<Waiting>,
+    urgent: mpsc::Sender<QueuedWrite>,
     /// While set, writes are answered as if this replica did not lead.
     closed: Suspension,
 }
@@ -76,7 +76,7 @@ impl Writer {
         let closed = Suspension::default();
         let shut = closed.clone();
         let work = async move {
-            shutdown.run_until_cancelled(write_batches(raft, shut, Queues { urgent: first, others: queue })).await;
+            shutdown.run_until_cancelled(write_batches(raft, shut, WriteQueues { urgent: first, others: queue })).await;
         };
         (Self { queue: waiting, urgent, closed }, work)
     }
@@ -87,14 +87,14 @@ impl Writer {
     }
 
     /// Queues a write and waits for its result. Urgent writes overtake the others.
-    pub(crate) async fn write(&self, entry: Entry, is_urgent: bool) -> Written {
+    pub(crate) async fn write(&self, entry: RegistryEntry, is_urgent: bool) -> WriteOutcome {
         if self.closed.is_set() {
-            return Written::Elsewhere(None);
+            return WriteOutcome::Elsewhere(None);
         }
-        let stopped = || Written::Unclear("this gateway is stopping".to_owned());
+        let stopped = || WriteOutcome::Unclear("this gateway is stopping".to_owned());
         let (answer, answered) = oneshot::channel();
         let queue = if is_urgent { &self.urgent } else { &self.queue };
-        if queue.send(Waiting { entry, answer }).await.is_err() {
+        if queue.send(QueuedWrite { entry, answer }).await.is_err() {
             return stopped();
         }
         answered.await.unwrap_or_else(|_| stopped())
@@ -102,13 +102,13 @@ impl Writer {
 }
 
 /// The receiving ends of both queues.
-struct Queues {
-    urgent: mpsc::Receiver<Waiting>,
-    others: mpsc::Receiver<Waiting>,
+struct WriteQueues {
+    urgent: mpsc::Receiver<QueuedWrite>,
+    others: mpsc::Receiver<QueuedWrite>,
 }
 
-impl Queues {
-    async fn next(&mut self) -> Option<Waiting> {
+impl WriteQueues {
+    async fn next(&mut self) -> Option<QueuedWrite> {
         tokio::select! {
             biased;
             Some(urgent) = self.urgent.recv() => Some(urgent),
@@ -116,12 +116,12 @@ impl Queues {
         }
     }
 
-    fn next_now(&mut self) -> Option<Waiting> {
+    fn next_now(&mut self) -> Option<QueuedWrite> {
         self.urgent.try_recv().or_else(|_| self.others.try_recv()).ok()
     }
 }
 
-async fn write_batches(raft: Raft, closed: Suspension, mut queue: Queues) {
+async fn write_batches(raft: Raft, suspension: Suspension, mut queue: WriteQueues) {
     let under_way = Arc::new(Semaphore::new(UNDER_WAY_MAX));
     loop {
         let Some(first) = queue.next().await else { return };
@@ -129,8 +129,8 @@ async fn write_batches(raft: Raft, closed: Suspension, mut queue: Queues) {
         let Ok(place) = under_way.clone().acquire_owned().await else { return };
         let batch = collect_batch(first, &mut queue);
         let (entries, answers): (Vec<_>, Vec<_>) = batch.into_iter().map(|one| (one.entry, one.answer)).unzip();
-        if closed.is_set() {
-            reply_all(answers, || Written::Elsewhere(None));
+        if suspension.is_set() {
+            reply_all(answers, || WriteOutcome::Elsewhere(None));
             continue;
         }
         if entries.is_empty() {
@@ -138,7 +138,7 @@ async fn write_batches(raft: Raft, closed: Suspension, mut queue: Queues) {
         }
         let leadership = raft.server_metrics();
         let term = leadership.borrow().vote.leader_id;
-        match raft.client_write_ff(Batch::new(entries)).await {
+        match raft.client_write_ff(WriteBatch::new(entries)).await {
             Ok(written) => {
                 tokio::spawn(async move {
                     let written = tokio::select! {
@@ -149,24 +149,24 @@ async fn write_batches(raft: Raft, closed: Suspension, mut queue: Queues) {
                     drop(place);
                     match written {
                         Ok(written) => send_replies(written, answers),
-                        Err(why) => reply_all(answers, || Written::Unclear(why.to_owned())),
+                        Err(why) => reply_all(answers, || WriteOutcome::Unclear(why.to_owned())),
                     }
                 });
             }
-            Err(error) => reply_all(answers, || Written::Unclear(error.to_string())),
+            Err(error) => reply_all(answers, || WriteOutcome::Unclear(error.to_string())),
         }
     }
 }
 
 /// Returns when this replica stops leading in `term`. openraft 0.9 never answers a pending write whose log index is then covered by
 /// another leader's snapshot (databendlabs/openraft#1761).
-async fn leadership_lost(term: LeaderId<NodeId>, mut leadership: watch::Receiver<RaftServerMetrics<NodeId, Peer>>) {
+async fn leadership_lost(term: LeaderId<NodeId>, mut leadership: watch::Receiver<RaftServerMetrics<NodeId, RaftPeer>>) {
     // The channel closes when the library stops.
     let _ = leadership.wait_for(|now| now.vote.leader_id != term || !now.state.is_leader()).await;
 }
 
 /// Takes queued writes up to the limits of a batch. Skips those whose caller has retried or given up.
-fn collect_batch(first: Waiting, queue: &mut Queues) -> Vec<Waiting> {
+fn collect_batch(first: QueuedWrite, queue: &mut WriteQueues) -> Vec<QueuedWrite> {
     let mut batch = Vec::new();
     let (mut next, mut len) = (Some(first), 0);
     while let Some(waiting) = next.take() {
@@ -182,7 +182,7 @@ fn collect_batch(first: Waiting, queue: &mut Queues) -> Vec<Waiting> {
 }
 
 /// The serialized size of an entry, in bytes.
-fn written_len(entry: &Entry) -> usize {
+fn written_len(entry: &RegistryEntry) -> usize {
     struct Count(usize);
     impl std::io::Write for Count {
         fn write(&mut self, bytes: &[u8]) -> std::io::Result<usize> {
@@ -200,23 +200,25 @@ fn written_len(entry: &Entry) -> usize {
     count.0
 }
 
-type Answer = Result<ClientWriteResponse<RegistryRaft>, ClientWriteError<NodeId, Peer>>;
+type RaftWriteResult = Result<ClientWriteResponse<RegistryRaft>, ClientWriteError<NodeId, RaftPeer>>;
 
-fn send_replies(written: Answer, answers: Vec<oneshot::Sender<Written>>) {
+fn send_replies(written: RaftWriteResult, answers: Vec<oneshot::Sender<WriteOutcome>>) {
     match written {
         Ok(ClientWriteResponse { data: Applied::Each(results), log_id, .. }) if results.len() == answers.len() => {
             for (result, answer) in results.into_iter().zip(answers) {
                 // A caller that stopped waiting does not need the result.
-                let _ = answer.send(Written::Settled(result, log_id.index));
+                let _ = answer.send(WriteOutcome::Settled(result, log_id.index));
             }
         }
-        Ok(_) => reply_all(answers, || Written::Unclear("the entry was not applied".to_owned())),
-        Err(ClientWriteError::ForwardToLeader(forward)) => reply_all(answers, || Written::Elsewhere(forward.leader_id)),
-        Err(error) => reply_all(answers, || Written::Unclear(error.to_string())),
+        Ok(_) => reply_all(answers, || WriteOutcome::Unclear("the entry was not applied".to_owned())),
+        Err(ClientWriteError::ForwardToLeader(forward)) => {
+            reply_all(answers, || WriteOutcome::Elsewhere(forward.leader_id))
+        }
+        Err(error) => reply_all(answers, || WriteOutcome::Unclear(error.to_string())),
     }
 }
 
-fn reply_all(answers: Vec<oneshot::Sender<Written>>, what: impl Fn() -> Written) {
+fn reply_all(answers: Vec<oneshot::Sender<WriteOutcome>>, what: impl Fn() -> WriteOutcome) {
     for answer in answers {
         let _ = answer.send(what());
     }

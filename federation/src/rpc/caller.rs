@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use isthmus_identity::{FormerIdentity, Peer, Verified};
+use isthmus_identity::{FormerIdentity, TlsPeer, Verified};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use tokio_util::sync::CancellationToken;
@@ -18,12 +18,12 @@ pub const PROOF_WITHIN: Duration = Duration::from_secs(10);
 
 /// The peer of a connection. `None` when it showed no certificate, as a newcomer does.
 #[derive(Clone)]
-pub struct Caller {
-    pub(super) peer: Option<Arc<Peer>>,
+pub struct RpcCaller {
+    pub(super) peer: Option<Arc<TlsPeer>>,
     /// The identity in its certificate, if that is not valid.
     pub(super) former: Option<Arc<FormerIdentity>>,
     pub(super) from: Option<IpAddr>,
-    pub(super) proof: Proof,
+    pub(super) proof: CallerState,
 }
 
 /// How long the connection of a peer that ends its own membership stays open, so that it gets the response. It can make
@@ -32,13 +32,13 @@ const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
 
 /// Tracks whether a connection's peer has made an authorized call, is leaving, or has disconnected. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct Proof {
+pub struct CallerState {
     given: CancellationToken,
     leaves: Arc<AtomicBool>,
     has_closed: Arc<AtomicBool>,
 }
 
-impl Proof {
+impl CallerState {
     /// Records an authorized call, so that the connection may stay open.
     pub fn record_authorized(&self) {
         self.given.cancel();
@@ -68,7 +68,7 @@ impl Proof {
     }
 
     /// Completes if the peer makes no authorized call within [`PROOF_WITHIN`], and never otherwise.
-    pub(super) async fn wait_until_overdue(self) {
+    pub(super) async fn wait_for_auth_timeout(self) {
         if tokio::time::timeout(PROOF_WITHIN, self.given.cancelled()).await.is_ok() {
             std::future::pending::<()>().await;
         }
@@ -121,7 +121,7 @@ pub fn calling_gateway<T>(request: &Request<T>) -> Result<GatewayCaller, Status>
 /// # Errors
 /// `UNAUTHENTICATED` when the connection showed no certificate, or one that is not trusted any more.
 pub fn verified_peer<T>(request: &Request<T>) -> Result<Verified, Status> {
-    let peer = request.extensions().get::<Caller>().and_then(|caller| caller.peer.clone());
+    let peer = request.extensions().get::<RpcCaller>().and_then(|caller| caller.peer.clone());
     let peer = peer.ok_or_else(|| Status::unauthenticated("a certificate of this federation is required"))?;
     peer.verified().ok_or_else(|| Status::unauthenticated(format!("{} is no longer trusted", peer.id())))
 }
@@ -130,15 +130,15 @@ pub fn verified_peer<T>(request: &Request<T>) -> Result<Verified, Status> {
 /// peer.
 #[must_use]
 pub fn former_identity<T>(request: &Request<T>) -> Option<Arc<FormerIdentity>> {
-    request.extensions().get::<Caller>().and_then(|caller| caller.former.clone())
+    request.extensions().get::<RpcCaller>().and_then(|caller| caller.former.clone())
 }
 
-/// The [`Proof`] of a request's connection. A request over a local socket gets a detached one that counts as closed,
+/// The [`CallerState`] of a request's connection. A request over a local socket gets a detached one that counts as closed,
 /// because the end of such a connection is always noticed.
 #[must_use]
-pub fn connection_proof<T>(request: &Request<T>) -> Proof {
-    request.extensions().get::<Caller>().map(|caller| caller.proof.clone()).unwrap_or_else(|| {
-        let proof = Proof::default();
+pub fn connection_proof<T>(request: &Request<T>) -> CallerState {
+    request.extensions().get::<RpcCaller>().map(|caller| caller.proof.clone()).unwrap_or_else(|| {
+        let proof = CallerState::default();
         proof.note_close();
         proof
     })
@@ -147,7 +147,7 @@ pub fn connection_proof<T>(request: &Request<T>) -> Proof {
 /// The source address of a request.
 #[must_use]
 pub fn source_address<T>(request: &Request<T>) -> Option<IpAddr> {
-    request.extensions().get::<Caller>().and_then(|caller| caller.from)
+    request.extensions().get::<RpcCaller>().and_then(|caller| caller.from)
 }
 
 #[cfg(test)]
@@ -159,10 +159,10 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_connection_closes_unless_it_makes_an_authorized_call_in_time() {
         let began = Instant::now();
-        Proof::default().wait_until_overdue().await;
+        CallerState::default().wait_for_auth_timeout().await;
         assert_eq!(began.elapsed(), PROOF_WITHIN);
-        let proof = Proof::default();
-        let missing = tokio::spawn(proof.clone().wait_until_overdue());
+        let proof = CallerState::default();
+        let missing = tokio::spawn(proof.clone().wait_for_auth_timeout());
         tokio::time::sleep(PROOF_WITHIN / 2).await;
         proof.record_authorized();
         assert!(timeout(PROOF_WITHIN * 10, missing).await.is_err(), "it stays");

@@ -18,8 +18,8 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use hyper_util::rt::TokioIo;
-use isthmus_identity::tls::Guarded;
-use isthmus_identity::tls::dial::{Progress, dial};
+use isthmus_identity::tls::AbortableStream;
+use isthmus_identity::tls::dial::{ConnectRtt, dial};
 use isthmus_identity::{Expected, LiveIdentity, VerifyError};
 use isthmus_model::decision::affinity::score;
 use isthmus_model::name::host::HostPort;
@@ -35,19 +35,19 @@ use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::Status;
 use tonic::transport::{Channel, Endpoint, Uri};
 
-use super::link::{Link, Monitor, PING_AFTER, Watched};
+use super::link::{Monitor, MonitoredConnection, PING_DELAY, PeerLink};
 use super::peer::PeerAddress;
-use super::route::{Connect, Route, Wire};
+use super::route::{Connect, DialRoute, Wire};
 use super::serve::GATEWAY_WINDOW;
 
-/// The timeout of an HTTP/2 ping while other bytes still arrive. [`Watched`] closes a connection that receives nothing
+/// The timeout of an HTTP/2 ping while other bytes still arrive. [`MonitoredConnection`] closes a connection that receives nothing
 /// much sooner.
 const KEEP_ALIVE_TIMEOUT: Duration = Duration::from_secs(60);
 /// The maximum of cached channels: twice the gateways that a federation may have, to allow for changed addresses.
 const CHANNELS_MAX: usize = 2 * isthmus_model::registry::NODES_MAX;
 
 /// How long a peer's announced address is used. The peer repeats the announcement until the registry has the address.
-const ANNOUNCED_FOR: Duration = Duration::from_secs(30);
+const ANNOUNCEMENT_TTL: Duration = Duration::from_secs(30);
 /// The ALPN protocol of gRPC.
 pub const ALPN_H2: &[u8] = b"h2";
 
@@ -57,7 +57,7 @@ pub type Siblings = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
 
 /// Overrides for the gateway addresses in the registry. Clones share the overrides.
 #[derive(Clone, Default)]
-struct Addresses {
+struct AddressOverrides {
     /// The local cluster, and the internal addresses of its gateways.
     siblings: Option<(ClusterName, Siblings)>,
     announced: Arc<Mutex<HashMap<GatewayKey, Announcement>>>,
@@ -70,13 +70,13 @@ struct Announcement {
     at: Instant,
 }
 
-impl Addresses {
-    fn of(&self, peer: &PeerAddress) -> SocketAddr {
+impl AddressOverrides {
+    fn address_of(&self, peer: &PeerAddress) -> SocketAddr {
         let own = self.siblings.as_ref().filter(|(cluster, _)| *cluster == peer.cluster);
         let internal = own.and_then(|(_, siblings)| siblings.borrow().get(&peer.gateway).copied());
         let all = self.announced.lock();
         let known = all.get(&(peer.cluster.clone(), peer.gateway.clone()));
-        let announced = known.filter(|known| known.at.elapsed() < ANNOUNCED_FOR).map(|known| known.address);
+        let announced = known.filter(|known| known.at.elapsed() < ANNOUNCEMENT_TTL).map(|known| known.address);
         internal.or(announced).unwrap_or(peer.east_west)
     }
 }
@@ -84,35 +84,35 @@ impl Addresses {
 const ORIGIN: &str = "http://gateway";
 
 /// Returns the endpoint settings, with HTTP/2 keep-alive, for a channel that is dedicated to one caller.
-fn pinging_endpoint() -> Endpoint {
+fn keep_alive_endpoint() -> Endpoint {
     Endpoint::from_static(ORIGIN)
-        .http2_keep_alive_interval(PING_AFTER)
+        .http2_keep_alive_interval(PING_DELAY)
         .keep_alive_timeout(KEEP_ALIVE_TIMEOUT)
         .keep_alive_while_idle(true)
 }
 
 /// Opens gRPC channels to other gateways over mutual TLS.
 #[derive(Clone)]
-struct Connector {
+struct ChannelConnector {
     federation: FederationDomain,
     identity: LiveIdentity,
     connect: Connect,
-    addresses: Addresses,
+    addresses: AddressOverrides,
 }
 
 /// Opens and keeps channels to gateways.
 #[derive(Clone)]
 pub struct Dialer {
-    connector: Connector,
-    links: Arc<Mutex<HashMap<PeerAddress, Link>>>,
-    routes: Arc<Mutex<HashMap<GatewayKey, watch::Sender<Option<Route>>>>>,
+    connector: ChannelConnector,
+    links: Arc<Mutex<HashMap<PeerAddress, PeerLink>>>,
+    routes: Arc<Mutex<HashMap<GatewayKey, watch::Sender<Option<DialRoute>>>>>,
 }
 
 impl Dialer {
     /// A dialer that presents `identity` to peers in `federation`.
     #[must_use]
     pub fn new(federation: FederationDomain, identity: LiveIdentity, connect: Connect) -> Self {
-        let connector = Connector { federation, identity, connect, addresses: Addresses::default() };
+        let connector = ChannelConnector { federation, identity, connect, addresses: AddressOverrides::default() };
         Self { connector, links: Arc::default(), routes: Arc::default() }
     }
 
@@ -130,22 +130,22 @@ impl Dialer {
     }
 
     /// Records the new address that `peer` has announced. It overrides the registry's address for `ANNOUNCEMENT_TTL`.
-    pub(crate) fn record_move(&self, peer: PeerAddress) {
+    pub(crate) fn record_announced_address(&self, peer: PeerAddress) {
         let mut all = self.connector.addresses.announced.lock();
-        all.retain(|_, known| known.at.elapsed() < ANNOUNCED_FOR);
+        all.retain(|_, known| known.at.elapsed() < ANNOUNCEMENT_TTL);
         all.insert((peer.cluster, peer.gateway), Announcement { address: peer.east_west, at: Instant::now() });
     }
 
     /// Returns the address to dial while no route is set. In order of preference: the gateway's cluster-internal
     /// address, its announced address, or the address in `peer`.
     #[must_use]
-    pub fn usual_address(&self, peer: &PeerAddress) -> SocketAddr {
-        self.connector.addresses.of(peer)
+    pub fn default_address(&self, peer: &PeerAddress) -> SocketAddr {
+        self.connector.addresses.address_of(peer)
     }
 
     /// Switches all channels to `peer` over to `route`, or back to the default address for `None`. Calls in flight on
     /// these channels fail.
-    pub fn set_route(&self, peer: &PeerAddress, route: Option<Route>) {
+    pub fn set_route(&self, peer: &PeerAddress, route: Option<DialRoute>) {
         if self.route_of(peer).send_if_modified(|known| std::mem::replace(known, route).is_some() || known.is_some()) {
             self.link(peer).wake();
         }
@@ -160,7 +160,7 @@ impl Dialer {
 
     /// Returns a new, uncached link to `peer` that always uses `route`.
     #[must_use]
-    pub fn link_by(&self, peer: &PeerAddress, route: Route) -> Link {
+    pub fn link_with_route(&self, peer: &PeerAddress, route: DialRoute) -> PeerLink {
         self.new_link(peer, watch::channel(Some(route)).1)
     }
 
@@ -172,30 +172,32 @@ impl Dialer {
 
     /// The link to a gateway. It connects when its channel is used.
     #[must_use]
-    pub fn link(&self, peer: &PeerAddress) -> Link {
+    pub fn link(&self, peer: &PeerAddress) -> PeerLink {
         let mut links = self.links.lock();
         if links.len() >= CHANNELS_MAX {
-            links.retain(|_, link| link.is_held());
+            links.retain(|_, link| link.is_in_use());
         }
         links.entry(peer.clone()).or_insert_with(|| self.new_link(peer, self.route_of(peer).subscribe())).clone()
     }
 
     /// A channel to a gateway that no other caller shares, with windows for bulk data.
     #[must_use]
-    pub fn own_channel(&self, peer: &PeerAddress) -> Channel {
-        let endpoint = pinging_endpoint().initial_stream_window_size(GATEWAY_WINDOW);
+    pub fn dedicated_channel(&self, peer: &PeerAddress) -> Channel {
+        let endpoint = keep_alive_endpoint().initial_stream_window_size(GATEWAY_WINDOW);
         let endpoint = endpoint.initial_connection_window_size(GATEWAY_WINDOW);
-        let monitor = Monitor::of_one_caller(self.link(peer).round_trip());
+        let monitor = Monitor::for_dedicated_channel(self.link(peer).round_trip());
         self.connector.open(&endpoint, peer, monitor, self.route_of(peer).subscribe())
     }
 
-    fn new_link(&self, peer: &PeerAddress, route: watch::Receiver<Option<Route>>) -> Link {
+    fn new_link(&self, peer: &PeerAddress, route: watch::Receiver<Option<DialRoute>>) -> PeerLink {
         let (seed, connector, peer) = (score(self.connector.identity.id(), peer), self.connector.clone(), peer.clone());
-        Link::new(seed, move |monitor| connector.open(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone()))
+        PeerLink::new(seed, move |monitor| {
+            connector.open(&Endpoint::from_static(ORIGIN), &peer, monitor, route.clone())
+        })
     }
 
     /// The route to a gateway, once one is [set](Self::set_route).
-    fn route_of(&self, peer: &PeerAddress) -> watch::Sender<Option<Route>> {
+    fn route_of(&self, peer: &PeerAddress) -> watch::Sender<Option<DialRoute>> {
         let mut routes = self.routes.lock();
         if routes.len() >= CHANNELS_MAX {
             routes.retain(|_, route| !route.is_closed());
@@ -204,13 +206,13 @@ impl Dialer {
     }
 }
 
-impl Connector {
+impl ChannelConnector {
     fn open(
         &self,
         endpoint: &Endpoint,
         peer: &PeerAddress,
         monitor: Monitor,
-        route: watch::Receiver<Option<Route>>,
+        route: watch::Receiver<Option<DialRoute>>,
     ) -> Channel {
         let domain = self.federation.trust_domain(&peer.cluster);
         let meant = SpiffeId::gateway(domain.clone(), peer.gateway.clone());
@@ -218,8 +220,8 @@ impl Connector {
         let tls = self.identity.client_config(expected, &[ALPN_H2]);
         let (shared, named) = (domain.gateway_sni(), domain.gateway_sni_of(&peer.gateway));
         let (peer, addresses, connect) = (peer.clone(), self.addresses.clone(), self.connect.clone());
-        let usual = Box::new(move || Route::new(connect.clone(), addresses.of(&peer)));
-        let opener = Arc::new(Opener { usual, route, relayed_sni: Some(named.clone()), tls, monitor });
+        let default_route = Box::new(move || DialRoute::new(connect.clone(), addresses.address_of(&peer)));
+        let opener = Arc::new(Opener { default_route, route, relayed_sni: Some(named.clone()), tls, monitor });
         let shares_address = Arc::new(AtomicBool::new(false));
         lazy_channel(endpoint, move || {
             let (opener, shares_address) = (opener.clone(), shares_address.clone());
@@ -243,15 +245,15 @@ impl Connector {
 /// A channel to `host` over TLS with the given SNI. Connects on first use.
 #[must_use]
 pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tls: Arc<ClientConfig>) -> Channel {
-    let (only, route) = (Route::new(connect.clone(), host), watch::Sender::default().subscribe());
+    let (only, route) = (DialRoute::new(connect.clone(), host), watch::Sender::default().subscribe());
     let opener = Arc::new(Opener {
-        usual: Box::new(move || only.clone()),
+        default_route: Box::new(move || only.clone()),
         route,
         relayed_sni: None,
         tls,
-        monitor: Monitor::of_one_caller(RoundTrip::default()),
+        monitor: Monitor::for_dedicated_channel(RoundTrip::default()),
     });
-    lazy_channel(&pinging_endpoint(), move || {
+    lazy_channel(&keep_alive_endpoint(), move || {
         let (opener, sni) = (opener.clone(), sni.clone());
         async move { opener.open(sni).await }
     })
@@ -260,9 +262,9 @@ pub fn tls_channel(connect: &Connect, host: impl Into<HostPort>, sni: String, tl
 /// Opens the connections of one channel.
 struct Opener {
     /// Returns the default route. Called for each connection attempt, because the peer may announce a new address.
-    usual: Box<dyn Fn() -> Route + Send + Sync>,
+    default_route: Box<dyn Fn() -> DialRoute + Send + Sync>,
     /// The route that overrides the default route. A change closes the connection.
-    route: watch::Receiver<Option<Route>>,
+    route: watch::Receiver<Option<DialRoute>>,
     /// The SNI for relayed routes. It names a single gateway, and relays forward no other SNI. A direct route to an
     /// address that happens to be a relay's therefore fails, instead of working only while the gateway is attached
     /// there.
@@ -272,7 +274,7 @@ struct Opener {
 }
 
 impl Opener {
-    async fn open(&self, sni: String) -> io::Result<Watched> {
+    async fn open(&self, sni: String) -> io::Result<MonitoredConnection> {
         loop {
             let mut routes = self.route.clone();
             let route = routes.borrow_and_update().clone();
@@ -287,21 +289,21 @@ impl Opener {
             tokio::select! {
                 biased;
                 () = &mut rerouted => {}
-                opened = self.open_by(route.as_ref(), &server) => {
+                opened = self.open_via(route.as_ref(), &server) => {
                     let wire = opened.inspect_err(|_| self.monitor.record_failure())?;
-                    return Ok(self.monitor.watch(Box::new(Guarded::new(wire, rerouted))));
+                    return Ok(self.monitor.watch(Box::new(AbortableStream::new(wire, rerouted))));
                 }
             }
         }
     }
 
-    async fn open_by(&self, route: Option<&Route>, server: &ServerName<'static>) -> io::Result<impl Wire + use<>> {
-        let present = || route.cloned().unwrap_or_else(|| (self.usual)());
+    async fn open_via(&self, route: Option<&DialRoute>, server: &ServerName<'static>) -> io::Result<impl Wire + use<>> {
+        let present = || route.cloned().unwrap_or_else(|| (self.default_route)());
         let route = &present();
         let resolved = route.resolve().await?;
         let ways = || match &resolved {
-            Some(addresses) => addresses.iter().map(|address| route.way((*address).into())).collect(),
-            None => vec![route.way(present().host)],
+            Some(addresses) => addresses.iter().map(|address| route.dial_path((*address).into())).collect(),
+            None => vec![route.dial_path(present().host)],
         };
         let connect = |host, segments| async move {
             let began = Instant::now();
@@ -316,7 +318,7 @@ impl Opener {
             let tls = TlsConnector::from(self.tls.clone()).connect(server.clone(), wire).await;
             tls.inspect(|_| self.monitor.record_handshake(began.elapsed()))
         };
-        Ok(dial(ways, connect, handshake, &Progress::new()).await?.0)
+        Ok(dial(ways, connect, handshake, &ConnectRtt::new()).await?.0)
     }
 }
 
@@ -335,7 +337,7 @@ pub fn root_cause(status: &Status) -> String {
 /// A channel that calls `open` on first use and after every connection failure.
 fn lazy_channel<F>(endpoint: &Endpoint, open: impl Fn() -> F + Send + 'static) -> Channel
 where
-    F: Future<Output = io::Result<Watched>> + Send + 'static,
+    F: Future<Output = io::Result<MonitoredConnection>> + Send + 'static,
 {
     endpoint.connect_with_connector_lazy(tower::service_fn(move |_: Uri| {
         let opening = open();

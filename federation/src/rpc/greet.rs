@@ -11,23 +11,23 @@ use super::dial::Dialer;
 use super::peer::PeerAddress;
 
 /// The timeout for connecting and receiving the response, excluding network round trips.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const GREET_TIMEOUT: Duration = Duration::from_secs(2);
 /// The maximum response size, in bytes: one kilobyte for each recorded takeover, plus a margin.
-const ANSWER_LEN_MAX: usize = 32 << 10;
+const RESPONSE_LEN_MAX: usize = 32 << 10;
 
 /// The result of a greeting.
-pub(crate) enum Answer {
+pub(crate) enum GreetingResult {
     State(ReplicaState),
     /// The gateway is up, but its protocol version is below 5 and has no `Greet` call.
     Outdated,
-    Silence,
+    NoResponse,
 }
 
-pub(crate) async fn greet(dialer: &Dialer, peer: &PeerAddress, greeting: Greeting) -> Answer {
-    let mut client = PeeringClient::new(dialer.channel(peer)).max_decoding_message_size(ANSWER_LEN_MAX);
-    match timeout(dialer.link(peer).allow(ANSWER_WITHIN), client.greet(greeting)).await {
-        Ok(Ok(state)) => Answer::State(state.into_inner()),
-        Ok(Err(status)) if status.code() == Code::Unimplemented => Answer::Outdated,
-        Ok(Err(_)) | Err(_) => Answer::Silence,
+pub(crate) async fn greet(dialer: &Dialer, peer: &PeerAddress, greeting: Greeting) -> GreetingResult {
+    let mut client = PeeringClient::new(dialer.channel(peer)).max_decoding_message_size(RESPONSE_LEN_MAX);
+    match timeout(dialer.link(peer).call_timeout(GREET_TIMEOUT), client.greet(greeting)).await {
+        Ok(Ok(state)) => GreetingResult::State(state.into_inner()),
+        Ok(Err(status)) if status.code() == Code::Unimplemented => GreetingResult::Outdated,
+        Ok(Err(_)) | Err(_) => GreetingResult::NoResponse,
     }
 }

@@ -31,49 +31,49 @@ use super::route::Wire;
 pub const QUIET_HEARTBEAT: Duration = Duration::from_secs(15);
 
 /// How long a caller waits without receiving any bytes before the peer is pinged.
-pub(super) const PING_AFTER: Duration = Duration::from_secs(1);
+pub(super) const PING_DELAY: Duration = Duration::from_secs(1);
 
 /// The minimum timeout of a ping. It can be short, because reconnecting is cheap and failed calls are retried.
-const PONG_WITHIN_MIN: Duration = Duration::from_secs(2);
+const PING_TIMEOUT_MIN: Duration = Duration::from_secs(2);
 
 /// The ping timeout as a multiple of the link's hedge delay, which is twice its slowest measured round trip.
-const PATIENCES: u32 = 4;
+const PING_TIMEOUT_FACTOR: u32 = 4;
 
 /// The time after which an unused connection is closed: two quiet heartbeats.
 const IDLE_TIMEOUT: Duration = QUIET_HEARTBEAT.saturating_mul(2);
 
 /// How long calls in flight may continue after `IDLE_TIMEOUT`. The slowest call waits for a snapshot to be installed.
-const LAST_CALL_WITHIN: Duration = Duration::from_secs(45);
+const DRAIN_TIMEOUT: Duration = Duration::from_secs(45);
 
 /// The round trips that a call may need: TCP, TLS, the call itself, and a lost packet.
 const ROUND_TRIPS_PER_CALL: u32 = 4;
 
 /// The minimum delay before a failed attempt is retried.
-const RETRY_PAUSE_MIN: Duration = Duration::from_millis(250);
+const RETRY_DELAY_MIN: Duration = Duration::from_millis(250);
 
 /// The backoff as (divisor, maximum delay), for urgent and for idle links. The retry delay is the duration of the
 /// outage divided by the divisor.
-const URGENT_RETRIES: (u32, Duration) = (32, Duration::from_secs(10));
-const IDLE_RETRIES: (u32, Duration) = (4, Duration::from_secs(300));
+const URGENT_BACKOFF: (u32, Duration) = (32, Duration::from_secs(10));
+const IDLE_BACKOFF: (u32, Duration) = (4, Duration::from_secs(300));
 
 /// The link to one gateway. Clones share it.
 #[derive(Clone)]
-pub struct Link {
-    shared: Arc<Shared>,
-    channel: Arc<Slot>,
+pub struct PeerLink {
+    shared: Arc<SharedLink>,
+    channel: Arc<ChannelSlot>,
     open: Arc<dyn Fn(Monitor) -> Channel + Send + Sync>,
 }
 
-type Slot = Mutex<Option<Channel>>;
+type ChannelSlot = Mutex<Option<Channel>>;
 
-struct Shared {
-    state: Mutex<State>,
+struct SharedLink {
+    state: Mutex<LinkState>,
     /// Notified when a caller begins to wait.
-    asked: Notify,
+    caller_waiting: Notify,
     wakes: watch::Sender<()>,
 }
 
-struct State {
+struct LinkState {
     round_trips: RoundTrip,
     used_at: Instant,
     /// The start of the first call since bytes were last received. On an urgent link, the health stream is always
@@ -83,22 +83,22 @@ struct State {
     connection: (u64, bool),
     has_failed: bool,
     is_urgent: bool,
-    chance: StdRng,
+    rng: StdRng,
 }
 
-impl Shared {
+impl SharedLink {
     fn new(seed: u64) -> Arc<Self> {
         let (round_trips, waiting_since, connection, has_failed, is_urgent) = Default::default();
-        let (used_at, chance) = (Instant::now(), StdRng::seed_from_u64(seed));
-        let state = State { round_trips, used_at, waiting_since, connection, has_failed, is_urgent, chance };
-        Arc::new(Self { state: Mutex::new(state), asked: Notify::new(), wakes: watch::Sender::default() })
+        let (used_at, rng) = (Instant::now(), StdRng::seed_from_u64(seed));
+        let state = LinkState { round_trips, used_at, waiting_since, connection, has_failed, is_urgent, rng };
+        Arc::new(Self { state: Mutex::new(state), caller_waiting: Notify::new(), wakes: watch::Sender::default() })
     }
 }
 
-impl Link {
+impl PeerLink {
     /// `seed` differs between links, so that their timers do not fire together.
     pub(super) fn new(seed: u64, open: impl Fn(Monitor) -> Channel + Send + Sync + 'static) -> Self {
-        Self { shared: Shared::new(seed), channel: Arc::default(), open: Arc::new(open) }
+        Self { shared: SharedLink::new(seed), channel: Arc::default(), open: Arc::new(open) }
     }
 
     /// Returns the channel for one call. The caller must start the call at once, because the liveness check starts
@@ -106,7 +106,7 @@ impl Link {
     #[must_use]
     pub fn channel(&self) -> Channel {
         self.keep_open();
-        self.check();
+        self.check_liveness();
         let monitor = || Monitor { shared: self.shared.clone(), channel: Some(Arc::downgrade(&self.channel)) };
         self.channel.lock().get_or_insert_with(|| (self.open)(monitor())).clone()
     }
@@ -122,15 +122,15 @@ impl Link {
     }
 
     /// Starts a liveness check, which closes the connection unless the peer responds in time.
-    fn check(&self) {
+    fn check_liveness(&self) {
         self.shared.state.lock().waiting_since.get_or_insert_with(Instant::now);
-        self.shared.asked.notify_one();
+        self.shared.caller_waiting.notify_one();
     }
 
     /// Signals that the peer may have gone down or recovered. Checks the connection's liveness, and interrupts every
-    /// [`Backoff`].
+    /// [`LinkBackoff`].
     pub fn wake(&self) {
-        self.check();
+        self.check_liveness();
         self.shared.wakes.send_replace(());
     }
 
@@ -149,7 +149,7 @@ impl Link {
 
     /// Returns the sequence number of the open connection, or `None` if no connection is open.
     #[must_use]
-    pub fn connection(&self) -> Option<u64> {
+    pub fn connection_id(&self) -> Option<u64> {
         let (number, is_open) = self.shared.state.lock().connection;
         is_open.then_some(number)
     }
@@ -160,7 +160,7 @@ impl Link {
         std::mem::take(&mut self.shared.state.lock().has_failed)
     }
 
-    pub(super) fn is_held(&self) -> bool {
+    pub(super) fn is_in_use(&self) -> bool {
         Arc::strong_count(&self.channel) > 1
     }
 
@@ -169,9 +169,9 @@ impl Link {
     /// # Errors
     /// If the gateway cannot be reached.
     pub async fn measure(&self) -> Result<Duration, Status> {
-        let before = self.connection();
+        let before = self.connection_id();
         let took = ping(self.channel()).await?;
-        if before.is_some() && before == self.connection() {
+        if before.is_some() && before == self.connection_id() {
             self.record(took);
         }
         Ok(took)
@@ -191,31 +191,31 @@ impl Link {
     /// Returns the timeout of a call on this link: `base`, the timeout on a fast network, plus the round trips that a
     /// call may need.
     #[must_use]
-    pub fn allow(&self, near: Duration) -> Duration {
-        near + self.round_trip().usual().unwrap_or_default() * ROUND_TRIPS_PER_CALL
+    pub fn call_timeout(&self, base: Duration) -> Duration {
+        base + self.round_trip().median().unwrap_or_default() * ROUND_TRIPS_PER_CALL
     }
 
     /// Shortens `pause` by up to an eighth.
     #[must_use]
     pub fn jitter(&self, pause: Duration) -> Duration {
-        pause.mul_f64(self.shared.state.lock().chance.gen_range(0.875..=1.0))
+        pause.mul_f64(self.shared.state.lock().rng.gen_range(0.875..=1.0))
     }
 
     /// Returns a new backoff timer for one retry loop.
     #[must_use]
-    pub fn backoff(&self) -> Backoff {
-        Backoff { link: self.clone(), wakes: self.shared.wakes.subscribe(), failing_since: None }
+    pub fn backoff(&self) -> LinkBackoff {
+        LinkBackoff { link: self.clone(), wakes: self.shared.wakes.subscribe(), failing_since: None }
     }
 }
 
-/// A retry timer whose delay grows with the duration of the outage. [Waking](Link::wake) the link resets the delay.
-pub struct Backoff {
-    link: Link,
+/// A retry timer whose delay grows with the duration of the outage. [Waking](PeerLink::wake) the link resets the delay.
+pub struct LinkBackoff {
+    link: PeerLink,
     wakes: watch::Receiver<()>,
     failing_since: Option<Instant>,
 }
 
-impl Backoff {
+impl LinkBackoff {
     /// Records a success.
     pub fn reset(&mut self) {
         self.failing_since = None;
@@ -223,9 +223,9 @@ impl Backoff {
 
     /// Records a failure, and returns the pause before the next attempt.
     pub(crate) fn next_pause(&mut self) -> Duration {
-        let (part, most) = if self.link.is_urgent() { URGENT_RETRIES } else { IDLE_RETRIES };
+        let (part, most) = if self.link.is_urgent() { URGENT_BACKOFF } else { IDLE_BACKOFF };
         let outage = self.failing_since.get_or_insert_with(Instant::now).elapsed();
-        self.link.jitter((outage / part).clamp(RETRY_PAUSE_MIN, most))
+        self.link.jitter((outage / part).clamp(RETRY_DELAY_MIN, most))
     }
 
     /// Whether the link was woken since the last call or pause.
@@ -242,8 +242,8 @@ impl Backoff {
     }
 
     /// Waits for `delay`, or until the link is woken.
-    pub async fn pause(&mut self, most: Duration) {
-        let (_, woken) = tokio::join!(sleep(most.min(RETRY_PAUSE_MIN)), timeout(most, self.wakes.changed()));
+    pub async fn pause(&mut self, delay: Duration) {
+        let (_, woken) = tokio::join!(sleep(delay.min(RETRY_DELAY_MIN)), timeout(delay, self.wakes.changed()));
         self.failing_since.take_if(|_| woken.is_ok());
     }
 }
@@ -264,16 +264,16 @@ pub async fn ping(channel: Channel) -> Result<Duration, Status> {
 /// Monitors the liveness of a channel's connections, and records the results in the link's shared state.
 #[derive(Clone)]
 pub(super) struct Monitor {
-    shared: Arc<Shared>,
+    shared: Arc<SharedLink>,
     /// The link's channel, for pings. `None` for a dedicated channel: its caller is always waiting, and the gRPC
     /// library sends the pings.
-    channel: Option<Weak<Slot>>,
+    channel: Option<Weak<ChannelSlot>>,
 }
 
 impl Monitor {
     /// Returns the monitor for a channel that is dedicated to one caller.
-    pub(super) fn of_one_caller(round_trips: RoundTrip) -> Self {
-        let shared = Shared::new(0);
+    pub(super) fn for_dedicated_channel(round_trips: RoundTrip) -> Self {
+        let shared = SharedLink::new(0);
         shared.state.lock().round_trips = round_trips;
         Self { shared, channel: None }
     }
@@ -286,7 +286,7 @@ impl Monitor {
     /// cover the path beyond a relay.
     pub(super) fn record_handshake(&self, took: Duration) {
         let round_trips = &mut self.shared.state.lock().round_trips;
-        if round_trips.usual().is_none() {
+        if round_trips.median().is_none() {
             round_trips.record(took);
         }
     }
@@ -302,12 +302,12 @@ impl Monitor {
         }
     }
 
-    pub(super) fn watch(&self, wire: Box<dyn Wire>) -> Watched {
+    pub(super) fn watch(&self, wire: Box<dyn Wire>) -> MonitoredConnection {
         let mut state = self.shared.state.lock();
         let number = state.connection.0 + 1;
         (state.connection, state.waiting_since) = ((number, true), Some(Instant::now()));
-        let silence = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().until_silent())));
-        Watched { wire, monitor: self.clone(), number, silence }
+        let timeout_task = Some(AbortOnDropHandle::new(tokio::spawn(self.clone().wait_for_timeout())));
+        MonitoredConnection { wire, monitor: self.clone(), number, timeout_task }
     }
 
     fn with_channel(&self, take: fn(&mut Option<Channel>) -> Option<Channel>) -> Option<Channel> {
@@ -316,21 +316,21 @@ impl Monitor {
 
     /// Completes when the connection must close: a ping has timed out while a caller was waiting, or the connection was
     /// idle and its drain time is over.
-    async fn until_silent(self) {
+    async fn wait_for_timeout(self) {
         loop {
-            let State { waiting_since, used_at, round_trips, .. } = *self.shared.state.lock();
+            let LinkState { waiting_since, used_at, round_trips, .. } = *self.shared.state.lock();
             let is_silent = || self.shared.state.lock().waiting_since == waiting_since;
             match waiting_since {
-                Some(since) => sleep_until(since + PING_AFTER).await,
+                Some(since) => sleep_until(since + PING_DELAY).await,
                 None if used_at.elapsed() < IDLE_TIMEOUT => {
-                    let _ = timeout_at(used_at + IDLE_TIMEOUT, self.shared.asked.notified()).await;
+                    let _ = timeout_at(used_at + IDLE_TIMEOUT, self.shared.caller_waiting.notified()).await;
                     continue;
                 }
                 None => {
                     // Drop the idle channel, so that the connection closes after its last call. That call is no longer
                     // monitored.
                     self.with_channel(Option::take);
-                    return sleep(LAST_CALL_WITHIN).await;
+                    return sleep(DRAIN_TIMEOUT).await;
                 }
             }
             let answered = async {
@@ -341,7 +341,7 @@ impl Monitor {
                     pending::<()>().await;
                 }
             };
-            if timeout((round_trips.patience() * PATIENCES).max(PONG_WITHIN_MIN), answered).await.is_err()
+            if timeout((round_trips.hedge_delay() * PING_TIMEOUT_FACTOR).max(PING_TIMEOUT_MIN), answered).await.is_err()
                 && is_silent()
             {
                 return;
@@ -351,35 +351,35 @@ impl Monitor {
 }
 
 /// A connection whose reads fail with `TimedOut` once its monitor has timed out.
-pub(super) struct Watched {
+pub(super) struct MonitoredConnection {
     wire: Box<dyn Wire>,
     monitor: Monitor,
     number: u64,
-    silence: Option<AbortOnDropHandle<()>>,
+    timeout_task: Option<AbortOnDropHandle<()>>,
 }
 
-impl Drop for Watched {
+impl Drop for MonitoredConnection {
     fn drop(&mut self) {
         let (latest, is_open) = &mut self.monitor.shared.state.lock().connection;
         *is_open &= *latest != self.number;
     }
 }
 
-impl AsyncRead for Watched {
+impl AsyncRead for MonitoredConnection {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if let Poll::Ready(read) = Pin::new(&mut self.wire).poll_read(cx, buf) {
             self.monitor.record_read(self.number);
             return Poll::Ready(read);
         }
-        if let Some(silence) = &mut self.silence {
+        if let Some(silence) = &mut self.timeout_task {
             let _ = ready!(Pin::new(silence).poll(cx));
-            self.silence = None;
+            self.timeout_task = None;
         }
         Poll::Ready(Err(io::Error::new(io::ErrorKind::TimedOut, "the gateway stopped responding")))
     }
 }
 
-impl AsyncWrite for Watched {
+impl AsyncWrite for MonitoredConnection {
     delegate_write!(wire: poll_write, poll_flush, poll_shutdown);
 }
 
@@ -390,12 +390,12 @@ mod tests {
 
     use super::*;
 
-    fn link() -> Link {
-        Link::new(1, |_| Endpoint::from_static("http://gateway").connect_lazy())
+    fn link() -> PeerLink {
+        PeerLink::new(1, |_| Endpoint::from_static("http://gateway").connect_lazy())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_counts_only_while_a_caller_waits_and_may_last_longer_on_a_long_link() {
+    async fn read_timeout_runs_only_while_a_caller_waits_and_grows_with_round_trip_time() {
         for (round_trip, limit) in [(1, 3_000), (800, 7_400)] {
             let ((near, mut far), link) = (duplex(16), link());
             link.record(Duration::from_millis(round_trip));
@@ -404,27 +404,27 @@ mod tests {
             watched.read_u8().await.expect("alive");
             timeout(QUIET_HEARTBEAT, watched.read_u8()).await.expect_err("it stays open");
             let asked = Instant::now();
-            link.check();
+            link.check_liveness();
             assert_eq!(watched.read_u8().await.expect_err("silent").kind(), io::ErrorKind::TimedOut);
             assert_eq!(asked.elapsed().as_millis(), limit);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_on_an_urgent_link_counts_from_the_last_byte() {
+    async fn read_timeout_of_urgent_link_starts_at_the_last_received_byte() {
         let ((near, mut far), link) = (duplex(16), link());
         link.set_urgent(true);
         let mut watched = Monitor { shared: link.shared.clone(), channel: Some(Weak::new()) }.watch(Box::new(near));
-        sleep(PING_AFTER / 2).await;
+        sleep(PING_DELAY / 2).await;
         far.write_all(b".").await.expect("written");
         watched.read_u8().await.expect("alive");
         let heard = Instant::now();
         watched.read_u8().await.expect_err("silent");
-        assert_eq!(heard.elapsed(), PING_AFTER + PONG_WITHIN_MIN);
+        assert_eq!(heard.elapsed(), PING_DELAY + PING_TIMEOUT_MIN);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn attempts_slow_down_until_something_depends_on_them() {
+    async fn backoff_grows_during_an_outage_and_resets_when_the_link_becomes_urgent() {
         let (link, began) = (link(), Instant::now());
         let (mut backoff, mut attempts) = (link.backoff(), 0);
         while began.elapsed() < Duration::from_secs(3_600) {
@@ -434,7 +434,7 @@ mod tests {
         assert!(attempts < 50, "{attempts}");
         let needed = Instant::now();
         tokio::join!(backoff.after_failure(), async { link.set_urgent(true) });
-        assert_eq!(needed.elapsed(), RETRY_PAUSE_MIN);
-        assert!(backoff.next_pause() <= RETRY_PAUSE_MIN);
+        assert_eq!(needed.elapsed(), RETRY_DELAY_MIN);
+        assert!(backoff.next_pause() <= RETRY_DELAY_MIN);
     }
 }

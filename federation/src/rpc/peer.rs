@@ -16,7 +16,7 @@ use tonic::Status;
 /// real member has: hence the `Option`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(transparent)]
-pub struct Peer(pub Option<PeerAddress>);
+pub struct RaftPeer(pub Option<PeerAddress>);
 
 /// A gateway as a peer.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize, Deserialize)]
@@ -29,8 +29,8 @@ pub struct PeerAddress {
     pub east_west: SocketAddr,
 }
 
-impl From<&isthmus_model::registry::node::Node> for PeerAddress {
-    fn from(node: &isthmus_model::registry::node::Node) -> Self {
+impl From<&isthmus_model::registry::node::NodeRecord> for PeerAddress {
+    fn from(node: &isthmus_model::registry::node::NodeRecord) -> Self {
         Self { cluster: node.cluster.clone(), gateway: node.gateway.clone(), east_west: node.east_west }
     }
 }
@@ -41,8 +41,8 @@ impl From<&Contact> for PeerAddress {
     }
 }
 
-impl From<&isthmus_model::registry::node::Node> for Peer {
-    fn from(node: &isthmus_model::registry::node::Node) -> Self {
+impl From<&isthmus_model::registry::node::NodeRecord> for RaftPeer {
+    fn from(node: &isthmus_model::registry::node::NodeRecord) -> Self {
         Self(Some(node.into()))
     }
 }
@@ -52,8 +52,8 @@ impl From<&isthmus_model::registry::node::Node> for Peer {
 ///
 /// # Errors
 /// `PERMISSION_DENIED` when the node is another gateway.
-pub(crate) fn check_sender(caller: &SpiffeId, claimed: NodeId, member: Option<&Peer>) -> Result<(), Status> {
-    let Some(Peer(Some(member))) = member else { return Ok(()) };
+pub(crate) fn check_sender(caller: &SpiffeId, claimed: NodeId, member: Option<&RaftPeer>) -> Result<(), Status> {
+    let Some(RaftPeer(Some(member))) = member else { return Ok(()) };
     let same_gateway = matches!(&caller.principal, Principal::Gateway(name) if *name == member.gateway);
     if same_gateway && caller.trust_domain.cluster == member.cluster {
         return Ok(());
@@ -63,9 +63,9 @@ pub(crate) fn check_sender(caller: &SpiffeId, claimed: NodeId, member: Option<&P
 }
 
 /// A replica's display name.
-pub(crate) fn peer_name(id: NodeId, peer: Option<&Peer>) -> String {
+pub(crate) fn peer_name(id: NodeId, peer: Option<&RaftPeer>) -> String {
     match peer {
-        Some(Peer(Some(address))) => format!("{}/{}", address.cluster, address.gateway),
+        Some(RaftPeer(Some(address))) => format!("{}/{}", address.cluster, address.gateway),
         _ => format!("gateway {id}"),
     }
 }
@@ -76,12 +76,12 @@ mod tests {
 
     use super::*;
 
-    fn member(cluster: &str, gateway: &str) -> Peer {
+    fn member(cluster: &str, gateway: &str) -> RaftPeer {
         let (cluster, gateway) = (cluster.parse().expect("valid"), gateway.parse().expect("valid"));
-        Peer(Some(PeerAddress { cluster, gateway, east_west: ([10, 0, 0, 1], 15_443).into() }))
+        RaftPeer(Some(PeerAddress { cluster, gateway, east_west: ([10, 0, 0, 1], 15_443).into() }))
     }
 
-    fn verdict(caller: &str, member: Option<&Peer>) -> Result<(), Code> {
+    fn verdict(caller: &str, member: Option<&RaftPeer>) -> Result<(), Code> {
         check_sender(&caller.parse().expect("valid"), 2, member).map_err(|status| status.code())
     }
 
@@ -101,6 +101,6 @@ mod tests {
     #[test]
     fn a_sender_that_is_not_in_the_membership_yet_is_accepted() {
         assert_eq!(verdict("spiffe://us-west.acme.mesh/gateway/gw-1", None), Ok(()));
-        assert_eq!(verdict("spiffe://us-west.acme.mesh/gateway/gw-1", Some(&Peer(None))), Ok(()));
+        assert_eq!(verdict("spiffe://us-west.acme.mesh/gateway/gw-1", Some(&RaftPeer(None))), Ok(()));
     }
 }

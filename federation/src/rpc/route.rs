@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use isthmus_identity::tls::dial::Segments;
-use isthmus_identity::tls::dial::{OPEN_WITHIN, RELAYED_PATIENCE_MIN, Way};
+use isthmus_identity::tls::dial::{DIAL_TIMEOUT, DialCandidate, RELAYED_HEDGE_DELAY_MIN};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::NO_ADDRESS;
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -19,14 +19,14 @@ pub trait Wire: AsyncRead + AsyncWrite + Send + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Unpin> Wire for T {}
 
-type Pending<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
-type Open = dyn Fn(HostPort, Segments) -> Pending<Box<dyn Wire>> + Send + Sync;
-type Resolve = dyn Fn(HostPort) -> Pending<Vec<SocketAddr>> + Send + Sync;
+type IoFuture<T> = Pin<Box<dyn Future<Output = io::Result<T>> + Send>>;
+type OpenFn = dyn Fn(HostPort, Segments) -> IoFuture<Box<dyn Wire>> + Send + Sync;
+type Resolve = dyn Fn(HostPort) -> IoFuture<Vec<SocketAddr>> + Send + Sync;
 
 /// A connector: TCP, a tunnel, or a simulation's replacement for them. Each call opens one socket. Cheap to clone.
 #[derive(Clone)]
 pub struct Connect {
-    open: Arc<Open>,
+    open: Arc<OpenFn>,
     resolve: Option<Arc<Resolve>>,
 }
 
@@ -47,7 +47,7 @@ impl Connect {
         W: Wire + 'static,
         F: Future<Output = io::Result<W>> + Send + 'static,
     {
-        let open: Arc<Open> = Arc::new(move |host, segments| {
+        let open: Arc<OpenFn> = Arc::new(move |host, segments| {
             let opening = open(host, segments);
             Box::pin(async move { Ok(Box::new(opening.await?) as Box<dyn Wire>) })
         });
@@ -57,7 +57,7 @@ impl Connect {
     /// Sets the resolver for host names. The dialer tries every resolved address, and assumes that each belongs to a
     /// load balancer.
     #[must_use]
-    pub fn resolving<F>(self, resolve: impl Fn(HostPort) -> F + Send + Sync + 'static) -> Self
+    pub fn with_resolver<F>(self, resolve: impl Fn(HostPort) -> F + Send + Sync + 'static) -> Self
     where
         F: Future<Output = io::Result<Vec<SocketAddr>>> + Send + 'static,
     {
@@ -67,14 +67,14 @@ impl Connect {
 
 /// The connector and the host through which connections to one gateway are opened.
 #[derive(Clone)]
-pub struct Route {
+pub struct DialRoute {
     connect: Connect,
     pub(super) host: HostPort,
     /// Whether the route passes a relay. The connect time then does not measure the round trip to the gateway.
     pub(super) is_relayed: bool,
 }
 
-impl Route {
+impl DialRoute {
     /// A route to the gateway at `host`.
     #[must_use]
     pub fn new(connect: Connect, host: impl Into<HostPort>) -> Self {
@@ -92,17 +92,17 @@ impl Route {
     pub(super) async fn resolve(&self) -> io::Result<Option<Vec<SocketAddr>>> {
         match (self.host.address(), &self.connect.resolve) {
             (Some(NO_ADDRESS), _) => Err(io::Error::new(io::ErrorKind::HostUnreachable, "it advertises no address")),
-            (None, Some(resolve)) => timeout(OPEN_WITHIN, resolve(self.host.clone())).await?.map(Some),
+            (None, Some(resolve)) => timeout(DIAL_TIMEOUT, resolve(self.host.clone())).await?.map(Some),
             _ => Ok(None),
         }
     }
 
-    pub(super) fn way(&self, host: HostPort) -> Way<HostPort> {
-        let patience_min = if self.is_relayed { RELAYED_PATIENCE_MIN } else { Duration::ZERO };
-        Way { patience_min, ..Way::new(host, self.connect.resolve.is_some()) }
+    pub(super) fn dial_path(&self, host: HostPort) -> DialCandidate<HostPort> {
+        let hedge_delay_min = if self.is_relayed { RELAYED_HEDGE_DELAY_MIN } else { Duration::ZERO };
+        DialCandidate { hedge_delay_min, ..DialCandidate::new(host, self.connect.resolve.is_some()) }
     }
 
-    pub(super) fn open(&self, host: HostPort, segments: Segments) -> Pending<Box<dyn Wire>> {
+    pub(super) fn open(&self, host: HostPort, segments: Segments) -> IoFuture<Box<dyn Wire>> {
         (self.connect.open)(host, segments)
     }
 }

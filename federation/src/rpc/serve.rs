@@ -11,8 +11,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use isthmus_identity::clock;
-use isthmus_identity::tls::Guarded;
-use isthmus_identity::{CLOCK_SKEW, LiveIdentity, Peer};
+use isthmus_identity::tls::AbortableStream;
+use isthmus_identity::{CLOCK_SKEW, LiveIdentity, TlsPeer};
 use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -26,10 +26,10 @@ use tonic::service::Routes;
 use tonic::transport::Server;
 use tonic::transport::server::Connected;
 
-use super::caller::{Caller, Proof};
+use super::caller::{CallerState, RpcCaller};
 
 /// Connections queued for the server. It takes them at once, so the queue is usually empty.
-const WAITING_MAX: usize = 64;
+const ACCEPT_QUEUE_MAX: usize = 64;
 /// The HTTP/2 receive window between gateways, in bytes. It equals a session's maximum window, for the throughput
 /// measurement of `isthmus cluster test`. Every call's data is read at once.
 pub(super) const GATEWAY_WINDOW: u32 = 16 << 20;
@@ -39,11 +39,11 @@ const HEADERS_LEN_MAX: u32 = 16 << 10;
 const RESETS_PENDING_MAX: usize = 20;
 /// How long a peer may leave sent data unread: longer than a ping may wait. A peer that does not read never receives
 /// the close of its connection either, and would keep its slot.
-pub const UNREAD_MAX: Duration = Duration::from_secs(30);
+pub const WRITE_STALL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The limits of a server's connections.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct RpcLimits {
     /// Concurrent calls.
     calls: u32,
     /// The receive window, in bytes; `None` for the library's 1 MiB.
@@ -51,10 +51,10 @@ pub struct Limits {
     /// The idle time after which an HTTP/2 ping is sent.
     ping_after: Duration,
     /// The timeout for the acknowledgement of a ping.
-    pong_within: Duration,
+    ping_timeout: Duration,
 }
 
-impl Limits {
+impl RpcLimits {
     /// The limits for other gateways. Raft pipelines a few calls, and the health stream uses one. The ping timeout is
     /// long, because a ping can queue behind a snapshot chunk on a slow link. Pings are rare: they only free the slots
     /// of dead callers, and a relay forwards thousands.
@@ -62,15 +62,15 @@ impl Limits {
         calls: 64,
         window: Some(GATEWAY_WINDOW),
         ping_after: Duration::from_secs(60),
-        pong_within: Duration::from_secs(20),
+        ping_timeout: Duration::from_secs(20),
     };
     /// The limits for gateways that are joining the federation.
-    pub const NEWCOMERS: Self = Self::for_anyone(Self::GATEWAYS.calls);
+    pub const JOINING_GATEWAYS: Self = Self::for_unauthenticated(Self::GATEWAYS.calls);
 
     /// For clients that need no certificate, with at most `calls` concurrent calls.
     #[must_use]
-    pub const fn for_anyone(calls: u32) -> Self {
-        Self { calls, window: None, ping_after: Duration::from_secs(5), pong_within: Duration::from_secs(5) }
+    pub const fn for_unauthenticated(calls: u32) -> Self {
+        Self { calls, window: None, ping_after: Duration::from_secs(5), ping_timeout: Duration::from_secs(5) }
     }
 }
 
@@ -78,14 +78,14 @@ impl Limits {
 /// calls may finish.
 pub fn start<S>(
     routes: Routes,
-    limits: Limits,
+    limits: RpcLimits,
     tasks: &TaskTracker,
     shutdown: CancellationToken,
 ) -> mpsc::Sender<PeerStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
-    let (connections, incoming) = mpsc::channel(WAITING_MAX);
+    let (connections, incoming) = mpsc::channel(ACCEPT_QUEUE_MAX);
     let incoming = ReceiverStream::new(incoming).map(Ok::<_, io::Error>);
     let server = Server::builder()
         .max_concurrent_streams(limits.calls)
@@ -94,7 +94,7 @@ where
         .http2_max_header_list_size(HEADERS_LEN_MAX)
         .http2_max_pending_accept_reset_streams(Some(RESETS_PENDING_MAX))
         .http2_keepalive_interval(Some(limits.ping_after))
-        .http2_keepalive_timeout(Some(limits.pong_within))
+        .http2_keepalive_timeout(Some(limits.ping_timeout))
         .add_routes(routes);
     tasks.spawn(async move {
         let stopped = shutdown.cancelled_owned();
@@ -108,8 +108,8 @@ where
 /// A TLS connection with its peer's identity, as input for the gRPC server.
 pub struct PeerStream<S = TcpStream> {
     /// Fails when the peer loses its trust, or makes no authorized call in time.
-    tls: Guarded<TlsStream<S>>,
-    caller: Caller,
+    tls: AbortableStream<TlsStream<S>>,
+    caller: RpcCaller,
     /// A guard that lives as long as the connection.
     _held: Option<Box<dyn Send>>,
 }
@@ -119,9 +119,9 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerStream<S> {
     pub fn new(tls: TlsStream<S>, identity: &LiveIdentity, from: Option<IpAddr>) -> Self {
         let peer = identity.peer(tls.get_ref().1).map(Arc::new);
         let former = if peer.is_none() { LiveIdentity::former(tls.get_ref().1).map(Arc::new) } else { None };
-        let proof = Proof::default();
-        let tls = Guarded::new(tls, wait_for_close(peer.clone(), proof.clone()));
-        Self { tls, caller: Caller { peer, former, from, proof }, _held: None }
+        let proof = CallerState::default();
+        let tls = AbortableStream::new(tls, wait_for_close(peer.clone(), proof.clone()));
+        Self { tls, caller: RpcCaller { peer, former, from, proof }, _held: None }
     }
 
     /// Keeps `held`, such as the listener's connection permit, until the connection ends.
@@ -132,7 +132,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> PeerStream<S> {
 }
 
 /// Completes when the connection must be closed.
-async fn wait_for_close(peer: Option<Arc<Peer>>, proof: Proof) {
+async fn wait_for_close(peer: Option<Arc<TlsPeer>>, proof: CallerState) {
     let distrusted = async {
         match peer {
             Some(peer) => {
@@ -144,13 +144,13 @@ async fn wait_for_close(peer: Option<Arc<Peer>>, proof: Proof) {
     };
     tokio::select! {
         () = distrusted => {}
-        () = proof.clone().wait_until_overdue() => {}
+        () = proof.clone().wait_for_auth_timeout() => {}
     }
 }
 
 /// Completes when the peer loses its trust: its key or root was revoked, or its certificate expired. A legitimate peer
 /// reconnects with its current certificate.
-pub(crate) async fn wait_for_distrust(peer: Arc<Peer>) {
+pub(crate) async fn wait_for_distrust(peer: Arc<TlsPeer>) {
     let end = peer.not_after() + CLOCK_SKEW;
     tokio::select! {
         () = peer.distrusted() => tracing::info!(peer = %peer.id(), "a connection is cut: its peer is no longer trusted"),
@@ -159,9 +159,9 @@ pub(crate) async fn wait_for_distrust(peer: Arc<Peer>) {
 }
 
 impl<S> Connected for PeerStream<S> {
-    type ConnectInfo = Caller;
+    type ConnectInfo = RpcCaller;
 
-    fn connect_info(&self) -> Caller {
+    fn connect_info(&self) -> RpcCaller {
         self.caller.clone()
     }
 }
@@ -218,7 +218,7 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_certificate_alone_keeps_no_connection_open() {
+    async fn connection_with_valid_certificate_but_no_authorized_call_is_closed() {
         let [east, west] = gateways();
         let (here, there) = tokio::io::duplex(1 << 16);
         let acceptor = TlsAcceptor::from(west.server_config(ClientAuth::Required, &[b"h2"]));

@@ -22,10 +22,10 @@ const LATENCY_MICROS_MAX: u64 = 3_000;
 
 /// The disk of one simulated machine, from its start to its crash. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub struct SimulatedDisk(Arc<Mutex<State>>);
+pub struct SimulatedDisk(Arc<Mutex<DiskState>>);
 
 #[derive(Debug, Default)]
-struct State {
+struct DiskState {
     power: Power,
     /// Whether it acknowledges syncs without performing them: a deliberately faulty disk.
     lies: bool,
@@ -46,11 +46,11 @@ enum Power {
 struct Cached {
     file: File,
     len: u64,
-    unsynced: VecDeque<Change>,
+    unsynced: VecDeque<DiskWrite>,
 }
 
 #[derive(Debug)]
-enum Change {
+enum DiskWrite {
     Len(u64),
     Write(u64, Vec<u8>),
 }
@@ -116,8 +116,8 @@ impl Cached {
     fn flush(&mut self, count: usize) -> io::Result<()> {
         for change in self.unsynced.drain(..count.min(self.unsynced.len())) {
             match change {
-                Change::Len(len) => self.file.set_len(len)?,
-                Change::Write(offset, bytes) => self.file.write_all_at(&bytes, offset)?,
+                DiskWrite::Len(len) => self.file.set_len(len)?,
+                DiskWrite::Write(offset, bytes) => self.file.write_all_at(&bytes, offset)?,
             }
         }
         Ok(())
@@ -135,9 +135,9 @@ impl Cached {
         out[on_file..].fill(0);
         for change in &self.unsynced {
             match change {
-                Change::Len(len) if *len < end => out[to_index(len.saturating_sub(offset))..].fill(0),
-                Change::Len(_) => {}
-                Change::Write(at, bytes) => overlay(out, offset, *at, bytes),
+                DiskWrite::Len(len) if *len < end => out[to_index(len.saturating_sub(offset))..].fill(0),
+                DiskWrite::Len(_) => {}
+                DiskWrite::Write(at, bytes) => overlay(out, offset, *at, bytes),
             }
         }
         Ok(())
@@ -189,7 +189,7 @@ impl StorageBackend for SimulatedFile {
     fn set_len(&self, len: u64) -> io::Result<()> {
         self.with(|cached, _| {
             cached.len = len;
-            cached.unsynced.push_back(Change::Len(len));
+            cached.unsynced.push_back(DiskWrite::Len(len));
             Ok(())
         })
     }
@@ -207,7 +207,7 @@ impl StorageBackend for SimulatedFile {
     fn write(&self, offset: u64, data: &[u8]) -> io::Result<()> {
         self.with(|cached, _| {
             cached.len = cached.len.max(offset + data.len() as u64);
-            cached.unsynced.push_back(Change::Write(offset, data.to_vec()));
+            cached.unsynced.push_back(DiskWrite::Write(offset, data.to_vec()));
             Ok(())
         })
     }

@@ -5,22 +5,22 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::fixture;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::{Carried, Command, Entry, Signature};
+use isthmus_model::registry::command::{CarriedChange, Command, RegistryEntry, Signature};
 use isthmus_model::registry::readmission::Readmission;
 use isthmus_model::registry::takeover::SignedTakeover;
-use isthmus_model::registry::terms::{Terms, TermsChange};
+use isthmus_model::registry::terms::{MembershipTerms, TermsChange};
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, TokenId};
-use isthmus_model::registry::trust::{Phase, Succession};
+use isthmus_model::registry::trust::{RotationPhase, Succession};
 use isthmus_model::registry::vip::VipTable;
-use isthmus_model::service::{AppProtocol, Export, OtherPort, ServicePort, ServiceSettings, Transport};
+use isthmus_model::service::{AppProtocol, Export, OtherPort, ServicePort, ServiceSettings, TransportProtocol};
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
 use openraft::raft::{AppendEntriesRequest, VoteRequest};
 use openraft::{CommittedLeaderId, EntryPayload, Membership, SnapshotMeta, Vote};
 
-use crate::raft::types::{Batch, LogEntry, LogId, RegistryRaft, StoredMembership};
-use crate::rpc::peer::{Peer, PeerAddress};
+use crate::raft::types::{LogEntry, LogId, RegistryRaft, StoredMembership, WriteBatch};
+use crate::rpc::peer::{PeerAddress, RaftPeer};
 
 fn valid<T: std::str::FromStr>(text: &str) -> T {
     text.parse().unwrap_or_else(|_| panic!("{text:?} is not valid"))
@@ -130,8 +130,8 @@ fn commands() -> Vec<Command> {
         Command::SetAdministrator { cluster: valid("us-west"), administrator: true },
         Command::Drain { cluster: valid("us-west"), draining: true },
         Command::StartRotation { root: fixture::root(0xbb, [1]) },
-        Command::Acknowledge { node: 1, root, phase: Phase::Distribute },
-        Command::AdvanceRotation { root, from: Phase::Distribute },
+        Command::Acknowledge { node: 1, root, phase: RotationPhase::Distribute },
+        Command::AdvanceRotation { root, from: RotationPhase::Distribute },
         Command::AbortRotation,
         Command::Fence { cluster: valid("us-west"), why: "its disk was sold".to_owned() },
         Command::Unfence { cluster: valid("us-west") },
@@ -149,10 +149,10 @@ pub(super) fn log_id(index: u64) -> LogId {
     LogId::new(CommittedLeaderId::new(3, 1), index)
 }
 
-fn membership() -> Membership<u64, Peer> {
+fn membership() -> Membership<u64, RaftPeer> {
     let peer = |cluster: &str, port: u16| {
         let east_west = ([10, 0, 0, 1], port).into();
-        Peer(Some(PeerAddress { cluster: valid(cluster), gateway: valid("gw-1"), east_west }))
+        RaftPeer(Some(PeerAddress { cluster: valid(cluster), gateway: valid("gw-1"), east_west }))
     };
     Membership::new(
         vec![BTreeSet::from([1])],
@@ -164,7 +164,7 @@ fn membership() -> Membership<u64, Peer> {
 pub(super) fn entries() -> Vec<LogEntry> {
     let normal = |(number, command): (u64, Command)| {
         let at = UnixMillis(1_800_000_000_000 + number);
-        EntryPayload::Normal(Entry::new(valid("us-east"), at, command).into())
+        EntryPayload::Normal(RegistryEntry::new(valid("us-east"), at, command).into())
     };
     let own = [EntryPayload::Blank, EntryPayload::Membership(membership())];
     let payloads = own.into_iter().chain((0..).zip(commands()).map(normal));
@@ -174,8 +174,8 @@ pub(super) fn entries() -> Vec<LogEntry> {
 /// An entry of several writes.
 pub(super) fn several() -> LogEntry {
     let at = UnixMillis(1_800_000_000_000);
-    let write = |command| Entry::new(valid("us-west"), at, command);
-    let batch = Batch::new(commands().into_iter().rev().take(2).map(write).collect());
+    let write = |command| RegistryEntry::new(valid("us-west"), at, command);
+    let batch = WriteBatch::new(commands().into_iter().rev().take(2).map(write).collect());
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(batch) }
 }
 
@@ -187,68 +187,68 @@ pub(super) fn settings() -> LogEntry {
         affinity_secs: Some(10_800),
         is_node_local: true,
         traffic_distribution: Some("PreferClose".to_owned()),
-        other_ports: vec![OtherPort { name: Some(valid("dns")), port: 53, transport: Transport::Udp }],
+        other_ports: vec![OtherPort { name: Some(valid("dns")), port: 53, transport: TransportProtocol::Udp }],
         labels: text("team"),
         annotations: text("contact"),
         ..ServiceSettings::default()
     };
     let export = Export { settings: Some(settings.into()), ..export() };
     let command = Command::SetExport { service: valid("shop/reviews"), export };
-    let entry = Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
+    let entry = RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(entry.into()) }
 }
 
 /// An entry that names the keepers of the root's key.
 pub(super) fn keepers() -> LogEntry {
     let command = Command::SetKeepers { clusters: [valid("us-east")].into() };
-    let entry = Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
+    let entry = RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(entry.into()) }
 }
 
 /// An entry that releases addresses.
 pub(super) fn releases() -> LogEntry {
     let command = Command::ReleaseAddresses { services: vec![valid("shop/ratings")] };
-    let entry = Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
+    let entry = RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(entry.into()) }
 }
 
 /// An entry that requires signatures, and one that has one.
 pub(super) fn signed() -> LogEntry {
-    let entry = |command| Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
+    let entry = |command| RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
     let signature = Signature { node: 1, number: 7, key: Blob(vec![0xcd; 91]), bytes: Blob(vec![0xab; 70]) };
     let signed = Command::WithdrawExport { service: valid("shop/reviews") };
-    let batch = vec![entry(Command::RequireSignatures), Entry { signature: Some(signature), ..entry(signed) }];
-    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch)) }
+    let batch = vec![entry(Command::RequireSignatures), RegistryEntry { signature: Some(signature), ..entry(signed) }];
+    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(WriteBatch::new(batch)) }
 }
 
 /// Returns a log entry with the commands of protocol 5, including each kind of change that is merged when a gateway
 /// rejoins after a takeover.
-pub(super) fn roles_and_returns() -> LogEntry {
+pub(super) fn protocol_5_entry() -> LogEntry {
     let (west, node) = (|| valid::<ClusterName>("us-west"), fixture::member("us-west", "us-west-1", 2));
     let (token, mut vips) = (TokenId::from_random([1; 8]), VipTable::default());
     vips.assign(&valid("shop/reviews"));
     let changes = vec![
-        Carried::Fence(west(), "stolen".to_owned()),
-        Carried::Leave(west()),
-        Carried::Dismissal(west()),
-        Carried::Demotion(west(), ClusterRole::Guest),
-        Carried::Exporters(valid("shop"), [west()].into()),
-        Carried::Revocation(west(), token),
-        Carried::Denial(west(), Digest([2; 32]), UnixMillis(3)),
-        Carried::Renewal(2, node.issued[0].clone()),
-        Carried::Gateway(2, node.into(), ClusterRole::Voter),
-        Carried::Address(valid("shop/reviews"), vips.get(&valid("shop/reviews")).expect("assigned")),
-        Carried::Return { node: 2, merged: Some((Digest([4; 32]), 5)), is_later: true },
+        CarriedChange::Fence(west(), "stolen".to_owned()),
+        CarriedChange::Leave(west()),
+        CarriedChange::Dismissal(west()),
+        CarriedChange::Demotion(west(), ClusterRole::Guest),
+        CarriedChange::Exporters(valid("shop"), [west()].into()),
+        CarriedChange::Revocation(west(), token),
+        CarriedChange::Denial(west(), Digest([2; 32]), UnixMillis(3)),
+        CarriedChange::Renewal(2, node.issued[0].clone()),
+        CarriedChange::Gateway(2, node.into(), ClusterRole::Voter),
+        CarriedChange::Address(valid("shop/reviews"), vips.get(&valid("shop/reviews")).expect("assigned")),
+        CarriedChange::Return { node: 2, merged: Some((Digest([4; 32]), 5)), is_later: true },
     ];
     let commands = [Command::SetRole { cluster: west(), role: ClusterRole::Witness }, Command::Merge { changes }];
-    let batch = commands.map(|command| Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
-    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch.into())) }
+    let batch = commands.map(|command| RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
+    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(WriteBatch::new(batch.into())) }
 }
 
 /// An entry with the commands of protocol 6.
-pub(super) fn members() -> LogEntry {
+pub(super) fn protocol_6_entry() -> LogEntry {
     let (west, blob) = (|| valid::<ClusterName>("us-west"), || Blob(vec![0xab; 3]));
-    let terms = Terms { region: Some(valid("eu")), may_be_off: true, is_named: true };
+    let terms = MembershipTerms { region: Some(valid("eu")), may_be_off: true, is_named: true };
     let request = Readmission {
         node: 2,
         requests: fixture::requests(2),
@@ -265,14 +265,14 @@ pub(super) fn members() -> LogEntry {
         Command::DenyRetired,
         Command::Readmit { request },
         Command::SkipGuests { root: Digest([7; 32]), nodes: [2].into(), succession },
-        Command::Merge { changes: vec![Carried::Terms(west(), terms), Carried::Removal(2)] },
+        Command::Merge { changes: vec![CarriedChange::Terms(west(), terms), CarriedChange::Removal(2)] },
     ];
-    let batch = commands.map(|command| Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
-    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(Batch::new(batch.into())) }
+    let batch = commands.map(|command| RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command));
+    LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(WriteBatch::new(batch.into())) }
 }
 
 /// [`registry`] after a takeover by its founder.
-pub(super) fn taken_over() -> Registry {
+pub(super) fn registry_after_takeover() -> Registry {
     let before = registry();
     let takeover = before.takeover_by(1, Digest([4; 32])).expect("a keeper");
     let signed = SignedTakeover { takeover, key: Blob(vec![0xcd; 91]), signature: Blob(vec![0xab; 70]) };
@@ -282,7 +282,7 @@ pub(super) fn taken_over() -> Registry {
 /// An entry that restricts the exporters of a service.
 pub(super) fn exporters() -> LogEntry {
     let command = Command::SetExporters { scope: valid("shop/reviews"), clusters: [valid("us-east")].into() };
-    let entry = Entry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
+    let entry = RegistryEntry::new(valid("us-east"), UnixMillis(1_800_000_000_000), command);
     LogEntry { log_id: log_id(1), payload: EntryPayload::Normal(entry.into()) }
 }
 
@@ -321,7 +321,7 @@ pub(super) fn vote_request() -> VoteRequest<u64> {
     VoteRequest { vote: Vote::new(4, 2), last_log_id: Some(log_id(7)) }
 }
 
-pub(super) fn meta() -> SnapshotMeta<u64, Peer> {
+pub(super) fn meta() -> SnapshotMeta<u64, RaftPeer> {
     let last = entries().last().map(|entry| entry.log_id);
     let last_membership = StoredMembership::new(Some(log_id(2)), membership());
     SnapshotMeta { last_log_id: last, last_membership, snapshot_id: "3-1-27".to_owned() }

@@ -20,10 +20,10 @@ use serde::{Deserialize, Serialize};
 
 use super::every;
 use crate::raft::codec;
-use crate::raft::message::{Answer, Head};
+use crate::raft::message::{ChunkResponse, Head};
 use crate::raft::protocol::Spoken;
 use crate::raft::store;
-use crate::raft::types::{Encoded, Image, LogEntry, RegistryRaft};
+use crate::raft::types::{Encoded, LogEntry, RegistryRaft, SnapshotImage};
 
 const LOG: TableDefinition<'_, u64, &[u8]> = TableDefinition::new("log");
 const META: TableDefinition<'_, &str, &[u8]> = TableDefinition::new("meta");
@@ -146,25 +146,25 @@ fn the_formats_of_protocols_5_and_6_are_unchanged() {
         assert_fixture(name, &serde_json::to_vec(record).expect("serializable"));
         assert_eq!(codec::read::<T>(&fixture(name)).expect("understood"), *record);
     }
-    check("returns.json", &every::roles_and_returns());
-    check("taken-over.json", &every::taken_over());
-    check("report.json", &every::taken_over().report(7));
-    check("members.json", &every::members());
+    check("returns.json", &every::protocol_5_entry());
+    check("taken-over.json", &every::registry_after_takeover());
+    check("report.json", &every::registry_after_takeover().report(7));
+    check("members.json", &every::protocol_6_entry());
 }
 
 #[test]
 fn the_format_of_messages_is_unchanged() {
     assert_fixture("append.json", &serde_json::to_vec(&every::append()).expect("serializable"));
     assert_fixture("vote.json", &serde_json::to_vec(&every::vote_request()).expect("serializable"));
-    let image =
-        Encoded::from_image(&Image { meta: every::meta(), registry: every::registry().into() }).expect("serializable");
+    let image = Encoded::from_image(&SnapshotImage { meta: every::meta(), registry: every::registry().into() })
+        .expect("serializable");
     assert_fixture("snapshot.json", &image.bytes);
     assert_eq!(*image.read().expect("understood").registry, every::registry());
     let head = head(&image);
     let head_bytes = serde_json::to_vec(&head).expect("serializable");
     assert_fixture("head.json", &head_bytes);
     assert_eq!(codec::read::<Head>(&head_bytes).expect("understood"), head);
-    let answers = [Answer::Next(262_144), Answer::Settled(every::vote())];
+    let answers = [ChunkResponse::Next(262_144), ChunkResponse::Settled(every::vote())];
     assert_fixture("answers.json", &serde_json::to_vec(&answers).expect("serializable"));
     let message = message();
     assert_eq!(Spoken::supported().latest_common(&Spoken::from_wire(message.spoken.clone())), Some(3));
@@ -199,7 +199,7 @@ fn an_entry_of_a_newer_version_is_refused_and_never_skipped() {
 }
 
 #[tokio::test]
-async fn the_format_of_the_file_is_unchanged() {
+async fn the_format_of_the_store_file_is_unchanged() {
     let dir = tempfile::tempdir().expect("a directory");
     let path = dir.path().join("registry.redb");
     {

@@ -7,16 +7,16 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_federation::clocks::Clocks;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, Member};
+use isthmus_federation::member::{self, EnrolledGateway};
 use isthmus_federation::route::Connect;
 use isthmus_federation::serve::PeerStream;
-use isthmus_federation::{Handle, Options, RegistryStatus, Replica, serve};
+use isthmus_federation::{Handle, LocalReplica, RegistryStatus, ReplicaOptions, serve};
 use isthmus_identity::{BearerToken, ClientAuth, LiveIdentity, TrustBundle};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation};
-use isthmus_settings::registry::{GatewayName, Patience, Timing, Voting};
+use isthmus_settings::registry::{GatewayName, JoinTimeouts, Timing, Voting};
 use isthmus_tests::harness::HANG_GUARD;
 use tempfile::TempDir;
 use tokio::net::TcpListener;
@@ -31,12 +31,13 @@ pub(crate) const TIMING: Timing = Timing {
 };
 /// A lost voter is replaced soon, if there is a replacement.
 pub(crate) const VOTING: Voting = Voting { voters_max: 5, replace_after: Duration::from_secs(3) };
-pub(crate) const PATIENCE: Patience = Patience { attempt: Duration::from_secs(10), deadline: Duration::from_secs(2) };
+pub(crate) const JOIN_TIMEOUTS: JoinTimeouts =
+    JoinTimeouts { attempt: Duration::from_secs(10), deadline: Duration::from_secs(2) };
 
 /// A minimal gateway: its replica and a TLS listener.
 pub(crate) struct Gateway {
     pub(crate) handle: Handle,
-    pub(crate) replica: Replica,
+    pub(crate) replica: LocalReplica,
     tasks: TaskTracker,
     stop: CancellationToken,
     pub(crate) address: SocketAddr,
@@ -74,12 +75,12 @@ impl Place {
 }
 
 impl Gateway {
-    pub(crate) async fn run(member: Member, listener: TcpListener) -> Self {
+    pub(crate) async fn run(member: EnrolledGateway, listener: TcpListener) -> Self {
         Self::run_at(TIMING, member, listener).await
     }
 
     /// Runs with a timing other than the tests' default.
-    pub(crate) async fn run_at(timing: Timing, mut member: Member, listener: TcpListener) -> Self {
+    pub(crate) async fn run_at(timing: Timing, mut member: EnrolledGateway, listener: TcpListener) -> Self {
         let identity = LiveIdentity::new();
         let credentials = &member.credentials;
         identity.set_credentials(credentials.chain(), credentials.key().clone()).expect("fits");
@@ -87,12 +88,13 @@ impl Gateway {
         let (stop, ahead) = (CancellationToken::new(), Arc::<AtomicU64>::default());
         let offset = ahead.clone();
         let clocks = Clocks::new(move || SystemTime::now() + Duration::from_secs(offset.load(Ordering::Relaxed)));
-        let options = Options { timing, voting: VOTING, clocks, ..Options::default() };
-        let replica =
-            Replica::start(&mut member, identity.clone(), options, stop.clone()).await.expect("the replica starts");
+        let options = ReplicaOptions { timing, voting: VOTING, clocks, ..ReplicaOptions::default() };
+        let replica = LocalReplica::start(&mut member, identity.clone(), options, stop.clone())
+            .await
+            .expect("the replica starts");
         let tasks = TaskTracker::new();
-        let gateways = serve::start(replica.gateway_services(), serve::Limits::GATEWAYS, &tasks, stop.clone());
-        let joins = serve::start(replica.join_services(), serve::Limits::NEWCOMERS, &tasks, stop.clone());
+        let gateways = serve::start(replica.gateway_services(), serve::RpcLimits::GATEWAYS, &tasks, stop.clone());
+        let joins = serve::start(replica.join_services(), serve::RpcLimits::JOINING_GATEWAYS, &tasks, stop.clone());
         let join_sni = member.name.federation.join_sni();
         let acceptor = TlsAcceptor::from(identity.server_config(ClientAuth::Optional, &[b"h2"]));
         let (stopped, trust) = (stop.clone(), identity.clone());
@@ -176,6 +178,7 @@ pub(crate) async fn founder() -> (Place, Gateway) {
 pub(crate) async fn joined(cluster: &str, contact: &Gateway) -> (Place, Gateway) {
     let (place, listener) = Place::new(cluster).await;
     let token = contact.mint(&place, Duration::from_secs(60)).await;
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
+    let member =
+        member::join(&place.name, &place.data(), &token, JOIN_TIMEOUTS, &[Connect::tcp()]).await.expect("joins");
     (place, Gateway::run(member, listener).await)
 }

@@ -10,7 +10,7 @@ mod versions;
 use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
-use gateway::{Gateway, PATIENCE, Place, founder, joined};
+use gateway::{Gateway, JOIN_TIMEOUTS, Place, founder, joined};
 use isthmus_federation::member::{self, EnrollError};
 use isthmus_federation::route::Connect;
 use isthmus_federation::status::Role;
@@ -21,7 +21,7 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::Introduction;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::service::{AppProtocol, Export, ServicePort};
-use isthmus_settings::registry::Patience;
+use isthmus_settings::registry::JoinTimeouts;
 use isthmus_tests::harness::HANG_GUARD;
 use tokio::net::TcpListener;
 
@@ -186,7 +186,8 @@ async fn a_gateway_that_moved_announces_its_address() {
     let (_east_place, east) = founder().await;
     let (mut place, listener) = Place::new("us-west").await;
     let token = east.mint(&place, Duration::from_secs(60)).await;
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
+    let member =
+        member::join(&place.name, &place.data(), &token, JOIN_TIMEOUTS, &[Connect::tcp()]).await.expect("joins");
     let west = Gateway::run(member, listener).await;
     west.stands("replication", |status| status.applied > 0 && status.role == Role::Learner).await;
     west.stop().await;
@@ -205,7 +206,7 @@ async fn a_gateway_that_moved_announces_its_address() {
 }
 
 async fn refusal(place: &Place, token: &BearerToken) -> EnrollError {
-    match member::join(&place.name, &place.data(), token, PATIENCE, &[Connect::tcp()]).await {
+    match member::join(&place.name, &place.data(), token, JOIN_TIMEOUTS, &[Connect::tcp()]).await {
         Ok(_) => panic!("the token was accepted"),
         Err(error) => error,
     }
@@ -242,7 +243,8 @@ async fn every_bad_token_has_its_own_answer_and_changes_nothing() {
     assert_eq!(east.handle.registry().borrow().revision(), before, "nothing was written");
 
     // The good token works once; for another key it is refused as used.
-    let joined = member::join(&place.name, &place.data(), &good, PATIENCE, &[Connect::tcp()]).await.expect("joins");
+    let joined =
+        member::join(&place.name, &place.data(), &good, JOIN_TIMEOUTS, &[Connect::tcp()]).await.expect("joins");
     assert_eq!(joined.node, 2);
     let (other, _listener) = Place::new("us-west").await;
     assert!(matches!(refusal(&other, &good).await, EnrollError::Refused(Refusal::TokenUsed)));
@@ -258,7 +260,7 @@ async fn of_many_concurrent_redemptions_one_wins() {
         let token = token.clone();
         tokio::spawn(async move {
             let (place, _listener) = Place::new("us-west").await;
-            member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()])
+            member::join(&place.name, &place.data(), &token, JOIN_TIMEOUTS, &[Connect::tcp()])
                 .await
                 .map(|member| member.node)
         })
@@ -306,7 +308,8 @@ async fn a_join_whose_answer_was_lost_is_the_same_join_again() {
     let first = east.handle.propose(redeem).await.expect("redeems");
     assert_eq!(first, Outcome::Admitted { node: 2 });
     // The newcomer restarts with the same token.
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
+    let member =
+        member::join(&place.name, &place.data(), &token, JOIN_TIMEOUTS, &[Connect::tcp()]).await.expect("joins");
     assert_eq!(member.node, 2);
     assert_eq!(east.handle.registry().borrow().nodes().len(), 2);
     east.stop().await;
@@ -336,7 +339,7 @@ async fn a_join_outlives_the_leader_that_took_it() {
     east.stop().await;
     // Another gateway finishes the same join. If the old leader had not signed yet, another keeper does.
     token.contacts = vec![eu.address.into()];
-    let patience = Patience { attempt: Duration::from_secs(10), deadline: HANG_GUARD };
+    let patience = JoinTimeouts { attempt: Duration::from_secs(10), deadline: HANG_GUARD };
     let member = member::join(&place.name, &place.data(), &token, patience, &[Connect::tcp()]).await.expect("joins");
     assert_eq!(member.node, 4);
     let registry = eu.handle.registry().borrow().clone();

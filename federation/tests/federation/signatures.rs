@@ -6,7 +6,7 @@ use futures_util::future::join_all;
 use isthmus_federation::member;
 use isthmus_federation::raft::types::{Applied, LogEntry};
 use isthmus_federation::store::{self, Disk, LogStore, OpenError, StateMachine};
-use isthmus_model::registry::command::{Command, Entry, Signature};
+use isthmus_model::registry::command::{Command, RegistryEntry, Signature};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_tests::harness::HANG_GUARD;
 use openraft::EntryPayload;
@@ -62,7 +62,7 @@ async fn a_leader_cannot_write_for_another_cluster() {
     // Apply entries as a leader with modified software would send them.
     let (mut log, mut machine) = open_when_released(&east_place.data().registry_path()).await;
     let entries = log.try_get_log_entries(..).await.expect("read");
-    let is_wests = |entry: &&Entry| entry.origin == west_place.name.cluster;
+    let is_wests = |entry: &&RegistryEntry| entry.origin == west_place.name.cluster;
     let writes = entries
         .iter()
         .filter_map(|entry| if let EntryPayload::Normal(batch) = &entry.payload { Some(batch) } else { None });
@@ -77,10 +77,13 @@ async fn a_leader_cannot_write_for_another_cluster() {
     let withdrawal = Command::WithdrawExport { service: "shop/reviews".parse().expect("valid") };
     for (what, forged) in [
         ("the same again", genuine.clone()),
-        ("the same with another number", Entry { signature: Some(next.clone()), ..genuine.clone() }),
-        ("another command", Entry { command: withdrawal.clone(), signature: Some(next), ..genuine.clone() }),
-        ("no signature", Entry { command: withdrawal, signature: None, ..genuine.clone() }),
-        ("the leader's gateway", Entry { signature: Some(Signature { node: 1, ..signature }), ..genuine.clone() }),
+        ("the same with another number", RegistryEntry { signature: Some(next.clone()), ..genuine.clone() }),
+        ("another command", RegistryEntry { command: withdrawal.clone(), signature: Some(next), ..genuine.clone() }),
+        ("no signature", RegistryEntry { command: withdrawal, signature: None, ..genuine.clone() }),
+        (
+            "the leader's gateway",
+            RegistryEntry { signature: Some(Signature { node: 1, ..signature }), ..genuine.clone() },
+        ),
     ] {
         let entry = LogEntry { log_id: at, payload: EntryPayload::Normal(forged.into()) };
         let refused = Refusal::NotSigned { origin: west_place.name.cluster.clone() };

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use isthmus_federation::dial::Dialer;
 use isthmus_federation::member;
-use isthmus_federation::raft::types::{Peer, PeerAddress};
+use isthmus_federation::raft::types::{PeerAddress, RaftPeer};
 use isthmus_federation::route::Connect;
 use isthmus_federation::status::Role;
 use isthmus_federation::{Handle, store};
@@ -15,7 +15,7 @@ use isthmus_identity::{TrustBundle, random_digest, sha256};
 use isthmus_model::fixture;
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::{Command, Entry};
+use isthmus_model::registry::command::{Command, RegistryEntry};
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::digest::Digest;
 use isthmus_settings::registry::SNAPSHOT_RATE_DEFAULT;
@@ -29,7 +29,7 @@ use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tonic::Code;
 
-use super::{Gateway, PATIENCE, Place, export, joined, set_export};
+use super::{Gateway, JOIN_TIMEOUTS, Place, export, joined, set_export};
 
 /// The size of a large registry. One cluster's quota allows this many exports.
 const EXPORTS: usize = 50_000;
@@ -38,19 +38,19 @@ fn service(number: usize) -> ServiceName {
     format!("shop/service-{number}").parse().expect("valid")
 }
 
-fn begin_roles() -> Command {
+fn set_keeper_role() -> Command {
     Command::SetRole { cluster: "us-east".parse().expect("valid"), role: ClusterRole::Keeper }
 }
 
 /// Starts a founding gateway whose registry already has `EXPORTS` exports. They are inserted into the registry's JSON,
 /// because proposing them through Raft is too slow for a test.
-async fn large_founder() -> (Place, Gateway) {
+async fn founder_with_many_exports() -> (Place, Gateway) {
     let (place, listener) = Place::new("us-east").await;
     let mut member = member::found(&place.name, &place.data()).expect("founds");
     fixture::without_roles(&mut member.founding);
     let mut registry = Registry::default();
-    for command in [member.founding.clone().expect("the founding"), begin_roles(), set_export(9080)] {
-        let entry = Entry::new(place.name.cluster.clone(), SystemTime::now().into(), command);
+    for command in [member.founding.clone().expect("the founding"), set_keeper_role(), set_export(9080)] {
+        let entry = RegistryEntry::new(place.name.cluster.clone(), SystemTime::now().into(), command);
         registry.apply(&entry).expect("taken");
     }
     let mut value = serde_json::to_value(&registry).expect("serializable");
@@ -64,7 +64,7 @@ async fn large_founder() -> (Place, Gateway) {
     let registry: Registry = serde_json::from_value(value).expect("a registry");
     assert_eq!(registry.exports().len(), EXPORTS);
     let (cluster, gateway) = (place.name.cluster.clone(), place.name.gateway.clone());
-    let peer = Peer(Some(PeerAddress { cluster, gateway, east_west: place.name.east_west }));
+    let peer = RaftPeer(Some(PeerAddress { cluster, gateway, east_west: place.name.east_west }));
     let id = random_digest().expect("drawn");
     store::seed(&place.data().registry_path(), id, member.node, peer, &registry).expect("seeded");
     let gateway = Gateway::run(member, listener).await;
@@ -73,7 +73,7 @@ async fn large_founder() -> (Place, Gateway) {
 }
 
 /// Writes one export after the other until `stop` is cancelled. Returns their number.
-async fn write_on(handle: Handle, stop: CancellationToken) -> usize {
+async fn write_until_cancelled(handle: Handle, stop: CancellationToken) -> usize {
     let mut writes = 0;
     for port in (1_000..60_000).cycle().take_while(|_| !stop.is_cancelled()) {
         let command = Command::SetExport { service: service(1 + writes % (EXPORTS - 1)), export: export(port) };
@@ -84,10 +84,10 @@ async fn write_on(handle: Handle, stop: CancellationToken) -> usize {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_learner_joins_a_large_registry_while_writes_go_on() {
-    let (_east_place, east) = large_founder().await;
+async fn learner_catches_up_with_a_large_registry_during_concurrent_writes() {
+    let (_east_place, east) = founder_with_many_exports().await;
     let stop = CancellationToken::new();
-    let writing = tokio::spawn(write_on(east.handle.clone(), stop.clone()));
+    let writing = tokio::spawn(write_until_cancelled(east.handle.clone(), stop.clone()));
 
     let (_west_place, west) = joined("us-west", &east).await;
     west.sees("all the exports", |registry| registry.exports().len() >= EXPORTS).await;
@@ -152,13 +152,14 @@ async fn carry(outer: TcpStream, to: SocketAddr, counted: Arc<AtomicU64>) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_resumes_each_time_its_link_is_cut() {
-    let (_east_place, east) = large_founder().await;
+    let (_east_place, east) = founder_with_many_exports().await;
     let (mut place, listener) = Place::new("us-west").await;
     let outside = TcpListener::bind("127.0.0.1:0").await.expect("binds");
     place.name.east_west = outside.local_addr().expect("bound");
     let link = Link::new(outside, listener.local_addr().expect("bound"));
     let token = east.mint(&place, Duration::from_secs(60)).await;
-    let member = member::join(&place.name, &place.data(), &token, PATIENCE, &[Connect::tcp()]).await.expect("joins");
+    let member =
+        member::join(&place.name, &place.data(), &token, JOIN_TIMEOUTS, &[Connect::tcp()]).await.expect("joins");
     let (started, west) = (Instant::now(), Gateway::run(member, listener).await);
 
     let len = serde_json::to_vec(&*east.handle.registry().borrow()).expect("serializable").len() as u64;
@@ -216,7 +217,7 @@ async fn a_snapshot_is_installed_only_from_the_leader_and_only_whole() {
     fixture::without_roles(&mut member.founding);
     let east = Gateway::run(member, listener).await;
     east.sees("the founding", |registry| registry.federation().is_some()).await;
-    east.handle.propose(begin_roles()).await.expect("taken");
+    east.handle.propose(set_keeper_role()).await.expect("taken");
     let (_west_place, west) = joined("us-west", &east).await;
     let (_eu_place, eu) = joined("eu-central", &east).await;
     for gateway in [&east, &west, &eu] {

@@ -36,7 +36,7 @@ async fn vote(from: &Gateway, to: &Gateway, format: u32, spoken: Option<Spoken>)
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_previous_version_is_served_and_an_incompatible_one_gets_a_remedy() {
+async fn previous_protocol_is_accepted_and_incompatible_protocol_is_refused_with_advice() {
     let (_east_place, east) = founder().await;
     let (_west_place, west) = joined("us-west", &east).await;
     west.stands("replication", |status| status.applied > 0).await;

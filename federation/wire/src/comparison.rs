@@ -1,6 +1,6 @@
 //! Conversion of the reports in which data planes compare clusters.
 
-use isthmus_model::decision::comparison::{Group, Moved, REPORTED_MAX, Report, Tally};
+use isthmus_model::decision::comparison::{ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally};
 
 use crate::error::WireError;
 use crate::field;
@@ -15,14 +15,15 @@ const SUM_MAX: f64 = 1e12;
 
 /// Encodes reports.
 #[must_use]
-pub fn encode_reports(reports: &[Report]) -> Vec<Comparison> {
-    let encode = |Report { subject: (service, subset, port), results, moved }: &Report| Comparison {
-        service: service.to_string(),
-        subset: subset.as_ref().map(ToString::to_string).unwrap_or_default(),
-        port: (*port).into(),
-        results: results.iter().map(encode_results).collect(),
-        moves: moved.iter().map(encode_move).collect(),
-    };
+pub fn encode_reports(reports: &[ComparisonReport]) -> Vec<Comparison> {
+    let encode =
+        |ComparisonReport { subject: (service, subset, port), results, moved }: &ComparisonReport| Comparison {
+            service: service.to_string(),
+            subset: subset.as_ref().map(ToString::to_string).unwrap_or_default(),
+            port: (*port).into(),
+            results: results.iter().map(encode_results).collect(),
+            moves: moved.iter().map(encode_move).collect(),
+        };
     reports.iter().map(encode).collect()
 }
 
@@ -30,13 +31,13 @@ pub fn encode_reports(reports: &[Report]) -> Vec<Comparison> {
 ///
 /// # Errors
 /// An invalid name or port, or too many entries.
-pub fn decode_reports(reports: &[Comparison]) -> Result<Vec<Report>, WireError> {
+pub fn decode_reports(reports: &[Comparison]) -> Result<Vec<ComparisonReport>, WireError> {
     field::count("comparisons", reports.len(), REPORTS_MAX)?;
     let decode = |Comparison { service, subset, port, results, moves }: &Comparison| {
-        field::count("comparison.results", results.len(), REPORTED_MAX)?;
-        field::count("comparison.moves", moves.len(), REPORTED_MAX)?;
+        field::count("comparison.results", results.len(), REPORTED_GROUPS_MAX)?;
+        field::count("comparison.moves", moves.len(), REPORTED_GROUPS_MAX)?;
         let subset = (!subset.is_empty()).then(|| field::name("comparison.subset", subset)).transpose()?;
-        Ok(Report {
+        Ok(ComparisonReport {
             subject: (field::name("comparison.service", service)?, subset, field::port("comparison.port", *port)?),
             results: results.iter().map(decode_results).collect::<Result<_, _>>()?,
             moved: moves.iter().map(decode_move).collect::<Result<_, _>>()?,
@@ -47,7 +48,7 @@ pub fn decode_reports(reports: &[Comparison]) -> Result<Vec<Report>, WireError> 
 
 /// Encodes a move.
 #[must_use]
-pub fn encode_move(Moved { from, to, share }: &Moved) -> Move {
+pub fn encode_move(MovedTraffic { from, to, share }: &MovedTraffic) -> Move {
     Move { from: Some(encode_results(from)), to: Some(encode_results(to)), share: *share }
 }
 
@@ -55,9 +56,9 @@ pub fn encode_move(Moved { from, to, share }: &Moved) -> Move {
 ///
 /// # Errors
 /// An invalid name.
-pub fn decode_move(Move { from, to, share }: &Move) -> Result<Moved, WireError> {
+pub fn decode_move(Move { from, to, share }: &Move) -> Result<MovedTraffic, WireError> {
     let [from, to] = [from, to].map(|side| decode_results(&side.clone().unwrap_or_default()));
-    Ok(Moved { from: from?, to: to?, share: at_most(*share, 1.0) })
+    Ok(MovedTraffic { from: from?, to: to?, share: clamp_to(*share, 1.0) })
 }
 
 fn encode_results((group, results): &(Group, Tally)) -> ClusterResults {
@@ -68,14 +69,14 @@ fn encode_results((group, results): &(Group, Tally)) -> ClusterResults {
 
 fn decode_results(record: &ClusterResults) -> Result<(Group, Tally), WireError> {
     let group = (!record.cluster.is_empty()).then(|| field::name("results.cluster", &record.cluster)).transpose()?;
-    let [calls, seconds, refused] = [record.calls, record.seconds, record.refused].map(|sum| at_most(sum, SUM_MAX));
-    let [failed, late, cost] = [record.failed, record.late, record.cost].map(|sum| at_most(sum, calls));
-    Ok((group, Tally { calls, failed, late, cost, squares: at_most(record.squares, cost), seconds, refused }))
+    let [calls, seconds, refused] = [record.calls, record.seconds, record.refused].map(|sum| clamp_to(sum, SUM_MAX));
+    let [failed, late, cost] = [record.failed, record.late, record.cost].map(|sum| clamp_to(sum, calls));
+    Ok((group, Tally { calls, failed, late, cost, squares: clamp_to(record.squares, cost), seconds, refused }))
 }
 
 /// Clamps `number` to `0..=max`. NaN becomes 0, because it would propagate through every sum.
-fn at_most(number: f64, most: f64) -> f64 {
-    if number > 0.0 { number.min(most) } else { 0.0 }
+fn clamp_to(number: f64, max: f64) -> f64 {
+    if number > 0.0 { number.min(max) } else { 0.0 }
 }
 
 #[cfg(test)]
@@ -83,11 +84,15 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_report_arrives_whole_and_impossible_numbers_do_not() {
+    fn report_round_trips_and_out_of_range_numbers_are_clamped() {
         let results = Tally { calls: 9.0, failed: 2.0, late: 3.0, cost: 4.0, squares: 3.5, seconds: 1.5, refused: 1.0 };
         let (from, to) = ((None, results), ("us-west".parse().ok(), results));
         let subject = ("shop/reviews".parse().expect("valid"), "v1".parse().ok(), 80);
-        let reports = [Report { subject, results: vec![to.clone()], moved: vec![Moved { from, to, share: 0.5 }] }];
+        let reports = [ComparisonReport {
+            subject,
+            results: vec![to.clone()],
+            moved: vec![MovedTraffic { from, to, share: 0.5 }],
+        }];
         assert_eq!(decode_reports(&encode_reports(&reports)).expect("valid"), reports);
 
         let wrong =

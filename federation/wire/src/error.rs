@@ -1,7 +1,7 @@
 //! Validation errors of messages.
 
 use isthmus_model::name::{ClusterName, NameError, ServiceName};
-use isthmus_model::rules::http::TooLarge;
+use isthmus_model::rules::http::RoutesTooLarge;
 use isthmus_model::rules::http::valid::Invalid;
 use isthmus_model::rules::pattern::PatternError;
 use isthmus_model::rules::traffic::OutOfBounds;
@@ -87,7 +87,7 @@ pub enum WireError {
     },
     /// More routes than a service can have.
     #[error("services.routes: {0}: check the peer's version")]
-    Routes(#[from] TooLarge),
+    Routes(#[from] RoutesTooLarge),
     /// The bytes are not a valid protobuf message.
     #[error("{field} is not a valid protobuf message: check the peer's version")]
     Malformed {

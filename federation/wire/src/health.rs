@@ -12,10 +12,10 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::health::{Activity, PeerHealth, Reach};
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::EXPORTS_PER_CLUSTER_MAX;
-use isthmus_model::service::headless::{INSTANCES_PER_CLUSTER_MAX, Instances};
+use isthmus_model::service::headless::{INSTANCES_PER_CLUSTER_MAX, NamedInstances};
 use isthmus_model::service::selection::{
-    LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, SidecarGroup, Sidecars, VARIANTS_PER_CLUSTER_MAX, VARIANTS_PER_SERVICE_MAX,
-    Variant, Variants,
+    LABELS_MAX, SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarGroups, VARIANTS_PER_CLUSTER_MAX,
+    VARIANTS_PER_SERVICE_MAX, Variant, Variants,
 };
 use isthmus_model::service::{Capacity, ENDPOINTS_PER_SERVICE_MAX};
 use isthmus_model::value::map::{DiffItem, OrdMap};
@@ -37,27 +37,27 @@ pub type Capacities = OrdMap<ServiceName, Capacity>;
 
 /// The current state of a cluster's exported services.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub struct Offered {
+pub struct ExportedHealth {
     /// The capacity of each service.
     pub services: Capacities,
     /// The instances of headless services: [`INSTANCES_PER_CLUSTER_MAX`] at most.
-    pub instances: OrdMap<ServiceName, Instances>,
+    pub instances: OrdMap<ServiceName, NamedInstances>,
     /// The variants of services: [`VARIANTS_PER_CLUSTER_MAX`] at most.
     pub variants: OrdMap<ServiceName, Variants>,
     /// The sidecars of services: [`SIDECARS_PER_CLUSTER_MAX`] at most.
-    pub sidecars: OrdMap<ServiceName, Sidecars>,
+    pub sidecars: OrdMap<ServiceName, SidecarGroups>,
 }
 
 /// The first message of a stream.
 #[must_use]
-pub fn whole(offered: &Offered) -> HealthUpdate {
-    changes(&Offered::default(), offered).unwrap_or_else(heartbeat)
+pub fn whole(offered: &ExportedHealth) -> HealthUpdate {
+    changes(&ExportedHealth::default(), offered).unwrap_or_else(heartbeat)
 }
 
 /// Returns the message that turns `from` into `to`; `None` when they are equal. Parts that they share in memory are
 /// skipped.
 #[must_use]
-pub fn changes(from: &Offered, to: &Offered) -> Option<HealthUpdate> {
+pub fn changes(from: &ExportedHealth, to: &ExportedHealth) -> Option<HealthUpdate> {
     let mut update = heartbeat();
     for item in from.instances.diff(&to.instances) {
         let (name, instances) = match item {
@@ -106,7 +106,7 @@ pub fn heartbeat() -> HealthUpdate {
 ///
 /// # Errors
 /// When the message is invalid; `offered` is then unchanged.
-pub fn apply(offered: &mut Offered, update: &HealthUpdate) -> Result<(), WireError> {
+pub fn apply(offered: &mut ExportedHealth, update: &HealthUpdate) -> Result<(), WireError> {
     let instances = apply_instances(&offered.instances, &update.instances)?;
     let variants = apply_variants(&offered.variants, &update.variants)?;
     let sidecars = apply_sidecars(&offered.sidecars, &update.sidecars)?;
@@ -120,15 +120,19 @@ pub fn apply(offered: &mut Offered, update: &HealthUpdate) -> Result<(), WireErr
 ///
 /// # Errors
 /// When the message is invalid.
-pub fn advance(known: PeerHealth, update: &HealthUpdate, heard_at: UnixMillis) -> Result<PeerHealth, WireError> {
-    let mut offered = Offered {
+pub fn apply_peer_update(
+    known: PeerHealth,
+    update: &HealthUpdate,
+    heard_at: UnixMillis,
+) -> Result<PeerHealth, WireError> {
+    let mut offered = ExportedHealth {
         services: known.services,
         instances: known.instances,
         variants: known.variants,
         sidecars: known.sidecars,
     };
     apply(&mut offered, update)?;
-    let Offered { services, instances, variants, sidecars } = offered;
+    let ExportedHealth { services, instances, variants, sidecars } = offered;
     let HealthUpdate { stale, protocol, keeps_clients, knows_sidecars, activity, .. } = *update;
     let activity = activity.map(|peer::Activity { is_rendezvous, has_calls, uses_limits }| Activity {
         is_rendezvous,
@@ -152,9 +156,9 @@ pub fn advance(known: PeerHealth, update: &HealthUpdate, heard_at: UnixMillis) -
 }
 
 fn apply_sidecars(
-    known: &OrdMap<ServiceName, Sidecars>,
+    known: &OrdMap<ServiceName, SidecarGroups>,
     changed: &[ServiceSidecars],
-) -> Result<OrdMap<ServiceName, Sidecars>, WireError> {
+) -> Result<OrdMap<ServiceName, SidecarGroups>, WireError> {
     let mut next = known.clone();
     for record in changed {
         let name = field::name("health.sidecars.service", &record.service)?;
@@ -166,7 +170,7 @@ fn apply_sidecars(
         }
     }
     if !changed.is_empty() {
-        let groups = next.values().flat_map(|sidecars: &Sidecars| sidecars.iter());
+        let groups = next.values().flat_map(|sidecars: &SidecarGroups| sidecars.iter());
         let count = groups.map(|group: &SidecarGroup| group.ids.len()).sum();
         field::count("health.sidecars", count, SIDECARS_PER_CLUSTER_MAX)?;
     }
@@ -174,9 +178,9 @@ fn apply_sidecars(
 }
 
 fn apply_instances(
-    known: &OrdMap<ServiceName, Instances>,
+    known: &OrdMap<ServiceName, NamedInstances>,
     changed: &[ServiceInstances],
-) -> Result<OrdMap<ServiceName, Instances>, WireError> {
+) -> Result<OrdMap<ServiceName, NamedInstances>, WireError> {
     let mut next = known.clone();
     for record in changed {
         let name = field::name("health.instances.service", &record.service)?;
@@ -277,7 +281,7 @@ mod tests {
         prop::collection::btree_map(name, capacity, 0..8).prop_map(Capacities::from)
     }
 
-    fn offered() -> impl Strategy<Value = Offered> {
+    fn offered() -> impl Strategy<Value = ExportedHealth> {
         let instance = |number: u8| NamedInstance {
             hostname: format!("db-{number}").parse().expect("valid"),
             address: [10, 0, 0, number].into(),
@@ -285,7 +289,7 @@ mod tests {
             addressable: false,
         };
         // A service without instances is not listed.
-        let instances = (1..4_u8).prop_map(move |count| (0..count).map(instance).collect::<Instances>());
+        let instances = (1..4_u8).prop_map(move |count| (0..count).map(instance).collect::<NamedInstances>());
         let name = (0..12_u8).prop_map(|number| format!("shop/s{number}").parse().expect("valid"));
         let instances = prop::collection::btree_map(name, instances, 0..4).prop_map(OrdMap::from);
         let variant = |number: u8| Variant {
@@ -296,21 +300,18 @@ mod tests {
         let name = (0..12_u8).prop_map(|number| format!("shop/s{number}").parse().expect("valid"));
         let variants = prop::collection::btree_map(name, variants, 0..4).prop_map(OrdMap::from);
         let group = |count: u64| SidecarGroup { variant: Some(VariantId(7)), ids: (0..count).map(SidecarId).collect() };
-        let sidecars = (1..4_u64).prop_map(move |count| -> Sidecars { Arc::new([group(count)]) });
+        let sidecars = (1..4_u64).prop_map(move |count| -> SidecarGroups { Arc::new([group(count)]) });
         let name = (0..12_u8).prop_map(|number| format!("shop/s{number}").parse().expect("valid"));
         let sidecars = prop::collection::btree_map(name, sidecars, 0..4).prop_map(OrdMap::from);
-        (capacities(), instances, variants, sidecars).prop_map(|(services, instances, variants, sidecars)| Offered {
-            services,
-            instances,
-            variants,
-            sidecars,
+        (capacities(), instances, variants, sidecars).prop_map(|(services, instances, variants, sidecars)| {
+            ExportedHealth { services, instances, variants, sidecars }
         })
     }
 
     proptest! {
         #[test]
         fn a_stream_of_changes_rebuilds_the_table(states in prop::collection::vec(offered(), 1..6)) {
-            let mut received = Offered::default();
+            let mut received = ExportedHealth::default();
             apply(&mut received, &whole(&states[0])).expect("own message");
             for pair in states.windows(2) {
                 let update = changes(&pair[0], &pair[1]);
@@ -328,7 +329,7 @@ mod tests {
 
     #[test]
     fn a_bad_message_changes_nothing() {
-        let mut received = Offered::default();
+        let mut received = ExportedHealth::default();
         apply(&mut received, &capacity_update("shop/reviews", 1, 2)).expect("valid");
         let before = received.clone();
         let mut removing = capacity_update("Shop/Reviews", 0, 0);
@@ -346,7 +347,7 @@ mod tests {
     fn many_small_messages_cannot_grow_the_table_past_its_bound() {
         let services = (0..EXPORTS_PER_CLUSTER_MAX).map(|n| format!("shop/s{n}").parse().expect("valid"));
         let services = services.map(|name| (name, Capacity::default())).collect();
-        let mut received = Offered { services, ..Offered::default() };
+        let mut received = ExportedHealth { services, ..ExportedHealth::default() };
         let limit = EXPORTS_PER_CLUSTER_MAX;
         let refused = WireError::TooMany { field: "health.services", count: limit + 1, limit };
         assert_eq!(apply(&mut received, &capacity_update("shop/more", 1, 1)), Err(refused));

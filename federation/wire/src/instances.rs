@@ -1,7 +1,7 @@
 //! Instances of headless services.
 
 use isthmus_model::service::PORTS_PER_SERVICE_MAX;
-use isthmus_model::service::headless::{INSTANCES_PER_SERVICE_MAX, Instances, NamedInstance};
+use isthmus_model::service::headless::{INSTANCES_PER_SERVICE_MAX, NamedInstance, NamedInstances};
 
 use crate::error::WireError;
 use crate::field;
@@ -17,7 +17,7 @@ pub(crate) fn encode(instances: &[NamedInstance]) -> Vec<Instance> {
     instances.iter().map(instance).collect()
 }
 
-pub(crate) fn decode(records: &[Instance]) -> Result<Instances, WireError> {
+pub(crate) fn decode(records: &[Instance]) -> Result<NamedInstances, WireError> {
     field::count("instances", records.len(), INSTANCES_PER_SERVICE_MAX)?;
     let port = |number: &u32| field::port("instances.ports", *number);
     let ports = |(service, own): (&u32, &u32)| Ok((port(service)?, port(own)?));

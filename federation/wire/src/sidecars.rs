@@ -1,7 +1,7 @@
 //! The sidecars of a service in one cluster.
 
 use isthmus_model::service::selection::{
-    SIDECARS_PER_SERVICE_MAX, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_SERVICE_MAX, VariantId,
+    SIDECARS_PER_SERVICE_MAX, SidecarGroup, SidecarGroups, SidecarId, VARIANTS_PER_SERVICE_MAX, VariantId,
 };
 
 use crate::error::WireError;
@@ -15,7 +15,7 @@ pub(crate) fn encode(sidecars: &[SidecarGroup]) -> Vec<peer::SidecarGroup> {
     sidecars.iter().map(group).collect()
 }
 
-pub(crate) fn decode(records: &[peer::SidecarGroup]) -> Result<Sidecars, WireError> {
+pub(crate) fn decode(records: &[peer::SidecarGroup]) -> Result<SidecarGroups, WireError> {
     // One more for instances of no variant.
     field::count("sidecars", records.len(), VARIANTS_PER_SERVICE_MAX + 1)?;
     field::count("sidecars.ids", records.iter().map(|record| record.ids.len()).sum(), SIDECARS_PER_SERVICE_MAX)?;

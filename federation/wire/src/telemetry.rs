@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use isthmus_model::name::ClusterName;
 use isthmus_model::rules::telemetry::{
-    Collector, DURATION_BUCKETS, Edge, ExpressionError, LogFilter, LogFormat, METRICS, MetricRule, PerSide,
-    REMOVED_LABELS_MAX, Settings, TAGS_MAX, Tag, Tally, Tracing,
+    AccessLogFormat, CallCounts, Collector, DURATION_BUCKETS, Edge, ExpressionError, LogFilter, METRICS, MetricRule,
+    PerSide, REMOVED_LABELS_MAX, TAGS_MAX, Tag, TelemetrySettings, Tracing,
 };
 
 use crate::error::WireError;
@@ -22,13 +22,13 @@ pub const CALLS_PER_GATEWAY_MAX: usize = 10_000;
 
 /// Encodes telemetry settings.
 #[must_use]
-pub fn encode_settings(settings: &Settings) -> SettingsMessage {
-    let Settings { logged, format, with_query, tracing, measured } = settings;
+pub fn encode_settings(settings: &TelemetrySettings) -> SettingsMessage {
+    let TelemetrySettings { logged, format, with_query, tracing, measured } = settings;
     let rules = |rules: &[MetricRule]| rules.iter().map(encode_rule).collect();
     SettingsMessage {
         logged_client: logged.client.to_string(),
         logged_server: logged.server.to_string(),
-        is_text: *format == LogFormat::Text,
+        is_text: *format == AccessLogFormat::Text,
         with_query: *with_query,
         tracing: tracing.as_ref().map(encode_tracing),
         measured_client: rules(&measured.client),
@@ -92,12 +92,12 @@ fn decode_tracing(message: TracingMessage) -> Option<Tracing> {
 ///
 /// # Errors
 /// When a log filter is an expression that this version does not understand.
-pub fn decode_settings(message: SettingsMessage) -> Result<Settings, ExpressionError> {
+pub fn decode_settings(message: SettingsMessage) -> Result<TelemetrySettings, ExpressionError> {
     let filter = |text: &str| -> Result<LogFilter, ExpressionError> { text.parse() };
     let rules = |rules: Vec<MetricMessage>| rules.into_iter().take(METRICS.len()).map(decode_rule).collect();
-    Ok(Settings {
+    Ok(TelemetrySettings {
         logged: PerSide { client: filter(&message.logged_client)?, server: filter(&message.logged_server)? },
-        format: if message.is_text { LogFormat::Text } else { LogFormat::Json },
+        format: if message.is_text { AccessLogFormat::Text } else { AccessLogFormat::Json },
         with_query: message.with_query,
         tracing: message.tracing.and_then(decode_tracing),
         measured: PerSide { client: rules(message.measured_client), server: rules(message.measured_server) },
@@ -106,9 +106,9 @@ pub fn decode_settings(message: SettingsMessage) -> Result<Settings, ExpressionE
 
 /// Encodes the statistics of one pair of caller and destination.
 #[must_use]
-pub fn encode_calls(edge: &Edge, tally: &Tally) -> Calls {
+pub fn encode_calls(edge: &Edge, tally: &CallCounts) -> Calls {
     let Edge { source, source_cluster, service, cluster, version, is_tcp, is_mutual_tls } = edge;
-    let Tally { count, failed, durations } = tally;
+    let CallCounts { count, failed, durations } = tally;
     let used = durations.iter().rposition(|count| *count > 0).map_or(0, |last| last + 1);
     Calls {
         source: source.to_string(),
@@ -128,7 +128,7 @@ pub fn encode_calls(edge: &Edge, tally: &Tally) -> Calls {
 ///
 /// # Errors
 /// When a text or list is too long, or a cluster name is invalid.
-pub fn decode_calls(message: &Calls) -> Result<(Edge, Tally), WireError> {
+pub fn decode_calls(message: &Calls) -> Result<(Edge, CallCounts), WireError> {
     // An external host can be longer than a service's name.
     const HOST_LEN_MAX: usize = 253;
     field::count("calls.durations", message.durations.len(), DURATION_BUCKETS)?;
@@ -150,7 +150,8 @@ pub fn decode_calls(message: &Calls) -> Result<(Edge, Tally), WireError> {
         is_tcp: message.is_tcp,
         is_mutual_tls: message.is_mutual_tls,
     };
-    let mut tally = Tally { count: message.count, failed: message.failed.min(message.count), ..Tally::default() };
+    let mut tally =
+        CallCounts { count: message.count, failed: message.failed.min(message.count), ..CallCounts::default() };
     tally.durations[..message.durations.len()].copy_from_slice(&message.durations);
     Ok((edge, tally))
 }
@@ -174,11 +175,17 @@ mod tests {
         let removed = ["destination_version".to_owned()].into();
         let rule = MetricRule { metric: METRICS[0].1.to_owned(), is_disabled: Some(false), removed };
         let measured = PerSide { client: Vec::new(), server: vec![rule] };
-        let settings = Settings { logged, format: LogFormat::Text, with_query: true, tracing: Some(tracing), measured };
+        let settings = TelemetrySettings {
+            logged,
+            format: AccessLogFormat::Text,
+            with_query: true,
+            tracing: Some(tracing),
+            measured,
+        };
         assert_eq!(decode_settings(encode_settings(&settings)), Ok(settings));
 
         let edge = Edge { source: "shop/web".into(), service: "www.example.com".into(), ..Edge::default() };
-        let mut tally = Tally { count: 3, failed: 1, ..Tally::default() };
+        let mut tally = CallCounts { count: 3, failed: 1, ..CallCounts::default() };
         tally.durations[4] = 3;
         let message = encode_calls(&edge, &tally);
         assert_eq!(message.durations.len(), 5);

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::{NodeId, SealingKey};
-use isthmus_model::registry::trust::{Envelopes, Phase};
+use isthmus_model::registry::trust::{Envelopes, RotationPhase};
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
@@ -64,7 +64,7 @@ pub struct Rotation {
     /// The new root, by its key.
     pub root: Digest,
     /// The current phase.
-    pub phase: Phase,
+    pub phase: RotationPhase,
     /// The start time.
     pub started_at: UnixMillis,
     /// Each cluster's progress in the phase.
@@ -192,7 +192,7 @@ pub struct Advance {
     /// The new root, by its key.
     pub root: Digest,
     /// The phase to finish.
-    pub from: Phase,
+    pub from: RotationPhase,
     /// The clusters to fence if they have not finished the phase.
     #[serde(default)]
     pub fence: Vec<ClusterName>,

@@ -9,7 +9,7 @@ use std::collections::BTreeSet;
 use isthmus_identity::csr_key_digest;
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::NODES_MAX;
-use isthmus_model::registry::node::{Certificates, Requests};
+use isthmus_model::registry::node::{NodeCertificates, Requests};
 use isthmus_model::value::digest::Digest;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -44,7 +44,7 @@ pub struct Signed {
     /// The requested authority key, which matches the certificates to their requests.
     pub authority_key: Digest,
     /// The signed certificates.
-    pub certificates: Certificates,
+    pub certificates: NodeCertificates,
 }
 
 /// A kind of entry.
@@ -68,7 +68,7 @@ impl GatewayRequests {
         for (csr, named) in [(gateway, gateway_key), (authority, authority_key)] {
             match csr_key_digest(&csr.0) {
                 Err(error) => return Some(error.to_string()),
-                Ok(key) if !key.same_as(named) => {
+                Ok(key) if !key.constant_time_eq(named) => {
                     return Some("a request is not for the key that it is listed under".to_owned());
                 }
                 Ok(_) => {}
@@ -212,8 +212,8 @@ impl RequestsFile {
 impl SignedFile {
     /// Returns the certificates for `requests`, if the file has them.
     #[must_use]
-    pub fn answer_to(&self, requests: &Requests) -> Option<&Certificates> {
-        let found = self.entries.iter().find(|signed| signed.authority_key.same_as(&requests.authority_key));
+    pub fn answer_to(&self, requests: &Requests) -> Option<&NodeCertificates> {
+        let found = self.entries.iter().find(|signed| signed.authority_key.constant_time_eq(&requests.authority_key));
         found.map(|signed| &signed.certificates)
     }
 }

@@ -61,7 +61,7 @@ use isthmus_model::name::host::HostPort;
 use isthmus_model::name::locality::{Locality, Proximity};
 use isthmus_model::name::{ClusterName, FederationDomain, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::terms::Terms;
+use isthmus_model::registry::terms::MembershipTerms;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
@@ -307,7 +307,7 @@ pub struct Cluster {
     pub role: Option<ClusterRole>,
     /// The cluster's membership settings, such as its fixed region.
     #[serde(default)]
-    pub terms: Terms,
+    pub terms: MembershipTerms,
     /// The start of its drain; null if it is not draining.
     pub draining_since: Option<UnixMillis>,
     /// The percentage of the cluster's calls that an evacuation moves to other clusters.

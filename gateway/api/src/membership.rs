@@ -2,7 +2,7 @@
 
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
-use isthmus_model::registry::audit::Record;
+use isthmus_model::registry::audit::AuditRecord;
 use isthmus_model::registry::terms::TermsChange;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::time::UnixMillis;
@@ -102,7 +102,7 @@ impl EvacuatedService {
     /// move to them. Returns `None` if there are no such instances, or the factor is at most 2: two equal clusters are
     /// usually sized for each other's load.
     #[must_use]
-    pub fn overload(&self, percent: u8) -> Option<f64> {
+    pub fn overload_factor(&self, percent: u8) -> Option<f64> {
         let load = 1.0 + f64::from(self.ready) * f64::from(percent) / 100.0 / f64::from(self.ready_elsewhere);
         (self.ready_elsewhere > 0 && load > 2.0).then_some(load)
     }
@@ -123,7 +123,7 @@ pub struct ClusterLoss {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Audit {
     /// The last thousand records.
-    pub records: Vec<Record>,
+    pub records: Vec<AuditRecord>,
 }
 
 /// The measurements of the link to another cluster.

@@ -6,7 +6,7 @@ use ipnet::IpNet;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_model::registry::token::{ClusterRole, Lasting, TokenId};
+use isthmus_model::registry::token::{ClusterRole, CredentialTerms, TokenId};
 use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
@@ -47,7 +47,7 @@ pub struct Invitation {
 impl Invitation {
     /// Returns a single-use invitation for a gateway of `cluster`.
     #[must_use]
-    pub fn of_cluster(cluster: ClusterName) -> Self {
+    pub fn for_cluster(cluster: ClusterName) -> Self {
         Self {
             cluster: Some(cluster),
             region: None,
@@ -121,7 +121,7 @@ pub struct Token {
     pub state: TokenState,
     /// The credential-specific settings, if the token is a credential.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub credential: Option<Lasting>,
+    pub credential: Option<CredentialTerms>,
     /// Whether the root that it pins was replaced. Then it does not work any more.
     #[serde(default)]
     pub outdated: bool,

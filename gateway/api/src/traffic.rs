@@ -1,6 +1,6 @@
 //! Traffic between callers and services.
 
-use isthmus_model::rules::telemetry::Tally;
+use isthmus_model::rules::telemetry::CallCounts;
 use serde::{Deserialize, Serialize};
 
 /// The recent calls from or to the gateway's cluster, and those that other clusters' gateways report.
@@ -56,7 +56,7 @@ pub struct Sum {
     /// Failed calls a second.
     pub failed_per_second: f64,
     /// The histogram of their durations.
-    pub durations: Tally,
+    pub durations: CallCounts,
     /// The calls of each step of the history.
     pub history: Vec<u32>,
 }
@@ -66,7 +66,7 @@ impl Sum {
     pub fn add(&mut self, calls: &Calls) {
         self.per_second += calls.per_second;
         self.failed_per_second += calls.failed_per_second;
-        let mut more = Tally::default();
+        let mut more = CallCounts::default();
         more.durations.iter_mut().zip(&calls.durations).for_each(|(sum, count)| *sum = *count);
         self.durations.add(&more);
         self.history.resize(self.history.len().max(calls.history.len()), 0);

@@ -14,7 +14,7 @@ Examples:
   curl -x http://10.0.7.21:15001 http://reviews.shop.svc.clusterset.local:9080/";
 
 #[derive(Debug, clap::Subcommand)]
-pub(crate) enum Commands {
+pub(crate) enum LinuxCommands {
     /// Run a workload's sidecar
     #[command(after_help = PROXY_EXAMPLES)]
     Proxy(isthmus_proxy::app::Args),
@@ -25,10 +25,10 @@ pub(crate) enum Commands {
     NodeAgent(Logged<NodeAgentArgs>),
     #[cfg(feature = "demo")]
     #[command(flatten)]
-    Demo(isthmus_demo::Commands),
+    Demo(isthmus_demo::DemoCommands),
 }
 
-impl Extension for Commands {
+impl Extension for LinuxCommands {
     fn run(self) -> Result<(), CliError> {
         match self {
             Self::Proxy(args) => Ok(isthmus_proxy::app::run(args)?),

@@ -6,8 +6,8 @@ mod linux;
 #[cfg(not(target_os = "linux"))]
 use isthmus_cli::NoExtension as Commands;
 #[cfg(target_os = "linux")]
-use linux::Commands;
+use linux::LinuxCommands;
 
 fn main() -> std::process::ExitCode {
-    isthmus_cli::main::<Commands>()
+    isthmus_cli::main::<LinuxCommands>()
 }

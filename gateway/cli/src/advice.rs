@@ -7,27 +7,27 @@ use std::sync::OnceLock;
 use isthmus_api::CONTEXT_OF;
 
 /// The flag by which the user has chosen a gateway.
-pub(crate) static TARGET: OnceLock<Target> = OnceLock::new();
+pub(crate) static TARGET: OnceLock<CliTarget> = OnceLock::new();
 
 /// The comma-separated prefixes of the commands that contact a gateway or a cluster.
-const ASKING: &str = "install,upgrade,uninstall,check,migrate,status,top,graph,tap,explain,diagnose,event list,cluster ,service list,\
+const REMOTE_COMMANDS: &str = "install,upgrade,uninstall,check,migrate,status,top,graph,tap,explain,diagnose,event list,cluster ,service list,\
     service show,sidecar ,problem list,token ,credential ,export-rule ,audit,backup create ,registry show,registry takeover,\
     registry follow,ca show,ca rotate,ca set-keepers,csr list,csr import";
 /// Phrases after a command in backticks which mean that the command must run in another cluster.
-const ELSEWHERE: [&str; 4] = ["` there", "` in ", "` at a", "` at the "];
+const OTHER_CLUSTER_PHRASES: [&str; 4] = ["` there", "` in ", "` at a", "` at the "];
 
-pub(crate) enum Target {
+pub(crate) enum CliTarget {
     Context(String),
     Admin(String),
 }
 
 /// Adds this run's `--context` or `--admin` to the commands in `text`, and fills in context placeholders.
-pub(crate) fn pasteable(text: &str) -> String {
+pub(crate) fn with_target_flags(text: &str) -> String {
     let text = TARGET.get().map_or_else(|| text.to_owned(), |target| target.add_to(text));
     if text.contains(CONTEXT_OF) { with_contexts(&text, &isthmus_kubeconfig::contexts()) } else { text }
 }
 
-impl Target {
+impl CliTarget {
     /// Adds `--context` or `--admin` to each command in `text` that accepts the flag and has no target yet.
     pub(crate) fn add_to(&self, text: &str) -> String {
         let (flag, programs) = match self {
@@ -51,10 +51,10 @@ impl Target {
 fn needs_target(program: &str, rest: &str) -> bool {
     let (command, after) = rest.split_at(rest.find(['`', '\n', '|', '&']).unwrap_or(rest.len()));
     let command = command.split(". ").next().unwrap_or(command);
-    let beginnings = if program == "isthmus" { ASKING } else { "-n ,get ,create ,apply ,describe ,label " };
+    let beginnings = if program == "isthmus" { REMOTE_COMMANDS } else { "-n ,get ,create ,apply ,describe ,label " };
     beginnings.split(',').any(|beginning| command.starts_with(beginning))
         && !["--context", "--admin", "--help"].iter().any(|flag| command.contains(flag))
-        && !ELSEWHERE.iter().any(|words| after.starts_with(words))
+        && !OTHER_CLUSTER_PHRASES.iter().any(|words| after.starts_with(words))
 }
 
 /// Replaces the placeholder of a cluster's context, if exactly one context is named after that cluster, as kind, EKS and GKE do.
@@ -84,7 +84,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_commands_for_the_same_cluster_get_its_context() {
+    fn context_flag_is_added_only_to_commands_for_the_same_cluster() {
         for text in [
             "see `isthmus %problem list`, or (`kubectl %-n a get pods`)",
             "new: isthmus %cluster set-address a ADDRESS. Gone: isthmus %cluster leave a --now\nisthmus %ca rotate",
@@ -93,7 +93,7 @@ mod tests {
             "`kubectl config get-contexts`, and that kubectl works; isthmus install --context b",
             "see `isthmus problem list` there, and run `isthmus registry takeover` in cluster b",
         ] {
-            let completed = Target::Context("my east".to_owned()).add_to(&text.replace('%', ""));
+            let completed = CliTarget::Context("my east".to_owned()).add_to(&text.replace('%', ""));
             assert_eq!(completed, text.replace('%', "--context 'my east' "));
         }
     }

@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal, Read};
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
-use crate::advice::pasteable;
+use crate::advice::with_target_flags;
 use crate::client::{self, AdminClient};
 use crate::namespace::Namespace;
 use crate::{CliError, Output, notify, print};
@@ -57,7 +57,7 @@ impl Asker {
             Output::Json => print(&format!("{answer:#}\n")),
             Output::Table => {
                 let typed = serde_json::from_value(answer).map_err(|error| client::unreadable(&error))?;
-                print(&pasteable(&table(&typed)))
+                print(&with_target_flags(&table(&typed)))
             }
         }
     }

@@ -1,7 +1,7 @@
 //! `isthmus audit list`.
 
 use isthmus_api::{Audit, time};
-use isthmus_model::registry::audit::Event;
+use isthmus_model::registry::audit::AuditEvent;
 
 use super::cluster::{describe_role, describe_terms};
 use super::table::Table;
@@ -28,54 +28,56 @@ pub(super) fn table(audit: &Audit) -> String {
     table.to_string()
 }
 
-fn describe(event: &Event) -> String {
+fn describe(event: &AuditEvent) -> String {
     match event {
-        Event::Founded => "founded the federation".to_owned(),
-        Event::Declared => "applied the section `declare` of its configuration".to_owned(),
-        Event::TokenMinted { token, gateway } => format!("minted token {token} at {gateway}"),
-        Event::TokenRevoked { token } => format!("revoked token {token}"),
-        Event::TokenRedeemed { token, cluster, gateway, node, from } => {
+        AuditEvent::Founded => "founded the federation".to_owned(),
+        AuditEvent::Declared => "applied the section `declare` of its configuration".to_owned(),
+        AuditEvent::TokenMinted { token, gateway } => format!("minted token {token} at {gateway}"),
+        AuditEvent::TokenRevoked { token } => format!("revoked token {token}"),
+        AuditEvent::TokenRedeemed { token, cluster, gateway, node, from } => {
             let from = from.map(|from| format!(" from {from}")).unwrap_or_default();
             format!("admitted {cluster}/{gateway} as node {node} with token {token}{from}")
         }
-        Event::Certified { node, root, .. } => format!("certified node {node} under root {root:.16}"),
-        Event::Resealed { root, keepers } => format!("sealed root {root:.16} to nodes {keepers:?}"),
-        Event::KeepersSet { clusters } => {
+        AuditEvent::Certified { node, root, .. } => format!("certified node {node} under root {root:.16}"),
+        AuditEvent::Resealed { root, keepers } => format!("sealed root {root:.16} to nodes {keepers:?}"),
+        AuditEvent::KeepersSet { clusters } => {
             let names: Vec<String> = clusters.iter().map(ToString::to_string).collect();
             format!("had the root's key kept by {}", names.join(", "))
         }
-        Event::SignaturesRequired => "had the registry accept signed changes only".to_owned(),
-        Event::ExportersSet { scope, clusters } if clusters.is_empty() => format!("let everyone export {scope}"),
-        Event::ExportersSet { scope, clusters } => {
+        AuditEvent::SignaturesRequired => "had the registry accept signed changes only".to_owned(),
+        AuditEvent::ExportersSet { scope, clusters } if clusters.is_empty() => format!("let everyone export {scope}"),
+        AuditEvent::ExportersSet { scope, clusters } => {
             let names: Vec<String> = clusters.iter().map(ToString::to_string).collect();
             format!("let only {} export {scope}", names.join(", "))
         }
-        Event::RotationStarted { root } => format!("began to rotate to root {root:.16}"),
-        Event::RotationAdvanced { from } => format!("finished the {from:?} phase of the rotation").to_lowercase(),
-        Event::RotationAborted => "gave the rotation up".to_owned(),
-        Event::Drained { cluster, draining: true } => format!("drained {cluster}"),
-        Event::Evacuated { cluster, percent: 0 } => format!("ended the evacuation of {cluster}"),
-        Event::Evacuated { cluster, percent } => format!("evacuated {percent} % of {cluster}"),
-        Event::Drained { cluster, draining: false } => format!("ended the drain of {cluster}"),
-        Event::TermsSet { cluster, change } => format!("made {cluster} {}", describe_terms(change)),
-        Event::GatewayRemoved { cluster, gateway } => format!("removed gateway {cluster}/{gateway}"),
-        Event::Readmitted { cluster, gateway } => format!("took {cluster}/{gateway} back without a valid certificate"),
-        Event::GuestsSkipped { clusters } => format!(
+        AuditEvent::RotationStarted { root } => format!("began to rotate to root {root:.16}"),
+        AuditEvent::RotationAdvanced { from } => format!("finished the {from:?} phase of the rotation").to_lowercase(),
+        AuditEvent::RotationAborted => "gave the rotation up".to_owned(),
+        AuditEvent::Drained { cluster, draining: true } => format!("drained {cluster}"),
+        AuditEvent::Evacuated { cluster, percent: 0 } => format!("ended the evacuation of {cluster}"),
+        AuditEvent::Evacuated { cluster, percent } => format!("evacuated {percent} % of {cluster}"),
+        AuditEvent::Drained { cluster, draining: false } => format!("ended the drain of {cluster}"),
+        AuditEvent::TermsSet { cluster, change } => format!("made {cluster} {}", describe_terms(change)),
+        AuditEvent::GatewayRemoved { cluster, gateway } => format!("removed gateway {cluster}/{gateway}"),
+        AuditEvent::Readmitted { cluster, gateway } => {
+            format!("took {cluster}/{gateway} back without a valid certificate")
+        }
+        AuditEvent::GuestsSkipped { clusters } => format!(
             "continued the rotation without {}",
             Vec::from_iter(clusters.iter().map(ToString::to_string)).join(", ")
         ),
-        Event::Left { cluster } => format!("took {cluster} out"),
-        Event::Fenced { cluster, why } => format!("fenced {cluster}: {why}"),
-        Event::Restored { taken_at, .. } => {
+        AuditEvent::Left { cluster } => format!("took {cluster} out"),
+        AuditEvent::Fenced { cluster, why } => format!("fenced {cluster}: {why}"),
+        AuditEvent::Restored { taken_at, .. } => {
             format!("restored the registry from a backup of {}", time::moment(*taken_at))
         }
-        Event::TakenOver { node, revision } => {
+        AuditEvent::TakenOver { node, revision } => {
             format!("took the registry over at node {node}, from revision {revision}")
         }
-        Event::Returned { cluster, gateway } => format!("took {cluster}/{gateway} back after a takeover"),
-        Event::RoleSet { cluster, role } => format!("made {cluster} {}", describe_role(*role)),
-        Event::Unfenced { cluster } => format!("took the fence of {cluster} back"),
-        Event::AdministratorSet { cluster, administrator: true } => format!("made {cluster} an administrator"),
-        Event::AdministratorSet { cluster, administrator: false } => format!("made {cluster} no administrator"),
+        AuditEvent::Returned { cluster, gateway } => format!("took {cluster}/{gateway} back after a takeover"),
+        AuditEvent::RoleSet { cluster, role } => format!("made {cluster} {}", describe_role(*role)),
+        AuditEvent::Unfenced { cluster } => format!("took the fence of {cluster} back"),
+        AuditEvent::AdministratorSet { cluster, administrator: true } => format!("made {cluster} an administrator"),
+        AuditEvent::AdministratorSet { cluster, administrator: false } => format!("made {cluster} no administrator"),
     }
 }

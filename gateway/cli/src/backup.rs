@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use clap::Subcommand;
 use isthmus_api::{BackupRequest, time};
 use isthmus_config::GatewayConfig;
-use isthmus_federation::backup::{Image, write_file};
+use isthmus_federation::backup::{BackupImage, write_file};
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::member::{self, Restored};
 use isthmus_identity::{OpeningKey, Recipient};
@@ -144,17 +144,17 @@ async fn create(asker: &Asker, file: &Path, recipient: Recipient) -> Result<(), 
     answer(asker.output, &json!({ "file": file, "bytes": sealed.len(), "recipient": recipient.to_string() }), &text)
 }
 
-fn open(file: &Path, identity: &Path) -> Result<(Image, OpeningKey), CliError> {
+fn open(file: &Path, identity: &Path) -> Result<(BackupImage, OpeningKey), CliError> {
     let shown = file.display();
     let identity = OpeningKey::load(identity).map_err(|error| CliError::Failed(format!("--identity: {error}")))?;
     let source = File::open(file).map_err(|error| CliError::Failed(format!("cannot read {shown}: {error}")))?;
-    let image = Image::read(BufReader::new(source), &identity);
+    let image = BackupImage::read(BufReader::new(source), &identity);
     Ok((image.map_err(|error| CliError::Failed(format!("{shown}: {error}")))?, identity))
 }
 
 /// A gateway in a backup.
 #[derive(Serialize)]
-struct Member {
+struct BackupMember {
     cluster: String,
     gateway: String,
     node: u64,
@@ -162,8 +162,8 @@ struct Member {
     exports: usize,
 }
 
-fn members(registry: &Registry) -> Vec<Member> {
-    let member = |(id, node): (&u64, &isthmus_model::registry::node::Node)| Member {
+fn members(registry: &Registry) -> Vec<BackupMember> {
+    let member = |(id, node): (&u64, &isthmus_model::registry::node::NodeRecord)| BackupMember {
         cluster: node.cluster.to_string(),
         gateway: node.gateway.to_string(),
         node: *id,
@@ -200,7 +200,7 @@ fn show(file: &Path, identity: &Path, output: Output) -> Result<(), CliError> {
         image.registry.exports().len(),
     );
     let mut table = Table::new(&["CLUSTER", "GATEWAY", "NODE", "EAST-WEST", "EXPORTS"]);
-    for Member { cluster, gateway, node, east_west, exports } in members {
+    for BackupMember { cluster, gateway, node, east_west, exports } in members {
         table.row([cluster, gateway, node.to_string(), east_west, exports.to_string()]);
     }
     text.push_str(&table.to_string());

@@ -151,7 +151,7 @@ impl AdminClient {
     pub(super) async fn post_slow(&self, path: &str, body: &impl serde::Serialize) -> Result<Value, CliError> {
         let body = serde_json::to_vec(body).map_err(|error| CliError::Failed(error.to_string()))?;
         self.log_in().await?;
-        let answer = self.exchange_in_time(Method::POST, path, body.into()).await?;
+        let answer = self.exchange_with_timeout(Method::POST, path, body.into()).await?;
         serde_json::from_slice(&answer).map_err(|error| unreadable(&error))
     }
 
@@ -184,7 +184,7 @@ impl AdminClient {
 
     async fn answer(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
         self.log_in().await?;
-        let mut answer = std::pin::pin!(self.exchange_in_time(method, path, body));
+        let mut answer = std::pin::pin!(self.exchange_with_timeout(method, path, body));
         tokio::select! {
             answered = answer.as_mut() => answered,
             () = tokio::time::sleep(PATIENCE) => {
@@ -194,7 +194,7 @@ impl AdminClient {
         }
     }
 
-    async fn exchange_in_time(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
+    async fn exchange_with_timeout(&self, method: Method, path: &str, body: Bytes) -> Result<Bytes, CliError> {
         let answered = tokio::time::timeout(ANSWER_TIMEOUT, self.exchange(method, path, body)).await;
         let silent = || io::Error::new(io::ErrorKind::TimedOut, format!("no answer in {ANSWER_TIMEOUT:?}"));
         answered.unwrap_or_else(|_| Err(self.unreachable(silent())))
@@ -222,7 +222,7 @@ impl AdminClient {
         if status.is_success() { Ok(body) } else { Err(refusal(status, &body)) }
     }
 
-    async fn connect(&self) -> io::Result<Connection> {
+    async fn connect(&self) -> io::Result<AdminConnection> {
         match &self.address {
             AdminAddress::Socket(path) => handshake(UnixStream::connect(path).await?).await,
             AdminAddress::Port(authority) => handshake(TcpStream::connect(authority).await?).await,
@@ -236,10 +236,12 @@ impl AdminClient {
 }
 
 /// A connection to an admin API.
-pub(crate) type Connection = http1::SendRequest<Full<Bytes>>;
+pub(crate) type AdminConnection = http1::SendRequest<Full<Bytes>>;
 
 /// Starts an HTTP/1 client connection over `stream`.
-pub(crate) async fn handshake(stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static) -> io::Result<Connection> {
+pub(crate) async fn handshake(
+    stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+) -> io::Result<AdminConnection> {
     let (sender, connection) = http1::handshake(TokioIo::new(stream)).await.map_err(io::Error::other)?;
     // The task ends when the sender is dropped; connection errors surface in the response.
     tokio::spawn(connection);

@@ -1,8 +1,8 @@
 //! `isthmus cluster`: lists clusters, tests the links to them, and changes their membership.
 
 mod evacuate;
+mod link_test;
 pub(crate) mod list;
-mod test;
 mod test_failover;
 
 use std::time::Duration;
@@ -103,7 +103,7 @@ pub(super) enum Command {
     #[command(after_help = list::EXAMPLES)]
     List,
     /// Measure the round trip and the throughput to another cluster
-    #[command(after_help = test::EXAMPLES)]
+    #[command(after_help = link_test::EXAMPLES)]
     Test {
         /// The cluster
         cluster: ClusterName,
@@ -205,7 +205,7 @@ fn address(text: &str) -> Result<HostPort, HostPortError> {
 }
 
 /// The interval for polling a drain.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// The extra time that a drain may take beyond its expected duration.
 const DRAIN_PATIENCE: Duration = Duration::from_secs(30);
 
@@ -214,7 +214,7 @@ pub(super) async fn run(asker: &Asker, command: Command) -> Result<(), CliError>
         Command::List => asker.show("/v1/clusters", list::table).await,
         Command::Test { cluster } => {
             notify(format_args!("isthmus: testing the link to {cluster}, which takes ten seconds ..."));
-            asker.print(asker.client.post_slow(&format!("/v1/clusters/{cluster}/test"), &()).await?, test::report)
+            asker.print(asker.client.post_slow(&format!("/v1/clusters/{cluster}/test"), &()).await?, link_test::report)
         }
         Command::SetAddress { cluster, addresses } => {
             let found =
@@ -316,7 +316,7 @@ async fn drained(asker: &Asker, cluster: &ClusterName) -> Result<(), CliError> {
         let answer = match asker.client.get("/v1/clusters").await {
             // The drain continues although a poll fails, so retry.
             Err(CliError::Unreachable { .. }) if began.elapsed() < DRAIN_PATIENCE => {
-                tokio::time::sleep(LOOK_INTERVAL).await;
+                tokio::time::sleep(POLL_INTERVAL).await;
                 continue;
             }
             answer => answer?,
@@ -337,6 +337,6 @@ async fn drained(asker: &Asker, cluster: &ClusterName) -> Result<(), CliError> {
             reported = Some(exports);
             notify(format_args!("waiting for {cluster} to drain: {exports} services on offer ..."));
         }
-        tokio::time::sleep(LOOK_INTERVAL).await;
+        tokio::time::sleep(POLL_INTERVAL).await;
     }
 }

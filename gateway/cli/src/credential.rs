@@ -13,7 +13,7 @@ use isthmus_config::duration;
 use isthmus_identity::{BearerToken, RootCertificate};
 use isthmus_model::name::{ClusterName, FederationDomain};
 use isthmus_model::registry::credential::{Credential, Fingerprint};
-use isthmus_model::registry::token::{ClusterRole, Lasting};
+use isthmus_model::registry::token::{ClusterRole, CredentialTerms};
 use isthmus_model::value::digest::Digest;
 
 use super::{Asker, CliError, notify, print};
@@ -78,7 +78,7 @@ pub(super) async fn run(asker: &Asker, Command::Create(args): Command) -> Result
         duration::format(silence),
     ));
     let fingerprint = Fingerprint { id: token.id.clone(), secret_hash: token.secret.hash(), root };
-    let terms = Lasting { administrator, silence_secs: silence.as_secs() };
+    let terms = CredentialTerms { administrator, silence_secs: silence.as_secs() };
     print(&format!("{}\n", declare::entry(&Credential { cluster, fingerprint, role, terms })))
 }
 

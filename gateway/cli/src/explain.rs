@@ -29,10 +29,10 @@ pub(super) struct Args {
     from: String,
     /// The service that it calls: namespace/name, or a host name, with :port or without
     #[arg(value_name = "TO")]
-    to: Called,
+    to: ServiceArgument,
     /// The request to evaluate routes and policies against
     #[arg(long, value_name = "METHOD PATH", default_value = "GET /")]
-    request: Line,
+    request: RequestLineArgument,
     /// Also send the request to the application, which otherwise gets none
     #[arg(long)]
     send: bool,
@@ -45,9 +45,9 @@ pub(super) struct Args {
 }
 
 #[derive(Clone, Debug)]
-struct Called(String, Option<u16>);
+struct ServiceArgument(String, Option<u16>);
 
-impl FromStr for Called {
+impl FromStr for ServiceArgument {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -60,9 +60,9 @@ impl FromStr for Called {
 }
 
 #[derive(Clone, Debug)]
-struct Line(String, String);
+struct RequestLineArgument(String, String);
 
-impl FromStr for Line {
+impl FromStr for RequestLineArgument {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, &'static str> {
@@ -74,7 +74,7 @@ impl FromStr for Line {
 }
 
 pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
-    let (Called(to, port), Line(method, path)) = (args.to, args.request);
+    let (ServiceArgument(to, port), RequestLineArgument(method, path)) = (args.to, args.request);
     let part =
         InstanceName::from_host(&to).map(|name| name.service).or_else(|| Some(ServiceName::from_host_in(&to)?.0));
     let service = part.or_else(|| ServiceName::from_host(&to));

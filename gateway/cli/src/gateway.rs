@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::str::FromStr;
 
 use isthmus_config::kube::WEBHOOK_PORT;
-use isthmus_config::{GatewayConfig, OutboundPolicy, Pod, RedirectBy};
+use isthmus_config::{GatewayConfig, GatewayPod, PodOutboundPolicy, RedirectBy};
 use isthmus_identity::{BearerToken, TokenParseError};
 use isthmus_model::name::Label;
 use k8s_openapi::api::core::v1::LocalObjectReference;
@@ -72,7 +72,7 @@ struct PodArgs {
     sidecar_pull_secrets: Option<Value>,
     /// Which external hosts pods with a sidecar can call
     #[arg(long, value_name = "POLICY", requires = "pod", value_enum, help_heading = IN_A_POD)]
-    sidecar_outbound_policy: Option<OutboundPolicy>,
+    sidecar_outbound_policy: Option<PodOutboundPolicy>,
     /// Mark pods with a sidecar as Istio does, so that Kiali recognizes them
     #[arg(long, requires = "pod", help_heading = IN_A_POD)]
     sidecar_kiali_mark: bool,
@@ -89,8 +89,8 @@ fn pull_secrets(text: &str) -> Result<Value, serde_json::Error> {
 }
 
 impl PodArgs {
-    fn read(self) -> Option<Pod> {
-        Some(Pod {
+    fn read(self) -> Option<GatewayPod> {
+        Some(GatewayPod {
             name: self.pod?,
             ip: self.pod_ip?,
             node_ip: self.node_ip?,
@@ -160,7 +160,7 @@ pub struct Startup {
     /// Its join token.
     pub join: Option<BearerToken>,
     /// Its pod.
-    pub pod: Option<Pod>,
+    pub pod: Option<GatewayPod>,
 }
 
 impl Args {

@@ -32,7 +32,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
 }
 
 fn text(service: Option<&ServiceName>, is_dot: bool, traffic: &TrafficReport) -> String {
-    let mut callers: Callers<'_> = BTreeMap::new();
+    let mut callers: CallGraph<'_> = BTreeMap::new();
     for calls in &traffic.calls {
         if calls.per_second > 0.0 && is_about(calls, service) {
             let source = [caller(calls), calls.source_cluster.as_deref().unwrap_or_default()];
@@ -47,9 +47,9 @@ fn text(service: Option<&ServiceName>, is_dot: bool, traffic: &TrafficReport) ->
 }
 
 /// The callees of each caller. Both are keyed by name and cluster.
-type Callers<'a> = BTreeMap<[&'a str; 2], BTreeMap<[&'a str; 2], Sum>>;
+type CallGraph<'a> = BTreeMap<[&'a str; 2], BTreeMap<[&'a str; 2], Sum>>;
 
-fn list(callers: &Callers<'_>, written: &mut String) -> std::fmt::Result {
+fn list(callers: &CallGraph<'_>, written: &mut String) -> std::fmt::Result {
     if callers.is_empty() {
         return writeln!(written, "No calls in the last ten seconds.");
     }
@@ -68,7 +68,7 @@ fn list(callers: &Callers<'_>, written: &mut String) -> std::fmt::Result {
     Ok(())
 }
 
-fn dot(callers: &Callers<'_>, written: &mut String) -> std::fmt::Result {
+fn dot(callers: &CallGraph<'_>, written: &mut String) -> std::fmt::Result {
     // Rust and Graphviz escape quotes and backslashes alike.
     let node = |[name, cluster]: [&str; 2]| format!("{:?}", format!("{name} {cluster}").trim_end());
     writeln!(written, "digraph {{\n  rankdir=LR;\n  node [shape=box];")?;

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use isthmus_api::ca_files::{GatewayRequests, RequestsFile, Signed, SignedFile};
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, EnrollError, Member};
+use isthmus_federation::member::{self, EnrollError, EnrolledGateway};
 use isthmus_identity::{RootAuthority, RootCertificate, certificate_key_digest};
 use isthmus_model::value::digest::Digest;
 use isthmus_settings::registry::GatewayName;
@@ -73,7 +73,7 @@ fn sealed(
     args: &Args,
     name: &GatewayName,
     data: &DataDir,
-    member: Option<Member>,
+    member: Option<EnrolledGateway>,
     root: Option<RootAuthority>,
     output: Output,
 ) -> Result<(), CliError> {
@@ -90,7 +90,7 @@ fn offline(
     args: &Args,
     name: &GatewayName,
     data: &DataDir,
-    member: Option<Member>,
+    member: Option<EnrolledGateway>,
     root: &RootCertificate,
     output: Output,
 ) -> Result<(), CliError> {
@@ -126,7 +126,7 @@ fn signed(
     args: &Args,
     name: &GatewayName,
     data: &DataDir,
-    member: Option<Member>,
+    member: Option<EnrolledGateway>,
     path: &Path,
     output: Output,
 ) -> Result<(), CliError> {
@@ -147,7 +147,7 @@ fn signed(
 }
 
 /// Reports that the gateway can start, unless its federation has a root other than `wanted`.
-fn prepared(args: &Args, member: &Member, wanted: Option<Digest>, output: Output) -> Result<(), CliError> {
+fn prepared(args: &Args, member: &EnrolledGateway, wanted: Option<Digest>, output: Output) -> Result<(), CliError> {
     let roots: Vec<Digest> = member.roots.iter().filter_map(|root| certificate_key_digest(root).ok()).collect();
     if wanted.is_some_and(|wanted| !roots.contains(&wanted)) {
         let directory = member.data.path().display();

@@ -22,7 +22,7 @@ use std::fmt::Debug;
 use std::sync::Arc;
 
 use isthmus_config::kube::NAMESPACE;
-use isthmus_kubeconfig::{Cluster, current_context};
+use isthmus_kubeconfig::{KubeCluster, current_context};
 use k8s_openapi::api::core::v1::Secret;
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
@@ -37,12 +37,14 @@ const OBJECTS_PER_PAGE: u32 = 500;
 
 /// Logs in to the cluster of `context`, or of the current context. All clients of a context share one login.
 pub(super) async fn client(context: Option<&str>) -> Result<Client, String> {
-    static CLUSTERS: Mutex<BTreeMap<Option<String>, Arc<Cluster>>> = Mutex::const_new(BTreeMap::new());
+    static CLUSTERS: Mutex<BTreeMap<Option<String>, Arc<KubeCluster>>> = Mutex::const_new(BTreeMap::new());
     // The name is empty in a pod without a kubeconfig.
     let context = context.filter(|name| !name.is_empty()).map(str::to_owned).or_else(current_context);
     let cluster = match CLUSTERS.lock().await.entry(context.clone()) {
         Entry::Occupied(known) => known.get().clone(),
-        Entry::Vacant(new) => new.insert(Cluster::find(context.as_deref()).map_err(|error| causes(&*error))?).clone(),
+        Entry::Vacant(new) => {
+            new.insert(KubeCluster::find(context.as_deref()).map_err(|error| causes(&*error))?).clone()
+        }
     };
     cluster.client().await.map_err(|error| causes(&*error))
 }

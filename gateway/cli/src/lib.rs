@@ -49,7 +49,7 @@ use std::io::{self, Write};
 use std::path::Path;
 use std::process::ExitCode;
 
-use advice::Target;
+use advice::CliTarget;
 use asker::Asker;
 use clap::parser::ValueSource;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
@@ -150,7 +150,7 @@ enum Output {
 /// The exit code for wrong usage.
 const USAGE: u8 = 2;
 /// The exit code when standard output is closed: the one that a shell reports for a process killed by SIGPIPE.
-const UNREAD: u8 = 141;
+const EXIT_BROKEN_PIPE: u8 = 141;
 /// The data directory of a gateway on a machine.
 const GATEWAY_DATA: &str = "/var/lib/isthmus";
 /// The prefix of every token.
@@ -219,7 +219,7 @@ pub fn main<E: Extension>() -> ExitCode {
     match run(cli) {
         Ok(()) => ExitCode::SUCCESS,
         // The reader closed the pipe (`isthmus service list | head -1`).
-        Err(CliError::System(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(UNREAD),
+        Err(CliError::System(error)) if error.kind() == io::ErrorKind::BrokenPipe => ExitCode::from(EXIT_BROKEN_PIPE),
         Err(error) => {
             match &error {
                 // Editors and CI jump to lines that begin with `file:line:`.
@@ -244,8 +244,8 @@ fn parse<E: Extension>() -> Result<Cli<E>, clap::Error> {
     if is_status && !names_gateway && !Path::new(GATEWAY_DATA).exists() && isthmus_kubeconfig::is_configured() {
         cli.global.context.get_or_insert_with(|| isthmus_kubeconfig::current_context().unwrap_or_default());
     }
-    let context = cli.global.context.clone().filter(|name| !name.is_empty()).map(Target::Context);
-    if let Some(target) = context.or_else(|| has_admin_flag.then(|| Target::Admin(cli.global.admin.to_string()))) {
+    let context = cli.global.context.clone().filter(|name| !name.is_empty()).map(CliTarget::Context);
+    if let Some(target) = context.or_else(|| has_admin_flag.then(|| CliTarget::Admin(cli.global.admin.to_string()))) {
         advice::TARGET.get_or_init(|| target);
     }
     Ok(cli)
@@ -272,7 +272,7 @@ fn run<E: Extension>(cli: Cli<E>) -> Result<(), CliError> {
     if matches!(&command, AnyCommand::Own(own) if own.uses_current_context())
         && let Some(name) = isthmus_kubeconfig::current_context()
     {
-        advice::TARGET.get_or_init(|| Target::Context(name));
+        advice::TARGET.get_or_init(|| CliTarget::Context(name));
     }
     let admin = context.clone().map_or(admin, |context| AdminAddress::Context(context, None));
     let asker = Asker { client: AdminClient::new(admin), output, namespace: Namespace(namespace) };
@@ -294,7 +294,7 @@ fn without_tokens(text: &str) -> String {
 
 /// Prints a message to standard error. Write errors are ignored: a caller that closed it does not want messages.
 fn notify(text: impl Display) {
-    let _ = writeln!(io::stderr(), "{}", advice::pasteable(&text.to_string()));
+    let _ = writeln!(io::stderr(), "{}", advice::with_target_flags(&text.to_string()));
 }
 
 fn print(text: &str) -> Result<(), CliError> {

@@ -3,7 +3,7 @@
 use std::io::Write;
 
 use clap::ValueEnum;
-use isthmus_settings::log::{Lines, has_colours};
+use isthmus_settings::log::{SingleLineFormat, has_colours};
 use tracing_subscriber::filter::LevelFilter;
 use tracing_subscriber::layer::{Layer, SubscriberExt};
 use tracing_subscriber::util::SubscriberInitExt;
@@ -57,7 +57,7 @@ impl LogArgs {
     pub fn start<W: Write + 'static>(&self, warnings: fn() -> W) -> Result<(), CliError> {
         let filter = EnvFilter::try_new(&self.log);
         let filter = filter.map_err(|error| CliError::Usage(format!("--log {:?}: {error}", self.log)))?;
-        let lines = Lines { has_colours: has_colours() };
+        let lines = SingleLineFormat { has_colours: has_colours() };
         let log = fmt::layer().with_writer(move || lines);
         let log = match self.log_format {
             LogFormat::Text => log.with_ansi(lines.has_colours).boxed(),

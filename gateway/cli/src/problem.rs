@@ -19,16 +19,20 @@ pub(crate) enum Command {
 }
 
 pub(super) async fn list(asker: &Asker, context: Option<&str>) -> Result<(), CliError> {
-    asker.print(serde_json::json!(all(&asker.client, context).await?), table)
+    asker.print(serde_json::json!(fetch_all(&asker.client, context).await?), table)
 }
 
 /// Returns a gateway's problems. With a context, adds the failing status conditions of Kubernetes objects, which only
 /// one gateway knows.
-pub(crate) async fn all(gateway: &AdminClient, context: Option<&str>) -> Result<Problems, CliError> {
+pub(crate) async fn fetch_all(gateway: &AdminClient, context: Option<&str>) -> Result<Problems, CliError> {
     let mut all: Problems =
         serde_json::from_value(gateway.get("/v1/problems").await?).map_err(|error| unreadable(&error))?;
     if context.is_some() {
-        kube::conditions::add_unmet(&kube::client(context).await.map_err(CliError::Failed)?, &mut all.problems).await;
+        kube::conditions::add_failing_conditions(
+            &kube::client(context).await.map_err(CliError::Failed)?,
+            &mut all.problems,
+        )
+        .await;
     }
     Ok(all)
 }

@@ -12,7 +12,7 @@ use crate::csr::failed;
 
 /// The place where the root's key is kept.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-pub(super) enum Custody {
+pub(super) enum CustodyArgument {
     /// In the registry, sealed to the gateways of the keepers
     Sealed,
     /// With you, on another machine
@@ -23,7 +23,7 @@ pub(super) enum Custody {
 pub(super) struct RootArgs {
     /// The place to keep the root's key
     #[arg(long, value_enum)]
-    root: Option<Custody>,
+    root: Option<CustodyArgument>,
     /// A root or intermediate CA of your own, PEM
     #[arg(long, value_name = "FILE", required_if_eq("root", "offline"))]
     root_cert: Option<PathBuf>,
@@ -55,12 +55,12 @@ impl RootArgs {
     pub(super) fn read(&self, federation: &FederationDomain) -> Result<RootSource, CliError> {
         match (self.root, &self.root_cert, &self.root_key) {
             (None, None, _) => Ok(RootSource::Unsaid),
-            (Some(Custody::Sealed), None, _) => Ok(RootSource::New),
-            (Some(Custody::Offline), Some(certificate), None) => {
+            (Some(CustodyArgument::Sealed), None, _) => Ok(RootSource::New),
+            (Some(CustodyArgument::Offline), Some(certificate), None) => {
                 let root = RootCertificate::load(certificate, federation, SystemTime::now());
                 root.map(RootSource::Offline).map_err(|error| failed(certificate, error))
             }
-            (Some(Custody::Offline), ..) => {
+            (Some(CustodyArgument::Offline), ..) => {
                 let why = "--root offline: give --root-cert, and keep the key where it is";
                 Err(CliError::Usage(why.to_owned()))
             }

@@ -1,6 +1,6 @@
 //! `isthmus setup`: sets up a gateway or a sidecar on this machine, under systemd.
 //!
-//! Each command makes a [`Plan`], which `--dry-run` shows. Every file that is written begins with [`MARK`] or has a
+//! Each command makes a [`SetupPlan`], which `--dry-run` shows. Every file that is written begins with [`MARK`] or has a
 //! location of its own, so that `undo` can remove it.
 
 mod gateway;
@@ -21,9 +21,9 @@ use std::time::{Duration, Instant};
 use clap::Subcommand;
 use ipnet::IpNet;
 use isthmus_identity::BearerToken;
-use network::Network;
-use plan::Plan;
-use resolver::Resolver;
+use network::MachineNetwork;
+use plan::SetupPlan;
+use resolver::SystemResolver;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 
@@ -101,13 +101,13 @@ struct Common {
 
 /// This machine's address, and the range of virtual addresses.
 #[derive(Clone, Copy)]
-struct Addresses {
+struct MachineAddresses {
     own: IpAddr,
     vip_range: IpNet,
 }
 
-/// The [`Addresses`] that an existing configuration has.
-struct Configured {
+/// The [`MachineAddresses`] that an existing configuration has.
+struct ConfiguredAddresses {
     own: Option<IpAddr>,
     vip_range: Option<IpNet>,
 }
@@ -115,7 +115,11 @@ struct Configured {
 impl Common {
     /// Returns the addresses from the arguments, or else from an `earlier` setup, or else by detection. `token`
     /// supplies the gateways' addresses.
-    fn addresses(&self, earlier: Configured, token: Option<&BearerToken>) -> Result<Addresses, CliError> {
+    fn addresses(
+        &self,
+        earlier: ConfiguredAddresses,
+        token: Option<&BearerToken>,
+    ) -> Result<MachineAddresses, CliError> {
         let gateways: Vec<IpAddr> =
             token.iter().flat_map(|token| token.addresses()).map(|contact| contact.ip()).collect();
         let prefers_ipv6 = !gateways.is_empty() && gateways.iter().all(IpAddr::is_ipv6);
@@ -125,9 +129,9 @@ impl Common {
         let own = self.address.or(kept).or_else(|| network::own_address(prefers_ipv6)).ok_or_else(|| {
             CliError::Usage("this machine has no route to other networks: give its address with --address".to_owned())
         })?;
-        let network = Network::read(own, Resolver::find().upstreams(own), gateways);
+        let network = MachineNetwork::read(own, SystemResolver::find().upstreams(own), gateways);
         let vip_range = network.vip_range(self.vip_range.or(earlier.vip_range));
-        Ok(Addresses { own, vip_range: vip_range.map_err(CliError::Usage)? })
+        Ok(MachineAddresses { own, vip_range: vip_range.map_err(CliError::Usage)? })
     }
 }
 
@@ -159,7 +163,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
 }
 
 /// Executes the plan, or prints it. Returns whether it was executed.
-fn carry_out(plan: &Plan, is_shown: bool) -> Result<bool, CliError> {
+fn carry_out(plan: &SetupPlan, is_shown: bool) -> Result<bool, CliError> {
     if is_shown {
         super::print(&plan.to_string())?;
         return Ok(false);

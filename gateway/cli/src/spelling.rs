@@ -48,12 +48,12 @@ const FORMER: [(&str, &str); 34] = [
 const GLOBAL: [&str; 6] = ["--admin", "--context", "--output", "-o", "--namespace", "-n"];
 
 /// The words of a command, and one of its flags.
-struct Spelling {
+struct CommandSpelling {
     words: Vec<&'static str>,
     flag: Option<&'static str>,
 }
 
-impl Spelling {
+impl CommandSpelling {
     fn of(text: &'static str) -> Self {
         let (flags, words): (Vec<_>, Vec<_>) = text.split(' ').partition(|word| word.starts_with("--"));
         Self { words, flag: flags.first().copied() }
@@ -63,7 +63,7 @@ impl Spelling {
 /// Returns the arguments of a process with the present spelling of their command.
 pub(crate) fn modernize(mut arguments: Vec<OsString>) -> Vec<OsString> {
     for (former, present) in FORMER {
-        replace(&mut arguments, &Spelling::of(former), &Spelling::of(present));
+        replace(&mut arguments, &CommandSpelling::of(former), &CommandSpelling::of(present));
     }
     arguments
 }
@@ -82,7 +82,7 @@ fn word_positions(arguments: &[OsString]) -> Vec<usize> {
     positions
 }
 
-fn replace(arguments: &mut Vec<OsString>, former: &Spelling, present: &Spelling) {
+fn replace(arguments: &mut Vec<OsString>, former: &CommandSpelling, present: &CommandSpelling) {
     let mut positions = word_positions(arguments);
     // `help` may stand before any word of a command. It has to stay before the last one, or it would be an argument.
     let is_help = |position: &usize| arguments[*position] == "help";

@@ -61,13 +61,13 @@ pub(super) fn table(status: &Status) -> String {
 fn loss_lines(losses: &[ClusterLoss]) -> Vec<String> {
     let describe = |ClusterLoss { cluster, only_there, overloaded }: &ClusterLoss| {
         let lost = only_there.iter().map(|service| format!("{service} is ready only there"));
-        let loads = overloaded
-            .iter()
-            .filter_map(|one| Some(format!("{} would carry {:.1} times its load", one.service, one.overload(100)?)));
-        let risks = shortened(lost.chain(loads), &format!("isthmus cluster evacuate {cluster} --dry-run"));
+        let loads = overloaded.iter().filter_map(|one| {
+            Some(format!("{} would carry {:.1} times its load", one.service, one.overload_factor(100)?))
+        });
+        let risks = truncate_list(lost.chain(loads), &format!("isthmus cluster evacuate {cluster} --dry-run"));
         (!risks.is_empty()).then(|| format!("exports: not the loss of {cluster}: {}", risks.join("; ")))
     };
-    let mut lines = shortened(losses.iter().filter_map(describe), "isthmus status -o json");
+    let mut lines = truncate_list(losses.iter().filter_map(describe), "isthmus status -o json");
     if losses.iter().any(|loss| describe(loss).is_none()) {
         let which = if lines.is_empty() { "one" } else { "other" };
         lines.push(format!("exports: the loss of any {which} cluster, by their instances; try the calls with `isthmus cluster test-failover`"));
@@ -82,11 +82,15 @@ fn ongoing_lines(events: &[Event]) -> Vec<String> {
         let service = event.key.service.as_ref().map(|service| format!("{service}: ")).unwrap_or_default();
         printable(&(service + &event.text))
     };
-    if events.is_empty() { vec!["none".to_owned()] } else { shortened(events.iter().map(line), "isthmus event list") }
+    if events.is_empty() {
+        vec!["none".to_owned()]
+    } else {
+        truncate_list(events.iter().map(line), "isthmus event list")
+    }
 }
 
 /// Returns the first `LISTED_MAX` items. If there are more, adds a line with the `command` that shows all.
-fn shortened(mut all: impl Iterator<Item = String>, command: &str) -> Vec<String> {
+fn truncate_list(mut all: impl Iterator<Item = String>, command: &str) -> Vec<String> {
     let mut first: Vec<String> = all.by_ref().take(LISTED_MAX).collect();
     if let further @ 1.. = all.count() {
         first.push(format!("and {further} more: see `{command}`"));

@@ -7,7 +7,7 @@ use ipnet::IpNet;
 use isthmus_api::{Grant, Invitation, TokenCreated, TokenRequest, TokenRevoked, TokenState, Tokens, time};
 use isthmus_config::duration;
 use isthmus_model::name::{ClusterName, Label};
-use isthmus_model::registry::credential::NEVER;
+use isthmus_model::registry::credential::NEVER_EXPIRES;
 use isthmus_model::registry::token::{ClusterRole, TokenId};
 
 use super::table::Table;
@@ -216,7 +216,7 @@ fn table(tokens: &Tokens) -> String {
             purpose,
             state.to_owned(),
             uses,
-            if token.expires_at == NEVER { "never".to_owned() } else { time::moment(token.expires_at) },
+            if token.expires_at == NEVER_EXPIRES { "never".to_owned() } else { time::moment(token.expires_at) },
             format!("{}/{}", token.minted_by, token.minted_at_gateway),
             time::moment(token.minted_at),
         ]);

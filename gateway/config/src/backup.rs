@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use isthmus_identity::Recipient;
-use isthmus_settings::section::Section;
+use isthmus_settings::section::ConfigSection;
 use serde::{Serialize, Serializer};
 
 use super::display::quoted;
@@ -40,7 +40,7 @@ fn text<S: Serializer>(recipient: &Recipient, serializer: S) -> Result<S::Ok, S:
 }
 
 /// Relative paths are relative to `base`. By default, backups are in the data directory.
-pub(super) fn read(section: &mut Section<'_>, base: &Path, data_dir: Option<&PathBuf>) -> Option<BackupSchedule> {
+pub(super) fn read(section: &mut ConfigSection<'_>, base: &Path, data_dir: Option<&PathBuf>) -> Option<BackupSchedule> {
     let recipient = section.required("recipient", str::parse);
     let every = section.scalar("every", within(EVERY_MIN, EVERY_MAX));
     let keep = section.scalar("keep", |text| match text.parse() {

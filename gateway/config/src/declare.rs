@@ -8,8 +8,8 @@ use isthmus_model::registry::NODES_MAX;
 use isthmus_model::registry::command::ExportScope;
 use isthmus_model::registry::credential::Credential;
 use isthmus_model::registry::declaration::Declaration;
-use isthmus_model::registry::token::{ClusterRole, Lasting};
-use isthmus_settings::section::Section;
+use isthmus_model::registry::token::{ClusterRole, CredentialTerms};
+use isthmus_settings::section::ConfigSection;
 use serde::{Serialize, Serializer};
 use serde_json::{Value, json};
 
@@ -60,7 +60,7 @@ pub fn silence(text: &str) -> Result<Duration, String> {
     within(SILENCE_MIN, SILENCE_MAX)(text)
 }
 
-pub(super) fn read(section: &mut Section<'_>) -> Option<Declare> {
+pub(super) fn read(section: &mut ConfigSection<'_>) -> Option<Declare> {
     let (line, has_credentials, has_rules) = (section.line(), section.has("credentials"), section.has("export_rules"));
     let credentials: Vec<_> = section.sections("credentials", NODES_MAX, credential).into_iter().flatten().collect();
     let ids: BTreeSet<_> = credentials.iter().map(|credential| &credential.fingerprint.id).collect();
@@ -82,17 +82,16 @@ pub(super) fn read(section: &mut Section<'_>) -> Option<Declare> {
     };
     let bytes = json!(declaration).to_string().len();
     if bytes > BYTES_MAX {
-        section
-            .report(line, format!("`declare` has {bytes} bytes, limit {BYTES_MAX}: manage a list by CLI instead"));
+        section.report(line, format!("`declare` has {bytes} bytes, limit {BYTES_MAX}: manage a list by CLI instead"));
     }
     Some(Declare(declaration))
 }
 
-fn clusters(section: &mut Section<'_>, name: &'static str) -> Option<BTreeSet<ClusterName>> {
+fn clusters(section: &mut ConfigSection<'_>, name: &'static str) -> Option<BTreeSet<ClusterName>> {
     Some(section.list(name, NODES_MAX, str::parse)?.into_iter().map(|cluster| cluster.value).collect())
 }
 
-fn credential(section: &mut Section<'_>) -> Option<Credential> {
+fn credential(section: &mut ConfigSection<'_>) -> Option<Credential> {
     let (cluster, fingerprint) = (section.required("cluster", str::parse), section.required("fingerprint", str::parse));
     let role = section.value("role", str::parse).unwrap_or(ClusterRole::Guest);
     let administrator = section.value("administrator", boolean).unwrap_or(false);
@@ -101,11 +100,11 @@ fn credential(section: &mut Section<'_>) -> Option<Credential> {
         cluster: cluster?,
         fingerprint: fingerprint?,
         role,
-        terms: Lasting { administrator, silence_secs },
+        terms: CredentialTerms { administrator, silence_secs },
     })
 }
 
-fn rule(section: &mut Section<'_>) -> Option<(ExportScope, BTreeSet<ClusterName>)> {
+fn rule(section: &mut ConfigSection<'_>) -> Option<(ExportScope, BTreeSet<ClusterName>)> {
     let scope = section.required("scope", str::parse);
     section.refuse_empty_list("clusters");
     if !section.has("clusters") {
@@ -128,7 +127,7 @@ mod tests {
     }
 
     #[test]
-    fn a_declaration_is_printed_as_it_was_read() {
+    fn declare_section_round_trips_through_display_and_parse() {
         for extra in [
             "declare: {credentials: [{cluster: b, fingerprint: FINGERPRINT, role: keeper, silence: 90s}]}",
             "declare: {credentials: [], keepers: [], export_rules: []}\njoin: {peers: [gw.example.com, 10.0.0.1:443]}",
@@ -140,7 +139,7 @@ mod tests {
     }
 
     #[test]
-    fn lists_that_could_mean_two_things_are_refused() {
+    fn ambiguous_or_invalid_declare_lists_are_refused() {
         for (extra, why) in [
             ("declare: {export_rules: [{scope: shop, clusters: []}]}", "is empty"),
             ("declare: {export_rules: [{scope: shop}]}", "is missing"),

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 use isthmus_model::decision::paths::SidecarPath;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::ADVERTISED_MAX;
-use isthmus_settings::section::Section;
+use isthmus_settings::section::ConfigSection;
 use serde::{Serialize, Serializer};
 
 use crate::Listen;
@@ -22,7 +22,7 @@ pub struct Advertise(pub Vec<HostPort>);
 
 /// The settings for paths that are not direct.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct EastWest {
+pub struct EastWestConfig {
     /// The HTTP proxy for connections to other clusters.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub proxy: Option<ProxyUrl>,
@@ -75,13 +75,13 @@ impl fmt::Display for Advertise {
     }
 }
 
-impl fmt::Display for EastWest {
+impl fmt::Display for EastWestConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         writeln!(f, "east_west: {}", serde_json::to_string(self).map_err(|_| fmt::Error)?)
     }
 }
 
-pub(super) fn advertise(top: &mut Section<'_>, listen: Option<&Listen>) -> Option<Advertise> {
+pub(super) fn advertise(top: &mut ConfigSection<'_>, listen: Option<&Listen>) -> Option<Advertise> {
     let port = listen.map_or(EAST_WEST_PORT, |listen| listen.east_west.port());
     let host = |text: &str| {
         let host = HostPort::with_default_port(text, port).map_err(|error| error.to_string())?;
@@ -103,7 +103,7 @@ pub(super) fn advertise(top: &mut Section<'_>, listen: Option<&Listen>) -> Optio
     Some(Advertise(hosts.into_iter().map(|host| host.value).collect()))
 }
 
-pub(super) fn read(section: &mut Section<'_>, base: &Path, advertise: Option<&Advertise>) -> EastWest {
+pub(super) fn read(section: &mut ConfigSection<'_>, base: &Path, advertise: Option<&Advertise>) -> EastWestConfig {
     let has_proxy = section.has("proxy");
     let proxy = section.value("proxy", proxy_url);
     let proxy_credentials = section.value("proxy_credentials", |text| match text {
@@ -123,7 +123,7 @@ pub(super) fn read(section: &mut Section<'_>, base: &Path, advertise: Option<&Ad
         "gateway" => Ok(SidecarPath::Gateway),
         _ => Err("write auto, direct or gateway"),
     });
-    EastWest { proxy, proxy_credentials, relay, relayed: relayed.or(has_no_address.then_some(true)), sidecars }
+    EastWestConfig { proxy, proxy_credentials, relay, relayed: relayed.or(has_no_address.then_some(true)), sidecars }
 }
 
 /// Parses the URL of an HTTP proxy. Errors never quote `text`, which may contain a password.
@@ -148,7 +148,7 @@ mod tests {
     }
 
     #[test]
-    fn the_settings_are_printed_as_they_were_read() {
+    fn east_west_settings_round_trip_through_display_and_parse() {
         for extra in [
             "advertise: GW.example.com\n",
             "advertise: [10.0.0.5, \"[2001:db8::1]:443\", gw.example.com:443]\neast_west: {relay: false, relayed: false}\n",
@@ -161,7 +161,7 @@ mod tests {
     }
 
     #[test]
-    fn settings_that_cannot_work_are_refused_without_their_password() {
+    fn invalid_east_west_settings_are_refused_without_leaking_the_password() {
         for (extra, why) in [
             ("advertise: [a b]", "is not an address"),
             ("advertise: [a, b, c, d, e, f, g, h, i]", "8 entries at most"),

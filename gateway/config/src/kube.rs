@@ -7,7 +7,7 @@ mod sidecar;
 mod stub_domains;
 
 pub use corefile::ZONE;
-pub use dns::{ClusterDns, Configured};
+pub use dns::{ClusterDns, ZoneWriteResult};
 use http::Request;
 use http::header::DATE;
 use k8s_openapi::jiff::Timestamp;

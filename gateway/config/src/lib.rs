@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use backup::BackupSchedule;
-pub use east_west::{Advertise, EastWest, ProxyUrl};
+pub use east_west::{Advertise, EastWestConfig, ProxyUrl};
 use ipnet::IpNet;
 use isthmus_identity::BearerToken;
 use isthmus_model::decision::voters::VOTERS_DEFAULT;
@@ -39,17 +39,17 @@ use isthmus_model::view::Site;
 use isthmus_settings::istio::IstioConfig;
 use isthmus_settings::limits::ClientLimits;
 use isthmus_settings::registry::{
-    Addresses, GatewayName, Patience, RETURN_WITHIN_DEFAULT, SNAPSHOT_RATE_DEFAULT, Timing, Voting,
+    GatewayAddresses, GatewayName, JoinTimeouts, READMISSION_WINDOW_DEFAULT, SNAPSHOT_RATE_DEFAULT, Timing, Voting,
 };
 pub use isthmus_settings::section::ConfigError;
 use isthmus_settings::section::read_text;
-pub use isthmus_settings::tree::Problem;
+pub use isthmus_settings::tree::ConfigProblem;
 use isthmus_sources::{OwnListeners, ReadOptions};
 pub use objects::{FetchHost, ObjectSettings};
-pub use pod::{OutboundPolicy, Pod, RedirectBy};
+pub use pod::{GatewayPod, PodOutboundPolicy, RedirectBy};
 pub use providers::ExtensionProviders;
 use serde::Serialize;
-pub use telemetry::{AccessLog, Prometheus, Tracing};
+pub use telemetry::{AccessLogConfig, Prometheus, TracingConfig};
 
 /// The socket that serves this machine's sidecars without a token.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -95,7 +95,7 @@ pub struct GatewayConfig {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub advertise: Option<Advertise>,
     /// The paths to and from other clusters that are not direct.
-    pub east_west: EastWest,
+    pub east_west: EastWestConfig,
     /// The range of virtual addresses; without one, services have none.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub vip_range: Option<IpNet>,
@@ -132,10 +132,10 @@ pub struct GatewayConfig {
     /// Whether the admin port shows the dashboard.
     pub dashboard: bool,
     /// Which requests are logged.
-    pub access_log: AccessLog,
+    pub access_log: AccessLogConfig,
     /// The collector for spans.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub tracing: Option<Tracing>,
+    pub tracing: Option<TracingConfig>,
     /// The Prometheus server with the dashboard's older data.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub prometheus: Option<Prometheus>,
@@ -146,7 +146,7 @@ pub struct GatewayConfig {
     #[serde(with = "duration::text")]
     pub workload_certificate_ttl: Duration,
     /// The registry's timing.
-    pub raft: Raft,
+    pub raft: RaftConfig,
     /// The peers and timeouts for joining.
     pub join: Join,
     /// The credentials, export rules, keepers and administrators that this gateway writes to the registry while its
@@ -274,7 +274,7 @@ pub struct Dns {
 
 /// The registry's timing. The defaults fit a WAN whose round trips stay under 400 ms.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
-pub struct Raft {
+pub struct RaftConfig {
     /// The leader's heartbeat interval, and its timeout for an answer. It must exceed the longest round trip, or
     /// nothing can be committed.
     #[serde(with = "duration::text")]
@@ -295,7 +295,7 @@ pub struct Raft {
     pub snapshot_rate: NonZeroU64,
 }
 
-impl Default for Raft {
+impl Default for RaftConfig {
     fn default() -> Self {
         let Timing { heartbeat, election_min, election_max } = Timing::default();
         Self {
@@ -333,7 +333,7 @@ impl Default for Join {
             peers: Vec::new(),
             attempt: Duration::from_secs(5),
             deadline: Duration::from_secs(60),
-            return_within: RETURN_WITHIN_DEFAULT,
+            return_within: READMISSION_WINDOW_DEFAULT,
         }
     }
 }
@@ -341,8 +341,8 @@ impl Default for Join {
 impl Join {
     /// Returns the timeouts for joining: per attempt, and overall.
     #[must_use]
-    pub fn patience(&self) -> Patience {
-        Patience { attempt: self.attempt, deadline: self.deadline }
+    pub fn timeouts(&self) -> JoinTimeouts {
+        JoinTimeouts { attempt: self.attempt, deadline: self.deadline }
     }
 
     /// Returns `token` with `peers` appended to its contacts. A credential has no contacts of its own.
@@ -367,7 +367,7 @@ impl GatewayConfig {
     ///
     /// # Errors
     /// Every problem of the file, as for [`load`](Self::load).
-    pub fn load_in(pod: Option<&Pod>, file: &Path) -> Result<Self, ConfigError> {
+    pub fn load_in(pod: Option<&GatewayPod>, file: &Path) -> Result<Self, ConfigError> {
         let fail = |problems| ConfigError { file: file.to_owned(), problems };
         let text = read_text(file).map_err(|problem| fail(vec![problem]))?;
         let base = file.parent().unwrap_or(Path::new(""));
@@ -378,7 +378,7 @@ impl GatewayConfig {
     ///
     /// # Errors
     /// Every problem of the text, by line.
-    pub fn parse(text: &str, base: &Path) -> Result<Self, Vec<Problem>> {
+    pub fn parse(text: &str, base: &Path) -> Result<Self, Vec<ConfigProblem>> {
         read::read(text, base, None)
     }
 
@@ -392,7 +392,8 @@ impl GatewayConfig {
     #[must_use]
     pub fn gateway_name(&self, bound: SocketAddr) -> GatewayName {
         let hosts = self.advertised(bound);
-        let Addresses { east_west, advertised } = Addresses::new(hosts.iter().find_map(HostPort::address), hosts);
+        let GatewayAddresses { east_west, advertised } =
+            GatewayAddresses::new(hosts.iter().find_map(HostPort::address), hosts);
         GatewayName {
             federation: self.federation.clone(),
             cluster: self.cluster.clone(),

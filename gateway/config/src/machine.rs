@@ -8,7 +8,7 @@ use std::os::unix::net::UnixStream;
 use std::path::Path;
 use std::process::Command;
 
-use isthmus_settings::sidecar::Listeners;
+use isthmus_settings::sidecar::SidecarListeners;
 
 use super::{CatalogSource, GatewayConfig};
 
@@ -67,7 +67,7 @@ pub fn conflicts(config: &GatewayConfig, directory: &Path) -> Vec<String> {
         files.map(|file| file.path()).filter(|file| file.extension().is_some_and(|is| is == "yaml")).collect();
     files.sort();
     let mut conflicts = Vec::new();
-    for (file, sidecar) in files.iter().filter_map(|file| Some((file, Listeners::load(file).ok()?))) {
+    for (file, sidecar) in files.iter().filter_map(|file| Some((file, SidecarListeners::load(file).ok()?))) {
         let metrics = (!sidecar.metrics_optional).then_some(sidecar.metrics);
         for wanted in [sidecar.outbound, sidecar.inbound].into_iter().chain(metrics) {
             let is_same = |address: &SocketAddr| {

@@ -11,8 +11,8 @@ use ipnet::IpNet;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::http::HostPattern;
 use isthmus_model::rules::pattern::Pattern;
-use isthmus_model::rules::tenancy::{TRUSTED_MAX, Trusted, TrustedForwarders, TrustedNamespaces};
-use isthmus_settings::section::Section;
+use isthmus_model::rules::tenancy::{TRUSTED_NAMES_MAX, TrustedForwarders, TrustedNamespaces, TrustedSet};
+use isthmus_settings::section::ConfigSection;
 use isthmus_sources::{Aliases, IngressSharing};
 use isthmus_wire::plugin::MEMORY_MAX;
 use serde::{Serialize, Serializer};
@@ -44,7 +44,7 @@ pub struct ObjectSettings {
     /// The namespaces whose objects may affect clients in other namespaces.
     pub trusted_namespaces: TrustedNamespaces,
     /// The other clusters whose gateways are trusted to forward the identity of the original client.
-    pub trusted_clusters: Trusted<ClusterName>,
+    pub trusted_clusters: TrustedSet<ClusterName>,
     /// Further names of the trust domain and of the ingress.
     #[serde(flatten)]
     pub aliases: Aliases,
@@ -70,13 +70,13 @@ impl ObjectSettings {
     }
 }
 
-pub(super) fn read(top: &mut Section<'_>, base: &Path, source: Option<&CatalogSource>) -> ObjectSettings {
+pub(super) fn read(top: &mut ConfigSection<'_>, base: &Path, source: Option<&CatalogSource>) -> ObjectSettings {
     let path = |text: &str| if text.is_empty() { Err("the path is empty") } else { Ok(base.join(text)) };
     ObjectSettings {
         plugins: top.scalar("plugins", path).map_or_else(|| base.join("plugins"), |plugins| plugins.value),
         plugin_memory: plugin_memory(top, source),
         trusted_namespaces: trusted_namespaces(top, source),
-        trusted_clusters: trusted(top, "trusted_clusters").unwrap_or_default(),
+        trusted_clusters: read_trusted_list(top, "trusted_clusters").unwrap_or_default(),
         aliases: aliases(top),
         ingress_services: top.scalar("ingress_services", sharing).map(|sharing| sharing.value),
         ingress_team_fields: team_fields(top),
@@ -87,7 +87,7 @@ pub(super) fn read(top: &mut Section<'_>, base: &Path, source: Option<&CatalogSo
     }
 }
 
-fn team_fields(top: &mut Section<'_>) -> Vec<Pattern> {
+fn team_fields(top: &mut ConfigSection<'_>) -> Vec<Pattern> {
     let field = |text: &str| {
         let is_known = text == "*" || ["annotations/", "labels/", "spec/"].iter().any(|part| text.starts_with(part));
         let pattern = Pattern::of_texts(text).ok().filter(|_| is_known);
@@ -110,7 +110,7 @@ fn sharing(text: &str) -> Result<IngressSharing, &'static str> {
     }
 }
 
-fn aliases(top: &mut Section<'_>) -> Aliases {
+fn aliases(top: &mut ConfigSection<'_>) -> Aliases {
     let domain = |text: &str| match text.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'.' | b'-')) {
         true if !text.is_empty() => Ok(text.to_owned()),
         _ => Err("write a trust domain, such as corp.example.com"),
@@ -126,7 +126,7 @@ fn aliases(top: &mut Section<'_>) -> Aliases {
     }
 }
 
-fn plugin_memory(top: &mut Section<'_>, source: Option<&CatalogSource>) -> NonZeroU64 {
+fn plugin_memory(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) -> NonZeroU64 {
     let amount = |text: &str| match size::parse(text) {
         Ok(bytes) if (PLUGIN_MEMORY_MIN..=MEMORY_MAX).contains(&bytes.get()) => Ok(bytes),
         Ok(_) => Err(format!(
@@ -141,13 +141,22 @@ fn plugin_memory(top: &mut Section<'_>, source: Option<&CatalogSource>) -> NonZe
 }
 
 /// The default depends on the source: one team writes a directory of manifests, but in a Kubernetes cluster each team writes its own objects.
-fn trusted_namespaces(top: &mut Section<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
+fn trusted_namespaces(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>) -> TrustedNamespaces {
     let is_shared = matches!(source, Some(CatalogSource::Api(_)));
-    trusted(top, "trusted_namespaces").unwrap_or(if is_shared { Trusted::default() } else { Trusted::All })
+    read_trusted_list(top, "trusted_namespaces").unwrap_or(if is_shared {
+        TrustedSet::default()
+    } else {
+        TrustedSet::All
+    })
 }
 
-fn trusted<T: Ord + FromStr<Err: fmt::Display>>(top: &mut Section<'_>, field: &'static str) -> Option<Trusted<T>> {
-    Some(top.list(field, TRUSTED_MAX, Trusted::<T>::read_entry)?.into_iter().map(|entry| entry.value).collect())
+fn read_trusted_list<T: Ord + FromStr<Err: fmt::Display>>(
+    top: &mut ConfigSection<'_>,
+    field: &'static str,
+) -> Option<TrustedSet<T>> {
+    Some(
+        top.list(field, TRUSTED_NAMES_MAX, TrustedSet::<T>::read_entry)?.into_iter().map(|entry| entry.value).collect(),
+    )
 }
 
 impl fmt::Display for ObjectSettings {

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 /// The pod, as the kubelet describes it on the command line.
 #[derive(Clone, Debug)]
-pub struct Pod {
+pub struct GatewayPod {
     /// Its name, which is the gateway's too.
     pub name: Label,
     /// Its address.
@@ -23,7 +23,7 @@ pub struct Pod {
     /// The Secrets for its registry, as in a pod's `imagePullSecrets`.
     pub sidecar_pull_secrets: Value,
     /// Which external hosts pods with a sidecar can call.
-    pub sidecar_outbound_policy: OutboundPolicy,
+    pub sidecar_outbound_policy: PodOutboundPolicy,
     /// Whether pods with a sidecar are marked for Kiali.
     pub sidecar_kiali_mark: bool,
     /// The component that installs the redirection rules of pods with a sidecar.
@@ -48,7 +48,7 @@ pub enum RedirectBy {
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Deserialize, Serialize, ValueEnum)]
 #[serde(rename_all = "camelCase")]
 #[value(rename_all = "camelCase")]
-pub enum OutboundPolicy {
+pub enum PodOutboundPolicy {
     /// Any
     #[default]
     AllowAny,

@@ -8,9 +8,9 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::authorizer::{
     BODY_MAX, BodyCheck, CheckProtocol, ExternalAuthorizer, HEADERS_MAX, HttpCheck, TIMEOUT_MAX,
 };
-use isthmus_model::rules::http::{Field, valid};
+use isthmus_model::rules::http::{HeaderField, valid};
 use isthmus_model::rules::pattern::Pattern;
-use isthmus_settings::section::Section;
+use isthmus_settings::section::ConfigSection;
 use serde::{Serialize, Serializer};
 use serde_json::{Map, Value, json};
 
@@ -29,7 +29,7 @@ const SUFFIXES: [&str; 3] = [".svc.cluster.local", ".svc.clusterset.local", ".sv
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ExtensionProviders(pub BTreeMap<String, Arc<ExternalAuthorizer>>);
 
-pub(super) fn read(top: &mut Section<'_>) -> ExtensionProviders {
+pub(super) fn read(top: &mut ConfigSection<'_>) -> ExtensionProviders {
     let mut providers = BTreeMap::new();
     for provider in top.sections("extensionProviders", PROVIDERS_MAX, provider).into_iter().flatten() {
         let (line, name, authorizer) = provider;
@@ -40,7 +40,7 @@ pub(super) fn read(top: &mut Section<'_>) -> ExtensionProviders {
     ExtensionProviders(providers)
 }
 
-fn provider(section: &mut Section<'_>) -> Option<(u64, String, ExternalAuthorizer)> {
+fn provider(section: &mut ConfigSection<'_>) -> Option<(u64, String, ExternalAuthorizer)> {
     let name = section.required("name", |text| match text {
         "" => Err("the name is empty"),
         name => Ok(name.to_owned()),
@@ -55,7 +55,7 @@ fn provider(section: &mut Section<'_>) -> Option<(u64, String, ExternalAuthorize
     Some((section.line(), name?, http.or(grpc)?))
 }
 
-fn authorizer(section: &mut Section<'_>, is_http: bool) -> Option<ExternalAuthorizer> {
+fn authorizer(section: &mut ConfigSection<'_>, is_http: bool) -> Option<ExternalAuthorizer> {
     let service = section.required("service", service);
     let port = section.required("port", |text| match text.parse() {
         Ok(port) if port > 0 => Ok(port),
@@ -79,7 +79,7 @@ fn authorizer(section: &mut Section<'_>, is_http: bool) -> Option<ExternalAuthor
     })
 }
 
-fn body_check(section: &mut Section<'_>) -> Option<BodyCheck> {
+fn body_check(section: &mut ConfigSection<'_>) -> Option<BodyCheck> {
     let max_len = section.required("maxRequestBytes", |text| match text.parse() {
         Ok(len @ 1..=BODY_MAX) => Ok(len),
         _ => Err(format!("use 1 to {BODY_MAX}")),
@@ -89,7 +89,7 @@ fn body_check(section: &mut Section<'_>) -> Option<BodyCheck> {
     Some(BodyCheck { max_len: max_len?, allow_partial, as_bytes })
 }
 
-fn http_check(section: &mut Section<'_>) -> HttpCheck {
+fn http_check(section: &mut ConfigSection<'_>) -> HttpCheck {
     let mut patterns = |name: &'static str| -> Vec<Pattern> {
         let read = |text: &str| Pattern::of_texts(&text.to_ascii_lowercase());
         let found = section.list(name, HEADERS_MAX, read).unwrap_or_default();
@@ -106,7 +106,7 @@ fn http_check(section: &mut Section<'_>) -> HttpCheck {
     HttpCheck {
         path_prefix: path_prefix.map(|prefix| prefix.value).unwrap_or_default(),
         from_request,
-        added: added.into_iter().map(|(name, value)| Field { name, value }).collect(),
+        added: added.into_iter().map(|(name, value)| HeaderField { name, value }).collect(),
         to_application,
         to_refused,
         to_admitted,

@@ -14,17 +14,17 @@ use isthmus_model::rules::ingress::read_health_path;
 use isthmus_model::service::OPAQUE_PORTS;
 use isthmus_settings::istio;
 use isthmus_settings::limits::{
-    ClientLimits, DRAIN_WITHIN, DRAIN_WITHIN_MAX, IDLE_TIMEOUT_DEFAULT, PATH_BYTES_MAX, PUBLIC_CONNECTIONS_MAX,
-    is_one_user, private_networks,
+    ClientLimits, DRAIN_TIMEOUT_DEFAULT, DRAIN_TIMEOUT_MAX, IDLE_TIMEOUT_DEFAULT, PUBLIC_CONNECTIONS_MAX,
+    SOCKET_PATH_BYTES_MAX, private_networks, uid_identifies_one_user,
 };
-use isthmus_settings::section::{self, Dialect, Section, add_missing};
-use isthmus_settings::tree::{Located, Problem, Value};
+use isthmus_settings::section::{self, ConfigSection, Dialect, add_missing};
+use isthmus_settings::tree::{ConfigProblem, ConfigValue, Located};
 
 use super::{
     Advertise, ApiServer, CatalogSource, ControlSocketConfig, Dns, GatewayConfig, Ingress, Listen, ProxyProtocol,
     backup, declare, duration, east_west, is_loopback, objects, providers, telemetry, timing,
 };
-use crate::{Pod, Users};
+use crate::{GatewayPod, Users};
 
 /// The most upstream resolvers; more than a handful only delay a failing lookup.
 const UPSTREAMS_MAX: usize = 8;
@@ -44,13 +44,13 @@ const STREAM_IDLE_MIN: Duration = Duration::from_secs(1);
 const STREAM_IDLE_MAX: Duration = Duration::from_secs(24 * 3600);
 
 /// Reads the text of a file in the directory `base`. `pod` supplies values that the file omits.
-pub(super) fn read(text: &str, base: &Path, pod: Option<&Pod>) -> Result<GatewayConfig, Vec<Problem>> {
-    let of_pod = |pod: &Pod| [("gateway", pod.name.to_string()), ("address", pod.ip.to_string())];
-    let add = |root: &mut Value| add_missing(root, pod.into_iter().flat_map(of_pod));
+pub(super) fn read(text: &str, base: &Path, pod: Option<&GatewayPod>) -> Result<GatewayConfig, Vec<ConfigProblem>> {
+    let of_pod = |pod: &GatewayPod| [("gateway", pod.name.to_string()), ("address", pod.ip.to_string())];
+    let add = |root: &mut ConfigValue| add_missing(root, pod.into_iter().flat_map(of_pod));
     section::read(Dialect::Gateway, text, add, |top| gateway(top, base))
 }
 
-fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
+fn gateway(top: &mut ConfigSection<'_>, base: &Path) -> Option<GatewayConfig> {
     let (federation, cluster) = (top.required("federation", str::parse), top.required("cluster", str::parse));
     let gateway = top.scalar("gateway", str::parse).map(|name| name.value).or_else(|| "gw-1".parse().ok());
     let locality = top.required("locality", str::parse);
@@ -83,7 +83,7 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
     let ttl = top.value("workload_certificate_ttl", within(CERTIFICATE_TTL_MIN, CERTIFICATE_TTL_MAX));
     let (raft, join) = (top.section("raft", timing::raft), top.section("join", timing::join));
     let declare = top.optional_section("declare", declare::read);
-    let drain = top.value("drain", within(Duration::ZERO, DRAIN_WITHIN_MAX));
+    let drain = top.value("drain", within(Duration::ZERO, DRAIN_TIMEOUT_MAX));
     Some(GatewayConfig {
         federation: federation?,
         cluster: cluster?,
@@ -120,12 +120,12 @@ fn gateway(top: &mut Section<'_>, base: &Path) -> Option<GatewayConfig> {
         raft,
         join,
         declare,
-        drain: drain.unwrap_or(DRAIN_WITHIN),
+        drain: drain.unwrap_or(DRAIN_TIMEOUT_DEFAULT),
     })
 }
 
 /// Reads `manifests` or `source`, of which exactly one must be set.
-fn source(top: &mut Section<'_>, path: impl Fn(&str) -> Result<PathBuf, &'static str>) -> Option<CatalogSource> {
+fn source(top: &mut ConfigSection<'_>, path: impl Fn(&str) -> Result<PathBuf, &'static str>) -> Option<CatalogSource> {
     if !top.has("source") {
         let manifests = top.required("manifests", path).map(CatalogSource::Manifests);
         // Reading `source` adds it to the known fields that error messages list.
@@ -167,27 +167,27 @@ fn address(port: u16) -> impl Fn(&str) -> Result<SocketAddr, String> {
 }
 
 /// One listener's name, its fixed port, and how it defaults.
-struct Listener {
+struct ListenerDefaults {
     name: &'static str,
     port: u16,
     loopback_only: bool,
 }
 
-const fn listener(name: &'static str, port: u16) -> Listener {
-    Listener { name, port, loopback_only: false }
+const fn listener(name: &'static str, port: u16) -> ListenerDefaults {
+    ListenerDefaults { name, port, loopback_only: false }
 }
 
-fn listen(top: &mut Section<'_>) -> Option<Listen> {
+fn listen(top: &mut ConfigSection<'_>) -> Option<Listen> {
     let base = top.scalar("address", str::parse::<IpAddr>);
     let base = base.map_or(IpAddr::V4(Ipv4Addr::LOCALHOST), |address| address.value);
     top.section("listen", |section| {
         let mut taken: Vec<(&'static str, SocketAddr)> = Vec::new();
-        let mut bind = |listener: Listener| bind(section, &listener, base, &mut taken);
+        let mut bind = |listener: ListenerDefaults| bind(section, &listener, base, &mut taken);
         let east_west = bind(listener("east_west", east_west::EAST_WEST_PORT));
         let dns = bind(listener("dns", 15053));
         let control = bind(listener("control", 15012));
         let egress = bind(listener("egress", 15001));
-        let admin = bind(Listener { name: "admin", port: 15000, loopback_only: true });
+        let admin = bind(ListenerDefaults { name: "admin", port: 15000, loopback_only: true });
         let metrics = bind(listener("metrics", 15020));
         let readiness = bind(listener("readiness", 15021));
         Some(Listen {
@@ -203,12 +203,12 @@ fn listen(top: &mut Section<'_>) -> Option<Listen> {
 }
 
 fn bind(
-    section: &mut Section<'_>,
-    listener: &Listener,
+    section: &mut ConfigSection<'_>,
+    listener: &ListenerDefaults,
     base: IpAddr,
     taken: &mut Vec<(&'static str, SocketAddr)>,
 ) -> Option<SocketAddr> {
-    let &Listener { name, port, loopback_only } = listener;
+    let &ListenerDefaults { name, port, loopback_only } = listener;
     let ip = if loopback_only && !is_loopback(base) { IpAddr::V4(Ipv4Addr::LOCALHOST) } else { base };
     let present = section.has(name);
     let found = section.scalar(name, address(port));
@@ -235,19 +235,22 @@ fn collide(one: SocketAddr, other: SocketAddr) -> bool {
     one.port() != 0 && one.port() == other.port() && overlap
 }
 
-fn control_socket(section: &mut Section<'_>, base: &Path) -> Option<ControlSocketConfig> {
+fn control_socket(section: &mut ConfigSection<'_>, base: &Path) -> Option<ControlSocketConfig> {
     let path = section.required("path", |text| {
         let path = base.join(text);
         if text.is_empty() {
             return Err("the path is empty".to_owned());
         }
-        if path.as_os_str().len() > PATH_BYTES_MAX {
-            return Err(format!("a socket's path has at most {PATH_BYTES_MAX} bytes, and {} has more", path.display()));
+        if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+            return Err(format!(
+                "a socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes, and {} has more",
+                path.display()
+            ));
         }
         Ok(path)
     });
     let user = |text: &str| match text.parse() {
-        Ok(uid) if is_one_user(uid) => Ok(uid),
+        Ok(uid) if uid_identifies_one_user(uid) => Ok(uid),
         Ok(_) => Err("stands for users that the system cannot name: give the workload a user of its own"),
         Err(_) => Err("not a numeric user id; `id -u NAME` tells it"),
     };
@@ -304,7 +307,7 @@ fn proxy(text: &str) -> Result<IpNet, String> {
 }
 
 /// Reads the per-client limits, which may be as high as a listener's total.
-fn client_limits(section: &mut Section<'_>) -> ClientLimits {
+fn client_limits(section: &mut ConfigSection<'_>) -> ClientLimits {
     let most = PUBLIC_CONNECTIONS_MAX;
     let mut number = |name, default| {
         let found = section.scalar(name, |text| match text.parse() {
@@ -317,7 +320,7 @@ fn client_limits(section: &mut Section<'_>) -> ClientLimits {
     ClientLimits { connections: number("connections", connections), requests: number("requests", requests) }
 }
 
-fn proxy_protocol(section: &mut Section<'_>, has_ingress: bool) -> ProxyProtocol {
+fn proxy_protocol(section: &mut ConfigSection<'_>, has_ingress: bool) -> ProxyProtocol {
     let mut listed = |listener| section.list(listener, NETWORKS_MAX, proxy).unwrap_or_default();
     let (east_west, ingress) = (listed("east_west"), listed("ingress"));
     if let Some(first) = ingress.first().filter(|_| !has_ingress) {
@@ -328,7 +331,7 @@ fn proxy_protocol(section: &mut Section<'_>, has_ingress: bool) -> ProxyProtocol
     ProxyProtocol { east_west: networks(east_west), ingress: networks(ingress) }
 }
 
-fn vip_range(top: &mut Section<'_>, source: Option<&CatalogSource>, own: &[IpAddr]) -> Option<IpNet> {
+fn vip_range(top: &mut ConfigSection<'_>, source: Option<&CatalogSource>, own: &[IpAddr]) -> Option<IpNet> {
     if top.has("vip_range") && matches!(source, Some(CatalogSource::Api(_))) {
         top.report(top.line(), "`vip_range` cannot be used with `source: kubernetes`: remove it".to_owned());
     }
@@ -346,7 +349,7 @@ fn vip_range(top: &mut Section<'_>, source: Option<&CatalogSource>, own: &[IpAdd
     found.map(|found| found.value)
 }
 
-fn vip_port(top: &mut Section<'_>, range: Option<IpNet>, listen: Option<&Listen>) -> Option<u16> {
+fn vip_port(top: &mut ConfigSection<'_>, range: Option<IpNet>, listen: Option<&Listen>) -> Option<u16> {
     top.value("vip_port", |text| {
         let port = text.parse::<NonZeroU16>().map_err(|_| "write a port, such as 15003")?.get();
         range.ok_or("it needs a `vip_range`")?;
@@ -356,7 +359,7 @@ fn vip_port(top: &mut Section<'_>, range: Option<IpNet>, listen: Option<&Listen>
 }
 
 /// Reads `ingress`. It needs addresses of its own, because the gateway's other listeners are not public.
-fn ingress(section: &mut Section<'_>, base: &Path, listen: Option<&Listen>) -> Option<Ingress> {
+fn ingress(section: &mut ConfigSection<'_>, base: &Path, listen: Option<&Listen>) -> Option<Ingress> {
     let taken: Vec<(&'static str, SocketAddr)> = listen.into_iter().flat_map(Listen::all).collect();
     let free = |port: u16| {
         let taken = taken.clone();
@@ -388,7 +391,7 @@ fn ingress(section: &mut Section<'_>, base: &Path, listen: Option<&Listen>) -> O
     Some(Ingress { gateway, https, http, certificates: certificates?, stream_idle_timeout, tls13_only, health_path })
 }
 
-fn opaque_ports(top: &mut Section<'_>) -> BTreeSet<u16> {
+fn opaque_ports(top: &mut ConfigSection<'_>) -> BTreeSet<u16> {
     let port = |text: &str| match text.parse() {
         Ok(port) if port > 0 => Ok(port),
         _ => Err(format!("{text:?} is not a port: write a number from 1 to 65535")),
@@ -397,7 +400,7 @@ fn opaque_ports(top: &mut Section<'_>) -> BTreeSet<u16> {
     given.map_or(OPAQUE_PORTS.into(), |given| given.into_iter().map(|port| port.value).collect())
 }
 
-fn dns(section: &mut Section<'_>, listen: Option<&Listen>) -> Dns {
+fn dns(section: &mut ConfigSection<'_>, listen: Option<&Listen>) -> Dns {
     let upstream = |text: &str| {
         let upstream = address(53)(text)?;
         if listen.is_some_and(|listen| is_own_dns(upstream, listen)) {
@@ -413,7 +416,7 @@ fn dns(section: &mut Section<'_>, listen: Option<&Listen>) -> Dns {
 }
 
 /// Reads a list of client networks. The default is the private networks.
-fn clients(section: &mut Section<'_>, field: &'static str) -> Vec<IpNet> {
+fn clients(section: &mut ConfigSection<'_>, field: &'static str) -> Vec<IpNet> {
     let listed = section.list(field, NETWORKS_MAX, network);
     listed.map_or_else(private_networks, |listed| listed.into_iter().map(|client| client.value).collect())
 }

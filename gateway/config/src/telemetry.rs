@@ -3,8 +3,8 @@
 use std::fmt;
 
 use http::Uri;
-use isthmus_model::rules::telemetry::{Collector, LogFilter, LogFormat, PerSide, SHARE_MAX, Settings};
-use isthmus_settings::section::Section;
+use isthmus_model::rules::telemetry::{AccessLogFormat, Collector, LogFilter, PerSide, SHARE_MAX, TelemetrySettings};
+use isthmus_settings::section::ConfigSection;
 use serde::{Serialize, Serializer};
 
 use super::GatewayConfig;
@@ -13,11 +13,11 @@ use super::read::boolean;
 
 /// The access logs of the gateway and of its cluster's sidecars.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize)]
-pub struct AccessLog {
+pub struct AccessLogConfig {
     /// The filter for requests.
     pub requests: LogFilter,
     /// The format of the lines.
-    pub format: LogFormat,
+    pub format: AccessLogFormat,
     /// Whether logged paths include the query string.
     pub query: bool,
     /// Request headers that `isthmus tap` can show.
@@ -26,11 +26,11 @@ pub struct AccessLog {
 
 /// The export of spans from the gateway and its cluster's sidecars.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub struct Tracing {
+pub struct TracingConfig {
     /// The collector: `host:port`.
     pub endpoint: String,
     /// The collector's protocol.
-    pub protocol: Protocol,
+    pub protocol: OtlpProtocol,
     /// The share of traces that are sampled, in millionths.
     #[serde(serialize_with = "percent")]
     pub sample: u32,
@@ -39,7 +39,7 @@ pub struct Tracing {
 /// A way to send spans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Protocol {
+pub enum OtlpProtocol {
     /// OTLP by gRPC (port 4317).
     Grpc,
     /// OTLP by HTTP (port 4318).
@@ -72,24 +72,24 @@ fn percent<S: Serializer>(share: &u32, serializer: S) -> Result<S::Ok, S::Error>
 impl GatewayConfig {
     /// Returns the log and trace settings for data planes.
     #[must_use]
-    pub fn telemetry(&self) -> Settings {
-        let AccessLog { requests, format, query, .. } = &self.access_log;
-        let tracing = self.tracing.as_ref().and_then(|Tracing { endpoint, protocol, sample }| {
+    pub fn telemetry(&self) -> TelemetrySettings {
+        let AccessLogConfig { requests, format, query, .. } = &self.access_log;
+        let tracing = self.tracing.as_ref().and_then(|TracingConfig { endpoint, protocol, sample }| {
             let (host, port) = endpoint.rsplit_once(':')?;
             let host = host.trim_matches(['[', ']']).to_owned();
-            let collector = Collector { host, port: port.parse().ok()?, is_grpc: *protocol == Protocol::Grpc };
+            let collector = Collector { host, port: port.parse().ok()?, is_grpc: *protocol == OtlpProtocol::Grpc };
             Some(isthmus_model::rules::telemetry::Tracing::new(collector, *sample))
         });
         let logged = PerSide::both(requests.clone());
-        Settings { logged, format: *format, with_query: *query, tracing, ..Settings::default() }
+        TelemetrySettings { logged, format: *format, with_query: *query, tracing, ..TelemetrySettings::default() }
     }
 }
 
-pub(super) fn read_prometheus(top: &mut Section<'_>) -> Option<Prometheus> {
+pub(super) fn read_prometheus(top: &mut ConfigSection<'_>) -> Option<Prometheus> {
     top.optional_section("prometheus", read_server)
 }
 
-fn read_server(section: &mut Section<'_>) -> Option<Prometheus> {
+fn read_server(section: &mut ConfigSection<'_>) -> Option<Prometheus> {
     let url = section.required("url", |text| match text.parse::<Uri>() {
         Ok(uri)
             if matches!(uri.scheme_str(), Some("http" | "https"))
@@ -118,29 +118,29 @@ impl GatewayConfig {
 }
 
 /// Formats the section as in the file.
-impl fmt::Display for AccessLog {
+impl fmt::Display for AccessLogConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let Self { requests, format, query, tap_headers } = self;
-        let format = if *format == LogFormat::Json { "json" } else { "text" };
+        let format = if *format == AccessLogFormat::Json { "json" } else { "text" };
         writeln!(f, "access_log:\n  requests: {}\n  format: {format}", quoted(&requests.to_string()))?;
         writeln!(f, "  query: {query}\n  tap_headers: {}", listed(tap_headers))
     }
 }
 
 /// Formats the section as in the file.
-impl fmt::Display for Tracing {
+impl fmt::Display for TracingConfig {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let protocol = if self.protocol == Protocol::Grpc { "grpc" } else { "http" };
+        let protocol = if self.protocol == OtlpProtocol::Grpc { "grpc" } else { "http" };
         writeln!(f, "tracing:\n  endpoint: {}\n  protocol: {protocol}", quoted(&self.endpoint))?;
         writeln!(f, "  sample: {}%", f64::from(self.sample) / 1e4)
     }
 }
 
-pub(super) fn read_tracing(top: &mut Section<'_>) -> Option<Tracing> {
+pub(super) fn read_tracing(top: &mut ConfigSection<'_>) -> Option<TracingConfig> {
     top.optional_section("tracing", read_collector)
 }
 
-fn read_collector(section: &mut Section<'_>) -> Option<Tracing> {
+fn read_collector(section: &mut ConfigSection<'_>) -> Option<TracingConfig> {
     let endpoint = section.required("endpoint", |text| match text.parse::<http::uri::Authority>() {
         Ok(authority)
             if authority.port_u16().is_some_and(|port| port > 0)
@@ -154,8 +154,8 @@ fn read_collector(section: &mut Section<'_>) -> Option<Tracing> {
         )),
     });
     let protocol = section.scalar("protocol", |text| match text {
-        "grpc" => Ok(Protocol::Grpc),
-        "http" => Ok(Protocol::Http),
+        "grpc" => Ok(OtlpProtocol::Grpc),
+        "http" => Ok(OtlpProtocol::Http),
         _ => Err("write grpc or http"),
     });
     let sample = section.scalar("sample", |text| {
@@ -165,14 +165,14 @@ fn read_collector(section: &mut Section<'_>) -> Option<Tracing> {
         #[expect(clippy::cast_possible_truncation, clippy::cast_sign_loss, reason = "it is between 0 and a million")]
         Ok::<_, &str>((percent * 1e4).round() as u32)
     });
-    Some(Tracing {
+    Some(TracingConfig {
         endpoint: endpoint?,
-        protocol: protocol.map_or(Protocol::Grpc, |protocol| protocol.value),
+        protocol: protocol.map_or(OtlpProtocol::Grpc, |protocol| protocol.value),
         sample: sample.map_or(SAMPLE_DEFAULT, |sample| sample.value),
     })
 }
 
-pub(super) fn read(section: &mut Section<'_>) -> AccessLog {
+pub(super) fn read(section: &mut ConfigSection<'_>) -> AccessLogConfig {
     let requests = section.scalar("requests", |text| match text {
         // YAML parses an unquoted `off` as `false`.
         "false" => Ok(LogFilter::Off),
@@ -185,7 +185,7 @@ pub(super) fn read(section: &mut Section<'_>) -> AccessLog {
         Ok(name) => Ok(name.to_string()),
         Err(_) => Err("write the name of a header"),
     });
-    AccessLog {
+    AccessLogConfig {
         requests: requests.map(|requests| requests.value).unwrap_or_default(),
         format: format.map(|format| format.value).unwrap_or_default(),
         query: query.is_some_and(|query| query.value),

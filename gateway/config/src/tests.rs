@@ -45,7 +45,7 @@ fn the_least_configuration_listens_on_loopback_at_the_fixed_ports() {
     assert!(config.listen.all().iter().all(|(_, address)| is_loopback(address.ip())));
     assert!(!config.found);
     assert_eq!(config.workload_certificate_ttl, Duration::from_secs(24 * 3600));
-    assert_eq!(config.raft, Raft::default());
+    assert_eq!(config.raft, RaftConfig::default());
 }
 
 #[test]
@@ -70,7 +70,7 @@ fn the_advertised_address_defaults_to_the_bound_one() {
 fn the_documented_example_is_valid_and_prints_as_itself() {
     let file = Path::new(env!("CARGO_MANIFEST_DIR")).join("../../deploy/examples/gateway.yaml");
     let example = GatewayConfig::load(&file).expect("the example is valid");
-    assert_eq!(example.raft, Raft::default(), "the example shows the defaults");
+    assert_eq!(example.raft, RaftConfig::default(), "the example shows the defaults");
     assert_eq!(example.join, Join::default(), "the example shows the defaults");
     assert_eq!(GatewayConfig::parse(&example.to_string(), Path::new("")).expect("what is printed is valid"), example);
     let json = serde_json::to_string(&example).expect("serializes");

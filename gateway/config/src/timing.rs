@@ -6,12 +6,12 @@ use std::time::Duration;
 use isthmus_identity::{CONTACTS_MAX, ROOT_LIFETIME};
 use isthmus_model::decision::voters::VOTERS_MAX;
 use isthmus_model::name::host::HostPort;
-use isthmus_settings::section::Section;
+use isthmus_settings::section::ConfigSection;
 use isthmus_settings::tree::Located;
 
 use super::east_west::EAST_WEST_PORT;
 use super::read::within;
-use super::{Join, Raft, duration, size};
+use super::{Join, RaftConfig, duration, size};
 
 /// The shortest heartbeat interval; a shorter one is useless even on loopback.
 const HEARTBEAT_MIN: Duration = Duration::from_millis(10);
@@ -31,8 +31,8 @@ const SNAPSHOT_RATE_MAX: NonZeroU64 = NonZeroU64::new(10 << 30).expect("not zero
 /// A bound on the other timeouts, to catch a wrong unit.
 const TIMEOUT_MAX: Duration = Duration::from_secs(3600);
 
-pub(super) fn raft(section: &mut Section<'_>) -> Raft {
-    let default = Raft::default();
+pub(super) fn raft(section: &mut ConfigSection<'_>) -> RaftConfig {
+    let default = RaftConfig::default();
     let line = section.line();
     let mut timing =
         |name, min, max, default| section.scalar(name, within(min, max)).unwrap_or(Located { line, value: default });
@@ -57,7 +57,7 @@ pub(super) fn raft(section: &mut Section<'_>) -> Raft {
     });
     let replace_after = section.scalar("voter_replace_after", within(VOTER_REPLACE_MIN, VOTER_REPLACE_MAX));
     let snapshot_rate = section.scalar("snapshot_rate", rate);
-    Raft {
+    RaftConfig {
         heartbeat: heartbeat.value,
         election_min: election_min.value,
         election_max: election_max.value,
@@ -67,7 +67,7 @@ pub(super) fn raft(section: &mut Section<'_>) -> Raft {
     }
 }
 
-pub(super) fn join(section: &mut Section<'_>) -> Join {
+pub(super) fn join(section: &mut ConfigSection<'_>) -> Join {
     let default = Join::default();
     let peers = section.list("peers", CONTACTS_MAX, |text| HostPort::with_default_port(text, EAST_WEST_PORT));
     let peers = peers.into_iter().flatten().map(|peer| peer.value).collect();

@@ -13,7 +13,7 @@ use crate::parse::parse;
 use crate::proxy;
 
 /// The files that `KUBECONFIG` names, or else the default one.
-fn named() -> Vec<PathBuf> {
+fn kubeconfig_paths() -> Vec<PathBuf> {
     match env::var_os("KUBECONFIG").filter(|paths| !paths.is_empty()) {
         Some(paths) => env::split_paths(&paths).filter(|path| !path.as_os_str().is_empty()).collect(),
         None => env::home_dir().map(|home| home.join(".kube/config")).into_iter().collect(),
@@ -21,28 +21,28 @@ fn named() -> Vec<PathBuf> {
 }
 
 /// Reads the files that exist, in order of precedence.
-fn each() -> impl Iterator<Item = anyhow::Result<(PathBuf, Kubeconfig)>> {
-    named().into_iter().filter(|path| path.exists()).map(|path| {
+fn read_files() -> impl Iterator<Item = anyhow::Result<(PathBuf, Kubeconfig)>> {
+    kubeconfig_paths().into_iter().filter(|path| path.exists()).map(|path| {
         let read = || parse(&std::fs::read(&path)?, path.parent().unwrap_or(&path));
         let file = read().with_context(|| format!("cannot read {}", path.display()))?;
         Ok((path, file))
     })
 }
 
-fn merged() -> anyhow::Result<Kubeconfig> {
-    each().try_fold(Kubeconfig::default(), |all, file| Ok(all.merge(file?.1)?))
+fn read_merged() -> anyhow::Result<Kubeconfig> {
+    read_files().try_fold(Kubeconfig::default(), |all, file| Ok(all.merge(file?.1)?))
 }
 
 /// Returns the kubeconfig's current context.
 #[must_use]
 pub fn current_context() -> Option<String> {
-    merged().ok()?.current_context
+    read_merged().ok()?.current_context
 }
 
 /// Returns the names of the kubeconfig's contexts.
 #[must_use]
 pub fn contexts() -> Vec<String> {
-    merged().into_iter().flat_map(|all| all.contexts).map(|context| context.name).collect()
+    read_merged().into_iter().flat_map(|all| all.contexts).map(|context| context.name).collect()
 }
 
 fn is_in_pod() -> bool {
@@ -52,25 +52,25 @@ fn is_in_pod() -> bool {
 /// Whether there is a kubeconfig, or this is a pod.
 #[must_use]
 pub fn is_configured() -> bool {
-    is_in_pod() || named().iter().any(|path| path.exists())
+    is_in_pod() || kubeconfig_paths().iter().any(|path| path.exists())
 }
 
 /// Formats the kubeconfig paths for an error message, and marks missing files.
-fn describe() -> String {
+fn describe_paths() -> String {
     let one = |path: &PathBuf| format!("{}{}", path.display(), if path.exists() { "" } else { " (missing)" });
-    named().iter().map(one).collect::<Vec<_>>().join(", ")
+    kubeconfig_paths().iter().map(one).collect::<Vec<_>>().join(", ")
 }
 
 /// Returns the settings of `context`, with the proxy that applies, and its user's name.
 /// A pod's own API server is dialed directly.
 pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> {
-    let mut all = merged()?;
+    let mut all = read_merged()?;
     let Some(name) = context.map(str::to_owned).or(all.current_context.take()) else {
-        ensure!(is_in_pod(), "there is no current context in {}", describe());
+        ensure!(is_in_pod(), "there is no current context in {}", describe_paths());
         return Ok((Config::incluster().context("cannot use the pod's service account")?, String::new()));
     };
     let context = all.contexts.iter().find(|known| known.name == name).and_then(|known| known.context.as_ref());
-    let context = context.with_context(|| format!("there is no context {name:?} in {}", describe()))?;
+    let context = context.with_context(|| format!("there is no context {name:?} in {}", describe_paths()))?;
     let user = context.user.clone().unwrap_or_default();
     let cluster =
         all.clusters.iter_mut().find(|known| known.name == context.cluster).and_then(|known| known.cluster.as_mut());
@@ -89,7 +89,7 @@ pub(crate) fn config(context: Option<&str>) -> anyhow::Result<(Config, String)> 
 
 /// Returns the file that defines `user`, and the settings of its `auth-provider`.
 pub(crate) fn provider_of(user: &str) -> Option<(PathBuf, HashMap<String, String>)> {
-    each().flatten().find_map(|(path, file)| {
+    read_files().flatten().find_map(|(path, file)| {
         let user = file.auth_infos.into_iter().find(|known| known.name == user)?;
         Some((path, user.auth_info?.auth_provider?.config))
     })

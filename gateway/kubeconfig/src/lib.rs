@@ -31,21 +31,21 @@ use tokio::sync::Mutex;
 use tower::{BoxError, service_fn};
 
 /// A cluster's API server, and the user's login there.
-pub struct Cluster {
+pub struct KubeCluster {
     config: Config,
     /// The user's name in the kubeconfig.
     user: String,
     /// The lock is held during a login, so that concurrent requests share it.
-    session: Mutex<Option<Arc<Session>>>,
+    session: Mutex<Option<Arc<KubeSession>>>,
 }
 
 /// The connections that use one credential.
-struct Session {
+struct KubeSession {
     client: Client,
     expires_at: Option<Timestamp>,
 }
 
-impl Cluster {
+impl KubeCluster {
     /// Finds the cluster of `context`. The default is the kubeconfig's current context, and then the cluster of this pod.
     ///
     /// # Errors
@@ -86,14 +86,14 @@ impl Cluster {
         Ok(Client::new(service_fn(move |request| self.clone().send(request)), namespace))
     }
 
-    async fn session(&self) -> anyhow::Result<Arc<Session>> {
+    async fn session(&self) -> anyhow::Result<Arc<KubeSession>> {
         let mut session = self.session.lock().await;
         if let Some(valid) = session.as_ref().filter(|last| last.expires_at.is_none_or(|end| Timestamp::now() < end)) {
             return Ok(valid.clone());
         }
         let mut config = self.config.clone();
         let expires_at = Box::pin(login::resolve(&self.user, &mut config.auth_info)).await?;
-        Ok(session.insert(Arc::new(Session { client: transport::client(&config)?, expires_at })).clone())
+        Ok(session.insert(Arc::new(KubeSession { client: transport::client(&config)?, expires_at })).clone())
     }
 
     /// Sends a request. After a 401, logs in again and retries once, because the credential may have been revoked or

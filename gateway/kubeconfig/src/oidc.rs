@@ -27,10 +27,10 @@ use crate::{files, proxy, transport};
 /// A token counts as expired this long before its end, as in kubectl.
 const EXPIRY_MARGIN_SECS: i64 = 10;
 /// The timeout of a request to the provider.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The provider's `config` in the kubeconfig.
-type Settings = HashMap<String, String>;
+type OidcConfig = HashMap<String, String>;
 
 /// Returns a valid ID token of `user`, and its expiry. The settings are read anew for each login,
 /// because kubectl refreshes them too.
@@ -62,7 +62,7 @@ struct Discovery {
 }
 
 #[derive(Deserialize)]
-struct Tokens {
+struct OidcTokens {
     id_token: String,
     refresh_token: Option<String>,
 }
@@ -74,27 +74,28 @@ fn expiry(token: &str) -> Option<Timestamp> {
 }
 
 /// Redeems the refresh token (RFC 6749 §6).
-async fn refresh(settings: &Settings) -> anyhow::Result<Tokens> {
+async fn refresh(settings: &OidcConfig) -> anyhow::Result<OidcTokens> {
     let field = |name: &str| settings.get(name).with_context(|| format!("the kubeconfig has no `{name}`"));
     let (token, client) = (field("refresh-token")?, field("client-id")?);
     let discovery = format!("{}/.well-known/openid-configuration", field("idp-issuer-url")?.trim_end_matches('/'));
-    let Discovery { token_endpoint } = ask(settings, Request::get(discovery).body(Vec::new())?).await?;
+    let Discovery { token_endpoint } = request_json(settings, Request::get(discovery).body(Vec::new())?).await?;
     let encode = |text: &str| form_urlencoded::byte_serialize(text.as_bytes()).collect::<String>();
     let (client, secret) = (encode(client), encode(settings.get("client-secret").map_or("", String::as_str)));
     let grant = format!("grant_type=refresh_token&refresh_token={}", encode(token));
     let post = || Request::post(&token_endpoint).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
     // Some providers want the client's credentials in the header, and others in the body (RFC 6749 §2.3.1).
     let basic = format!("Basic {}", BASE64.encode(format!("{client}:{secret}").as_bytes()));
-    if let Ok(tokens) = ask(settings, post().header(AUTHORIZATION, basic).body(grant.clone().into())?).await {
+    if let Ok(tokens) = request_json(settings, post().header(AUTHORIZATION, basic).body(grant.clone().into())?).await {
         return Ok(tokens);
     }
     let secret = if secret.is_empty() { secret } else { format!("&client_secret={secret}") };
-    ask(settings, post().body(format!("{grant}&client_id={client}{secret}").into())?).await
+    request_json(settings, post().body(format!("{grant}&client_id={client}{secret}").into())?).await
 }
 
-async fn ask<T: DeserializeOwned>(settings: &Settings, request: Request<Vec<u8>>) -> anyhow::Result<T> {
+async fn request_json<T: DeserializeOwned>(settings: &OidcConfig, request: Request<Vec<u8>>) -> anyhow::Result<T> {
     let url = request.uri().clone();
-    let (scheme, authority) = url.scheme().zip(url.authority()).with_context(|| format!("{url} is not an absolute URL"))?;
+    let (scheme, authority) =
+        url.scheme().zip(url.authority()).with_context(|| format!("{url} is not an absolute URL"))?;
     let mut config = Config::new(format!("{scheme}://{authority}").parse::<Uri>()?);
     (config.proxy_url, config.root_cert) = (proxy::from_environment(&url)?, authorities(settings)?);
     let client = transport::client(&config)?;
@@ -103,12 +104,12 @@ async fn ask<T: DeserializeOwned>(settings: &Settings, request: Request<Vec<u8>>
         ensure!(response.status().is_success(), "the OIDC provider answered {}", response.status());
         Ok(serde_json::from_slice(&response.into_body().collect_bytes().await?)?)
     };
-    let answer = tokio::time::timeout(ANSWER_WITHIN, exchange).await;
+    let answer = tokio::time::timeout(REQUEST_TIMEOUT, exchange).await;
     answer.unwrap_or_else(|elapsed| Err(elapsed.into())).with_context(|| format!("the request to {url} failed"))
 }
 
 /// Returns the provider's CA certificates, or `None` to use the system's trust store.
-fn authorities(settings: &Settings) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
+fn authorities(settings: &OidcConfig) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
     let [data, file] = ["idp-certificate-authority-data", "idp-certificate-authority"]
         .map(|name| settings.get(name).map(String::as_str));
     let certificates = |pem: Vec<u8>| CertificateDer::pem_slice_iter(&pem).flatten().map(|one| one.to_vec()).collect();
@@ -116,7 +117,7 @@ fn authorities(settings: &Settings) -> anyhow::Result<Option<Vec<Vec<u8>>>> {
 }
 
 /// Replaces the tokens in the file's text, which keeps its comments and relative paths.
-fn save(file: &Path, old: &Settings, new: &Tokens) -> anyhow::Result<()> {
+fn save(file: &Path, old: &OidcConfig, new: &OidcTokens) -> anyhow::Result<()> {
     let file = file.canonicalize()?;
     let mut text = fs::read_to_string(&file)?;
     for (key, new) in [("id-token", Some(&new.id_token)), ("refresh-token", new.refresh_token.as_ref())] {
@@ -163,7 +164,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_token_is_replaced_and_it_stays_one_value() {
+    fn replace_value_changes_only_the_matching_token_and_escapes_the_new_value() {
         for (before, after) in [
             ("name: a # mine\r\nid-token: a\r\n", "name: a # mine\r\nid-token: NEW\r\n"),
             (r#"{"id-token":"a","b":"a"}"#, r#"{"id-token": NEW,"b":"a"}"#),

@@ -8,7 +8,7 @@ use serde_json::Value;
 use serde_saphyr::DuplicateKeyPolicy;
 
 /// The fields that name a file, relative to the kubeconfig.
-const PATHS: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
+const PATH_FIELDS: [&str; 4] = ["certificate-authority", "client-certificate", "client-key", "tokenFile"];
 /// The fields in which an empty string is a valid value, and is not treated as absent.
 const MAY_BE_EMPTY: [&str; 2] = ["name", "value"];
 
@@ -49,7 +49,7 @@ fn normalize(key: &str, value: &mut Value, directory: &Path) {
         Value::Number(number) => *value = number.to_string().into(),
         Value::String(text) if key.ends_with("-data") => text.retain(|character| !character.is_whitespace()),
         Value::String(text) if key == "server" && !text.contains("://") => text.insert_str(0, "https://"),
-        Value::String(text) if PATHS.contains(&key) || key == "command" && text.contains('/') => {
+        Value::String(text) if PATH_FIELDS.contains(&key) || key == "command" && text.contains('/') => {
             *text = directory.join(&text).display().to_string();
         }
         _ => {}
@@ -68,7 +68,7 @@ contexts: [{name: a, context: {user: a}}]
 users: [{name: a, user: {client-key: a.key, auth-provider: {name: gcp, config: null}}}]";
 
     #[test]
-    fn a_file_that_was_edited_by_hand_is_read() {
+    fn kubeconfig_with_duplicate_keys_and_empty_fields_parses_in_utf8_and_utf16() {
         for bytes in [EDITED.into(), EDITED.encode_utf16().flat_map(u16::to_le_bytes).collect::<Vec<u8>>()] {
             let read = json!(parse(&bytes, Path::new("/kube")).expect("valid"));
             let cluster = json!({ "server": "https://a:6443", "certificate-authority-data": "YWJj" });
@@ -80,7 +80,7 @@ users: [{name: a, user: {client-key: a.key, auth-provider: {name: gcp, config: n
     }
 
     #[test]
-    fn an_error_shows_no_secret() {
+    fn parse_error_does_not_quote_secrets() {
         for text in ["token: secret\n  a: [", "secret"] {
             let error = parse(text.as_bytes(), Path::new("")).expect_err("invalid");
             assert!(!format!("{error:#}").contains("secret"), "{error}");

@@ -10,8 +10,8 @@ use serde_json::Value;
 use strsim::{damerau_levenshtein, jaro_winkler};
 
 use crate::object::FieldError;
-use Field::{Annotation, Label};
-use Values::{Networks, OneOf, Parsed, Ports, Quantity};
+use AllowedValues::{Networks, OneOf, Parsed, Ports, Quantity};
+use MetadataKind::{Annotation, Label};
 
 /// The prefix of all keys, before the slash.
 pub(crate) const PREFIX: &str = "isthmus.dev";
@@ -26,14 +26,14 @@ const KEY_LEN_MAX: usize = 253 + 1 + 63;
 const POD_TEMPLATES: [&str; 2] = ["/spec/template/metadata", "/spec/jobTemplate/spec/template/metadata"];
 
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Field {
+enum MetadataKind {
     Label,
     Annotation,
 }
 
 /// The valid values of a key.
 #[derive(Clone, Copy)]
-enum Values {
+enum AllowedValues {
     /// The parser of the object checks the value.
     Parsed,
     OneOf(&'static [&'static str]),
@@ -42,24 +42,24 @@ enum Values {
     Quantity,
 }
 
-const SWITCH: Values = OneOf(&["true", "false"]);
-const ENABLED: Values = OneOf(&["enabled", "disabled"]);
-const INSTANCES: &[&str] = &["EndpointSlice", "Endpoints", "WorkloadEntry"];
+const BOOLEAN: AllowedValues = OneOf(&["true", "false"]);
+const ENABLED: AllowedValues = OneOf(&["enabled", "disabled"]);
+const INSTANCE_KINDS: &[&str] = &["EndpointSlice", "Endpoints", "WorkloadEntry"];
 
 /// A key without its prefix, and the kinds of objects on which it has an effect.
-type Key = (&'static str, Field, &'static [&'static str], Values);
+type AnnotationKey = (&'static str, MetadataKind, &'static [&'static str], AllowedValues);
 
 /// The keys that users write.
-const KEYS: &[Key] = &[
+const KEYS: &[AnnotationKey] = &[
     ("inject", Label, &["Namespace", "Pod"], ENABLED),
     ("divert", Label, &["Namespace"], ENABLED),
     ("export", Label, &["Namespace"], Parsed),
-    ("export", Label, &["Service"], SWITCH),
+    ("export", Label, &["Service"], BOOLEAN),
     ("skip-inbound-ports", Annotation, &["Pod"], Ports),
     ("skip-outbound-ports", Annotation, &["Pod"], Ports),
     ("skip-outbound-cidrs", Annotation, &["Pod"], Networks),
     ("redirect", Annotation, &["Pod"], OneOf(&["none"])),
-    ("merge-metrics", Annotation, &["Pod"], SWITCH),
+    ("merge-metrics", Annotation, &["Pod"], BOOLEAN),
     ("sidecar-cpu", Annotation, &["Pod"], Quantity),
     ("sidecar-cpu-limit", Annotation, &["Pod"], Quantity),
     ("sidecar-memory", Annotation, &["Pod"], Quantity),
@@ -74,20 +74,20 @@ const KEYS: &[Key] = &[
     ("priority", Annotation, &["ServiceExport"], Parsed),
     ("export-to", Annotation, &["ServiceExport"], Parsed),
     ("cluster-name", Annotation, &["ServiceExport"], Parsed),
-    ("sidecar-port", Annotation, INSTANCES, Parsed),
-    ("service-account", Annotation, INSTANCES, Parsed),
+    ("sidecar-port", Annotation, INSTANCE_KINDS, Parsed),
+    ("service-account", Annotation, INSTANCE_KINDS, Parsed),
     ("health-path", Annotation, &["Gateway", "ListenerSet"], Parsed),
 ];
 
 /// The keys that Isthmus itself writes, as (object kinds, key names). Both lists are space-separated.
-const WRITTEN: [(&str, &str); 4] = [
+const MANAGED_KEYS: [(&str, &str); 4] = [
     ("Pod", "sidecar redirected-by config"),
     ("Service", "import-name import-namespace alias-of alias-cluster alias-host serves hosts"),
     ("ServiceImport", "brownout-failover"),
     ("ConfigMap Secret Lease", "unproven join-request unreachable"),
 ];
 
-impl Field {
+impl MetadataKind {
     fn name(self) -> &'static str {
         match self {
             Label => "label",
@@ -96,7 +96,7 @@ impl Field {
     }
 }
 
-impl Values {
+impl AllowedValues {
     /// Describes the valid values, unless `value` is one of them.
     fn expected(self, value: &str) -> Option<String> {
         let mut entries = value.split(',').map(str::trim).filter(|entry| !entry.is_empty());
@@ -126,7 +126,7 @@ impl Values {
 }
 
 /// Checks the metadata of an object of the API server.
-pub(crate) fn of_object(kind: &str, metadata: &ObjectMeta) -> Vec<String> {
+pub(crate) fn check_object(kind: &str, metadata: &ObjectMeta) -> Vec<String> {
     let fields = [(Label, &metadata.labels), (Annotation, &metadata.annotations)].into_iter();
     let found = fields
         .flat_map(|(field, all)| all.iter().flatten().filter_map(move |(key, value)| check(kind, field, key, value)));
@@ -134,7 +134,7 @@ pub(crate) fn of_object(kind: &str, metadata: &ObjectMeta) -> Vec<String> {
 }
 
 /// Checks the metadata of a manifest, and of its pod template.
-pub(crate) fn of_manifest(manifest: &Value) -> Vec<FieldError> {
+pub(crate) fn check_manifest(manifest: &Value) -> Vec<FieldError> {
     let template = POD_TEMPLATES.into_iter().find(|place| manifest.pointer(place).is_some());
     let places = manifest["kind"]
         .as_str()
@@ -160,7 +160,7 @@ pub(crate) fn of_manifest(manifest: &Value) -> Vec<FieldError> {
 
 /// Returns a message on why a label or annotation has no effect and how to correct it, or `None` if there is no
 /// mistake.
-fn check(kind: &str, field: Field, key: &str, value: &str) -> Option<String> {
+fn check(kind: &str, field: MetadataKind, key: &str, value: &str) -> Option<String> {
     let (prefix, name) = key.split_once('/').filter(|_| key.len() <= KEY_LEN_MAX)?;
     let is_near = || {
         prefix.len().abs_diff(PREFIX.len()) <= PREFIX_TYPOS_MAX
@@ -172,15 +172,16 @@ fn check(kind: &str, field: Field, key: &str, value: &str) -> Option<String> {
     };
     // Kubernetes copies the labels of a Service to its endpoints.
     let is_copy = field == Label && name == "export" && kind.starts_with("Endpoint");
-    if !is_ours || is_copy || WRITTEN.iter().any(is_written) {
+    if !is_ours || is_copy || MANAGED_KEYS.iter().any(is_written) {
         return None;
     }
     let subject = format!("{} {key}", field.name());
     if name == "min-version" {
         return Some(format!("{subject} has no effect here: it belongs in tls.options of a Gateway's listener"));
     }
-    let likeness =
-        |(known, _, kinds, _): &&Key| (jaro_winkler(known, &name.to_lowercase()).to_bits(), kinds.contains(&kind));
+    let likeness = |(known, _, kinds, _): &&AnnotationKey| {
+        (jaro_winkler(known, &name.to_lowercase()).to_bits(), kinds.contains(&kind))
+    };
     let (nearest, its_field, kinds, values) = KEYS.iter().max_by_key(likeness)?;
     let is_in_place = *its_field == field && kinds.contains(&kind);
     let home = format!("the {}s of the {}", its_field.name(), kinds.join(" or ").replace("Pod", "pod template"));
@@ -201,7 +202,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn each_mistake_comes_with_the_nearest_right_key_place_or_value() {
+    fn invalid_label_or_annotation_gets_a_suggested_key_location_or_value() {
         for (kind, field, key, value, advice) in [
             ("Service", Annotation, "isthmus.dev/fail-over", "clusterset", "mean isthmus.dev/failover?"),
             ("Service", Annotation, "isthmus.dev/close-connection", "true", "mean isthmus.dev/close-connections?"),
@@ -224,19 +225,19 @@ mod tests {
     }
 
     #[test]
-    fn a_workload_needs_the_keys_in_its_pod_template() {
+    fn pod_keys_on_a_deployment_are_reported_unless_also_in_its_pod_template() {
         let annotations =
             json!({"isthmus.dev/sidecar-cpu": 1, "isthmus.dev/skip-inbound-ports": "1, 3-4", "linkerd.io/inject": "x"});
         let metadata = json!({"labels": {"isthmus.dev/inject": "enabled"}, "annotations": annotations});
         let deployment =
             |pod: &Value| json!({"kind": "Deployment", "metadata": metadata, "spec": {"template": {"metadata": pod}}});
-        assert_eq!(of_manifest(&deployment(&metadata)), []);
-        let found = of_manifest(&deployment(&json!({})));
+        assert_eq!(check_manifest(&deployment(&metadata)), []);
+        let found = check_manifest(&deployment(&json!({})));
         assert_eq!((found.len(), found[0].path.join(" ")), (3, "metadata labels isthmus.dev/inject".to_owned()));
     }
 
     #[test]
-    fn the_manual_has_the_same_keys() {
+    fn annotation_reference_lists_exactly_the_known_keys() {
         let manual = include_str!("../../../docs/reference/annotations.md");
         let (for_users, _) = manual.split_once("## Written by Isthmus").expect("a heading");
         let listed = for_users.split("`isthmus.dev/").skip(1).filter_map(|rest| rest.split(['`', ':']).next());

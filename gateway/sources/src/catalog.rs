@@ -18,32 +18,32 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use grants::Grants;
+use grants::ReferenceGrants;
 pub(crate) use grants::needs_grant;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::rules::RouteName;
-use isthmus_model::rules::http::{ByService, HttpRoute, Parent, TooLarge};
+use isthmus_model::rules::http::{ByService, HttpRoute, Parent, RoutesTooLarge};
 use isthmus_model::rules::tenancy::TrustedNamespaces;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::service::selection::Labels;
 use isthmus_model::value::map::OrdMap;
 pub(crate) use joined::JoinedServices;
-use policies::Policies;
+use policies::ClusterPolicies;
 pub(crate) use route_policies::{is_limited, is_processed};
 pub(crate) use scope::USE_WAYPOINT;
 use scope::Workloads;
 use tls::BackendTls;
 
 use crate::object::{IstioSidecar, Object, ObjectKey};
-use crate::problem::Cause;
+use crate::problem::ProblemCause;
 
 /// An error that only shows when several objects are considered together.
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct ReferenceError {
     pub(crate) key: ObjectKey,
     pub(crate) reason: String,
-    pub(crate) cause: Option<Cause>,
+    pub(crate) cause: Option<ProblemCause>,
 }
 
 impl ReferenceError {
@@ -54,7 +54,7 @@ impl ReferenceError {
 
 /// The properties of a pod that its endpoints need.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Pod {
+pub(crate) struct PodRecord {
     pub(crate) service_account: Label,
     /// The sidecar's inbound port.
     pub(crate) sidecar_port: Option<u16>,
@@ -65,7 +65,7 @@ pub(crate) struct Pod {
 }
 
 /// Pods by namespace and name. Manifests have no pods: annotations on their EndpointSlices carry this information.
-pub(crate) type Pods = BTreeMap<(Label, String), Pod>;
+pub(crate) type PodRecords = BTreeMap<(Label, String), PodRecord>;
 
 /// Builds a catalog from scratch.
 #[cfg(test)]
@@ -75,11 +75,11 @@ pub(crate) fn build<'a>(
     let objects: BTreeMap<&ObjectKey, &Object> = objects.into_iter().collect();
     let (mut catalog, mut services) = (LocalCatalog::default(), JoinedServices::default());
     objects.iter().for_each(|(key, object)| services.mark_changed(key, [None, Some(object)]));
-    services.join_changed(&mut catalog.services, &Pods::new(), &TrustedNamespaces::All, |key| {
+    services.join_changed(&mut catalog.services, &PodRecords::new(), &TrustedNamespaces::All, |key| {
         objects.get_key_value(key).map(|(key, object)| (*key, *object))
     });
     let mut errors: Vec<_> = services.into_errors().collect();
-    add_rules(&mut catalog, objects.clone(), &Pods::new(), None, &[], &TrustedNamespaces::All, &mut errors);
+    add_rules(&mut catalog, objects.clone(), &PodRecords::new(), None, &[], &TrustedNamespaces::All, &mut errors);
     resolve_routes(&mut catalog, objects, &TrustedNamespaces::All, &mut errors);
     (catalog, errors)
 }
@@ -99,7 +99,7 @@ pub(crate) fn service_of(key: &ObjectKey, object: &Object) -> Option<ServiceName
 pub(crate) fn add_rules<'a>(
     catalog: &mut LocalCatalog,
     objects: impl IntoIterator<Item = (&'a ObjectKey, &'a Object)>,
-    pods: &'a Pods,
+    pods: &'a PodRecords,
     namespaces: Option<&'a BTreeMap<Label, Labels>>,
     gateways: &'a [&'a NamespacedName],
     trusted: &'a TrustedNamespaces,
@@ -107,10 +107,10 @@ pub(crate) fn add_rules<'a>(
 ) {
     let mut workloads = Workloads::new(pods, namespaces);
     workloads.gateways = gateways;
-    let (mut routes, mut grants) = (Vec::new(), Grants { trusted, all: Vec::new() });
+    let (mut routes, mut grants) = (Vec::new(), ReferenceGrants { trusted, all: Vec::new() });
     let (mut limits, mut processors) = (Vec::new(), Vec::new());
     let mut backend_tls = BackendTls::default();
-    let (mut outside, mut policies, mut destinations) = (Vec::new(), Policies::default(), Vec::new());
+    let (mut outside, mut policies, mut destinations) = (Vec::new(), ClusterPolicies::default(), Vec::new());
     for (key, object) in objects {
         match object {
             Object::HttpRoute(route) => {
@@ -140,7 +140,7 @@ pub(crate) fn add_rules<'a>(
             Object::ServiceExport(_) | Object::IstioGateway(_) => {}
         }
     }
-    catalog.routes = with_references(routes, &grants, &workloads, errors);
+    catalog.routes = resolve_route_references(routes, &grants, &workloads, errors);
     route_policies::attach_policies(&mut catalog.routes, &mut limits, errors);
     route_policies::attach_policies(&mut catalog.routes, &mut processors, errors);
     callers::look_up(&mut catalog.routes, &workloads);
@@ -152,9 +152,9 @@ pub(crate) fn add_rules<'a>(
 }
 
 /// Returns the routes with their ports, their delegates' rules, and only the backends that they may use.
-fn with_references(
+fn resolve_route_references(
     routes: Vec<(RouteName, &HttpRoute)>,
-    grants: &Grants<'_>,
+    grants: &ReferenceGrants<'_>,
     workloads: &Workloads<'_>,
     errors: &mut Vec<ReferenceError>,
 ) -> OrdMap<RouteName, Arc<HttpRoute>> {
@@ -242,7 +242,9 @@ fn ineffective_routes(catalog: &LocalCatalog) -> Vec<ReferenceError> {
     mismatches.extend(routes.left_out().map(|(service, route)| {
         mismatch(
             route,
-            format!("it is not used for {service}, which has too many older routes, or before it by name: {TooLarge}"),
+            format!(
+                "it is not used for {service}, which has too many older routes, or before it by name: {RoutesTooLarge}"
+            ),
         )
     }));
     mismatches

@@ -25,7 +25,7 @@ const FIELDS: [(&str, &str, &str); 4] = [
 
 /// The identity of an object, as used in references.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub struct Target {
+pub struct ObjectIdentity {
     /// The API group; empty for the core group.
     pub group: String,
     /// The object's kind.
@@ -36,7 +36,7 @@ pub struct Target {
     pub name: String,
 }
 
-impl fmt::Display for Target {
+impl fmt::Display for ObjectIdentity {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{} {}/{}", self.kind, self.namespace, self.name)
     }
@@ -44,13 +44,13 @@ impl fmt::Display for Target {
 
 /// A reference from an object in a file to another object.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Reference {
+pub struct CrossReference {
     /// The location of the referring object: file and line.
     pub place: String,
     /// The referring object.
-    pub from: Target,
+    pub from: ObjectIdentity,
     /// The referenced object.
-    pub to: Target,
+    pub to: ObjectIdentity,
     /// The referenced port, if the target is a Service.
     pub port: Option<u64>,
 }
@@ -70,7 +70,7 @@ pub struct Checked {
     /// The problems found.
     pub problems: Vec<Problem>,
     /// References to objects that are in none of the files.
-    pub references: Vec<Reference>,
+    pub references: Vec<CrossReference>,
     /// The kinds of the objects in the files.
     pub kinds: BTreeSet<GroupKind>,
     /// The number of objects of other software, by kind.
@@ -111,7 +111,7 @@ pub fn check(path: &Path, rules: &ReadOptions) -> io::Result<Checked> {
         problems.extend(PROBLEMS_MAX, &read(&path.display().to_string(), path));
     }
     references.retain(|reference| !present.contains(&reference.to));
-    let kinds = present.into_iter().map(|Target { group, kind, .. }| GroupKind { group, kind }).collect();
+    let kinds = present.into_iter().map(|ObjectIdentity { group, kind, .. }| GroupKind { group, kind }).collect();
     Ok(Checked { problems: problems.list, references, kinds, foreign })
 }
 
@@ -125,9 +125,9 @@ fn tool_file(path: &Path) -> Option<&'static str> {
     }
 }
 
-fn target(manifest: &Value) -> Option<Target> {
+fn target(manifest: &Value) -> Option<ObjectIdentity> {
     let (version, metadata) = (manifest["apiVersion"].as_str()?, &manifest["metadata"]);
-    Some(Target {
+    Some(ObjectIdentity {
         group: version.split_once('/').map(|(group, _)| group).unwrap_or_default().to_owned(),
         kind: manifest["kind"].as_str()?.to_owned(),
         namespace: metadata["namespace"].as_str().unwrap_or(DEFAULT_NAMESPACE).to_owned(),
@@ -136,10 +136,13 @@ fn target(manifest: &Value) -> Option<Target> {
 }
 
 /// Returns the references of `from` to other objects.
-fn needed(place: &str, from: &Target, manifest: &Value) -> Vec<Reference> {
-    let reference = |to, port| Reference { place: place.to_owned(), from: from.clone(), to, port };
+fn needed(place: &str, from: &ObjectIdentity, manifest: &Value) -> Vec<CrossReference> {
+    let reference = |to, port| CrossReference { place: place.to_owned(), from: from.clone(), to, port };
     if from.kind == "ServiceExport" {
-        return vec![reference(Target { group: String::new(), kind: "Service".to_owned(), ..from.clone() }, None)];
+        return vec![reference(
+            ObjectIdentity { group: String::new(), kind: "Service".to_owned(), ..from.clone() },
+            None,
+        )];
     }
     let mut found = Vec::new();
     collect(&manifest["spec"], &mut |(group, kind), entry| {
@@ -147,7 +150,7 @@ fn needed(place: &str, from: &Target, manifest: &Value) -> Vec<Reference> {
         let (group, kind, name) = (text("group", group), text("kind", kind), text("name", ""));
         let group = if group == "core" { String::new() } else { group };
         if !kind.is_empty() && !name.is_empty() {
-            let to = Target { group, kind, namespace: text("namespace", &from.namespace), name };
+            let to = ObjectIdentity { group, kind, namespace: text("namespace", &from.namespace), name };
             // The port in a reference to a Gateway is a listener's port, not a Service's.
             let port = entry["port"].as_u64().filter(|_| to.kind.starts_with("Service"));
             found.push(reference(to, port));
@@ -184,7 +187,7 @@ mod tests {
     /// are not part of this repository.
     #[test]
     #[ignore = "needs sample manifests"]
-    fn examples_of_other_projects_are_followed_as_documented() {
+    fn third_party_sample_manifests_give_the_documented_results() {
         let bookinfo = std::env::var_os("ISTHMUS_TEST_BOOKINFO").expect("ISTHMUS_TEST_BOOKINFO is set");
         let examples = Path::new(&bookinfo).ancestors().nth(4).expect("a directory of examples");
         let manual = include_str!("../../../docs/reference/istio.md");
@@ -211,7 +214,7 @@ mod tests {
     }
 
     #[test]
-    fn an_annotation_that_is_written_as_a_field_of_the_metadata_is_reported() {
+    fn unknown_metadata_field_is_reported() {
         let file = tempfile::NamedTempFile::with_suffix(".yaml").expect("a file");
         let export = "
 apiVersion: multicluster.x-k8s.io/v1beta1

@@ -19,8 +19,8 @@ use serde_saphyr::{DuplicateKeyPolicy, MessageFormatter, Options, UserMessageFor
 
 use crate::annotations;
 use crate::kube::gateways;
-use crate::object::{self, FieldError, Object, ObjectKey, ReadOptions, Subject, brief, fallback};
-use crate::problem::{Problem, Problems, Severity, printable};
+use crate::object::{self, FieldError, ManifestClass, Object, ObjectKey, ReadOptions, fallback, short_form};
+use crate::problem::{Problem, ProblemSeverity, Problems, printable};
 
 /// The most documents and list items in one file. A file of the maximum size holds about this many of realistic length.
 pub(crate) const DOCUMENTS_PER_FILE_MAX: usize = 2_000;
@@ -39,7 +39,7 @@ const YAML_ALIAS_EVENTS_MAX: usize = 20_000;
 #[derive(Debug, Default)]
 pub(crate) struct ParsedFile {
     /// The valid objects, in file order.
-    pub(crate) accepted: Vec<Accepted>,
+    pub(crate) accepted: Vec<ValidObject>,
     /// The invalid objects, each with the fallback that applies in its place.
     pub(crate) broken: BTreeMap<ObjectKey, Option<Object>>,
     /// Whether part of the file could not be attributed to any object.
@@ -52,7 +52,7 @@ pub(crate) struct ParsedFile {
 
 /// A valid object and its line in the file.
 #[derive(Debug)]
-pub(crate) struct Accepted {
+pub(crate) struct ValidObject {
     pub(crate) key: ObjectKey,
     pub(crate) line: u32,
     pub(crate) object: Arc<Object>,
@@ -81,22 +81,27 @@ pub(crate) fn read(file: &str, bytes: &[u8], rules: &ReadOptions) -> ParsedFile 
 type See<'a> = &'a mut dyn FnMut(u32, &Value);
 
 /// Like [`read`], but also passes each manifest to `see`.
-pub(crate) fn read_each<'a>(file: &'a str, bytes: &[u8], rules: &'a ReadOptions, see: Option<See<'a>>) -> ParsedFile {
-    let mut reader = Reader { file, rules, documents: 0, reading: ParsedFile::default(), see };
+pub(crate) fn read_each<'a>(
+    file: &'a str,
+    bytes: &[u8],
+    rules: &'a ReadOptions,
+    on_manifest: Option<See<'a>>,
+) -> ParsedFile {
+    let mut reader = Reader { file, rules, documents: 0, parsed: ParsedFile::default(), on_manifest };
     let text = match decode(bytes) {
         Ok(text) => text,
         Err(line) => {
-            reader.reading.unreadable = true;
+            reader.parsed.unreadable = true;
             reader.report(
-                Severity::Error,
+                ProblemSeverity::Error,
                 Some(line),
                 None,
                 &FieldError::new("the file is neither UTF-8 text nor UTF-16 with a byte-order mark"),
             );
             split_documents(&String::from_utf8_lossy(bytes))
                 .iter()
-                .for_each(|chunk| reader.close(&salvage::salvage_manifest(chunk)));
-            return reader.reading;
+                .for_each(|chunk| reader.keep_salvaged(&salvage::salvage_manifest(chunk)));
+            return reader.parsed;
         }
     };
     for chunk in split_documents(&text).into_iter().filter(|chunk| !chunk.is_blank()) {
@@ -104,7 +109,7 @@ pub(crate) fn read_each<'a>(file: &'a str, bytes: &[u8], rules: &'a ReadOptions,
             break;
         }
     }
-    reader.reading
+    reader.parsed
 }
 
 /// Decodes a file and normalizes line endings to `\n`. YAML also ends lines at a carriage return (YAML 1.2.2 §5.4). The
@@ -218,15 +223,15 @@ struct Reader<'a> {
     file: &'a str,
     rules: &'a ReadOptions,
     documents: usize,
-    reading: ParsedFile,
-    see: Option<See<'a>>,
+    parsed: ParsedFile,
+    on_manifest: Option<See<'a>>,
 }
 
 impl Reader<'_> {
-    fn report(&mut self, severity: Severity, line: Option<u32>, object: Option<ObjectKey>, error: &FieldError) {
+    fn report(&mut self, severity: ProblemSeverity, line: Option<u32>, object: Option<ObjectKey>, error: &FieldError) {
         let problem =
             Problem { line, object, severity, cause: error.cause, ..Problem::of_file(self.file, &error.reason) };
-        self.reading.problems.push(PROBLEMS_PER_FILE_MAX, problem);
+        self.parsed.problems.push(PROBLEMS_PER_FILE_MAX, problem);
     }
 
     /// Reads one YAML document. Returns `false` if the file exceeds the document limit.
@@ -234,7 +239,7 @@ impl Reader<'_> {
         match parse::<Value>(chunk) {
             Ok(mut manifest) => {
                 object::drop_nulls(&mut manifest);
-                match brief::expand(&manifest) {
+                match short_form::expand(&manifest) {
                     Some(Ok(objects)) => objects.iter().all(|object| self.read_manifest(chunk, object, false)),
                     Some(Err(remark)) => {
                         self.report_unreadable(chunk, &remark);
@@ -244,11 +249,11 @@ impl Reader<'_> {
                 }
             }
             Err((line, reason)) => {
-                self.reading.unreadable = true;
+                self.parsed.unreadable = true;
                 let other = format!("this is not valid YAML: {reason}");
                 let (line, reason) = salvage::common_cause(chunk).unwrap_or((line, &other));
-                self.report(Severity::Error, Some(line), None, &FieldError::new(reason));
-                self.close(&salvage::salvage_manifest(chunk));
+                self.report(ProblemSeverity::Error, Some(line), None, &FieldError::new(reason));
+                self.keep_salvaged(&salvage::salvage_manifest(chunk));
                 true
             }
         }
@@ -261,22 +266,22 @@ impl Reader<'_> {
         }
         self.documents += 1;
         if self.documents > DOCUMENTS_PER_FILE_MAX {
-            self.reading.unreadable = true;
+            self.parsed.unreadable = true;
             let reason = format!("the file has over {DOCUMENTS_PER_FILE_MAX} objects: split it; the rest is not read");
-            self.report(Severity::Error, Some(chunk.first_line()), None, &FieldError::new(reason));
+            self.report(ProblemSeverity::Error, Some(chunk.first_line()), None, &FieldError::new(reason));
             return false;
         }
-        if let (Some(see), Some(name)) = (&mut self.see, manifest["metadata"]["name"].as_str()) {
+        if let (Some(see), Some(name)) = (&mut self.on_manifest, manifest["metadata"]["name"].as_str()) {
             see(chunk.line_naming(name), manifest);
         }
         let subject = object::subject(manifest);
-        for remark in annotations::of_manifest(manifest) {
-            let key = if let Ok(Subject::Known(key)) = &subject { Some(key.clone()) } else { None };
-            self.report(Severity::Warning, Some(chunk.line_of(&remark)), key, &remark);
+        for remark in annotations::check_manifest(manifest) {
+            let key = if let Ok(ManifestClass::Known(key)) = &subject { Some(key.clone()) } else { None };
+            self.report(ProblemSeverity::Warning, Some(chunk.line_of(&remark)), key, &remark);
         }
         match subject {
-            Ok(Subject::Known(key)) => self.read_object(chunk, key, manifest),
-            Ok(Subject::List(kind)) if list_allowed => {
+            Ok(ManifestClass::Known(key)) => self.read_object(chunk, key, manifest),
+            Ok(ManifestClass::List(kind)) if list_allowed => {
                 let items = manifest.get("items").and_then(Value::as_array);
                 return items.into_iter().flatten().all(|item| match (&kind, item) {
                     (Some(kind), Value::Object(fields)) if !fields.contains_key("kind") => {
@@ -288,31 +293,33 @@ impl Reader<'_> {
                     _ => self.read_manifest(chunk, item, false),
                 });
             }
-            Ok(Subject::List(_)) => self.report_unreadable(chunk, &FieldError::new("nested Lists are not supported")),
-            Ok(Subject::Unused) => {}
-            Ok(Subject::Foreign(kind)) => self.reading.foreign.push(printable(&kind)),
-            Ok(Subject::Unknown(remark)) => {
+            Ok(ManifestClass::List(_)) => {
+                self.report_unreadable(chunk, &FieldError::new("nested Lists are not supported"))
+            }
+            Ok(ManifestClass::Unused) => {}
+            Ok(ManifestClass::Foreign(kind)) => self.parsed.foreign.push(printable(&kind)),
+            Ok(ManifestClass::Unknown(remark)) => {
                 let gateway = if self.rules.has_gateways { gateways::check(manifest) } else { None };
                 for remark in gateway.unwrap_or_else(|| vec![remark]) {
-                    self.report(Severity::Warning, Some(chunk.line_of(&remark)), None, &remark);
+                    self.report(ProblemSeverity::Warning, Some(chunk.line_of(&remark)), None, &remark);
                 }
             }
-            Ok(Subject::Broken(key, remark)) => {
-                self.report(Severity::Error, Some(chunk.line_of(&remark)), Some(key.clone()), &remark);
+            Ok(ManifestClass::Broken(key, remark)) => {
+                self.report(ProblemSeverity::Error, Some(chunk.line_of(&remark)), Some(key.clone()), &remark);
                 self.keep_broken(key, manifest);
             }
             Err(remark) => {
                 self.report_unreadable(chunk, &remark);
                 // Wrong indentation or spaces may have moved the fields, so they are looked up in the text.
                 let is_item = !list_allowed;
-                self.close(&if is_item { manifest.clone() } else { salvage::complete(manifest, chunk) });
+                self.keep_salvaged(&if is_item { manifest.clone() } else { salvage::salvage_parsed(manifest, chunk) });
             }
         }
         true
     }
 
     fn report_unreadable(&mut self, chunk: &Chunk<'_>, remark: &FieldError) {
-        self.reading.unreadable = true;
+        self.parsed.unreadable = true;
         self.report_error(chunk, None, remark);
     }
 
@@ -324,13 +331,13 @@ impl Reader<'_> {
         let quotes_nbsp = remark.reason.contains(r"\u{a0}");
         let cause = salvage::common_cause(chunk).filter(|(at, _)| key.is_none() || *at == line || quotes_nbsp);
         match cause {
-            Some((line, reason)) => self.report(Severity::Error, Some(line), key, &FieldError::new(reason)),
-            None => self.report(Severity::Error, Some(line), key, remark),
+            Some((line, reason)) => self.report(ProblemSeverity::Error, Some(line), key, &FieldError::new(reason)),
+            None => self.report(ProblemSeverity::Error, Some(line), key, remark),
         }
     }
 
     /// Closes what a document selects, if it seems to be a policy.
-    fn close(&mut self, manifest: &Value) {
+    fn keep_salvaged(&mut self, manifest: &Value) {
         if let Some(key) = fallback::key(manifest, self.file) {
             self.keep_broken(key, manifest);
         }
@@ -341,12 +348,12 @@ impl Reader<'_> {
         let checked = object::check(&key, manifest, self.rules, &mut warnings);
         for warning in warnings {
             let line = chunk.line_of(&warning);
-            self.report(Severity::Warning, Some(line), Some(key.clone()), &warning);
+            self.report(ProblemSeverity::Warning, Some(line), Some(key.clone()), &warning);
         }
         match checked {
             Ok(object) => {
                 let line = chunk.line_naming(&key.name);
-                self.reading.accepted.push(Accepted { key, line, object: Arc::new(object) });
+                self.parsed.accepted.push(ValidObject { key, line, object: Arc::new(object) });
             }
             Err(remark) => {
                 self.report_error(chunk, Some(key.clone()), &remark);
@@ -357,7 +364,7 @@ impl Reader<'_> {
 
     fn keep_broken(&mut self, key: ObjectKey, manifest: &Value) {
         let object = fallback::of(&key, manifest, self.rules);
-        self.reading.broken.insert(key, object);
+        self.parsed.broken.insert(key, object);
     }
 }
 

@@ -14,14 +14,14 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use crate::document::{Accepted, PROBLEMS_PER_FILE_MAX, ParsedFile};
+use crate::document::{PROBLEMS_PER_FILE_MAX, ParsedFile, ValidObject};
 use crate::object::{Object, ObjectKey};
 use crate::problem::{PROBLEMS_MAX, Problem, Problems};
-use crate::shares::{self, Shares};
+use crate::shares::{self, ObjectQuotas};
 
 /// Whether a file may still be changing.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Patience {
+pub(crate) enum FileStability {
     /// The file has just changed: missing objects may be due to a partial write.
     Settling,
     /// The file has had time to settle: its contents are authoritative.
@@ -30,10 +30,10 @@ pub(crate) enum Patience {
 
 /// The objects of each file, and the definitions that are in effect.
 #[derive(Debug, Default)]
-pub(crate) struct Index {
+pub(crate) struct FileIndex {
     files: BTreeMap<Arc<str>, FileObjects>,
     /// The number of objects per namespace, across all files.
-    shares: Shares,
+    shares: ObjectQuotas,
     merged: BTreeMap<ObjectKey, Merged>,
     /// Objects whose files have changed since the last merge.
     touched: BTreeSet<ObjectKey>,
@@ -43,7 +43,7 @@ pub(crate) struct Index {
 
 #[derive(Debug, Default)]
 struct FileObjects {
-    held: BTreeMap<ObjectKey, Held>,
+    held: BTreeMap<ObjectKey, ObjectDefinition>,
     problems: Problems,
 }
 
@@ -57,7 +57,7 @@ struct Merged {
 }
 
 #[derive(Clone, Debug, PartialEq)]
-struct Held {
+struct ObjectDefinition {
     object: Arc<Object>,
     line: u32,
     /// Whether the file still has a document for the object, valid or not. If not, the object is only retained while
@@ -70,7 +70,7 @@ struct Held {
     is_fallback: bool,
 }
 
-impl Held {
+impl ObjectDefinition {
     /// Returns the rank of this definition among those of the same object. The lowest wins.
     fn precedence(&self) -> Precedence {
         match self {
@@ -98,18 +98,18 @@ pub(crate) struct Placed {
 }
 
 /// An object's version at the last merge, and its current version.
-pub(crate) type Versions = [Option<Arc<Object>>; 2];
+pub(crate) type ObjectVersions = [Option<Arc<Object>>; 2];
 
-impl Index {
+impl FileIndex {
     /// Applies a new reading of a file. Returns whether part of it was deferred: the caller must then read the file
-    /// again later, with [`Patience::Final`].
-    pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: Patience) -> bool {
+    /// again later, with [`FileStability::Final`].
+    pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: FileStability) -> bool {
         let old = self.files.remove(file).unwrap_or_default();
         let broken = reading.is_broken();
         let mut new = FileObjects { problems: reading.problems, ..FileObjects::default() };
         for accepted in reading.accepted {
             let key = &accepted.key;
-            let room = old.held.contains_key(key) || new.held.contains_key(key) || self.take_room(key);
+            let room = old.held.contains_key(key) || new.held.contains_key(key) || self.try_count_object(key);
             hold(&mut new, file, accepted, room);
         }
         let mut lost = false;
@@ -122,21 +122,24 @@ impl Index {
                 continue;
             }
             let claimed = reading.broken.contains_key(key) || reading.unreadable;
-            if claimed || patience == Patience::Settling {
-                new.held.insert(key.clone(), Held { claimed, ..held.clone() });
+            if claimed || patience == FileStability::Settling {
+                new.held.insert(key.clone(), ObjectDefinition { claimed, ..held.clone() });
             }
             lost |= !claimed;
         }
-        if patience == Patience::Final {
+        if patience == FileStability::Final {
             for (key, object) in reading.broken {
                 let is_fallback = new.held.get(&key).map(|held| held.is_fallback);
-                if let Some(object) = object.filter(|_| is_fallback.unwrap_or_else(|| self.take_room(&key))) {
+                if let Some(object) = object.filter(|_| is_fallback.unwrap_or_else(|| self.try_count_object(&key))) {
                     let object = Arc::new(object);
-                    new.held.insert(key, Held { object, line: 1, claimed: true, in_force: false, is_fallback: true });
+                    new.held.insert(
+                        key,
+                        ObjectDefinition { object, line: 1, claimed: true, in_force: false, is_fallback: true },
+                    );
                 }
             }
         }
-        let deferred = patience == Patience::Settling && (lost || broken);
+        let deferred = patience == FileStability::Settling && (lost || broken);
         if deferred {
             new.problems = old.problems;
         }
@@ -148,7 +151,7 @@ impl Index {
 
     /// Counts a new object against its namespace's limit, and returns whether it fits. Policies always fit, because the
     /// limit on total file size bounds their number.
-    fn take_room(&mut self, key: &ObjectKey) -> bool {
+    fn try_count_object(&mut self, key: &ObjectKey) -> bool {
         if key.kind.is_policy() {
             self.shares.add(&key.namespace, true);
         }
@@ -163,7 +166,12 @@ impl Index {
     }
 
     /// Records which objects a file defines, and marks the ones that changed.
-    fn mark_changed(&mut self, file: &Arc<str>, old: &BTreeMap<ObjectKey, Held>, new: &BTreeMap<ObjectKey, Held>) {
+    fn mark_changed(
+        &mut self,
+        file: &Arc<str>,
+        old: &BTreeMap<ObjectKey, ObjectDefinition>,
+        new: &BTreeMap<ObjectKey, ObjectDefinition>,
+    ) {
         for key in old.keys().filter(|key| !new.contains_key(*key)) {
             if let Some(merged) = self.merged.get_mut(key) {
                 merged.files.retain(|known| known != file);
@@ -183,7 +191,7 @@ impl Index {
     }
 
     /// Decides, for each object in a changed file, which file's definition applies. Returns the objects that changed.
-    pub(crate) fn merge(&mut self) -> Vec<(ObjectKey, Versions)> {
+    pub(crate) fn merge(&mut self) -> Vec<(ObjectKey, ObjectVersions)> {
         let touched = std::mem::take(&mut self.touched);
         let merged = touched.into_iter().filter_map(|key| {
             let versions = self.merge_one(&key);
@@ -192,13 +200,13 @@ impl Index {
         merged.collect()
     }
 
-    fn merge_one(&mut self, key: &ObjectKey) -> Versions {
+    fn merge_one(&mut self, key: &ObjectKey) -> ObjectVersions {
         self.conflicts.remove(key);
         let Some(merged) = self.merged.get_mut(key) else { return [None, None] };
         let before = merged.used.take().map(|placed| placed.object);
         let held = |file: &Arc<str>| self.files.get(file)?.held.get(key);
         // On equal precedence, the first file by name wins.
-        let first = merged.files.iter().min_by_key(|file| held(file).map(Held::precedence)).cloned();
+        let first = merged.files.iter().min_by_key(|file| held(file).map(ObjectDefinition::precedence)).cloned();
         let Some((file, used)) = first.and_then(|file| Some((file.clone(), held(&file)?.clone()))) else {
             self.merged.remove(key);
             return [before, None];
@@ -244,15 +252,15 @@ fn problem(file: &str, line: u32, key: &ObjectKey, reason: String) -> Problem {
     Problem { line: Some(line), object: Some(key.clone()), ..Problem::of_file(file, &reason) }
 }
 
-fn hold(new: &mut FileObjects, file: &str, accepted: Accepted, room: bool) {
-    let Accepted { key, line, object } = accepted;
+fn hold(new: &mut FileObjects, file: &str, accepted: ValidObject, room: bool) {
+    let ValidObject { key, line, object } = accepted;
     if let Some(first) = new.held.get(&key) {
         let reason = format!("it is in this file at line {} too, and that one is used", first.line);
         new.problems.push(PROBLEMS_PER_FILE_MAX, problem(file, line, &key, reason));
     } else if room {
-        new.held.insert(key, Held { object, line, claimed: true, in_force: false, is_fallback: false });
+        new.held.insert(key, ObjectDefinition { object, line, claimed: true, in_force: false, is_fallback: false });
     } else {
-        let reason = format!("it is not used: {}", shares::left_out(&key.namespace));
+        let reason = format!("it is not used: {}", shares::limit_message(&key.namespace));
         new.problems.push(PROBLEMS_PER_FILE_MAX, problem(file, line, &key, reason));
     }
 }

@@ -25,11 +25,11 @@ pub enum KeysError {
 
 #[derive(Deserialize)]
 struct KeySet {
-    keys: Vec<Key>,
+    keys: Vec<RawJwk>,
 }
 
 #[derive(Deserialize)]
-struct Key {
+struct RawJwk {
     kty: String,
     kid: Option<String>,
     alg: Option<String>,
@@ -66,7 +66,7 @@ pub fn read(text: &str) -> Result<Vec<Jwk>, KeysError> {
     if keys.is_empty() { Err(KeysError::NoKey(last)) } else { Ok(keys) }
 }
 
-fn public_key(key: &Key) -> Result<PublicKey, String> {
+fn public_key(key: &RawJwk) -> Result<PublicKey, String> {
     let number = |name: &str, text: &Option<String>, length: std::ops::RangeInclusive<usize>| {
         let text = text.as_deref().unwrap_or_default().trim_end_matches('=');
         let is_valid = BASE64URL_NOPAD.decode(text.as_bytes()).is_ok_and(|bytes| length.contains(&bytes.len()));

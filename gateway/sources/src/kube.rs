@@ -8,7 +8,7 @@ mod attachment;
 pub(crate) mod gateways;
 mod imports;
 mod index;
-mod mistakes;
+mod metadata;
 mod named;
 mod overflow;
 mod route_hosts;
@@ -22,35 +22,35 @@ use std::sync::Arc;
 use std::time::Duration;
 
 pub use attachment::{Detached, detached};
-use gateways::Part;
+use gateways::IngressKind;
 pub use gateways::{
-    CLAIMS, CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT,
-    SERVES, SHARED_SERVICE, claims_of, name_in_istio, of_istio, of_set,
+    CLAIMS_ANNOTATION, CONTROLLER, HOSTNAME_CONFLICT, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY, IngressSharing,
+    PROTOCOL_CONFLICT, SERVES_ANNOTATION, SHARED_SERVICE, claims_of, name_in_istio, of_istio, of_set,
 };
 pub use imports::{
     ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, GATEWAY_NAMESPACE, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL,
 };
-use index::{Change, Index, Watched};
-use isthmus_kubeconfig::Cluster;
+use index::{IndexUpdate, KubeIndex, WatchedResource};
+use isthmus_kubeconfig::KubeCluster;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::ingress::{Authority, IngressGateway};
+use isthmus_model::rules::ingress::{CaBundleRef, IngressGateway};
 use isthmus_model::rules::traffic::TrafficPolicy;
 use kube::Client;
 use saved::Saved;
-pub use survey::{Remark, Survey};
+pub use survey::{ClusterSurvey, Remark};
 use tokio::sync::{mpsc, watch as channel};
 use tokio::task::spawn_blocking;
 use tokio::time::{interval, sleep, timeout};
 use tokio_util::sync::CancellationToken;
-use watch::{CHANGES_MAX, CUSTOM, READ_WITHIN, Watcher};
+use watch::{CHANGES_MAX, CUSTOM, KubeWatcher, READ_WITHIN};
 pub use watch::{Pauses, SIDECAR_LABEL};
 
 use crate::catalog::{is_limited, is_processed, needs_grant};
 use crate::object::ObjectKey;
-use crate::object::{Kind, ReadOptions};
+use crate::object::{ObjectKind, ReadOptions};
 use crate::scan::Scan;
-use crate::source::{Source, SourceError, SourceState};
+use crate::source::{ObjectSource, SourceError, SourceState};
 
 /// The time for which changes are batched before the catalog is built: a rollout changes many objects at once.
 const GATHER_INTERVAL: Duration = Duration::from_millis(20);
@@ -59,7 +59,7 @@ const LIST_WITHIN: Duration = Duration::from_secs(10);
 /// The interval at which a changed catalog is saved.
 const SAVE_EVERY: Duration = Duration::from_secs(60);
 
-impl Source {
+impl ObjectSource {
     /// Watches the API server of the surrounding cluster, or of the current context of `KUBECONFIG`. Returns once every
     /// kind has been listed, because an incomplete catalog would withdraw exports. If that takes longer than 10
     /// seconds, and the last run saved a catalog with services in `file`, returns with that catalog.
@@ -68,7 +68,7 @@ impl Source {
     /// [`SourceError::Cluster`] if there is no usable cluster configuration.
     pub async fn kubernetes(options: ReadOptions, file: PathBuf) -> Result<Self, SourceError> {
         let unusable = |error| SourceError::Cluster(format!("{error:#}"));
-        let cluster = Cluster::for_controller(READ_WITHIN).map_err(unusable)?;
+        let cluster = KubeCluster::for_controller(READ_WITHIN).map_err(unusable)?;
         tracing::info!(server = %cluster.url(), "reading services from the Kubernetes API");
         let client = cluster.client().await.map_err(unusable)?;
         let (stop, saved) = (CancellationToken::new(), Saved::new(file));
@@ -84,42 +84,48 @@ impl Source {
 }
 
 /// Whether objects of this kind contributed to a catalog.
-fn has_any(catalog: &LocalCatalog, kind: Kind) -> bool {
+fn has_any(catalog: &LocalCatalog, kind: ObjectKind) -> bool {
     match kind {
-        Kind::ServiceExport => catalog.services.values().any(|service| service.exported),
-        Kind::GrpcRoute | Kind::HttpRoute | Kind::TlsRoute | Kind::TcpRoute | Kind::VirtualService => {
-            catalog.routes.keys().any(|name| Some(name.kind) == kind.route())
-        }
-        Kind::ReferenceGrant => {
+        ObjectKind::ServiceExport => catalog.services.values().any(|service| service.exported),
+        ObjectKind::GrpcRoute
+        | ObjectKind::HttpRoute
+        | ObjectKind::TlsRoute
+        | ObjectKind::TcpRoute
+        | ObjectKind::VirtualService => catalog.routes.keys().any(|name| Some(name.kind) == kind.route()),
+        ObjectKind::ReferenceGrant => {
             catalog.routes.iter().any(|(name, route)| needs_grant(name, route))
                 || catalog.gateways.iter().any(|(name, gateway)| has_foreign_objects(name, gateway))
         }
-        Kind::DestinationRule => {
+        ObjectKind::DestinationRule => {
             !catalog.subsets.is_empty()
                 || !catalog.consumer_traffic.is_empty()
                 || catalog.traffic.values().any(|policy| !names_server(policy))
                 || catalog.outside.values().flat_map(|entry| &entry.ports).any(|port| port.tls.is_some())
         }
-        Kind::IstioGateway => catalog.gateways.keys().any(|name| name_in_istio(name).is_some()),
-        Kind::BackendTrafficPolicy => catalog.routes.values().any(|route| is_limited(route)),
-        Kind::ExtensionPolicy => catalog.routes.values().any(|route| is_processed(route)),
-        Kind::BackendTlsPolicy | Kind::ConfigMap => catalog.traffic.values().any(|policy| names_server(policy)),
-        Kind::ServiceEntry => !catalog.outside.is_empty(),
-        Kind::Sidecar => !catalog.egress.is_empty(),
+        ObjectKind::IstioGateway => catalog.gateways.keys().any(|name| name_in_istio(name).is_some()),
+        ObjectKind::BackendTrafficPolicy => catalog.routes.values().any(|route| is_limited(route)),
+        ObjectKind::ExtensionPolicy => catalog.routes.values().any(|route| is_processed(route)),
+        ObjectKind::BackendTlsPolicy | ObjectKind::ConfigMap => {
+            catalog.traffic.values().any(|policy| names_server(policy))
+        }
+        ObjectKind::ServiceEntry => !catalog.outside.is_empty(),
+        ObjectKind::Sidecar => !catalog.egress.is_empty(),
         // The catalog does not show them. Their instances come back when the kind is served again.
-        Kind::WorkloadEntry => false,
-        Kind::AuthorizationPolicy | Kind::PeerAuthentication => !catalog.authorizations.is_empty(),
-        Kind::RequestAuthentication => !catalog.authentications.is_empty(),
-        Kind::Telemetry => !catalog.telemetry.is_empty(),
-        Kind::WasmPlugin | Kind::Secret => !catalog.plugins.is_empty(),
-        Kind::Service | Kind::Endpoints | Kind::EndpointSlice | Kind::Namespace => !catalog.services.is_empty(),
+        ObjectKind::WorkloadEntry => false,
+        ObjectKind::AuthorizationPolicy | ObjectKind::PeerAuthentication => !catalog.authorizations.is_empty(),
+        ObjectKind::RequestAuthentication => !catalog.authentications.is_empty(),
+        ObjectKind::Telemetry => !catalog.telemetry.is_empty(),
+        ObjectKind::WasmPlugin | ObjectKind::Secret => !catalog.plugins.is_empty(),
+        ObjectKind::Service | ObjectKind::Endpoints | ObjectKind::EndpointSlice | ObjectKind::Namespace => {
+            !catalog.services.is_empty()
+        }
     }
 }
 
 /// Whether a gateway uses certificates of another namespace, and so needs a ReferenceGrant.
 fn has_foreign_objects(name: &NamespacedName, gateway: &IngressGateway) -> bool {
     gateway.listeners.iter().any(|listener| {
-        let authorities = listener.clients.iter().flat_map(|clients| &clients.authorities).map(Authority::name);
+        let authorities = listener.clients.iter().flat_map(|clients| &clients.authorities).map(CaBundleRef::name);
         listener.secrets.iter().chain(authorities).any(|object| object.namespace != name.namespace)
     })
 }
@@ -132,10 +138,10 @@ fn names_server(policy: &TrafficPolicy) -> bool {
 
 /// The index and the channel that delivers its changes.
 struct Following {
-    index: Index,
-    changed: mpsc::Receiver<Change>,
+    index: KubeIndex,
+    changed: mpsc::Receiver<IndexUpdate>,
     /// The kinds that have not been listed yet.
-    awaited: BTreeSet<Watched>,
+    awaited: BTreeSet<WatchedResource>,
     /// The ConfigMaps and Secrets to read, once the objects that name them have been listed.
     named: channel::Sender<Option<BTreeSet<ObjectKey>>>,
 }
@@ -144,14 +150,16 @@ impl Following {
     /// Starts the watches, which run until `stop`. The kinds that `before` has are expected to be served.
     fn start(client: Client, options: ReadOptions, before: &LocalCatalog, stop: &CancellationToken) -> Self {
         let (changes, changed) = mpsc::channel(CHANGES_MAX);
-        let index = Index::new(options.trusted.clone()).with_sharing(options.ingress_services).after(before);
-        let watcher = Watcher { client, options, changes };
+        let index = KubeIndex::new(options.trusted.clone())
+            .with_sharing(options.ingress_services)
+            .with_previous_catalog(before);
+        let watcher = KubeWatcher { client, options, changes };
         for kind in CUSTOM {
             let watching = watcher.clone().watch_custom(kind, has_any(before, kind));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
         }
-        for part in Part::ALL {
-            let is_of_part = |gateway: &IngressGateway| gateway.parent.is_some() == (part == Part::ListenerSet);
+        for part in IngressKind::ALL {
+            let is_of_part = |gateway: &IngressGateway| gateway.parent.is_some() == (part == IngressKind::ListenerSet);
             let mut own = before.gateways.iter().filter(|(name, _)| name_in_istio(name).is_none());
             let watching = watcher.clone().ingress(part, own.any(|(_, gateway)| is_of_part(gateway)));
             tokio::spawn(stop.clone().run_until_cancelled_owned(watching));
@@ -163,11 +171,11 @@ impl Following {
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.clone().watch_pods()));
         let (named, wanted) = channel::channel(None);
         tokio::spawn(stop.clone().run_until_cancelled_owned(watcher.named(wanted)));
-        let others = [Kind::Service, Kind::EndpointSlice, Kind::ConfigMap];
-        let objects = CUSTOM.into_iter().chain(others).map(Watched::Objects);
+        let others = [ObjectKind::Service, ObjectKind::EndpointSlice, ObjectKind::ConfigMap];
+        let objects = CUSTOM.into_iter().chain(others).map(WatchedResource::Objects);
         let awaited = objects
-            .chain([Watched::Pods, Watched::Namespaces, Watched::Imports])
-            .chain(Part::ALL.map(Watched::Ingress))
+            .chain([WatchedResource::Pods, WatchedResource::Namespaces, WatchedResource::Imports])
+            .chain(IngressKind::ALL.map(WatchedResource::Ingress))
             .collect();
         Self { index, changed, awaited, named }
     }
@@ -194,25 +202,25 @@ impl Following {
         }
     }
 
-    fn take(&mut self, change: Change) {
+    fn take(&mut self, change: IndexUpdate) {
         match &change {
-            Change::ListEnds(watched) => drop(self.awaited.remove(watched)),
-            Change::Failed(watched, Some(reason))
+            IndexUpdate::ListEnds(watched) => drop(self.awaited.remove(watched)),
+            IndexUpdate::Failed(watched, Some(reason))
                 if self.awaited.contains(watched) && !self.index.is_failing(*watched) =>
             {
                 tracing::warn!(%watched, reason, "waiting for the Kubernetes API to list a kind; check its address and this account's rights");
             }
             _ => {}
         }
-        let naming = [Kind::BackendTlsPolicy, Kind::WasmPlugin];
+        let naming = [ObjectKind::BackendTlsPolicy, ObjectKind::WasmPlugin];
         let may_name = match &change {
-            Change::Object(ObjectKey { kind, .. }, _)
-            | Change::ObjectGone(ObjectKey { kind, .. })
-            | Change::ListEnds(Watched::Objects(kind)) => naming.contains(kind),
+            IndexUpdate::Object(ObjectKey { kind, .. }, _)
+            | IndexUpdate::ObjectGone(ObjectKey { kind, .. })
+            | IndexUpdate::ListEnds(WatchedResource::Objects(kind)) => naming.contains(kind),
             _ => false,
         };
         self.index.apply(change);
-        if may_name && !naming.iter().any(|kind| self.awaited.contains(&Watched::Objects(*kind))) {
+        if may_name && !naming.iter().any(|kind| self.awaited.contains(&WatchedResource::Objects(*kind))) {
             let wanted = Some(self.index.referenced_objects());
             self.named.send_if_modified(|known| std::mem::replace(known, wanted.clone()) != wanted);
         }
@@ -235,7 +243,11 @@ impl Following {
         loop {
             let is_listed = self.awaited.is_empty();
             let catalog = if is_listed { self.index.catalog() } else { publisher.borrow().catalog.clone() };
-            let instances = [Watched::Objects(Kind::Service), Watched::Objects(Kind::EndpointSlice), Watched::Pods];
+            let instances = [
+                WatchedResource::Objects(ObjectKind::Service),
+                WatchedResource::Objects(ObjectKind::EndpointSlice),
+                WatchedResource::Pods,
+            ];
             let is_stale = !is_listed || instances.into_iter().any(|watched| self.index.is_failing(watched));
             let scan = Scan { catalog, problems: self.index.problems(), files: 0, is_stale };
             SourceState::publish(&publisher, scan);
@@ -261,7 +273,7 @@ impl Following {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::rules::http::{Action, Backend, HttpRoute, Match, Rule};
+    use isthmus_model::rules::http::{HttpRoute, Match, RouteAction, RouteBackend, RouteRule};
 
     use super::*;
 
@@ -269,14 +281,15 @@ mod tests {
     #[test]
     fn reference_grants_are_expected_only_for_backends_of_other_namespaces() {
         for (service, expected) in [("shop/reviews", false), ("books/reviews", true)] {
-            let backend = Backend::new(service.parse().expect("valid"), 9080, 1);
-            let rule = Rule::new(vec![Match::default()], Action::Forward(vec![backend, Backend::invalid(1)]));
+            let backend = RouteBackend::new(service.parse().expect("valid"), 9080, 1);
+            let rule =
+                RouteRule::new(vec![Match::default()], RouteAction::Forward(vec![backend, RouteBackend::invalid(1)]));
             let route = HttpRoute { rules: Arc::from([rule]), ..HttpRoute::default() };
             let name = "HTTPRoute shop/canary".to_owned().try_into().expect("valid");
             let routes = [(name, Arc::new(route))].into_iter().collect();
             let catalog = LocalCatalog { routes, ..LocalCatalog::default() };
-            assert!(has_any(&catalog, Kind::HttpRoute) && !has_any(&catalog, Kind::GrpcRoute));
-            assert_eq!(has_any(&catalog, Kind::ReferenceGrant), expected, "{service}");
+            assert!(has_any(&catalog, ObjectKind::HttpRoute) && !has_any(&catalog, ObjectKind::GrpcRoute));
+            assert_eq!(has_any(&catalog, ObjectKind::ReferenceGrant), expected, "{service}");
         }
     }
 }

@@ -1,9 +1,9 @@
 //! The sources of a cluster's own services and rules, each watched for changes: a directory of Kubernetes manifests
-//! ([`Source::directory`]), or the Kubernetes API ([`Source::kubernetes`]).
+//! ([`ObjectSource::directory`]), or the Kubernetes API ([`ObjectSource::kubernetes`]).
 //!
 //! The path of a change in a directory, which is also the order in which to read the modules:
 //!
-//! 1. `watch`: schedules a scan when inotify signals a change, and publishes the result through [`Source`].
+//! 1. `watch`: schedules a scan when inotify signals a change, and publishes the result through [`ObjectSource`].
 //! 2. `scan`, using `walk`: lists the files, finds the changed ones and reads them, all within limits.
 //! 3. `document`: parses one file into objects with line numbers, each document separately.
 //! 4. `object`: validates each object: a Service, EndpointSlice, ServiceExport, route or policy.
@@ -18,7 +18,7 @@
 //! Every `.yaml`, `.yml` and `.json` file under the directory is read, with any number of YAML documents, including
 //! `kind: List`: `v1` Service, `discovery.k8s.io/v1` EndpointSlice, and `multicluster.x-k8s.io` ServiceExport
 //! (`v1alpha1` and `v1beta1`); for routes, ingress and egress, `gateway.networking.k8s.io` HTTPRoute and
-//! `networking.istio.io` ServiceEntry. [`Kind`] has the full list. Other built-in Kubernetes kinds (Deployment,
+//! `networking.istio.io` ServiceEntry. [`ObjectKind`] has the full list. Other built-in Kubernetes kinds (Deployment,
 //! Namespace, ...) are silently ignored, so that a directory of an application's manifests can be used as it is; an
 //! unknown kind is reported. Annotations on an EndpointSlice supply the properties of its pods, which the Kubernetes
 //! source reads from the pods themselves:
@@ -53,15 +53,15 @@ mod source;
 mod walk;
 mod watch;
 
-pub use check::{Checked, GroupKind, Reference, Target, check};
+pub use check::{Checked, CrossReference, GroupKind, ObjectIdentity, check};
 pub use kube::{
-    ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, CLAIMS, CONTROLLER, Detached, GATEWAY_NAMESPACE,
-    HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL, INGRESS, INVALID_PARAMETERS, ISTIO_ONLY,
-    IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES, SHARED_SERVICE, SIDECAR_LABEL, Survey, claims_of,
-    detached, name_in_istio, of_istio, of_set,
+    ALIAS_CLUSTER_LABEL, ALIAS_HOST_LABEL, ALIAS_OF_LABEL, CLAIMS_ANNOTATION, CONTROLLER, ClusterSurvey, Detached,
+    GATEWAY_NAMESPACE, HOSTNAME_CONFLICT, IMPORT_NAME_LABEL, IMPORT_NAMESPACE_LABEL, INGRESS, INVALID_PARAMETERS,
+    ISTIO_ONLY, IngressSharing, PROTOCOL_CONFLICT, Pauses, Remark, SERVES_ANNOTATION, SHARED_SERVICE, SIDECAR_LABEL,
+    claims_of, detached, name_in_istio, of_istio, of_set,
 };
 pub use object::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
 pub use object::{EXCLUDED_PORTS, INCLUDED_PORTS, ISTIO_TLS_LABEL};
-pub use object::{Kind, ObjectKey, SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
-pub use problem::{Cause, PROBLEMS_MAX, Problem, Severity};
-pub use source::{Source, SourceError, SourceState};
+pub use object::{ObjectKey, ObjectKind, SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
+pub use problem::{PROBLEMS_MAX, Problem, ProblemCause, ProblemSeverity};
+pub use source::{ObjectSource, SourceError, SourceState};

@@ -8,16 +8,16 @@ use std::sync::Arc;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::rules::tenancy::TrustedNamespaces;
 
-use crate::catalog::{self, JoinedServices, Pods, ReferenceError};
+use crate::catalog::{self, JoinedServices, PodRecords, ReferenceError};
 use crate::document::ParsedFile;
-use crate::index::{Index, Patience};
-use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
+use crate::index::{FileIndex, FileStability};
+use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems, printable};
 
 /// The manifests by file, and the catalog built from them.
 #[derive(Debug, Default)]
 pub(crate) struct Manifests {
     trusted: TrustedNamespaces,
-    index: Index,
+    index: FileIndex,
     services: JoinedServices,
     rule_errors: Vec<ReferenceError>,
     catalog: Arc<LocalCatalog>,
@@ -28,8 +28,8 @@ impl Manifests {
         Self { trusted, ..Self::default() }
     }
 
-    /// Applies the newly parsed content of a file. Returns whether part of the update was deferred ([`Index::update`]).
-    pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: Patience) -> bool {
+    /// Applies the newly parsed content of a file. Returns whether part of the update was deferred ([`FileIndex::update`]).
+    pub(crate) fn update(&mut self, file: &str, reading: ParsedFile, patience: FileStability) -> bool {
         self.index.update(file, reading, patience)
     }
 
@@ -46,7 +46,7 @@ impl Manifests {
             rules_changed |= !key.kind.is_of_service();
         }
         let mut next = LocalCatalog::clone(&self.catalog);
-        let (index, pods) = (&self.index, Pods::new());
+        let (index, pods) = (&self.index, PodRecords::new());
         // One team writes the directory, so all addresses in it are trusted.
         self.services.join_changed(&mut next.services, &pods, &TrustedNamespaces::All, |key| {
             index.get(key).map(|(key, placed)| (key, &*placed.object))
@@ -74,7 +74,7 @@ impl Manifests {
                 file: placed.map(|placed| placed.file.to_string()),
                 line: placed.map(|placed| placed.line),
                 object: Some(key.clone()),
-                severity: Severity::Warning,
+                severity: ProblemSeverity::Warning,
                 reason: printable(reason),
                 cause: *cause,
             };
@@ -117,7 +117,7 @@ mod tests {
                     manifests.remove(file);
                 } else {
                     let reading = read(file, text.as_bytes(), &ReadOptions::default());
-                    manifests.update(file, reading, Patience::Final);
+                    manifests.update(file, reading, FileStability::Final);
                 }
                 let (catalog, _) = manifests.build_catalog();
                 let objects = manifests.index.objects().map(|(key, placed)| (key, &*placed.object));

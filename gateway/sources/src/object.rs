@@ -7,7 +7,6 @@
 mod advice;
 pub(crate) mod authorization_policy;
 pub(crate) mod backend_tls;
-pub(crate) mod brief;
 pub(crate) mod destination_rule;
 pub(crate) mod endpoint_slice;
 pub(crate) mod extension_policy;
@@ -29,6 +28,7 @@ mod route_targets;
 pub(crate) mod service;
 pub(crate) mod service_entry;
 mod service_export;
+pub(crate) mod short_form;
 mod sidecar;
 mod subject;
 mod target;
@@ -48,12 +48,12 @@ use isthmus_model::service::selection::Labels;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::problem::Cause;
+use crate::problem::ProblemCause;
 
 pub(crate) use authorization_policy::PolicyRecord;
 pub(crate) use backend_tls::BackendTlsRecord;
 pub(crate) use destination_rule::{DestinationRecord, RuleHost, SubsetRecord};
-pub(crate) use endpoint_slice::{Instance, Readiness, SliceRecord};
+pub(crate) use endpoint_slice::{EndpointReadiness, SliceEndpoint, SliceRecord};
 pub use endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
 pub(crate) use extension_policy::ProcessorRecord;
 pub(crate) use istio_sidecar::IstioSidecar;
@@ -64,9 +64,9 @@ pub(crate) use kinds::served;
 use manifest::typed;
 
 pub(crate) use manifest::{Manifest, drop_nulls};
-pub(crate) use namespace::Exporting;
+pub(crate) use namespace::ExportMode;
 pub use options::{Aliases, OWN_LISTENERS_MAX, OwnListeners, ReadOptions};
-pub(crate) use peer_authentication::{Mode, PeerAuthenticationRecord};
+pub(crate) use peer_authentication::{MtlsModeSpec, PeerAuthenticationRecord};
 pub(crate) use rate_limit::LimitRecord;
 pub(crate) use reference_grant::GrantRecord;
 pub(crate) use request_authentication::TokenRecord;
@@ -75,8 +75,8 @@ pub(crate) use service::ServiceRecord;
 pub(crate) use service_entry::EntryRecord;
 pub(crate) use service_export::ExportRecord;
 pub(crate) use sidecar::SidecarRecord;
-pub(crate) use subject::{Subject, subject};
-pub(crate) use target::{LabelSelector, Target, Waypoint};
+pub(crate) use subject::{ManifestClass, subject};
+pub(crate) use target::{LabelSelector, PolicySelector, Waypoint};
 pub(crate) use telemetry::TelemetryRecord;
 pub(crate) use wasm_plugin::PluginRecord;
 
@@ -87,7 +87,7 @@ pub(crate) const DEFAULT_NAMESPACE: &str = "default";
 
 /// The kinds of objects that make up a catalog, in the order in which the catalog needs them.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
-pub enum Kind {
+pub enum ObjectKind {
     /// `v1` Service.
     Service,
     /// `v1` Endpoints, for Services without an EndpointSlice.
@@ -142,7 +142,7 @@ pub enum Kind {
     WasmPlugin,
 }
 
-impl Kind {
+impl ObjectKind {
     /// Whether this kind is part of one service, rather than a route or policy. These kinds come first in the enum, so
     /// the last object in key order shows whether there are any routes or policies.
     pub(crate) fn is_of_service(self) -> bool {
@@ -169,7 +169,7 @@ impl Kind {
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 pub struct ObjectKey {
     /// The object's kind.
-    pub kind: Kind,
+    pub kind: ObjectKind,
     /// The object's namespace.
     pub namespace: Label,
     /// The object's name: an RFC 1123 subdomain.
@@ -182,11 +182,11 @@ impl ObjectKey {
     #[must_use]
     pub fn of_route(RouteName { kind, name }: &RouteName) -> Self {
         let kind = match kind {
-            RouteKind::Grpc => Kind::GrpcRoute,
-            RouteKind::Http => Kind::HttpRoute,
-            RouteKind::Tls => Kind::TlsRoute,
-            RouteKind::Tcp => Kind::TcpRoute,
-            RouteKind::Virtual => Kind::VirtualService,
+            RouteKind::Grpc => ObjectKind::GrpcRoute,
+            RouteKind::Http => ObjectKind::HttpRoute,
+            RouteKind::Tls => ObjectKind::TlsRoute,
+            RouteKind::Tcp => ObjectKind::TcpRoute,
+            RouteKind::Virtual => ObjectKind::VirtualService,
         };
         let object = name.name.split('#').next().unwrap_or_default();
         Self { kind, namespace: name.namespace.clone(), name: object.to_owned() }
@@ -198,7 +198,7 @@ impl ObjectKey {
     }
 }
 
-impl Kind {
+impl ObjectKind {
     /// Returns the route kind, if this kind is a route.
     pub(crate) fn route(self) -> Option<RouteKind> {
         match self {
@@ -259,7 +259,7 @@ pub(crate) struct FieldError {
     /// The names and indices that lead to a field of the wrong type, used to find the line. Otherwise empty.
     pub(crate) path: Vec<String>,
     /// The machine-readable cause, for errors that callers must distinguish.
-    pub(crate) cause: Option<Cause>,
+    pub(crate) cause: Option<ProblemCause>,
 }
 
 impl FieldError {
@@ -267,7 +267,7 @@ impl FieldError {
         Self { reason: reason.into(), about: None, path: Vec::new(), cause: None }
     }
 
-    pub(crate) fn with_cause(self, cause: Cause) -> Self {
+    pub(crate) fn with_cause(self, cause: ProblemCause) -> Self {
         Self { cause: Some(cause), ..self }
     }
 
@@ -277,9 +277,11 @@ impl FieldError {
 }
 
 /// Validates an object's name. Service names must be DNS labels; other names may be subdomains.
-pub(crate) fn check_name(kind: Kind, name: &str) -> Result<(), FieldError> {
+pub(crate) fn check_name(kind: ObjectKind, name: &str) -> Result<(), FieldError> {
     match kind {
-        Kind::Service | Kind::Endpoints | Kind::ServiceExport => label("metadata.name", name).map(|_| ()),
+        ObjectKind::Service | ObjectKind::Endpoints | ObjectKind::ServiceExport => {
+            label("metadata.name", name).map(|_| ())
+        }
         _ if is_subdomain(name) => Ok(()),
         _ => Err(FieldError::about(
             name,
@@ -318,75 +320,65 @@ pub(crate) fn check(
     rules: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<Object, FieldError> {
+    use ObjectKind::*;
+
     if key.kind.restricts() {
         fallback::check_places(manifest)?;
     }
     let own = &key.namespace;
     match key.kind {
-        Kind::Namespace => {
+        Namespace => {
             let labels = Labels::deserialize(&manifest["metadata"]["labels"]).unwrap_or_default();
-            warnings.extend(Exporting::of(&labels).err());
+            warnings.extend(ExportMode::from_labels(&labels).err());
             Ok(Object::Namespace(labels))
         }
-        Kind::Service => service::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::Service),
-        Kind::Endpoints => {
+        Service => service::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::Service),
+        Endpoints => {
             endpoint_slice::convert_endpoints(&typed(manifest, warnings)?, rules, warnings).map(Object::Endpoints)
         }
-        Kind::EndpointSlice => {
+        EndpointSlice => {
             endpoint_slice::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::EndpointSlice)
         }
-        Kind::ServiceExport => service_export::convert(typed(manifest, warnings)?, warnings).map(Object::ServiceExport),
-        Kind::GrpcRoute => {
-            http_route::grpc::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute)
-        }
-        Kind::HttpRoute => http_route::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute),
-        Kind::TlsRoute | Kind::TcpRoute => {
+        ServiceExport => service_export::convert(typed(manifest, warnings)?, warnings).map(Object::ServiceExport),
+        GrpcRoute => http_route::grpc::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute),
+        HttpRoute => http_route::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute),
+        TlsRoute | TcpRoute => {
             http_route::connections::convert(typed(manifest, warnings)?, key, rules, warnings).map(Object::HttpRoute)
         }
-        Kind::VirtualService => {
+        VirtualService => {
             virtual_service::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::HttpRoute)
         }
-        Kind::DestinationRule => destination_rule::convert(typed(manifest, warnings)?, own, rules, warnings)
+        DestinationRule => destination_rule::convert(typed(manifest, warnings)?, own, rules, warnings)
             .map(Box::new)
             .map(Object::DestinationRule),
-        Kind::IstioGateway => {
+        IstioGateway => {
             istio_gateway::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::IstioGateway)
         }
-        Kind::BackendTrafficPolicy => {
-            rate_limit::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings)
-                .map(Object::BackendTrafficPolicy)
-        }
-        Kind::ExtensionPolicy => {
+        BackendTrafficPolicy => rate_limit::convert(typed(manifest, warnings)?, &key.namespaced(), rules, warnings)
+            .map(Object::BackendTrafficPolicy),
+        ExtensionPolicy => {
             extension_policy::convert(typed(manifest, warnings)?, own, rules).map(Object::ExtensionPolicy)
         }
-        Kind::BackendTlsPolicy => {
-            backend_tls::convert(typed(manifest, warnings)?, warnings).map(Object::BackendTlsPolicy)
-        }
-        Kind::Sidecar => sidecar::convert(typed(manifest, warnings)?, warnings).map(Object::Sidecar),
-        Kind::WorkloadEntry => {
+        BackendTlsPolicy => backend_tls::convert(typed(manifest, warnings)?, warnings).map(Object::BackendTlsPolicy),
+        Sidecar => sidecar::convert(typed(manifest, warnings)?, warnings).map(Object::Sidecar),
+        WorkloadEntry => {
             workload_entry::convert(&typed(manifest, warnings)?, rules, warnings).map(Object::WorkloadEntry)
         }
-        Kind::ConfigMap => Ok(Object::ConfigMap(backend_tls::authorities(manifest).unwrap_or_default().to_owned())),
-        Kind::Secret => {
-            wasm_plugin::logins(manifest).map(Object::Secret).ok_or_else(|| FieldError::new("it has no logins"))
-        }
-        Kind::ReferenceGrant => reference_grant::convert(typed(manifest, warnings)?).map(Object::ReferenceGrant),
-        Kind::ServiceEntry => {
+        ConfigMap => Ok(Object::ConfigMap(backend_tls::authorities(manifest).unwrap_or_default().to_owned())),
+        Secret => wasm_plugin::logins(manifest).map(Object::Secret).ok_or_else(|| FieldError::new("it has no logins")),
+        ReferenceGrant => reference_grant::convert(typed(manifest, warnings)?).map(Object::ReferenceGrant),
+        ServiceEntry => {
             service_entry::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::ServiceEntry)
         }
-        Kind::AuthorizationPolicy => authorization_policy::convert(typed(manifest, warnings)?, own, rules, warnings)
+        AuthorizationPolicy => authorization_policy::convert(typed(manifest, warnings)?, own, rules, warnings)
             .map(Object::AuthorizationPolicy),
-        Kind::PeerAuthentication => {
+        PeerAuthentication => {
             peer_authentication::convert(typed(manifest, warnings)?, warnings).map(Object::PeerAuthentication)
         }
-        Kind::RequestAuthentication => {
-            request_authentication::convert(typed(manifest, warnings)?, own, rules, warnings)
-                .map(Object::RequestAuthentication)
-        }
-        Kind::Telemetry => telemetry::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::Telemetry),
-        Kind::WasmPlugin => {
-            wasm_plugin::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::WasmPlugin)
-        }
+        RequestAuthentication => request_authentication::convert(typed(manifest, warnings)?, own, rules, warnings)
+            .map(Object::RequestAuthentication),
+        Telemetry => telemetry::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::Telemetry),
+        WasmPlugin => wasm_plugin::convert(typed(manifest, warnings)?, own, rules, warnings).map(Object::WasmPlugin),
     }
 }
 

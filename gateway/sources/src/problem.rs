@@ -15,7 +15,7 @@ const REASON_LEN_MAX: usize = 400;
 /// The severity of a problem.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash, Serialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Severity {
+pub enum ProblemSeverity {
     /// The input was rejected; the previous state stays.
     Error,
     /// The input was accepted, but probably does not do what its author intends.
@@ -24,7 +24,7 @@ pub enum Severity {
 
 /// Machine-readable causes of problems, for status conditions and migration plans.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Cause {
+pub enum ProblemCause {
     /// No ReferenceGrant permits a route's backend in another namespace.
     BackendNotPermitted,
     /// A route's backend is not a port of a Service.
@@ -51,13 +51,13 @@ pub struct Problem {
     /// The object, if it could be identified.
     pub object: Option<ObjectKey>,
     /// The severity.
-    pub severity: Severity,
+    pub severity: ProblemSeverity,
     /// The message: the problem and what to check.
     pub reason: String,
     /// The machine-readable cause, for problems that callers must distinguish. They cannot match on `reason`, which
     /// quotes the input and may be truncated.
     #[serde(skip)]
-    pub cause: Option<Cause>,
+    pub cause: Option<ProblemCause>,
 }
 
 impl Problem {
@@ -68,7 +68,14 @@ impl Problem {
 
     /// A problem of the directory, or of the API server.
     pub(crate) fn of_source(reason: &str) -> Self {
-        Self { file: None, line: None, object: None, severity: Severity::Error, reason: printable(reason), cause: None }
+        Self {
+            file: None,
+            line: None,
+            object: None,
+            severity: ProblemSeverity::Error,
+            reason: printable(reason),
+            cause: None,
+        }
     }
 }
 

@@ -15,11 +15,11 @@ use isthmus_model::catalog::LocalCatalog;
 use rustix::fs::OFlags;
 
 use crate::document::{self, ParsedFile};
-use crate::index::Patience;
+use crate::index::FileStability;
 use crate::manifests::Manifests;
 use crate::object::ReadOptions;
-use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity};
-use crate::walk::{self, Found, Stamp};
+use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems};
+use crate::walk::{self, ManifestFile, Stamp};
 use crate::watch::Watches;
 
 /// The maximum size of one file in bytes: of the same order as the API server's limit for one object (etcd's 1.5 MiB).
@@ -122,7 +122,7 @@ impl Scanner {
         }
         self.lost = false;
         if let Some(reason) = self.watches.failure() {
-            problems.push(PROBLEMS_MAX, Problem { severity: Severity::Warning, ..Problem::of_source(reason) });
+            problems.push(PROBLEMS_MAX, Problem { severity: ProblemSeverity::Warning, ..Problem::of_source(reason) });
         }
         Ok(self.finish_scan(problems))
     }
@@ -149,8 +149,14 @@ impl Scanner {
 
     /// Reads the changed files, within the limits. Known files come first, so that a flood of new files cannot displace
     /// them. Returns the names of all existing files, sorted.
-    fn read_changed(&mut self, files: Vec<Found>, now: Instant, first: bool, problems: &mut Problems) -> Vec<String> {
-        let (known, new): (Vec<Found>, Vec<Found>) =
+    fn read_changed(
+        &mut self,
+        files: Vec<ManifestFile>,
+        now: Instant,
+        first: bool,
+        problems: &mut Problems,
+    ) -> Vec<String> {
+        let (known, new): (Vec<ManifestFile>, Vec<ManifestFile>) =
             files.into_iter().partition(|file| self.known.contains_key(&file.name));
         let (mut count, mut bytes) = (0, 0);
         let mut names = Vec::with_capacity(known.len() + new.len());
@@ -171,7 +177,7 @@ impl Scanner {
     }
 
     /// Reads a file if it changed or its grace period has ended.
-    fn read(&mut self, file: &Found, now: Instant, first: bool) {
+    fn read(&mut self, file: &ManifestFile, now: Instant, first: bool) {
         let known = self.known.entry(file.name.clone()).or_default();
         let settled = first || known.is_due(now);
         if known.stamp == Some(file.stamp) && !known.is_due(now) {
@@ -181,7 +187,7 @@ impl Scanner {
             Ok((stamp, bytes)) => (stamp, parse(&file.name, &bytes, &self.rules)),
             Err(reason) => (Some(file.stamp), ParsedFile::unreadable(&file.name, &reason)),
         };
-        let patience = if settled { Patience::Final } else { Patience::Settling };
+        let patience = if settled { FileStability::Final } else { FileStability::Settling };
         let deferred = self.manifests.update(&file.name, reading, patience);
         known.stamp = stamp;
         known.unsettled_since = deferred.then(|| known.unsettled_since.unwrap_or(now));

@@ -9,7 +9,7 @@ use isthmus_model::catalog::LocalCatalog;
 use tokio::sync::watch;
 use tokio_util::sync::DropGuard;
 
-use crate::problem::{Problem, Severity};
+use crate::problem::{Problem, ProblemSeverity};
 use crate::scan::Scan;
 
 /// The most problems that one change adds to the log; the list itself is in the state.
@@ -17,12 +17,12 @@ const PROBLEMS_LOGGED_MAX: usize = 50;
 
 /// A directory of manifests or a Kubernetes API, watched until this is dropped.
 #[derive(Debug)]
-pub struct Source {
+pub struct ObjectSource {
     state: watch::Receiver<Arc<SourceState>>,
     _stop: DropGuard,
 }
 
-impl Source {
+impl ObjectSource {
     pub(crate) fn new(state: watch::Receiver<Arc<SourceState>>, stop: DropGuard) -> Self {
         Self { state, _stop: stop }
     }
@@ -116,8 +116,8 @@ fn log_new(before: &[Problem], now: &[Problem]) {
     let mut new = now.iter().filter(|problem| before.binary_search(problem).is_err());
     for problem in new.by_ref().take(PROBLEMS_LOGGED_MAX) {
         match problem.severity {
-            Severity::Error => tracing::error!("services: {problem}"),
-            Severity::Warning => tracing::warn!("services: {problem}"),
+            ProblemSeverity::Error => tracing::error!("services: {problem}"),
+            ProblemSeverity::Warning => tracing::warn!("services: {problem}"),
         }
     }
     let rest = new.count();

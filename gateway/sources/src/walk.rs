@@ -44,7 +44,7 @@ impl Stamp {
 
 /// A manifest file.
 #[derive(Debug)]
-pub(crate) struct Found {
+pub(crate) struct ManifestFile {
     /// The name relative to the directory, with `/` between the parts.
     pub(crate) name: String,
     /// The real path.
@@ -56,7 +56,7 @@ pub(crate) struct Found {
 #[derive(Debug, Default)]
 pub(crate) struct Listing {
     /// Files in name order within each directory.
-    pub(crate) files: Vec<Found>,
+    pub(crate) files: Vec<ManifestFile>,
     pub(crate) problems: Problems,
 }
 
@@ -67,12 +67,13 @@ pub(crate) struct Listing {
 /// When `root` itself cannot be read.
 pub(crate) fn list(root: &Path, before: &mut dyn FnMut(&Path)) -> io::Result<Listing> {
     let root = root.canonicalize()?;
-    let mut walk = Walk { root: root.clone(), before, entries: 0, directories: 0, listing: Listing::default() };
+    let mut walk =
+        DirectoryWalk { root: root.clone(), before, entries: 0, directories: 0, listing: Listing::default() };
     walk.directory(&root, "", 0)?;
     Ok(walk.listing)
 }
 
-struct Walk<'a> {
+struct DirectoryWalk<'a> {
     /// The canonical path of the manifest directory.
     root: PathBuf,
     before: &'a mut dyn FnMut(&Path),
@@ -81,7 +82,7 @@ struct Walk<'a> {
     listing: Listing,
 }
 
-impl Walk<'_> {
+impl DirectoryWalk<'_> {
     fn report(&mut self, name: &str, reason: &str) {
         let problem = if name.is_empty() { Problem::of_source(reason) } else { Problem::of_file(name, reason) };
         self.listing.problems.push(PROBLEMS_MAX, problem);
@@ -116,7 +117,7 @@ impl Walk<'_> {
             Ok(Some((path, metadata))) if metadata.is_dir() => self.subdirectory(&path, &name, depth),
             Ok(Some(_)) if !is_manifest(&name) => {}
             Ok(Some((path, metadata))) if metadata.is_file() => {
-                self.listing.files.push(Found { name, path, stamp: Stamp::of(&metadata) });
+                self.listing.files.push(ManifestFile { name, path, stamp: Stamp::of(&metadata) });
             }
             Ok(Some(_)) => self.report(&name, "not a regular file: it is never opened"),
             // Deleted since the directory was read.

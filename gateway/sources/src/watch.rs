@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::object::ReadOptions;
 use crate::scan::Scanner;
-use crate::source::{Source, SourceError, SourceState};
+use crate::source::{ObjectSource, SourceError, SourceState};
 
 /// The time for which events are batched before a scan. A file is rarely written in one step, and a catalog change has
 /// 100 ms in total to propagate everywhere.
@@ -30,7 +30,7 @@ const RESCAN_INTERVAL: Duration = Duration::from_secs(30);
 /// The polling interval for a directory that cannot be watched.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-impl Source {
+impl ObjectSource {
     /// Reads a directory of manifests and watches it from then on. The first state is complete when this returns.
     ///
     /// # Errors

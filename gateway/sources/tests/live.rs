@@ -8,7 +8,7 @@ use std::sync::Arc;
 
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::LocalService;
-use isthmus_sources::{Kind, ReadOptions, Severity, Source, SourceError, SourceState};
+use isthmus_sources::{ObjectKind, ObjectSource, ProblemSeverity, ReadOptions, SourceError, SourceState};
 use isthmus_tests::harness::HANG_GUARD;
 use tempfile::TempDir;
 use tokio::sync::watch;
@@ -50,7 +50,7 @@ metadata:
 
 struct Live {
     directory: TempDir,
-    _source: Source,
+    _source: ObjectSource,
     state: watch::Receiver<Arc<SourceState>>,
 }
 
@@ -66,7 +66,7 @@ impl Live {
 
     async fn watch(directory: TempDir) -> Self {
         let options = ReadOptions { allow_loopback: true, ..ReadOptions::default() };
-        let source = Source::directory(directory.path(), options).await.expect("started");
+        let source = ObjectSource::directory(directory.path(), options).await.expect("started");
         let state = source.state();
         Self { directory, _source: source, state }
     }
@@ -136,7 +136,7 @@ async fn an_export_before_its_service_is_reported_until_the_service_is_there() {
     let mut live = Live::start(&[("export.yaml", EXPORT)]).await;
     let problem = live.now().problems[0].clone();
     assert_eq!((problem.file.as_deref(), problem.line), (Some("export.yaml"), Some(4)));
-    assert_eq!(problem.object.map(|object| object.kind), Some(Kind::ServiceExport));
+    assert_eq!(problem.object.map(|object| object.kind), Some(ObjectKind::ServiceExport));
     assert!(problem.reason.contains("no Service of this name"), "{}", problem.reason);
     live.write("service.yaml", SERVICE);
     let state = live.wait_for(exported).await;
@@ -152,7 +152,7 @@ async fn broken_yaml_is_reported_with_file_and_line_and_the_last_good_state_stay
     let problem = &state.problems[0];
     assert_eq!(problem.file.as_deref(), Some("all.yaml"));
     assert!(problem.line.is_some_and(|line| (11..=15).contains(&line)), "{problem}");
-    assert_eq!(problem.severity, Severity::Error);
+    assert_eq!(problem.severity, ProblemSeverity::Error);
     assert!(Arc::ptr_eq(&good, &state.catalog), "the very same catalog");
     live.write("all.yaml", SERVICE);
     let state = live.wait_for(|state| !exported(state)).await;
@@ -251,7 +251,7 @@ async fn a_config_map_swap_is_followed() {
     version("..2026_1", SERVICE);
     symlink("..data/all.yaml", directory.path().join("all.yaml")).expect("linked");
     let options = ReadOptions { allow_loopback: true, ..ReadOptions::default() };
-    let source = Source::directory(directory.path(), options).await.expect("started");
+    let source = ObjectSource::directory(directory.path(), options).await.expect("started");
     let mut state = source.state();
     let current = state.borrow().clone();
     assert!(service(&current, "shop/reviews").is_some_and(|reviews| !reviews.exported));
@@ -337,7 +337,7 @@ async fn what_changes_nothing_is_not_published() {
 #[tokio::test]
 async fn a_missing_directory_is_an_error_at_the_start() {
     let directory = tempfile::tempdir().expect("created").path().join("missing");
-    let error = Source::directory(&directory, ReadOptions::default()).await.expect_err("it does not exist");
+    let error = ObjectSource::directory(&directory, ReadOptions::default()).await.expect_err("it does not exist");
     assert!(matches!(error, SourceError::Directory { .. }));
     assert!(error.to_string().contains("check that it exists"), "{error}");
 }

@@ -17,19 +17,19 @@ use isthmus_model::registry::node::ADVERTISED_MAX;
 use isthmus_model::rules::external::is_metadata_service;
 use tokio::time::{Instant, sleep};
 
-use super::failure::{Failure, read_json};
+use super::failure::{AdminError, read_json};
 use crate::state::AdminState;
 
 /// Allows for a DNS lookup and a connection attempt that times out. The CLI waits 20 s.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
-const LOOK_INTERVAL: Duration = Duration::from_millis(200);
+const DIAL_TIMEOUT: Duration = Duration::from_secs(10);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
-pub(super) async fn answer(
+pub(super) async fn try_addresses(
     State(state): State<AdminState>,
     path: Result<Path<ClusterName>, PathRejection>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<AddressFound>, Failure> {
-    let bad = |why: String| Failure::new(StatusCode::BAD_REQUEST, why);
+) -> Result<Json<AddressFound>, AdminError> {
+    let bad = |why: String| AdminError::new(StatusCode::BAD_REQUEST, why);
     let Path(cluster) = path.map_err(|rejection| bad(rejection.body_text()))?;
     let AddressHint { addresses } = read_json("addresses", body)?;
     if !(1..=ADVERTISED_MAX).contains(&addresses.len()) {
@@ -42,12 +42,12 @@ pub(super) async fn answer(
     }
     if !state.paths.report().peers.values().any(|peer| peer.contact.cluster == cluster) {
         let why = format!("{cluster} has no other gateway: `isthmus cluster list` shows the members");
-        return Err(Failure::new(StatusCode::NOT_FOUND, why));
+        return Err(AdminError::new(StatusCode::NOT_FOUND, why));
     }
-    state.paths.suggest(cluster.clone(), addresses);
-    let deadline = Instant::now() + ANSWERS_WITHIN;
+    state.paths.set_address_hints(cluster.clone(), addresses);
+    let deadline = Instant::now() + DIAL_TIMEOUT;
     loop {
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
         let report = state.paths.report();
         let gateways = || report.peers.values().filter(|peer| peer.contact.cluster == cluster);
         if let Some(found) = gateways().find(|peer| peer.is_dialed) {
@@ -57,7 +57,7 @@ pub(super) async fn answer(
             let tried = gateways().next().map(|peer| peer.failures.join(", ")).unwrap_or_default();
             let why =
                 format!("no gateway of {cluster} answers: {tried}. This gateway keeps retrying until it restarts");
-            return Err(Failure::new(StatusCode::BAD_GATEWAY, why));
+            return Err(AdminError::new(StatusCode::BAD_GATEWAY, why));
         }
     }
 }

@@ -11,7 +11,7 @@ use isthmus_api as api;
 use isthmus_federation::backup::BackupError;
 use isthmus_identity::Recipient;
 
-use super::failure::{Failure, read_json};
+use super::failure::{AdminError, read_json};
 use crate::backups::seal;
 use crate::state::AdminState;
 
@@ -19,19 +19,19 @@ use crate::state::AdminState;
 pub(super) async fn create(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Response, Failure> {
+) -> Result<Response, AdminError> {
     let request: api::BackupRequest = read_json("backup request", body)?;
     let recipient = request.recipient.parse();
-    let recipient: Recipient = recipient.map_err(|text: String| Failure::new(StatusCode::BAD_REQUEST, text))?;
+    let recipient: Recipient = recipient.map_err(|text: String| AdminError::new(StatusCode::BAD_REQUEST, text))?;
     // Encrypting a large registry takes seconds.
     let sealed = tokio::task::spawn_blocking(move || seal(&state, recipient)).await;
-    let sealed = sealed.map_err(|error| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
+    let sealed = sealed.map_err(|error| AdminError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string()))??;
     tracing::info!(%recipient, bytes = sealed.len(), "made a backup of the registry");
     let kind = (header::CONTENT_TYPE, HeaderValue::from_static("application/octet-stream"));
     Ok(([kind], sealed).into_response())
 }
 
-impl From<BackupError> for Failure {
+impl From<BackupError> for AdminError {
     fn from(error: BackupError) -> Self {
         let status = match &error {
             BackupError::NotFounded => StatusCode::SERVICE_UNAVAILABLE,

@@ -15,14 +15,14 @@ use isthmus_federation::ProposeError;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
-use isthmus_model::registry::trust::{Phase, Root};
+use isthmus_model::registry::trust::{Root, RotationPhase};
 pub(super) use routes::{changes, reads};
 
-use super::failure::Failure;
+use super::failure::AdminError;
 use crate::state::AdminState;
 
 /// Starts a rotation to the root `next`, unless a rotation is in progress.
-async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, Failure> {
+async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::RotationStarted, AdminError> {
     let reading = state.read(SystemTime::now().into());
     if let Some(root) = under_way(&reading.registry) {
         return already_started(root, next.as_ref());
@@ -36,7 +36,7 @@ async fn start(state: &AdminState, next: Option<api::NextRoot>) -> Result<api::R
         }
         // A concurrent request started the rotation, or an earlier request whose response was lost.
         Err(ProposeError::Refused(Refusal::RotationUnderWay)) => {
-            let unheard = || Failure::new(StatusCode::SERVICE_UNAVAILABLE, Refusal::RotationUnderWay.to_string());
+            let unheard = || AdminError::new(StatusCode::SERVICE_UNAVAILABLE, Refusal::RotationUnderWay.to_string());
             let registry = state.registry.borrow().clone();
             already_started(under_way(&registry).ok_or_else(unheard)?, next.as_ref())
         }
@@ -51,22 +51,22 @@ fn under_way(registry: &Registry) -> Option<&Root> {
 }
 
 /// Responds to a start request while the rotation to `root` is in progress. Fails if the request names another root.
-fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::RotationStarted, Failure> {
+fn already_started(root: &Root, next: Option<&api::NextRoot>) -> Result<api::RotationStarted, AdminError> {
     if next.is_some_and(|next| !next_root::is_such(root, next)) {
         let message = format!(
             "a rotation to another root is under way, {}: finish it with `isthmus ca rotate`, or give it up with --undo",
             root.key
         );
-        return Err(Failure::new(StatusCode::CONFLICT, message));
+        return Err(AdminError::new(StatusCode::CONFLICT, message));
     }
     Ok(api::RotationStarted { root: root.key, changed: false })
 }
 
 /// Advances the rotation to its next phase. Fences the clusters that have not completed the current phase; the request
 /// must list them all, except absent guests, which are skipped.
-async fn advance(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, Failure> {
+async fn advance(state: &AdminState, request: api::Advance) -> Result<api::RotationChanged, AdminError> {
     let api::Advance { root, from, fence } = request;
-    let missing = state.read(SystemTime::now().into()).waited_for(&root, from);
+    let missing = state.read(SystemTime::now().into()).pending_clusters(&root, from);
     let (absent, missing): (Vec<_>, Vec<_>) =
         missing.into_iter().partition(|one| one.skippable && !fence.contains(&one.name));
     let waits_for: Vec<_> = missing.iter().map(|one| one.name.clone()).collect();
@@ -74,7 +74,7 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
         let message = format!(
             "{named} waits for the root, whose key is offline: see `isthmus csr list`, sign, and `isthmus csr import`"
         );
-        return Err(Failure::new(StatusCode::CONFLICT, message));
+        return Err(AdminError::new(StatusCode::CONFLICT, message));
     }
     if let Some(named) = waits_for.iter().find(|cluster| !fence.contains(cluster)) {
         let others = waits_for.len() - 1;
@@ -83,7 +83,7 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
             "{named}{more} has not done its part yet: see `isthmus ca show`; bring it back, or let the federation \
              go on without it (--fence {named})"
         );
-        return Err(Failure::new(StatusCode::CONFLICT, message));
+        return Err(AdminError::new(StatusCode::CONFLICT, message));
     }
     for cluster in &waits_for {
         let why = format!("did not follow the change to root {root}");
@@ -97,8 +97,8 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
     }
     let outcome = state.proposals.propose(Command::AdvanceRotation { root, from }).await?;
     let done = match from {
-        Phase::Distribute => "the new root signs",
-        Phase::Reissue => "the old root is retired",
+        RotationPhase::Distribute => "the new root signs",
+        RotationPhase::Reissue => "the old root is retired",
     };
     tracing::info!(%root, done);
     Ok(api::RotationChanged {
@@ -109,12 +109,12 @@ async fn advance(state: &AdminState, request: api::Advance) -> Result<api::Rotat
 }
 
 /// Aborts the rotation.
-async fn abort(state: &AdminState) -> Result<api::RotationChanged, Failure> {
+async fn abort(state: &AdminState) -> Result<api::RotationChanged, AdminError> {
     let aborted = state.proposals.propose(Command::AbortRotation).await;
     let outcome = aborted.map_err(|error| match error {
         ProposeError::Refused(Refusal::RotationUnderWay) => {
             let message = "the new root signs already, so that there is no way back: finish with `isthmus ca rotate`";
-            Failure::new(StatusCode::CONFLICT, message)
+            AdminError::new(StatusCode::CONFLICT, message)
         }
         other => other.into(),
     })?;

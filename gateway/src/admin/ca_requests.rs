@@ -12,41 +12,41 @@ use isthmus_identity::check_issued;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::admission::DER_LEN_MAX;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::trust::Trust;
 use isthmus_model::value::time::UnixMillis;
 
-use super::failure::Failure;
+use super::failure::AdminError;
 use crate::state::{AdminState, GatewaySnapshot, is_offline};
 
 /// The largest import request: two certificates at the registry's size limit, in hexadecimal, and the other fields.
 pub(super) const ANSWER_BYTES_MAX: usize = 4 * DER_LEN_MAX + 4096;
 
 impl GatewaySnapshot {
-    pub(super) fn ca_requests(&self) -> Result<CaRequests, Failure> {
+    pub(super) fn ca_requests(&self) -> Result<CaRequests, AdminError> {
         let trust = self.trust()?;
-        let (federation, requests) = (self.config.federation.clone(), self.waiting());
+        let (federation, requests) = (self.config.federation.clone(), self.pending_ca_requests());
         Ok(CaRequests { federation, root: trust.issuer().key, offline: is_offline(trust), requests })
     }
 
-    fn trust(&self) -> Result<&Trust, Failure> {
+    fn trust(&self) -> Result<&Trust, AdminError> {
         let message = "this gateway has not heard of its federation yet: see `isthmus status` for the registry";
-        self.registry.trust().ok_or_else(|| Failure::new(StatusCode::SERVICE_UNAVAILABLE, message))
+        self.registry.trust().ok_or_else(|| AdminError::new(StatusCode::SERVICE_UNAVAILABLE, message))
     }
 
     /// Verifies that the root issued `signed` for a pending request, or finds that it is already imported.
-    fn judge(&self, signed: &Signed) -> Result<Judged, Failure> {
-        let refused = |message: String| Failure::new(StatusCode::CONFLICT, message);
+    fn judge(&self, signed: &Signed) -> Result<CheckedIssuance, AdminError> {
+        let refused = |message: String| AdminError::new(StatusCode::CONFLICT, message);
         let who = format!("{}/{}", signed.cluster, signed.gateway);
         let mut nodes = self.registry.nodes().iter();
         let named = nodes.find(|(_, node)| node.cluster == signed.cluster && node.gateway == signed.gateway);
         let (id, node) = named.ok_or_else(|| {
             let message = format!("{who} is not a gateway of this federation: see `isthmus csr list`");
-            Failure::new(StatusCode::NOT_FOUND, message)
+            AdminError::new(StatusCode::NOT_FOUND, message)
         })?;
         if let Some(known) = node.issued.iter().find(|issued| issued.authority_key == signed.authority_key) {
-            return Ok(Judged::Known(issued_response(*id, node, false, known.certificates.not_after)));
+            return Ok(CheckedIssuance::Known(issued_response(*id, node, false, known.certificates.not_after)));
         }
         let pending = node.pending.as_ref().filter(|pending| pending.requests.authority_key == signed.authority_key);
         let pending = pending.ok_or_else(|| {
@@ -61,28 +61,28 @@ impl GatewaySnapshot {
         let certificates = judged.map_err(|error| refused(format!("{who}: {error}")))?;
         let answer = issued_response(*id, node, true, certificates.not_after);
         let command = Command::Issue { node: *id, authority_key: signed.authority_key, certificates };
-        Ok(Judged::Good(Box::new(command), answer))
+        Ok(CheckedIssuance::Good(Box::new(command), answer))
     }
 }
 
-enum Judged {
+enum CheckedIssuance {
     /// The command to propose, and the response once it is committed.
     Good(Box<Command>, CaIssued),
     /// Already imported.
     Known(CaIssued),
 }
 
-fn issued_response(node: NodeId, record: &Node, changed: bool, certificates_end: UnixMillis) -> CaIssued {
+fn issued_response(node: NodeId, record: &NodeRecord, changed: bool, certificates_end: UnixMillis) -> CaIssued {
     let (cluster, gateway) = (record.cluster.clone(), record.gateway.clone());
     CaIssued { node, cluster, gateway, changed, certificates_end }
 }
 
 /// Imports the certificates that the root signed for one gateway, and commits them to the registry.
-pub(super) async fn take(state: &AdminState, signed: &Signed) -> Result<CaIssued, Failure> {
+pub(super) async fn take(state: &AdminState, signed: &Signed) -> Result<CaIssued, AdminError> {
     let judged = state.read(SystemTime::now().into()).judge(signed);
     match judged.inspect_err(|error| tracing::warn!(%error, "refused certificates that an operator brought"))? {
-        Judged::Known(answer) => Ok(answer),
-        Judged::Good(command, answer) => {
+        CheckedIssuance::Known(answer) => Ok(answer),
+        CheckedIssuance::Good(command, answer) => {
             let changed = state.proposals.propose(*command).await? == Outcome::Changed;
             let CaIssued { cluster, gateway, node, .. } = &answer;
             tracing::info!(%cluster, %gateway, node, "took certificates that an operator brought from the root");

@@ -13,7 +13,7 @@ use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::value::time::UnixMillis;
 use serde::Deserialize;
 
-use super::failure::Failure;
+use super::failure::AdminError;
 use super::traffic::{proxies, traffic};
 use crate::dashboard;
 use crate::live::prometheus::calls_by_cluster;
@@ -34,12 +34,12 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/certificates", get(certificates))
 }
 
-fn now(state: &AdminState) -> GatewaySnapshot {
+fn current_snapshot(state: &AdminState) -> GatewaySnapshot {
     state.read(SystemTime::now().into())
 }
 
-fn bad(text: String) -> Failure {
-    Failure::new(StatusCode::BAD_REQUEST, text)
+fn bad(text: String) -> AdminError {
+    AdminError::new(StatusCode::BAD_REQUEST, text)
 }
 
 /// Returns the events of the last 24 hours: ongoing events first, then newest first.
@@ -51,7 +51,7 @@ async fn latest_events(state: &AdminState) -> Vec<api::Event> {
 
 async fn overview(State(state): State<AdminState>) -> Json<api::Overview> {
     let (traffic, sidecars, events) = tokio::join!(traffic(&state, true), proxies(&state), latest_events(&state));
-    Json(dashboard::overview(&now(&state), &dashboard::steadied(traffic), &sidecars.proxies, events))
+    Json(dashboard::overview(&current_snapshot(&state), &dashboard::steadied(traffic), &sidecars.proxies, events))
 }
 
 #[derive(Deserialize)]
@@ -66,10 +66,10 @@ struct ServicesQuery {
 async fn services(
     State(state): State<AdminState>,
     query: Result<Query<ServicesQuery>, QueryRejection>,
-) -> Result<Json<api::ServiceRows>, Failure> {
+) -> Result<Json<api::ServiceRows>, AdminError> {
     let Query(ServicesQuery { search, page }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let traffic = dashboard::steadied(traffic(&state, true).await);
-    Ok(Json(dashboard::services(&now(&state), &traffic, &search, page)))
+    Ok(Json(dashboard::services(&current_snapshot(&state), &traffic, &search, page)))
 }
 
 #[derive(Deserialize)]
@@ -82,19 +82,19 @@ async fn service(
     State(state): State<AdminState>,
     path: Result<Path<(Label, Label)>, PathRejection>,
     query: Result<Query<ServiceQuery>, QueryRejection>,
-) -> Result<Json<api::ServicePage>, Failure> {
+) -> Result<Json<api::ServicePage>, AdminError> {
     let Path((namespace, name)) = path.map_err(|rejection| bad(rejection.body_text()))?;
     let Query(ServiceQuery { hours }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let name = ServiceName { namespace, name };
     let traffic = dashboard::steadied(traffic(&state, true).await);
-    let page = dashboard::service(&now(&state), &traffic, latest_events(&state).await, &name);
-    let unknown = || Failure::new(StatusCode::NOT_FOUND, format!("{name} is unknown here"));
+    let page = dashboard::service(&current_snapshot(&state), &traffic, latest_events(&state).await, &name);
+    let unknown = || AdminError::new(StatusCode::NOT_FOUND, format!("{name} is unknown here"));
     let mut page = page.ok_or_else(unknown)?;
     if let Some(hours) = hours {
         let server = state.config.prometheus.as_ref().filter(|_| page.ranges.contains(&hours));
         let server = &server.ok_or_else(|| bad(format!("hours: possible are {:?}", page.ranges)))?.url;
         let calls = calls_by_cluster(server, &name, hours).await;
-        let failed = |error| Failure::new(StatusCode::BAD_GATEWAY, format!("Prometheus at {server}: {error}"));
+        let failed = |error| AdminError::new(StatusCode::BAD_GATEWAY, format!("Prometheus at {server}: {error}"));
         page.clusters = calls.map_err(failed)?;
     }
     Ok(Json(page))
@@ -110,14 +110,14 @@ struct GraphQuery {
 async fn graph(
     State(state): State<AdminState>,
     query: Result<Query<GraphQuery>, QueryRejection>,
-) -> Result<Json<api::Graph>, Failure> {
+) -> Result<Json<api::Graph>, AdminError> {
     let Query(GraphQuery { namespace, minutes }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let traffic = dashboard::over(traffic(&state, true).await, minutes.unwrap_or(1).into());
     Ok(Json(dashboard::graph(&traffic, namespace.as_deref())))
 }
 
 async fn certificates(State(state): State<AdminState>) -> Json<api::Certificates> {
-    let (proxies, now) = (proxies(&state).await.proxies, now(&state));
+    let (proxies, now) = (proxies(&state).await.proxies, current_snapshot(&state));
     let moment = now.now;
     let certificate = |what: &str, whose: String, (ends, days): (UnixMillis, u64), renewed: &str| api::Certificate {
         what: what.to_owned(),

@@ -52,7 +52,7 @@ pub(super) async fn answer(
         "registry": now.replicas(),
         "problems": now.problems(),
         "warnings": warnings::last(),
-        "events": super::events::own(&state, u64::MAX),
+        "events": super::events::of_gateway(&state, u64::MAX),
         "proxies": proxies(&state).await,
         "services": now.services(),
         "traffic": traffic(&state, false).await,

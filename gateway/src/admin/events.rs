@@ -7,14 +7,14 @@ use std::time::{Duration, SystemTime};
 use isthmus_api::{Event, EventKey};
 use isthmus_model::value::time::UnixMillis;
 
-use super::remote::Question;
+use super::remote::PeerQuery;
 use crate::state::AdminState;
 
 /// The maximum difference between two gateways' timestamps for the same event.
-const SLACK: Duration = Duration::from_secs(30);
+const TIMESTAMP_TOLERANCE: Duration = Duration::from_secs(30);
 
 /// Returns this gateway's events that are ongoing or ended within the last `within_ms` milliseconds.
-pub(super) fn own(state: &AdminState, within_ms: u64) -> Vec<Event> {
+pub(super) fn of_gateway(state: &AdminState, within_ms: u64) -> Vec<Event> {
     let now = UnixMillis::from(SystemTime::now());
     state.live.journal().list(UnixMillis(now.0.saturating_sub(within_ms)), now)
 }
@@ -22,24 +22,27 @@ pub(super) fn own(state: &AdminState, within_ms: u64) -> Vec<Event> {
 /// Returns the cluster's events that are ongoing or ended within the last `within_ms` milliseconds, oldest first.
 pub(super) async fn of_cluster(state: &AdminState, within_ms: u64) -> Vec<Event> {
     let others =
-        Question::Events { within_ms }.ask::<Vec<Event>>(state, |_, cluster| *cluster == state.config.cluster).await;
-    merged(
-        own(state, within_ms).into_iter().chain(others.entries.into_iter().flat_map(|(_, events)| events)).collect(),
+        PeerQuery::Events { within_ms }.ask::<Vec<Event>>(state, |_, cluster| *cluster == state.config.cluster).await;
+    deduplicate(
+        of_gateway(state, within_ms)
+            .into_iter()
+            .chain(others.entries.into_iter().flat_map(|(_, events)| events))
+            .collect(),
         SystemTime::now().into(),
     )
 }
 
 /// Drops each record whose time span is covered by another record of the same event. Every gateway gets the same
 /// result.
-fn merged(mut all: Vec<Event>, now: UnixMillis) -> Vec<Event> {
+fn deduplicate(mut all: Vec<Event>, now: UnixMillis) -> Vec<Event> {
     all.sort_by_key(|event| event.at);
     let end = |event: &Event| event.ended_at.unwrap_or(now);
     let mut kept: BTreeMap<EventKey, Vec<Event>> = BTreeMap::new();
     for event in all {
         let same = kept.entry(event.key.clone()).or_default();
-        if same.iter().all(|known| end(&event).since(end(known)) > SLACK) {
+        if same.iter().all(|known| end(&event).since(end(known)) > TIMESTAMP_TOLERANCE) {
             // Replace a record with the same start and an earlier end: its gateway stopped during the event.
-            same.retain(|known| event.at.since(known.at) > SLACK);
+            same.retain(|known| event.at.since(known.at) > TIMESTAMP_TOLERANCE);
             same.push(event);
         }
     }
@@ -55,7 +58,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn records_of_one_event_are_merged_and_no_time_is_lost() {
+    fn deduplicated_records_cover_the_full_duration_of_the_event() {
         let record = |&(from, to): &(u64, Option<u64>)| {
             let (at, end) = (1_000 * from, to.map(|to| 1_000 * to));
             let fields = json!({
@@ -70,7 +73,7 @@ mod tests {
             ([(0, Some(100)), (1, None)], &[(1, None)]),
             ([(0, Some(300)), (200, None)], &[(0, Some(300)), (200, None)]),
         ] {
-            assert_eq!(merged(records(&given), UnixMillis(900_000)), records(kept));
+            assert_eq!(deduplicate(records(&given), UnixMillis(900_000)), records(kept));
         }
     }
 }

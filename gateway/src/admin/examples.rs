@@ -8,23 +8,23 @@ use futures_util::{StreamExt, stream};
 use isthmus_api::{CallExamples, EntryPoint, ExplainRequest};
 use isthmus_config::kube::NAMESPACE;
 use isthmus_model::name::spiffe::WorkloadName;
-use isthmus_model::rules::http::{Parent, Rule};
+use isthmus_model::rules::http::{Parent, RouteRule};
 use isthmus_model::view::{Service, View};
 use isthmus_proxy::listeners::OutboundPolicy;
-use isthmus_proxy::observe::examples::{TEXT_LEN_MAX, beginning};
+use isthmus_proxy::observe::examples::{TEXT_LEN_MAX, path_prefix};
 use isthmus_wire::observe::DryRun;
 use tokio::time::{Instant, timeout_at};
 
-use super::remote::Question;
+use super::remote::PeerQuery;
 use crate::state::AdminState;
 
 /// The maximum number of example calls that a gateway lists, in total and per caller.
 const CALLS_MAX: usize = 2_000;
 const CALLS_PER_CALLER_MAX: usize = 500;
 /// The number of sidecars that are asked at once.
-const ASKED_AT_ONCE: usize = 32;
+const CONCURRENT_QUERIES_MAX: usize = 32;
 /// The time in which all sidecars have to answer.
-const ANSWERS_WITHIN: Duration = Duration::from_secs(10);
+const QUERY_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Returns this cluster's example calls. An administrator cluster also collects the examples of all trusted clusters.
 pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
@@ -32,7 +32,7 @@ pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
     let (registry, here) = (&now.registry, &now.config.cluster);
     let is_administrator = registry.is_administrator(here);
     let is_asked = |_, cluster: &_| cluster == here || (is_administrator && !registry.is_untrusted(cluster));
-    let (mut all, others) = tokio::join!(own(state), Question::Calls.ask::<CallExamples>(state, is_asked));
+    let (mut all, others) = tokio::join!(of_gateway(state), PeerQuery::Calls.ask::<CallExamples>(state, is_asked));
     let mut unheard = registry.clusters();
     unheard.retain(|cluster| {
         *cluster != here && !registry.is_untrusted(cluster) && !registry.terms_of(cluster).may_be_off
@@ -60,18 +60,18 @@ pub(super) async fn of_federation(state: &AdminState) -> CallExamples {
     let silent = others.silent.iter().filter(|gateway| !is_told(gateway));
     all.gaps.extend(silent.map(|gateway| format!("the calls seen by gateway {gateway}: the query failed")));
     let mut seen = BTreeSet::new();
-    all.calls.retain(|call| seen.insert((call.cluster.clone(), likeness(call))));
+    all.calls.retain(|call| seen.insert((call.cluster.clone(), dedup_key(call))));
     all
 }
 
 /// Returns the examples of this gateway and its sidecars.
-pub(super) async fn own(state: &AdminState) -> CallExamples {
+pub(super) async fn of_gateway(state: &AdminState) -> CallExamples {
     let view = state.snapshots.borrow().clone();
-    let (cluster, deadline) = (&state.config.cluster, Instant::now() + ANSWERS_WITHIN);
+    let (cluster, deadline) = (&state.config.cluster, Instant::now() + QUERY_TIMEOUT);
     // Also set `wants_view`, so that an older sidecar without `wants_calls` does not treat the query as a request to
     // dry-run.
     let question = &DryRun { wants_calls: true, wants_view: true, ..DryRun::default() };
-    let mut gathered = Gathered::default();
+    let mut gathered = ExampleCollector::default();
     let mut running: Vec<WorkloadName> =
         view.services.values().filter(|one| !one.endpoints.is_empty()).map(|one| as_caller(one)).collect();
     let sidecars = state.attached.list().into_iter().filter(|sidecar| sidecar.silent_for.is_none());
@@ -80,7 +80,7 @@ pub(super) async fn own(state: &AdminState) -> CallExamples {
         let answer = timeout_at(deadline, state.attached.dry_run(&workload, sidecar.address, question.clone())).await;
         Some((workload, sidecar.address, answer.ok().flatten().filter(|answer| answer.knows_failover)))
     });
-    let mut answers = stream::iter(Vec::from_iter(asking)).buffer_unordered(ASKED_AT_ONCE);
+    let mut answers = stream::iter(Vec::from_iter(asking)).buffer_unordered(CONCURRENT_QUERIES_MAX);
     while let Some(answer) = answers.next().await {
         let Some((workload, address, answer)) = answer else { continue };
         let from = caller_at(&view, address).filter(|one| one.namespace == workload.namespace).unwrap_or(workload);
@@ -88,7 +88,7 @@ pub(super) async fn own(state: &AdminState) -> CallExamples {
             Some(answer) => {
                 answer.calls.into_iter().for_each(|call| gathered.add(&view, &from, EntryPoint::Sidecar(address), call))
             }
-            None => gathered.lacks(&view, &from, "its sidecar does not answer, or has a version before 0.4.0"),
+            None => gathered.record_gap(&view, &from, "its sidecar does not answer, or has a version before 0.4.0"),
         }
         // Skip the `default` service account, which unrelated workloads share.
         running.extend(Some(from).filter(|from| from.service_account.as_str() != "default"));
@@ -112,7 +112,7 @@ pub(super) async fn own(state: &AdminState) -> CallExamples {
         .routes
         .values()
         .filter(|route| route.parents.iter().any(|parent| matches!(parent, Parent::Gateway { .. })));
-    let backends = routes.flat_map(|route| route.all_rules()).flat_map(Rule::backends);
+    let backends = routes.flat_map(|route| route.all_rules()).flat_map(RouteRule::backends);
     CallExamples {
         ingresses: backends.map(|backend| (backend.service.clone(), [cluster.clone()].into())).collect(),
         workloads: running.into_iter().map(|name| (name, [cluster.clone()].into())).collect(),
@@ -121,12 +121,12 @@ pub(super) async fn own(state: &AdminState) -> CallExamples {
 }
 
 #[derive(Default)]
-struct Gathered {
+struct ExampleCollector {
     examples: CallExamples,
     seen: BTreeMap<WorkloadName, BTreeSet<String>>,
 }
 
-impl Gathered {
+impl ExampleCollector {
     fn add(&mut self, view: &View, from: &WorkloadName, entry: EntryPoint, call: DryRun) {
         let DryRun { service, port, method, path, is_local: local, .. } = call;
         let Some(to) = service.parse().ok().filter(|_| method.len() + path.len() <= TEXT_LEN_MAX) else { return };
@@ -146,25 +146,25 @@ impl Gathered {
         };
         let seen = self.seen.entry(from.clone()).or_default();
         if seen.len() >= CALLS_PER_CALLER_MAX || self.examples.calls.len() >= CALLS_MAX {
-            self.lacks(view, from, "there are too many kinds of calls");
-        } else if seen.insert(likeness(&call)) {
+            self.record_gap(view, from, "there are too many kinds of calls");
+        } else if seen.insert(dedup_key(&call)) {
             self.examples.calls.push(call);
         }
     }
 
-    fn lacks(&mut self, view: &View, from: &WorkloadName, why: &str) {
+    fn record_gap(&mut self, view: &View, from: &WorkloadName, why: &str) {
         self.examples.gaps.insert(format!("calls of {from} in {}: {why}", view.site.cluster));
     }
 }
 
 /// Returns a deduplication key that is equal for the same call from any instance of a workload.
-fn likeness(ExplainRequest { from, to, port, local, method, path, entry, .. }: &ExplainRequest) -> String {
+fn dedup_key(ExplainRequest { from, to, port, local, method, path, entry, .. }: &ExplainRequest) -> String {
     let entry = match entry {
         Some(EntryPoint::Sidecar(_)) | None => None,
         Some(EntryPoint::Gateway(_)) => Some(&EntryPoint::Gateway(None)),
         Some(ingress) => Some(ingress),
     };
-    format!("{from} {entry:?} {to} {port:?} {local} {method} {}", beginning(path))
+    format!("{from} {entry:?} {to} {port:?} {local} {method} {}", path_prefix(path))
 }
 
 /// Returns the caller at `address`, named after its service because service names are the same in all clusters.

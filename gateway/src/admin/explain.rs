@@ -16,50 +16,53 @@ use isthmus_wire::observe::{Cause, DryRun, DryRunResult};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use super::failure::{Failure, read_json};
-use super::remote::Question;
+use super::failure::{AdminError, read_json};
+use super::remote::PeerQuery;
 use super::traffic::{moved_calls, proxies};
-use crate::explain::{self, Caller, Facts, Way};
+use crate::explain::{self, ExplainedCaller, Facts, OutboundHop};
 use crate::kube::look_up;
 use crate::state::AdminState;
 
 /// The timeout for the sidecar's result; longer than the sidecar's own.
-const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(8);
 
 /// How long to wait for a pod of this cluster to accept or refuse a test connection.
-const REFUSED_WITHIN: Duration = Duration::from_secs(1);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(1);
 
-pub(super) async fn answer(
+pub(super) async fn explain_call(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<Explanation>, Failure> {
+) -> Result<Json<Explanation>, AdminError> {
     let asked: ExplainRequest = read_json("explain", body)?;
     let now = state.read(SystemTime::now().into());
     if let Some(cluster) =
         [&asked.without, &asked.cluster].into_iter().flatten().find(|one| !now.snapshot.is_member(one))
     {
-        return Err(Failure::new(StatusCode::NOT_FOUND, format!("{cluster} is no member: see `isthmus cluster list`")));
+        return Err(AdminError::new(
+            StatusCode::NOT_FOUND,
+            format!("{cluster} is no member: see `isthmus cluster list`"),
+        ));
     }
     if asked.send && explain::called_port(&now, &asked).is_some_and(|(_, protocol)| protocol == AppProtocol::Tcp) {
         let message = "this port does not speak HTTP, so no request can be sent: omit --send";
-        return Err(Failure::new(StatusCode::BAD_REQUEST, message));
+        return Err(AdminError::new(StatusCode::BAD_REQUEST, message));
     }
     let Some(cluster) = asked.cluster.clone().filter(|cluster| *cluster != now.config.cluster) else {
-        return Ok(Json(here(&state, &asked).await));
+        return Ok(Json(explain_locally(&state, &asked).await));
     };
     let gateway = now
         .registry
         .members()
         .find(|(id, node)| node.cluster == cluster && now.reach_of(**id) != Reach::Down)
         .map(|(id, _)| *id);
-    let answer = Question::Explain(Box::new(asked)).ask(&state, |id, _| Some(id) == gateway).await.entries.pop();
+    let answer = PeerQuery::Explain(Box::new(asked)).ask(&state, |id, _| Some(id) == gateway).await.entries.pop();
     let message =
         format!("{cluster} does not answer: it must run 0.4.0 or later, and this cluster must be an administrator");
-    answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| Failure::new(StatusCode::BAD_GATEWAY, message))
+    answer.map(|(_, explanation)| Json(explanation)).ok_or_else(|| AdminError::new(StatusCode::BAD_GATEWAY, message))
 }
 
 /// Explains the call of a workload in this cluster.
-pub(super) async fn here(state: &AdminState, asked: &ExplainRequest) -> Explanation {
+pub(super) async fn explain_locally(state: &AdminState, asked: &ExplainRequest) -> Explanation {
     let pods = async {
         match state.pod.as_ref().filter(|_| asked.entry.is_none()) {
             Some(pod) => pod.pods_named(&asked.from).await,
@@ -68,26 +71,26 @@ pub(super) async fn here(state: &AdminState, asked: &ExplainRequest) -> Explanat
     };
     let (Proxies { proxies, .. }, pods) = tokio::join!(proxies(state), pods);
     let now = state.read(SystemTime::now().into());
-    let caller = Caller::find(&now, asked, &proxies, pods);
+    let caller = ExplainedCaller::find(&now, asked, &proxies, pods);
     let dry_run_result = async {
         let dry_run = dry_run(asked, explain::called_port(&now, asked)?.0);
-        match caller.way {
-            Way::Sidecar => {
+        match caller.first_hop {
+            OutboundHop::Sidecar => {
                 let sidecar = caller.sidecars.first().filter(|sidecar| sidecar.silent_for_ms.is_none())?;
-                timeout(ANSWER_WITHIN, ask(state, sidecar, dry_run)).await.ok().flatten()
+                timeout(DRY_RUN_TIMEOUT, ask(state, sidecar, dry_run)).await.ok().flatten()
             }
-            Way::Gateway => {
+            OutboundHop::Gateway => {
                 let client = caller.instances.first().map(|instance| instance.address.to_string()).unwrap_or_default();
                 Some(
                     Box::pin(state.plane.as_ref()?.dry_run(&DryRun { client, ..dry_run }, OutboundPolicy::default()))
                         .await,
                 )
             }
-            Way::Direct => Some(try_instance(explain::direct_call(&now, asked, &caller)?).await),
+            OutboundHop::Direct => Some(probe_instance(explain::direct_call(&now, asked, &caller)?).await),
         }
     };
     let names = async { if state.pod.is_some() { look_up().await.err() } else { None } };
-    let (dry_run_result, no_names) = tokio::join!(dry_run_result, names);
+    let (dry_run_result, dns_error) = tokio::join!(dry_run_result, names);
     let dry_run_result = dry_run_result.map(|result| match asked.without.is_some() && !result.knows_failover {
         true => DryRunResult { cause: Cause::Unsupported.into(), ..result },
         false => result,
@@ -96,14 +99,22 @@ pub(super) async fn here(state: &AdminState, asked: &ExplainRequest) -> Explanat
         Some(((service, port), sidecar)) => moved_calls(state, &service, port, Some(sidecar.address)).await.entries,
         None => Vec::new(),
     };
-    explain::explain(&Facts { now: &now, asked, caller: &caller, proxies: &proxies, no_names, dry_run_result, moved })
+    explain::explain(&Facts {
+        now: &now,
+        asked,
+        caller: &caller,
+        proxies: &proxies,
+        dns_error,
+        dry_run_result,
+        moved_calls: moved,
+    })
 }
 
 /// Connects to the instance of a pod-to-pod call, and returns `result` as a failure if the connection fails.
-async fn try_instance(result: DryRunResult) -> DryRunResult {
+async fn probe_instance(result: DryRunResult) -> DryRunResult {
     let (Cause::None, Ok(address)) = (result.cause(), result.upstream.parse::<SocketAddr>()) else { return result };
     // A timeout is not a failure: a NetworkPolicy may admit the caller but drop the gateway's packets.
-    match timeout(REFUSED_WITHIN, TcpStream::connect(address)).await {
+    match timeout(PROBE_TIMEOUT, TcpStream::connect(address)).await {
         Ok(Err(error)) => {
             DryRunResult { cause: Cause::Instance.into(), reason: format!("{address}: {error}"), ..result }
         }

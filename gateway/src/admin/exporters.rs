@@ -4,10 +4,10 @@ use isthmus_api::{ExportRule, ExportRuleSet};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 
-use super::failure::Failure;
+use super::failure::AdminError;
 use crate::state::AdminState;
 
-pub(super) async fn set(state: &AdminState, rule: ExportRule) -> Result<ExportRuleSet, Failure> {
+pub(super) async fn set(state: &AdminState, rule: ExportRule) -> Result<ExportRuleSet, AdminError> {
     let ExportRule { scope, clusters } = rule;
     let outcome = state.proposals.propose(Command::SetExporters { scope, clusters }).await?;
     Ok(ExportRuleSet { changed: outcome != Outcome::Unchanged })

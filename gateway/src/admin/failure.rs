@@ -13,24 +13,24 @@ use serde::de::DeserializeOwned;
 /// An HTTP error status, with a message for the operator.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{message}")]
-pub(super) struct Failure {
+pub(super) struct AdminError {
     pub(super) status: StatusCode,
     pub(super) message: String,
 }
 
-impl Failure {
+impl AdminError {
     pub(super) fn new(status: StatusCode, message: impl Into<String>) -> Self {
         Self { status, message: message.into() }
     }
 }
 
 /// Parses a request's JSON body. `what` names the body in error messages.
-pub(super) fn read_json<T: DeserializeOwned>(what: &str, body: Result<Bytes, BytesRejection>) -> Result<T, Failure> {
-    let body = body.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text()))?;
-    serde_json::from_slice(&body).map_err(|error| Failure::new(StatusCode::BAD_REQUEST, format!("{what}: {error}")))
+pub(super) fn read_json<T: DeserializeOwned>(what: &str, body: Result<Bytes, BytesRejection>) -> Result<T, AdminError> {
+    let body = body.map_err(|rejection| AdminError::new(rejection.status(), rejection.body_text()))?;
+    serde_json::from_slice(&body).map_err(|error| AdminError::new(StatusCode::BAD_REQUEST, format!("{what}: {error}")))
 }
 
-impl From<ProposeError> for Failure {
+impl From<ProposeError> for AdminError {
     fn from(error: ProposeError) -> Self {
         let status = match &error {
             ProposeError::Refused(Refusal::TokenUnknown | Refusal::ClusterUnknown { .. }) => StatusCode::NOT_FOUND,
@@ -42,7 +42,7 @@ impl From<ProposeError> for Failure {
     }
 }
 
-impl IntoResponse for Failure {
+impl IntoResponse for AdminError {
     fn into_response(self) -> Response {
         (self.status, Json(api::Failure { error: self.message })).into_response()
     }

@@ -13,7 +13,7 @@ use isthmus_wire::observe::{self, DryRun, DryRunResult};
 use tokio::time::timeout;
 
 use super::explain::ask;
-use super::failure::{Failure, read_json};
+use super::failure::{AdminError, read_json};
 use super::traffic::proxies;
 use crate::state::AdminState;
 
@@ -24,7 +24,7 @@ const ANSWER_WITHIN: Duration = Duration::from_secs(3);
 pub(super) async fn answer(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<Views>, Failure> {
+) -> Result<Json<Views>, AdminError> {
     let ViewRequest { workload } = read_json("view", body)?;
     let (proxies, workload) = (proxies(&state).await.proxies, workload.to_string());
     let meant = proxies.iter().filter(|proxy| proxy.workload == workload).take(SIDECARS_MAX);

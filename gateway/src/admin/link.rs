@@ -13,21 +13,21 @@ use isthmus_model::name::ClusterName;
 use tokio::time::timeout;
 use tonic::Code;
 
-use super::failure::Failure;
+use super::failure::AdminError;
 use crate::peers::test_link;
 use crate::state::{AdminState, GatewaySnapshot};
 
 /// Allows for the test's two transfers and a dozen slow round trips. The CLI waits 20 s.
-const TEST_WITHIN: Duration = Duration::from_secs(19);
+const LINK_TEST_TIMEOUT: Duration = Duration::from_secs(19);
 
-pub(super) async fn answer(
+pub(super) async fn run_test(
     State(state): State<AdminState>,
     State(now): State<GatewaySnapshot>,
     path: Result<Path<ClusterName>, PathRejection>,
-) -> Result<Json<LinkTest>, Failure> {
-    let Path(cluster) = path.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+) -> Result<Json<LinkTest>, AdminError> {
+    let Path(cluster) = path.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     if cluster == now.config.cluster {
-        return Err(Failure::new(
+        return Err(AdminError::new(
             StatusCode::BAD_REQUEST,
             format!("{cluster} is this gateway's cluster: name another cluster"),
         ));
@@ -36,15 +36,15 @@ pub(super) async fn answer(
     let best = gateways.min_by_key(|(id, _)| now.reach_of(**id) != Reach::Up);
     let (Some((_, node)), Some(replica)) = (best, &state.replica) else {
         let message = format!("there is no cluster {cluster}: `isthmus cluster list` shows the members");
-        return Err(Failure::new(StatusCode::NOT_FOUND, message));
+        return Err(AdminError::new(StatusCode::NOT_FOUND, message));
     };
     let peer = PeerAddress::from(node);
-    let why = match timeout(TEST_WITHIN, test_link(replica.dialer(), &peer)).await {
+    let why = match timeout(LINK_TEST_TIMEOUT, test_link(replica.dialer(), &peer)).await {
         Ok(Ok(tested)) => return Ok(Json(tested)),
         Ok(Err(status)) if status.code() == Code::Unimplemented => "it has an earlier version; upgrade it".to_owned(),
         Ok(Err(status)) => status.message().to_owned(),
-        Err(_) => format!("the test did not end within {} s; the link is very slow", TEST_WITHIN.as_secs()),
+        Err(_) => format!("the test did not end within {} s; the link is very slow", LINK_TEST_TIMEOUT.as_secs()),
     };
     let message = format!("cannot test the link to {cluster}/{} at {}: {why}", peer.gateway, peer.east_west);
-    Err(Failure::new(StatusCode::BAD_GATEWAY, message))
+    Err(AdminError::new(StatusCode::BAD_GATEWAY, message))
 }

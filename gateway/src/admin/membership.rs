@@ -13,11 +13,11 @@ use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::Node;
+use isthmus_model::registry::node::NodeRecord;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
-use isthmus_model::registry::removal::GRACE_OF_LOST;
+use isthmus_model::registry::removal::LOST_GATEWAY_GRACE;
 
-use super::failure::{Failure, read_json};
+use super::failure::{AdminError, read_json};
 use crate::state::{AdminState, GatewaySnapshot};
 
 /// How long a leaving cluster waits for confirmation. The other clusters close its connections once they apply the
@@ -29,7 +29,7 @@ pub(super) async fn change(
     state: &AdminState,
     cluster: ClusterName,
     change: api::MembershipChange,
-) -> Result<api::MembershipChanged, Failure> {
+) -> Result<api::MembershipChanged, AdminError> {
     let leaves = matches!(change, api::MembershipChange::Leave {});
     let command = match change {
         api::MembershipChange::Drain { draining } => Command::Drain { cluster: cluster.clone(), draining },
@@ -58,16 +58,16 @@ pub(super) async fn remove_gateways(
     State(state): State<AdminState>,
     State(now): State<GatewaySnapshot>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::GatewayRemoval>, Failure> {
+) -> Result<Json<api::GatewayRemoval>, AdminError> {
     let request: api::GatewayRemoval = read_json("gateways", body)?;
     let find = |name: &String| {
-        let is_meant = |node: &Node| name.split_once('/') == Some((node.cluster.as_str(), node.gateway.as_str()));
+        let is_meant = |node: &NodeRecord| name.split_once('/') == Some((node.cluster.as_str(), node.gateway.as_str()));
         match now.registry.nodes().iter().find(|(_, node)| is_meant(node)) {
-            None => Err(Failure::new(
+            None => Err(AdminError::new(
                 StatusCode::NOT_FOUND,
                 format!("{name:?} is not a known gateway: write CLUSTER/GATEWAY, as in `isthmus cluster list`"),
             )),
-            Some((id, _)) if now.reach_of(*id) == Reach::Up => Err(Failure::new(
+            Some((id, _)) if now.reach_of(*id) == Reach::Up => Err(AdminError::new(
                 StatusCode::CONFLICT,
                 format!("{name} is still reachable: stop it first, or fence its cluster if it was stolen"),
             )),
@@ -75,7 +75,7 @@ pub(super) async fn remove_gateways(
         }
     };
     let nodes = request.gateways.iter().map(find).collect::<Result<_, _>>()?;
-    state.proposals.propose(Command::RemoveGateways { nodes, grace_secs: GRACE_OF_LOST.as_secs() }).await?;
+    state.proposals.propose(Command::RemoveGateways { nodes, grace_secs: LOST_GATEWAY_GRACE.as_secs() }).await?;
     tracing::info!(gateways = ?request.gateways, "an operator removed gateways");
     Ok(Json(request))
 }

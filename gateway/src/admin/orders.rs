@@ -12,16 +12,16 @@ use isthmus_api::{LogRequest, Logging, TapRequest, Tapped};
 use isthmus_model::name::ServiceName;
 use isthmus_wire::observe::{Tap, Watched};
 
-use super::failure::{Failure, read_json};
+use super::failure::{AdminError, read_json};
 use crate::live::{LOG_LASTS_MAX, OrderError};
 use crate::state::AdminState;
 
 fn watchable(state: &AdminState, service: &ServiceName) -> u32 {
     let view = state.snapshots.borrow().clone();
-    state.attached.count_watchable(&view, service)
+    state.attached.count_reporting_sidecars(&view, service)
 }
 
-impl From<OrderError> for Failure {
+impl From<OrderError> for AdminError {
     fn from(error: OrderError) -> Self {
         Self::new(StatusCode::CONFLICT, error.to_string())
     }
@@ -30,12 +30,12 @@ impl From<OrderError> for Failure {
 pub(super) async fn tap(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<Tapped>, Failure> {
+) -> Result<Json<Tapped>, AdminError> {
     let TapRequest { id, service, from, filter, headers } = read_json("tap", body)?;
     let allowed = &state.config.access_log.tap_headers;
     if let Some(other) = headers.iter().find(|name| !allowed.iter().any(|known| known.as_str() == **name)) {
         let message = format!("header {other:?} is not shown: it is not in `access_log.tap_headers` of gateway.yaml");
-        return Err(Failure::new(StatusCode::FORBIDDEN, message));
+        return Err(AdminError::new(StatusCode::FORBIDDEN, message));
     }
     let tap = Tap { id, filter: filter.to_string(), source: from.unwrap_or_default(), headers };
     let own = state.live.orders().tap(&service, tap.clone())?;
@@ -57,11 +57,11 @@ pub(super) async fn tap(
 pub(super) async fn log(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<Logging>, Failure> {
+) -> Result<Json<Logging>, AdminError> {
     let LogRequest { service, filter, lasts_ms } = read_json("log", body)?;
     let lasts = Duration::from_millis(lasts_ms);
     if lasts > LOG_LASTS_MAX {
-        return Err(Failure::new(StatusCode::BAD_REQUEST, "more can be logged for 24 hours at most"));
+        return Err(AdminError::new(StatusCode::BAD_REQUEST, "more can be logged for 24 hours at most"));
     }
     state.live.orders().log(&service, filter.clone(), lasts)?;
     let own = watchable(&state, &service);

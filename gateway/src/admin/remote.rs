@@ -14,35 +14,35 @@ use serde::{Deserialize, Serialize};
 use tonic::{Request, Response, Status};
 
 use super::{events, examples, explain};
-use crate::peers::Answers;
+use crate::peers::PeerResponses;
 use crate::state::AdminState;
 
 /// The timeout for event queries. It is short because `isthmus status` waits for them.
-const EVENTS_WITHIN: Duration = Duration::from_millis(1_500);
+const EVENTS_TIMEOUT: Duration = Duration::from_millis(1_500);
 /// The timeout for queries that involve sidecars. The CLI waits 20 s.
-const DRY_RUNS_WITHIN: Duration = Duration::from_secs(15);
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// A question to another gateway.
 #[derive(Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub(super) enum Question {
+pub(super) enum PeerQuery {
     Events { within_ms: u64 },
     Calls,
     Explain(Box<ExplainRequest>),
 }
 
-impl Question {
+impl PeerQuery {
     /// Asks the other gateways that `is_asked` selects, unless they are down.
     pub(super) async fn ask<T: DeserializeOwned>(
         &self,
         state: &AdminState,
         is_asked: impl Fn(NodeId, &ClusterName) -> bool,
-    ) -> Answers<(ClusterName, T)> {
-        let Some(others) = &state.others else { return Answers::default() };
+    ) -> PeerResponses<(ClusterName, T)> {
+        let Some(others) = &state.others else { return PeerResponses::default() };
         let peers = state.peers.borrow().clone();
         let is_asked =
             |id, cluster: &_| is_asked(id, cluster) && peers.get(&id).is_none_or(|peer| peer.reach != Reach::Down);
-        let within = if matches!(self, Self::Events { .. }) { EVENTS_WITHIN } else { DRY_RUNS_WITHIN };
+        let within = if matches!(self, Self::Events { .. }) { EVENTS_TIMEOUT } else { DRY_RUN_TIMEOUT };
         others.diagnose(is_asked, self, within).await
     }
 }
@@ -60,10 +60,10 @@ impl Diagnosis for DiagnosisService {
         }
         let question = serde_json::from_slice(&request.get_ref().json);
         let json = match question.map_err(|error| Status::invalid_argument(error.to_string()))? {
-            Question::Events { within_ms } => serde_json::to_vec(&events::own(state, within_ms)),
-            Question::Calls => serde_json::to_vec(&examples::own(state).await),
-            Question::Explain(asked) => {
-                serde_json::to_vec(&explain::here(state, &ExplainRequest { send: false, ..*asked }).await)
+            PeerQuery::Events { within_ms } => serde_json::to_vec(&events::of_gateway(state, within_ms)),
+            PeerQuery::Calls => serde_json::to_vec(&examples::of_gateway(state).await),
+            PeerQuery::Explain(asked) => {
+                serde_json::to_vec(&explain::explain_locally(state, &ExplainRequest { send: false, ..*asked }).await)
             }
         };
         Ok(Response::new(Document { json: json.map_err(|error| Status::internal(error.to_string()))? }))

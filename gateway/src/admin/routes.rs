@@ -17,7 +17,7 @@ use serde::Deserialize;
 use serde_json::{Map, Value};
 
 use super::ca_requests::ANSWER_BYTES_MAX;
-use super::failure::{Failure, read_json};
+use super::failure::{AdminError, read_json};
 use super::{
     address, backup, ca, ca_requests, dashboard, diagnosis, events, examples, explain, exporters, known, link,
     membership, orders, takeover, tokens, traffic,
@@ -70,13 +70,13 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
             .route("/v1/tokens", post(create_token))
             .route("/v1/tokens/{id}", delete(revoke_token))
             .route("/v1/clusters/{name}", post(change_membership))
-            .route("/v1/clusters/{name}/test", post(link::answer))
-            .route("/v1/clusters/{name}/address", post(address::answer))
+            .route("/v1/clusters/{name}/test", post(link::run_test))
+            .route("/v1/clusters/{name}/address", post(address::try_addresses))
             .route("/v1/gateways/removal", post(membership::remove_gateways))
             .route("/v1/exporters", post(set_exporters))
             .route("/v1/backup", post(backup::create))
             .route("/v1/diagnosis", get(diagnosis::answer))
-            .route("/v1/explain", post(explain::answer))
+            .route("/v1/explain", post(explain::explain_call))
             .route(
                 "/v1/calls",
                 post(async |State(state): State<AdminState>| Json(examples::of_federation(&state).await)),
@@ -91,7 +91,7 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
     let routes = routes
         .fallback(async move |method: Method, uri: Uri| {
             let changes = !matches!(method, Method::GET | Method::HEAD);
-            let missing = || Failure::new(StatusCode::NOT_FOUND, format!("there is no {}", uri.path()));
+            let missing = || AdminError::new(StatusCode::NOT_FOUND, format!("there is no {}", uri.path()));
             if read_only && changes { not_allowed() } else { missing() }
         })
         .method_not_allowed_fallback(async || not_allowed())
@@ -103,9 +103,9 @@ pub fn router(state: AdminState, surface: Surface) -> Router {
     }
 }
 
-fn not_allowed() -> Failure {
+fn not_allowed() -> AdminError {
     let message = "not allowed here: changes are taken only on admin.sock in the gateway's data directory";
-    Failure::new(StatusCode::METHOD_NOT_ALLOWED, message)
+    AdminError::new(StatusCode::METHOD_NOT_ALLOWED, message)
 }
 
 impl FromRef<AdminState> for GatewaySnapshot {
@@ -125,12 +125,12 @@ async fn endpoints(
     State(now): State<GatewaySnapshot>,
     path: Result<Path<(Label, Label)>, PathRejection>,
     query: Result<Query<PortQuery>, QueryRejection>,
-) -> Result<Json<api::Endpoints>, Failure> {
-    let bad = |text: String| Failure::new(StatusCode::BAD_REQUEST, text);
+) -> Result<Json<api::Endpoints>, AdminError> {
+    let bad = |text: String| AdminError::new(StatusCode::BAD_REQUEST, text);
     let Path((namespace, name)) = path.map_err(|rejection| bad(rejection.body_text()))?;
     let Query(PortQuery { port }) = query.map_err(|rejection| bad(rejection.body_text()))?;
     let found = now.endpoints(&ServiceName { namespace, name }, port);
-    let mut found = found.map_err(|error| Failure::new(StatusCode::NOT_FOUND, error.to_string()))?;
+    let mut found = found.map_err(|error| AdminError::new(StatusCode::NOT_FOUND, error.to_string()))?;
     if let Some(port) = found.port {
         let moved = super::traffic::moved_calls(&state, &found.service, port, None).await;
         (found.moved, found.silent_gateways) = (moved.entries, moved.silent);
@@ -148,8 +148,8 @@ struct TrafficQuery {
 async fn recent_calls(
     State(state): State<AdminState>,
     query: Result<Query<TrafficQuery>, QueryRejection>,
-) -> Result<Json<api::TrafficReport>, Failure> {
-    let query = query.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+) -> Result<Json<api::TrafficReport>, AdminError> {
+    let query = query.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(traffic::traffic(&state, query.history).await))
 }
 
@@ -163,11 +163,11 @@ async fn status(
     State(state): State<AdminState>,
     State(now): State<GatewaySnapshot>,
     query: Result<Query<StatusQuery>, QueryRejection>,
-) -> Result<Json<api::Status>, Failure> {
-    let query = query.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+) -> Result<Json<api::Status>, AdminError> {
+    let query = query.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     let mut status = now.status();
     if query.services {
-        status.losses = Some(now.losses());
+        status.losses = Some(now.cluster_loss_impacts());
         status.ongoing =
             Some(events::of_cluster(&state, 0).await.into_iter().filter(api::Event::affects_calls).collect());
     }
@@ -183,14 +183,14 @@ struct EventsQuery {
 async fn list_events(
     State(state): State<AdminState>,
     query: Result<Query<EventsQuery>, QueryRejection>,
-) -> Result<Json<api::Events>, Failure> {
-    let query = query.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+) -> Result<Json<api::Events>, AdminError> {
+    let query = query.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(api::Events { events: events::of_cluster(&state, query.within_ms.unwrap_or(u64::MAX)).await }))
 }
 
-async fn names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>, Failure> {
+async fn names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>, AdminError> {
     if state.pod.is_none() {
-        return Err(Failure::new(StatusCode::NOT_FOUND, "this gateway runs in no cluster whose DNS it could ask"));
+        return Err(AdminError::new(StatusCode::NOT_FOUND, "this gateway runs in no cluster whose DNS it could ask"));
     }
     Ok(Json(api::NameLookup { failure: look_up().await.err() }))
 }
@@ -199,47 +199,48 @@ async fn names(State(state): State<AdminState>) -> Result<Json<api::NameLookup>,
 async fn sidecar(
     State(state): State<AdminState>,
     pod: Result<Json<Map<String, Value>>, JsonRejection>,
-) -> Result<Json<api::WithSidecar>, Failure> {
-    let Json(pod) = pod.map_err(|rejection| Failure::new(rejection.status(), rejection.body_text()))?;
+) -> Result<Json<api::WithSidecar>, AdminError> {
+    let Json(pod) = pod.map_err(|rejection| AdminError::new(rejection.status(), rejection.body_text()))?;
     let added = state.injector().ok_or_else(|| NOT_JOINED.to_owned()).and_then(|injector| injector.add_sidecar(pod));
-    added.map(Json).map_err(|reason| Failure::new(StatusCode::CONFLICT, reason))
+    added.map(Json).map_err(|reason| AdminError::new(StatusCode::CONFLICT, reason))
 }
 
 async fn create_token(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<(StatusCode, Json<api::TokenCreated>), Failure> {
+) -> Result<(StatusCode, Json<api::TokenCreated>), AdminError> {
     Ok((StatusCode::CREATED, Json(tokens::create(&state, read_json("token request", body)?).await?)))
 }
 
 async fn set_exporters(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::ExportRuleSet>, Failure> {
+) -> Result<Json<api::ExportRuleSet>, AdminError> {
     Ok(Json(exporters::set(&state, read_json("exporters", body)?).await?))
 }
 
 async fn take_certificates(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::CaIssued>, Failure> {
+) -> Result<Json<api::CaIssued>, AdminError> {
     Ok(Json(ca_requests::take(&state, &read_json("certificates", body)?).await?))
 }
 
 async fn revoke_token(
     State(state): State<AdminState>,
     path: Result<Path<TokenId>, PathRejection>,
-) -> Result<Json<api::TokenRevoked>, Failure> {
-    let Path(id) = path.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+) -> Result<Json<api::TokenRevoked>, AdminError> {
+    let Path(id) = path.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(tokens::revoke(&state, id).await?))
 }
 
 async fn evacuation_plan(
     State(now): State<GatewaySnapshot>,
     path: Result<Path<ClusterName>, PathRejection>,
-) -> Result<Json<api::EvacuationPlan>, Failure> {
-    let Path(cluster) = path.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
-    let unknown = || Failure::new(StatusCode::NOT_FOUND, format!("{cluster} is no member: see `isthmus cluster list`"));
+) -> Result<Json<api::EvacuationPlan>, AdminError> {
+    let Path(cluster) = path.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+    let unknown =
+        || AdminError::new(StatusCode::NOT_FOUND, format!("{cluster} is no member: see `isthmus cluster list`"));
     now.evacuation_plan(&cluster).map(Json).ok_or_else(unknown)
 }
 
@@ -247,7 +248,7 @@ async fn change_membership(
     State(state): State<AdminState>,
     path: Result<Path<ClusterName>, PathRejection>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::MembershipChanged>, Failure> {
-    let Path(cluster) = path.map_err(|rejection| Failure::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
+) -> Result<Json<api::MembershipChanged>, AdminError> {
+    let Path(cluster) = path.map_err(|rejection| AdminError::new(StatusCode::BAD_REQUEST, rejection.body_text()))?;
     Ok(Json(membership::change(&state, cluster, read_json("membership", body)?).await?))
 }

@@ -20,7 +20,7 @@ const SOCKET_MODE: u32 = 0o600;
 
 /// The error of binding the admin listeners.
 #[derive(Debug, thiserror::Error)]
-pub enum BindError {
+pub enum AdminBindError {
     /// The port cannot be bound.
     #[error("cannot listen on {address} (`listen.admin`): {source}; does another gateway use it?")]
     Port {
@@ -58,18 +58,18 @@ impl AdminServer {
     /// gateway left behind is replaced.
     ///
     /// # Errors
-    /// [`BindError`].
-    pub async fn bind(config: &GatewayConfig) -> Result<Self, BindError> {
+    /// [`AdminBindError`].
+    pub async fn bind(config: &GatewayConfig) -> Result<Self, AdminBindError> {
         let address = config.listen.admin;
-        let fail = |source| BindError::Port { address, source };
+        let fail = |source| AdminBindError::Port { address, source };
         let port = TcpListener::bind(address).await.map_err(fail)?;
         let bound = port.local_addr().map_err(fail)?;
         let path = config.admin_socket();
         if unix::answers(&path) {
-            return Err(BindError::SocketTaken(path));
+            return Err(AdminBindError::SocketTaken(path));
         }
         let socket =
-            unix::bind(&path, SOCKET_MODE).map_err(|source| BindError::Socket { path: path.clone(), source })?;
+            unix::bind(&path, SOCKET_MODE).map_err(|source| AdminBindError::Socket { path: path.clone(), source })?;
         Ok(Self { port, address: bound, socket, path })
     }
 

@@ -13,7 +13,7 @@ use isthmus_federation::Handle;
 use isthmus_federation::node::TakeoverPlan;
 use isthmus_model::registry::node::NodeId;
 
-use super::failure::{Failure, read_json};
+use super::failure::{AdminError, read_json};
 use crate::state::{AdminState, is_offline};
 
 pub(super) fn routes() -> Router<AdminState> {
@@ -23,21 +23,21 @@ pub(super) fn routes() -> Router<AdminState> {
         .route("/v1/registry/follow", post(follow))
 }
 
-fn replica(state: &AdminState) -> Result<&Handle, Failure> {
-    state.replica.as_ref().ok_or_else(|| refused("this gateway has no replica of the registry"))
+fn replica(state: &AdminState) -> Result<&Handle, AdminError> {
+    state.replica.as_ref().ok_or_else(|| conflict_error("this gateway has no replica of the registry"))
 }
 
-fn refused(why: impl ToString) -> Failure {
-    Failure::new(StatusCode::CONFLICT, why.to_string())
+fn conflict_error(why: impl ToString) -> AdminError {
+    AdminError::new(StatusCode::CONFLICT, why.to_string())
 }
 
 async fn plan(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::TakeoverPlan>, Failure> {
+) -> Result<Json<api::TakeoverPlan>, AdminError> {
     let api::TakeoverRequest { despite_quorum, .. } = read_json("takeover", body)?;
-    let TakeoverPlan { takeover, silent, ahead } =
-        replica(&state)?.plan_takeover(despite_quorum).await.map_err(refused)?;
+    let TakeoverPlan { takeover, unresponsive, ahead } =
+        replica(&state)?.plan_takeover(despite_quorum).await.map_err(conflict_error)?;
     let now = state.read(SystemTime::now().into());
     let names = |nodes: Vec<NodeId>| {
         let nodes = nodes.iter().filter_map(|id| now.registry.nodes().get(id));
@@ -48,7 +48,7 @@ async fn plan(
         gateway: now.config.gateway.clone(),
         offline: now.registry.trust().is_some_and(is_offline),
         stale_since: now.status.stale_since,
-        silent: names(silent),
+        silent: names(unresponsive),
         ahead: names(ahead),
     }))
 }
@@ -56,17 +56,17 @@ async fn plan(
 async fn take_over(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::RegistryChoice>, Failure> {
+) -> Result<Json<api::RegistryChoice>, AdminError> {
     let api::TakeoverRequest { signed, despite_quorum } = read_json("takeover", body)?;
-    replica(&state)?.take_over(signed, despite_quorum).await.map_err(refused)?;
+    replica(&state)?.take_over(signed, despite_quorum).await.map_err(conflict_error)?;
     Ok(Json(api::RegistryChoice { cluster: state.config.cluster.clone() }))
 }
 
 async fn follow(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::RegistryChoice>, Failure> {
+) -> Result<Json<api::RegistryChoice>, AdminError> {
     let choice: api::RegistryChoice = read_json("choice", body)?;
-    replica(&state)?.follow(choice.cluster.clone()).await.map_err(refused)?;
+    replica(&state)?.follow(choice.cluster.clone()).await.map_err(conflict_error)?;
     Ok(Json(choice))
 }

@@ -259,13 +259,13 @@ async fn a_rebound_name_is_refused() {
 #[tokio::test]
 async fn requests_for_the_root_are_listed_and_answers_are_judged() {
     use isthmus_model::fixture;
-    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::command::RegistryEntry;
     use isthmus_model::value::time::UnixMillis;
 
     let world = World::sample();
     let renewal = {
         let command = Command::RequestCertificates { node: 2, requests: fixture::requests(9) };
-        Entry::new("us-west".parse().expect("valid"), UnixMillis(0), command)
+        RegistryEntry::new("us-west".parse().expect("valid"), UnixMillis(0), command)
     };
     let mut registry = world.registry.lock().clone();
     assert_eq!(registry.apply(&renewal), Ok(Outcome::Changed));

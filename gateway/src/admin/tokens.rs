@@ -14,14 +14,14 @@ use isthmus_identity::{BearerToken, CLOCK_CORRECTION_MAX, CONTACTS_MAX};
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::outcome::Outcome;
 use isthmus_model::registry::token::{ClusterRole, Grant, Invitation, Redemption, Token, TokenId};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_settings::registry::Addresses;
+use isthmus_settings::registry::GatewayAddresses;
 
-use super::failure::Failure;
+use super::failure::AdminError;
 use crate::kube::EAST_WEST_SERVICE;
 use crate::state::{AdminState, GatewaySnapshot};
 
@@ -31,7 +31,7 @@ const JOIN_TTL_MAX: Duration = Duration::from_secs(7 * 24 * 3600);
 const WORKLOAD_TTL_MAX: Duration = Duration::from_secs(366 * 24 * 3600);
 
 /// Mints a token and commits it to the registry.
-pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Result<api::TokenCreated, Failure> {
+pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Result<api::TokenCreated, AdminError> {
     let reading = state.read(SystemTime::now().into());
     if matches!(request.grant, api::Grant::Join(_)) {
         check_reachable(state, &reading)?;
@@ -61,7 +61,7 @@ pub(super) async fn create(state: &AdminState, request: api::TokenRequest) -> Re
 /// # Errors
 /// The reason why the token could not be minted or committed.
 pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duration) -> Result<BearerToken, String> {
-    let grant = api::Grant::Join(api::Invitation::of_cluster(state.config.cluster.clone()));
+    let grant = api::Grant::Join(api::Invitation::for_cluster(state.config.cluster.clone()));
     let request = api::TokenRequest { grant, ttl_seconds: ttl.as_secs() };
     let minted = mint(&state.read(SystemTime::now().into()), request);
     let Minted { token, command, .. } = minted.map_err(|failure| failure.message)?;
@@ -70,14 +70,14 @@ pub async fn invite_sibling(state: AdminState, contact: SocketAddr, ttl: Duratio
 }
 
 /// Refuses join tokens while no gateway has an address that other clusters can reach.
-fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), Failure> {
+fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), AdminError> {
     let (own, present) = (reading.status.node, state.paths.addresses().borrow().clone());
     // A founding gateway in a pod first registers its pod IP, so use a registered address only if it is still current.
-    let is_outdated = |id: &NodeId, node: &Node| {
-        let is_present = |present: &Addresses| present.east_west == node.east_west;
+    let is_outdated = |id: &NodeId, node: &NodeRecord| {
+        let is_present = |present: &GatewayAddresses| present.east_west == node.east_west;
         state.pod.is_some() && node.cluster == reading.config.cluster && !(*id == own && present.iter().any(is_present))
     };
-    let is_contact = |(id, node): (&NodeId, &Node)| !is_outdated(id, node) && !node.contact().hosts.is_empty();
+    let is_contact = |(id, node): (&NodeId, &NodeRecord)| !is_outdated(id, node) && !node.contact().hosts.is_empty();
     if reading.registry.federation().is_none() || reading.registry.members().any(is_contact) {
         return Ok(());
     }
@@ -85,11 +85,14 @@ fn check_reachable(state: &AdminState, reading: &GatewaySnapshot) -> Result<(), 
         Some(_) => format!("Service {EAST_WEST_SERVICE} has no address, or it is too new to be in the registry"),
         None => "no gateway has an address; set `advertise`".to_owned(),
     };
-    Err(Failure::new(StatusCode::SERVICE_UNAVAILABLE, format!("other clusters cannot reach this gateway yet: {why}")))
+    Err(AdminError::new(
+        StatusCode::SERVICE_UNAVAILABLE,
+        format!("other clusters cannot reach this gateway yet: {why}"),
+    ))
 }
 
 /// Revokes a token.
-pub(super) async fn revoke(state: &AdminState, id: TokenId) -> Result<api::TokenRevoked, Failure> {
+pub(super) async fn revoke(state: &AdminState, id: TokenId) -> Result<api::TokenRevoked, AdminError> {
     let known = state.registry.borrow().token(&id).is_ok();
     let outcome = state.proposals.propose(Command::RevokeToken { id: id.clone() }).await?;
     tracing::info!(%id, "revoked a token");
@@ -105,9 +108,9 @@ struct Minted {
 
 /// Determines and returns the invited cluster's role at minting time, so that the role shown to the operator is the
 /// role granted at join.
-fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result<Option<ClusterRole>, Failure> {
+fn resolve_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result<Option<ClusterRole>, AdminError> {
     let registry = &reading.registry;
-    let refuse = |why: &str| Err(Failure::new(StatusCode::CONFLICT, why));
+    let refuse = |why: &str| Err(AdminError::new(StatusCode::CONFLICT, why));
     let member = invitation.cluster.as_ref().filter(|cluster| registry.clusters().contains(cluster));
     match (member.map(|cluster| (cluster, registry.role_of(cluster))), invitation.role) {
         (Some((cluster, _)), _) if invitation.may_be_off => {
@@ -121,9 +124,9 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
             Ok(Some(present))
         }
         (None, None) if registry.roles().is_none() => Ok(None),
-        (None, Some(_)) if registry.roles().is_none() => {
-            refuse("cluster roles are not set yet after the upgrade: run the command that `isthmus problem list` prints")
-        }
+        (None, Some(_)) if registry.roles().is_none() => refuse(
+            "cluster roles are not set yet after the upgrade: run the command that `isthmus problem list` prints",
+        ),
         (None, Some(ClusterRole::Keeper)) if registry.trust().is_some_and(|trust| trust.keepers().is_some()) => {
             refuse("keepers are listed explicitly: let the cluster join, and add it with `isthmus ca set-keepers`")
         }
@@ -138,17 +141,17 @@ fn settle_role(reading: &GatewaySnapshot, invitation: &mut Invitation) -> Result
     }
 }
 
-fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted, Failure> {
+fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted, AdminError> {
     let own = &reading.config.cluster;
     let (cluster, grant, role, ttl_max) = match request.grant {
         api::Grant::Join(api::Invitation { cluster, region, from, uses, role, replaces, may_be_off }) => {
             if cluster.is_none() && region.is_none() {
                 let message = "a join token is for a cluster, a region, or both: name one";
-                return Err(Failure::new(StatusCode::BAD_REQUEST, message));
+                return Err(AdminError::new(StatusCode::BAD_REQUEST, message));
             }
             let mut invitation = Invitation {
                 cluster: cluster.clone(),
-                binds_region: region.is_some() && reading.is_spoken(TERMS),
+                binds_region: region.is_some() && reading.all_gateways_support(TERMS),
                 region,
                 from,
                 uses,
@@ -157,7 +160,7 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
                 may_be_off,
                 ..Invitation::default()
             };
-            let role = settle_role(reading, &mut invitation)?;
+            let role = resolve_role(reading, &mut invitation)?;
             (cluster, Grant::Join(invitation), role, JOIN_TTL_MAX)
         }
         api::Grant::Workload { workload } => {
@@ -167,11 +170,11 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
     let ttl = Duration::from_secs(request.ttl_seconds);
     if ttl.is_zero() || ttl > ttl_max {
         let message = format!("the token's life must be from 1s to {}", duration::format(ttl_max));
-        return Err(Failure::new(StatusCode::BAD_REQUEST, message));
+        return Err(AdminError::new(StatusCode::BAD_REQUEST, message));
     }
     let no_federation = || {
         let message = "this gateway has not heard of its federation yet: see `isthmus status` for the registry";
-        Failure::new(StatusCode::SERVICE_UNAVAILABLE, message)
+        AdminError::new(StatusCode::SERVICE_UNAVAILABLE, message)
     };
     let federation = reading.registry.federation().ok_or_else(no_federation)?;
     let root = shown_root(&reading.registry, reading.status.node).unwrap_or(federation.trust.issuer().key);
@@ -181,9 +184,9 @@ fn mint(reading: &GatewaySnapshot, request: api::TokenRequest) -> Result<Minted,
     };
     let token = BearerToken::mint(federation.domain.clone(), cluster, contacts, root);
     // The registry checks a join token's expiry against its own clock, so add the amount by which that clock is ahead.
-    let lead = reading.registry_lead().filter(|_| matches!(grant, Grant::Join(_))).unwrap_or_default();
-    if let Some(problem) = reading.clock_correction().filter(|_| lead > CLOCK_CORRECTION_MAX) {
-        return Err(Failure::new(StatusCode::CONFLICT, problem.reason));
+    let lead = reading.registry_time_ahead().filter(|_| matches!(grant, Grant::Join(_))).unwrap_or_default();
+    if let Some(problem) = reading.clock_problem().filter(|_| lead > CLOCK_CORRECTION_MAX) {
+        return Err(AdminError::new(StatusCode::CONFLICT, problem.reason));
     }
     let expires_at = reading.now.saturating_add(lead + ttl);
     let (id, secret_hash, gateway) = (token.id.clone(), token.secret.hash(), reading.config.gateway.clone());
@@ -202,7 +205,7 @@ fn shown_root(registry: &Registry, node: NodeId) -> Option<Digest> {
 /// the token's secret.
 fn newcomer_contacts(registry: &Registry, own: NodeId, root: &Digest) -> Vec<HostPort> {
     let shows = |id: &NodeId| shown_root(registry, *id).is_some_and(|shown| shown == *root);
-    let mut members: Vec<(&NodeId, &Node)> = registry
+    let mut members: Vec<(&NodeId, &NodeRecord)> = registry
         .members()
         .filter(|(id, node)| **id == own || (shows(id) && !registry.is_untrusted(&node.cluster)))
         .collect();
@@ -227,7 +230,7 @@ fn control_contacts(reading: &GatewaySnapshot, root: &Digest) -> Vec<HostPort> {
 impl GatewaySnapshot {
     /// Whether any gateway that accepts the token has a certificate from the root that the token pins.
     fn is_root_in_use(&self, token: &Token) -> bool {
-        let is_meant = |node: &Node| match &token.grant {
+        let is_meant = |node: &NodeRecord| match &token.grant {
             Grant::Join(_) => true,
             Grant::Workload { cluster, .. } => node.cluster == *cluster,
         };

@@ -4,20 +4,20 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use isthmus_api as api;
-use isthmus_model::decision::comparison::{self, Moved};
+use isthmus_model::decision::comparison::{self, MovedTraffic};
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::telemetry::Edge;
 
 use crate::live::{Observed, PRESENT, STEP};
-use crate::peers::Answers;
+use crate::peers::PeerResponses;
 use crate::sidecars::own_proxies;
 use crate::state::AdminState;
 
 /// Lists the sidecars of all gateways of the cluster.
 pub(super) async fn proxies(state: &AdminState) -> api::Proxies {
-    let Answers { entries: mut proxies, silent } = match &state.others {
+    let PeerResponses { entries: mut proxies, silent } = match &state.others {
         Some(others) => others.sibling_sidecars().await,
-        None => Answers::default(),
+        None => PeerResponses::default(),
     };
     proxies.extend(own_proxies(&state.attached, &state.config.gateway));
     // A sidecar that one gateway lists as silent may have attached to another gateway.
@@ -34,11 +34,11 @@ pub(super) async fn traffic(state: &AdminState, with_history: bool) -> api::Traf
     let others = async {
         match &state.others {
             Some(others) => others.recent_calls(with_history).await,
-            None => Answers::default(),
+            None => PeerResponses::default(),
         }
     };
     let (own, others) = tokio::join!(state.live.look(|_| true, with_history), others);
-    api::TrafficReport { silent_gateways: others.silent, ..joined(own.into_iter().chain(others.entries)) }
+    api::TrafficReport { silent_gateways: others.silent, ..merge_reports(own.into_iter().chain(others.entries)) }
 }
 
 /// Sums the calls to a service port that brownout failover shifts to other clusters: for all data planes of this
@@ -48,14 +48,14 @@ pub(super) async fn moved_calls(
     service: &ServiceName,
     port: u16,
     caller: Option<IpAddr>,
-) -> Answers<api::MovedCalls> {
-    let Answers { entries: mut all, silent } = match &state.others {
-        Some(others) => others.sibling_moves(service, port, caller).await,
-        None => Answers::default(),
+) -> PeerResponses<api::MovedCalls> {
+    let PeerResponses { entries: mut all, silent } = match &state.others {
+        Some(others) => others.sibling_moved_calls(service, port, caller).await,
+        None => PeerResponses::default(),
     };
-    all.extend(state.live.comparisons.moved(service, port, caller));
+    all.extend(state.live.comparisons.moved_calls(service, port, caller));
     let mut sums: BTreeMap<_, (u32, f64, comparison::Tally, comparison::Tally)> = BTreeMap::new();
-    for Moved { from, to, share } in all {
+    for MovedTraffic { from, to, share } in all {
         let (proxies, shares, near, far) = sums.entry((from.0, to.0)).or_default();
         (*proxies, *shares) = (*proxies + 1, *shares + share);
         *near += &from.1;
@@ -75,11 +75,11 @@ pub(super) async fn moved_calls(
         from: results(from, near),
         to: results(to, far),
     });
-    Answers { entries: moved.collect(), silent }
+    PeerResponses { entries: moved.collect(), silent }
 }
 
 /// Sums the calls by caller and destination, because their instances may report to different gateways.
-fn joined(observed: impl IntoIterator<Item = Observed>) -> api::TrafficReport {
+fn merge_reports(observed: impl IntoIterator<Item = Observed>) -> api::TrafficReport {
     let mut sums: BTreeMap<Edge, Observed> = BTreeMap::new();
     for observed in observed {
         match sums.get_mut(&observed.edge) {
@@ -120,7 +120,7 @@ fn calls(Observed { edge, present, steps }: Observed) -> api::Calls {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::rules::telemetry::Tally;
+    use isthmus_model::rules::telemetry::CallCounts;
 
     use super::*;
 
@@ -128,10 +128,10 @@ mod tests {
     fn calls_reported_by_several_gateways_are_summed() {
         let observed = |source: &str, count| Observed {
             edge: Edge { source: source.into(), ..Edge::default() },
-            present: Tally { count, failed: 1, ..Tally::default() },
+            present: CallCounts { count, failed: 1, ..CallCounts::default() },
             steps: vec![(count, 1), (0, 0)],
         };
-        let traffic = joined([observed("a/a", 10), observed("a/b", 90), observed("a/a", 20)]);
+        let traffic = merge_reports([observed("a/a", 10), observed("a/b", 90), observed("a/a", 20)]);
         let rates: Vec<_> = traffic.calls.iter().map(|calls| (calls.per_second, calls.history.clone())).collect();
         assert_eq!(rates, [(9.0, vec![90, 0]), (3.0, vec![30, 0])]);
         assert_eq!((traffic.calls[1].failed_per_second, traffic.calls[1].p99_ms), (0.2, None));

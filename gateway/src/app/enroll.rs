@@ -6,19 +6,19 @@ use std::time::Duration;
 use anyhow::Context;
 use isthmus_config::GatewayConfig;
 use isthmus_federation::data_dir::DataDir;
-use isthmus_federation::member::{self, EnrollError, Member};
-use isthmus_federation::own_identity::Standing;
+use isthmus_federation::member::{self, EnrollError, EnrolledGateway};
+use isthmus_federation::own_identity::IdentityStatus;
 use isthmus_identity::BearerToken;
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_settings::registry::GatewayName;
 
-use crate::kube::{EARLY_PAUSE, InPod, Means};
-use crate::paths::Connector;
+use crate::kube::{CREDENTIAL_RETRY_DELAY, EnrollMethods, InPod};
+use crate::paths::GatewayConnector;
 use crate::paths::advertise::first_address;
 use crate::state::AdminState;
 
 /// The delay before a failed rejoin is retried.
-const AGAIN_PAUSE: Duration = Duration::from_secs(15);
+const REJOIN_RETRY_DELAY: Duration = Duration::from_secs(15);
 
 /// Resumes the membership in the data directory, or founds or joins a federation.
 pub(super) async fn enroll(
@@ -26,8 +26,8 @@ pub(super) async fn enroll(
     east_west: SocketAddr,
     join: Option<BearerToken>,
     pod: Option<&InPod>,
-    connector: &Connector,
-) -> anyhow::Result<Member> {
+    connector: &GatewayConnector,
+) -> anyhow::Result<EnrolledGateway> {
     let data = DataDir::open(&config.data_dir)?;
     data.adopt_next_membership()?;
     if let Some(member) = member::resume(&config.gateway_name(east_west), &data)? {
@@ -45,10 +45,10 @@ pub(super) async fn enroll(
             let joined = join_with(token, (&name, &data), config, connector).await;
             joined.with_context(|| format!("cannot join {} as {}", name.federation, name.cluster))
         }
-        (None, Some(pod)) => Ok(pod.enroll((&name, &data), config, connector, Means::Any).await?),
+        (None, Some(pod)) => Ok(pod.enroll((&name, &data), config, connector, EnrollMethods::Any).await?),
         (None, None) if config.found => {
             let peer =
-                member::find_peer(&name, &config.join.peers, config.join.patience(), &connector.for_join()).await;
+                member::find_peer(&name, &config.join.peers, config.join.timeouts(), &connector.for_join()).await;
             if let Some(peer) = peer {
                 anyhow::bail!("the federation answers at {peer}, and is not founded again: join with --join @FILE");
             }
@@ -71,16 +71,18 @@ async fn join_with(
     token: BearerToken,
     (name, data): (&GatewayName, &DataDir),
     config: &GatewayConfig,
-    connector: &Connector,
-) -> Result<Member, EnrollError> {
+    connector: &GatewayConnector,
+) -> Result<EnrolledGateway, EnrollError> {
     let is_credential = token.contacts.is_empty() && !config.join.peers.is_empty();
     let token = config.join.with_peers(token);
     loop {
-        match member::join(name, data, &token, config.join.patience(), &connector.for_join()).await {
-            Err(error) if is_credential && error.is_early() => tracing::warn!("the credential is not usable yet: {error}"),
+        match member::join(name, data, &token, config.join.timeouts(), &connector.for_join()).await {
+            Err(error) if is_credential && error.may_succeed_later() => {
+                tracing::warn!("the credential is not usable yet: {error}")
+            }
             joined => return joined,
         }
-        tokio::time::sleep(EARLY_PAUSE).await;
+        tokio::time::sleep(CREDENTIAL_RETRY_DELAY).await;
     }
 }
 
@@ -91,42 +93,50 @@ pub(super) async fn join_again(state: &AdminState, mut token: Option<BearerToken
     // The last holder of the root key avoids rejoining: its new keys could not unseal the root key.
     let is_last_holder = || {
         let own = state.status.borrow().node;
-        state.registry.borrow().loses_key_without(&[own].into())
+        state.registry.borrow().are_last_key_holders(&[own].into())
     };
-    let is_out = |now: &Standing| match now.refusal {
-        None => now.obstacle.is_some() && !is_last_holder(),
+    let is_out = |now: &IdentityStatus| match now.refusal {
+        None => now.renewal_error.is_some() && !is_last_holder(),
         Some(_) => true,
     };
     while (token.is_some() || state.pod.is_some()) && standing.wait_for(is_out).await.is_ok() {
         let refusal = standing.borrow().refusal.clone();
         // Allow a credential only after too long an absence. It must not undo an operator's removal or displace a
         // rebuilt cluster.
-        let means = if refusal == Some(Refusal::ReturnsTooLate) { Means::TokenOrCredential } else { Means::Token };
+        let means = if refusal == Some(Refusal::ReturnsTooLate) {
+            EnrollMethods::TokenOrCredential
+        } else {
+            EnrollMethods::Token
+        };
         // Do not cancel the join on `NodeUnknown`: the join itself causes that refusal when it replaces this gateway's
         // node.
-        let has_changed = |now: &Standing| {
+        let has_changed = |now: &IdentityStatus| {
             !is_out(now) || (now.refusal != refusal && !matches!(now.refusal, Some(Refusal::NodeUnknown { .. })))
         };
         let joined = tokio::select! {
-            joined = join_next(state, token.as_ref(), means) => joined,
+            joined = try_rejoin(state, token.as_ref(), means) => joined,
             _ = standing.wait_for(has_changed) => continue,
         };
         let Err(error) = joined else { return };
         tracing::warn!(%error, "this gateway cannot join again");
-        token.take_if(|_| error.is_final());
-        tokio::time::sleep(AGAIN_PAUSE).await;
+        token.take_if(|_| error.is_token_unusable());
+        tokio::time::sleep(REJOIN_RETRY_DELAY).await;
     }
     std::future::pending().await
 }
 
-async fn join_next(state: &AdminState, token: Option<&BearerToken>, means: Means) -> Result<Member, EnrollError> {
+async fn try_rejoin(
+    state: &AdminState,
+    token: Option<&BearerToken>,
+    means: EnrollMethods,
+) -> Result<EnrolledGateway, EnrollError> {
     let (config, registry, own) = (&state.config, state.registry.borrow().clone(), state.status.borrow().node);
     // Ignore a token that this gateway has already redeemed: it does not show that the operator wants a rejoin.
     let is_meant = |token: &&BearerToken| match token.contacts.is_empty() {
-        true => means == Means::TokenOrCredential,
+        true => means == EnrollMethods::TokenOrCredential,
         false => !registry.token(&token.id).is_ok_and(|known| known.redemptions.iter().any(|used| used.node == own)),
     };
-    let (connector, data) = (Connector::new(config), || DataDir::open(&config.data_dir)?.next_membership());
+    let (connector, data) = (GatewayConnector::new(config), || DataDir::open(&config.data_dir)?.next_membership());
     let name = newcomer_name(config, config.listen.east_west, &connector).await;
     match (token.filter(is_meant), &state.pod) {
         (Some(token), _) => join_with(token.clone(), (&name, &data()?), config, &connector).await,
@@ -135,7 +145,7 @@ async fn join_next(state: &AdminState, token: Option<&BearerToken>, means: Means
     }
 }
 
-async fn newcomer_name(config: &GatewayConfig, east_west: SocketAddr, connector: &Connector) -> GatewayName {
+async fn newcomer_name(config: &GatewayConfig, east_west: SocketAddr, connector: &GatewayConnector) -> GatewayName {
     let (name, advertised) = (config.gateway_name(east_west), config.advertised(east_west));
     let first = first_address(&advertised, None, connector.allows_loopback).await;
     GatewayName { east_west: first.unwrap_or(name.east_west), ..name }

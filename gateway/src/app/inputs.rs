@@ -5,9 +5,9 @@ use std::sync::Arc;
 use anyhow::Context;
 use isthmus_config::{ApiServer, CatalogSource, GatewayConfig, is_loopback};
 use isthmus_federation::data_dir::DataDirError;
-use isthmus_federation::member::Member;
-use isthmus_federation::own_identity::Ways;
-use isthmus_federation::{Handle, Options, publish};
+use isthmus_federation::member::EnrolledGateway;
+use isthmus_federation::own_identity::PeerDialOptions;
+use isthmus_federation::{Handle, ReplicaOptions, publish};
 use isthmus_identity::LiveIdentity;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::health::{LocalHealth, PeerTable};
@@ -18,19 +18,19 @@ use isthmus_proxy::net::accept::RedirectedPort;
 use isthmus_proxy::net::preface::LoadBalancers;
 use isthmus_proxy::{DataPlane, Metrics};
 use isthmus_settings::registry::{Timing, Voting};
-use isthmus_sources::{ReadOptions, Source, SourceState};
+use isthmus_sources::{ObjectSource, ReadOptions, SourceState};
 use prometheus_client::registry::Registry as MetricsRegistry;
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::east_west::EastWestListener;
-use crate::fetch::Servers;
+use crate::fetch::FetchAllowlist;
 use crate::fetch::problems::FetchProblems;
 use crate::kube::InPod;
-use crate::paths::{Connector, PathState};
+use crate::paths::{GatewayConnector, PathTable};
 use crate::state::Fetched;
-use crate::vips::Places;
+use crate::vips::VipBinding;
 use crate::{plugins, probe, token_keys};
 
 /// The file in the data directory that caches the services last read from the Kubernetes API.
@@ -44,51 +44,58 @@ pub(super) fn bind_east_west(config: &GatewayConfig, is_in_pod: bool) -> Result<
     Ok(if config.has_no_address() && !is_in_pod { listener.closed() } else { listener })
 }
 
-pub(super) fn options(
+pub(super) fn replica_options(
     config: &GatewayConfig,
     pod: Option<&InPod>,
-    connector: &Connector,
-    paths: &PathState,
-) -> Options {
+    connector: &GatewayConnector,
+    paths: &PathTable,
+) -> ReplicaOptions {
     let raft = &config.raft;
-    Options {
+    ReplicaOptions {
         timing: Timing { heartbeat: raft.heartbeat, election_min: raft.election_min, election_max: raft.election_max },
         voting: Voting { voters_max: raft.voters, replace_after: raft.voter_replace_after },
         snapshot_rate: raft.snapshot_rate,
         return_within: config.join.return_within,
         connect: connector.direct(),
         siblings: pod.map(|pod| pod.siblings.clone()),
-        outside: Some(paths.addresses()),
-        ..Options::default()
+        discovered_addresses: Some(paths.addresses()),
+        ..ReplicaOptions::default()
     }
 }
 
 /// Returns the connectors and peer addresses through which a gateway requests readmission.
-pub(super) fn ways(config: &GatewayConfig, member: &Member, connector: &Connector) -> Result<Ways, DataDirError> {
-    let connector =
-        if member.data.is_new_installation()? { connector.clone() } else { connector.clone().without_environment() };
-    Ok(Ways { connectors: connector.for_join(), peers: config.join.peers.clone() })
+pub(super) fn readmission_paths(
+    config: &GatewayConfig,
+    member: &EnrolledGateway,
+    connector: &GatewayConnector,
+) -> Result<PeerDialOptions, DataDirError> {
+    let connector = if member.data.is_new_installation()? {
+        connector.clone()
+    } else {
+        connector.clone().without_environment_proxy()
+    };
+    Ok(PeerDialOptions { connectors: connector.for_join(), peers: config.join.peers.clone() })
 }
 
-pub(super) type Watched<T> = watch::Receiver<Arc<T>>;
+pub(super) type SharedWatch<T> = watch::Receiver<Arc<T>>;
 
 /// Collects the inputs of the view.
 pub(super) fn view_inputs(
     config: &GatewayConfig,
-    (member, handle): (&Member, &Handle),
-    catalog: &Watched<LocalCatalog>,
-    peers: &Watched<PeerTable>,
-    paths: &PathState,
-    health: Watched<LocalHealth>,
-) -> Result<publish::Inputs, DataDirError> {
-    Ok(publish::Inputs {
+    (member, handle): (&EnrolledGateway, &Handle),
+    catalog: &SharedWatch<LocalCatalog>,
+    peers: &SharedWatch<PeerTable>,
+    paths: &PathTable,
+    health: SharedWatch<LocalHealth>,
+) -> Result<publish::ViewInputs, DataDirError> {
+    Ok(publish::ViewInputs {
         site: Arc::new(config.site()),
         vip_range: config.vip_range,
         ingress: config.ingress.as_ref().map(|ingress| ingress.gateway.as_str().into()),
         health_path: config.ingress.as_ref().and_then(|ingress| ingress.health_path.clone()),
         pod_networks: config.pod_networks.iter().map(|(network, whose)| (*network, whose.clone())).collect(),
         has_flat_network: config.flat_network.unwrap_or(!member.data.is_new_installation()?),
-        compares_clusters: config.brownout_failover,
+        has_brownout_failover: config.brownout_failover,
         forwarders: Arc::new(config.objects.forwarders()),
         registry: handle.registry(),
         catalog: catalog.clone(),
@@ -100,41 +107,41 @@ pub(super) fn view_inputs(
 }
 
 /// Returns where services listen for clients without a sidecar: in `vip_range`, or on ports assigned in Kubernetes.
-pub(super) fn places(
+pub(super) fn vip_bindings(
     config: &GatewayConfig,
     catalog: &watch::Receiver<Arc<LocalCatalog>>,
     shutdown: &CancellationToken,
-) -> anyhow::Result<Places> {
+) -> anyhow::Result<VipBinding> {
     Ok(match (&config.source, config.vip_range.zip(config.vip_port)) {
-        (CatalogSource::Api(_), _) => Places::Assigned(config.listen.east_west.ip(), catalog.clone()),
+        (CatalogSource::Api(_), _) => VipBinding::Assigned(config.listen.east_west.ip(), catalog.clone()),
         (_, Some((range, port))) => {
-            Places::Redirected(RedirectedPort::start(range, port, shutdown.clone()).context("vip_port")?)
+            VipBinding::Redirected(RedirectedPort::start(range, port, shutdown.clone()).context("vip_port")?)
         }
-        (_, None) => Places::Virtual,
+        (_, None) => VipBinding::Virtual,
     })
 }
 
 /// Starts the source of the cluster's services. Also returns their catalog, the health of their instances, and the
 /// fetched resources.
-pub(super) async fn services(
+pub(super) async fn watch_services(
     config: &GatewayConfig,
     is_in_pod: bool,
     tasks: &TaskTracker,
     shutdown: &CancellationToken,
-) -> anyhow::Result<(Source, Watched<LocalCatalog>, Watched<LocalHealth>, Fetched)> {
+) -> anyhow::Result<(ObjectSource, SharedWatch<LocalCatalog>, SharedWatch<LocalHealth>, Fetched)> {
     let options = ReadOptions { has_gateways: is_in_pod && config.ingress.is_none(), ..config.manifest_rules() };
     let source = match &config.source {
-        CatalogSource::Manifests(directory) => Source::directory(directory, options).await?,
+        CatalogSource::Manifests(directory) => ObjectSource::directory(directory, options).await?,
         CatalogSource::Api(ApiServer::Kubernetes) => {
-            Source::kubernetes(options, config.data_dir.join(CATALOG_FILE)).await?
+            ObjectSource::kubernetes(options, config.data_dir.join(CATALOG_FILE)).await?
         }
     };
     let catalog = catalog(source.state(), tasks, shutdown.clone());
     let allow_loopback = is_loopback(config.listen.east_west.ip());
     let (servers, problems) =
-        (Servers { allow_loopback, listed: config.objects.fetch_hosts.clone() }, FetchProblems::default());
+        (FetchAllowlist { allow_loopback, listed: config.objects.fetch_hosts.clone() }, FetchProblems::default());
     let catalog = token_keys::resolved(catalog, servers.clone(), problems.clone(), tasks, shutdown);
-    let places = plugins::Places { directory: config.objects.plugins.clone(), servers };
+    let places = plugins::ProgramSources { directory: config.objects.plugins.clone(), servers };
     let (catalog, programs) = plugins::resolved(catalog, places, problems.clone(), tasks, shutdown);
     let (catalog, health) = match &config.source {
         CatalogSource::Manifests(_) => probe::start(catalog, shutdown.clone()).await,

@@ -8,13 +8,13 @@ use std::time::{Duration, SystemTime};
 
 use hello::authenticate_client;
 use isthmus_config::Users;
-use isthmus_federation::caller::{self, Proof};
+use isthmus_federation::caller::{self, CallerState};
 use isthmus_identity::{LiveAuthority, random_digest};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::{Epoch, Registry};
 use isthmus_model::rules::FORM;
-use isthmus_model::rules::telemetry::Settings;
+use isthmus_model::rules::telemetry::TelemetrySettings;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{Coverage, PolicyTarget, Site, View};
@@ -33,14 +33,14 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
-use super::credential::{Credential, Presented};
+use super::credential::{PresentedCredential, SidecarCredential};
 use super::review::Reviewer;
 use super::{module, observe};
 use crate::live::Live;
-use crate::plugins::Programs;
+use crate::plugins::ProgramStore;
 use crate::quotas::{PlaneId, Quotas};
 use crate::sidecars::attached::{PER_WORKLOAD_MAX, Registration};
-use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars, SidecarSources};
+use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarSources, SidecarTracker};
 
 /// The time within which a new stream must send its `Hello`.
 pub(super) const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -53,7 +53,7 @@ const PLAINTEXT_CLIENTS_MAX: usize = 64;
 const CERTIFICATE_WINDOW: Duration = Duration::from_secs(60);
 
 /// The state that the control service needs.
-pub struct Inputs {
+pub struct ControlContext {
     /// The local federation, cluster and locality.
     pub site: Site,
     /// The CA that signs the sidecars' certificates.
@@ -67,7 +67,7 @@ pub struct Inputs {
     /// The view, of which each sidecar gets its part.
     pub view: watch::Receiver<Arc<View>>,
     /// The attached sidecars.
-    pub attached: Attached,
+    pub attached: SidecarTracker,
     /// The source addresses of the attached sidecars.
     pub sources: SidecarSources,
     /// Verifies service account tokens. `None` outside Kubernetes.
@@ -77,35 +77,35 @@ pub struct Inputs {
     /// Records calls to services without instances.
     pub empty_services: EmptyServices,
     /// Records plaintext clients.
-    pub plaintext: PlaintextCalls,
+    pub plaintext: PlaintextTracker,
     /// Divides federation-wide rate limits among this gateway and its sidecars.
     pub quotas: Quotas,
     /// Records the calls that sidecars report.
     pub live: Live,
     /// The WebAssembly modules of the sidecars' plug-ins.
-    pub(crate) programs: Programs,
+    pub(crate) programs: ProgramStore,
     /// The sidecars' telemetry settings, unless a Telemetry resource overrides them.
-    pub telemetry: Arc<Settings>,
+    pub telemetry: Arc<TelemetrySettings>,
     /// Cancelled to end every stream.
     pub shutdown: CancellationToken,
 }
 
 /// The gRPC control service for the local cluster's sidecars.
-pub struct ControlService(Arc<Inputs>);
+pub struct ControlService(Arc<ControlContext>);
 
 impl ControlService {
     /// Creates the service.
     #[must_use]
-    pub fn new(inputs: Inputs) -> Self {
+    pub fn new(inputs: ControlContext) -> Self {
         Self(Arc::new(inputs))
     }
 }
 
 /// An attached sidecar.
-struct Session {
-    inputs: Arc<Inputs>,
+struct SidecarSession {
+    inputs: Arc<ControlContext>,
     identity: SpiffeId,
-    credential: Credential,
+    credential: SidecarCredential,
     asked: Asked,
     /// Whether the log has a warning that the sidecar is too old for its workload's policies.
     warned_of_policies: bool,
@@ -123,10 +123,10 @@ struct Session {
     window_began: tokio::time::Instant,
 }
 
-type Outgoing = mpsc::Sender<Result<FromGateway, Status>>;
+type AttachSender = mpsc::Sender<Result<FromGateway, Status>>;
 
-impl Session {
-    async fn run(mut self, mut incoming: Streaming<FromSidecar>, outgoing: &Outgoing) -> Result<(), Status> {
+impl SidecarSession {
+    async fn run(mut self, mut incoming: Streaming<FromSidecar>, outgoing: &AttachSender) -> Result<(), Status> {
         let (mut view, mut registry) = (self.inputs.view.clone(), self.inputs.registry.clone());
         let shutdown = self.inputs.shutdown.clone();
         let first = view.borrow_and_update().clone();
@@ -165,12 +165,12 @@ impl Session {
     }
 
     /// Handles a message. Returns whether the sidecar asked for more of the view.
-    async fn handle_message(&mut self, message: FromSidecar, outgoing: &Outgoing) -> Result<bool, Status> {
+    async fn handle_message(&mut self, message: FromSidecar, outgoing: &AttachSender) -> Result<bool, Status> {
         match message.message {
             // Ignore the request, so that the sidecar reattaches later, when the Kubernetes API may be back to verify
             // its token.
             Some(FromSidecarMessage::CertificateRequest(_))
-                if matches!(self.credential, Credential::Unconfirmed { .. }) =>
+                if matches!(self.credential, SidecarCredential::Unconfirmed { .. }) =>
             {
                 Ok(false)
             }
@@ -233,11 +233,11 @@ impl Session {
     }
 
     /// Asks the sidecar to renew its certificate if the signing authority has changed.
-    async fn request_renewal(&mut self, outgoing: &Outgoing) -> Result<(), Status> {
+    async fn request_renewal(&mut self, outgoing: &AttachSender) -> Result<(), Status> {
         if self.registration.has_to_renew() { send(outgoing, ToSidecar::Renew(Renew {})).await } else { Ok(()) }
     }
 
-    async fn update(&mut self, current: &View, outgoing: &Outgoing) -> Result<(), Status> {
+    async fn update(&mut self, current: &View, outgoing: &AttachSender) -> Result<(), Status> {
         if self.newer_epoch.take_if(|known| *known <= current.epoch).is_some() {
             // This gateway has caught up. Resend the roots, even if unchanged, because the sidecar ignored them.
             self.sent.roots = Arc::from([]);
@@ -290,7 +290,7 @@ impl Session {
     }
 }
 
-async fn send(outgoing: &Outgoing, message: ToSidecar) -> Result<(), Status> {
+async fn send(outgoing: &AttachSender, message: ToSidecar) -> Result<(), Status> {
     let sent = outgoing.send(Ok(FromGateway { message: Some(message) })).await;
     sent.map_err(|_| Status::cancelled("the sidecar is gone"))
 }
@@ -305,17 +305,17 @@ async fn read_hello(incoming: &mut Streaming<FromSidecar>) -> Result<Hello, Stat
 }
 
 /// The client of a connection.
-struct Client {
-    presented: Presented,
-    proof: Proof,
+struct ControlPeer {
+    presented: PresentedCredential,
+    proof: CallerState,
     address: Option<IpAddr>,
 }
 
 async fn serve(
-    inputs: Arc<Inputs>,
-    Client { presented, proof, address }: Client,
+    inputs: Arc<ControlContext>,
+    ControlPeer { presented, proof, address }: ControlPeer,
     mut incoming: Streaming<FromSidecar>,
-    outgoing: &Outgoing,
+    outgoing: &AttachSender,
 ) -> Result<(), Status> {
     let hello = read_hello(&mut incoming).await?;
     let own_address: IpAddr = hello
@@ -325,8 +325,8 @@ async fn serve(
     let known = Epoch { restored_at: UnixMillis(hello.known_restored_at), revision: hello.known_revision };
     let site = inputs.site.clone();
     let certificate_ends = match &presented {
-        Presented::Certificate(presented) => Some(presented.not_after()),
-        Presented::Nothing | Presented::Former(_) | Presented::User(_) => None,
+        PresentedCredential::Certificate(presented) => Some(presented.not_after()),
+        PresentedCredential::Nothing | PresentedCredential::Former(_) | PresentedCredential::User(_) => None,
     };
     let (workload, credential) = authenticate_client(&inputs, &hello, presented, own_address, address).await?;
     proof.record_authorized();
@@ -366,7 +366,7 @@ async fn serve(
         ..Asked::default()
     };
     let coverage = Coverage::Partial { absent: Default::default(), absent_addresses: Default::default() };
-    let session = Session {
+    let session = SidecarSession {
         registration,
         plane: inputs.quotas.register_data_plane(),
         newer_epoch: Some(known).filter(|known| *known > inputs.view.borrow().epoch),
@@ -394,17 +394,20 @@ impl control_server::Control for ControlService {
     type AttachStream = ReceiverStream<Result<FromGateway, Status>>;
 
     async fn attach(&self, request: Request<Streaming<FromSidecar>>) -> Result<Response<Self::AttachStream>, Status> {
-        let presented = match request.extensions().get::<unix::Caller>() {
-            Some(local) => Presented::User(local.uid),
+        let presented = match request.extensions().get::<unix::UnixCaller>() {
+            Some(local) => PresentedCredential::User(local.uid),
             None => match (caller::verified_peer(&request), caller::former_identity(&request)) {
-                (Ok(verified), _) => Presented::Certificate(verified),
-                (Err(_), Some(former)) => Presented::Former(former),
-                (Err(_), None) => Presented::Nothing,
+                (Ok(verified), _) => PresentedCredential::Certificate(verified),
+                (Err(_), Some(former)) => PresentedCredential::Former(former),
+                (Err(_), None) => PresentedCredential::Nothing,
             },
         };
         let (outgoing, stream) = mpsc::channel(WAITING_MAX);
-        let client =
-            Client { presented, proof: caller::connection_proof(&request), address: caller::source_address(&request) };
+        let client = ControlPeer {
+            presented,
+            proof: caller::connection_proof(&request),
+            address: caller::source_address(&request),
+        };
         let inputs = self.0.clone();
         let incoming = request.into_inner();
         tokio::spawn(async move {

@@ -20,12 +20,12 @@ use tonic::Status;
 
 /// How long after its expiry a certificate can still be renewed. Revocations are kept for longer
 /// ([`WITHDRAWN_KEPT`](isthmus_model::registry::voucher::WITHDRAWN_KEPT)).
-const RETURNS_WITHIN: Duration = Duration::from_secs(90 * 24 * 3600);
+const EXPIRED_CERTIFICATE_GRACE: Duration = Duration::from_secs(90 * 24 * 3600);
 const RENEWED_OVER_SOCKET: &str =
     "this certificate was issued over the control socket, without a token: renew it there";
 
 /// The credential that a connection carries.
-pub(super) enum Presented {
+pub(super) enum PresentedCredential {
     /// No credential: the hello must carry a token.
     Nothing,
     /// A valid certificate.
@@ -38,7 +38,7 @@ pub(super) enum Presented {
 
 /// The proof of a stream's identity.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Credential {
+pub(super) enum SidecarCredential {
     /// The secret of this token, or an expired or superseded certificate that was issued for the token.
     Token(TokenId),
     /// A certificate that was issued for the token `voucher` and expires at `not_after`.
@@ -57,26 +57,28 @@ pub(super) enum Credential {
 /// Returns the workload that a stream belongs to, and the proof.
 pub(super) fn authenticate(
     hello: &Hello,
-    presented: Presented,
+    presented: PresentedCredential,
     site: &Site,
     users: &Users,
     registry: &Registry,
     now: SystemTime,
-) -> Result<(WorkloadName, Credential), Status> {
+) -> Result<(WorkloadName, SidecarCredential), Status> {
     match presented {
-        Presented::User(_) if !hello.token_id.is_empty() => {
+        PresentedCredential::User(_) if !hello.token_id.is_empty() => {
             Err(Status::invalid_argument("the control socket authenticates by user: leave the token out"))
         }
-        Presented::User(uid) => {
+        PresentedCredential::User(uid) => {
             let workload = users.get(&uid).cloned().ok_or_else(|| {
                 Status::permission_denied(format!("user {uid} is no workload: see `control_socket.workloads`"))
             })?;
-            Ok((workload, Credential::User))
+            Ok((workload, SidecarCredential::User))
         }
         _ if !hello.token_id.is_empty() => by_token(hello, site, registry, now),
-        Presented::Certificate(presented) => by_certificate(&presented, site, registry, now),
-        Presented::Former(former) => by_former(&former, site, registry, now),
-        Presented::Nothing => Err(Status::unauthenticated("a workload token or a client certificate is required")),
+        PresentedCredential::Certificate(presented) => by_certificate(&presented, site, registry, now),
+        PresentedCredential::Former(former) => by_former(&former, site, registry, now),
+        PresentedCredential::Nothing => {
+            Err(Status::unauthenticated("a workload token or a client certificate is required"))
+        }
     }
 }
 
@@ -85,22 +87,25 @@ fn by_token(
     site: &Site,
     registry: &Registry,
     now: SystemTime,
-) -> Result<(WorkloadName, Credential), Status> {
+) -> Result<(WorkloadName, SidecarCredential), Status> {
     let id: TokenId = hello.token_id.parse().map_err(Status::invalid_argument)?;
     let hash = sha256(&hello.token_secret);
     let vouched = registry.token(&id).and_then(|token| token.check_workload(&hash, &site.cluster, now.into()).cloned());
     let workload = vouched.map_err(|refusal| Status::unauthenticated(refusal.to_string()))?;
-    Ok((workload, Credential::Token(id)))
+    Ok((workload, SidecarCredential::Token(id)))
 }
 
 /// Accepts the sidecar of a pod that restarted while the Kubernetes API does not answer.
-pub(super) fn accept_unconfirmed(presented: &Verified, site: &Site) -> Result<(WorkloadName, Credential), Status> {
+pub(super) fn accept_unconfirmed(
+    presented: &Verified,
+    site: &Site,
+) -> Result<(WorkloadName, SidecarCredential), Status> {
     if presented.voucher().is_some() {
         return Err(Status::permission_denied(
             "the certificate was issued for a workload token, not a service account",
         ));
     }
-    Ok((own_workload(presented, site)?, Credential::Unconfirmed { not_after: presented.not_after() }))
+    Ok((own_workload(presented, site)?, SidecarCredential::Unconfirmed { not_after: presented.not_after() }))
 }
 
 fn own_workload(presented: &Verified, site: &Site) -> Result<WorkloadName, Status> {
@@ -116,15 +121,15 @@ fn by_certificate(
     site: &Site,
     registry: &Registry,
     now: SystemTime,
-) -> Result<(WorkloadName, Credential), Status> {
+) -> Result<(WorkloadName, SidecarCredential), Status> {
     let workload = own_workload(presented, site)?;
     let Some(voucher) = presented.voucher().cloned() else {
         return Err(Status::permission_denied(RENEWED_OVER_SOCKET));
     };
     // The verifier tolerates clock skew, so the certificate may have just expired. Treat it as `by_former` does.
     let credential = match presented.not_after() {
-        not_after if not_after > now => Credential::Certificate { voucher, not_after },
-        _ => Credential::Token(voucher),
+        not_after if not_after > now => SidecarCredential::Certificate { voucher, not_after },
+        _ => SidecarCredential::Token(voucher),
     };
     credential.check_still_valid(&site.cluster, registry, now)?;
     Ok((workload, credential))
@@ -137,7 +142,7 @@ fn by_former(
     site: &Site,
     registry: &Registry,
     now: SystemTime,
-) -> Result<(WorkloadName, Credential), Status> {
+) -> Result<(WorkloadName, SidecarCredential), Status> {
     let (Some(workload), true) = (former.id().as_workload(), former.id().trust_domain == site.trust_domain()) else {
         return Err(Status::permission_denied(format!("{} is not a workload of this cluster", former.id())));
     };
@@ -151,18 +156,18 @@ fn by_former(
             format!("the list of revoked tokens no longer reaches back to the certificate: {again} {workload}");
         return Err(Status::unauthenticated(reason));
     }
-    if now.duration_since(former.not_after()).is_ok_and(|ago| ago > RETURNS_WITHIN) {
-        let days = RETURNS_WITHIN.as_secs() / (24 * 3600);
+    if now.duration_since(former.not_after()).is_ok_and(|ago| ago > EXPIRED_CERTIFICATE_GRACE) {
+        let days = EXPIRED_CERTIFICATE_GRACE.as_secs() / (24 * 3600);
         let reason = format!("the certificate expired more than {days} days ago: {again} {workload}");
         return Err(Status::unauthenticated(reason));
     }
     let voucher = former.voucher().cloned().ok_or_else(|| Status::permission_denied(RENEWED_OVER_SOCKET))?;
-    let credential = Credential::Token(voucher);
+    let credential = SidecarCredential::Token(voucher);
     credential.check_still_valid(&site.cluster, registry, now)?;
     Ok((workload.clone(), credential))
 }
 
-impl Credential {
+impl SidecarCredential {
     /// Returns the token to record in certificates that are issued on this proof.
     pub(super) fn voucher(&self) -> Option<&TokenId> {
         match self {
@@ -202,7 +207,7 @@ mod tests {
     };
     use isthmus_model::fixture;
     use isthmus_model::name::FederationDomain;
-    use isthmus_model::registry::command::{Command, Entry};
+    use isthmus_model::registry::command::{Command, RegistryEntry};
     use isthmus_model::registry::node::Introduction;
     use isthmus_model::registry::token::Grant;
     use tonic::Code;
@@ -251,7 +256,7 @@ mod tests {
     }
 
     fn apply(registry: &mut Registry, command: Command, now: SystemTime) {
-        let entry = Entry::new(site().cluster, now.into(), command);
+        let entry = RegistryEntry::new(site().cluster, now.into(), command);
         registry.apply(&entry).expect("taken");
     }
 
@@ -261,7 +266,7 @@ mod tests {
     }
 
     /// Returns a verified certificate of a workload of `cluster`, issued for the token `voucher`.
-    fn certificate(cluster: &str, voucher: Option<&TokenId>, now: SystemTime) -> Presented {
+    fn certificate(cluster: &str, voucher: Option<&TokenId>, now: SystemTime) -> PresentedCredential {
         let domain: FederationDomain = site().federation;
         let cluster: ClusterName = cluster.parse().expect("valid");
         let trust_domain = domain.trust_domain(&cluster);
@@ -274,7 +279,7 @@ mod tests {
         let chain = authority.sign(&leaf.csr().expect("a request"), &id, voucher, HOUR, now).expect("signed");
         let bundle = TrustBundle::new(domain, vec![root.certificate().to_vec()]).expect("a root");
         let chain: Vec<_> = chain.into_iter().map(Into::into).collect();
-        Presented::Certificate(bundle.verify(&chain, PeerUsage::Client, now).expect("good"))
+        PresentedCredential::Certificate(bundle.verify(&chain, PeerUsage::Client, now).expect("good"))
     }
 
     fn hello(token: Option<&[u8]>) -> Hello {
@@ -292,10 +297,10 @@ mod tests {
         let unknown = TokenId::from_random([2; 8]);
         let (right, wrong) = (hello(Some(SECRET)), hello(Some(&[8; 32])));
         let cases = [
-            ("the token", &right, Presented::Nothing, &good, None),
-            ("a wrong secret", &wrong, Presented::Nothing, &good, Some(Code::Unauthenticated)),
-            ("a revoked token", &right, Presented::Nothing, &revoked, Some(Code::Unauthenticated)),
-            ("nothing", &hello(None), Presented::Nothing, &good, Some(Code::Unauthenticated)),
+            ("the token", &right, PresentedCredential::Nothing, &good, None),
+            ("a wrong secret", &wrong, PresentedCredential::Nothing, &good, Some(Code::Unauthenticated)),
+            ("a revoked token", &right, PresentedCredential::Nothing, &revoked, Some(Code::Unauthenticated)),
+            ("nothing", &hello(None), PresentedCredential::Nothing, &good, Some(Code::Unauthenticated)),
             ("the certificate", &hello(None), by_certificate(), &good, None),
             ("a certificate by a revoked token", &hello(None), by_certificate(), &revoked, Some(Code::Unauthenticated)),
             // A token's record may be gone once it has expired.
@@ -314,9 +319,9 @@ mod tests {
                 &good,
                 Some(Code::PermissionDenied),
             ),
-            ("the user", &hello(None), Presented::User(1000), &revoked, None),
-            ("another user", &hello(None), Presented::User(0), &good, Some(Code::PermissionDenied)),
-            ("another user with a token", &right, Presented::User(0), &good, Some(Code::InvalidArgument)),
+            ("the user", &hello(None), PresentedCredential::User(1000), &revoked, None),
+            ("another user", &hello(None), PresentedCredential::User(0), &good, Some(Code::PermissionDenied)),
+            ("another user with a token", &right, PresentedCredential::User(0), &good, Some(Code::InvalidArgument)),
         ];
         for (case, hello, presented, registry, refused) in cases {
             let result = authenticate(hello, presented, &site(), &users, registry, now);
@@ -341,8 +346,15 @@ mod tests {
         let chain: Vec<_> = chain.into_iter().map(Into::into).collect();
         let presented = Arc::new(FormerIdentity::read(&chain).expect("a workload's"));
         let attach = |registry: &Registry, at| {
-            authenticate(&hello(None), Presented::Former(presented.clone()), &site(), &Users::new(), registry, at)
-                .map_err(|status| status.message().to_owned())
+            authenticate(
+                &hello(None),
+                PresentedCredential::Former(presented.clone()),
+                &site(),
+                &Users::new(),
+                registry,
+                at,
+            )
+            .map_err(|status| status.message().to_owned())
         };
         let stranger = attach(&registry(now), now).expect_err("nobody knows who signed");
         assert!(stranger.contains("isthmus token create --workload shop/reviews"), "{stranger}");
@@ -352,7 +364,7 @@ mod tests {
         let known = founded_by(founder, now);
         let month = 30 * 24 * HOUR;
         let (found, credential) = attach(&known, now + month).expect("known");
-        assert_eq!((found, credential), (workload(), Credential::Token(token_id())));
+        assert_eq!((found, credential), (workload(), SidecarCredential::Token(token_id())));
         assert!(attach(&known, now + 4 * month).expect_err("too old").contains("more than 90 days ago"));
         assert!(attach(&revoked(known, now), now).expect_err("revoked").contains("was revoked"));
     }
@@ -361,8 +373,8 @@ mod tests {
     fn a_warrant_ends_with_its_token_and_a_certificate_also_by_itself() {
         let now = SystemTime::now();
         let (good, revoked) = (registry(now), revoked(registry(now), now));
-        let token = Credential::Token(token_id());
-        let certificate = Credential::Certificate { voucher: token_id(), not_after: now + HOUR };
+        let token = SidecarCredential::Token(token_id());
+        let certificate = SidecarCredential::Certificate { voucher: token_id(), not_after: now + HOUR };
         for credential in [&token, &certificate] {
             assert_eq!(credential.voucher(), Some(&token_id()), "whoever renews is known by the same token");
             credential.check_still_valid(&site().cluster, &good, now).expect("holds");
@@ -373,7 +385,7 @@ mod tests {
             .check_still_valid(&site().cluster, &good, now + 2 * HOUR)
             .expect("a token's expiry does not end a stream");
         certificate.check_still_valid(&site().cluster, &good, now + HOUR).expect_err("expired");
-        Credential::User.check_still_valid(&site().cluster, &revoked, now + 2 * HOUR).expect("holds");
-        assert_eq!(Credential::User.voucher(), None);
+        SidecarCredential::User.check_still_valid(&site().cluster, &revoked, now + 2 * HOUR).expect("holds");
+        assert_eq!(SidecarCredential::User.voucher(), None);
     }
 }

@@ -4,13 +4,13 @@
 use std::net::SocketAddr;
 
 use futures_util::FutureExt;
-use isthmus_federation::serve::{PeerStream, UNREAD_MAX};
+use isthmus_federation::serve::{PeerStream, WRITE_STALL_TIMEOUT};
 use isthmus_identity::ClientAuth;
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::Site;
 use isthmus_proxy::DataPlane;
-use isthmus_proxy::metrics::{Direction, Reason};
-use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
+use isthmus_proxy::metrics::{Direction, FailureReason};
+use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener};
 use isthmus_proxy::net::handshake;
 use isthmus_proxy::net::preface::{OpeningError, Preface, usable};
 use isthmus_proxy::net::socket::{Prefixed, set_user_timeout};
@@ -26,7 +26,7 @@ const ALPN_H2: &[u8] = b"h2";
 
 /// The control port, bound.
 pub struct ControlListener {
-    accepting: Accepting,
+    accepting: LimitedListener,
 }
 
 impl ControlListener {
@@ -35,7 +35,7 @@ impl ControlListener {
     /// # Errors
     /// [`BindError`].
     pub fn bind(address: SocketAddr) -> Result<Self, BindError> {
-        Ok(Self { accepting: Accepting::bind(address, Direction::Control)? })
+        Ok(Self { accepting: LimitedListener::bind(address, Direction::Control)? })
     }
 
     /// The port's address.
@@ -55,23 +55,23 @@ impl ControlListener {
         shutdown: CancellationToken,
     ) {
         let acceptor = TlsAcceptor::from(plane.identity().server_config(ClientAuth::AllowFormer, &[ALPN_H2]));
-        let handle = |Accepted { mut stream, permit, peer, .. }| {
+        let handle = |AcceptedConnection { mut stream, permit, peer, .. }| {
             let (acceptor, plane, server) = (acceptor.clone(), plane.clone(), server.clone());
             let (outbound, shutdown) = (outbound.clone(), shutdown.clone());
             async move {
                 let (pending, metrics) = (permit.mark_pending(), plane.metrics());
                 let mut opening = Preface::new(&mut stream, handshake::HANDSHAKE_WITHIN);
-                let name = match pending.unless_cut(opening.server_name(), &shutdown, metrics).await? {
+                let name = match pending.unless_evicted(opening.server_name(), &shutdown, metrics).await? {
                     Err(OpeningError::NoSni) => String::new(),
-                    read => usable(read, Reason::Tls, peer, metrics)?,
+                    read => usable(read, FailureReason::Tls, peer, metrics)?,
                 };
                 let read = opening.rest();
-                let cluster = other_cluster(&name, &plane.view().site);
+                let cluster = remote_cluster_of_sni(&name, &plane.view().site);
                 if let Some(cluster) = cluster {
-                    Box::pin(outbound.pass_on(&cluster, (stream, peer), read, pending)).await;
+                    Box::pin(outbound.forward(&cluster, (stream, peer), read, pending)).await;
                     return Some(());
                 }
-                set_user_timeout(&stream, UNREAD_MAX);
+                set_user_timeout(&stream, WRITE_STALL_TIMEOUT);
                 let tls = handshake::accept(&acceptor, Prefixed::new(read, stream), pending, metrics).await?;
                 // Sending fails only when the gateway stops.
                 server.send(PeerStream::new(tls, plane.identity(), Some(peer.ip())).with_guard(permit)).await.ok()
@@ -83,7 +83,7 @@ impl ControlListener {
 }
 
 /// Returns the remote cluster if `sni` names a service of another cluster.
-fn other_cluster(sni: &str, site: &Site) -> Option<ClusterName> {
+fn remote_cluster_of_sni(sni: &str, site: &Site) -> Option<ClusterName> {
     let domain = site.federation.trust_domain_of_sni(sni).filter(|domain| domain.cluster != site.cluster)?;
     domain.service_of_sni(sni).map(|_| domain.cluster)
 }

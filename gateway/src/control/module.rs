@@ -5,7 +5,7 @@ use isthmus_wire::control::{ModulePart, ModuleRequest};
 use tokio::sync::mpsc;
 use tonic::Status;
 
-use super::attach::Inputs;
+use super::attach::ControlContext;
 
 /// The bytes of a program per message.
 const PART_LEN: usize = 256 * 1024;
@@ -13,7 +13,7 @@ const PART_LEN: usize = 256 * 1024;
 pub(super) type ChunkSender = mpsc::Sender<Result<ModulePart, Status>>;
 
 /// Streams a Wasm module to an attached sidecar.
-pub(super) async fn send(inputs: &Inputs, request: &ModuleRequest, chunks: &ChunkSender) -> Result<(), Status> {
+pub(super) async fn send(inputs: &ControlContext, request: &ModuleRequest, chunks: &ChunkSender) -> Result<(), Status> {
     if !inputs.attached.has_ticket(&request.ticket) {
         return Err(Status::unauthenticated("unknown ticket: no attached sidecar has it"));
     }

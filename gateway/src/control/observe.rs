@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::plugin::PLUGINS_MAX;
-use isthmus_model::rules::telemetry::{Edge, LogFilter, PerSide, Settings, Tally};
+use isthmus_model::rules::telemetry::{CallCounts, Edge, LogFilter, PerSide, TelemetrySettings};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{PolicyTarget, View};
 use isthmus_wire::comparison::{decode_reports, encode_reports};
@@ -15,23 +15,24 @@ use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Instant, sleep_until, timeout};
 use tonic::{Status, Streaming};
 
-use super::attach::{HELLO_TIMEOUT, Inputs};
-use crate::live::{REPORT_INTERVAL, Reporter};
-use crate::sidecars::attached::{Question, Watched};
+use super::attach::{ControlContext, HELLO_TIMEOUT};
+use crate::live::{REPORT_INTERVAL, ReporterId};
+use crate::sidecars::attached::{ObservedSidecar, PendingDryRun};
 
 /// The shortest interval between two reports. Sidecars wait at least a second.
 const REPORT_INTERVAL_MIN: Duration = Duration::from_millis(500);
 
-pub(super) type Outgoing = mpsc::Sender<Result<Instruction, Status>>;
+pub(super) type InstructionSender = mpsc::Sender<Result<Instruction, Status>>;
 
 /// Serves the stream until it ends.
 pub(super) async fn serve(
-    inputs: Arc<Inputs>,
+    inputs: Arc<ControlContext>,
     mut incoming: Streaming<Report>,
-    outgoing: &Outgoing,
+    outgoing: &InstructionSender,
 ) -> Result<(), Status> {
     let first = timeout(HELLO_TIMEOUT, incoming.message()).await;
-    let first = first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first report"))??.unwrap_or_default();
+    let first =
+        first.map_err(|_| Status::deadline_exceeded("timed out waiting for the first report"))??.unwrap_or_default();
     let watched = inputs.attached.by_ticket(&first.ticket);
     let (watched, asked) =
         watched.ok_or_else(|| Status::unauthenticated("unknown ticket: no attached sidecar has it"))?;
@@ -45,11 +46,11 @@ pub(super) async fn serve(
 }
 
 async fn serve_stream(
-    inputs: &Inputs,
-    watched: &Watched,
-    mut asked: mpsc::Receiver<Question>,
+    inputs: &ControlContext,
+    watched: &ObservedSidecar,
+    mut asked: mpsc::Receiver<PendingDryRun>,
     mut incoming: Streaming<Report>,
-    outgoing: &Outgoing,
+    outgoing: &InstructionSender,
 ) -> Result<(), Status> {
     let gone = |_| Status::cancelled("the sidecar is gone");
     // The number of the last dry run, and the channel for its result.
@@ -124,7 +125,12 @@ async fn given_up(waiting: &mut Option<oneshot::Sender<DryRunResult>>) {
 }
 
 /// Returns a sidecar's telemetry settings. A temporary log filter, `logged`, overrides the configured ones.
-fn settings_for(defaults: &Settings, view: &View, watched: &Watched, logged: Option<LogFilter>) -> Settings {
+fn settings_for(
+    defaults: &TelemetrySettings,
+    view: &View,
+    watched: &ObservedSidecar,
+    logged: Option<LogFilter>,
+) -> TelemetrySettings {
     let target = PolicyTarget::Workload(watched.identity.as_workload(), watched.address);
     let mut settings = defaults.with(view.telemetry_for(target));
     if let Some(filter) = logged {
@@ -133,13 +139,13 @@ fn settings_for(defaults: &Settings, view: &View, watched: &Watched, logged: Opt
     settings
 }
 
-fn record_report(inputs: &Inputs, identity: &SpiffeId, report: &Report) -> Result<(), Status> {
+fn record_report(inputs: &ControlContext, identity: &SpiffeId, report: &Report) -> Result<(), Status> {
     if report.calls.len() > CALLS_PER_REPORT_MAX {
         return Err(Status::invalid_argument(format!("a report has at most {CALLS_PER_REPORT_MAX} entries")));
     }
     let calls: Result<Vec<_>, _> = report.calls.iter().map(decode_calls).collect();
     let calls = calls.map_err(|error| Status::invalid_argument(error.to_string()))?;
-    let calls = calls.into_iter().map(|(edge, tally)| vouched_for(identity, edge, tally));
+    let calls = calls.into_iter().map(|(edge, tally)| restrict_to_identity(identity, edge, tally));
     inputs.live.record(&identity.to_string(), Duration::from_millis(report.covers), calls);
     Ok(())
 }
@@ -147,9 +153,9 @@ fn record_report(inputs: &Inputs, identity: &SpiffeId, report: &Report) -> Resul
 /// Records this sidecar's call statistics, and returns other data planes' statistics for the services that are slow or
 /// failing for it.
 fn exchange_results(
-    inputs: &Inputs,
+    inputs: &ControlContext,
     view: &View,
-    watched: &Watched,
+    watched: &ObservedSidecar,
     own: &[Comparison],
 ) -> Result<Vec<Comparison>, Status> {
     let own = decode_reports(own).map_err(|error| Status::invalid_argument(error.to_string()))?;
@@ -157,12 +163,12 @@ fn exchange_results(
     let tenant =
         workload.as_ref().map(|one| one.namespace.clone()).filter(|own| !view.forwarders.namespaces.contains(own));
     Ok(encode_reports(
-        &inputs.live.comparisons.exchange(&Reporter { tenant, workload, address: Some(watched.address) }, own),
+        &inputs.live.comparisons.exchange(&ReporterId { tenant, workload, address: Some(watched.address) }, own),
     ))
 }
 
 /// Restricts a report to calls that this sidecar can make or receive: it may name an app only in its own namespace.
-fn vouched_for(identity: &SpiffeId, edge: Edge, tally: Tally) -> (Edge, Tally) {
+fn restrict_to_identity(identity: &SpiffeId, edge: Edge, tally: CallCounts) -> (Edge, CallCounts) {
     let own = identity.trust_domain.cluster.as_str();
     let namespace = identity.as_workload().map_or("", |workload| workload.namespace.as_str());
     if edge.source.is_empty() {
@@ -186,7 +192,7 @@ mod tests {
         let vouched = |source: &str, cluster: &str| {
             let edge =
                 Edge { source: source.into(), source_cluster: "x".into(), cluster: cluster.into(), ..Edge::default() };
-            let (edge, _) = vouched_for(&identity, edge, Tally::default());
+            let (edge, _) = restrict_to_identity(&identity, edge, CallCounts::default());
             [edge.source, edge.source_cluster, edge.cluster].map(String::from)
         };
         assert_eq!(vouched("bank/web", "us-west"), ["shop/web", "us-east", "us-west"]);

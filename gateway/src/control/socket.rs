@@ -3,7 +3,7 @@
 //! The protocol is HTTP/2 without TLS, because both ends are on this machine and the kernel reports the client's user.
 
 use isthmus_config::ControlSocketConfig;
-use isthmus_proxy::net::unix::{BindError, Bounds, Callers, UnixServer};
+use isthmus_proxy::net::unix::{AllowedUsers, Bounds, UnixBindError, UnixServer};
 
 use super::STREAMS_PER_CONNECTION;
 
@@ -15,8 +15,8 @@ const BOUNDS: Bounds =
 /// Binds the socket for the users in `control_socket.workloads`.
 ///
 /// # Errors
-/// [`BindError`].
-pub fn bind(config: &ControlSocketConfig) -> Result<UnixServer, BindError> {
+/// [`UnixBindError`].
+pub fn bind(config: &ControlSocketConfig) -> Result<UnixServer, UnixBindError> {
     let uids = config.workloads.keys().copied().collect();
-    UnixServer::bind(config.path.clone(), Callers::Uids(uids), BOUNDS)
+    UnixServer::bind(config.path.clone(), AllowedUsers::Uids(uids), BOUNDS)
 }

@@ -12,9 +12,9 @@ const SERVICES_MAX: usize = 50;
 const EDGES_MAX: usize = 120;
 
 /// A service or a namespace, and its cluster.
-type Place<'a> = (Option<&'a str>, &'a str);
+type GraphNodeKey<'a> = (Option<&'a str>, &'a str);
 
-fn ends(calls: &Calls) -> [Place<'_>; 2] {
+fn ends(calls: &Calls) -> [GraphNodeKey<'_>; 2] {
     [
         (calls.source_cluster.as_deref(), calls.source.as_deref().unwrap_or(OUTSIDE)),
         (calls.cluster.as_deref(), calls.service.as_deref().unwrap_or(UNKNOWN)),
@@ -25,7 +25,7 @@ fn namespace(name: &str) -> Option<&str> {
     Some(name.split_once('/')?.0)
 }
 
-fn id((cluster, name): Place<'_>) -> String {
+fn id((cluster, name): GraphNodeKey<'_>) -> String {
     format!("{}|{name}", cluster.unwrap_or_default())
 }
 
@@ -58,7 +58,7 @@ pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
     let is_chosen = |calls: &&Calls| chosen.is_none() || ends(calls).iter().any(|(_, name)| namespace(name) == chosen);
     let shown: Vec<&Calls> = all().filter(is_chosen).collect();
     let alone = unfolded(&shown, chosen);
-    let mut members: BTreeMap<Place<'_>, BTreeSet<&str>> = BTreeMap::new();
+    let mut members: BTreeMap<GraphNodeKey<'_>, BTreeSet<&str>> = BTreeMap::new();
     let (mut incoming, mut edges) = (BTreeMap::<_, Vec<&Calls>>::new(), BTreeMap::<_, Sum>::new());
     let mut plaintext = BTreeMap::new();
     for calls in shown {
@@ -77,7 +77,7 @@ pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
     }
     let left_out = edges.len().saturating_sub(EDGES_MAX);
     let edges: BTreeMap<_, _> = worst_first(edges).into_iter().take(EDGES_MAX).collect();
-    let node = |place: Place<'_>| {
+    let node = |place: GraphNodeKey<'_>| {
         let (names, mut sum) = (&members[&place], Sum::default());
         let calls = || incoming.get(&place).into_iter().flatten().copied();
         calls().for_each(|calls| sum.add(calls));
@@ -92,7 +92,7 @@ pub(crate) fn graph(traffic: &TrafficReport, chosen: Option<&str>) -> Graph {
             failed_per_second: sum.failed_per_second,
         }
     };
-    let edge = |(ends @ [from, to], sum): (&[Place<'_>; 2], &Sum)| GraphEdge {
+    let edge = |(ends @ [from, to], sum): (&[GraphNodeKey<'_>; 2], &Sum)| GraphEdge {
         from: id(*from),
         to: id(*to),
         per_second: sum.per_second,

@@ -34,7 +34,7 @@ pub(crate) fn overview(
     let clusters = clusters(now, &traffic.calls);
     let mut worst = worst(&traffic.calls);
     for calls in &mut worst {
-        calls.command = explain(now, sidecars, calls).unwrap_or_else(|| top(calls));
+        calls.command = explain_command(now, sidecars, calls).unwrap_or_else(|| top(calls));
     }
     // Commands with it are pasted in any directory.
     let socket = now.config.admin_socket();
@@ -51,7 +51,7 @@ pub(crate) fn overview(
 }
 
 /// Returns the CLI command that explains these calls, or `None` if the caller has no sidecar in this cluster.
-fn explain(now: &GatewaySnapshot, sidecars: &[Proxy], calls: &WorstCalls) -> Option<String> {
+fn explain_command(now: &GatewaySnapshot, sidecars: &[Proxy], calls: &WorstCalls) -> Option<String> {
     let (from, to): (ServiceName, ServiceName) = (calls.source.parse().ok()?, calls.service.parse().ok()?);
     let instances = now.snapshot.services.get(&from).map(|service| &service.endpoints[..]).unwrap_or_default();
     let is_caller = |sidecar: &Proxy| {
@@ -168,7 +168,7 @@ fn verdict(
     if let [first, ..] = down.as_slice() {
         let names = down.iter().map(|cluster| cluster.name.as_str()).collect::<Vec<_>>().join(", ");
         let (verb, since) = (if down.len() == 1 { "does" } else { "do" }, since(now.now, first.heard_at));
-        let text = format!("{names} {verb} not answer{since}. {}{callers}", moved(now, &first.name));
+        let text = format!("{names} {verb} not answer{since}. {}{callers}", failover_summary(now, &first.name));
         return verdict(if outage.is_some() { Severity::Bad } else { Severity::Notice }, text, "isthmus cluster list");
     }
     if let Some(Problem { about: Some(about), reason, .. }) = outage {
@@ -201,12 +201,12 @@ fn verdict(
 }
 
 /// Describes how many services of an unreachable `cluster` have failed over to other clusters, and how many have not.
-fn moved(now: &GatewaySnapshot, cluster: &ClusterName) -> String {
+fn failover_summary(now: &GatewaySnapshot, cluster: &ClusterName) -> String {
     let mut had = now.snapshot.services.values().filter(|service| {
         service.remotes.iter().any(|remote| remote.cluster.name == *cluster && remote.capacity.ready > 0)
     });
     let serves = |service: &isthmus_model::view::Service| {
-        let is_near = service.endpoints.iter().any(|endpoint| endpoint.answers_any());
+        let is_near = service.endpoints.iter().any(|endpoint| endpoint.has_healthy_port());
         let others = service.remotes.iter().filter(|remote| remote.cluster.name != *cluster);
         is_near || others.into_iter().any(|remote| remote.capacity.ready > 0)
     };

@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use isthmus_api::RuleRow;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::authorization;
-use isthmus_model::rules::http::{Action, Backend, Match, PathMatch, Rule};
+use isthmus_model::rules::http::{Match, PathMatch, RouteAction, RouteBackend, RouteRule};
 use isthmus_model::view::PolicyTarget;
 
 use crate::state::GatewaySnapshot;
@@ -31,7 +31,7 @@ pub(super) fn rules(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRow> {
         .flat_map(|endpoint| {
             let target = PolicyTarget::Workload(Some(&endpoint.workload), endpoint.address);
             let applied = endpoint.ports.values().flat_map(move |port| now.snapshot.access_rules_for(target, *port));
-            applied.map(|policy| (policy.name, access(&policy.says.action)))
+            applied.map(|policy| (policy.name, access(&policy.access_rules.action)))
         })
         .collect();
     let policies = policies.into_iter().map(|(object, outcome)| RuleRow {
@@ -42,18 +42,18 @@ pub(super) fn rules(now: &GatewaySnapshot, name: &ServiceName) -> Vec<RuleRow> {
     routes.chain(policies).take(ROWS_MAX).collect()
 }
 
-fn access(action: &authorization::Action) -> &'static str {
+fn access(action: &authorization::AuthzAction) -> &'static str {
     match action {
-        authorization::Action::Allow => "may call it, and no others",
-        authorization::Action::Deny => "may not call it",
-        authorization::Action::Custom(_) => "another service decides",
-        authorization::Action::Audit => "are logged",
-        authorization::Action::DryAllow => "dry run: all others are logged",
-        authorization::Action::DryDeny => "dry run: are logged",
+        authorization::AuthzAction::Allow => "may call it, and no others",
+        authorization::AuthzAction::Deny => "may not call it",
+        authorization::AuthzAction::Custom(_) => "another service decides",
+        authorization::AuthzAction::Audit => "are logged",
+        authorization::AuthzAction::DryAllow => "dry run: all others are logged",
+        authorization::AuthzAction::DryDeny => "dry run: are logged",
     }
 }
 
-fn requests(rule: &Rule) -> String {
+fn requests(rule: &RouteRule) -> String {
     let shown: Vec<String> = rule.matches.iter().take(MATCHES_SHOWN_MAX).map(describe_match).collect();
     match rule.matches.len().saturating_sub(MATCHES_SHOWN_MAX) {
         0 if shown.is_empty() => "all".to_owned(),
@@ -79,13 +79,13 @@ fn describe_match(one: &Match) -> String {
     if text.is_empty() { "all".to_owned() } else { text }
 }
 
-fn outcome(rule: &Rule) -> String {
+fn outcome(rule: &RouteRule) -> String {
     match &rule.action {
-        Action::Redirect(redirect) => format!("redirected with {}", redirect.status),
-        Action::Respond(response) => format!("answered with {}", response.status),
-        Action::Forward(backends) => {
+        RouteAction::Redirect(redirect) => format!("redirected with {}", redirect.status),
+        RouteAction::Respond(response) => format!("answered with {}", response.status),
+        RouteAction::Forward(backends) => {
             let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
-            let share = |backend: &Backend| {
+            let share = |backend: &RouteBackend| {
                 let subset = backend.subset.as_ref().map(|subset| format!(" {subset}")).unwrap_or_default();
                 let percent = (u64::from(backend.weight) * 100).checked_div(total).unwrap_or_default();
                 format!("{}{subset} {percent} %", backend.name())

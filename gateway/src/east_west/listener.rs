@@ -10,20 +10,20 @@ use bytes::Bytes;
 use futures_util::{FutureExt, StreamExt};
 use ipnet::IpNet;
 use isthmus_federation::dial::Siblings;
-use isthmus_federation::serve::{PeerStream, UNREAD_MAX};
-use isthmus_identity::{ClientAuth, Peer};
+use isthmus_federation::serve::{PeerStream, WRITE_STALL_TIMEOUT};
+use isthmus_identity::{ClientAuth, TlsPeer};
 use isthmus_model::decision::affinity::score;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Service, View};
-use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
+use isthmus_proxy::http::server::SESSION_LIVENESS_TIMEOUT;
 use isthmus_proxy::listeners::serve_terminated;
-use isthmus_proxy::metrics::{Direction, Reason};
-use isthmus_proxy::net::accept::{Accepted, Accepting, BindError};
+use isthmus_proxy::metrics::{Direction, FailureReason};
+use isthmus_proxy::net::accept::{AcceptedConnection, BindError, LimitedListener};
 use isthmus_proxy::net::handshake;
-use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, Limits, PendingConnection};
+use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits, PendingConnection};
 use isthmus_proxy::net::preface::{ClientHello, LoadBalancers, Preface, usable};
-use isthmus_proxy::net::send_queue::Refilled;
+use isthmus_proxy::net::send_queue::TunableStream;
 use isthmus_proxy::net::socket::{self, Prefixed, set_user_timeout};
 use isthmus_proxy::net::splice::relay;
 use isthmus_proxy::net::tcp::TcpStream;
@@ -34,9 +34,9 @@ use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsAcceptor;
 use tokio_util::sync::CancellationToken;
 
-use super::load::{Landing, Load};
+use super::load::{Landing, SessionCounts};
 use super::sni::SniTarget;
-use crate::paths::{DialedBack, Next, Relay};
+use crate::paths::{DialBackReceiver, Relay, RelayHop};
 
 /// The timeout for the PROXY header and the ClientHello together. They are a few TCP segments, even on a slow WAN.
 const HELLO_TIMEOUT: Duration = Duration::from_secs(5);
@@ -48,35 +48,35 @@ const ATTEMPTS_MAX: usize = 3;
 /// have reconnected.
 const RETIRE_EVERY: Duration = Duration::from_secs(1);
 /// The maximum number of sidecars that are asked concurrently to end their sessions.
-const RETIRED_AT_ONCE: usize = 64;
+const RETIRE_CONCURRENCY_MAX: usize = 64;
 /// How long a session stays open after its instance leaves a service with `close-connections`. The gateway cannot
 /// distinguish TCP connections from HTTP requests in a session, so requests get this time to finish.
-const DEPARTED_FOR: Duration = Duration::from_secs(1);
+const REMOVED_INSTANCE_GRACE: Duration = Duration::from_secs(1);
 /// The ALPN protocol of gRPC, and of sessions between data planes.
 const ALPN_H2: &[u8] = b"h2";
 
 /// A connection whose TLS this gateway terminates.
-type Opened = PeerStream<Prefixed<TcpStream>>;
+type TerminatedStream = PeerStream<Prefixed<TcpStream>>;
 
 /// The targets of connections, besides the cluster's instances.
-pub(crate) struct Targets {
+pub(crate) struct EastWestTargets {
     /// This gateway's name.
     pub(crate) gateway: Label,
     /// The other gateways' addresses, if they share a load balancer with this one.
     pub(crate) siblings: Option<Siblings>,
-    pub(crate) gateway_server: mpsc::Sender<Opened>,
-    pub(crate) newcomer_server: mpsc::Sender<Opened>,
+    pub(crate) gateway_server: mpsc::Sender<TerminatedStream>,
+    pub(crate) newcomer_server: mpsc::Sender<TerminatedStream>,
     pub(crate) relay: Relay,
 }
 
 /// The east-west port, bound.
 pub(crate) struct EastWestListener {
-    accepting: Accepting,
+    accepting: LimitedListener,
     load_balancers: LoadBalancers,
 }
 
 /// A connection whose client address is known.
-struct Admitted {
+struct AdmittedConnection {
     stream: TcpStream,
     /// The client that the PROXY header names, or else the TCP peer.
     peer: SocketAddr,
@@ -90,11 +90,11 @@ struct Admitted {
 /// The state that all connections share.
 struct ListenerState {
     plane: DataPlane,
-    targets: Targets,
+    targets: EastWestTargets,
     load_balancers: LoadBalancers,
     /// The PROXY protocol settings for relayed connections, which always start with a PROXY header.
     relays: LoadBalancers,
-    load: Load,
+    load: SessionCounts,
     /// TLS that requires a client certificate: for other gateways, and for sessions that are terminated here.
     known: TlsAcceptor,
     /// TLS for joining gateways, which have no certificate yet.
@@ -108,7 +108,7 @@ impl EastWestListener {
     /// # Errors
     /// [`BindError`].
     pub(crate) fn bind(address: SocketAddr, load_balancers: LoadBalancers) -> Result<Self, BindError> {
-        Ok(Self { accepting: Accepting::bind(address, Direction::EastWest)?, load_balancers })
+        Ok(Self { accepting: LimitedListener::bind(address, Direction::EastWest)?, load_balancers })
     }
 
     /// Closes the port. Only connections that this gateway opens to relays are served.
@@ -125,29 +125,29 @@ impl EastWestListener {
     pub(crate) async fn serve(
         self,
         plane: DataPlane,
-        targets: Targets,
-        dialed: DialedBack,
+        targets: EastWestTargets,
+        dialed: DialBackReceiver,
         shutdown: CancellationToken,
     ) {
         let (identity, metrics) = (plane.identity(), plane.metrics().clone());
-        let limit = ConnectionLimit::with_gauge(Limits::PUBLIC, Direction::EastWest, &metrics);
+        let limit = ConnectionLimit::with_gauge(ListenerLimits::PUBLIC, Direction::EastWest, &metrics);
         let shared = Arc::new(ListenerState {
             known: TlsAcceptor::from(identity.server_config(ClientAuth::Required, &[ALPN_H2])),
             newcomers: TlsAcceptor::from(identity.server_config(ClientAuth::None, &[ALPN_H2])),
-            load: Load::default(),
+            load: SessionCounts::default(),
             load_balancers: self.load_balancers,
             relays: LoadBalancers::new(&[IpNet::V4(Default::default()), IpNet::V6(Default::default())], "relayed"),
             plane,
             targets,
             shutdown: shutdown.clone(),
         });
-        let handle = |Accepted { stream, peer, permit, .. }| {
+        let handle = |AcceptedConnection { stream, peer, permit, .. }| {
             let shared = shared.clone();
-            async move { shared.serve_connection(Admitted { stream, peer, entry: permit, relayed: None }).await }
+            async move { shared.serve_connection(AdmittedConnection { stream, peer, entry: permit, relayed: None }).await }
         };
-        let DialedBack { used, mut stops } = dialed;
+        let DialBackReceiver { connections, mut relay_stopped } = dialed;
         let retiring = async {
-            while let Some(Ok(())) = shutdown.run_until_cancelled(stops.changed()).await {
+            while let Some(Ok(())) = shutdown.run_until_cancelled(relay_stopped.changed()).await {
                 shared.retire_sessions().await;
                 shutdown.run_until_cancelled(sleep(RETIRE_EVERY)).await;
             }
@@ -157,9 +157,9 @@ impl EastWestListener {
                 sleep(RETIRE_EVERY).await;
             }
         };
-        let accepting = self.accepting.with_gate(limit.clone()).run(&metrics, shutdown.clone(), handle);
+        let accepting = self.accepting.with_connection_limit(limit.clone()).run(&metrics, shutdown.clone(), handle);
         tokio::select! {
-            _ = async { tokio::join!(accepting, shared.clone().serve_relayed(used, limit)) } => {}
+            _ = async { tokio::join!(accepting, shared.clone().serve_relayed(connections, limit)) } => {}
             () = retiring => {}
         }
     }
@@ -179,7 +179,7 @@ impl ListenerState {
             let (Ok(peer), shared) = (stream.peer_addr(), self.clone()) else { continue };
             match limit.try_admit(peer.ip()) {
                 Ok(entry) => {
-                    let admitted = Admitted { stream, peer, entry, relayed: Some(moves) };
+                    let admitted = AdmittedConnection { stream, peer, entry, relayed: Some(moves) };
                     tasks.spawn(async move { shared.serve_connection(admitted).await });
                 }
                 Err(reason) => self.metrics().refuse(reason),
@@ -188,9 +188,9 @@ impl ListenerState {
         while tasks.join_next().await.is_some() {}
     }
 
-    async fn serve_connection(&self, mut admitted: Admitted) {
-        let Some((ClientHello { sni, bytes }, pending)) = self.open(&mut admitted).await else { return };
-        let Targets { gateway: own, gateway_server, newcomer_server, relay, .. } = &self.targets;
+    async fn serve_connection(&self, mut admitted: AdmittedConnection) {
+        let Some((ClientHello { sni, bytes }, pending)) = self.read_preface(&mut admitted).await else { return };
+        let EastWestTargets { gateway: own, gateway_server, newcomer_server, relay, .. } = &self.targets;
         let target = SniTarget::from_server_name(&sni, &self.plane.view());
         // The futures are boxed, so that a connection that has sent nothing yet costs only its ClientHello buffer.
         match target {
@@ -202,62 +202,68 @@ impl ListenerState {
             }
             // Refuse all other targets on a relayed connection: it may pass through only one relay, and joins are never
             // relayed.
-            _ if admitted.relayed.is_some() => self.metrics().handshake_failed(Reason::Name),
+            _ if admitted.relayed.is_some() => self.metrics().handshake_failed(FailureReason::Name),
             SniTarget::Gateway => Box::pin(self.hand_over(admitted, bytes, &self.known, gateway_server, pending)).await,
             SniTarget::Newcomer => {
                 Box::pin(self.hand_over(admitted, bytes, &self.newcomers, newcomer_server, pending)).await;
             }
             SniTarget::DialBack(gateway, ticket) if gateway == *own => {
                 if !relay.accept_dial_back(&ticket, admitted.stream, admitted.entry) {
-                    self.metrics().handshake_failed(Reason::Name);
+                    self.metrics().handshake_failed(FailureReason::Name);
                 }
             }
             SniTarget::GatewayNamed(gateway) | SniTarget::DialBack(gateway, _) => {
                 drop(pending);
-                Box::pin(self.pass_on(&gateway, admitted, bytes)).await;
+                Box::pin(self.forward_to_sibling(&gateway, admitted, bytes)).await;
             }
-            SniTarget::Elsewhere(cluster, gateway) => {
+            SniTarget::OtherCluster(cluster, gateway) => {
                 drop(pending);
                 Box::pin(self.relay_to(&cluster, gateway.as_ref(), admitted, bytes)).await;
             }
             SniTarget::Unknown => {
                 tracing::debug!(peer = %admitted.peer, %sni, "a name that nothing is offered under");
-                self.metrics().handshake_failed(Reason::Name);
+                self.metrics().handshake_failed(FailureReason::Name);
             }
         }
     }
 
     /// Relays a connection to `cluster`, or to a specific `gateway` of it, if the target is attached to this relay.
-    async fn relay_to(&self, cluster: &ClusterName, gateway: Option<&Label>, mut admitted: Admitted, read: Bytes) {
-        let next = self.targets.relay.next(&self.plane.view().site.cluster, cluster, gateway);
-        let Some(next) = next else { return self.metrics().handshake_failed(Reason::Name) };
+    async fn relay_to(
+        &self,
+        cluster: &ClusterName,
+        gateway: Option<&Label>,
+        mut admitted: AdmittedConnection,
+        read: Bytes,
+    ) {
+        let next = self.targets.relay.next_hop(&self.plane.view().site.cluster, cluster, gateway);
+        let Some(next) = next else { return self.metrics().handshake_failed(FailureReason::Name) };
         match self.targets.relay.admit(cluster, admitted.peer.ip()) {
             Ok(permit) => admitted.entry = permit,
             Err(reason) => return self.metrics().refuse(reason),
         }
         match next {
-            Next::Attached(attachment) => {
+            RelayHop::Attached(attachment) => {
                 let client = (admitted.stream, admitted.peer, admitted.entry);
-                let passing = self.targets.relay.pass_on(attachment, client, read, &self.shutdown);
+                let passing = self.targets.relay.forward(attachment, client, read, &self.shutdown);
                 // Close gateway-to-gateway channels at shutdown: they never end by themselves, and gateways reconnect.
                 let stop = if gateway.is_some() { self.shutdown.clone() } else { CancellationToken::new() };
                 stop.run_until_cancelled(passing).await;
             }
-            Next::Sibling(sibling) => self.pass_on(&sibling, admitted, read).await,
+            RelayHop::Sibling(sibling) => self.forward_to_sibling(&sibling, admitted, read).await,
         }
     }
 
     /// Reads the PROXY header, if expected, and the ClientHello, and counts the connection against its client. Returns
     /// `None` on failure, which the metrics count.
-    async fn open(&self, admitted: &mut Admitted) -> Option<(ClientHello, PendingConnection)> {
-        let Admitted { stream, peer, entry, relayed } = admitted;
+    async fn read_preface(&self, admitted: &mut AdmittedConnection) -> Option<(ClientHello, PendingConnection)> {
+        let AdmittedConnection { stream, peer, entry, relayed } = admitted;
         let (stop, metrics) = (&self.shutdown, self.metrics());
         let mut opening = Preface::new(stream, HELLO_TIMEOUT);
         let senders = if relayed.is_some() { &self.relays } else { &self.load_balancers };
         *peer = senders.client(&mut opening, *peer, entry, stop, metrics).await?;
         let pending = entry.mark_pending();
-        let hello = pending.unless_cut(opening.client_hello(), stop, metrics).await?;
-        Some((usable(hello, Reason::Tls, *peer, metrics)?, pending))
+        let hello = pending.unless_evicted(opening.client_hello(), stop, metrics).await?;
+        Some((usable(hello, FailureReason::Tls, *peer, metrics)?, pending))
     }
 
     fn metrics(&self) -> &Metrics {
@@ -269,19 +275,19 @@ impl ListenerState {
     async fn retire_sessions(&self) {
         let sidecars = self.load.addresses().into_iter().filter(|address| address.port() != 0);
         let retire = |sidecar| self.plane.retire_sessions(sidecar).map(drop);
-        futures_util::stream::iter(sidecars).for_each_concurrent(RETIRED_AT_ONCE, retire).await;
+        futures_util::stream::iter(sidecars).for_each_concurrent(RETIRE_CONCURRENCY_MAX, retire).await;
     }
 
     async fn hand_over(
         &self,
-        admitted: Admitted,
+        admitted: AdmittedConnection,
         read: Bytes,
         tls: &TlsAcceptor,
-        server: &mpsc::Sender<Opened>,
+        server: &mpsc::Sender<TerminatedStream>,
         pending: PendingConnection,
     ) {
-        let Admitted { stream, entry, peer, relayed } = admitted;
-        set_user_timeout(&stream, UNREAD_MAX);
+        let AdmittedConnection { stream, entry, peer, relayed } = admitted;
+        set_user_timeout(&stream, WRITE_STALL_TIMEOUT);
         let stream = Prefixed::new(read, stream);
         if let Some(tls) = handshake::accept(tls, stream, pending, self.metrics()).await {
             let from = relayed.is_none().then(|| peer.ip());
@@ -296,18 +302,18 @@ impl ListenerState {
         &self,
         service: &Service,
         selection: &Selection,
-        admitted: Admitted,
+        admitted: AdmittedConnection,
         read: Bytes,
         pending: PendingConnection,
     ) {
-        let Admitted { stream: client, peer, entry, relayed } = admitted;
+        let AdmittedConnection { stream: client, peer, entry, relayed } = admitted;
         // Detect dead callers here: the sidecar behind this gateway cannot distinguish a dead caller from a slow
         // caller.
-        set_user_timeout(&client, SESSION_SILENCE_MAX);
+        set_user_timeout(&client, SESSION_LIVENESS_TIMEOUT);
         let mut landings = self.load.least_loaded_first(&service.endpoints);
         if let Some(clients) = selection.clients() {
             landings.sort_by_cached_key(|landing| Reverse(score(clients, landing.address)));
-        } else if service.keeps_clients {
+        } else if service.has_session_affinity {
             landings.sort_by_cached_key(|landing| Reverse(score(peer.ip(), landing.address)));
         }
         for Landing { address, has_sidecar } in landings.iter().copied().take(ATTEMPTS_MAX) {
@@ -320,11 +326,11 @@ impl ListenerState {
             let Some(upstream) = connect(address).await else { continue };
             // From here on, the sidecar's handshake limits apply.
             drop(pending);
-            let departure = self.plane.departure(&service.name, address.ip(), true);
+            let departure = self.plane.wait_for_instance_departure(&service.name, address.ip(), true);
             let departed = async {
                 let Some(departure) = departure else { return std::future::pending().await };
                 departure.await;
-                sleep(DEPARTED_FOR).await;
+                sleep(REMOVED_INSTANCE_GRACE).await;
             };
             let ended = tokio::select! {
                 relayed = relay(client, read, upstream, self.metrics()) => relayed.map(drop),
@@ -341,7 +347,7 @@ impl ListenerState {
             // Terminate TLS to respond that no instance is ready.
             return Box::pin(self.serve_terminated(client, read, peer, relayed, pending)).await;
         }
-        self.metrics().handshake_failed(Reason::Connect);
+        self.metrics().handshake_failed(FailureReason::Connect);
     }
 
     /// Asks `sidecar` to end its sessions once its host name or labels stop matching `selection`. Otherwise the caller
@@ -349,7 +355,9 @@ impl ListenerState {
     /// notified.
     async fn retire_when_outdated(&self, service: &ServiceName, selection: &Selection, sidecar: SocketAddr) {
         let is_outdated = |view: &Arc<View>| {
-            view.services.get(service).is_some_and(|now| now.contradicts(&view.site.cluster, selection, sidecar.ip()))
+            view.services
+                .get(service)
+                .is_some_and(|now| now.violates_selection(&view.site.cluster, selection, sidecar.ip()))
         };
         // Repeat the request until the handshake timeout has passed, because it does not affect a session that is still
         // in its handshake.
@@ -368,14 +376,16 @@ impl ListenerState {
     }
 
     /// Forwards a connection that the load balancer gave to this gateway instead of `gateway`.
-    async fn pass_on(&self, gateway: &Label, admitted: Admitted, read: Bytes) {
-        let Admitted { stream: client, peer, entry, .. } = admitted;
+    async fn forward_to_sibling(&self, gateway: &Label, admitted: AdmittedConnection, read: Bytes) {
+        let AdmittedConnection { stream: client, peer, entry, .. } = admitted;
         let siblings = self.targets.siblings.as_ref().map(|siblings| siblings.borrow().clone()).unwrap_or_default();
         // Forward only once: gateways that mistake each other for a third would loop forever.
         let is_passed_on = siblings.values().any(|address| address.ip() == peer.ip());
         let address = siblings.get(gateway).filter(|_| !is_passed_on);
-        let Some(address) = address else { return self.metrics().handshake_failed(Reason::Name) };
-        let Some(upstream) = connect(*address).await else { return self.metrics().handshake_failed(Reason::Connect) };
+        let Some(address) = address else { return self.metrics().handshake_failed(FailureReason::Name) };
+        let Some(upstream) = connect(*address).await else {
+            return self.metrics().handshake_failed(FailureReason::Connect);
+        };
         if let Err(error) = relay(client, read, upstream, self.metrics()).await {
             tracing::debug!(%gateway, %peer, %error, "a connection to another gateway of the cluster ended");
         }
@@ -394,15 +404,15 @@ impl ListenerState {
         // Use the socket's peer address, not the address that a relay reports: plug-ins and external authorizers rely
         // on it.
         let Ok(peer) = (if relayed.is_some() { client.peer_addr() } else { Ok(peer) }) else { return };
-        let mut client = Refilled::new(client);
+        let mut client = TunableStream::new(client);
         client.tune();
         let stream = Prefixed::new(read, client);
         let Some(tls) = handshake::accept(&self.known, stream, pending, self.metrics()).await else { return };
         // Refuse relayed callers from the local cluster: policies rely on their source address, and they never need a
         // relay.
-        let is_own = |caller: Peer| caller.id().trust_domain.cluster == self.plane.view().site.cluster;
+        let is_own = |caller: TlsPeer| caller.id().trust_domain.cluster == self.plane.view().site.cluster;
         if relayed.is_some() && self.plane.identity().peer(tls.get_ref().1).is_some_and(is_own) {
-            return self.metrics().handshake_failed(Reason::Identity);
+            return self.metrics().handshake_failed(FailureReason::Identity);
         }
         serve_terminated(tls, self.plane.clone(), peer, relayed.unwrap_or_else(|| self.shutdown.clone())).await;
     }

@@ -28,7 +28,7 @@ impl Landing {
 /// Open sessions by destination. Addresses without sessions are removed, so the map is bounded by the number of
 /// connections.
 #[derive(Clone, Debug, Default)]
-pub(super) struct Load {
+pub(super) struct SessionCounts {
     sessions: Arc<Mutex<HashMap<SocketAddr, usize>>>,
     /// The round-robin counter for equally loaded instances.
     turn: Arc<AtomicUsize>,
@@ -36,18 +36,19 @@ pub(super) struct Load {
 
 /// A guard that counts a session until dropped.
 #[derive(Debug)]
-pub(super) struct Session {
-    load: Load,
+pub(super) struct SessionGuard {
+    load: SessionCounts,
     address: SocketAddr,
 }
 
-impl Load {
+impl SessionCounts {
     /// Returns the instances among `endpoints` that accept sessions, the least loaded first.
     pub(super) fn least_loaded_first(&self, endpoints: &[Endpoint]) -> Vec<Landing> {
         // A failed probe is only a hint: if every instance fails its probes, all are tried.
-        let some_answer = endpoints.iter().any(Endpoint::answers_any);
-        let ready =
-            endpoints.iter().filter(|endpoint| endpoint.accepts_traffic() && !(some_answer && endpoint.is_silent()));
+        let some_answer = endpoints.iter().any(Endpoint::has_healthy_port);
+        let ready = endpoints
+            .iter()
+            .filter(|endpoint| endpoint.accepts_traffic() && !(some_answer && endpoint.fails_all_probes()));
         let mut landings: Vec<Landing> = ready.map(Landing::from_endpoint).collect();
         if !landings.is_empty() {
             let turn = self.turn.fetch_add(1, Ordering::Relaxed) % landings.len();
@@ -59,9 +60,9 @@ impl Load {
     }
 
     /// Counts a session to `address` until the returned guard is dropped.
-    pub(super) fn count_session(&self, address: SocketAddr) -> Session {
+    pub(super) fn count_session(&self, address: SocketAddr) -> SessionGuard {
         *self.sessions.lock().entry(address).or_default() += 1;
-        Session { load: self.clone(), address }
+        SessionGuard { load: self.clone(), address }
     }
 
     /// The addresses that have sessions.
@@ -70,7 +71,7 @@ impl Load {
     }
 }
 
-impl Drop for Session {
+impl Drop for SessionGuard {
     fn drop(&mut self) {
         let mut counts = self.load.sessions.lock();
         if let Some(count) = counts.get_mut(&self.address) {
@@ -106,7 +107,7 @@ mod tests {
 
     #[test]
     fn each_ready_instance_gets_its_share_of_the_sessions() {
-        let load = Load::default();
+        let load = SessionCounts::default();
         let endpoints = [
             endpoint(1, Some(15006), true),
             endpoint(2, Some(15006), true),
@@ -115,7 +116,7 @@ mod tests {
         ];
         assert_eq!(load.least_loaded_first(&endpoints).len(), 3, "not the unready one");
         let mut counts: BTreeMap<SocketAddr, usize> = BTreeMap::new();
-        let sessions: Vec<Session> = (0..30)
+        let sessions: Vec<SessionGuard> = (0..30)
             .map(|_| {
                 let first = load.least_loaded_first(&endpoints)[0];
                 assert_eq!(first.has_sidecar, first.address.port() == 15006);

@@ -22,7 +22,7 @@ pub(super) enum SniTarget {
         selection: Selection,
     },
     /// Another member cluster, to which this gateway may relay, and optionally a specific gateway of that cluster.
-    Elsewhere(ClusterName, Option<Label>),
+    OtherCluster(ClusterName, Option<Label>),
     /// A dial-back connection: the name of the relay that requested it, and the request's ticket.
     DialBack(Label, Label),
     /// No target: a service that is not exported, or a name outside the federation.
@@ -44,19 +44,19 @@ impl SniTarget {
             Self::GatewayNamed(gateway)
         } else if sni.eq_ignore_ascii_case(&view.site.federation.join_sni()) {
             Self::Newcomer
-        } else if let Some((relay, ticket)) = domain.dial_back_of_sni(sni) {
+        } else if let Some((relay, ticket)) = domain.parse_dial_back_sni(sni) {
             Self::DialBack(relay, ticket)
         } else {
-            Self::elsewhere(sni, view).unwrap_or(Self::Unknown)
+            Self::for_other_cluster(sni, view).unwrap_or(Self::Unknown)
         }
     }
 
-    fn elsewhere(sni: &str, view: &View) -> Option<Self> {
+    fn for_other_cluster(sni: &str, view: &View) -> Option<Self> {
         let domain = view.site.federation.trust_domain_of_sni(sni)?;
         let gateway = domain.gateway_of_sni(sni);
         let is_known =
             view.clusters.contains_key(&domain.cluster) && (gateway.is_some() || domain.service_of_sni(sni).is_some());
-        is_known.then_some(Self::Elsewhere(domain.cluster, gateway))
+        is_known.then_some(Self::OtherCluster(domain.cluster, gateway))
     }
 
     fn for_selection(service: &Arc<Service>, label: Option<Label>, cluster: &ClusterName) -> Self {
@@ -117,7 +117,7 @@ mod tests {
     }
 
     #[test]
-    fn only_services_and_single_gateways_of_members_may_be_relayed() {
+    fn only_sni_of_member_service_or_named_gateway_is_relayed() {
         let (mut view, west) = (view(), "us-west".parse::<ClusterName>().expect("valid"));
         let (locality, proximity) = (view.site.locality.clone(), Proximity::OtherRegion);
         let cluster = RemoteCluster {
@@ -130,8 +130,8 @@ mod tests {
         view.clusters.insert(west.clone(), Arc::new(cluster));
         let label = |text: &str| text.parse::<Label>().expect("valid");
         for (sni, meaning) in [
-            ("reviews.shop.svc.us-west.acme.mesh", SniTarget::Elsewhere(west.clone(), None)),
-            ("gw-2.gateway.us-west.acme.mesh", SniTarget::Elsewhere(west, Some(label("gw-2")))),
+            ("reviews.shop.svc.us-west.acme.mesh", SniTarget::OtherCluster(west.clone(), None)),
+            ("gw-2.gateway.us-west.acme.mesh", SniTarget::OtherCluster(west, Some(label("gw-2")))),
             ("7-ab.gw-1.relay.us-east.acme.mesh", SniTarget::DialBack(label("gw-1"), label("7-ab"))),
             ("gateway.us-west.acme.mesh", SniTarget::Unknown),
             ("7-ab.gw-1.relay.us-west.acme.mesh", SniTarget::Unknown),
@@ -142,7 +142,7 @@ mod tests {
     }
 
     #[test]
-    fn everything_else_leads_nowhere() {
+    fn unrecognized_server_names_resolve_to_unknown() {
         let view = view();
         for sni in [
             "gateway.us-west.acme.mesh",

@@ -9,30 +9,31 @@ use isthmus_api::EventKind::{
 use isthmus_api::Severity::{self, Bad, Good, Notice};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::audit::Event::{Drained, Evacuated};
+use isthmus_model::registry::audit::AuditEvent::{Drained, Evacuated};
 
 use super::Observations;
-use super::services::joined;
+use super::services::join_truncated;
 use crate::live::Observation;
 use crate::state::GatewaySnapshot;
 
 /// Builds an observation and its key. The message is part of the key, so different messages are different events.
-fn observed(
+fn keyed_observation(
     kind: EventKind,
     cluster: Option<&ClusterName>,
     severity: Severity,
-    what: String,
+    message: String,
     cause: Option<String>,
 ) -> (EventKey, Observation) {
-    let key = EventKey { service: None, kind, cluster: cluster.cloned(), detail: what.clone() };
-    (key, Observation { cause, ..Observation::new(severity, what) })
+    let key = EventKey { service: None, kind, cluster: cluster.cloned(), detail: message.clone() };
+    (key, Observation { cause, ..Observation::new(severity, message) })
 }
 
 pub(super) fn states(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
     let mut states = Vec::new();
     for cluster in now.clusters().clusters {
         let name = &cluster.name;
-        let mut add = |kind, severity, what, cause| states.push(observed(kind, Some(name), severity, what, cause));
+        let mut add =
+            |kind, severity, what, cause| states.push(keyed_observation(kind, Some(name), severity, what, cause));
         let ordered = || {
             let mut records = now.registry.audit().iter().rev();
             let last = records.find(|record| matches!(&record.event, Evacuated { cluster, .. } | Drained { cluster, .. } if cluster == name));
@@ -55,25 +56,25 @@ pub(super) fn states(now: &GatewaySnapshot) -> Vec<(EventKey, Observation)> {
         }
     }
     states.extend(
-        now.status
-            .stale_since
-            .map(|_| observed(NoQuorum, None, Bad, "the registry had no leader with a quorum".to_owned(), None)),
+        now.status.stale_since.map(|_| {
+            keyed_observation(NoQuorum, None, Bad, "the registry had no leader with a quorum".to_owned(), None)
+        }),
     );
     states
 }
 
 /// The last known paths and leader. They are kept because snapshots have no path or leader during a switch.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct FederationEvents {
     paths: BTreeMap<ClusterName, String>,
     leader: Option<ClusterName>,
 }
 
-impl Changes {
+impl FederationEvents {
     pub(super) fn since(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
         let (were, are, mut changes) = (before.registry.clusters(), now.registry.clusters(), Observations::new());
         let mut add = |kind, cluster: &ClusterName, severity, what| {
-            changes.extend([observed(kind, Some(cluster), severity, what, None)])
+            changes.extend([keyed_observation(kind, Some(cluster), severity, what, None)])
         };
         // Report no joins if the previous registry was empty: a newly joined gateway receives all members at once.
         for cluster in are.difference(&were).filter(|_| !were.is_empty()) {
@@ -84,7 +85,7 @@ impl Changes {
             add(MembershipChanged, cluster, Notice, format!("{cluster} left the federation, or was fenced"));
         }
         for (cluster, paths) in now.paths_in_use() {
-            let path = joined(paths.into_iter(), ", ");
+            let path = join_truncated(paths.into_iter(), ", ");
             if let Some(earlier) = self.paths.insert(cluster.clone(), path.clone()).filter(|earlier| *earlier != path) {
                 add(
                     PathChanged,

@@ -8,45 +8,45 @@ use isthmus_api::{EventKey, EventKind, Severity};
 use isthmus_model::decision::plan::{OVERPROVISIONING_PERMILLE, WHOLE, cluster_shares};
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::service::{Capacity, Claim, Endpoint};
+use isthmus_model::service::{Capacity, Endpoint, TrafficClaim};
 use isthmus_model::value::map::key;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_model::view::{RemoteBackend, Service, Standing};
+use isthmus_model::view::{ClusterSteering, RemoteBackend, Service};
 
 use super::Observations;
 use crate::live::Observation;
 use crate::state::GatewaySnapshot;
 
 /// The maximum number of clusters that an event's message lists.
-const NAMED_MAX: usize = 3;
+const LISTED_CLUSTERS_MAX: usize = 3;
 
 /// The grace period for a new export's instances to become ready, so that a first deployment is not reported as a
 /// failover.
-const STARTS_WITHIN: Duration = Duration::from_secs(120);
+const NEW_EXPORT_GRACE: Duration = Duration::from_secs(120);
 /// How long to wait for the first capacity report of a new export.
-const REPORTED_WITHIN: Duration = Duration::from_secs(3);
+const CAPACITY_REPORT_GRACE: Duration = Duration::from_secs(3);
 
 /// Tracks the services that have failed over or are unavailable.
 #[derive(Default)]
-pub(super) struct Services {
+pub(super) struct ServiceEvents {
     states: BTreeMap<ServiceName, Observations>,
     /// The creation time of each export whose instances are still starting. The cluster is `None` if the whole service
     /// is new.
     starting: BTreeMap<(ServiceName, Option<ClusterName>), UnixMillis>,
 }
 
-impl Services {
+impl ServiceEvents {
     pub(super) fn of(now: &GatewaySnapshot) -> Self {
         let mut services = Self::default();
-        now.snapshot.services.keys().for_each(|name| services.look_at(now, name));
+        now.snapshot.services.keys().for_each(|name| services.evaluate(now, name));
         services
     }
 
     /// Re-evaluates the services that changed between the snapshots, and returns events for their changed exports.
     pub(super) fn update(&mut self, before: &GatewaySnapshot, now: &GatewaySnapshot) -> Observations {
         // Do this before updating `states`: it needs the previous states, which were valid until now.
-        self.forget_started(now.now);
-        before.snapshot.services.diff(&now.snapshot.services).for_each(|change| self.look_at(now, key(change)));
+        self.expire_grace_periods(now.now);
+        before.snapshot.services.diff(&now.snapshot.services).for_each(|change| self.evaluate(now, key(change)));
         let (were, are, mut changes) = (before.registry.exports(), now.registry.exports(), Observations::new());
         for name in were.changed_services(are) {
             let exporters = are.get(name).into_iter().flat_map(|offers| offers.iter()).map(|(cluster, _)| cluster);
@@ -67,15 +67,15 @@ impl Services {
         })
     }
 
-    fn forget_started(&mut self, now: UnixMillis) {
+    fn expire_grace_periods(&mut self, now: UnixMillis) {
         self.starting.retain(|(name, cluster), at| {
             let mut keys = self.states.get(name).into_iter().flat_map(Observations::keys);
             let is_unready = keys.any(|key| key.cluster.is_none() || key.cluster == *cluster);
-            now.since(*at) < if is_unready { STARTS_WITHIN } else { REPORTED_WITHIN }
+            now.since(*at) < if is_unready { NEW_EXPORT_GRACE } else { CAPACITY_REPORT_GRACE }
         });
     }
 
-    fn look_at(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
+    fn evaluate(&mut self, now: &GatewaySnapshot, name: &ServiceName) {
         let service = now.snapshot.services.get(name).filter(|service| service.federated);
         match service.and_then(|service| states(now, service)).filter(|states| !states.is_empty()) {
             Some(states) => self.states.insert(name.clone(), states),
@@ -86,7 +86,7 @@ impl Services {
 
 /// A cluster's instances of a service.
 #[derive(Clone, Copy)]
-struct Offer<'a> {
+struct ClusterCapacity<'a> {
     cluster: &'a ClusterName,
     capacity: Capacity,
     /// The port that `capacity` refers to, if that port has fewer ready instances than the service as a whole.
@@ -94,15 +94,15 @@ struct Offer<'a> {
     is_down: bool,
 }
 
-impl Offer<'_> {
+impl ClusterCapacity<'_> {
     /// The percentage of its calls that the cluster cannot take.
-    fn spill(&self) -> u32 {
+    fn spillover_percent(&self) -> u32 {
         let Capacity { ready, total } = self.capacity;
         let able = OVERPROVISIONING_PERMILLE * u64::from(ready) / u64::from(total.max(1));
         if self.is_down { 100 } else { WHOLE.saturating_sub(u32::try_from(able).unwrap_or(WHOLE)) / 10 }
     }
 
-    fn condition(&self) -> String {
+    fn describe_health(&self) -> String {
         let Capacity { ready, total } = self.capacity;
         let port = self.port.map(|port| format!(" on port {port}")).unwrap_or_default();
         if self.is_down { "no gateway answers".to_owned() } else { format!("{ready} of {total} instances ready{port}") }
@@ -115,18 +115,18 @@ fn is_down(remote: &RemoteBackend) -> bool {
 
 /// Returns the local cluster's capacity. Each port is probed separately, so the port with the fewest healthy instances
 /// is used.
-fn own_offer<'a>(service: &Service, cluster: &'a ClusterName) -> Offer<'a> {
+fn own_offer<'a>(service: &Service, cluster: &'a ClusterName) -> ClusterCapacity<'a> {
     let count = |is_meant: &dyn Fn(&Endpoint) -> bool| {
         u32::try_from(service.endpoints.iter().filter(|one| is_meant(one)).count()).unwrap_or(u32::MAX)
     };
-    let (ready, total) = (count(&Endpoint::answers_any), count(&|one| !one.secondary));
+    let (ready, total) = (count(&Endpoint::has_healthy_port), count(&|one| !one.secondary));
     let silent = BTreeSet::from_iter(service.endpoints.iter().flat_map(|one| &one.silent));
     let worst = silent
         .into_iter()
-        .map(|port| (count(&|one| one.answers(*port)), *port))
+        .map(|port| (count(&|one| one.is_healthy_on(*port)), *port))
         .min()
         .filter(|(left, _)| *left < ready);
-    Offer {
+    ClusterCapacity {
         cluster,
         capacity: Capacity { ready: worst.map_or(ready, |(left, _)| left), total },
         port: worst.map(|(_, port)| port),
@@ -137,7 +137,7 @@ fn own_offer<'a>(service: &Service, cluster: &'a ClusterName) -> Offer<'a> {
 fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
     let own = &now.config.cluster;
     let here = (service.exported_here || service.has_failed_over()).then(|| own_offer(service, own));
-    let remotes = service.remotes.iter().map(|one| Offer {
+    let remotes = service.remotes.iter().map(|one| ClusterCapacity {
         cluster: &one.cluster.name,
         capacity: one.capacity,
         port: None,
@@ -148,9 +148,12 @@ fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
         .chain(remotes)
         .filter(|one| !(one.is_down && now.registry.terms_of(one.cluster).may_be_off))
         .collect();
-    offers.iter().find(|offer| offer.spill() > 0)?;
-    if offers.iter().all(|offer| offer.spill() == 100) {
-        let cause = joined(offers.iter().map(|offer| format!("{} in {}", offer.condition(), offer.cluster)), ", ");
+    offers.iter().find(|offer| offer.spillover_percent() > 0)?;
+    if offers.iter().all(|offer| offer.spillover_percent() == 100) {
+        let cause = join_truncated(
+            offers.iter().map(|offer| format!("{} in {}", offer.describe_health(), offer.cluster)),
+            ", ",
+        );
         return Some(
             [unavailable(service, None, Severity::Bad, "no cluster could take its calls".to_owned(), cause)].into(),
         );
@@ -158,38 +161,44 @@ fn states(now: &GatewaySnapshot, service: &Service) -> Option<Observations> {
     let port = here.and_then(|here| here.port).or_else(|| Some(service.offered_ports().next()?.port))?;
     let (shares, usual) = (cluster_shares(service, port, own), cluster_shares(&with_gateways_up(service), port, own));
     let standing = |cluster: &ClusterName| {
-        service.steering().map(|all| all.standing((cluster != own).then_some(cluster))).unwrap_or_default()
+        service.steering().map(|all| all.for_cluster((cluster != own).then_some(cluster))).unwrap_or_default()
     };
-    let state = |offer: &Offer<'_>| {
+    let state = |offer: &ClusterCapacity<'_>| {
         // An unreachable cluster has its own event. Treat it as down for this service only if local calls went to it;
         // otherwise use its last reported capacity.
-        let offer = Offer { is_down: offer.is_down && usual.contains_key(offer.cluster), ..*offer };
-        let (left, percent, Standing { claim, evacuated }) = (offer.cluster, offer.spill(), standing(offer.cluster));
-        if percent == 0 || evacuated == WHOLE {
+        let offer = ClusterCapacity { is_down: offer.is_down && usual.contains_key(offer.cluster), ..*offer };
+        let (left, percent, ClusterSteering { claim, evacuated_permille }) =
+            (offer.cluster, offer.spillover_percent(), standing(offer.cluster));
+        if percent == 0 || evacuated_permille == WHOLE {
             return None;
         }
-        let others =
-            offers.iter().filter(|other| other.cluster != left && other.spill() < 100).map(|other| other.cluster);
-        if claim.is_some() && others.clone().any(|other| Claim::rank(standing(other).claim) < Claim::rank(claim)) {
+        let others = offers
+            .iter()
+            .filter(|other| other.cluster != left && other.spillover_percent() < 100)
+            .map(|other| other.cluster);
+        if claim.is_some()
+            && others.clone().any(|other| TrafficClaim::rank(standing(other).claim) < TrafficClaim::rank(claim))
+        {
             let what = format!("the standby {left} could not have taken over");
             return (percent == 100)
-                .then(|| unavailable(service, Some(left), Severity::Notice, what, offer.condition()));
+                .then(|| unavailable(service, Some(left), Severity::Notice, what, offer.describe_health()));
         }
         let (from, to) = if left == own || offer.is_down {
-            (own, joined(others.filter(|other| shares.contains_key(*other)), " and "))
+            (own, join_truncated(others.filter(|other| shares.contains_key(*other)), " and "))
         } else {
             // The remote cluster's own rules choose the destination, so list every cluster that it may call.
             let open = now.registry.offers_to(left, &service.name)?;
-            (left, joined(others.filter(|other| open.get(other).is_some()), " or "))
+            (left, join_truncated(others.filter(|other| open.get(other).is_some()), " or "))
         };
         if to.is_empty() {
             let what = format!("no other cluster was allowed to take the calls from {from}");
-            return (percent == 100).then(|| unavailable(service, Some(left), Severity::Bad, what, offer.condition()));
+            return (percent == 100)
+                .then(|| unavailable(service, Some(left), Severity::Bad, what, offer.describe_health()));
         }
         let stays = left == own && !service.fails_over && !service.cluster_ips.addresses.is_empty();
-        let cause = offer.condition() + if stays { "; its local name does not fail over" } else { "" };
+        let cause = offer.describe_health() + if stays { "; its local name does not fail over" } else { "" };
         let part = if percent < 100 { format!("{percent} % of the ") } else { String::new() };
-        Some(failover(&service.name, Move { part: &part, from, left, to: &to, cause }))
+        Some(failover(&service.name, TrafficShift { quantifier: &part, from, left, to: &to, cause }))
     };
     Some(offers.iter().filter_map(state).collect())
 }
@@ -198,10 +207,13 @@ fn unavailable(
     service: &Service,
     cluster: Option<&ClusterName>,
     severity: Severity,
-    what: String,
+    message: String,
     cause: String,
 ) -> (EventKey, Observation) {
-    (event_key(&service.name, EventKind::Unavailable, cluster), Observation { severity, what, cause: Some(cause) })
+    (
+        event_key(&service.name, EventKind::Unavailable, cluster),
+        Observation { severity, what: message, cause: Some(cause) },
+    )
 }
 
 fn with_gateways_up(service: &Service) -> Service {
@@ -213,9 +225,9 @@ fn with_gateways_up(service: &Service) -> Service {
 }
 
 /// A failover: calls that originate in cluster `from` avoid cluster `left`, and go to the clusters in `to`.
-pub(super) struct Move<'a> {
+pub(super) struct TrafficShift<'a> {
     /// The quantifier before "calls" in the message, such as "most ". Empty if all calls have moved.
-    pub(super) part: &'a str,
+    pub(super) quantifier: &'a str,
     pub(super) from: &'a ClusterName,
     pub(super) left: &'a ClusterName,
     pub(super) to: &'a str,
@@ -224,12 +236,12 @@ pub(super) struct Move<'a> {
 
 pub(super) fn failover(
     service: &ServiceName,
-    Move { part, from, left, to, cause }: Move<'_>,
+    TrafficShift { quantifier, from, left, to, cause }: TrafficShift<'_>,
 ) -> (EventKey, Observation) {
     let instead = if from == left { String::new() } else { format!(" instead of {left}") };
     let what = match to == from.as_str() {
-        true => format!("{part}calls from {from} stayed there instead of going to {left}"),
-        false => format!("{part}calls from {from} went to {to}{instead}"),
+        true => format!("{quantifier}calls from {from} stayed there instead of going to {left}"),
+        false => format!("{quantifier}calls from {from} went to {to}{instead}"),
     };
     (
         EventKey { detail: from.to_string(), ..event_key(service, EventKind::Failover, Some(left)) },
@@ -266,8 +278,8 @@ fn event_key(service: &ServiceName, kind: EventKind, cluster: Option<&ClusterNam
 }
 
 /// Joins the first `LISTED_CLUSTERS_MAX` items, and appends "others" if there are more.
-pub(super) fn joined(mut all: impl Iterator<Item = impl ToString>, between: &str) -> String {
-    let mut named: Vec<String> = all.by_ref().take(NAMED_MAX).map(|one| one.to_string()).collect();
+pub(super) fn join_truncated(mut all: impl Iterator<Item = impl ToString>, between: &str) -> String {
+    let mut named: Vec<String> = all.by_ref().take(LISTED_CLUSTERS_MAX).map(|one| one.to_string()).collect();
     named.extend(all.next().map(|_| "others".to_owned()));
     named.join(between)
 }
@@ -281,11 +293,11 @@ mod tests {
 
     /// Returns the event messages for `shop/reviews` when `east` of 2 instances are ready in us-east and `west` of 4 in
     /// us-west.
-    fn sentences(east: usize, west: u32, reach: Reach) -> Vec<String> {
-        changed(east, west, reach, |_| {})
+    fn messages(east: usize, west: u32, reach: Reach) -> Vec<String> {
+        messages_with(east, west, reach, |_| {})
     }
 
-    fn changed(east: usize, west: u32, reach: Reach, change: impl Fn(&mut Service)) -> Vec<String> {
+    fn messages_with(east: usize, west: u32, reach: Reach, change: impl Fn(&mut Service)) -> Vec<String> {
         let now = World::sample().state.read(Default::default());
         let mut service = Service::clone(now.snapshot.service("shop", "reviews").expect("known"));
         let endpoints = service.endpoints.iter().enumerate();
@@ -298,50 +310,51 @@ mod tests {
     }
 
     #[test]
-    fn a_failover_is_reported_when_the_plan_moves_calls() {
-        assert_eq!(sentences(2, 0, Reach::Down), sentences(2, 0, Reach::Up), "the failover has not ended");
-        assert_eq!(sentences(2, 3, Reach::Up), [""; 0], "three of four take all calls");
-        assert_eq!(sentences(2, 4, Reach::Down), [""; 0], "no call from here went there");
-        assert_eq!(sentences(0, 4, Reach::Up), ["calls from us-east went to us-west: 0 of 2 instances ready"]);
+    fn failover_is_reported_when_capacity_loss_moves_calls() {
+        assert_eq!(messages(2, 0, Reach::Down), messages(2, 0, Reach::Up), "the failover has not ended");
+        assert_eq!(messages(2, 3, Reach::Up), [""; 0], "three of four take all calls");
+        assert_eq!(messages(2, 4, Reach::Down), [""; 0], "no call from here went there");
+        assert_eq!(messages(0, 4, Reach::Up), ["calls from us-east went to us-west: 0 of 2 instances ready"]);
         assert_eq!(
-            sentences(1, 4, Reach::Up),
+            messages(1, 4, Reach::Up),
             ["30 % of the calls from us-east went to us-west: 1 of 2 instances ready"]
         );
-        assert_eq!(sentences(2, 0, Reach::Up), ["calls from us-west went to us-east: 0 of 4 instances ready"]);
+        assert_eq!(messages(2, 0, Reach::Up), ["calls from us-west went to us-east: 0 of 4 instances ready"]);
         assert_eq!(
-            sentences(1, 4, Reach::Down),
+            messages(1, 4, Reach::Down),
             ["calls from us-east stayed there instead of going to us-west: no gateway answers"]
         );
         assert_eq!(
-            sentences(0, 4, Reach::Down),
+            messages(0, 4, Reach::Down),
             ["no cluster could take its calls: 0 of 2 instances ready in us-east, no gateway answers in us-west"]
         );
     }
 
     #[test]
-    fn a_dead_port_is_a_failover_and_an_idle_cluster_is_none() {
-        let dead_port = changed(2, 4, Reach::Up, |service| {
+    fn failover_is_reported_for_dead_port_but_not_for_standby_or_evacuated_cluster() {
+        let dead_port = messages_with(2, 4, Reach::Up, |service| {
             let deaf =
                 |one: &Endpoint| Endpoint { ports: [(80, 80), (81, 81)].into(), silent: [80].into(), ..one.clone() };
             service.endpoints = service.endpoints.iter().map(deaf).collect();
         });
         assert_eq!(dead_port, ["calls from us-east went to us-west: 0 of 2 instances ready on port 80"]);
-        let idle = |claim, evacuated| {
-            let steering = Arc::new(Steering { own: Some(Standing { claim, evacuated }), ..Steering::default() });
-            changed(0, 4, Reach::Up, |service| service.steering = Some(steering.clone()))
+        let idle = |claim, evacuated_permille| {
+            let steering =
+                Arc::new(Steering { own: Some(ClusterSteering { claim, evacuated_permille }), ..Steering::default() });
+            messages_with(0, 4, Reach::Up, |service| service.steering = Some(steering.clone()))
         };
         assert_eq!(idle(None, WHOLE), [""; 0]);
         assert_eq!(
-            idle(Some(Claim::Priority(2)), 0),
+            idle(Some(TrafficClaim::Priority(2)), 0),
             ["the standby us-east could not have taken over: 0 of 2 instances ready"]
         );
     }
 
     #[test]
-    fn a_new_export_has_two_minutes_to_become_ready() {
+    fn unready_new_export_causes_no_event_for_two_minutes() {
         let world = World::sample();
         let at = |seconds: u64| world.state.read(UnixMillis(1_000 * seconds));
-        let (mut services, mut unexported) = (Services::of(&at(0)), at(0));
+        let (mut services, mut unexported) = (ServiceEvents::of(&at(0)), at(0));
         unexported.registry = Arc::default();
         for (before, seconds, count) in [(unexported, 0, 0), (at(0), 119, 0), (at(119), 120, 1)] {
             assert_eq!(services.update(&before, &at(seconds)), Observations::new());

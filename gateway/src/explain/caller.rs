@@ -4,15 +4,15 @@ use isthmus_api::time::span;
 use isthmus_api::{EntryPoint, ExplainRequest, Proxy};
 use isthmus_model::view::Service;
 
-use super::Finding::{self, Bad, Good, Untried};
-use super::name::nearest;
+use super::StepResult::{self, Bad, Good, Untried};
+use super::name::closest_name;
 use super::{Facts, listed};
 use crate::kube::CallerInstance;
 use crate::state::GatewaySnapshot;
 
 /// The first hop of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Way {
+pub(crate) enum OutboundHop {
     Sidecar,
     /// Through a virtual address, the forward proxy or the ingress.
     Gateway,
@@ -21,15 +21,15 @@ pub(crate) enum Way {
 }
 
 /// The workload whose call is explained.
-pub(crate) struct Caller<'a> {
-    pub(crate) way: Way,
+pub(crate) struct ExplainedCaller<'a> {
+    pub(crate) first_hop: OutboundHop,
     /// The caller's attached sidecars. The first sidecar performs the dry run.
     pub(crate) sidecars: Vec<&'a Proxy>,
     /// The caller's known instances.
     pub(crate) instances: Vec<CallerInstance>,
 }
 
-impl<'a> Caller<'a> {
+impl<'a> ExplainedCaller<'a> {
     /// Finds the caller by its service or service account. `pods` are additional instances that match the caller's
     /// name.
     pub(crate) fn find(
@@ -58,30 +58,31 @@ impl<'a> Caller<'a> {
         };
         let mut sidecars: Vec<&Proxy> = proxies.iter().filter(is_meant).collect();
         sidecars.sort_by_key(|proxy| (proxy.silent_for_ms.is_some(), proxy.workload != from, proxy.behind_for_ms));
-        let way = if !sidecars.is_empty() || instances.iter().any(|one| one.has_sidecar) {
-            Way::Sidecar
+        let first_hop = if !sidecars.is_empty() || instances.iter().any(|one| one.has_sidecar) {
+            OutboundHop::Sidecar
         } else if asked.entry.is_none()
             && now.snapshot.services.get(&asked.to).is_some_and(|to| is_direct(now, asked, to))
         {
-            Way::Direct
+            OutboundHop::Direct
         } else {
-            Way::Gateway
+            OutboundHop::Gateway
         };
-        Self { way, sidecars, instances }
+        Self { first_hop, sidecars, instances }
     }
 }
 
 /// Whether Kubernetes sends the call to a pod, and not to a gateway.
 fn is_direct(now: &GatewaySnapshot, asked: &ExplainRequest, to: &Service) -> bool {
     let Some(imports) = &now.source.catalog.imports else { return false };
-    let may_leave = to.leaves_cluster() || (to.fails_over && asked.without.as_ref() == Some(&now.config.cluster));
+    let may_leave =
+        to.calls_may_leave_cluster() || (to.fails_over && asked.without.as_ref() == Some(&now.config.cluster));
     (asked.local || !to.federated) && !(may_leave && imports.divertible.contains(&to.name.namespace))
 }
 
 impl Facts<'_> {
     /// Describes how the calls of a caller without a sidecar are routed. A client that belongs to no service is unknown
     /// to the gateway.
-    fn without_sidecar(&self) -> Finding {
+    fn without_sidecar(&self) -> StepResult {
         let from = &self.asked.from;
         let address = self.called().and_then(|service| service.vip).zip(super::called_port(self.now, self.asked));
         let address = address
@@ -91,19 +92,20 @@ impl Facts<'_> {
             let remedy = "check that `vip_range` leads to the gateway's machine, or call through its forward proxy";
             return Bad(format!("the gateway cannot listen on {address}: {reason}"), remedy.to_owned());
         }
-        let way = if self.caller.way == Way::Direct { "go straight to a pod" } else { "pass the gateway" };
+        let way =
+            if self.caller.first_hop == OutboundHop::Direct { "go straight to a pod" } else { "pass the gateway" };
         if !self.caller.instances.is_empty() || self.asked.entry.is_some() {
             return Good(format!("{from} has no sidecar: its calls {way}"));
         }
         let text = format!("{from} is not in `isthmus sidecar list`; the calls of a client without a sidecar {way}");
-        match nearest(&from.to_string(), self.proxies.iter().map(|proxy| proxy.workload.clone())) {
+        match closest_name(&from.to_string(), self.proxies.iter().map(|proxy| proxy.workload.clone())) {
             Some(meant) => Untried(format!("did you mean {meant}? {text}")),
             None => Good(text),
         }
     }
 
-    pub(super) fn catalog(&self) -> Finding {
-        if self.caller.way != Way::Sidecar {
+    pub(super) fn check_sidecar(&self) -> StepResult {
+        if self.caller.first_hop != OutboundHop::Sidecar {
             return self.without_sidecar();
         }
         let from = &self.asked.from;
@@ -126,7 +128,7 @@ impl Facts<'_> {
         let unanswered =
             (caller.version.is_some() && self.dry_run_result.is_none()).then(|| "does not answer".to_owned());
         if let Some(problem) = silent.or(unanswered) {
-            return Bad(format!("the caller's sidecar at {address} {problem}"), self.restart(caller));
+            return Bad(format!("the caller's sidecar at {address} {problem}"), self.restart_instructions(caller));
         }
         let view = match caller.behind_for_ms {
             Some(behind) => format!("has not applied the latest services for {}", span(behind)),
@@ -142,12 +144,12 @@ impl Facts<'_> {
     }
 
     /// Returns instructions for restarting a workload with its sidecar.
-    pub(super) fn restart(&self, proxy: &Proxy) -> String {
+    pub(super) fn restart_instructions(&self, proxy: &Proxy) -> String {
         let (address, namespace) = (proxy.address, proxy.workload.split('/').next().unwrap_or_default());
         match self.now.is_in_pod {
-            true => format!(
-                "restart its pod: `kubectl -n {namespace} delete pod --field-selector status.podIP={address}`"
-            ),
+            true => {
+                format!("restart its pod: `kubectl -n {namespace} delete pod --field-selector status.podIP={address}`")
+            }
             false => "look at that sidecar's log, and start it again".to_owned(),
         }
     }

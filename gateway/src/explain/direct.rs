@@ -5,26 +5,26 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 
 use isthmus_api::ExplainRequest;
-use isthmus_model::decision::caller::{Credential, Statement, identify};
+use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::rules::authentication::Token;
+use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::authorization::{AccessRequest, HttpRequest, evaluate_policies};
-use isthmus_model::rules::http::Request;
+use isthmus_model::rules::http::RoutableRequest;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::PolicyTarget;
 use isthmus_wire::observe::{Cause, DryRunResult};
 
 use super::route::BareRequest;
-use super::{Caller, called_port};
+use super::{ExplainedCaller, called_port};
 use crate::state::GatewaySnapshot;
 
 impl HttpRequest for BareRequest<'_> {
     fn method(&self) -> &str {
-        Request::method(self)
+        RoutableRequest::method(self)
     }
 
     fn path(&self) -> &str {
-        Request::path(self)
+        RoutableRequest::path(self)
     }
 
     fn host(&self) -> Option<(String, u16)> {
@@ -35,17 +35,21 @@ impl HttpRequest for BareRequest<'_> {
         Vec::new()
     }
 
-    fn token(&self) -> Option<&Token> {
+    fn token(&self) -> Option<&VerifiedJwt> {
         None
     }
 }
 
 /// Simulates a dry run by evaluating the access policies. The result includes the address of an instance to probe.
-pub(crate) fn direct_call(now: &GatewaySnapshot, asked: &ExplainRequest, caller: &Caller<'_>) -> Option<DryRunResult> {
+pub(crate) fn direct_call(
+    now: &GatewaySnapshot,
+    asked: &ExplainRequest,
+    caller: &ExplainedCaller<'_>,
+) -> Option<DryRunResult> {
     let (view, (port, protocol), client) = (&now.snapshot, called_port(now, asked)?, caller.instances.first());
     let id = client.and_then(|one| Some(SpiffeId::workload(view.site.trust_domain(), one.istio.clone()?)));
-    let credential = id.as_ref().map_or(Credential::None, Credential::Istio);
-    let caller = identify(view, credential, client.map(|one| one.address), Statement::default());
+    let credential = id.as_ref().map_or(PeerCredential::None, PeerCredential::Istio);
+    let caller = identify(view, credential, client.map(|one| one.address), ForwardedClient::default());
     let request = BareRequest { asked, port };
     let mut result = DryRunResult {
         cause: Cause::Instance.into(),

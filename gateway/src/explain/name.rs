@@ -7,7 +7,7 @@ use isthmus_model::service::headless::{InstanceName, NamedInstance};
 use isthmus_model::view::Service;
 use isthmus_wire::observe::DryRunResult;
 
-use super::Finding::{self, Bad, Good};
+use super::StepResult::{self, Bad, Good};
 use super::{Facts, listed};
 use crate::state::GatewaySnapshot;
 
@@ -28,7 +28,7 @@ pub(crate) fn called_port(now: &GatewaySnapshot, asked: &ExplainRequest) -> Opti
 
 /// Returns the known `namespace/name` closest to `written`: within one typo (two for a long name), or the same name in
 /// another namespace.
-pub(super) fn nearest(written: &str, known: impl Iterator<Item = String>) -> Option<String> {
+pub(super) fn closest_name(written: &str, known: impl Iterator<Item = String>) -> Option<String> {
     let known = known.map(|name| (strsim::damerau_levenshtein(written, &name), name));
     let typos_max = if written.rsplit('/').next().is_some_and(|name| name.len() >= 6) { 2 } else { 1 };
     let is_near =
@@ -37,7 +37,7 @@ pub(super) fn nearest(written: &str, known: impl Iterator<Item = String>) -> Opt
 }
 
 impl Facts<'_> {
-    pub(super) fn name(&self) -> Finding {
+    pub(super) fn name(&self) -> StepResult {
         let (to, own) = (&self.asked.to, self.own_cluster());
         let export = || self.advise_export();
         if self.now.snapshot.unimported.contains_key(to) {
@@ -55,7 +55,7 @@ impl Facts<'_> {
                 return Bad(format!("{to} is exported, but not to {own}"), remedy);
             }
             let known = self.now.snapshot.services.keys().chain(self.now.snapshot.unimported.keys());
-            let meant = nearest(&to.to_string(), known.map(ToString::to_string));
+            let meant = closest_name(&to.to_string(), known.map(ToString::to_string));
             let meant = meant.map(|name| format!("did you mean {name}? If not: ")).unwrap_or_default();
             return Bad(format!("no cluster exports {to}, and {own} does not have it"), meant + &export());
         };
@@ -87,7 +87,7 @@ impl Facts<'_> {
                 (false, false) => Bad(format!("{text} has no local name, and no cluster exports it"), export()),
             };
         }
-        if let Some(reason) = self.no_names.as_ref().filter(|_| self.asked.entry.is_none()) {
+        if let Some(reason) = self.dns_error.as_ref().filter(|_| self.asked.entry.is_none()) {
             let text = format!("pods do not find names of the federation: {reason}");
             let remedy =
                 "the cluster's DNS has to forward clusterset.local: `isthmus check` tells whether it only needs time";
@@ -109,7 +109,7 @@ impl Facts<'_> {
             };
             return Bad(format!("the caller does not find {}: {unresolved}", to.host()), remedy.to_owned());
         }
-        self.resolved(service)
+        self.describe_resolution(service)
     }
 
     fn advise_export(&self) -> String {
@@ -127,7 +127,7 @@ impl Facts<'_> {
     }
 
     /// Describes what the called name resolves to.
-    fn resolved(&self, service: &Service) -> Finding {
+    fn describe_resolution(&self, service: &Service) -> StepResult {
         let (host, to) = (self.asked.host.as_deref().unwrap_or_default(), &service.name);
         let (instance, cluster) =
             (InstanceName::from_host(host), ServiceName::from_host_in(host).map(|(_, cluster)| cluster));

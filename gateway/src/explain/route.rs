@@ -2,12 +2,12 @@
 
 use isthmus_api::{EntryPoint, ExplainRequest};
 use isthmus_model::decision::plan::deciding_rule;
-use isthmus_model::rules::http::{Request, Rule};
+use isthmus_model::rules::http::{RoutableRequest, RouteRule};
 use isthmus_model::rules::text::TextMatch;
 use isthmus_wire::observe::{Cause, DryRunResult};
 
-use super::Finding::{self, Bad, Good};
-use super::{Facts, Way, called_port};
+use super::StepResult::{self, Bad, Good};
+use super::{Facts, OutboundHop, called_port};
 use crate::state::route_object;
 
 /// The request of a dry run. Its only header is `Host`.
@@ -16,7 +16,7 @@ pub(super) struct BareRequest<'a> {
     pub(super) port: u16,
 }
 
-impl Request for BareRequest<'_> {
+impl RoutableRequest for BareRequest<'_> {
     fn path(&self) -> &str {
         self.asked.path.split('?').next().unwrap_or_default()
     }
@@ -47,8 +47,8 @@ impl Request for BareRequest<'_> {
 }
 
 impl Facts<'_> {
-    pub(super) fn route(&self) -> Finding {
-        if self.caller.way == Way::Direct {
+    pub(super) fn route(&self) -> StepResult {
+        if self.caller.first_hop == OutboundHop::Direct {
             return Good("none: routes need a sidecar, or the service's global name".to_owned());
         }
         let (route, to) = (self.applied_route(), &self.asked.to);
@@ -63,7 +63,7 @@ impl Facts<'_> {
         self.tried(Cause::Route, failed, |DryRunResult { backend, .. }| {
             let rule = self.deciding_rule(backend).map(|rule| format!("; shares: {rule}"));
             let shares: String =
-                rule.into_iter().chain(self.moved.iter().map(|moved| format!("; moved: {moved}"))).collect();
+                rule.into_iter().chain(self.moved_calls.iter().map(|moved| format!("; moved: {moved}"))).collect();
             match &route {
                 Some(route) => format!("{route} leads to {backend}{shares}"),
                 None if backend.starts_with(&format!("{to}:")) => format!("to the service itself{shares}"),
@@ -89,7 +89,7 @@ impl Facts<'_> {
             Some(_) => routes.find_connection(port, None)?,
             None => routes.for_port(port)?.match_request(&BareRequest { asked: self.asked, port })?.rule,
         };
-        let with_rule = |is_same: &dyn Fn(&Rule) -> bool| {
+        let with_rule = |is_same: &dyn Fn(&RouteRule) -> bool| {
             let mut all = self.now.source.catalog.routes.iter();
             all.find(|(_, route)| route.parent_services().any(|parent| parent == to) && route.all_rules().any(is_same))
         };
@@ -106,7 +106,7 @@ impl Facts<'_> {
         let (service, port) = (self.backend()?, backend.rsplit_once(':')?.1.parse().ok()?);
         let own_rules = service.for_clients_in(self.caller.sidecars.first().map(|_| &self.asked.from.namespace));
         let service = own_rules.as_ref().unwrap_or(service);
-        let may_leave = !self.asked.local || service.leaves_cluster();
+        let may_leave = !self.asked.local || service.calls_may_leave_cluster();
         let has_choice = may_leave && service.remotes.len() + usize::from(service.exported_here) > 1;
         has_choice.then(|| deciding_rule(service, port, self.own_cluster()))
     }

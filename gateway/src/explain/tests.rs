@@ -22,7 +22,7 @@ fn proxy() -> Proxy {
     }
 }
 
-fn question(to: &str, port: Option<u16>) -> ExplainRequest {
+fn explain_request(to: &str, port: Option<u16>) -> ExplainRequest {
     ExplainRequest {
         host: None,
         from: "shop/productpage".parse().expect("valid"),
@@ -38,7 +38,7 @@ fn question(to: &str, port: Option<u16>) -> ExplainRequest {
     }
 }
 
-fn now() -> GatewaySnapshot {
+fn sample_snapshot() -> GatewaySnapshot {
     let mut now = World::sample().state.read(SystemTime::now().into());
     now.is_in_pod = true;
     now
@@ -50,7 +50,7 @@ fn failure(
     caller: Option<Proxy>,
     dry_run_result: Option<DryRunResult>,
 ) -> Option<(String, String, String)> {
-    failure_at(&now(), asked, caller, dry_run_result)
+    failure_at(&sample_snapshot(), asked, caller, dry_run_result)
 }
 
 fn failure_at(
@@ -60,8 +60,10 @@ fn failure_at(
     dry_run_result: Option<DryRunResult>,
 ) -> Option<(String, String, String)> {
     let proxies: Vec<Proxy> = caller.into_iter().collect();
-    let caller = &Caller { way: Way::Sidecar, sidecars: proxies.iter().collect(), instances: Vec::new() };
-    let facts = Facts { now, asked, caller, proxies: &proxies, no_names: None, dry_run_result, moved: Vec::new() };
+    let caller =
+        &ExplainedCaller { first_hop: OutboundHop::Sidecar, sidecars: proxies.iter().collect(), instances: Vec::new() };
+    let facts =
+        Facts { now, asked, caller, proxies: &proxies, dns_error: None, dry_run_result, moved_calls: Vec::new() };
     let Explanation { works, steps, remedy, .. } = explain(&facts);
     assert_eq!(steps.len(), 7);
     let bad = steps.into_iter().find(|step| step.state == StepState::Bad);
@@ -77,10 +79,10 @@ fn dry_run_result(cause: Cause, reason: &str) -> Option<DryRunResult> {
 
 #[test]
 fn each_cause_is_found_at_its_step() {
-    let reviews = question("shop/reviews", Some(80));
+    let reviews = explain_request("shop/reviews", Some(80));
     let step =
         |asked: &ExplainRequest, caller, dry_run_result| failure(asked, caller, dry_run_result).map(|(step, ..)| step);
-    for asked in [question("shop/none", None), question("shop/reviews", Some(81))] {
+    for asked in [explain_request("shop/none", None), explain_request("shop/reviews", Some(81))] {
         assert_eq!(step(&asked, Some(proxy()), None).as_deref(), Some("name"));
     }
     assert_eq!(step(&reviews, None, None).as_deref(), Some("catalog"));
@@ -109,24 +111,26 @@ fn each_cause_is_found_at_its_step() {
 fn a_dns_failure_of_the_caller_is_reported_first() {
     let lost = dry_run_result(Cause::Connection, "a reason")
         .map(|dry_run_result| DryRunResult { unresolved: "no such name".to_owned(), ..dry_run_result });
-    let (step, text, remedy) = failure(&question("shop/reviews", Some(80)), Some(proxy()), lost).expect("it fails");
+    let (step, text, remedy) =
+        failure(&explain_request("shop/reviews", Some(80)), Some(proxy()), lost).expect("it fails");
     assert!(step == "name" && text.ends_with("reviews.shop.svc.clusterset.local: no such name"), "{step}: {text}");
     assert!(remedy.contains("dnsPolicy"), "{remedy}");
 }
 
 #[test]
-fn a_network_policy_is_named_as_a_cause_of_a_timeout() {
+fn remedy_for_connection_timeout_mentions_network_policy() {
     for cluster in ["us-west", "us-east"] {
         let silent = dry_run_result(Cause::Connection, "no answer in time")
             .map(|dry_run_result| DryRunResult { cluster: cluster.to_owned(), ..dry_run_result });
-        let (.., remedy) = failure(&question("shop/reviews", Some(80)), Some(proxy()), silent).expect("it fails");
+        let (.., remedy) =
+            failure(&explain_request("shop/reviews", Some(80)), Some(proxy()), silent).expect("it fails");
         assert!(remedy.contains("NetworkPolicy"), "{remedy}");
     }
 }
 
 #[test]
-fn a_refusal_comes_with_the_principal_to_allow() {
-    let asked = question("shop/reviews", Some(80));
+fn remedy_for_policy_denial_names_the_principal_to_allow() {
+    let asked = explain_request("shop/reviews", Some(80));
     let remedy = |dry_run_result| failure(&asked, Some(proxy()), dry_run_result).expect("it fails").2;
     let allow = "in us-west, let the policies allow the principal us-east.acme.mesh/ns/shop/sa/productpage";
     assert_eq!(remedy(dry_run_result(Cause::Policy, "no")), allow);
@@ -142,13 +146,13 @@ fn a_refusal_comes_with_the_principal_to_allow() {
 
 #[test]
 fn distrust_is_blamed_on_the_certificate_or_the_clock_that_is_wrong() {
-    let (asked, distrust) = (question("shop/reviews", Some(80)), || dry_run_result(Cause::Identity, "a reason"));
+    let (asked, distrust) = (explain_request("shop/reviews", Some(80)), || dry_run_result(Cause::Identity, "a reason"));
     let expired = Proxy { certificate_ends: Some(UnixMillis(1)), ..proxy() };
     let (_, text, remedy) = failure(&asked, Some(expired), distrust()).expect("it fails");
     assert!(text.contains("has expired") && remedy.contains("status.podIP=127.0.11.9"), "{text}: {remedy}");
 
     let west = PeerHealth { clock_ahead: Some(-600_000), ..PeerHealth::default() };
-    let mut now = now();
+    let mut now = sample_snapshot();
     now.peers = Arc::new(PeerTable::unit(2, west));
     let (_, text, _) = failure_at(&now, &asked, Some(proxy()), distrust()).expect("it fails");
     assert_eq!(text, "the clock of us-west's gateway is 10 min behind this gateway's");
@@ -156,15 +160,15 @@ fn distrust_is_blamed_on_the_certificate_or_the_clock_that_is_wrong() {
 }
 
 #[test]
-fn an_unreachable_cluster_is_named_with_its_own_address_and_not_a_relays() {
-    let mut now = now();
+fn remedy_for_unreachable_cluster_shows_its_address_instead_of_the_relay() {
+    let mut now = sample_snapshot();
     let mut service = Service::clone(now.snapshot.service("shop", "reviews").expect("known"));
     service.endpoints = Arc::from([]);
     for gateway in Arc::make_mut(&mut service.remotes[0].cluster).gateways.values_mut() {
         (gateway.reach, gateway.east_west) = (Reach::Down, ([127, 0, 0, 9], 15012).into());
     }
     Arc::make_mut(&mut now.snapshot).insert(Arc::new(service));
-    let (asked, closed) = (question("shop/reviews", Some(80)), dry_run_result(Cause::Connection, "closed"));
+    let (asked, closed) = (explain_request("shop/reviews", Some(80)), dry_run_result(Cause::Connection, "closed"));
     let (.., remedy) = failure_at(&now, &asked, Some(proxy()), closed).expect("it fails");
     assert!(remedy.contains(&format!("us-east reaches {};", now.registry.nodes()[&2].east_west)), "{remedy}");
 }

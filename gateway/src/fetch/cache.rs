@@ -13,7 +13,7 @@ use tokio::task::{AbortHandle, JoinSet};
 use tokio::time::{Instant, sleep_until};
 
 use super::FetchError;
-use super::problems::Problem;
+use super::problems::FetchProblem;
 
 /// The first and the longest backoff after a failed fetch.
 const RETRY_FIRST: Duration = Duration::from_secs(1);
@@ -22,12 +22,12 @@ const RETRY_LAST: Duration = Duration::from_secs(60);
 const FETCHES: SharedLimit = SharedLimit { limit: 8, unit: "fetches at once" };
 
 /// The state of one address.
-struct Entry<T> {
+struct CacheEntry<T> {
     value: Option<T>,
     /// The time of the next fetch. `None` during a fetch, or if there will be none.
     due: Option<Instant>,
     /// The last backoff and error, if the last attempt failed.
-    failed: Option<(Duration, Problem)>,
+    failed: Option<(Duration, FetchProblem)>,
     /// The namespace whose share of the queue the fetch uses.
     namespace: Label,
     fetching: Option<AbortHandle>,
@@ -35,7 +35,7 @@ struct Entry<T> {
 
 /// The fetched values, by address.
 pub(crate) struct FetchCache<T> {
-    entries: BTreeMap<String, Entry<T>>,
+    entries: BTreeMap<String, CacheEntry<T>>,
     queue: FairQueue,
     fetches: JoinSet<(String, Result<T, FetchError>)>,
     /// The refresh interval. With `None`, a value is fetched only once.
@@ -43,7 +43,7 @@ pub(crate) struct FetchCache<T> {
 }
 
 /// An event that the cache's owner has to handle.
-pub(crate) enum Event {
+pub(crate) enum CacheEvent {
     /// A fetch may be due.
     Due,
     /// A fetch has ended. Carries the error only for the first failure in a row.
@@ -75,7 +75,7 @@ impl<T: Send + 'static> FetchCache<T> {
     }
 
     /// Returns the fetch error of an address that has no value.
-    pub(crate) fn problem(&self, address: &str) -> Option<&Problem> {
+    pub(crate) fn problem(&self, address: &str) -> Option<&FetchProblem> {
         let entry = self.entries.get(address).filter(|entry| entry.value.is_none())?;
         entry.failed.as_ref().map(|(_, problem)| problem)
     }
@@ -94,7 +94,7 @@ impl<T: Send + 'static> FetchCache<T> {
         unnamed.filter_map(|(_, entry)| entry.fetching).for_each(|fetching| fetching.abort());
         for (address, namespace) in owners {
             let (due, namespace) = (Some(Instant::now()), namespace.clone());
-            let new = Entry { value: None, due, failed: None, namespace: namespace.clone(), fetching: None };
+            let new = CacheEntry { value: None, due, failed: None, namespace: namespace.clone(), fetching: None };
             self.entries.entry(address.clone()).or_insert(new).namespace = namespace;
         }
     }
@@ -116,18 +116,18 @@ impl<T: Send + 'static> FetchCache<T> {
         }
     }
 
-    pub(crate) async fn next(&mut self) -> Event {
+    pub(crate) async fn next(&mut self) -> CacheEvent {
         let due = self.entries.values().filter_map(|entry| entry.due).min();
         tokio::select! {
             Some(fetched) = self.fetches.join_next() => match fetched {
                 Ok((address, fetched)) => {
                     let error = self.take(&address, fetched);
-                    Event::Fetched(address, error)
+                    CacheEvent::Fetched(address, error)
                 }
                 // The fetch was aborted.
-                Err(_) => Event::Due,
+                Err(_) => CacheEvent::Due,
             },
-            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => Event::Due,
+            () = sleep_until(due.unwrap_or_else(Instant::now)), if due.is_some() => CacheEvent::Due,
             else => std::future::pending().await,
         }
     }
@@ -144,7 +144,7 @@ impl<T: Send + 'static> FetchCache<T> {
             Err(error) => {
                 let last = entry.failed.as_ref().map(|(pause, _)| *pause);
                 let pause = last.map_or(RETRY_FIRST, |pause| (2 * pause).min(RETRY_LAST));
-                (entry.due, entry.failed) = (Some(Instant::now() + pause), Some((pause, Problem::from(&error))));
+                (entry.due, entry.failed) = (Some(Instant::now() + pause), Some((pause, FetchProblem::from(&error))));
                 Some(error).filter(|_| last.is_none())
             }
         }
@@ -176,12 +176,12 @@ mod tests {
             Ok(address)
         };
         kept.fetch(fetch);
-        assert!(matches!(kept.next().await, Event::Fetched(address, None) if address == "swift"));
+        assert!(matches!(kept.next().await, CacheEvent::Fetched(address, None) if address == "swift"));
         assert_eq!(begun.elapsed(), Duration::from_secs(1));
         // Fetches of addresses that are not named any more are aborted.
         kept.follow(&named(0));
         while !kept.fetches.is_empty() {
-            assert!(matches!(kept.next().await, Event::Due));
+            assert!(matches!(kept.next().await, CacheEvent::Due));
         }
         assert_eq!(begun.elapsed(), Duration::from_secs(1));
     }
@@ -191,8 +191,8 @@ mod tests {
         let (mut cache, namespace) = (FetchCache::<()>::new(None), "shop".parse().expect("valid"));
         cache.follow(&[(&namespace, "a".to_owned())].into());
         cache.fetch(async |_| panic!("a flaw"));
-        assert!(matches!(cache.next().await, Event::Fetched(_, Some(FetchError::Panic))));
-        assert!(matches!(cache.next().await, Event::Due));
+        assert!(matches!(cache.next().await, CacheEvent::Fetched(_, Some(FetchError::Panic))));
+        assert!(matches!(cache.next().await, CacheEvent::Due));
         cache.fetch(async |_| Ok(()));
         cache.next().await;
         assert!(cache.get("a").is_some());

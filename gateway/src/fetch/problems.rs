@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
-use isthmus_sources::{Kind, ObjectKey};
+use isthmus_sources::{ObjectKey, ObjectKind};
 use parking_lot::Mutex;
 
 use super::{FetchError, GetError};
 
 /// The reason why an object's resource is missing.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Problem {
+pub(crate) struct FetchProblem {
     /// The text for the object's status.
     pub(crate) reason: String,
     /// Details for operators only, because authors of objects could use them to scan the gateway's networks.
     pub(crate) cause: Option<String>,
 }
 
-impl Problem {
+impl FetchProblem {
     /// Returns the problem, prefixed with `address`.
     pub(crate) fn at(&self, address: &str) -> Self {
         Self { reason: format!("{address}: {}", self.reason), cause: self.cause.clone() }
@@ -30,13 +30,13 @@ impl Problem {
     }
 }
 
-impl From<String> for Problem {
+impl From<String> for FetchProblem {
     fn from(reason: String) -> Self {
         Self { reason, cause: None }
     }
 }
 
-impl From<&FetchError> for Problem {
+impl From<&FetchError> for FetchProblem {
     /// Gives unknown names, closed ports, timeouts and untrusted certificates the same `reason`; only `cause` differs.
     fn from(error: &FetchError) -> Self {
         use FetchError::{Get, Inside, Io, Timeout, Unlisted};
@@ -50,18 +50,18 @@ impl From<&FetchError> for Problem {
 
 /// The problems by object. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct FetchProblems(Arc<Mutex<BTreeMap<ObjectKey, Problem>>>);
+pub(crate) struct FetchProblems(Arc<Mutex<BTreeMap<ObjectKey, FetchProblem>>>);
 
 impl FetchProblems {
     /// Replaces the problems of all objects of `kind`.
-    pub(crate) fn replace(&self, kind: Kind, problems: Vec<(NamespacedName, Problem)>) {
+    pub(crate) fn replace(&self, kind: ObjectKind, problems: Vec<(NamespacedName, FetchProblem)>) {
         let key = |NamespacedName { namespace, name }| ObjectKey { kind, namespace, name };
         let mut all = self.0.lock();
         all.retain(|key, _| key.kind != kind);
         all.extend(problems.into_iter().map(|(name, problem)| (key(name), problem)));
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<ObjectKey, Problem> {
+    pub(crate) fn all(&self) -> BTreeMap<ObjectKey, FetchProblem> {
         self.0.lock().clone()
     }
 }
@@ -83,8 +83,8 @@ mod tests {
             FetchError::Inside("a".to_owned()),
             FetchError::Unlisted("a".to_owned()),
         ];
-        let problems = errors.each_ref().map(Problem::from);
+        let problems = errors.each_ref().map(FetchProblem::from);
         assert_eq!(problems.iter().map(|problem| &problem.reason).collect::<BTreeSet<_>>().len(), 1);
-        assert_eq!(problems.iter().map(Problem::whole).collect::<BTreeSet<_>>().len(), errors.len());
+        assert_eq!(problems.iter().map(FetchProblem::whole).collect::<BTreeSet<_>>().len(), errors.len());
     }
 }

@@ -12,7 +12,7 @@ use tokio_rustls::rustls::crypto::aws_lc_rs::default_provider;
 use tokio_rustls::rustls::pki_types::PrivateKeyDer;
 use tokio_rustls::{TlsAcceptor, TlsConnector};
 
-use super::{FetchError, Outside, Servers, connect};
+use super::{FetchAllowlist, FetchError, Outside, connect};
 
 /// Starts a server that responds with the current entry of `answers` for each path. Returns its URL, and a TLS
 /// connector that trusts it.
@@ -50,7 +50,7 @@ pub(crate) async fn provider(
 
 /// Returns a client that may connect to test servers on loopback.
 pub(crate) fn on_loopback(tls: TlsConnector) -> Outside {
-    Outside { tls: Some(tls), servers: Servers { allow_loopback: true, listed: None } }
+    Outside { tls: Some(tls), servers: FetchAllowlist { allow_loopback: true, listed: None } }
 }
 
 #[tokio::test]

@@ -5,7 +5,7 @@
 
 use std::time::Duration;
 
-use isthmus_config::kube::{ClusterDns, Configured, ZONE};
+use isthmus_config::kube::{ClusterDns, ZONE, ZoneWriteResult};
 use tokio::net::lookup_host;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -35,7 +35,7 @@ impl InPod {
         let mut last = LastFailure::default();
         loop {
             let (reason, pause) = match dns.configure().await {
-                Ok(Configured { is_unproven: false, failures }) => (failures.join("; "), LOOK_INTERVAL),
+                Ok(ZoneWriteResult { is_unproven: false, failures }) => (failures.join("; "), LOOK_INTERVAL),
                 Ok(_) => match proven().await {
                     Ok(()) => {
                         tracing::info!("the cluster's DNS forwards {ZONE} to the gateways");

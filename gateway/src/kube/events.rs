@@ -17,29 +17,29 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, interval_at, sleep};
 
 use super::InPod;
-use super::leader::{Backoff, OWNER};
+use super::leader::{FailureBackoff, OWNER_SERVICE};
 use super::status::served;
 use crate::live::Live;
 
 /// The interval at which ongoing events are rewritten, because Kubernetes deletes an Event after an hour.
-const RENEW_EVERY: Duration = Duration::from_secs(1_800);
+const RENEW_INTERVAL: Duration = Duration::from_secs(1_800);
 /// The delay after each write, which limits the load on the API server.
-const PAUSE: Duration = Duration::from_millis(100);
+const WRITE_DELAY: Duration = Duration::from_millis(100);
 
 impl InPod {
     /// Writes each event from `queue` to Kubernetes, until the channel closes.
-    pub(crate) async fn write_events(&self, mut news: mpsc::Receiver<Event>, live: &Live) {
-        let mut renewal = interval_at(Instant::now() + RENEW_EVERY, RENEW_EVERY);
+    pub(crate) async fn write_events(&self, mut queue: mpsc::Receiver<Event>, live: &Live) {
+        let mut renewal = interval_at(Instant::now() + RENEW_INTERVAL, RENEW_INTERVAL);
         loop {
             let events = tokio::select! {
-                event = news.recv() => match event {
+                event = queue.recv() => match event {
                     Some(event) => vec![event],
                     None => return,
                 },
                 _ = renewal.tick() => live.ongoing_events(),
             };
             for event in &events {
-                let mut backoff = Backoff::default();
+                let mut backoff = FailureBackoff::default();
                 while let Err(error) = self.write_event(event).await {
                     // Do not retry client errors, such as an exceeded quota or a terminating namespace: that would
                     // block the other events.
@@ -49,14 +49,17 @@ impl InPod {
                     }
                     sleep(backoff.pause("cannot write an Event", error)).await;
                 }
-                sleep(PAUSE).await;
+                sleep(WRITE_DELAY).await;
             }
         }
     }
 
     async fn write_event(&self, event: &Event) -> Result<(), Error> {
-        let (namespace, name) =
-            event.key.service.as_ref().map_or((NAMESPACE, OWNER), |one| (one.namespace.as_str(), one.name.as_str()));
+        let (namespace, name) = event
+            .key
+            .service
+            .as_ref()
+            .map_or((NAMESPACE, OWNER_SERVICE), |one| (one.namespace.as_str(), one.name.as_str()));
         // Look up the object, because `kubectl describe` finds Events by UID. RBAC grants gateways `list` on these
         // kinds, but not `get`.
         let find = async |kind: ApiResource| {

@@ -17,8 +17,8 @@ use kube::Api;
 use kube::api::{ObjectMeta, PostParams};
 
 use super::InPod;
-use super::enroll::{Step, StepError};
-use crate::paths::Connector;
+use super::enroll::{EnrollStep, StepError};
+use crate::paths::GatewayConnector;
 
 const FOUNDER_KEY: &str = "founder-key";
 
@@ -28,8 +28,8 @@ impl InPod {
         &self,
         (name, data): (&GatewayName, &DataDir),
         config: &GatewayConfig,
-        connector: &Connector,
-    ) -> Result<Option<Step>, StepError> {
+        connector: &GatewayConnector,
+    ) -> Result<Option<EnrollStep>, StepError> {
         let maps: Api<ConfigMap> = Api::namespaced(self.client.clone(), NAMESPACE);
         let key = member::founder_key(name, data)?.to_string();
         let known = maps.get_opt(FOUNDER_MAP).await?.map(|map| map.data.unwrap_or_default());
@@ -37,36 +37,44 @@ impl InPod {
             return Ok(None);
         }
         let peers = if known.is_none() { &config.join.peers[..] } else { &[] };
-        if let Some(peer) = member::find_peer(name, peers, config.join.patience(), &connector.for_join()).await {
+        if let Some(peer) = member::find_peer(name, peers, config.join.timeouts(), &connector.for_join()).await {
             tracing::warn!(%peer, "the federation exists already, so this gateway joins it instead of founding it");
-            maps.create(&PostParams::default(), &record(format!("none: the federation answered at {peer}"))).await?;
+            maps.create(
+                &PostParams::default(),
+                &founder_config_map(format!("none: the federation answered at {peer}")),
+            )
+            .await?;
             return Ok(None);
         }
-        let root = match root(self.secrets().get_opt(ROOT_SECRET).await?, config) {
+        let root = match root_from_secret(self.secrets().get_opt(ROOT_SECRET).await?, config) {
             Ok(root) => root,
             Err(reason) => {
-                return Ok(Some(Step::Wait(format!("the founding waits for Secret {ROOT_SECRET}: {reason}"))));
+                return Ok(Some(EnrollStep::Wait(format!("the founding waits for Secret {ROOT_SECRET}: {reason}"))));
             }
         };
         if known.is_none() {
-            maps.create(&PostParams::default(), &record(key)).await?;
+            maps.create(&PostParams::default(), &founder_config_map(key)).await?;
         }
-        Ok(Some(Step::Found(root.map(Box::new))))
+        Ok(Some(EnrollStep::Found(root.map(Box::new))))
     }
 }
 
-fn record(founder: String) -> ConfigMap {
+fn founder_config_map(founder: String) -> ConfigMap {
     let metadata = ObjectMeta { name: Some(FOUNDER_MAP.to_owned()), ..ObjectMeta::default() };
     ConfigMap { metadata, data: Some(BTreeMap::from([(FOUNDER_KEY.to_owned(), founder)])), ..ConfigMap::default() }
 }
 
 /// Returns the root CA in `secret`, or `None` if a new root should be generated. Fails if the declared credentials pin
 /// a root that `secret` does not hold.
-fn root(secret: Option<Secret>, config: &GatewayConfig) -> Result<Option<RootAuthority>, String> {
+fn root_from_secret(secret: Option<Secret>, config: &GatewayConfig) -> Result<Option<RootAuthority>, String> {
     let credentials = config.declare.iter().flat_map(|declare| declare.0.credentials.iter().flatten());
     let pinned: Vec<_> = credentials.map(|credential| credential.fingerprint.root).collect();
     let Some(secret) = secret else {
-        return if pinned.is_empty() { Ok(None) } else { Err("create it with the root CA of the declared credentials".to_owned()) };
+        return if pinned.is_empty() {
+            Ok(None)
+        } else {
+            Err("create it with the root CA of the declared credentials".to_owned())
+        };
     };
     let data = secret.data.unwrap_or_default();
     let (certificate, key) = data.get("root.crt").zip(data.get("root.key")).ok_or("it needs root.crt and root.key")?;

@@ -9,17 +9,17 @@ use std::time::Duration;
 
 use isthmus_config::kube::{CONTROLLER, MANAGER, gateway_class};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::ingress::Refusal;
+use isthmus_model::rules::ingress::StatusReason;
 use isthmus_sources::{INGRESS, INVALID_PARAMETERS, of_set};
 use kube::api::{DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};
 use serde_json::{Value, json};
-use status::{Inputs, condition};
+use status::{StatusInputs, condition};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::status::{StatusWatch, now, served, written};
-use super::{Backoff, InPod, LeaderInputs};
+use super::{FailureBackoff, InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
 const VERSIONS: &[&str] = &["v1", "v1beta1"];
@@ -31,7 +31,7 @@ const CLASS_INTERVAL: Duration = Duration::from_secs(10);
 const FEATURES: &str = include_str!("gateways/features.txt");
 
 /// The reasons why the Services of Gateways cannot be written.
-type Troubles = BTreeMap<NamespacedName, Refusal>;
+type Troubles = BTreeMap<NamespacedName, StatusReason>;
 
 impl InPod {
     /// Reconciles these objects for as long as this gateway leads.
@@ -51,7 +51,8 @@ impl InPod {
             let catalog = inputs.source.borrow().catalog.clone();
             let unusable = inputs.unusable_secrets.borrow().clone();
             let troubles = troubles.borrow().clone();
-            let from = Inputs { catalog: &catalog, unusable: &unusable, troubles: &troubles, node: self.pod.node_ip };
+            let from =
+                StatusInputs { catalog: &catalog, unusable: &unusable, troubles: &troubles, node: self.pod.node_ip };
             let mut result = Ok(());
             for (name, known) in &watch.objects {
                 let key = if kind == "Gateway" { name.clone() } else { of_set(&name.namespace, &name.name) };
@@ -72,7 +73,7 @@ impl InPod {
     }
 
     async fn keep_classes(&self) {
-        let mut troubles = Backoff::default();
+        let mut troubles = FailureBackoff::default();
         loop {
             let is_served = served(&self.client, GROUP, &["v1"], "GatewayClass").await.is_some();
             sleep(match if is_served { self.write_classes().await } else { Ok(()) } {
@@ -96,8 +97,9 @@ impl InPod {
             let (reference, known) = (&class.data["spec"]["parametersRef"], &class.data["status"]);
             let is_valid =
                 reference.is_null() || (reference["kind"] == "ConfigMap" && reference["namespace"].is_string());
-            let invalid =
-                || Refusal::new(INVALID_PARAMETERS, "parametersRef: name a ConfigMap and its namespace".to_owned());
+            let invalid = || {
+                StatusReason::new(INVALID_PARAMETERS, "parametersRef: name a ConfigMap and its namespace".to_owned())
+            };
             let before = known["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
             let accepted = condition("Accepted", (!is_valid).then(invalid));
             let conditions = written(&[accepted], class.metadata.generation.unwrap_or(0), before, &now());

@@ -7,11 +7,11 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use certificates::Certificates;
+use certificates::IngressCertificates;
 pub use certificates::UnusableSecrets;
 use isthmus_model::view::{IngressPortName, IngressPorts};
 use isthmus_proxy::DataPlane;
-use isthmus_proxy::listeners::{GatewayPorts, Security};
+use isthmus_proxy::listeners::{GatewayPorts, IngressSecurity};
 use isthmus_settings::limits::IDLE_TIMEOUT_DEFAULT;
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -19,7 +19,7 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use super::{InPod, LastFailure};
-use crate::ingress::Proxies;
+use crate::ingress::FrontProxies;
 
 /// The pause before a port is bound again. Its former listener closes within milliseconds.
 const REBIND_PAUSE: Duration = Duration::from_millis(200);
@@ -27,10 +27,10 @@ const REBIND_PAUSE: Duration = Duration::from_millis(200);
 const CERTIFICATES_WITHIN: Duration = Duration::from_secs(10);
 
 /// The listeners of Gateways.
-struct Listeners {
+struct GatewayListeners {
     pod: InPod,
     plane: DataPlane,
-    proxies: Proxies,
+    proxies: FrontProxies,
     shared: Arc<GatewayPorts>,
     tasks: TaskTracker,
     shutdown: CancellationToken,
@@ -44,17 +44,26 @@ impl InPod {
     pub async fn serve_ingress(
         &self,
         plane: &DataPlane,
-        proxies: Proxies,
+        proxies: FrontProxies,
         tasks: &TaskTracker,
         shutdown: &CancellationToken,
     ) -> watch::Receiver<Arc<UnusableSecrets>> {
         let (shared, (publish, mut unusable)) = (Arc::new(GatewayPorts::new(plane)), watch::channel(Arc::default()));
-        let following = Certificates::new(self.client.clone()).follow(plane.watch_view(), shared.clone(), publish);
+        let following =
+            IngressCertificates::new(self.client.clone()).follow(plane.watch_view(), shared.clone(), publish);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(following));
         let _ = timeout(CERTIFICATES_WITHIN, unusable.changed()).await;
         let (pod, plane, open, last) = (self.clone(), plane.clone(), BTreeMap::new(), LastFailure::default());
-        let mut listeners =
-            Listeners { pod, plane, proxies, shared, tasks: tasks.clone(), shutdown: shutdown.clone(), open, last };
+        let mut listeners = GatewayListeners {
+            pod,
+            plane,
+            proxies,
+            shared,
+            tasks: tasks.clone(),
+            shutdown: shutdown.clone(),
+            open,
+            last,
+        };
         let first = listeners.plane.view().ingress_ports.clone();
         listeners.bind(&first);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(listeners.follow()));
@@ -62,7 +71,7 @@ impl InPod {
     }
 }
 
-impl Listeners {
+impl GatewayListeners {
     async fn follow(mut self) {
         let mut view = self.plane.watch_view();
         loop {
@@ -87,7 +96,8 @@ impl Listeners {
         let mut failure = None;
         for (name, port) in ports.iter() {
             let Some(target) = port.target.filter(|target| !self.open.contains_key(target)) else { continue };
-            let security = Security::Gateway { port: name.clone(), is_tls: port.is_tls, shared: self.shared.clone() };
+            let security =
+                IngressSecurity::Gateway { port: name.clone(), is_tls: port.is_tls, shared: self.shared.clone() };
             let bind = |ip| {
                 self.proxies.bind(SocketAddr::new(ip, target), &self.plane, security.clone(), IDLE_TIMEOUT_DEFAULT)
             };

@@ -15,12 +15,12 @@ use isthmus_config::kube::{
     ISTIO_INJECT, LINKERD_INJECT, REDIRECTED_BY_NODE, SIDECAR_CONTAINER, container_index, declines_sidecar, other_mesh,
     unsuitable,
 };
-use isthmus_config::{OutboundPolicy, RedirectBy};
+use isthmus_config::{PodOutboundPolicy, RedirectBy};
 use isthmus_model::name::TrustDomain;
 use isthmus_model::value::digest::Digest;
 use isthmus_proxy::app_health::{AppHealthCheck, PATH};
 use isthmus_proxy::config::{ALLOW_ANY, REGISTRY_ONLY};
-use isthmus_proxy::net::redirect_test::RedirectTest;
+use isthmus_proxy::net::redirect_check::RedirectTest;
 use isthmus_proxy::net::socket::loopback;
 use isthmus_proxy::observe::peer::WorkloadNames;
 use isthmus_proxy::status::ApplicationMetrics;
@@ -54,7 +54,7 @@ const KIALI_MARK: &str = "sidecar.istio.io/status";
 /// The annotations that disable injection by Istio and Linkerd. The API server calls webhooks in name order, so the
 /// Isthmus webhook runs first. A namespace can therefore migrate by adding one label, without removing the other mesh's
 /// label.
-const DECLINING: [(&str, &str); 2] = [(ISTIO_INJECT, "false"), (LINKERD_INJECT, "disabled")];
+const OTHER_MESH_OPT_OUTS: [(&str, &str); 2] = [(ISTIO_INJECT, "false"), (LINKERD_INJECT, "disabled")];
 /// The annotation whose value `none` omits the redirection.
 const REDIRECT_ANNOTATION: &str = "isthmus.dev/redirect";
 
@@ -63,13 +63,13 @@ const CRON_DIGITS_MIN: usize = 8;
 
 /// The settings that all sidecars of the cluster share.
 #[derive(Clone, Debug)]
-pub(super) struct Sidecars {
+pub(super) struct InjectionSettings {
     /// The image.
     pub(super) image: String,
     /// The image pull Secrets.
     pub(super) pull_secrets: Value,
     /// Which external hosts their workloads can call.
-    pub(super) outbound_policy: OutboundPolicy,
+    pub(super) outbound_policy: PodOutboundPolicy,
     /// The cluster's trust domain.
     pub(super) domain: TrustDomain,
     /// The key digest of the root by which sidecars verify the gateways.
@@ -88,7 +88,7 @@ pub(super) struct Sidecars {
 }
 
 /// The settings of one pod's sidecar.
-struct Sidecar {
+struct InjectedSidecar {
     user: u32,
     /// `None` if the pod is not redirected.
     redirect_by: Option<RedirectBy>,
@@ -108,7 +108,7 @@ pub(super) enum Injection {
     Left(String),
 }
 
-impl Sidecars {
+impl InjectionSettings {
     /// The changes for `pod`.
     pub(super) fn inject(&self, pod: &Value, constraints: &Constraints) -> Injection {
         let spec = &pod["spec"];
@@ -144,16 +144,16 @@ impl Sidecars {
     fn patch(&self, pod: &Value, constraints: &Constraints) -> Vec<Value> {
         let (spec, metadata) = (&pod["spec"], &pod["metadata"]);
         let (probes, mut patch) = take_over_probes(spec);
-        let sidecar = Sidecar {
-            user: user::choose(spec, constraints.users.as_deref()),
+        let sidecar = InjectedSidecar {
+            user: user::choose(spec, constraints.uid_range.as_deref()),
             redirect_by: Some(self.redirect_by).filter(|_| metadata["annotations"][REDIRECT_ANNOTATION] != "none"),
             probes,
             names: names(pod),
-            application_metrics: scraping::to_merge(&metadata["annotations"]).filter(|_| self.merges_metrics),
+            application_metrics: scraping::mergeable_endpoint(&metadata["annotations"]).filter(|_| self.merges_metrics),
         };
-        let mut containers = vec![self.proxy(&sidecar)];
+        let mut containers = vec![self.proxy_container(&sidecar)];
         if sidecar.redirect_by == Some(RedirectBy::InitContainer) {
-            containers.insert(0, self.redirect(&metadata["annotations"], sidecar.user));
+            containers.insert(0, self.redirect_container(&metadata["annotations"], sidecar.user));
         }
         let mut labels = vec![(SIDECAR_LABEL, INBOUND_PORT.to_string())];
         // Advertise Istio mTLS only for redirected pods: Istio clients dial the application's port, so their TLS
@@ -181,16 +181,17 @@ impl Sidecars {
     }
 
     /// Returns the annotations for Prometheus, Kiali, the node's agent and other meshes.
-    fn annotations(&self, known: &Value, sidecar: &Sidecar) -> Vec<(&'static str, String)> {
+    fn annotations(&self, known: &Value, sidecar: &InjectedSidecar) -> Vec<(&'static str, String)> {
         let mut annotations = scraping::annotations(known, sidecar.application_metrics.is_some());
         annotations
             .extend(self.kiali_mark.then(|| (KIALI_MARK, json!({ "containers": [SIDECAR_CONTAINER] }).to_string())));
         let by_node = (sidecar.redirect_by == Some(RedirectBy::Node)).then_some(REDIRECTED_BY_NODE);
-        annotations.extend(by_node.into_iter().chain(DECLINING).map(|(name, value)| (name, value.to_owned())));
+        annotations
+            .extend(by_node.into_iter().chain(OTHER_MESH_OPT_OUTS).map(|(name, value)| (name, value.to_owned())));
         annotations
     }
 
-    fn redirect(&self, annotations: &Value, user: u32) -> Value {
+    fn redirect_container(&self, annotations: &Value, user: u32) -> Value {
         let args = redirect::arguments(annotations, user);
         json!({
             "name": REDIRECT,
@@ -209,7 +210,10 @@ impl Sidecars {
     }
 
     /// Returns the sidecar's configuration. The kubelet fills in the values that only the pod knows.
-    fn config(&self, Sidecar { redirect_by, probes, names, application_metrics, .. }: &Sidecar) -> Value {
+    fn config(
+        &self,
+        InjectedSidecar { redirect_by, probes, names, application_metrics, .. }: &InjectedSidecar,
+    ) -> Value {
         let token_file = format!("{TOKEN_DIRECTORY}/token");
         let test = redirect_by.map(|by| RedirectTest { to: CONTROL.to_owned(), required: by == RedirectBy::Node });
         json!({
@@ -223,8 +227,8 @@ impl Sidecars {
             "service_cidrs": self.networks.services,
             "pod_cidrs": self.networks.pods,
             "outbound_policy": match self.outbound_policy {
-                OutboundPolicy::AllowAny => ALLOW_ANY,
-                OutboundPolicy::RegistryOnly => REGISTRY_ONLY,
+                PodOutboundPolicy::AllowAny => ALLOW_ANY,
+                PodOutboundPolicy::RegistryOnly => REGISTRY_ONLY,
             },
             "zone": "$(ZONE)",
             "node": "$(NODE)",
@@ -237,7 +241,7 @@ impl Sidecars {
         })
     }
 
-    fn proxy(&self, sidecar: &Sidecar) -> Value {
+    fn proxy_container(&self, sidecar: &InjectedSidecar) -> Value {
         let known = |name, field| json!({ "name": name, "valueFrom": { "fieldRef": { "fieldPath": field } } });
         let mut mounts = vec![
             json!({ "name": TOKEN_VOLUME, "mountPath": TOKEN_DIRECTORY, "readOnly": true }),

@@ -18,7 +18,7 @@ use kube::{Api, Client, ResourceExt};
 use tokio::time::{Instant, sleep};
 
 use super::InPod;
-use super::enroll::{ANSWER_WITHIN, LOOK_INTERVAL, REQUEST_LABEL, TOKEN_TTL, has_token};
+use super::enroll::{LOOK_INTERVAL, REQUEST_LABEL, TOKEN_REQUEST_TIMEOUT, TOKEN_TTL, has_token};
 
 /// Creates a join token with the given lifetime, or says why it cannot.
 pub type CreateToken = Box<dyn Fn(Duration) -> BoxFuture<'static, Result<BearerToken, String>> + Send + Sync>;
@@ -50,7 +50,7 @@ impl InPod {
 
 async fn answer(secrets: &Api<Secret>, secret: Secret, create_token: &CreateToken) -> Result<(), String> {
     // Retry, because right after its own join this gateway has not replicated the registry yet.
-    let deadline = Instant::now() + ANSWER_WITHIN;
+    let deadline = Instant::now() + TOKEN_REQUEST_TIMEOUT;
     let token = loop {
         match create_token(TOKEN_TTL).await {
             Ok(token) => break token,

@@ -23,9 +23,9 @@ use super::{InPod, LastFailure, UnusableSecrets};
 use crate::fetch::problems::FetchProblems;
 
 /// The chart's Service that owns the objects which gateways create in their namespace.
-pub(super) const OWNER: &str = "isthmus";
+pub(super) const OWNER_SERVICE: &str = "isthmus";
 /// The time for which changes are batched.
-pub(super) const GATHER: Duration = Duration::from_millis(50);
+pub(super) const BATCH_DELAY: Duration = Duration::from_millis(50);
 /// The backoff after the first failure, and its maximum.
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 const RETRY_PAUSE_MAX: Duration = Duration::from_secs(5);
@@ -64,7 +64,7 @@ impl InPod {
     /// dropped.
     pub async fn lead(self, inputs: LeaderInputs) {
         let unreachable = self.find_unreachable(inputs.cluster.clone(), inputs.registry.clone(), inputs.peers.clone());
-        let mut tenure = Tenure::seek(self.clone(), unreachable.clone());
+        let mut tenure = Tenure::campaign(self.clone(), unreachable.clone());
         loop {
             tenure.begins().await;
             tracing::info!("this gateway writes the cluster's objects");
@@ -78,7 +78,7 @@ impl InPod {
                 () = self.report_gateways(inputs.clone()) => return,
                 () = self.write_properties(inputs.clone()) => return,
                 () = self.keep_certificate() => {}
-                () = self.follow_scale(&inputs) => {}
+                () = self.reconcile_scale_down(&inputs) => {}
                 () = self.configure_dns(), if inputs.configures_dns => {}
             }
         }
@@ -86,19 +86,19 @@ impl InPod {
 
     /// Returns the `ownerReferences` by which Kubernetes deletes an object with the installation.
     pub(super) async fn owners(&self) -> Result<Vec<OwnerReference>, Error> {
-        let owner = Api::<Service>::namespaced(self.client.clone(), NAMESPACE).get(OWNER).await?;
+        let owner = Api::<Service>::namespaced(self.client.clone(), NAMESPACE).get(OWNER_SERVICE).await?;
         Ok(owner.owner_ref(&()).into_iter().collect())
     }
 }
 
 /// Consecutive failures. Logs an error only if it differs from the last one, and makes the pauses longer.
 #[derive(Default)]
-pub(super) struct Backoff {
+pub(super) struct FailureBackoff {
     last: LastFailure,
     count: u32,
 }
 
-impl Backoff {
+impl FailureBackoff {
     /// The pause after a failure.
     pub(super) fn pause(&mut self, what: &str, error: Error) -> Duration {
         let reason = cause(error);

@@ -22,11 +22,11 @@ use kube::{Api, Error, ResourceExt};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout, timeout_at};
 
-use super::unreachable::Unreachable;
+use super::unreachable::UnreachableSiblings;
 use super::{InPod, LastFailure};
 
 /// The annotation with the gateways that the holder cannot reach.
-const UNREACHABLE: &str = "isthmus.dev/unreachable";
+const UNREACHABLE_ANNOTATION: &str = "isthmus.dev/unreachable";
 /// The duration that the holder writes into the Lease.
 const LEASE_SECONDS: i32 = 15;
 /// How long the holder writes after it began its last successful renewal.
@@ -41,10 +41,10 @@ pub(super) struct Tenure(watch::Receiver<Instant>);
 
 impl Tenure {
     /// Starts a task that takes the Lease when it is free, and renews it.
-    pub(super) fn seek(pod: InPod, unreachable: Unreachable) -> Self {
+    pub(super) fn campaign(pod: InPod, unreachable: UnreachableSiblings) -> Self {
         let (publish, until) = watch::channel(Instant::now());
         let leases = Api::namespaced(pod.client.clone(), NAMESPACE);
-        tokio::spawn(Candidate { pod, leases, unreachable, seen: Seen::default() }.run(publish));
+        tokio::spawn(LeaseCandidate { pod, leases, unreachable, seen: ObservedLease::default() }.run(publish));
         Self(until)
     }
 
@@ -68,9 +68,9 @@ impl Tenure {
 
 /// The Lease as it was last read, and since when it has been so.
 #[derive(Default)]
-struct Seen(Option<(LeaseSpec, Instant)>);
+struct ObservedLease(Option<(LeaseSpec, Instant)>);
 
-impl Seen {
+impl ObservedLease {
     /// Notes the Lease's state, and returns whether the gateway `own` may write its name into it.
     fn is_free(&mut self, spec: &LeaseSpec, own: &str, now: Instant) -> bool {
         self.0.take_if(|(known, _)| known != spec);
@@ -85,18 +85,19 @@ impl Seen {
 /// `own` as unreachable.
 fn may_seize(lease: &Lease, own: &str, lost: &[Pod]) -> bool {
     let holder = lease.spec.as_ref().and_then(|spec| spec.holder_identity.as_ref());
-    let is_named = lease.annotations().get(UNREACHABLE).is_some_and(|names| names.split(',').any(|name| name == own));
+    let is_named =
+        lease.annotations().get(UNREACHABLE_ANNOTATION).is_some_and(|names| names.split(',').any(|name| name == own));
     !is_named && lost.iter().any(|pod| pod.metadata.name.as_ref() == holder)
 }
 
-struct Candidate {
+struct LeaseCandidate {
     pod: InPod,
     leases: Api<Lease>,
-    unreachable: Unreachable,
-    seen: Seen,
+    unreachable: UnreachableSiblings,
+    seen: ObservedLease,
 }
 
-impl Candidate {
+impl LeaseCandidate {
     async fn run(mut self, publish: watch::Sender<Instant>) {
         let mut last = LastFailure::default();
         while !publish.is_closed() {
@@ -129,7 +130,7 @@ impl Candidate {
         let names: Vec<&str> = unreachable.keys().map(Label::as_str).collect();
         let (own, lost) = (self.pod.pod.name.as_str(), self.pod.pods_to_remove(&unreachable).await?);
         let may_seize = may_seize(&lease, own, &lost);
-        lease.annotations_mut().insert(UNREACHABLE.to_owned(), names.join(","));
+        lease.annotations_mut().insert(UNREACHABLE_ANNOTATION.to_owned(), names.join(","));
         let spec = lease.spec.get_or_insert_default();
         if !self.seen.is_free(spec, own, Instant::now()) && !may_seize {
             return Ok(false);
@@ -182,7 +183,7 @@ mod tests {
             renew_time: Timestamp::from_second(second).ok().map(MicroTime),
             ..LeaseSpec::default()
         };
-        let (mut seen, start) = (Seen::default(), Instant::now());
+        let (mut seen, start) = (ObservedLease::default(), Instant::now());
         let mut is_free = |spec, after| seen.is_free(&spec, "isthmus-1", start + Duration::from_secs(after));
         assert!(!is_free(renewed(0), 0), "its date is long past");
         assert!(!is_free(renewed(1), 14) && !is_free(renewed(1), 28), "a renewal counts from when it is seen");
@@ -214,7 +215,7 @@ mod tests {
         let mut lease = Lease { spec: Some(spec), ..Lease::default() };
         assert!(!may_seize(&lease, "isthmus-1", &[pod("isthmus-2")]));
         assert!(may_seize(&lease, "isthmus-1", &[pod("isthmus-0")]));
-        lease.annotations_mut().insert(UNREACHABLE.to_owned(), "isthmus-1,isthmus-2".to_owned());
+        lease.annotations_mut().insert(UNREACHABLE_ANNOTATION.to_owned(), "isthmus-1,isthmus-2".to_owned());
         assert!(!may_seize(&lease, "isthmus-1", &[pod("isthmus-0")]));
     }
 }

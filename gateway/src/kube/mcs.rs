@@ -26,12 +26,15 @@ use isthmus_model::view::{Service, View};
 use kube::api::{ApiResource, DeleteParams, DynamicObject, GroupVersionKind, ListParams, Patch, PatchParams};
 use kube::{Api, Error, ResourceExt};
 pub(crate) use objects::OWNER_LABEL;
-use plan::{Assigned, Diverted, Headless, INSTANCE_PREFIX, INSTANCES_MAX, Kind, Place, PlanInputs, Wanted};
+use plan::{
+    Assigned, DesiredObject, DivertedService, Headless, INSTANCE_PREFIX, INSTANCES_MAX, McsKind, McsObjectKey,
+    PlanInputs,
+};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::status::served;
-use super::unreachable::Unreachable;
-use super::{Backoff, GATHER, InPod, LeaderInputs};
+use super::unreachable::UnreachableSiblings;
+use super::{BATCH_DELAY, FailureBackoff, InPod, LeaderInputs};
 
 /// How often everything is written again.
 const AGAIN_EVERY: Duration = Duration::from_secs(600);
@@ -41,53 +44,57 @@ const DISCOVER_EVERY: Duration = Duration::from_secs(30);
 const WRITES_AT_ONCE: usize = 16;
 /// How long a service's address stays reserved after its last export is removed, so that stale clients do not reach
 /// another service. The cluster's DNS may serve the address for 50 minutes.
-const ADDRESS_REST: Duration = Duration::from_secs(3600);
+const ADDRESS_RETENTION: Duration = Duration::from_secs(3600);
 /// The maximum number of retained addresses of instances that no export lists. A pod without a host name leaves such an
 /// address behind at each restart.
-const RESTING_INSTANCES_MAX: usize = 256;
+const RETAINED_INSTANCES_MAX: usize = 256;
 
 /// The objects that were written, and those to delete.
 #[derive(Default)]
-struct Written {
+struct AppliedObjects {
     /// The state last written to each object; `None` if the object was listed and has not been written since.
-    objects: BTreeMap<Place, Option<Wanted>>,
+    objects: BTreeMap<McsObjectKey, Option<DesiredObject>>,
     /// The Services of services that are not exported any more, each with the time at which to delete it.
-    resting: BTreeMap<Place, Instant>,
+    resting: BTreeMap<McsObjectKey, Instant>,
     assigned: Assigned,
     /// The API resource of ServiceImports, if the cluster serves it.
     imports: Option<ApiResource>,
 }
 
-impl Written {
+impl AppliedObjects {
     /// Replaces the known objects with those listed in the cluster.
-    fn found(&mut self, objects: BTreeMap<Place, Option<Wanted>>) {
+    fn found(&mut self, objects: BTreeMap<McsObjectKey, Option<DesiredObject>>) {
         self.resting.retain(|place, _| objects.contains_key(place));
         self.objects = objects;
     }
 
     /// Returns the objects to delete and those to write.
-    fn differences(&mut self, wanted: BTreeMap<Place, Wanted>, now: Instant) -> (Vec<Place>, Vec<(Place, Wanted)>) {
+    fn differences(
+        &mut self,
+        wanted: BTreeMap<McsObjectKey, DesiredObject>,
+        now: Instant,
+    ) -> (Vec<McsObjectKey>, Vec<(McsObjectKey, DesiredObject)>) {
         let resting = &mut self.resting;
         resting.retain(|place, _| !wanted.contains_key(place));
         let unwanted = || self.objects.keys().filter(|place| !wanted.contains_key(*place));
-        for place in unwanted().filter(|place| place.kind == Kind::Service) {
-            resting.entry(place.clone()).or_insert(now + ADDRESS_REST);
+        for place in unwanted().filter(|place| place.kind == McsKind::Service) {
+            resting.entry(place.clone()).or_insert(now + ADDRESS_RETENTION);
         }
         let instances = resting.iter_mut().filter(|(place, _)| place.name.starts_with(INSTANCE_PREFIX));
         let (named, mut instances): (Vec<_>, Vec<_>) =
-            instances.partition(|(place, _)| self.assigned.named.contains(&place.name));
-        named.into_iter().take(INSTANCES_MAX).for_each(|(_, until)| *until = now + ADDRESS_REST);
+            instances.partition(|(place, _)| self.assigned.listed_instances.contains(&place.name));
+        named.into_iter().take(INSTANCES_MAX).for_each(|(_, until)| *until = now + ADDRESS_RETENTION);
         instances.sort_by_key(|(_, until)| Reverse(**until));
-        let kept = if self.assigned.is_crowded { 0 } else { RESTING_INSTANCES_MAX };
+        let kept = if self.assigned.is_over_limit { 0 } else { RETAINED_INSTANCES_MAX };
         instances.into_iter().skip(kept).for_each(|(_, until)| *until = now);
         let gone = unwanted().filter(|place| resting.get(*place).is_none_or(|until| *until <= now)).cloned().collect();
-        let is_written = |place: &Place, wanted: &Wanted| {
+        let is_written = |place: &McsObjectKey, wanted: &DesiredObject| {
             self.objects.get(place).is_some_and(|known| known.as_ref() == Some(wanted))
         };
         (gone, wanted.into_iter().filter(|(place, wanted)| !is_written(place, wanted)).collect())
     }
 
-    fn forget(&mut self, place: &Place) {
+    fn forget(&mut self, place: &McsObjectKey) {
         self.objects.remove(place);
         self.resting.remove(place);
     }
@@ -97,11 +104,14 @@ impl Written {
 fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
     let elsewhere = view.remote_instances.keys().filter_map(|(_, name)| name.as_ref());
     let names: BTreeSet<&ServiceName> =
-        view.offered_instances.keys().chain(elsewhere).chain(view.aliasing.keys()).collect();
+        view.offered_instances.keys().chain(elsewhere).chain(view.aliased_services.keys()).collect();
     let services = names.into_iter().filter_map(|name| view.services.get(name));
     let headless = services.map(|service| {
-        let mut headless =
-            Headless { hidden: service.instances().count(), aliased: service.aliased.clone(), ..Headless::default() };
+        let mut headless = Headless {
+            hidden: service.instances().count(),
+            aliased: service.aliased_instances.clone(),
+            ..Headless::default()
+        };
         for (cluster, instance) in view.distinct_instances(service) {
             headless.instances.entry(cluster.clone()).or_default().push(instance.clone());
             headless.hidden -= 1;
@@ -112,7 +122,7 @@ fn headless(view: &View) -> BTreeMap<ServiceName, Headless> {
 }
 
 /// Returns the Services with failover enabled, in namespaces that allow gateways to add themselves as endpoints.
-fn diverted(view: &View, catalog: &LocalCatalog, has_standby: bool) -> BTreeMap<ServiceName, Diverted> {
+fn diverted_services(view: &View, catalog: &LocalCatalog, has_standby: bool) -> BTreeMap<ServiceName, DivertedService> {
     let Some(imports) = catalog.imports.as_ref().filter(|imports| !imports.divertible.is_empty()) else {
         return BTreeMap::new();
     };
@@ -125,16 +135,20 @@ fn diverted(view: &View, catalog: &LocalCatalog, has_standby: bool) -> BTreeMap<
     });
     let diverted = failing_over.filter_map(|(name, local)| {
         let service = view.services.get(name).filter(|service| !service.remotes.is_empty())?;
-        let is_steered =
-            || service.leaves_cluster() && local.ports.iter().any(|port| has_share_elsewhere(service, port.port));
+        let is_steered = || {
+            service.calls_may_leave_cluster() && local.ports.iter().any(|port| has_share_elsewhere(service, port.port))
+        };
         let is_active = service.has_failed_over() || is_steered();
-        Some((name.clone(), Diverted { ports: local.ports.clone(), is_active, is_listed: is_active || has_standby }))
+        Some((
+            name.clone(),
+            DivertedService { ports: local.ports.clone(), is_active, lists_gateways: is_active || has_standby },
+        ))
     });
     diverted.collect()
 }
 
 /// Returns the exports that this cluster may call, plus its own exports that are withdrawn while it is drained.
-fn with_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
+fn exports_including_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatalog) -> Exports {
     let mut exports = registry.exports_to(cluster);
     if registry.draining_since(cluster).is_some() {
         for name in catalog.services.keys() {
@@ -149,10 +163,11 @@ fn with_drained(registry: &Registry, cluster: &ClusterName, catalog: &LocalCatal
 
 impl InPod {
     /// Reconciles the imported services' objects for as long as this gateway leads.
-    pub(super) async fn write_imports(&self, mut inputs: LeaderInputs, mut unreachable: Unreachable) {
-        let (mut siblings, mut written, mut again) = (self.ready_siblings.clone(), Written::default(), Instant::now());
+    pub(super) async fn write_imports(&self, mut inputs: LeaderInputs, mut unreachable: UnreachableSiblings) {
+        let (mut siblings, mut written, mut again) =
+            (self.ready_siblings.clone(), AppliedObjects::default(), Instant::now());
         // `done` holds the inputs of the last complete write, to skip catalog changes that only concern endpoints.
-        let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, Backoff::default());
+        let (mut done, mut next, mut paused_until, mut troubles) = (None, again, again, FailureBackoff::default());
         loop {
             let registry = inputs.registry.borrow_and_update().clone();
             let source = inputs.source.borrow_and_update().clone();
@@ -164,8 +179,8 @@ impl InPod {
             let view = inputs.view.borrow_and_update().clone();
             // Nothing is deleted on the basis of possibly stale state.
             let is_current = view.agreement.stale_since.is_none() && source.stale_since.is_none();
-            let exports = with_drained(&registry, &inputs.cluster, &source.catalog);
-            let diverted = diverted(&view, &source.catalog, self.has_standby_endpoints);
+            let exports = exports_including_drained(&registry, &inputs.cluster, &source.catalog);
+            let diverted = diverted_services(&view, &source.catalog, self.has_standby_endpoints);
             let seen = (exports, imports, gateways, headless(&view), diverted, is_current);
             let is_due = done.as_ref() != Some(&seen) && paused_until <= Instant::now();
             if let ((exports, Some(imports), gateways, headless, diverted, _), true) =
@@ -181,12 +196,12 @@ impl InPod {
                     }
                     let known = PlanInputs { exports, imports, gateways, headless, diverted };
                     let mut wanted = plan::objects(known, &mut written.assigned);
-                    wanted.retain(|place, _| place.kind != Kind::ServiceImport || written.imports.is_some());
+                    wanted.retain(|place, _| place.kind != McsKind::ServiceImport || written.imports.is_some());
                     self.write_changes(wanted, &mut written, is_current).await
                 };
                 next = match result.await {
                     Ok(()) => {
-                        troubles = Backoff::default();
+                        troubles = FailureBackoff::default();
                         done = Some(seen);
                         let discover = written.imports.is_none().then(|| Instant::now() + DISCOVER_EVERY);
                         written.resting.values().copied().chain(discover).fold(again, Instant::min)
@@ -212,7 +227,7 @@ impl InPod {
             if !changed {
                 return;
             }
-            sleep(GATHER).await;
+            sleep(BATCH_DELAY).await;
         }
     }
 
@@ -221,13 +236,16 @@ impl InPod {
     }
 
     /// Lists the objects that an earlier leader wrote.
-    async fn found(&self, imports: Option<&ApiResource>) -> Result<BTreeMap<Place, Option<Wanted>>, Error> {
+    async fn found(
+        &self,
+        imports: Option<&ApiResource>,
+    ) -> Result<BTreeMap<McsObjectKey, Option<DesiredObject>>, Error> {
         let mut found = BTreeMap::new();
-        for kind in [Kind::Service, Kind::EndpointSlice, Kind::ServiceImport] {
+        for kind in [McsKind::Service, McsKind::EndpointSlice, McsKind::ServiceImport] {
             let Some(resource) = resource(kind, imports) else { continue };
             let api: Api<DynamicObject> = Api::all_with(self.client.clone(), &resource);
             let list = api.list_metadata(&ListParams::default().labels(OWNED)).await?;
-            let place = |name, namespace| Place { kind, namespace, name };
+            let place = |name, namespace| McsObjectKey { kind, namespace, name };
             found.extend(
                 list.items
                     .iter()
@@ -240,15 +258,15 @@ impl InPod {
     /// Writes the objects that differ. An object that the cluster refuses does not block the others.
     async fn write_changes(
         &self,
-        wanted: BTreeMap<Place, Wanted>,
-        written: &mut Written,
+        wanted: BTreeMap<McsObjectKey, DesiredObject>,
+        written: &mut AppliedObjects,
         may_delete: bool,
     ) -> Result<(), Error> {
         let (mut gone, mut changed) = written.differences(wanted, Instant::now());
         gone.retain(|_| may_delete);
         let imports = written.imports.clone();
         // The gateways' slices are written first, so that a terminating gateway is removed from them quickly.
-        changed.sort_by_key(|(place, _)| (place.kind, place.namespace.as_str()) != (Kind::EndpointSlice, NAMESPACE));
+        changed.sort_by_key(|(place, _)| (place.kind, place.namespace.as_str()) != (McsKind::EndpointSlice, NAMESPACE));
         let mut failure = None;
         let deletions = gone.into_iter().map(async |place| {
             let Some(api) = self.api(&place, imports.as_ref()) else { return (place, Ok(())) };
@@ -278,13 +296,13 @@ impl InPod {
 
     async fn write(
         &self,
-        place: &Place,
-        Wanted { object, status }: &Wanted,
+        place: &McsObjectKey,
+        DesiredObject { object, status }: &DesiredObject,
         imports: Option<&ApiResource>,
     ) -> Result<(), Error> {
         let Some(api) = self.api(place, imports) else { return Ok(()) };
         let (params, mut object) = (PatchParams::apply(MANAGER).force(), object.clone());
-        if let (Kind::ServiceImport, Some(served)) = (place.kind, imports) {
+        if let (McsKind::ServiceImport, Some(served)) = (place.kind, imports) {
             object["apiVersion"] = served.api_version.as_str().into();
         }
         api.patch(&place.name, &params, &Patch::Apply(&object)).await?;
@@ -294,25 +312,25 @@ impl InPod {
         match api.patch_status(&place.name, &params, &Patch::Apply(&object)).await {
             // Retry without the field that an older CRD lacks: Helm does not upgrade CRDs, and other software may own
             // them.
-            Err(Error::Api(answer)) if answer.message.contains(objects::SLICE_OBJECTS) => {
-                object["status"].as_object_mut().map(|status| status.remove(objects::SLICE_OBJECTS));
+            Err(Error::Api(answer)) if answer.message.contains(objects::SLICE_OBJECTS_FIELD) => {
+                object["status"].as_object_mut().map(|status| status.remove(objects::SLICE_OBJECTS_FIELD));
                 api.patch_status(&place.name, &params, &Patch::Apply(object)).await.map(drop)
             }
             written => written.map(drop),
         }
     }
 
-    fn api(&self, place: &Place, imports: Option<&ApiResource>) -> Option<Api<DynamicObject>> {
+    fn api(&self, place: &McsObjectKey, imports: Option<&ApiResource>) -> Option<Api<DynamicObject>> {
         Some(Api::namespaced_with(self.client.clone(), &place.namespace, &resource(place.kind, imports)?))
     }
 }
 
 /// Returns a kind's API resource. `imports` is the resource of ServiceImports, if the cluster serves it.
-fn resource(kind: Kind, imports: Option<&ApiResource>) -> Option<ApiResource> {
+fn resource(kind: McsKind, imports: Option<&ApiResource>) -> Option<ApiResource> {
     let (group, version, name) = match kind {
-        Kind::Service => ("", "v1", "Service"),
-        Kind::EndpointSlice => ("discovery.k8s.io", "v1", "EndpointSlice"),
-        Kind::ServiceImport => return imports.cloned(),
+        McsKind::Service => ("", "v1", "Service"),
+        McsKind::EndpointSlice => ("discovery.k8s.io", "v1", "EndpointSlice"),
+        McsKind::ServiceImport => return imports.cloned(),
     };
     Some(ApiResource::from_gvk(&GroupVersionKind::gvk(group, version, name)))
 }
@@ -322,18 +340,18 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_instance_keeps_its_address_while_an_export_names_it() {
-        let place = |name: &str| Place {
-            kind: Kind::Service,
+    fn instance_address_is_retained_while_an_export_lists_the_instance() {
+        let place = |name: &str| McsObjectKey {
+            kind: McsKind::Service,
             namespace: NAMESPACE.to_owned(),
             name: format!("{INSTANCE_PREFIX}{name}"),
         };
-        let (mut written, now) = (Written::default(), Instant::now());
+        let (mut written, now) = (AppliedObjects::default(), Instant::now());
         written.found([(place("named"), None), (place("other"), None)].into());
-        written.assigned.named.insert(place("named").name);
+        written.assigned.listed_instances.insert(place("named").name);
         assert_eq!(written.differences(BTreeMap::new(), now).0, []);
-        written.assigned.is_crowded = true;
+        written.assigned.is_over_limit = true;
         assert_eq!(written.differences(BTreeMap::new(), now).0, [place("other")]);
-        assert_eq!(written.differences(BTreeMap::new(), now + 2 * ADDRESS_REST).0, [place("other")]);
+        assert_eq!(written.differences(BTreeMap::new(), now + 2 * ADDRESS_RETENTION).0, [place("other")]);
     }
 }

@@ -14,7 +14,7 @@ use tokio::sync::watch;
 use tokio::time::sleep;
 
 /// The interval of polling, and the pause after a failure.
-const INTERVAL: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The page size for listing nodes. A Node takes about 20 kB, because it lists its images.
 const NODES_PER_PAGE: u32 = 100;
@@ -30,53 +30,56 @@ pub(super) struct Networks {
 }
 
 /// Polls and publishes the CIDRs. Never returns.
-pub(super) async fn follow(client: Client, publish: watch::Sender<Networks>) {
+pub(super) async fn poll(client: Client, publish: watch::Sender<Networks>) {
     let services = async {
         loop {
-            pause_after(of_services(&client).await.map(|found| publish.send_modify(|all| all.services = found))).await;
+            wait_for_next_poll(
+                service_cidrs(&client).await.map(|found| publish.send_modify(|all| all.services = found)),
+            )
+            .await;
         }
     };
     let pods = async {
         loop {
-            pause_after(of_pods(&client).await.map(|found| publish.send_modify(|all| all.pods = found))).await;
+            wait_for_next_poll(pod_cidrs(&client).await.map(|found| publish.send_modify(|all| all.pods = found))).await;
         }
     };
     tokio::join!(services, pods);
 }
 
-async fn pause_after(listed: Result<(), Error>) {
+async fn wait_for_next_poll(listed: Result<(), Error>) {
     let listed = listed.inspect_err(|error| tracing::debug!(%error, "cannot list the cluster's address ranges"));
-    sleep(if listed.is_ok() { INTERVAL } else { RETRY_PAUSE }).await;
+    sleep(if listed.is_ok() { POLL_INTERVAL } else { RETRY_PAUSE }).await;
 }
 
-async fn of_services(client: &Client) -> Result<Vec<String>, Error> {
+async fn service_cidrs(client: &Client) -> Result<Vec<String>, Error> {
     match Api::<ServiceCIDR>::all(client.clone()).list(&ListParams::default()).await {
-        Err(Error::Api(status)) if status.code == StatusCode::NOT_FOUND => from_refusals(client).await,
+        Err(Error::Api(status)) if status.code == StatusCode::NOT_FOUND => probe_service_cidrs(client).await,
         list => Ok(list?.items.into_iter().filter_map(|cidr| cidr.spec?.cidrs).flatten().collect()),
     }
 }
 
 /// Finds the Service CIDRs on Kubernetes before 1.33, which has no ServiceCIDR API. Dry-runs a Service with an
 /// out-of-range ClusterIP, and reads the valid range from the error (`pkg/registry/core/service/ipallocator`).
-async fn from_refusals(client: &Client) -> Result<Vec<String>, Error> {
+async fn probe_service_cidrs(client: &Client) -> Result<Vec<String>, Error> {
     let (services, mut ranges) = (Api::<Service>::namespaced(client.clone(), NAMESPACE), Vec::new());
     // Addresses for documentation (RFC 5737, RFC 3849).
     for address in ["192.0.2.1", "2001:db8:ffff::1"] {
         let trial = json!({ "metadata": { "name": "isthmus-range" }, "spec": { "clusterIP": address, "ports": [{ "port": 1 }] } });
         let trial = serde_json::from_value(trial).map_err(Error::SerdeError)?;
         match services.create(&PostParams { dry_run: true, ..PostParams::default() }, &trial).await {
-            Err(Error::Api(status)) if status.is_invalid() => ranges.extend(range_in(&status.message)),
+            Err(Error::Api(status)) if status.is_invalid() => ranges.extend(cidr_from_error(&status.message)),
             created => drop(created?),
         }
     }
     Ok(ranges.iter().map(IpNet::to_string).collect())
 }
 
-fn range_in(refusal: &str) -> Option<IpNet> {
+fn cidr_from_error(refusal: &str) -> Option<IpNet> {
     refusal.rsplit_once("The range of valid IPs is ")?.1.parse().ok()
 }
 
-async fn of_pods(client: &Client) -> Result<Vec<String>, Error> {
+async fn pod_cidrs(client: &Client) -> Result<Vec<String>, Error> {
     let (mut page, mut networks) = (ListParams::default().limit(NODES_PER_PAGE), Vec::new());
     loop {
         let list = Api::<Node>::all(client.clone()).list(&page).await?;
@@ -112,8 +115,8 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn the_range_is_found_without_service_cidr() {
+    async fn service_range_is_read_from_dry_run_error_without_service_cidr_api() {
         let client = Client::new(tower::service_fn(old_server), "default");
-        assert_eq!(of_services(&client).await.expect("answered"), ["10.96.0.0/16"]);
+        assert_eq!(service_cidrs(&client).await.expect("answered"), ["10.96.0.0/16"]);
     }
 }

@@ -1,7 +1,7 @@
 //! `isthmus node-agent`: installs the redirection rules in the pods of one node, so that they need no privilege.
 //!
 //! Unlike a CNI plug-in, the agent takes no part in creating a pod, and may safely be late: the sidecar waits for the
-//! rules (`isthmus_proxy::net::redirect_test`), and the pod's containers wait for the sidecar. The agent keeps no
+//! rules (`isthmus_proxy::net::redirect_check`), and the pod's containers wait for the sidecar. The agent keeps no
 //! state, only reads pods, and opens no port.
 
 mod namespaces;
@@ -16,7 +16,7 @@ use isthmus_sources::SIDECAR_LABEL;
 use k8s_openapi::api::core::v1::Pod;
 use kube::runtime::{WatchStreamExt, reflector, watcher};
 use kube::{Api, ResourceExt};
-use namespaces::Holder;
+use namespaces::NamespaceProcess;
 use serde_json::json;
 use tokio::task::block_in_place;
 use tokio::time::{Instant, timeout};
@@ -26,8 +26,8 @@ use super::inject::redirect::arguments;
 
 /// The bounds of the interval between scans for network namespaces. The interval is a tenth of the time since the last
 /// pod change, so a new pod is found quickly, and a pod that cannot start costs little.
-const PAUSE_MIN: Duration = Duration::from_millis(100);
-const PAUSE_MAX: Duration = Duration::from_secs(1);
+const SCAN_INTERVAL_MIN: Duration = Duration::from_millis(100);
+const SCAN_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Serves the pods of `node` until the process is ended.
 ///
@@ -38,7 +38,7 @@ pub fn run(node: &str) -> anyhow::Result<()> {
 }
 
 async fn serve(node: &str) -> anyhow::Result<()> {
-    let mut pods = Pods { host: namespaces::of_host()?, by_uid: BTreeMap::new() };
+    let mut pods = RedirectedPods { host_namespace: namespaces::of_host()?, by_uid: BTreeMap::new() };
     let selected = watcher::Config::default()
         .labels(SIDECAR_LABEL)
         .fields(&format!("spec.nodeName={node},status.phase!=Succeeded,status.phase!=Failed"));
@@ -48,13 +48,13 @@ async fn serve(node: &str) -> anyhow::Result<()> {
     let (mut changed, mut failure) = (Instant::now(), LastFailure::default());
     tracing::info!(node, "watching the node's pods");
     loop {
-        let pause = (changed.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX);
+        let pause = (changed.elapsed() / 10).clamp(SCAN_INTERVAL_MIN, SCAN_INTERVAL_MAX);
         if let Ok(Some(events)) = timeout(pause, events.next()).await {
             let mut errors = events.into_iter().filter_map(Result::err).map(|error| error.to_string());
             if let Some(error) = errors.find(|error| failure.is_new(error)) {
                 tracing::warn!(error, "cannot watch the node's pods, so new pods cannot start");
             }
-            pods.follow(store.state().iter().map(AsRef::as_ref));
+            pods.update(store.state().iter().map(AsRef::as_ref));
             changed = Instant::now();
         }
         block_in_place(|| pods.redirect());
@@ -62,39 +62,39 @@ async fn serve(node: &str) -> anyhow::Result<()> {
 }
 
 /// The pods that this agent redirects.
-struct Pods {
+struct RedirectedPods {
     /// The inode of the node's own network namespace.
-    host: u64,
-    by_uid: BTreeMap<String, Redirected>,
+    host_namespace: u64,
+    by_uid: BTreeMap<String, RedirectedPod>,
 }
 
-struct Redirected {
+struct RedirectedPod {
     name: String,
     /// The rules, or why the pod's annotations are invalid.
     rules: Result<RedirectArgs, String>,
     /// A process in the network namespace where the rules were installed. A pod gets a new namespace when its sandbox
     /// is recreated.
-    holder: Option<Holder>,
+    process: Option<NamespaceProcess>,
     failure: LastFailure,
 }
 
-impl Pods {
-    fn follow<'a>(&mut self, pods: impl Iterator<Item = &'a Pod>) {
+impl RedirectedPods {
+    fn update<'a>(&mut self, pods: impl Iterator<Item = &'a Pod>) {
         let mut known = std::mem::take(&mut self.by_uid);
         for (uid, pod, rules) in pods.filter_map(|pod| Some((pod.uid()?, pod, rules(pod)?))) {
-            let (holder, failure) = known.remove(&uid).map(|known| (known.holder, known.failure)).unwrap_or_default();
+            let (process, failure) = known.remove(&uid).map(|known| (known.process, known.failure)).unwrap_or_default();
             let name = format!("{}/{}", pod.namespace().unwrap_or_default(), pod.name_any());
-            self.by_uid.insert(uid, Redirected { name, rules, holder, failure });
+            self.by_uid.insert(uid, RedirectedPod { name, rules, process, failure });
         }
     }
 
     /// Installs the rules in each pod that has a network namespace without them.
     fn redirect(&mut self) {
-        let pods = self.by_uid.iter_mut().filter(|(_, pod)| !pod.holder.is_some_and(Holder::is_there));
+        let pods = self.by_uid.iter_mut().filter(|(_, pod)| !pod.process.is_some_and(NamespaceProcess::is_running));
         let mut holders = None;
-        for (uid, Redirected { name, rules, holder, failure }) in pods {
+        for (uid, RedirectedPod { name, rules, process, failure }) in pods {
             let installed = rules.as_ref().map_err(String::clone).and_then(|rules| {
-                let found = holders.get_or_insert_with(|| namespaces::by_pod(self.host)).get(uid).copied();
+                let found = holders.get_or_insert_with(|| namespaces::by_pod(self.host_namespace)).get(uid).copied();
                 // Never replace installed rules: editing a running pod's annotations must not change its redirection.
                 let install = || if redirect::is_installed() { Ok(()) } else { redirect::run(rules) };
                 found
@@ -106,7 +106,7 @@ impl Pods {
                 Ok(None) => {}
                 Ok(found) => {
                     tracing::info!(pod = name, "redirected");
-                    *holder = found;
+                    *process = found;
                 }
                 Err(reason) if failure.is_new(&reason) => {
                     tracing::warn!(pod = name, reason, "cannot install redirection rules, so the pod cannot start")
@@ -144,7 +144,7 @@ mod tests {
     }
 
     #[test]
-    fn only_checked_values_of_a_pod_become_rules() {
+    fn valid_annotations_become_rules_and_injection_attempts_are_refused() {
         let rules = rules_with(|_| ()).expect("ours").expect("valid");
         assert_eq!((rules.all, rules.uid, rules.skip_port), (true, vec!["7".to_owned()], vec![22..=22]));
         for value in ["22 }; flush ruleset", "--undo", "22\n23"] {
@@ -155,7 +155,7 @@ mod tests {
     }
 
     #[test]
-    fn other_pods_are_left_alone() {
+    fn pod_with_host_network_or_without_annotation_or_sidecar_is_skipped() {
         assert_eq!(rules_with(|pod| pod["spec"]["hostNetwork"] = true.into()), None);
         assert_eq!(rules_with(|pod| pod["metadata"]["annotations"] = json!({})), None);
         assert_eq!(rules_with(|pod| pod["spec"]["initContainers"] = json!([])), None);

@@ -14,7 +14,7 @@ use super::InPod;
 
 /// The maximum number of pods listed in a namespace, and the timeout of the list request.
 const PODS_MAX: u32 = 1_000;
-const LISTED_WITHIN: Duration = Duration::from_secs(3);
+const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// A pod or machine of a caller.
 pub(crate) struct CallerInstance {
@@ -31,7 +31,7 @@ impl InPod {
     pub(crate) async fn pods_named(&self, name: &WorkloadName) -> Vec<CallerInstance> {
         let pods: Api<Pod> = Api::namespaced(self.client.clone(), name.namespace.as_str());
         let running = ListParams::default().fields("status.phase=Running").limit(PODS_MAX);
-        let pods = timeout(LISTED_WITHIN, pods.list(&running)).await.into_iter().flatten().flatten();
+        let pods = timeout(LIST_TIMEOUT, pods.list(&running)).await.into_iter().flatten().flatten();
         let instance = |pod: Pod| {
             let (account, labels) = (pod.spec.as_ref()?.service_account_name.as_ref()?, pod.labels());
             // A ReplicaSet's name is its Deployment's name followed by the pod template hash.

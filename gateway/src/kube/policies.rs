@@ -7,30 +7,30 @@ use futures_util::future::join_all;
 use isthmus_config::kube::CONTROLLER;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::http::{Backend, Rule};
-use isthmus_sources::{Cause, Kind, ObjectKey, Problem, Severity, name_in_istio, of_istio};
+use isthmus_model::rules::http::{RouteBackend, RouteRule};
+use isthmus_sources::{ObjectKey, ObjectKind, Problem, ProblemCause, ProblemSeverity, name_in_istio, of_istio};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::ingress::UnusableSecrets;
-use super::status::{Condition, StatusWatch, WatchedObject, now, problems, written};
+use super::status::{StatusCondition, StatusWatch, WatchedObject, now, problems, written};
 use super::{InPod, LeaderInputs};
 
 /// The kinds, with their groups.
-const KINDS: [(Kind, &str, &str); 13] = [
-    (Kind::BackendTlsPolicy, "gateway.networking.k8s.io", "BackendTLSPolicy"),
-    (Kind::BackendTrafficPolicy, "gateway.envoyproxy.io", "BackendTrafficPolicy"),
-    (Kind::ExtensionPolicy, "gateway.envoyproxy.io", "EnvoyExtensionPolicy"),
-    (Kind::DestinationRule, "networking.istio.io", "DestinationRule"),
-    (Kind::IstioGateway, "networking.istio.io", "Gateway"),
-    (Kind::ServiceEntry, "networking.istio.io", "ServiceEntry"),
-    (Kind::Sidecar, "networking.istio.io", "Sidecar"),
-    (Kind::VirtualService, "networking.istio.io", "VirtualService"),
-    (Kind::AuthorizationPolicy, "security.istio.io", "AuthorizationPolicy"),
-    (Kind::PeerAuthentication, "security.istio.io", "PeerAuthentication"),
-    (Kind::RequestAuthentication, "security.istio.io", "RequestAuthentication"),
-    (Kind::Telemetry, "telemetry.istio.io", "Telemetry"),
-    (Kind::WasmPlugin, "extensions.istio.io", "WasmPlugin"),
+const KINDS: [(ObjectKind, &str, &str); 13] = [
+    (ObjectKind::BackendTlsPolicy, "gateway.networking.k8s.io", "BackendTLSPolicy"),
+    (ObjectKind::BackendTrafficPolicy, "gateway.envoyproxy.io", "BackendTrafficPolicy"),
+    (ObjectKind::ExtensionPolicy, "gateway.envoyproxy.io", "EnvoyExtensionPolicy"),
+    (ObjectKind::DestinationRule, "networking.istio.io", "DestinationRule"),
+    (ObjectKind::IstioGateway, "networking.istio.io", "Gateway"),
+    (ObjectKind::ServiceEntry, "networking.istio.io", "ServiceEntry"),
+    (ObjectKind::Sidecar, "networking.istio.io", "Sidecar"),
+    (ObjectKind::VirtualService, "networking.istio.io", "VirtualService"),
+    (ObjectKind::AuthorizationPolicy, "security.istio.io", "AuthorizationPolicy"),
+    (ObjectKind::PeerAuthentication, "security.istio.io", "PeerAuthentication"),
+    (ObjectKind::RequestAuthentication, "security.istio.io", "RequestAuthentication"),
+    (ObjectKind::Telemetry, "telemetry.istio.io", "Telemetry"),
+    (ObjectKind::WasmPlugin, "extensions.istio.io", "WasmPlugin"),
 ];
 /// The Gateway API's limit for the entries of `status.ancestors`.
 const ANCESTORS_MAX: usize = 16;
@@ -45,7 +45,7 @@ impl InPod {
         join_all(KINDS.map(|(kind, group, name)| self.report_kind(kind, group, name, inputs.clone()))).await;
     }
 
-    async fn report_kind(&self, kind: Kind, group: &str, name: &str, mut inputs: LeaderInputs) {
+    async fn report_kind(&self, kind: ObjectKind, group: &str, name: &str, mut inputs: LeaderInputs) {
         let mut watch: StatusWatch<NamespacedName> =
             StatusWatch::start(&self.client, group, &["v1", "v1beta1", "v1alpha3", "v1alpha1"], name).await;
         while watch.is_due(&mut inputs).await {
@@ -57,20 +57,27 @@ impl InPod {
                 let problem = |severity| problems(&source, kind, name, severity).next();
                 let remark = |severity| Some((severity, problem(severity)?.reason.clone()));
                 let certificate =
-                    || certificate(&source.catalog, name, &unusable).filter(|_| kind == Kind::IstioGateway);
-                let remark = remark(Severity::Error)
-                    .or_else(|| Some((Severity::Error, certificate()?)))
+                    || certificate(&source.catalog, name, &unusable).filter(|_| kind == ObjectKind::IstioGateway);
+                let remark = remark(ProblemSeverity::Error)
+                    .or_else(|| Some((ProblemSeverity::Error, certificate()?)))
                     .or_else(|| {
                         let NamespacedName { namespace, name } = name.clone();
-                        Some((Severity::Error, unfetched.get(&ObjectKey { kind, namespace, name })?.reason.clone()))
+                        Some((
+                            ProblemSeverity::Error,
+                            unfetched.get(&ObjectKey { kind, namespace, name })?.reason.clone(),
+                        ))
                     })
-                    .or_else(|| remark(Severity::Warning));
+                    .or_else(|| remark(ProblemSeverity::Warning));
                 let status = match kind {
-                    Kind::BackendTlsPolicy => {
-                        let problem = problem(Severity::Error).or_else(|| problem(Severity::Warning));
-                        ancestors(known, &of_backend_tls(problem), callers(&source.catalog, name, known))
+                    ObjectKind::BackendTlsPolicy => {
+                        let problem = problem(ProblemSeverity::Error).or_else(|| problem(ProblemSeverity::Warning));
+                        ancestors(
+                            known,
+                            &backend_tls_conditions(problem),
+                            backend_tls_ancestors(&source.catalog, name, known),
+                        )
                     }
-                    Kind::BackendTrafficPolicy | Kind::ExtensionPolicy => {
+                    ObjectKind::BackendTrafficPolicy | ObjectKind::ExtensionPolicy => {
                         ancestors(known, &[accepted("Accepted", remark)], targets(&source.catalog, name, known))
                     }
                     _ => conditions(known, remark).map(|all| json!({ "conditions": all })),
@@ -80,7 +87,8 @@ impl InPod {
                 result = watch.writer.write(name, known, status).await.and(result);
             }
             // Certificates, programs and keys become usable without a change of the catalog.
-            let changes = matches!(kind, Kind::IstioGateway | Kind::WasmPlugin | Kind::RequestAuthentication);
+            let changes =
+                matches!(kind, ObjectKind::IstioGateway | ObjectKind::WasmPlugin | ObjectKind::RequestAuthentication);
             let again = changes.then(|| Instant::now() + LOOK_INTERVAL);
             watch.done(result, again);
         }
@@ -96,29 +104,34 @@ fn certificate(catalog: &LocalCatalog, name: &NamespacedName, unusable: &Unusabl
     })
 }
 
-fn accepted(kind: &'static str, remark: Option<(Severity, String)>) -> Condition {
-    let is_true = remark.as_ref().is_none_or(|(severity, _)| *severity == Severity::Warning);
+fn accepted(kind: &'static str, remark: Option<(ProblemSeverity, String)>) -> StatusCondition {
+    let is_true = remark.as_ref().is_none_or(|(severity, _)| *severity == ProblemSeverity::Warning);
     let reason = if is_true { "Accepted" } else { "Invalid" };
-    Condition { kind, is_true, reason: reason.into(), message: remark.map(|(_, reason)| reason).unwrap_or_default() }
+    StatusCondition {
+        kind,
+        is_true,
+        reason: reason.into(),
+        message: remark.map(|(_, reason)| reason).unwrap_or_default(),
+    }
 }
 
 /// Returns the conditions of a BackendTLSPolicy, with the reasons of the Gateway API.
-fn of_backend_tls(problem: Option<&Problem>) -> [Condition; 2] {
+fn backend_tls_conditions(problem: Option<&Problem>) -> [StatusCondition; 2] {
     let (refused, unresolved) = match problem.and_then(|problem| problem.cause) {
-        Some(Cause::AuthorityKind) => (Some("NoValidCACertificate"), Some("InvalidKind")),
-        Some(Cause::UnusableAuthority) => (Some("NoValidCACertificate"), Some("InvalidCACertificateRef")),
-        Some(Cause::TlsPolicyConflict) => (Some("Conflicted"), None),
+        Some(ProblemCause::AuthorityKind) => (Some("NoValidCACertificate"), Some("InvalidKind")),
+        Some(ProblemCause::UnusableAuthority) => (Some("NoValidCACertificate"), Some("InvalidCACertificateRef")),
+        Some(ProblemCause::TlsPolicyConflict) => (Some("Conflicted"), None),
         _ => (None, None),
     };
     let remark = problem.map(|problem| (problem.severity, problem.reason.clone()));
-    let failed = |kind, reason: &'static str| Condition {
+    let failed = |kind, reason: &'static str| StatusCondition {
         kind,
         is_true: false,
         reason: reason.into(),
         message: problem.map(|problem| problem.reason.clone()).unwrap_or_default(),
     };
     let resolved =
-        Condition { kind: "ResolvedRefs", is_true: true, reason: "ResolvedRefs".into(), message: String::new() };
+        StatusCondition { kind: "ResolvedRefs", is_true: true, reason: "ResolvedRefs".into(), message: String::new() };
     [
         refused.map_or_else(|| accepted("Accepted", remark), |reason| failed("Accepted", reason)),
         unresolved.map_or(resolved, |reason| failed("ResolvedRefs", reason)),
@@ -139,13 +152,13 @@ fn targets(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObjec
 
 /// Returns the ancestors of a BackendTLSPolicy: the Gateways that route to its target Services and, for calls within
 /// the mesh, the Services themselves.
-fn callers(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
+fn backend_tls_ancestors(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObject) -> Vec<Value> {
     let targets = targets(catalog, policy, known);
-    let is_target = |backend: &Backend| {
+    let is_target = |backend: &RouteBackend| {
         backend.service.namespace == policy.namespace
             && targets.iter().any(|target| target["name"] == backend.service.name.as_str())
     };
-    let routes = catalog.routes.values().filter(|route| route.all_rules().flat_map(Rule::backends).any(is_target));
+    let routes = catalog.routes.values().filter(|route| route.all_rules().flat_map(RouteRule::backends).any(is_target));
     let gateways: BTreeSet<_> =
         routes.flat_map(|route| &route.gateways).filter(|name| name_in_istio(name).is_none()).collect();
     let reference = |gateway: &NamespacedName| json!({ "group": "gateway.networking.k8s.io", "kind": "Gateway", "namespace": gateway.namespace, "name": gateway.name });
@@ -154,7 +167,7 @@ fn callers(catalog: &LocalCatalog, policy: &NamespacedName, known: &WatchedObjec
 
 /// Returns a policy's desired status with `ancestors` (GEP-713), or `None` if it is up to date. Entries of other
 /// controllers are kept.
-fn ancestors(known: &WatchedObject, own: &[Condition], targets: Vec<Value>) -> Option<Value> {
+fn ancestors(known: &WatchedObject, own: &[StatusCondition], targets: Vec<Value>) -> Option<Value> {
     let present = known.data["status"]["ancestors"].as_array().map(Vec::as_slice).unwrap_or_default();
     let is_ours = |entry: &&Value| entry["controllerName"] == CONTROLLER;
     let targets: Vec<&Value> = targets.iter().take(ANCESTORS_MAX).collect();
@@ -176,7 +189,7 @@ fn ancestors(known: &WatchedObject, own: &[Condition], targets: Vec<Value>) -> O
 }
 
 /// Returns an object's desired conditions, or `None` if they are up to date.
-fn conditions(known: &WatchedObject, remark: Option<(Severity, String)>) -> Option<Vec<Value>> {
+fn conditions(known: &WatchedObject, remark: Option<(ProblemSeverity, String)>) -> Option<Vec<Value>> {
     let present = known.data["status"]["conditions"].as_array().map(Vec::as_slice).unwrap_or_default();
     let own = written(&[accepted(ACCEPTED, remark)], known.generation, present, &now());
     // The condition keeps its position: two controllers that sort would undo each other's changes for ever.
@@ -210,26 +223,27 @@ mod tests {
         let first = next(&others, None, &targets).expect("news");
         assert_eq!((&first[0], &first[1]["ancestorRef"]), (&others[0], &target));
         assert_eq!(next(&first, None, &targets), None, "nothing has changed");
-        let second = next(&first, Some((Severity::Error, "no such route".to_owned())), &targets).expect("news");
+        let second = next(&first, Some((ProblemSeverity::Error, "no such route".to_owned())), &targets).expect("news");
         assert_eq!(second[1]["conditions"][0]["message"], "no such route");
         assert_eq!(next(&others, None, &[]), None, "it is for a Gateway of other software");
     }
 
     #[test]
-    fn the_reason_of_a_backend_tls_condition_follows_the_cause_and_not_the_message() {
+    fn backend_tls_condition_reason_depends_on_cause_not_message() {
         let reasons = |cause| {
             let reason = "Service shop/a has no port named \"requests get 502\"".to_owned();
-            let problem = Problem { file: None, line: None, object: None, severity: Severity::Warning, reason, cause };
-            of_backend_tls(Some(&problem)).map(|condition| condition.reason.to_string())
+            let problem =
+                Problem { file: None, line: None, object: None, severity: ProblemSeverity::Warning, reason, cause };
+            backend_tls_conditions(Some(&problem)).map(|condition| condition.reason.to_string())
         };
         assert_eq!(reasons(None), ["Accepted", "ResolvedRefs"]);
-        assert_eq!(reasons(Some(Cause::AuthorityKind)), ["NoValidCACertificate", "InvalidKind"]);
-        assert_eq!(reasons(Some(Cause::UnusableAuthority)), ["NoValidCACertificate", "InvalidCACertificateRef"]);
-        assert_eq!(reasons(Some(Cause::TlsPolicyConflict)), ["Conflicted", "ResolvedRefs"]);
+        assert_eq!(reasons(Some(ProblemCause::AuthorityKind)), ["NoValidCACertificate", "InvalidKind"]);
+        assert_eq!(reasons(Some(ProblemCause::UnusableAuthority)), ["NoValidCACertificate", "InvalidCACertificateRef"]);
+        assert_eq!(reasons(Some(ProblemCause::TlsPolicyConflict)), ["Conflicted", "ResolvedRefs"]);
     }
 
     #[test]
-    fn conditions_of_istio_stay() {
+    fn status_update_preserves_istio_conditions() {
         let known = |conditions: &[Value]| WatchedObject {
             generation: 1,
             version: None,
@@ -239,7 +253,7 @@ mod tests {
         let first = conditions(&known(std::slice::from_ref(&istios)), None).expect("news");
         assert_eq!((&first[0], &first[1]["type"], &first[1]["status"]), (&istios, &json!(ACCEPTED), &json!("True")));
         assert_eq!(conditions(&known(&first), None), None, "nothing has changed");
-        for (severity, status) in [(Severity::Warning, "True"), (Severity::Error, "False")] {
+        for (severity, status) in [(ProblemSeverity::Warning, "True"), (ProblemSeverity::Error, "False")] {
             let second = conditions(&known(&first), Some((severity, "no such field".to_owned()))).expect("news");
             assert_eq!((&second[1]["message"], &second[1]["status"]), (&json!("no such field"), &json!(status)));
         }

@@ -5,12 +5,12 @@
 use isthmus_config::kube::CONTROLLER;
 use isthmus_model::name::{Label, NamespacedName, ServiceName};
 use isthmus_model::registry::exports::Exports;
-use isthmus_model::rules::http::{Backend, Parent, Rule};
+use isthmus_model::rules::http::{Parent, RouteBackend, RouteRule};
 use isthmus_model::rules::{RouteKind, RouteName};
-use isthmus_sources::{Cause, Detached, ObjectKey, Severity, SourceState, detached, of_set};
+use isthmus_sources::{Detached, ObjectKey, ProblemCause, ProblemSeverity, SourceState, detached, of_set};
 use serde_json::{Value, json};
 
-use super::status::{Condition, StatusWatch, WatchedObject, now, problems, written};
+use super::status::{StatusCondition, StatusWatch, WatchedObject, now, problems, written};
 use super::{InPod, LeaderInputs};
 
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -80,7 +80,7 @@ fn parents(
     let but = |(reason, message): (&'static str, &str)| {
         let [accepted, resolved] = conditions.clone()?;
         let refused =
-            Condition { is_true: false, reason: reason.into(), message: message.to_owned(), ..accepted.clone() };
+            StatusCondition { is_true: false, reason: reason.into(), message: message.to_owned(), ..accepted.clone() };
         Some([if accepted.is_true { refused } else { accepted }, resolved])
     };
     let entry = |reference: &Value, before: &Value| {
@@ -132,9 +132,9 @@ fn concerns_us(parent: &Value, own: &Label, source: &SourceState, ingress: Optio
 }
 
 /// Returns the conditions `Accepted` and `ResolvedRefs`. `None` if the catalog has not read the route yet.
-fn conditions(name: &RouteName, exports: &Exports, source: &SourceState) -> Option<[Condition; 2]> {
+fn conditions(name: &RouteName, exports: &Exports, source: &SourceState) -> Option<[StatusCondition; 2]> {
     let ObjectKey { kind, .. } = ObjectKey::of_route(name);
-    let refused = problems(source, kind, &name.name, Severity::Error).next();
+    let refused = problems(source, kind, &name.name, ProblemSeverity::Error).next();
     let route = source.catalog.routes.get(name);
     if refused.is_none() && route.is_none() {
         return None;
@@ -142,26 +142,27 @@ fn conditions(name: &RouteName, exports: &Exports, source: &SourceState) -> Opti
     let missing = route.and_then(|route| {
         let exists =
             |service: &ServiceName| source.catalog.services.contains_key(service) || exports.contains_key(service);
-        route.rules.iter().flat_map(Rule::backends).find(|backend| !exists(&backend.service))
+        route.rules.iter().flat_map(RouteRule::backends).find(|backend| !exists(&backend.service))
     });
     let missing = missing.map(|backend| {
         // The warnings about its manifest and the ReferenceGrants say why the backend is invalid.
-        let find_warning =
-            |cause| problems(source, kind, &name.name, Severity::Warning).find(|warning| warning.cause == Some(cause));
+        let find_warning = |cause| {
+            problems(source, kind, &name.name, ProblemSeverity::Warning).find(|warning| warning.cause == Some(cause))
+        };
         let invalid = || {
-            let (reason, warning) = find_warning(Cause::BackendNotPermitted)
+            let (reason, warning) = find_warning(ProblemCause::BackendNotPermitted)
                 .map(|warning| ("RefNotPermitted", warning))
-                .or(find_warning(Cause::InvalidBackend).map(|warning| ("InvalidKind", warning)))?;
+                .or(find_warning(ProblemCause::InvalidBackend).map(|warning| ("InvalidKind", warning)))?;
             Some((reason, warning.reason.clone()))
         };
-        let is_invalid = *backend == Backend::invalid(backend.weight);
+        let is_invalid = *backend == RouteBackend::invalid(backend.weight);
         let known = is_invalid.then(invalid).flatten();
         known.unwrap_or_else(|| ("BackendNotFound", format!("there is no Service {}", backend.service)))
     });
     let condition = |kind, failure: Option<(&'static str, String)>| {
         let is_true = failure.is_none();
         let (reason, message) = failure.unwrap_or((kind, String::new()));
-        Condition { kind, is_true, reason: reason.into(), message }
+        StatusCondition { kind, is_true, reason: reason.into(), message }
     };
     let refused = refused.map(|problem| ("UnsupportedValue", problem.reason.clone()));
     Some([condition("Accepted", refused), condition("ResolvedRefs", missing)])
@@ -213,7 +214,7 @@ mod tests {
             file: None,
             line: None,
             object: Some(ObjectKey::of_route(&name)),
-            severity: Severity::Error,
+            severity: ProblemSeverity::Error,
             reason: "rules.matches: too many".to_owned(),
             cause: None,
         });

@@ -18,7 +18,7 @@ use super::{InPod, LastFailure, LeaderInputs};
 /// The chart's StatefulSet.
 const STATEFUL_SET: &str = "isthmus";
 /// How often the API server is polled while another gateway of this cluster is down.
-const LOOK_INTERVAL: Duration = Duration::from_secs(3);
+const POLL_INTERVAL: Duration = Duration::from_secs(3);
 
 fn ordinal(pod: &str) -> Option<i32> {
     pod.strip_prefix(STATEFUL_SET)?.strip_prefix('-')?.parse().ok()
@@ -26,11 +26,11 @@ fn ordinal(pod: &str) -> Option<i32> {
 
 impl InPod {
     /// Periodically removes scaled-down gateways from the registry, for as long as this gateway is the leader.
-    pub(super) async fn follow_scale(&self, inputs: &LeaderInputs) {
+    pub(super) async fn reconcile_scale_down(&self, inputs: &LeaderInputs) {
         let mut last = LastFailure::default();
         loop {
-            sleep(LOOK_INTERVAL).await;
-            if let Err(error) = self.remove_surplus(inputs).await
+            sleep(POLL_INTERVAL).await;
+            if let Err(error) = self.remove_scaled_down_gateways(inputs).await
                 && last.is_new(&error.to_string())
             {
                 tracing::warn!(%error, "cannot remove scaled-down gateways from the registry; retrying");
@@ -38,7 +38,7 @@ impl InPod {
         }
     }
 
-    async fn remove_surplus(&self, inputs: &LeaderInputs) -> anyhow::Result<()> {
+    async fn remove_scaled_down_gateways(&self, inputs: &LeaderInputs) -> anyhow::Result<()> {
         let (registry, peers) = (inputs.registry.borrow().clone(), inputs.peers.borrow().clone());
         let is_up = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
         let down = registry

@@ -23,9 +23,9 @@ use tokio::time::timeout;
 
 /// The pod condition for liveness checks: another gateway sets it to `Unknown`, and the pod's gateway sets it back to
 /// `True`.
-const PRESENT: &str = "isthmus.dev/Present";
+const PRESENT_CONDITION: &str = "isthmus.dev/Present";
 /// The timeout for answering a liveness check, which blocks the pod watch. A later answer would be ignored.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const LIVENESS_ANSWER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// A gateway's address and whether it takes new connections.
 type Sibling = (SocketAddr, bool);
@@ -46,8 +46,8 @@ pub(super) async fn follow(
     while let Some(event) = events.next().await {
         if let Ok(Event::InitApply(pod) | Event::Apply(pod)) = &event
             && name(pod).as_ref() == Some(&own)
-            && is_called(pod)
-            && let Err(error) = timeout(ANSWER_WITHIN, set_present(&pods, own.as_str(), true))
+            && has_pending_liveness_check(pod)
+            && let Err(error) = timeout(LIVENESS_ANSWER_TIMEOUT, set_present(&pods, own.as_str(), true))
                 .await
                 .map_err(anyhow::Error::from)
                 .and_then(|set| Ok(set?))
@@ -56,9 +56,9 @@ pub(super) async fn follow(
         }
         match event {
             Ok(Event::Init) => listed.clear(),
-            Ok(Event::InitApply(pod)) => set(&mut listed, &pod, port),
+            Ok(Event::InitApply(pod)) => update_sibling(&mut listed, &pod, port),
             Ok(Event::InitDone) => known = take(&mut listed),
-            Ok(Event::Apply(pod)) => set(&mut known, &pod, port),
+            Ok(Event::Apply(pod)) => update_sibling(&mut known, &pod, port),
             Ok(Event::Delete(pod)) => drop(name(&pod).and_then(|name| known.remove(&name))),
             Err(error) => tracing::debug!(%error, "cannot watch the other gateways' pods"),
         }
@@ -85,7 +85,7 @@ fn name(pod: &Pod) -> Option<Label> {
     pod.metadata.name.as_deref()?.parse().ok()
 }
 
-fn set(pods: &mut BTreeMap<Label, Sibling>, pod: &Pod, port: u16) {
+fn update_sibling(pods: &mut BTreeMap<Label, Sibling>, pod: &Pod, port: u16) {
     let Some(name) = name(pod) else { return };
     let ip = pod.status.as_ref().and_then(|status| status.pod_ip.as_deref()?.parse().ok());
     match ip {
@@ -105,13 +105,13 @@ pub(super) fn is_ready(pod: &Pod) -> bool {
 }
 
 /// Whether the pod's gateway has an unanswered liveness check.
-pub(super) fn is_called(pod: &Pod) -> bool {
-    has_condition(pod, PRESENT, "Unknown")
+pub(super) fn has_pending_liveness_check(pod: &Pod) -> bool {
+    has_condition(pod, PRESENT_CONDITION, "Unknown")
 }
 
 /// Sets [`PRESENT_CONDITION`] on the pod `name`: `false` starts a liveness check, and `true` answers it.
 pub(super) async fn set_present(pods: &Api<Pod>, name: &str, is_present: bool) -> Result<(), Error> {
-    let condition = json!({ "type": PRESENT, "status": if is_present { "True" } else { "Unknown" } });
+    let condition = json!({ "type": PRESENT_CONDITION, "status": if is_present { "True" } else { "Unknown" } });
     let patch = Patch::Strategic(json!({ "status": { "conditions": [condition] } }));
     pods.patch_status(name, &PatchParams::default(), &patch).await.map(drop)
 }

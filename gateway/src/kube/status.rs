@@ -9,7 +9,7 @@ use futures_util::StreamExt;
 use futures_util::stream::BoxStream;
 use isthmus_api::time::moment;
 use isthmus_model::name::NamespacedName;
-use isthmus_sources::{Kind, Pauses, Problem, Severity, SourceState};
+use isthmus_sources::{ObjectKind, Pauses, Problem, ProblemSeverity, SourceState};
 use kube::api::{ApiResource, DynamicObject, GroupVersionKind, Patch, PatchParams};
 use kube::discovery::pinned_kind;
 use kube::runtime::watcher::{self, Event};
@@ -18,7 +18,7 @@ use kube::{Api, Client, Error};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, sleep_until};
 
-use super::{Backoff, LeaderInputs};
+use super::{FailureBackoff, LeaderInputs};
 
 /// The interval for discovering the kind's CRD.
 const DISCOVER_EVERY: Duration = Duration::from_secs(30);
@@ -64,7 +64,7 @@ pub(super) struct StatusWatch<K> {
     due: Option<Instant>,
     /// The end of the pause after a failure.
     paused_until: Instant,
-    troubles: Backoff,
+    troubles: FailureBackoff,
 }
 
 impl<K: Ord + TryFrom<String>> StatusWatch<K> {
@@ -78,7 +78,7 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
         };
         let api: Api<DynamicObject> = Api::all_with(client.clone(), &resource);
         let events = watch(api, watcher::Config::default()).backoff(Pauses::default()).boxed();
-        let (objects, listed, troubles) = (BTreeMap::new(), BTreeMap::new(), Backoff::default());
+        let (objects, listed, troubles) = (BTreeMap::new(), BTreeMap::new(), FailureBackoff::default());
         let (writer, paused_until) = (StatusWriter { client: client.clone(), resource }, Instant::now());
         Self { writer, objects, events, listed, is_listed: false, due: None, paused_until, troubles }
     }
@@ -120,7 +120,7 @@ impl<K: Ord + TryFrom<String>> StatusWatch<K> {
     pub(super) fn done(&mut self, result: Result<(), Error>, again: Option<Instant>) {
         self.due = match result {
             Ok(()) => {
-                self.troubles = Backoff::default();
+                self.troubles = FailureBackoff::default();
                 again
             }
             Err(error) => {
@@ -150,7 +150,7 @@ fn read<K: TryFrom<String>>(object: DynamicObject) -> Option<(K, WatchedObject)>
 
 /// A condition without its time.
 #[derive(Clone)]
-pub(super) struct Condition {
+pub(super) struct StatusCondition {
     pub(super) kind: &'static str,
     pub(super) is_true: bool,
     pub(super) reason: Cow<'static, str>,
@@ -158,8 +158,8 @@ pub(super) struct Condition {
 }
 
 /// Serializes conditions. Those in `known` with the same status keep their `lastTransitionTime`; others get `now`.
-pub(super) fn written(conditions: &[Condition], generation: i64, known: &[Value], now: &str) -> Vec<Value> {
-    let timed = conditions.iter().map(|Condition { kind, is_true, reason, message }| {
+pub(super) fn written(conditions: &[StatusCondition], generation: i64, known: &[Value], now: &str) -> Vec<Value> {
+    let timed = conditions.iter().map(|StatusCondition { kind, is_true, reason, message }| {
         let status = if *is_true { "True" } else { "False" };
         let same = known.iter().find(|known| known["type"] == *kind && known["status"] == status);
         json!({
@@ -177,9 +177,9 @@ pub(super) fn written(conditions: &[Condition], generation: i64, known: &[Value]
 /// Returns all of an object's problems of this severity.
 pub(super) fn problems<'a>(
     source: &'a SourceState,
-    kind: Kind,
+    kind: ObjectKind,
     name: &'a NamespacedName,
-    severity: Severity,
+    severity: ProblemSeverity,
 ) -> impl Iterator<Item = &'a Problem> {
     let is_about = move |problem: &&Problem| {
         let object = problem.object.as_ref();

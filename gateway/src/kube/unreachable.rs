@@ -31,19 +31,19 @@ use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use super::InPod;
-use super::siblings::{is_called, is_ready, publish, set_present};
+use super::siblings::{has_pending_liveness_check, is_ready, publish, set_present};
 
 /// How often the health of the cluster's other gateways is read.
-const LOOK_INTERVAL: Duration = Duration::from_millis(100);
+const HEALTH_POLL_INTERVAL: Duration = Duration::from_millis(100);
 /// The timeout of a TCP probe: long enough for Linux to retransmit a lost SYN once.
-const PROBE_WITHIN: Duration = Duration::from_millis(1_200);
+const PROBE_TIMEOUT: Duration = Duration::from_millis(1_200);
 /// The timeout of a liveness check, including its two requests to the API server.
-const ROLL_CALL_WITHIN: Duration = Duration::from_secs(5);
+const LIVENESS_CHECK_TIMEOUT: Duration = Duration::from_secs(5);
 /// The pause between two probes of a sibling that stays down.
-const PROBE_PAUSE: Duration = Duration::from_secs(1);
+const PROBE_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The siblings whose nodes do not answer.
-pub(super) type Unreachable = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
+pub(super) type UnreachableSiblings = watch::Receiver<Arc<BTreeMap<Label, SocketAddr>>>;
 
 impl InPod {
     /// Probes the siblings whose health stream has ended, until the returned receiver is dropped. A gateway that is
@@ -53,7 +53,7 @@ impl InPod {
         cluster: ClusterName,
         registry: watch::Receiver<Arc<Registry>>,
         peers: watch::Receiver<Arc<PeerTable>>,
-    ) -> Unreachable {
+    ) -> UnreachableSiblings {
         let (own, (sender, unreachable)) = (self.clone(), watch::channel(Arc::default()));
         tokio::spawn(async move {
             while !sender.is_closed() {
@@ -63,12 +63,12 @@ impl InPod {
                 let has_witness = siblings.keys().any(|name| reach(name) == Some(Reach::Up));
                 let mut down = BTreeMap::clone(&siblings);
                 down.retain(|name, _| reach(name) == Some(Reach::Down));
-                let pause = if down.is_empty() { LOOK_INTERVAL } else { PROBE_PAUSE };
-                let probes = down.into_iter().map(|sibling| own.if_lost(sibling, has_witness));
+                let pause = if down.is_empty() { HEALTH_POLL_INTERVAL } else { PROBE_INTERVAL };
+                let probes = down.into_iter().map(|sibling| own.confirm_unreachable(sibling, has_witness));
                 let mut silent: BTreeMap<_, _> = join_all(probes).await.into_iter().flatten().collect();
                 // Report nothing if most of the cluster is unreachable, or all of several peers are: this gateway is
                 // then more likely partitioned itself.
-                let is_alone = peers.len() > 1 && !peers.values().any(|peer| peer.is_heard());
+                let is_alone = peers.len() > 1 && !peers.values().any(|peer| peer.has_health_stream());
                 if is_alone || 2 * silent.len() > siblings.len() + 1 {
                     silent.clear();
                 }
@@ -81,16 +81,21 @@ impl InPod {
 
     /// Returns `sibling` if its node does not answer a TCP probe. If no other sibling is up, it must also fail the
     /// liveness check.
-    async fn if_lost(&self, sibling: (Label, SocketAddr), has_witness: bool) -> Option<(Label, SocketAddr)> {
+    async fn confirm_unreachable(
+        &self,
+        sibling: (Label, SocketAddr),
+        has_live_sibling: bool,
+    ) -> Option<(Label, SocketAddr)> {
         let (pods, name) = (self.pods(), sibling.0.as_str());
         let roll_call = async {
             set_present(&pods, name, false).await?;
-            sleep(PROBE_WITHIN).await;
+            sleep(PROBE_TIMEOUT).await;
             let found = pods.list(&ListParams::default().fields(&format!("metadata.name={name}"))).await;
-            found.map(|found| found.iter().any(is_called))
+            found.map(|found| found.iter().any(has_pending_liveness_check))
         };
-        let is_absent = async { has_witness || matches!(timeout(ROLL_CALL_WITHIN, roll_call).await, Ok(Ok(true))) };
-        let (connected, is_absent) = tokio::join!(connect(sibling.1, PROBE_WITHIN), is_absent);
+        let is_absent =
+            async { has_live_sibling || matches!(timeout(LIVENESS_CHECK_TIMEOUT, roll_call).await, Ok(Ok(true))) };
+        let (connected, is_absent) = tokio::join!(connect(sibling.1, PROBE_TIMEOUT), is_absent);
         let is_silent = matches!(
             connected.err()?.kind(),
             ErrorKind::TimedOut | ErrorKind::HostUnreachable | ErrorKind::NetworkUnreachable

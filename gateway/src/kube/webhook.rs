@@ -21,7 +21,7 @@ use isthmus_identity::{CLOCK_SKEW, SelfSigned, certificate_pem, certificate_summ
 use isthmus_model::name::{Label, TrustDomain};
 use isthmus_model::registry::Registry;
 use isthmus_proxy::net::accept::accept_each;
-use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
+use isthmus_proxy::net::limits::{ConnectionLimit, ListenerLimits};
 use isthmus_settings::istio::IstioConfig;
 use json_patch::Patch;
 use k8s_openapi::ByteString;
@@ -39,8 +39,8 @@ use tokio_util::sync::CancellationToken;
 
 use super::InPod;
 use super::inject::resources::Constraints;
-use super::inject::user::USER_RANGE;
-use super::inject::{Injection, Sidecars};
+use super::inject::user::UID_RANGE_ANNOTATION;
+use super::inject::{Injection, InjectionSettings};
 use crate::http_server::serve_connection;
 
 const HOST: &str = "isthmus-webhook.isthmus-system.svc";
@@ -98,7 +98,7 @@ impl Injector {
             TcpListener::bind(address).await.with_context(|| format!("webhook: cannot listen on {address}"))?;
         let routes = Router::new().route("/inject", post(inject));
         let routes = routes.with_state(self.clone());
-        let gate = ConnectionLimit::new(Limits::by_age(CONNECTIONS_MAX), Gauge::default());
+        let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(CONNECTIONS_MAX), Gauge::default());
         let (publish, shown) = watch::channel(None);
         tokio::spawn(shutdown.clone().run_until_cancelled_owned(follow_certificate(self.pod.client, publish)));
         tokio::spawn(async move {
@@ -134,7 +134,7 @@ impl Injector {
         let mut pod = Value::Object(pod);
         let mut warning = None;
         // Add no pull secrets: a pod with its own does not inherit those of its service account.
-        let sidecars = Sidecars { pull_secrets: Value::Null, ..self.sidecars().ok_or(NOT_JOINED)? };
+        let sidecars = InjectionSettings { pull_secrets: Value::Null, ..self.sidecars().ok_or(NOT_JOINED)? };
         match sidecars.inject(&pod, &Constraints::default()) {
             Injection::Done => {}
             Injection::Left(reason) => warning = Some(reason),
@@ -147,10 +147,10 @@ impl Injector {
     }
 
     /// Returns the settings for the sidecars of new pods. `None` before the gateway has joined its federation.
-    fn sidecars(&self) -> Option<Sidecars> {
+    fn sidecars(&self) -> Option<InjectionSettings> {
         let InPod { pod, networks, .. } = &self.pod;
         let node = self.registry.borrow().nodes().get(&self.status.borrow().node).cloned()?;
-        Some(Sidecars {
+        Some(InjectionSettings {
             image: pod.sidecar_image.clone()?,
             pull_secrets: pod.sidecar_pull_secrets.clone(),
             outbound_policy: pod.sidecar_outbound_policy,
@@ -272,7 +272,7 @@ async fn constraints(client: &Client, namespace: &str) -> Option<Constraints> {
     Some(Constraints {
         is_cpu_unlimited: !quotas.any(|hard| hard.contains_key("limits.cpu")),
         ranges: ranges.filter(|range| range.type_ == "Container").collect(),
-        users: own.into_iter().find_map(|own| own.metadata.annotations?.remove(USER_RANGE)),
+        uid_range: own.into_iter().find_map(|own| own.metadata.annotations?.remove(UID_RANGE_ANNOTATION)),
     })
 }
 

@@ -6,7 +6,9 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::comparison::{Group, Moved, REPORTED_MAX, Report, Subject, Tally};
+use isthmus_model::decision::comparison::{
+    ComparisonKey, ComparisonReport, Group, MovedTraffic, REPORTED_GROUPS_MAX, Tally,
+};
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_proxy::DataPlane;
@@ -16,16 +18,16 @@ use tokio::time::{Instant, sleep};
 /// The interval between a data plane's reports while it has new results.
 const EXCHANGE_INTERVAL: Duration = Duration::from_secs(1);
 /// How long a report stays valid. Together with the limits on a sidecar's reports, this bounds the table's size.
-const KEPT_FOR: Duration = Duration::from_secs(3);
+const REPORT_TTL: Duration = Duration::from_secs(3);
 /// The maximum number of reports summed into one response: enough for callers that make one call every five seconds.
-const POOLED_MAX: usize = 200;
+const POOLED_REPORTS_MAX: usize = 200;
 /// The maximum weight of one report, in calls, so that a busy caller with bad requests does not outweigh all other
 /// callers.
-const REPORT_WEIGHT: f64 = 4.0;
+const REPORT_WEIGHT_MAX: f64 = 4.0;
 
 /// Identifies a reporting data plane. The default value is the gateway's own data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) struct Reporter {
+pub(crate) struct ReporterId {
     /// The data plane's namespace, if untrusted. The data plane then exchanges results only within that namespace.
     pub(crate) tenant: Option<Label>,
     pub(crate) workload: Option<WorkloadName>,
@@ -34,22 +36,22 @@ pub(crate) struct Reporter {
 
 /// The last report of each data plane. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct ComparisonPool(Arc<Mutex<Table>>);
+pub(crate) struct ComparisonPool(Arc<Mutex<ComparisonTable>>);
 
 #[derive(Default)]
-struct Table {
-    reports: BTreeMap<Subject, BTreeMap<Reporter, (Instant, Report)>>,
+struct ComparisonTable {
+    reports: BTreeMap<ComparisonKey, BTreeMap<ReporterId, (Instant, ComparisonReport)>>,
     swept_at: Option<Instant>,
 }
 
 impl ComparisonPool {
     /// Stores a data plane's reports, and returns the summed results that other data planes have reported since its
     /// previous exchange.
-    pub(crate) fn exchange(&self, reporter: &Reporter, reports: Vec<Report>) -> Vec<Report> {
+    pub(crate) fn exchange(&self, reporter: &ReporterId, reports: Vec<ComparisonReport>) -> Vec<ComparisonReport> {
         let (mut table, now) = (self.0.lock(), Instant::now());
-        if table.swept_at.is_none_or(|at| now > at + KEPT_FOR) {
+        if table.swept_at.is_none_or(|at| now > at + REPORT_TTL) {
             table.swept_at = Some(now);
-            table.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + KEPT_FOR));
+            table.reports.values_mut().for_each(|all| all.retain(|_, (at, _)| now < *at + REPORT_TTL));
             table.reports.retain(|_, all| !all.is_empty());
         }
         let answers = reports.into_iter().filter_map(|report| {
@@ -60,16 +62,16 @@ impl ComparisonPool {
                 other.tenant == reporter.tenant && *other != reporter && now - *at <= age_max
             });
             let mut sums: BTreeMap<Group, Tally> = BTreeMap::new();
-            for (_, (_, Report { results, .. })) in others.take(POOLED_MAX) {
+            for (_, (_, ComparisonReport { results, .. })) in others.take(POOLED_REPORTS_MAX) {
                 let calls: f64 = results.iter().map(|(_, results)| results.total()).sum();
                 for (group, results) in results {
                     *sums.entry(group.clone()).or_default() +=
-                        &results.scaled(REPORT_WEIGHT / calls.max(REPORT_WEIGHT));
+                        &results.scaled(REPORT_WEIGHT_MAX / calls.max(REPORT_WEIGHT_MAX));
                 }
             }
-            (!sums.is_empty()).then(|| Report {
+            (!sums.is_empty()).then(|| ComparisonReport {
                 subject,
-                results: sums.into_iter().take(REPORTED_MAX).collect(),
+                results: sums.into_iter().take(REPORTED_GROUPS_MAX).collect(),
                 moved: Vec::new(),
             })
         });
@@ -78,22 +80,22 @@ impl ComparisonPool {
 
     /// Lists the calls to a service port that data planes divert. `caller` restricts the list to the sidecar at that
     /// address.
-    pub(crate) fn moved(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Vec<Moved> {
+    pub(crate) fn moved_calls(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Vec<MovedTraffic> {
         let table = self.0.lock();
         let all = table.reports.iter().filter(|((name, _, number), _)| name == service && *number == port);
-        let meant = all
-            .flat_map(|(_, all)| all)
-            .filter(|(reporter, (at, _))| at.elapsed() < KEPT_FOR && (caller.is_none() || reporter.address == caller));
+        let meant = all.flat_map(|(_, all)| all).filter(|(reporter, (at, _))| {
+            at.elapsed() < REPORT_TTL && (caller.is_none() || reporter.address == caller)
+        });
         meant.flat_map(|(_, (_, report))| report.moved.clone()).collect()
     }
 
     /// Lists all calls that data planes divert. Reports from an untrusted namespace are used only for its own services.
-    pub(crate) fn all_moved(&self) -> Vec<(ServiceName, Moved)> {
+    pub(crate) fn all_moved_calls(&self) -> Vec<(ServiceName, MovedTraffic)> {
         let table = self.0.lock();
         let mut moved = Vec::new();
         for ((name, ..), reports) in &table.reports {
             for (reporter, (at, report)) in reports {
-                if at.elapsed() < KEPT_FOR && reporter.tenant.as_ref().is_none_or(|own| *own == name.namespace) {
+                if at.elapsed() < REPORT_TTL && reporter.tenant.as_ref().is_none_or(|own| *own == name.namespace) {
                     moved.extend(report.moved.iter().map(|one| (name.clone(), one.clone())));
                 }
             }
@@ -102,10 +104,10 @@ impl ComparisonPool {
     }
 
     /// Exchanges the results of a data plane in this process until dropped.
-    pub(crate) async fn follow(self, reporter: Reporter, plane: DataPlane) {
+    pub(crate) async fn run_exchanges(self, reporter: ReporterId, plane: DataPlane) {
         let comparisons = plane.comparisons();
         loop {
-            comparisons.wait_for_news().await;
+            comparisons.wait_for_reports().await;
             comparisons.add_pooled(&self.exchange(&reporter, comparisons.take_reports()));
             sleep(EXCHANGE_INTERVAL).await;
         }
@@ -117,24 +119,24 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn a_sidecar_gets_each_result_once_and_none_of_another_tenant() {
+    async fn pooled_results_are_delivered_once_and_only_within_a_tenant() {
         let pool = ComparisonPool::default();
         let exchange = async |tenant: &str, host: u8, calls: f64| {
             sleep(Duration::from_millis(10)).await;
             let reporter =
-                Reporter { tenant: tenant.parse().ok(), workload: None, address: Some([10, 0, 0, host].into()) };
+                ReporterId { tenant: tenant.parse().ok(), workload: None, address: Some([10, 0, 0, host].into()) };
             let (subject, results) =
                 (("shop/reviews".parse().expect("valid"), None, 80), vec![(None, Tally { calls, ..Tally::default() })]);
-            pool.exchange(&reporter, vec![Report { subject, results, moved: Vec::new() }])
+            pool.exchange(&reporter, vec![ComparisonReport { subject, results, moved: Vec::new() }])
                 .pop()
                 .map(|pooled| pooled.results[0].1.calls)
         };
         for (tenant, host, calls) in
-            [("shop", 1, 1.0), ("shop", 2, 2.0), ("shop", 3, 64.0 * REPORT_WEIGHT), ("bank", 4, 8.0), ("", 5, 16.0)]
+            [("shop", 1, 1.0), ("shop", 2, 2.0), ("shop", 3, 64.0 * REPORT_WEIGHT_MAX), ("bank", 4, 8.0), ("", 5, 16.0)]
         {
             exchange(tenant, host, calls).await;
         }
-        assert_eq!(exchange("shop", 1, 1.0).await, Some(2.0 + REPORT_WEIGHT));
+        assert_eq!(exchange("shop", 1, 1.0).await, Some(2.0 + REPORT_WEIGHT_MAX));
         assert_eq!(exchange("shop", 1, 1.0).await, None);
     }
 }

@@ -5,7 +5,7 @@ use std::collections::HashMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::rules::telemetry::{Edge, Tally};
+use isthmus_model::rules::telemetry::{CallCounts, Edge};
 
 /// The most edges (pairs of caller and destination). Each takes about 2 kB, 16 MB in total. At the limit, the edges
 /// that have been idle longest are evicted.
@@ -32,7 +32,7 @@ pub struct Observed {
     /// Caller and destination.
     pub edge: Edge,
     /// The current traffic: the calls in a ten-second window that ended a few seconds ago.
-    pub present: Tally,
+    pub present: CallCounts,
     /// The total and failed calls in each step of the last 15 minutes, oldest first, without the current step. Empty
     /// unless the history was requested.
     pub steps: Vec<(u32, u32)>,
@@ -40,7 +40,7 @@ pub struct Observed {
 
 /// The history of all edges.
 #[derive(Debug, Default)]
-pub(super) struct History {
+pub(super) struct TrafficHistory {
     edges: HashMap<Edge, Box<Rings>>,
     /// The number of edges that each reporter created.
     reporters: HashMap<Arc<str>, usize>,
@@ -49,7 +49,7 @@ pub(super) struct History {
 #[derive(Debug, Default)]
 struct Rings {
     reporter: Arc<str>,
-    fine: Ring<Tally, FINE_STEPS>,
+    fine: Ring<CallCounts, FINE_STEPS>,
     coarse: Ring<(u32, u32), { STEPS + 1 }>,
 }
 
@@ -104,9 +104,9 @@ fn number(now: Duration, length: Duration) -> u64 {
     u64::try_from(now.as_millis() / length.as_millis()).unwrap_or(u64::MAX)
 }
 
-impl History {
+impl TrafficHistory {
     /// Records `tally`, spread evenly over the period `covers` before `now`.
-    pub(super) fn add(&mut self, reporter: &str, now: Duration, covers: Duration, edge: Edge, tally: &Tally) {
+    pub(super) fn add(&mut self, reporter: &str, now: Duration, covers: Duration, edge: Edge, tally: &CallCounts) {
         if !self.edges.contains_key(&edge) {
             if self.edges.len() >= EDGES_MAX {
                 self.forget_idle();
@@ -164,7 +164,7 @@ impl History {
     }
 
     /// Returns the edges with an identified caller and calls in the last two steps, each with its number of calls.
-    pub(super) fn latest(&self, now: Duration) -> impl Iterator<Item = (&Edge, u64)> {
+    pub(super) fn latest_call_counts(&self, now: Duration) -> impl Iterator<Item = (&Edge, u64)> {
         let step = number(now, STEP);
         let count = move |rings: &Rings| {
             (step.saturating_sub(2)..step).filter_map(|step| Some(u64::from(rings.coarse.at(step)?.0))).sum()
@@ -186,7 +186,7 @@ impl History {
         self.retain(|rings| rings.coarse.last + STEPS as u64 >= coarse);
         let wanted = self.edges.iter().filter(|(edge, _)| is_wanted(edge));
         let observed = |(edge, rings): (&Edge, &Rings)| {
-            let mut present = Tally::default();
+            let mut present = CallCounts::default();
             let steps = (LATE_STEPS..LATE_STEPS + PRESENT_STEPS).filter_map(|back| fine.checked_sub(back));
             steps.filter_map(|step| rings.fine.at(step)).for_each(|step| present.add(step));
             let step = |back| coarse.checked_sub(back).and_then(|step| rings.coarse.at(step).copied());
@@ -208,14 +208,14 @@ mod tests {
         Edge { source: source.to_string().into(), ..Edge::default() }
     }
 
-    fn calls(count: u32) -> Tally {
-        Tally { count, failed: count / 10, ..Tally::default() }
+    fn calls(count: u32) -> CallCounts {
+        CallCounts { count, failed: count / 10, ..CallCounts::default() }
     }
 
     #[test]
     fn a_steady_rate_is_seen_whatever_the_interval_of_reports() {
         for interval in [2, 10] {
-            let mut history = History::default();
+            let mut history = TrafficHistory::default();
             for report in 1..=200 / interval {
                 history.add("a", SECOND * interval * report, SECOND * interval, edge(1), &calls(50 * interval));
             }
@@ -231,16 +231,16 @@ mod tests {
 
     #[test]
     fn old_calls_are_forgotten() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         history.add("a", SECOND, SECOND, edge(1), &calls(10));
         let later = history.recent(SECOND * 60, |_| true, true);
-        assert_eq!((later[0].present, later[0].steps[STEPS - 6]), (Tally::default(), (10, 1)));
+        assert_eq!((later[0].present, later[0].steps[STEPS - 6]), (CallCounts::default(), (10, 1)));
         assert!(history.recent(SECOND * 60 * 16, |_| true, true).is_empty());
     }
 
     #[test]
     fn the_idlest_make_room() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         for source in 0..EDGES_MAX + 100 {
             let now = SECOND * u32::try_from(source / 100).expect("small");
             history.add(&format!("reporter {}", source % 100), now, SECOND, edge(source), &calls(1));
@@ -251,7 +251,7 @@ mod tests {
 
     #[test]
     fn one_reporter_does_not_fill_the_table() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         (0..EDGES_MAX).for_each(|source| history.add("a", SECOND, SECOND, edge(source), &calls(1)));
         assert_eq!(history.edges.len(), EDGES_PER_REPORTER_MAX);
         assert!(history.recent(SECOND * 60 * 16, |_| true, false).is_empty() && history.reporters.is_empty());
@@ -259,7 +259,7 @@ mod tests {
 
     #[test]
     fn a_report_about_a_long_time_is_no_burst() {
-        let mut history = History::default();
+        let mut history = TrafficHistory::default();
         history.add("a", SECOND * 1_000, SECOND * 600, edge(1), &calls(6_000));
         let seen = history.recent(SECOND * 1_004, |_| true, true);
         assert!((80..=120).contains(&seen[0].present.count), "{}", seen[0].present.count);

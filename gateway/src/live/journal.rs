@@ -9,13 +9,13 @@ use isthmus_model::value::time::UnixMillis;
 use serde::{Deserialize, Serialize};
 
 /// How long an event is kept after its end.
-const KEPT_FOR: Duration = Duration::from_secs(7 * 86_400);
+const EVENT_RETENTION: Duration = Duration::from_secs(7 * 86_400);
 /// An event that recurs within this time after its end increments the existing entry's count instead of adding an
 /// entry.
-const FLAPS_WITHIN: Duration = Duration::from_secs(3_600);
+const FLAP_WINDOW: Duration = Duration::from_secs(3_600);
 /// The minimum gap between occurrences that resets an event's age. Shorter gaps do not, so that a crash-looping pod
 /// raises the alert.
-const PAUSE_MIN: Duration = Duration::from_secs(120);
+const AGE_RESET_GAP_MIN: Duration = Duration::from_secs(120);
 /// The maximum number of stored events, about 2 MB. At the limit, the namespace or cluster with the most events loses
 /// its oldest event.
 const EVENTS_MAX: usize = 5_000;
@@ -42,13 +42,13 @@ impl Observation {
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Journal {
     /// The events, oldest first.
-    entries: Vec<Entry>,
+    entries: Vec<JournalEntry>,
     /// The time of the last update. It is used as the end time of states that ended while the gateway was down.
     updated_at: UnixMillis,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
-struct Entry {
+struct JournalEntry {
     key: EventKey,
     /// The longest-lasting observation and its duration in milliseconds. It describes the event once the event has
     /// ended.
@@ -64,7 +64,7 @@ struct Entry {
     lasted_ms: Option<u64>,
 }
 
-impl Entry {
+impl JournalEntry {
     fn event(&self, now: UnixMillis) -> Event {
         let Observation { severity, what, cause } = self.present.as_ref().unwrap_or(&self.typical.0).clone();
         let running = self.present.as_ref().map(|_| now.0.saturating_sub(self.changed_at.0));
@@ -87,7 +87,7 @@ impl Entry {
         Event { at, key: self.key.clone(), severity, text, cause, count, duration_ms, last_at, ended_at }
     }
 
-    fn set(&mut self, seen: Option<Observation>, now: UnixMillis) {
+    fn set_observation(&mut self, seen: Option<Observation>, now: UnixMillis) {
         if let Some(earlier) = std::mem::replace(&mut self.present, seen) {
             let held = now.0.saturating_sub(self.changed_at.0);
             self.lasted_ms = self.lasted_ms.map(|lasted| lasted.saturating_add(held));
@@ -114,23 +114,26 @@ impl Journal {
         states: BTreeMap<EventKey, Observation>,
         changes: BTreeMap<EventKey, Observation>,
     ) -> Vec<Event> {
-        self.entries.retain(|entry| entry.present.is_some() || now.since(entry.changed_at) <= KEPT_FOR);
-        let (mut states, mut news) = (limited(states, STATES_MAX, "states"), Vec::new());
+        self.entries.retain(|entry| entry.present.is_some() || now.since(entry.changed_at) <= EVENT_RETENTION);
+        let (mut states, mut news) = (truncate_with_notice(states, STATES_MAX, "states"), Vec::new());
         for entry in self.entries.iter_mut().filter(|entry| entry.present.is_some()) {
             let seen = states.remove(&entry.key);
             if seen != entry.present {
-                entry.set(seen, if now.since(self.updated_at) > PAUSE_MIN { self.updated_at } else { now });
+                entry.set_observation(
+                    seen,
+                    if now.since(self.updated_at) > AGE_RESET_GAP_MIN { self.updated_at } else { now },
+                );
                 news.push(entry.event(now));
             }
         }
         self.updated_at = now;
-        let changes = limited(changes, CHANGES_MAX, "changes").into_iter().map(|change| (change, None));
+        let changes = truncate_with_notice(changes, CHANGES_MAX, "changes").into_iter().map(|change| (change, None));
         for ((key, seen), lasted_ms) in states.into_iter().map(|state| (state, Some(0))).chain(changes) {
             let earlier =
-                self.entries.iter().rposition(|entry| now.since(entry.changed_at) < FLAPS_WITHIN && entry.key == key);
+                self.entries.iter().rposition(|entry| now.since(entry.changed_at) < FLAP_WINDOW && entry.key == key);
             let index = earlier.unwrap_or_else(|| {
                 let typical = (seen.clone(), 0);
-                self.entries.push(Entry {
+                self.entries.push(JournalEntry {
                     key,
                     typical,
                     present: None,
@@ -144,10 +147,10 @@ impl Journal {
             });
             let entry = &mut self.entries[index];
             entry.count = entry.count.saturating_add(1);
-            if now.since(entry.changed_at) >= PAUSE_MIN {
+            if now.since(entry.changed_at) >= AGE_RESET_GAP_MIN {
                 entry.last_at = now;
             }
-            entry.set(lasted_ms.map(|_| seen), now);
+            entry.set_observation(lasted_ms.map(|_| seen), now);
             news.push(entry.event(now));
         }
         self.evict();
@@ -157,7 +160,7 @@ impl Journal {
     fn evict(&mut self) {
         if self.entries.len() > EVENTS_MAX {
             let mut entries: Vec<_> = self.entries.drain(..).rev().collect();
-            in_turns(&mut entries, |entry| &entry.key);
+            sort_round_robin(&mut entries, |entry| &entry.key);
             entries.sort_by_key(|entry| entry.present.is_none());
             entries.truncate(EVENTS_MAX);
             entries.sort_by_key(|entry| entry.at);
@@ -168,7 +171,7 @@ impl Journal {
 
 /// Orders `all` round-robin by namespace and cluster, so that no namespace or cluster can crowd out the events of
 /// another.
-fn in_turns<T>(all: &mut Vec<T>, key: impl Fn(&T) -> &EventKey) {
+fn sort_round_robin<T>(all: &mut Vec<T>, key: impl Fn(&T) -> &EventKey) {
     let mut turns: BTreeMap<_, usize> = BTreeMap::new();
     let with_turn = |one: T| {
         let EventKey { service, cluster, .. } = key(&one);
@@ -182,12 +185,16 @@ fn in_turns<T>(all: &mut Vec<T>, key: impl Fn(&T) -> &EventKey) {
 }
 
 /// Truncates `all` to `max` observations. If any are dropped, adds a notice about the overflow.
-fn limited(all: BTreeMap<EventKey, Observation>, max: usize, what: &str) -> BTreeMap<EventKey, Observation> {
+fn truncate_with_notice(
+    all: BTreeMap<EventKey, Observation>,
+    max: usize,
+    what: &str,
+) -> BTreeMap<EventKey, Observation> {
     if all.len() <= max {
         return all;
     }
     let mut all = Vec::from_iter(all);
-    in_turns(&mut all, |(key, _)| key);
+    sort_round_robin(&mut all, |(key, _)| key);
     let key = EventKey { service: None, kind: EventKind::Other, cluster: None, detail: what.to_owned() };
     let overflow = Observation::new(Severity::Notice, format!("only {max} of the simultaneous {what} were recorded"));
     all.into_iter().take(max).chain([(key, overflow)]).collect()
@@ -211,7 +218,7 @@ mod tests {
     }
 
     #[test]
-    fn a_flapping_service_is_one_event_that_is_kept_for_a_week() {
+    fn flapping_is_merged_into_one_event_and_retained_for_a_week() {
         let mut journal = Journal::default();
         let mut at = |minute, percent: Option<u32>| {
             let states = percent.map(|percent| failover("shop/reviews", percent)).into_iter().collect();
@@ -250,7 +257,7 @@ mod tests {
     }
 
     #[test]
-    fn only_a_long_pause_resets_the_age() {
+    fn event_age_resets_only_after_a_long_gap_between_occurrences() {
         let mut journal = Journal::default();
         for (minute, since) in [(0, 0), (2, 0), (4, 0), (10, 10)] {
             let news = journal.update(UnixMillis(minute * MINUTE), [failover("shop/a", 100)].into(), BTreeMap::new());

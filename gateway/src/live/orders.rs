@@ -42,19 +42,19 @@ pub enum OrderError {
 
 /// The orders of one gateway. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Orders {
-    state: Arc<Mutex<State>>,
+pub struct ObserveOrders {
+    state: Arc<Mutex<ActiveOrders>>,
     changed: watch::Sender<()>,
 }
 
 #[derive(Debug, Default)]
-struct State {
-    taps: BTreeMap<u64, Running>,
+struct ActiveOrders {
+    taps: BTreeMap<u64, ActiveTap>,
     logs: BTreeMap<ServiceName, (LogFilter, Instant)>,
 }
 
 #[derive(Debug)]
-struct Running {
+struct ActiveTap {
     service: ServiceName,
     tap: Tap,
     began: Instant,
@@ -64,7 +64,7 @@ struct Running {
     answered: BTreeSet<IpAddr>,
 }
 
-impl Running {
+impl ActiveTap {
     fn ends(&self) -> Instant {
         (self.asked + ASKED_WITHIN).min(self.began + TAP_LASTS_MAX)
     }
@@ -81,7 +81,7 @@ pub struct Ordered {
     pub until: Option<Instant>,
 }
 
-impl Orders {
+impl ObserveOrders {
     /// Starts or continues a tap on a service's instances. Returns the records since the last poll.
     ///
     /// # Errors
@@ -96,7 +96,7 @@ impl Orders {
             tracing::info!(%service, filter = tap.filter, "the requests to a service are watched");
             self.changed.send_replace(());
             let (service, records) = (service.clone(), Vec::new());
-            Running { service, tap, began: now, asked: now, records, seen: 0, answered: BTreeSet::new() }
+            ActiveTap { service, tap, began: now, asked: now, records, seen: 0, answered: BTreeSet::new() }
         });
         if running.began + TAP_LASTS_MAX <= now {
             return Err(OrderError::Over);
@@ -133,7 +133,7 @@ impl Orders {
         let is_there = |service: &ServiceName| view.has_instance(service, address);
         let taps = state.taps.values().filter(|running| running.ends() > now && is_there(&running.service));
         let logs = state.logs.iter().filter(|(service, (_, until))| *until > now && is_there(service));
-        let ends = taps.clone().map(Running::ends).chain(logs.clone().map(|(_, (_, until))| *until));
+        let ends = taps.clone().map(ActiveTap::ends).chain(logs.clone().map(|(_, (_, until))| *until));
         Ordered {
             until: ends.min(),
             taps: taps.map(|running| running.tap.clone()).collect(),
@@ -169,7 +169,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn an_order_is_for_the_instances_of_a_service_and_ends_by_itself() {
-        let (orders, service) = (Orders::default(), "shop/reviews".parse::<ServiceName>().expect("valid"));
+        let (orders, service) = (ObserveOrders::default(), "shop/reviews".parse::<ServiceName>().expect("valid"));
         let (here, elsewhere) = (IpAddr::from([10, 0, 0, 1]), IpAddr::from([10, 0, 0, 2]));
         let domain: TrustDomain = "us-east.acme.mesh".parse().expect("valid");
         let site = Site {
@@ -196,7 +196,7 @@ mod tests {
 
     #[test]
     fn there_are_eight_taps_at_most() {
-        let (orders, service) = (Orders::default(), "shop/reviews".parse::<ServiceName>().expect("valid"));
+        let (orders, service) = (ObserveOrders::default(), "shop/reviews".parse::<ServiceName>().expect("valid"));
         let begin = |id| orders.tap(&service, Tap { id, ..Tap::default() }).map(drop);
         assert!((0..8).all(|id| begin(id).is_ok()) && begin(3).is_ok());
         assert_eq!(begin(9), Err(OrderError::TooManyTaps));

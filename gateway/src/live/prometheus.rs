@@ -48,17 +48,17 @@ impl From<GetError> for QueryError {
 }
 
 #[derive(Deserialize)]
-struct Answer {
-    data: Data,
+struct PrometheusResponse {
+    data: PrometheusData,
 }
 
 #[derive(Deserialize)]
-struct Data {
-    result: Vec<Series>,
+struct PrometheusData {
+    result: Vec<PrometheusSeries>,
 }
 
 #[derive(Deserialize)]
-struct Series {
+struct PrometheusSeries {
     metric: BTreeMap<String, String>,
     values: Vec<(f64, String)>,
 }
@@ -115,8 +115,8 @@ async fn query(
     let start = now - step * (STEPS as u64 - 1);
     let target = format!("/api/v1/query_range?start={start}&end={now}&step={step}&query={encoded}");
     let text = timeout(ANSWER_WITHIN, get(server, &target)).await.unwrap_or(Err(QueryError::Timeout))?;
-    let answer: Answer = serde_json::from_str(&text).map_err(|_| QueryError::Content)?;
-    let rates = |Series { mut metric, values }: Series| {
+    let answer: PrometheusResponse = serde_json::from_str(&text).map_err(|_| QueryError::Content)?;
+    let rates = |PrometheusSeries { mut metric, values }: PrometheusSeries| {
         let mut rates = vec![0.0; STEPS];
         for (at, rate) in values {
             let place = (at - as_number(start)) / as_number(step);

@@ -5,25 +5,25 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::Handle;
-use isthmus_federation::protocol::{ADDRESS_LISTS, in_use, is_spoken};
+use isthmus_federation::protocol::{ADDRESS_LISTS, in_use, is_supported_by_all};
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::node::NodeId;
-use isthmus_settings::registry::Addresses;
+use isthmus_settings::registry::GatewayAddresses;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::PathState;
+use super::PathTable;
 use super::connect::resolve;
 
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 /// How often the advertised names are resolved for gateways of version 0.2.0, and the retry delay while no name
 /// resolves.
-const RESOLVE_EVERY: Duration = Duration::from_secs(30);
-const RESOLVE_AGAIN: Duration = Duration::from_secs(2);
+const RESOLVE_INTERVAL: Duration = Duration::from_secs(30);
+const RESOLVE_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// The names and addresses to advertise.
-pub(crate) struct Advertised {
+pub(crate) struct AdvertisedHosts {
     /// The hosts, or `None` while they are unknown.
     pub(crate) hosts: watch::Receiver<Option<Vec<HostPort>>>,
     /// Whether an operator configured the hosts. An auto-discovered list must not prevent the rollback of an upgrade.
@@ -47,26 +47,26 @@ pub(crate) async fn first_address(
 }
 
 /// Publishes the addresses of gateway `own` in `state`, for ever.
-pub(crate) async fn follow(
-    advertised: Advertised,
+pub(crate) async fn publish_addresses(
+    advertised: AdvertisedHosts,
     (handle, own): (Handle, NodeId),
     peers: watch::Receiver<Arc<PeerTable>>,
-    state: PathState,
+    state: PathTable,
 ) {
     let (mut resolved, mut first) = (None::<(Vec<HostPort>, Instant)>, None);
     loop {
         let (hosts, registry) = (advertised.hosts.borrow().clone(), handle.registry().borrow().clone());
         if let Some(hosts) = hosts {
             let recorded = registry.nodes().get(&own).map(|node| node.east_west);
-            let every = if first.is_some() { RESOLVE_EVERY } else { RESOLVE_AGAIN };
+            let every = if first.is_some() { RESOLVE_INTERVAL } else { RESOLVE_RETRY_DELAY };
             if resolved.as_ref().is_none_or(|(known, at)| *known != hosts || at.elapsed() >= every) {
                 first = first_address(&hosts, recorded, advertised.allows_loopback).await;
                 resolved = Some((hosts.clone(), Instant::now()));
             }
-            let mut addresses = Addresses::new(first.or(recorded.filter(|_| !hosts.is_empty())), hosts);
+            let mut addresses = GatewayAddresses::new(first.or(recorded.filter(|_| !hosts.is_empty())), hosts);
             let peers = peers.borrow().clone();
             let is_understood = || match advertised.is_configured {
-                true => is_spoken(ADDRESS_LISTS, &registry, own, &peers),
+                true => is_supported_by_all(ADDRESS_LISTS, &registry, own, &peers),
                 false => in_use(&registry) >= ADDRESS_LISTS,
             };
             if !addresses.advertised.is_empty() && !is_understood() {
@@ -74,6 +74,6 @@ pub(crate) async fn follow(
             }
             state.0.addresses.send_replace(Some(addresses));
         }
-        sleep(LOOK_INTERVAL).await;
+        sleep(POLL_INTERVAL).await;
     }
 }

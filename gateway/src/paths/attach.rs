@@ -7,11 +7,11 @@ use std::time::Duration;
 
 use futures_util::{StreamExt, stream};
 use isthmus_federation::dial::{ALPN_H2, Dialer, root_cause};
-use isthmus_federation::link::Backoff;
+use isthmus_federation::link::LinkBackoff;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::route::Segments;
 use isthmus_identity::LiveIdentity;
-use isthmus_identity::tls::dial::OPEN_WITHIN;
+use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::decision::paths::Hop;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::rules::traffic::Keepalive;
@@ -29,58 +29,59 @@ use tokio_rustls::rustls::{ClientConfig, ClientConnection};
 use tokio_util::sync::CancellationToken;
 use tonic::{Code, Status};
 
-use super::Connector;
-use super::task::Outlet;
+use super::GatewayConnector;
+use super::task::TaskReporter;
 
 /// The heartbeat interval to a relay that calls depend on, or that runs an earlier version.
-pub(super) const HEARTBEAT: Duration = Duration::from_secs(1);
+pub(super) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(1);
 
 /// TCP keepalive for an unused dial-back connection. Some NATs drop an idle flow after seconds.
 const KEEP_ALIVE: Keepalive = Keepalive { time_secs: 3, interval_secs: 3, probes: 3 };
 /// The maximum number of unused connections to one relay: twice the relay's limit on outstanding tickets.
-const WAITING_MAX: usize = 256;
+const UNUSED_CONNECTIONS_MAX: usize = 256;
 /// The capacity of the connection queue to the east-west listener, which drains it immediately.
-const QUEUED_MAX: usize = 64;
+const ACCEPT_QUEUE_MAX: usize = 64;
 
 /// Opens connections to relays, and hands them to the east-west listener once they are used. Cheap to clone.
 #[derive(Clone)]
 pub(crate) struct Attacher {
     dialer: Dialer,
-    connector: Connector,
+    connector: GatewayConnector,
     tls: Arc<ClientConfig>,
-    used: mpsc::Sender<(TcpStream, CancellationToken)>,
+    accept_queue: mpsc::Sender<(TcpStream, CancellationToken)>,
     /// A token for each cluster, cancelled and replaced when any relay of the cluster stops. Behind a load balancer, a
     /// connection may go through any of these relays.
-    epochs: Arc<Mutex<HashMap<ClusterName, CancellationToken>>>,
-    stops: watch::Sender<()>,
+    drain_tokens: Arc<Mutex<HashMap<ClusterName, CancellationToken>>>,
+    relay_stopped: watch::Sender<()>,
     shutdown: CancellationToken,
 }
 
 /// The listener's end of an [`Attacher`].
-pub(crate) struct DialedBack {
+pub(crate) struct DialBackReceiver {
     /// The connections on which a relay has begun to send, each with a token that is cancelled when its session should
     /// move to another connection.
-    pub(crate) used: mpsc::Receiver<(TcpStream, CancellationToken)>,
+    pub(crate) connections: mpsc::Receiver<(TcpStream, CancellationToken)>,
     /// Changes when a relay stops.
-    pub(crate) stops: watch::Receiver<()>,
+    pub(crate) relay_stopped: watch::Receiver<()>,
 }
 
 impl Attacher {
     pub(crate) fn new(
         dialer: Dialer,
-        connector: Connector,
+        connector: GatewayConnector,
         identity: &LiveIdentity,
         shutdown: CancellationToken,
-    ) -> (Self, DialedBack) {
-        let ((used, queue), (stops, stopped)) = (mpsc::channel(QUEUED_MAX), watch::channel(()));
+    ) -> (Self, DialBackReceiver) {
+        let ((accept_queue, queue), (stops, stopped)) = (mpsc::channel(ACCEPT_QUEUE_MAX), watch::channel(()));
         let tls = identity.client_config(Arc::new(|_: &_| false), &[ALPN_H2]);
-        let attacher = Self { dialer, connector, tls, used, epochs: Arc::default(), stops, shutdown };
-        (attacher, DialedBack { used: queue, stops: stopped })
+        let attacher =
+            Self { dialer, connector, tls, accept_queue, drain_tokens: Arc::default(), relay_stopped: stops, shutdown };
+        (attacher, DialBackReceiver { connections: queue, relay_stopped: stopped })
     }
 
     /// Forgets the clusters that have left.
     pub(crate) fn retain_clusters(&self, is_member: impl Fn(&ClusterName) -> bool) {
-        self.epochs.lock().retain(|cluster, _| is_member(cluster));
+        self.drain_tokens.lock().retain(|cluster, _| is_member(cluster));
     }
 
     /// Keeps this gateway attached to `relay`, and dials back through `hop`. Reports each error to `outlet`, and `None`
@@ -89,7 +90,7 @@ impl Attacher {
         self,
         relay: PeerAddress,
         hop: impl Fn() -> Option<Hop>,
-        outlet: Outlet<Option<String>>,
+        outlet: TaskReporter<Option<String>>,
     ) {
         let mut backoff = self.dialer.link(&relay).backoff();
         loop {
@@ -108,16 +109,16 @@ impl Attacher {
         &self,
         relay: &PeerAddress,
         hop: &impl Fn() -> Option<Hop>,
-        outlet: &Outlet<Option<String>>,
-        backoff: &mut Backoff,
+        outlet: &TaskReporter<Option<String>>,
+        backoff: &mut LinkBackoff,
     ) -> Result<(), Status> {
         // Dropping the guard ends the heartbeat stream, which the channel would otherwise keep sending.
         let attached = CancellationToken::new();
         let _detach = attached.clone().drop_guard();
-        let heartbeats = stream::unfold((outlet.pauses(), Duration::ZERO), |(mut pauses, last)| async move {
+        let heartbeats = stream::unfold((outlet.watch_interval(), Duration::ZERO), |(mut pauses, last)| async move {
             let _ = timeout(last, pauses.changed()).await;
             let next = *pauses.borrow_and_update();
-            let quiet_for_ms = if next > HEARTBEAT { next.as_millis() as u32 } else { 0 };
+            let quiet_for_ms = if next > HEARTBEAT_INTERVAL { next.as_millis() as u32 } else { 0 };
             Some((Heartbeat { quiet_for_ms }, (pauses, next)))
         });
         let link = self.dialer.link(relay);
@@ -130,15 +131,15 @@ impl Attacher {
         let mut waiting = JoinSet::new();
         while let Some(order) = orders.message().await? {
             let Ok(ticket) = order.ticket.parse::<Label>() else {
-                self.epochs.lock().remove(&relay.cluster).inspect(CancellationToken::cancel);
-                self.stops.send_replace(());
+                self.drain_tokens.lock().remove(&relay.cluster).inspect(CancellationToken::cancel);
+                self.relay_stopped.send_replace(());
                 return Ok(());
             };
             while waiting.try_join_next().is_some() {}
-            if let Some(hop) = hop().filter(|_| waiting.len() < WAITING_MAX) {
+            if let Some(hop) = hop().filter(|_| waiting.len() < UNUSED_CONNECTIONS_MAX) {
                 let name = self.dialer.federation().trust_domain(&relay.cluster).dial_back_sni(&relay.gateway, &ticket);
                 let epoch = self
-                    .epochs
+                    .drain_tokens
                     .lock()
                     .entry(relay.cluster.clone())
                     .or_insert_with(|| self.shutdown.child_token())
@@ -152,7 +153,7 @@ impl Attacher {
     async fn dial_back(self, hop: Hop, name: String, epoch: CancellationToken) {
         match epoch.run_until_cancelled(self.wait_for_use(&hop, name)).await {
             // Sending fails only when the gateway stops.
-            Some(Ok(Some(stream))) => drop(self.used.send((stream, epoch)).await),
+            Some(Ok(Some(stream))) => drop(self.accept_queue.send((stream, epoch)).await),
             Some(Err(error)) => tracing::debug!(%hop, %error, "a connection to a relay has failed"),
             Some(Ok(None)) | None => {}
         }
@@ -163,11 +164,11 @@ impl Attacher {
     async fn wait_for_use(&self, hop: &Hop, name: String) -> io::Result<Option<TcpStream>> {
         // Always use small TCP segments: the links of relayed sites often need them, and the caller cannot request them
         // for this leg.
-        let mut stream = timeout(OPEN_WITHIN, self.connector.open(hop, Segments::Small)).await??;
+        let mut stream = timeout(DIAL_TIMEOUT, self.connector.open(hop, Segments::Small)).await??;
         stream.write_all(&self.client_hello(name)?).await?;
-        stream.kernel().inspect(|socket| keep_alive(socket, KEEP_ALIVE));
+        stream.kernel_socket().inspect(|socket| keep_alive(socket, KEEP_ALIVE));
         let is_used = stream.has_data().await?;
-        stream.kernel().inspect(|socket| keep_alive(socket, Keepalive::DEFAULT));
+        stream.kernel_socket().inspect(|socket| keep_alive(socket, Keepalive::DEFAULT));
         Ok(is_used.then_some(stream))
     }
 

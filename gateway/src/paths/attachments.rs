@@ -8,29 +8,29 @@ use isthmus_federation::raft::types::PeerAddress;
 use isthmus_model::registry::node::NodeId;
 use tokio::time::Instant;
 
-use super::attach::HEARTBEAT;
-use super::task::Task;
-use super::{Attacher, PathState};
+use super::attach::HEARTBEAT_INTERVAL;
+use super::task::BackgroundTask;
+use super::{Attacher, PathTable};
 
 /// How long a peer must be unable to dial this gateway before it attaches to relays. Peers need this long to find a
 /// gateway that has just started, or to detect a dead gateway.
-const ATTACH_AFTER: Duration = Duration::from_secs(2);
+const ATTACH_DELAY: Duration = Duration::from_secs(2);
 /// How long this gateway stays attached once all peers can dial it again, so that a flapping path does not make the
 /// attachments flap.
-const DETACH_AFTER: Duration = Duration::from_secs(30);
+const DETACH_DELAY: Duration = Duration::from_secs(30);
 
 pub(super) struct Attachments {
     attacher: Attacher,
     /// The task for each relay, with the reason of its last failure.
-    tasks: BTreeMap<NodeId, (PeerAddress, Task<Option<String>>)>,
+    tasks: BTreeMap<NodeId, (PeerAddress, BackgroundTask<Option<String>>)>,
     /// Whether some peer cannot dial this gateway, and when that last changed.
-    missed: (bool, Instant),
-    counts_as_missed: bool,
+    undialable: (bool, Instant),
+    needs_relays: bool,
 }
 
 impl Attachments {
     pub(super) fn new(attacher: Attacher) -> Self {
-        Self { attacher, tasks: BTreeMap::new(), missed: (false, Instant::now()), counts_as_missed: false }
+        Self { attacher, tasks: BTreeMap::new(), undialable: (false, Instant::now()), needs_relays: false }
     }
 
     pub(super) fn attacher(&self) -> &Attacher {
@@ -39,43 +39,43 @@ impl Attachments {
 
     /// Whether [`ATTACH_DELAY`] is running, so that [`needs_relays`](Self::needs_relays) may change without a new
     /// event.
-    pub(super) fn is_pending(&self) -> bool {
-        self.missed.0 && !self.counts_as_missed
+    pub(super) fn is_attach_pending(&self) -> bool {
+        self.undialable.0 && !self.needs_relays
     }
 
-    pub(super) fn counts_as_missed(&self) -> bool {
-        self.counts_as_missed
+    pub(super) fn needs_relays(&self) -> bool {
+        self.needs_relays
     }
 
     /// Records whether some peer cannot dial this gateway. A gateway without an address needs relays at once.
-    pub(super) fn note(&mut self, is_missed: bool, is_certain: bool) {
-        if self.missed.0 != is_missed {
-            self.missed = (is_missed, Instant::now());
+    pub(super) fn record_dialability(&mut self, is_undialable: bool, has_no_address: bool) {
+        if self.undialable.0 != is_undialable {
+            self.undialable = (is_undialable, Instant::now());
         }
-        if is_certain || self.missed.1.elapsed() >= if is_missed { ATTACH_AFTER } else { DETACH_AFTER } {
-            self.counts_as_missed = is_certain || is_missed;
+        if has_no_address || self.undialable.1.elapsed() >= if is_undialable { ATTACH_DELAY } else { DETACH_DELAY } {
+            self.needs_relays = has_no_address || is_undialable;
         }
     }
 
     /// Attaches to each new relay in `relays`, and detaches from the relays that are not listed.
-    pub(super) fn keep(
+    pub(super) fn reconcile(
         &mut self,
         relays: BTreeMap<NodeId, PeerAddress>,
         is_quiet: impl Fn(NodeId) -> bool,
-        state: &PathState,
+        state: &PathTable,
     ) {
         self.tasks.retain(|id, (address, _)| relays.get(id) == Some(address));
         let known: BTreeSet<NodeId> = self.tasks.keys().copied().collect();
         for (id, relay) in relays.into_iter().filter(|(id, _)| !known.contains(id)) {
             let (attacher, paths, address) = (self.attacher.clone(), state.clone(), relay.clone());
             let hop = move || paths.report().peers.get(&id)?.paths.hop().cloned();
-            let task = Task::start(Some("no answer".to_owned()), &state.0.news, |outlet| {
+            let task = BackgroundTask::start(Some("no answer".to_owned()), &state.0.wake_finder, |outlet| {
                 attacher.stay_attached(address, hop, outlet)
             });
             self.tasks.insert(id, (relay, task));
         }
         for (id, (_, task)) in &self.tasks {
-            task.set_pause(if is_quiet(*id) { QUIET_HEARTBEAT } else { HEARTBEAT });
+            task.set_interval(if is_quiet(*id) { QUIET_HEARTBEAT } else { HEARTBEAT_INTERVAL });
         }
     }
 

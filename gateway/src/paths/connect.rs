@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use isthmus_config::{GatewayConfig, is_loopback};
-use isthmus_federation::route::{Connect, Route, Segments};
-use isthmus_identity::tls::dial::{Way, dial_tcp};
+use isthmus_federation::route::{Connect, DialRoute, Segments};
+use isthmus_identity::tls::dial::{DialCandidate, dial_tcp};
 use isthmus_model::decision::paths::Hop;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::registry::admission::is_dialable;
@@ -22,25 +22,25 @@ use super::http_proxy::HttpProxy;
 const ADDRESSES_PER_NAME_MAX: usize = 8;
 /// Limits concurrent DNS lookups. Each occupies a blocking thread, which disk I/O also needs, for seconds while DNS is
 /// down.
-static LOOKUPS: Semaphore = Semaphore::const_new(32);
+static DNS_LOOKUP_PERMITS: Semaphore = Semaphore::const_new(32);
 
 /// Opens connections to other gateways. Cheap to clone.
 #[derive(Clone)]
-pub(crate) struct Connector {
+pub(crate) struct GatewayConnector {
     proxy: Option<Arc<HttpProxy>>,
     /// Whether DNS names may resolve to loopback addresses. True if the gateway itself listens on loopback.
     pub(crate) allows_loopback: bool,
 }
 
-impl Connector {
+impl GatewayConnector {
     /// Uses the proxy of the configuration, or else that of the environment.
     pub(crate) fn new(config: &GatewayConfig) -> Self {
-        let proxy = HttpProxy::configured(&config.east_west).or_else(HttpProxy::of_environment);
+        let proxy = HttpProxy::configured(&config.east_west).or_else(HttpProxy::from_environment);
         Self { proxy: proxy.map(Arc::new), allows_loopback: is_loopback(config.listen.east_west.ip()) }
     }
 
     /// Returns this connector without its proxy, if the proxy comes only from environment variables.
-    pub(crate) fn without_environment(self) -> Self {
+    pub(crate) fn without_environment_proxy(self) -> Self {
         Self { proxy: self.proxy.filter(|proxy| proxy.is_configured()), ..self }
     }
 
@@ -50,14 +50,14 @@ impl Connector {
     }
 
     pub(crate) fn has_proxy_for(&self, host: &HostPort) -> bool {
-        self.proxy.as_ref().is_some_and(|proxy| proxy.serves(host))
+        self.proxy.as_ref().is_some_and(|proxy| proxy.applies_to(host))
     }
 
     /// Opens a connection through `hop`. Like data planes, it assumes that any gateway address may be a load balancer.
     pub(crate) async fn open(&self, hop: &Hop, segments: Segments) -> io::Result<TcpStream> {
         match (hop, &self.proxy) {
             (Hop::Direct(address), _) => {
-                dial_tcp(vec![Way::new(*address, true)], |to| connect_with(to, segments)).await
+                dial_tcp(vec![DialCandidate::new(*address, true)], |to| connect_with(to, segments)).await
             }
             (Hop::Proxy(host), Some(proxy)) => proxy.tunnel(host, segments).await,
             (Hop::Proxy(_), None) => Err(io::Error::other("the path needs an HTTP proxy, but none is configured")),
@@ -67,7 +67,7 @@ impl Connector {
     /// Returns a connector that bypasses the proxy, and uses the first resolved address that accepts the connection.
     pub(crate) fn direct(&self) -> Connect {
         let allows_loopback = self.allows_loopback;
-        by_address().resolving(move |host| async move { resolve(&host, allows_loopback).await })
+        by_address().with_resolver(move |host| async move { resolve(&host, allows_loopback).await })
     }
 
     fn by_proxy(&self) -> Connect {
@@ -88,7 +88,7 @@ impl Connector {
     }
 
     /// The connector and the host of a hop.
-    pub(crate) fn of_hop(&self, hop: &Hop) -> (Connect, HostPort) {
+    pub(crate) fn for_hop(&self, hop: &Hop) -> (Connect, HostPort) {
         match hop {
             Hop::Direct(address) => (self.direct(), (*address).into()),
             Hop::Proxy(host) => (self.by_proxy(), host.clone()),
@@ -96,10 +96,10 @@ impl Connector {
     }
 
     /// The route of a probe. It opens one connection at a time, because most probes go to addresses that never answer.
-    pub(crate) fn for_probe(&self, hop: &Hop) -> Route {
+    pub(crate) fn for_probe(&self, hop: &Hop) -> DialRoute {
         match *hop {
-            Hop::Direct(address) => Route::new(by_address(), address),
-            Hop::Proxy(ref host) => Route::new(self.by_proxy(), host.clone()),
+            Hop::Direct(address) => DialRoute::new(by_address(), address),
+            Hop::Proxy(ref host) => DialRoute::new(self.by_proxy(), host.clone()),
         }
     }
 }
@@ -117,7 +117,7 @@ pub(crate) async fn resolve(host: &HostPort, allows_loopback: bool) -> io::Resul
         HostPort::Address(address) => return Ok(vec![*address]),
         HostPort::Name(name, port) => (&**name, *port),
     };
-    let _turn = LOOKUPS.acquire().await;
+    let _turn = DNS_LOOKUP_PERMITS.acquire().await;
     let mut found: Vec<SocketAddr> = lookup_host((name, port)).await?.collect();
     found.sort_unstable();
     found.dedup();
@@ -135,7 +135,7 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_name_leads_to_this_machine_only_in_a_federation_on_loopback() {
+    async fn name_resolving_to_loopback_is_refused_unless_loopback_is_allowed() {
         let host = "localhost:15443".parse().expect("valid");
         assert!(resolve(&host, true).await.expect("known").iter().all(|address| address.ip().is_loopback()));
         let refused = resolve(&host, false).await.expect_err("loopback").to_string();

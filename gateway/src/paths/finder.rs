@@ -8,10 +8,10 @@ use std::time::{Duration, SystemTime};
 use isthmus_federation::RegistryStatus;
 use isthmus_federation::data_dir::DataDir;
 use isthmus_federation::dial::Dialer;
-use isthmus_federation::route::{Connect, Route};
-use isthmus_model::decision::paths::{Hop, Observations, Path, Probe, SidecarPath};
-use isthmus_model::decision::watches::{Hearsay, Member, Situation};
-use isthmus_model::health::{Heard, PeerHealth, PeerTable, Reach, Watch};
+use isthmus_federation::route::{Connect, DialRoute};
+use isthmus_model::decision::paths::{GatewayPath, Hop, PathObservations, Probe, SidecarPath};
+use isthmus_model::decision::watches::{HubCoverage, WatchCandidate, WatchInputs};
+use isthmus_model::health::{PeerHealth, PeerReachability, PeerTable, Reach, WatchTerms};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::registry::Registry;
@@ -21,36 +21,39 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use super::attachments::Attachments;
-use super::peer::{Peer, Prober, Way};
-use super::resolver::Resolver;
-use super::watchers::{Streams, Unreaching, watch_of};
-use super::{Attacher, Connector, PathState, PeerPaths, Relay, Report, Settings, Source, hearsay, publish};
+use super::peer::{ChannelPath, ProbedPeer, Prober};
+use super::resolver::GatewayResolver;
+use super::watchers::{OneWayClusters, WatcherStreams, watch_of};
+use super::{
+    Attacher, GatewayConnector, HealthSource, PathReport, PathSettings, PathTable, PeerPaths, Relay, hub_reports,
+    publish,
+};
 use crate::sidecars::SidecarSources;
 
 /// The delay between two rounds of path selection, so that a burst of changes causes only one round. A round takes
 /// about 15 µs per member.
-const PAUSE_PER_MEMBER: Duration = Duration::from_millis(1);
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(250);
+const ROUND_DELAY_PER_MEMBER: Duration = Duration::from_millis(1);
+const ROUND_DELAY_MIN: Duration = Duration::from_millis(10);
+const ROUND_DELAY_MAX: Duration = Duration::from_millis(250);
 
 /// The polling interval, as a multiple of the round delay, for inputs without change notifications: round-trip times,
 /// announced addresses and timers.
-const LOOK_AFTER_PAUSES: u32 = 25;
+const POLL_INTERVAL_FACTOR: u32 = 25;
 
 /// The maximum polling interval while calls, votes or a relay attachment depend on the polled inputs.
-const LOOK_INTERVAL_MAX: Duration = Duration::from_secs(1);
+const URGENT_POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// How long all health watches use fast heartbeats after another gateway of this cluster goes down.
-const ALERT_FOR: Duration = Duration::from_secs(10);
+const SIBLING_LOSS_ALERT_DURATION: Duration = Duration::from_secs(10);
 
 /// How long a newly joined gateway waits for its first copy of the registry before it reports a problem.
-const STRANDED_AFTER: Duration = Duration::from_secs(8);
+const REGISTRY_OVERDUE_AFTER: Duration = Duration::from_secs(8);
 
 /// The round-trip time assumed for a dial-back path until it is measured.
-const UNMEASURED_DIAL_BACK: Duration = Duration::from_millis(1_500);
+const DIAL_BACK_RTT_DEFAULT: Duration = Duration::from_millis(1_500);
 
 /// The identity and state of the local gateway, as the path finder needs them.
-pub(crate) struct Inputs {
+pub(crate) struct FinderInputs {
     pub(crate) own: NodeId,
     pub(crate) cluster: ClusterName,
     pub(crate) data: DataDir,
@@ -61,52 +64,52 @@ pub(crate) struct Inputs {
     pub(crate) sources: SidecarSources,
 }
 
-pub(crate) struct Finder {
-    inputs: Inputs,
-    settings: Settings,
+pub(crate) struct PathFinder {
+    inputs: FinderInputs,
+    settings: PathSettings,
     relay: Relay,
     prober: Prober,
     attachments: Attachments,
-    unreaching: Unreaching,
-    state: PathState,
+    one_way_clusters: OneWayClusters,
+    state: PathTable,
     started_at: Instant,
     /// The other gateways, and the registry that they were read from.
     members: Arc<BTreeMap<NodeId, Contact>>,
-    read_from: Option<Arc<Registry>>,
+    last_registry: Option<Arc<Registry>>,
     /// The gateway contacts stored in the data directory, used until the registry is available.
     seeds: BTreeMap<NodeId, Contact>,
-    peers: BTreeMap<NodeId, Peer>,
-    watched: BTreeMap<NodeId, Watch>,
+    peers: BTreeMap<NodeId, ProbedPeer>,
+    watched: BTreeMap<NodeId, WatchTerms>,
     /// The health streams that other gateways had open to this gateway in the last round.
-    streams: Streams,
+    streams: WatcherStreams,
 }
 
-impl Finder {
+impl PathFinder {
     pub(crate) fn new(
-        inputs: Inputs,
-        settings: Settings,
-        (connector, relay, attacher): (Connector, Relay, Attacher),
-        state: PathState,
+        inputs: FinderInputs,
+        settings: PathSettings,
+        (connector, relay, attacher): (GatewayConnector, Relay, Attacher),
+        state: PathTable,
     ) -> Self {
         let seeds = inputs.data.read_json(&inputs.data.seeds_path()).unwrap_or_else(|error| {
             tracing::warn!(%error, "cannot read the seeds file; it will be rewritten from the registry");
             None
         });
-        let (cluster, news) = (inputs.cluster.clone(), state.0.news.clone());
-        let resolver = Resolver::new(connector.allows_loopback, news.clone());
-        let prober = Prober { cluster, dialer: inputs.dialer.clone(), connector, resolver, news };
-        let (unreaching, members, read_from, peers, watched, streams) = Default::default();
+        let (cluster, wake_finder) = (inputs.cluster.clone(), state.0.wake_finder.clone());
+        let resolver = GatewayResolver::new(connector.allows_loopback, wake_finder.clone());
+        let prober = Prober { cluster, dialer: inputs.dialer.clone(), connector, resolver, wake_finder };
+        let (one_way_clusters, members, last_registry, peers, watched, streams) = Default::default();
         Self {
             inputs,
             settings,
             relay,
             prober,
             attachments: Attachments::new(attacher),
-            unreaching,
+            one_way_clusters,
             state,
             started_at: Instant::now(),
             members,
-            read_from,
+            last_registry,
             seeds: seeds.unwrap_or_default(),
             peers,
             watched,
@@ -117,17 +120,19 @@ impl Finder {
     /// Repeats path selection whenever an input changes or the polling interval ends. Never returns.
     pub(crate) async fn run(mut self) {
         let (mut attached, mut demand, mut watchers) =
-            (self.relay.changes(), self.state.0.demand.subscribe(), self.state.watchers().0.subscribe());
+            (self.relay.watch_attachments(), self.state.0.demand.subscribe(), self.state.watchers().0.subscribe());
         loop {
             let RegistryStatus { leader, voters, .. } = self.inputs.status.borrow().clone();
             let known = self.inputs.registry.borrow().clone();
             watchers.mark_unchanged();
-            self.round(leader, &voters);
-            let pause = (PAUSE_PER_MEMBER * self.members.len() as u32).clamp(PAUSE_MIN, PAUSE_MAX);
-            let is_urgent = self.attachments.is_pending() || self.peers.values().any(|peer| peer.link.is_urgent());
-            let interval = (pause * LOOK_AFTER_PAUSES).min(if is_urgent { LOOK_INTERVAL_MAX } else { Duration::MAX });
+            self.run_round(leader, &voters);
+            let pause = (ROUND_DELAY_PER_MEMBER * self.members.len() as u32).clamp(ROUND_DELAY_MIN, ROUND_DELAY_MAX);
+            let is_urgent =
+                self.attachments.is_attach_pending() || self.peers.values().any(|peer| peer.link.is_urgent());
+            let interval =
+                (pause * POLL_INTERVAL_FACTOR).min(if is_urgent { URGENT_POLL_INTERVAL_MAX } else { Duration::MAX });
             sleep(pause).await;
-            let Inputs { registry, health, status, .. } = &mut self.inputs;
+            let FinderInputs { registry, health, status, .. } = &mut self.inputs;
             tokio::select! {
                 Ok(_) = registry.wait_for(|now| !now.nodes().ptr_eq(known.nodes()) || now.roles() != known.roles()) => {}
                 Ok(()) = health.changed() => {}
@@ -135,80 +140,81 @@ impl Finder {
                 Ok(()) = attached.changed() => {}
                 Ok(()) = demand.changed() => {}
                 Ok(()) = watchers.changed() => {}
-                () = self.state.0.news.notified() => {}
+                () = self.state.0.wake_finder.notified() => {}
                 () = sleep(interval) => {}
             }
         }
     }
 
-    fn round(&mut self, leader: Option<NodeId>, voters: &[NodeId]) {
+    fn run_round(&mut self, leader: Option<NodeId>, voters: &[NodeId]) {
         let (registry, health) =
             (self.inputs.registry.borrow().clone(), self.inputs.health.borrow_and_update().clone());
         let (own, attached) = (self.inputs.own, &self.relay.attached());
         let has_registry = !registry.predates(own);
-        self.follow_members(&registry);
-        self.follow_hearsay(&registry, &health);
-        let watchers = self.follow_watchers();
+        self.refresh_members(&registry);
+        self.apply_hub_reports(&registry, &health);
+        let watchers = self.refresh_watchers();
         let probes = &self.probe(&health, |id| !has_registry || attached.contains(&id));
         let (cluster, members, avoided) =
             (&self.inputs.cluster.clone(), &*self.members.clone(), &self.avoided_relays(&health));
-        let seen = Observations { own, cluster, members, peers: &health, probes, attached, avoided };
-        let moves = self.adopt_paths(&seen);
-        let is_missed = !has_registry || seen.is_missed(self.attachments.counts_as_missed());
-        self.attachments.note(self.settings.is_relayed && is_missed, self.settings.has_no_address);
+        let seen = PathObservations { own, cluster, members, peers: &health, probes, attached, avoided };
+        let moves = self.update_paths(&seen);
+        let is_missed = !has_registry || seen.needs_dial_back(self.attachments.needs_relays());
+        self.attachments.record_dialability(self.settings.may_use_relays && is_missed, self.settings.has_no_address);
         let (watched, depends_on_relays) =
             self.choose_watches(&seen, &registry, (leader, voters), &watchers).unwrap_or_else(|| {
                 (
                     members
                         .keys()
-                        .map(|id| (*id, Watch { is_close: true, is_hub: true, ..Watch::default() }))
+                        .map(|id| (*id, WatchTerms { is_fast: true, is_hub: true, ..WatchTerms::default() }))
                         .collect(),
                     false,
                 )
             });
         if std::mem::replace(&mut self.watched, watched) != self.watched {
             // Trigger another round, which starts and stops probes for the changed set of watched gateways.
-            self.state.0.news.notify_one();
+            self.state.0.wake_finder.notify_one();
         }
-        let owes_stream = |(id, watch): (&NodeId, &Watch)| {
-            let peer = health.get(id).filter(|peer| peer.is_heard())?;
-            let tries = watch.is_hub || peer.is_outdated() || peer.links.as_ref()?.undialed.contains(&own);
+        let owes_stream = |(id, watch): (&NodeId, &WatchTerms)| {
+            let peer = health.get(id).filter(|peer| peer.has_health_stream())?;
+            let tries = watch.is_hub || peer.is_outdated() || peer.links.as_ref()?.undialable.contains(&own);
             members.get(id).map(|member| &member.cluster).filter(|other| tries && *other != cluster)
         };
-        self.unreaching.follow(self.watched.iter().filter_map(owes_stream).collect(), &self.streams);
+        self.one_way_clusters.update(self.watched.iter().filter_map(owes_stream).collect(), &self.streams);
         // Publish before rerouting channels and attaching to relays, because both read the report.
         self.publish(&seen, &registry, &watchers);
-        let may_attach = self.settings.is_relayed || self.settings.has_no_address;
-        let relays = seen
-            .attachments(self.attachments.counts_as_missed(), &self.watched, |id| Some(&self.peers.get(&id)?.paths));
+        let may_attach = self.settings.may_use_relays || self.settings.has_no_address;
+        let relays =
+            seen.attachments(self.attachments.needs_relays(), &self.watched, |id| Some(&self.peers.get(&id)?.paths));
         let relays =
             relays.into_iter().filter(|_| may_attach).filter_map(|id| Some((id, self.peers.get(&id)?.address())));
         // Fast heartbeats make the relay request spare connections, so wait for its first health report before sending
         // them: all guests may start at once.
         let needs_haste = |relay: &PeerHealth| relay.reach == Reach::Down || relay.is_outdated();
         let is_quiet = |id| has_registry && !depends_on_relays && !health.get(&id).is_some_and(needs_haste);
-        self.attachments.keep(relays.collect(), is_quiet, &self.state);
-        moves.into_iter().for_each(|(id, way)| self.move_channel(id, &way));
+        self.attachments.reconcile(relays.collect(), is_quiet, &self.state);
+        moves.into_iter().for_each(|(id, way)| self.reroute_channel(id, &way));
         self.publish_sources(has_registry);
     }
 
-    fn follow_hearsay(&mut self, registry: &Registry, health: &PeerTable) {
-        let (mut reports, now) = (Vec::<(NodeId, (NodeId, &Heard))>::new(), SystemTime::now().into());
+    fn apply_hub_reports(&mut self, registry: &Registry, health: &PeerTable) {
+        let (mut reports, now) = (Vec::<(NodeId, (NodeId, &PeerReachability))>::new(), SystemTime::now().into());
         for (witness, peer) in self
             .watched
             .iter()
             .filter(|(_, watch)| watch.is_hub)
             .filter_map(|(id, _)| health.get_key_value(id))
-            .filter(|(_, peer)| peer.is_heard())
+            .filter(|(_, peer)| peer.has_health_stream())
         {
-            reports
-                .extend(peer.links.iter().flat_map(|links| &links.heard).map(|(id, heard)| (*id, (*witness, heard))));
+            reports.extend(
+                peer.links.iter().flat_map(|links| &links.connected).map(|(id, heard)| (*id, (*witness, heard))),
+            );
         }
         reports.sort_by_key(|(id, _)| *id);
         let (ids, reports): (Vec<_>, Vec<_>) = reports.into_iter().unzip();
         for (id, peer) in &mut self.peers {
             let own = ids.partition_point(|other| other < id)..ids.partition_point(|other| other <= id);
-            if peer.testimony.follow(*id, &reports[own], registry, now) {
+            if peer.hub_reports.update(*id, &reports[own], registry, now) {
                 peer.link.wake();
             }
         }
@@ -216,9 +222,9 @@ impl Finder {
 
     /// Returns the other gateways' watches of this gateway. Wakes the link to a peer that opened a new stream, because
     /// the peer may have restarted or regained its network.
-    fn follow_watchers(&mut self) -> BTreeMap<NodeId, Watch> {
+    fn refresh_watchers(&mut self) -> BTreeMap<NodeId, WatchTerms> {
         let before = std::mem::replace(&mut self.streams, self.state.watchers().0.borrow().clone());
-        let watch = |(id, peer): (&NodeId, &Peer)| {
+        let watch = |(id, peer): (&NodeId, &ProbedPeer)| {
             let name = (peer.contact.cluster.clone(), peer.contact.gateway.clone());
             let terms = self.streams.get(&name)?;
             if before.get(&name).is_none_or(|known| !known.same_channel(terms)) {
@@ -231,21 +237,25 @@ impl Finder {
 
     /// Probes the watched gateways, and returns the results. `may_be_behind_nat` is used for gateways about which no
     /// hub reports.
-    fn probe(&mut self, health: &PeerTable, is_doubted: impl Fn(NodeId) -> bool) -> BTreeMap<NodeId, Vec<Probe>> {
+    fn probe(
+        &mut self,
+        health: &PeerTable,
+        may_be_behind_nat: impl Fn(NodeId) -> bool,
+    ) -> BTreeMap<NodeId, Vec<Probe>> {
         let mut probes = BTreeMap::new();
         for (id, peer) in &mut self.peers {
             if !self.watched.contains_key(id) {
-                peer.rest(&self.prober.dialer);
+                peer.stop_probes(&self.prober.dialer);
                 continue;
             }
-            let reach = match (health.get(id), peer.trial()) {
+            let reach = match (health.get(id), peer.trial_time_left()) {
                 (Some(known), _) if known.heard_through.is_none() => known.reach,
                 (Some(_), Some(Duration::ZERO)) => Reach::Down,
                 // Calls keep their fallbacks until the watch has shown that the direct path works.
                 (Some(_), Some(_)) => continue,
                 _ => Reach::Unknown,
             };
-            let is_doubted = peer.testimony.is_dialed.map_or_else(|| is_doubted(*id), |is_dialed| !is_dialed);
+            let is_doubted = peer.hub_reports.is_dialed.map_or_else(|| may_be_behind_nat(*id), |is_dialed| !is_dialed);
             probes.insert(*id, peer.probe(&mut self.prober, reach, is_doubted));
         }
         self.prober.resolver.sweep();
@@ -255,31 +265,32 @@ impl Finder {
     fn avoided_relays(&mut self, health: &PeerTable) -> BTreeSet<(NodeId, NodeId)> {
         let (own, mut avoided) = (self.inputs.own, BTreeSet::new());
         for (id, peer) in &mut self.peers {
-            let last = peer.link.round_trip().usual().unwrap_or(UNMEASURED_DIAL_BACK);
-            let beyond = |relay: &PeerHealth| relay.links.as_ref()?.attached(*id);
+            let last = peer.link.round_trip().median().unwrap_or(DIAL_BACK_RTT_DEFAULT);
+            let beyond = |relay: &PeerHealth| relay.links.as_ref()?.relay_round_trip(*id);
             let through = |relay| {
                 health.get(&relay).map_or(last, |relay| relay.round_trip.into_iter().chain(beyond(relay)).sum())
             };
-            let is_awaited = self.watched.contains_key(id) && !health.get(id).is_some_and(PeerHealth::is_heard);
+            let is_awaited =
+                self.watched.contains_key(id) && !health.get(id).is_some_and(PeerHealth::has_health_stream);
             avoided.extend(peer.avoided_relays(own, is_awaited, &through).map(|relay| (*id, relay)));
         }
         avoided
     }
 
     /// Stores the selected paths of each gateway, and returns the channels that must be rerouted.
-    fn adopt_paths(&mut self, seen: &Observations<'_>) -> Vec<(NodeId, Way)> {
+    fn update_paths(&mut self, seen: &PathObservations<'_>) -> Vec<(NodeId, ChannelPath)> {
         // Do not assume unprobed direct paths if this gateway forwards sidecars' sessions, because forwarding tries one
         // path at a time.
         let dials_freely = self.settings.sidecars != SidecarPath::Gateway
             && !self.peers.values().any(|peer| matches!(peer.paths.hop(), Some(Hop::Proxy(_))));
-        let (chosen, relayed) = (seen.choose(|id| Some(&self.peers.get(&id)?.paths)), seen.relayed());
+        let (chosen, relayed) = (seen.choose(|id| Some(&self.peers.get(&id)?.paths)), seen.reachable_via_relay());
         let adopt = |(id, paths)| {
             let (peer, is_probed) = (self.peers.get_mut(&id)?, seen.probes.contains_key(&id));
-            let is_heard = is_probed && seen.peers.get(&id).is_some_and(PeerHealth::is_heard);
-            peer.note_reach(is_heard.then(|| seen.is_undialed(id)));
-            let is_direct = dials_freely && peer.is_plain();
+            let is_heard = is_probed && seen.peers.get(&id).is_some_and(PeerHealth::has_health_stream);
+            peer.record_dialability(is_heard.then(|| seen.all_probes_failed(id)));
+            let is_direct = dials_freely && peer.is_likely_dialable();
             peer.needs_no_probe = is_direct || relayed.contains(&id);
-            Some((id, peer.adopt(if is_probed { paths } else { peer.assume(paths, is_direct) })?))
+            Some((id, peer.set_paths(if is_probed { paths } else { peer.unprobed_paths(paths, is_direct) })?))
         };
         chosen.into_iter().filter_map(adopt).collect()
     }
@@ -287,30 +298,30 @@ impl Finder {
     /// Returns the gateways to watch, and whether calls arrive through relays. `None` without a registry.
     fn choose_watches(
         &mut self,
-        seen: &Observations<'_>,
+        seen: &PathObservations<'_>,
         registry: &Registry,
         (leader, voters): (Option<NodeId>, &[NodeId]),
-        watchers: &BTreeMap<NodeId, Watch>,
-    ) -> Option<(BTreeMap<NodeId, Watch>, bool)> {
+        watchers: &BTreeMap<NodeId, WatchTerms>,
+    ) -> Option<(BTreeMap<NodeId, WatchTerms>, bool)> {
         let locality =
             (!registry.predates(seen.own)).then(|| registry.nodes().get(&seen.own).map(|node| &node.locality))?;
         let (unknown, size, started_at) = (PeerHealth::default(), self.peers.len(), self.started_at);
-        let has_hub = self.peers.values().any(|peer| peer.testimony.latest.is_some());
-        let member = |id, cluster, proximity| Member {
+        let has_hub = self.peers.values().any(|peer| peer.hub_reports.latest.is_some());
+        let member = |id, cluster, proximity| WatchCandidate {
             id,
             cluster,
             proximity,
             role: registry.role_of(cluster),
-            votes: voters.contains(&id),
+            is_voter: voters.contains(&id),
             health: seen.peers.get(&id).unwrap_or(&unknown),
-            hearsay: Hearsay::Sufficient,
+            hub_coverage: HubCoverage::Sufficient,
             is_dialable: None,
-            is_undialed: seen.is_undialed(id),
-            watcher: watchers.get(&id).copied(),
+            all_probes_failed: seen.all_probes_failed(id),
+            inbound_watch: watchers.get(&id).copied(),
             is_attached: seen.attached.contains(&id),
             was_watched: self.watched.contains_key(&id),
         };
-        let other = |(id, peer): (&NodeId, &mut Peer)| {
+        let other = |(id, peer): (&NodeId, &mut ProbedPeer)| {
             let node = registry.nodes().get(id)?;
             let known = member(
                 *id,
@@ -318,10 +329,10 @@ impl Finder {
                 locality.map_or(Proximity::OtherRegion, |own| own.proximity(&node.locality)),
             );
             let is_newcomer = has_hub && known.health.heard_at.is_none();
-            let grace = |since| peer.link.jitter(hearsay::grace(size, since - started_at, is_newcomer));
-            let hearsay = peer.testimony.judge(peer.needs_no_probe, known.was_watched, grace);
-            Some(Member {
-                hearsay: if peer.hints.is_empty() { hearsay } else { Hearsay::Insufficient },
+            let grace = |since| peer.link.jitter(hub_reports::grace_period(size, since - started_at, is_newcomer));
+            let hearsay = peer.hub_reports.evaluate(peer.needs_no_probe, known.was_watched, grace);
+            Some(WatchCandidate {
+                hub_coverage: if peer.hints.is_empty() { hearsay } else { HubCoverage::Insufficient },
                 is_dialable: peer.is_dialable,
                 ..known
             })
@@ -329,34 +340,39 @@ impl Finder {
         let (others, now) =
             (&Vec::from_iter(self.peers.iter_mut().filter_map(other)), UnixMillis::from(SystemTime::now()));
         let is_lost = |health: &PeerHealth| {
-            health.reach == Reach::Down && health.heard_at.is_some_and(|at| now.since(at) < ALERT_FOR)
+            health.reach == Reach::Down && health.heard_at.is_some_and(|at| now.since(at) < SIBLING_LOSS_ALERT_DURATION)
         };
         let demand = self.state.0.demand.borrow().clone();
-        let situation = Situation {
+        let situation = WatchInputs {
             own: &member(seen.own, seen.cluster, Proximity::SameCluster),
             others,
             leader,
             demand: &demand,
-            is_missed: self.attachments.counts_as_missed(),
+            needs_dial_back: self.attachments.needs_relays(),
             has_lost_sibling: others.iter().any(|other| other.cluster == seen.cluster && is_lost(other.health)),
         };
         Some((situation.watches(), situation.depends_on_relays()))
     }
 
     fn publish_sources(&self, has_registry: bool) {
-        let source = |(id, peer): (&NodeId, &Peer)| {
+        let source = |(id, peer): (&NodeId, &ProbedPeer)| {
             let watch = self.watched.get(id).copied();
-            peer.link.set_urgent(watch.is_some_and(|watch| watch.is_close));
-            let hub = || peer.testimony.latest.clone().map_or(Source::None, |(hub, summary)| Source::Hub(hub, summary));
-            has_registry.then(|| (*id, watch.map_or_else(hub, Source::Stream)))
+            peer.link.set_urgent(watch.is_some_and(|watch| watch.is_fast));
+            let hub = || {
+                peer.hub_reports
+                    .latest
+                    .clone()
+                    .map_or(HealthSource::None, |(hub, summary)| HealthSource::Hub(hub, summary))
+            };
+            has_registry.then(|| (*id, watch.map_or_else(hub, HealthSource::Stream)))
         };
         publish(&self.state.0.sources, self.peers.iter().filter_map(source).collect());
     }
 
     /// Updates the members from the registry, or from the seeds until the registry is available. Also applies the
     /// operator's address hints.
-    fn follow_members(&mut self, registry: &Arc<Registry>) {
-        let last = self.read_from.replace(registry.clone());
+    fn refresh_members(&mut self, registry: &Arc<Registry>) {
+        let last = self.last_registry.replace(registry.clone());
         if last.is_none_or(|last| !last.nodes().ptr_eq(registry.nodes())) {
             let mut members = match registry.predates(self.inputs.own) {
                 true => self.seeds_with_join_peers(),
@@ -366,15 +382,17 @@ impl Finder {
             self.members = Arc::new(members);
             self.peers.retain(|id, _| self.members.contains_key(id));
             for (id, contact) in &*self.members {
-                let peer =
-                    self.peers.entry(*id).or_insert_with(|| Peer::new(Arc::new(contact.clone()), &self.inputs.dialer));
+                let peer = self
+                    .peers
+                    .entry(*id)
+                    .or_insert_with(|| ProbedPeer::new(Arc::new(contact.clone()), &self.inputs.dialer));
                 if *peer.contact != *contact {
-                    peer.readdress(contact.clone(), &self.inputs.dialer);
+                    peer.update_contact(contact.clone(), &self.inputs.dialer);
                 }
             }
             let is_member = |cluster: &_| self.members.values().any(|member| member.cluster == *cluster);
             self.attachments.attacher().retain_clusters(is_member);
-            self.keep_seeds(registry);
+            self.save_seeds(registry);
         }
         for (cluster, hosts) in self.state.take_hints() {
             let meant = self.peers.values_mut().filter(|peer| peer.contact.cluster == cluster);
@@ -395,7 +413,7 @@ impl Finder {
     }
 
     /// Saves the seeds to disk, for a start after `isthmus registry discard`.
-    fn keep_seeds(&mut self, registry: &Registry) {
+    fn save_seeds(&mut self, registry: &Registry) {
         let seeds = registry.seeds(self.inputs.own);
         if !registry.predates(self.inputs.own) && seeds != self.seeds {
             if let Err(error) = self.inputs.data.write_json(&self.inputs.data.seeds_path(), &seeds) {
@@ -405,36 +423,47 @@ impl Finder {
         }
     }
 
-    fn publish(&self, seen: &Observations<'_>, registry: &Registry, watchers: &BTreeMap<NodeId, Watch>) {
-        let Settings { relays, is_relayed, sidecars, mut control, .. } = self.settings;
+    fn publish(&self, seen: &PathObservations<'_>, registry: &Registry, watchers: &BTreeMap<NodeId, WatchTerms>) {
+        let PathSettings { acts_as_relay, may_use_relays, sidecars, mut control, .. } = self.settings;
         if control.ip().is_unspecified() {
             control.set_ip(self.inputs.sources.own_address());
         }
         let is_up = |id: &NodeId| seen.peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
-        let witnesses = seen.witnesses();
+        let witnesses = seen.reporters();
         let peers = self.peers.iter().map(|(id, peer)| {
             let (contact, paths, failures) = (peer.contact.clone(), peer.paths.clone(), peer.failures.clone());
-            let heard_by = if is_up(id) { None } else { witnesses.get(id).copied() };
+            let reachable_from = if is_up(id) { None } else { witnesses.get(id).copied() };
             (
                 *id,
-                PeerPaths { contact, paths, current: peer.current(), is_dialed: peer.is_dialed(), failures, heard_by },
+                PeerPaths {
+                    contact,
+                    paths,
+                    current: peer.current_path(),
+                    is_dialed: peer.is_dialed(),
+                    failures,
+                    reachable_from,
+                },
             )
         });
-        let is_stranded = registry.predates(self.inputs.own) && self.started_at.elapsed() >= STRANDED_AFTER;
-        if is_stranded && !self.state.report().is_stranded {
+        let is_registry_overdue =
+            registry.predates(self.inputs.own) && self.started_at.elapsed() >= REGISTRY_OVERDUE_AFTER;
+        if is_registry_overdue && !self.state.report().is_registry_overdue {
             tracing::warn!("this gateway has not received the registry since joining: see `isthmus problem list`");
         }
-        let report = Report {
+        let report = PathReport {
             peers: peers.collect(),
             attachments: self.attachments.report(),
-            is_relayed,
-            is_stranded,
-            unreaching: self.unreaching.overdue.clone(),
+            may_use_relays,
+            is_registry_overdue,
+            one_way_clusters: self.one_way_clusters.overdue.clone(),
         };
         publish(&self.state.0.report, report);
         let (is_client, last) =
             (|id| watchers.get(&id).is_some_and(|watch| watch.is_hub), self.state.0.links.borrow().clone());
-        publish(&self.state.0.links, seen.links(relays && !registry.is_untrusted(seen.cluster), is_client, &last));
+        publish(
+            &self.state.0.links,
+            seen.links(acts_as_relay && !registry.is_untrusted(seen.cluster), is_client, &last),
+        );
 
         let own = (!*self.state.0.is_withdrawn.borrow()).then_some((self.inputs.own, control));
         let siblings = registry.members().filter(|(id, node)| **id != self.inputs.own && node.cluster == *seen.cluster);
@@ -450,25 +479,25 @@ impl Finder {
         publish(&self.state.0.targets, targets.filter(|(_, targets)| !targets.addresses.is_empty()).collect());
     }
 
-    fn move_channel(&self, id: NodeId, Way { path, is_usual }: &Way) {
+    fn reroute_channel(&self, id: NodeId, ChannelPath { path, is_default }: &ChannelPath) {
         let Some(peer) = self.peers.get(&id) else { return };
         let route = match path {
-            Path::Dial(_) if *is_usual => None,
-            Path::Dial(hop) => {
-                let (connect, host) = self.prober.connector.of_hop(hop);
-                Some(Route::new(connect, host))
+            GatewayPath::Dial(_) if *is_default => None,
+            GatewayPath::Dial(hop) => {
+                let (connect, host) = self.prober.connector.for_hop(hop);
+                Some(DialRoute::new(connect, host))
             }
-            Path::Relay(_, hop) => {
-                let (connect, host) = self.prober.connector.of_hop(hop);
-                Some(Route::relayed(connect, host))
+            GatewayPath::Relay(_, hop) => {
+                let (connect, host) = self.prober.connector.for_hop(hop);
+                Some(DialRoute::relayed(connect, host))
             }
-            Path::DialBack => {
+            GatewayPath::DialBack => {
                 let relay = self.relay.clone();
                 let connect = Connect::from_fn(move |_, _| {
                     let relay = relay.clone();
                     async move { relay.open(id).await }
                 });
-                Some(Route::relayed(connect, self.settings.control))
+                Some(DialRoute::relayed(connect, self.settings.control))
             }
         };
         if route.is_some() && self.watched.contains_key(&id) {

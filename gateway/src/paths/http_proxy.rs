@@ -6,9 +6,9 @@ use std::path::{Path, PathBuf};
 use data_encoding::BASE64;
 use http::uri::Scheme;
 use hyper_util::client::proxy::matcher::{Intercept, Matcher};
-use isthmus_config::EastWest;
+use isthmus_config::EastWestConfig;
 use isthmus_federation::route::Segments;
-use isthmus_identity::tls::dial::{Way, dial_tcp};
+use isthmus_identity::tls::dial::{DialCandidate, dial_tcp};
 use isthmus_model::name::host::HostPort;
 use isthmus_proxy::net::socket::connect_with;
 use isthmus_proxy::net::tcp::TcpStream;
@@ -17,49 +17,49 @@ use tokio::net::lookup_host;
 
 /// The limits on a proxy's response head: its size in bytes, and its number of header fields.
 const HEAD_LEN_MAX: usize = 16 << 10;
-const FIELDS_MAX: usize = 64;
+const HEADER_FIELDS_MAX: usize = 64;
 /// The maximum number of bytes read from a credentials file.
 const CREDENTIALS_LEN_MAX: u64 = 4 << 10;
 
 /// A proxy, and the hosts that it is for.
 pub(super) struct HttpProxy {
     rules: Matcher,
-    origin: Origin,
+    origin: ProxySource,
 }
 
-enum Origin {
+enum ProxySource {
     /// `east_west.proxy`, with the file of its credentials.
     Configuration(Option<PathBuf>),
     Environment,
 }
 
 impl HttpProxy {
-    pub(super) fn configured(settings: &EastWest) -> Option<Self> {
+    pub(super) fn configured(settings: &EastWestConfig) -> Option<Self> {
         let rules = Matcher::builder().https(settings.proxy.as_ref()?.to_string()).build();
-        Some(Self { rules, origin: Origin::Configuration(settings.proxy_credentials.clone()) })
+        Some(Self { rules, origin: ProxySource::Configuration(settings.proxy_credentials.clone()) })
     }
 
     /// The proxy of `HTTPS_PROXY` and `NO_PROXY`, in upper or lower case.
-    pub(super) fn of_environment() -> Option<Self> {
+    pub(super) fn from_environment() -> Option<Self> {
         let read = |name: &str| {
             let values = [name.to_owned(), name.to_lowercase()].map(|name| std::env::var(name).unwrap_or_default());
             values.into_iter().find(|value| !value.is_empty())
         };
-        Self::of_variables(&read("HTTPS_PROXY")?, &read("NO_PROXY").unwrap_or_default())
+        Self::from_variables(&read("HTTPS_PROXY")?, &read("NO_PROXY").unwrap_or_default())
     }
 
-    fn of_variables(proxy: &str, exceptions: &str) -> Option<Self> {
+    fn from_variables(proxy: &str, exceptions: &str) -> Option<Self> {
         // Handle `*` here, because `Matcher` applies it only to host names, not to IP addresses.
         let excepts_all = exceptions.split(',').any(|exception| exception.trim() == "*");
         let rules = Matcher::builder().https(proxy).no(exceptions).build();
-        (!excepts_all).then_some(Self { rules, origin: Origin::Environment })
+        (!excepts_all).then_some(Self { rules, origin: ProxySource::Environment })
     }
 
     pub(super) fn is_configured(&self) -> bool {
-        matches!(self.origin, Origin::Configuration(_))
+        matches!(self.origin, ProxySource::Configuration(_))
     }
 
-    pub(super) fn serves(&self, host: &HostPort) -> bool {
+    pub(super) fn applies_to(&self, host: &HostPort) -> bool {
         self.intercept(host).is_some()
     }
 
@@ -69,10 +69,11 @@ impl HttpProxy {
 
     /// Opens a tunnel to `host`. Its errors name the proxy, and never the credentials.
     pub(super) async fn tunnel(&self, host: &HostPort, segments: Segments) -> io::Result<TcpStream> {
-        let proxy = self.intercept(host).ok_or_else(|| io::Error::other("NO_PROXY excludes this host from the proxy"))?;
+        let proxy =
+            self.intercept(host).ok_or_else(|| io::Error::other("NO_PROXY excludes this host from the proxy"))?;
         let tunnel = async {
             let credentials = match &self.origin {
-                Origin::Configuration(Some(file)) => Some(read_credentials(file).await?),
+                ProxySource::Configuration(Some(file)) => Some(read_credentials(file).await?),
                 _ => proxy.basic_auth().and_then(|value| value.to_str().ok()).map(str::to_owned),
             };
             let authorization =
@@ -105,7 +106,7 @@ async fn connect(proxy: &Intercept, segments: Segments) -> io::Result<TcpStream>
         return Err(io::Error::other("unsupported proxy URL scheme: use http://"));
     }
     let address = format!("{}:{}", uri.host().unwrap_or_default(), uri.port_u16().unwrap_or(80));
-    let ways = lookup_host(address).await?.map(|one| Way::new(one, false)).collect();
+    let ways = lookup_host(address).await?.map(|one| DialCandidate::new(one, false)).collect();
     dial_tcp(ways, |one| connect_with(one, segments)).await
 }
 
@@ -124,7 +125,7 @@ async fn read_credentials(file: &Path) -> io::Result<String> {
 async fn read_status(stream: &mut TcpStream) -> io::Result<u16> {
     let mut head = Vec::with_capacity(1024);
     while head.len() < HEAD_LEN_MAX && stream.read_buf(&mut head).await? > 0 {
-        let mut fields = [httparse::EMPTY_HEADER; FIELDS_MAX];
+        let mut fields = [httparse::EMPTY_HEADER; HEADER_FIELDS_MAX];
         let mut response = httparse::Response::new(&mut fields);
         match response.parse(&head) {
             Ok(httparse::Status::Complete(_)) => return Ok(response.code.unwrap_or_default()),
@@ -140,10 +141,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_proxy_covers_names_networks_and_everything() {
+    fn no_proxy_variable_matches_domains_cidrs_and_wildcard() {
         let serves = |exceptions: &str, host: &str| {
-            let proxy = HttpProxy::of_variables("proxy:3128", exceptions);
-            proxy.is_some_and(|proxy| proxy.serves(&host.parse().expect("valid")))
+            let proxy = HttpProxy::from_variables("proxy:3128", exceptions);
+            proxy.is_some_and(|proxy| proxy.applies_to(&host.parse().expect("valid")))
         };
         for (host, exception) in [
             ("gw.example.com:443", ".example.com"),

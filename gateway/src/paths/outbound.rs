@@ -11,14 +11,14 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use isthmus_federation::route::Segments;
-use isthmus_identity::tls::dial::OPEN_WITHIN;
-use isthmus_model::decision::paths::{Path, SidecarPath};
+use isthmus_identity::tls::dial::DIAL_TIMEOUT;
+use isthmus_model::decision::paths::{GatewayPath, SidecarPath};
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::node::NodeId;
 use isthmus_proxy::Metrics;
-use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
-use isthmus_proxy::metrics::Reason;
+use isthmus_proxy::http::server::SESSION_LIVENESS_TIMEOUT;
+use isthmus_proxy::metrics::FailureReason;
 use isthmus_proxy::net::limits::PendingConnection;
 use isthmus_proxy::net::socket::set_user_timeout;
 use isthmus_proxy::net::splice;
@@ -26,17 +26,17 @@ use isthmus_proxy::net::tcp::TcpStream;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{Connector, PathState, Relay, Settings};
+use super::{GatewayConnector, PathSettings, PathTable, Relay};
 use crate::sidecars::SidecarSources;
 
 /// How long a session from an unknown address waits for another gateway of the cluster to report a sidecar at that
 /// address: more than two heartbeats.
-const REPORTED_WITHIN: Duration = Duration::from_secs(1);
-const LOOK_INTERVAL: Duration = Duration::from_millis(50);
+const SOURCE_REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+const SOURCE_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// The most paths that one session tries.
 const ATTEMPTS_MAX: usize = 3;
 /// The time for a view to reach the sidecars.
-const VIEW_SENT_WITHIN: Duration = Duration::from_millis(200);
+const VIEW_PROPAGATION_DELAY: Duration = Duration::from_millis(200);
 
 /// Forwards the sessions of local data planes to other clusters. Clones share the state.
 #[derive(Clone)]
@@ -46,8 +46,8 @@ struct OutboundState {
     sidecars: SidecarPath,
     sources: SidecarSources,
     peers: watch::Receiver<Arc<PeerTable>>,
-    paths: PathState,
-    connector: Connector,
+    paths: PathTable,
+    connector: GatewayConnector,
     relay: Relay,
     metrics: Metrics,
     /// The number of sessions so far, also used as the round-robin counter over paths.
@@ -56,10 +56,10 @@ struct OutboundState {
 
 impl Outbound {
     pub(crate) fn new(
-        settings: &Settings,
+        settings: &PathSettings,
         sources: SidecarSources,
-        (peers, paths): (watch::Receiver<Arc<PeerTable>>, PathState),
-        (connector, relay): (Connector, Relay),
+        (peers, paths): (watch::Receiver<Arc<PeerTable>>, PathTable),
+        (connector, relay): (GatewayConnector, Relay),
         metrics: &Metrics,
     ) -> Self {
         let (sidecars, metrics, sessions) = (settings.sidecars, metrics.clone(), AtomicUsize::new(0));
@@ -70,13 +70,13 @@ impl Outbound {
     pub(crate) async fn withdraw(&self) {
         if self.0.sessions.load(Ordering::Relaxed) > 0 {
             self.0.paths.0.is_withdrawn.send_replace(true);
-            self.0.paths.0.news.notify_one();
-            sleep(VIEW_SENT_WITHIN).await;
+            self.0.paths.0.wake_finder.notify_one();
+            sleep(VIEW_PROPAGATION_DELAY).await;
         }
     }
 
     /// Forwards the session of `client` to `cluster`. `read` holds the bytes already read from `client`.
-    pub(crate) async fn pass_on(
+    pub(crate) async fn forward(
         &self,
         cluster: &ClusterName,
         (client, peer): (TcpStream, SocketAddr),
@@ -86,41 +86,41 @@ impl Outbound {
         let metrics = &self.0.metrics;
         let is_admitted = tokio::select! {
             biased;
-            known = timeout(REPORTED_WITHIN, self.wait_until_known(&client, peer)) => known.is_ok(),
+            known = timeout(SOURCE_REPORT_TIMEOUT, self.wait_until_source_is_known(&client, peer)) => known.is_ok(),
             () = pending.evicted() => false,
         };
         drop(pending);
         if !is_admitted {
             tracing::debug!(%peer, %cluster, "refused a session for another cluster: no sidecar is attached from there");
-            return metrics.handshake_failed(Reason::Name);
+            return metrics.handshake_failed(FailureReason::Name);
         }
-        let Ok(Some(upstream)) = timeout(OPEN_WITHIN, self.open(cluster)).await else {
-            return metrics.handshake_failed(Reason::Connect);
+        let Ok(Some(upstream)) = timeout(DIAL_TIMEOUT, self.open(cluster)).await else {
+            return metrics.handshake_failed(FailureReason::Connect);
         };
-        set_user_timeout(&upstream, SESSION_SILENCE_MAX);
+        set_user_timeout(&upstream, SESSION_LIVENESS_TIMEOUT);
         if let Err(error) = splice::relay(client, read, upstream, metrics).await {
             tracing::debug!(%cluster, %peer, %error, "a session to another cluster ended");
         }
     }
 
-    async fn wait_until_known(&self, client: &TcpStream, peer: SocketAddr) {
+    async fn wait_until_source_is_known(&self, client: &TcpStream, peer: SocketAddr) {
         let source = peer.ip().to_canonical();
         let is_this_machine = client.local_addr().is_ok_and(|own| own.ip().to_canonical() == source);
         let is_at_sibling = || self.0.peers.borrow().values().any(|sibling| sibling.sidecar_sources.contains(&source));
         while !(is_this_machine || source.is_loopback() || self.0.sources.contains(source) || is_at_sibling()) {
-            sleep(LOOK_INTERVAL).await;
+            sleep(SOURCE_POLL_INTERVAL).await;
         }
     }
 
     /// Returns the paths to the gateways of `cluster` in round-robin order. Gateways that are down are omitted unless
     /// all are down.
-    fn paths_to(&self, cluster: &ClusterName) -> Vec<(NodeId, Path)> {
+    fn paths_to(&self, cluster: &ClusterName) -> Vec<(NodeId, GatewayPath)> {
         let (report, peers) = (self.0.paths.report(), self.0.peers.borrow().clone());
         let gateways = report.peers.iter().filter(|(_, peer)| peer.contact.cluster == *cluster);
         let paths = gateways.flat_map(|(id, peer)| peer.paths.preferred.iter().map(|path| (*id, path.clone())));
         // If sidecars are configured to dial directly, omit the paths that they could dial themselves: forwarding must
         // not bypass a firewall.
-        let is_offered = |path: &Path| self.0.sidecars != SidecarPath::Direct || path.address().is_none();
+        let is_offered = |path: &GatewayPath| self.0.sidecars != SidecarPath::Direct || path.address().is_none();
         let mut paths: Vec<_> = paths.filter(|(_, path)| is_offered(path)).collect();
         let is_down = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Down);
         if paths.iter().any(|(id, _)| !is_down(id)) {
@@ -135,8 +135,10 @@ impl Outbound {
         for (id, path) in self.paths_to(cluster).into_iter().take(ATTEMPTS_MAX) {
             let opened: io::Result<TcpStream> = match &path {
                 // Always use small TCP segments, because a data plane can request them only for its own leg.
-                Path::Dial(hop) | Path::Relay(_, hop) => self.0.connector.open(hop, Segments::Small).await,
-                Path::DialBack => self.0.relay.open(id).await,
+                GatewayPath::Dial(hop) | GatewayPath::Relay(_, hop) => {
+                    self.0.connector.open(hop, Segments::Small).await
+                }
+                GatewayPath::DialBack => self.0.relay.open(id).await,
             };
             match opened {
                 Ok(stream) => return Some(stream),
@@ -159,8 +161,8 @@ impl Outbound {
             sources: SidecarSources::default(),
             relay: Relay::new(true, watch::Sender::default().subscribe(), peers.clone(), metrics),
             peers,
-            paths: PathState::default(),
-            connector: Connector::new(&config),
+            paths: PathTable::default(),
+            connector: GatewayConnector::new(&config),
             metrics: metrics.clone(),
             sessions: AtomicUsize::new(0),
         }))

@@ -6,9 +6,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_federation::dial::Dialer;
-use isthmus_federation::link::Link;
+use isthmus_federation::link::PeerLink;
 use isthmus_federation::raft::types::PeerAddress;
-use isthmus_model::decision::paths::{Hop, Path, Paths, Probe, Verdict};
+use isthmus_model::decision::paths::{GatewayPath, Hop, Paths, Probe, ProbeStatus};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
@@ -16,59 +16,59 @@ use isthmus_model::registry::node::{Contact, NO_ADDRESS, NodeId};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
-use super::Connector;
-use super::hearsay::Testimony;
+use super::GatewayConnector;
+use super::hub_reports::HubReports;
 use super::probe::{self, NO_ANSWER};
-use super::resolver::Resolver;
-use super::task::{Task, URGENT_PAUSE, USUAL_PAUSE};
+use super::resolver::GatewayResolver;
+use super::task::{BackgroundTask, NORMAL_RETRY_DELAY, URGENT_RETRY_DELAY};
 
 /// How long the last paths stay in use after all have failed. A saturated link makes all paths fail briefly.
-const KEPT_FOR: Duration = Duration::from_secs(10);
+const FAILED_PATHS_RETENTION: Duration = Duration::from_secs(10);
 /// A relay is avoided for [`RELAY_AVOID_DURATION`] if a gateway that it claims to reach stays down for this long.
 /// Probes only show that a relay answers, not that it forwards connections.
-const STUCK_AFTER: Duration = Duration::from_secs(3);
-const AVOIDED_FOR: Duration = Duration::from_secs(60);
+const RELAY_STALL_TIMEOUT: Duration = Duration::from_secs(3);
+const RELAY_AVOID_DURATION: Duration = Duration::from_secs(60);
 
 /// The round trips added to [`RELAY_STALL_TIMEOUT`]: for a dial-back, the handshake and the first report, and one to
 /// spare.
-const STUCK_ROUND_TRIPS: u32 = 6;
+const RELAY_STALL_ROUND_TRIPS: u32 = 6;
 
 /// How long a new health watch tries an unprobed direct path before it falls back to a relay.
-const TRIAL_FOR: Duration = Duration::from_secs(1);
+const DIRECT_TRIAL_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The maximum interval between DNS lookups of a name that no call depends on.
-const IDLE_LOOKUP_PAUSE: Duration = Duration::from_secs(60);
+const IDLE_LOOKUP_INTERVAL_MAX: Duration = Duration::from_secs(60);
 
 /// The dependencies that the probes of all peers share.
 pub(super) struct Prober {
     pub(super) cluster: ClusterName,
     pub(super) dialer: Dialer,
-    pub(super) connector: Connector,
-    pub(super) resolver: Resolver,
-    pub(super) news: Arc<Notify>,
+    pub(super) connector: GatewayConnector,
+    pub(super) resolver: GatewayResolver,
+    pub(super) wake_finder: Arc<Notify>,
 }
 
-pub(super) struct Peer {
+pub(super) struct ProbedPeer {
     pub(super) contact: Arc<Contact>,
     /// The addresses that an operator has named.
     pub(super) hints: Vec<HostPort>,
     /// The address that the channel dials unless a route overrides it.
-    usual: SocketAddr,
-    probes: BTreeMap<Hop, Task<Verdict>>,
+    default_address: SocketAddr,
+    probes: BTreeMap<Hop, BackgroundTask<ProbeStatus>>,
     pub(super) failures: Vec<String>,
     pub(super) paths: Paths,
     /// The last time that one of `paths` worked.
     worked_at: Instant,
     /// The last time that the peer was not watched.
-    rested_at: Instant,
+    last_unwatched_at: Instant,
     has_path: bool,
-    current: Option<Way>,
+    current: Option<ChannelPath>,
     /// The last time that the channel worked, changed its path, or had no path.
-    unstuck_at: Instant,
+    stall_timer_start: Instant,
     /// The relays through which the channel stalled, each with the time of the stall.
-    avoided: BTreeMap<NodeId, Instant>,
-    pub(super) link: Link,
-    pub(super) testimony: Testimony,
+    stalled_relays: BTreeMap<NodeId, Instant>,
+    pub(super) link: PeerLink,
+    pub(super) hub_reports: HubReports,
     /// Whether any gateway could dial the peer when it last reported.
     pub(super) is_dialable: Option<bool>,
     /// Whether this gateway has failed to dial the peer although the peer was up.
@@ -79,36 +79,36 @@ pub(super) struct Peer {
 
 /// The path of a channel.
 #[derive(Clone, PartialEq, Eq)]
-pub(super) struct Way {
-    pub(super) path: Path,
+pub(super) struct ChannelPath {
+    pub(super) path: GatewayPath,
     /// Whether this is the channel's default path, which needs no route override.
-    pub(super) is_usual: bool,
+    pub(super) is_default: bool,
 }
 
 /// Hops with their ranks, which are probed together.
 type Tier = Vec<(usize, Hop)>;
 
-impl Peer {
+impl ProbedPeer {
     pub(super) fn new(contact: Arc<Contact>, dialer: &Dialer) -> Self {
         let link = dialer.link(&PeerAddress::from(&*contact));
-        let (testimony, is_dialable, is_blocked, needs_no_probe) = Default::default();
-        let (hints, probes, failures, paths, has_path, current, avoided) = Default::default();
-        let (usual, worked_at, unstuck_at) = (contact.east_west, Instant::now(), Instant::now());
+        let (hub_reports, is_dialable, is_blocked, needs_no_probe) = Default::default();
+        let (hints, probes, failures, paths, has_path, current, stalled_relays) = Default::default();
+        let (default_address, worked_at, stall_timer_start) = (contact.east_west, Instant::now(), Instant::now());
         Self {
             contact,
             hints,
-            usual,
+            default_address,
             probes,
             failures,
             paths,
             worked_at,
-            rested_at: worked_at,
+            last_unwatched_at: worked_at,
             has_path,
             current,
-            unstuck_at,
-            avoided,
+            stall_timer_start,
+            stalled_relays,
             link,
-            testimony,
+            hub_reports,
             is_dialable,
             is_blocked,
             needs_no_probe,
@@ -116,7 +116,7 @@ impl Peer {
     }
 
     /// Applies the peer's changed registry record, and resets its hints and probes.
-    pub(super) fn readdress(&mut self, contact: Contact, dialer: &Dialer) {
+    pub(super) fn update_contact(&mut self, contact: Contact, dialer: &Dialer) {
         (self.link, self.is_blocked) = (dialer.link(&PeerAddress::from(&contact)), false);
         (self.contact, self.hints, self.probes) = (Arc::new(contact), Vec::new(), BTreeMap::new());
     }
@@ -129,7 +129,7 @@ impl Peer {
     /// of its registered hosts. An address that a peer has announced precedes its registered hosts.
     fn hosts(&self, own: &ClusterName) -> Vec<HostPort> {
         let Contact { cluster, east_west, hosts, .. } = &*self.contact;
-        let newer = (self.usual != *east_west).then(|| HostPort::from(self.usual));
+        let newer = (self.default_address != *east_west).then(|| HostPort::from(self.default_address));
         let is_replaced = newer.is_some() && (cluster == own || *hosts == [HostPort::from(*east_west)]);
         let hosts = newer.into_iter().chain(hosts.iter().filter(|_| !is_replaced).cloned()).chain(self.hints.clone());
         hosts.filter(|host| host.address() != Some(NO_ADDRESS)).collect()
@@ -142,7 +142,7 @@ impl Peer {
         let (direct_from, proxied_from) = if prefers_proxy { (hosts.len(), 0) } else { (0, hosts.len()) };
         self.failures = Vec::from_iter(hosts.is_empty().then(|| "the gateway advertises no address".to_owned()));
         for (rank, host) in hosts.into_iter().enumerate() {
-            let resolved = prober.resolver.addresses(&host, self.lookup_pause());
+            let resolved = prober.resolver.addresses(&host, self.lookup_interval());
             self.failures.extend(resolved.error.map(|error| format!("{host} ({error})")));
             direct.extend(resolved.addresses.into_iter().map(|address| (direct_from + rank, Hop::Direct(address))));
             if self.contact.cluster != prober.cluster && !resolved.is_refused && prober.connector.has_proxy_for(&host) {
@@ -152,29 +152,30 @@ impl Peer {
         if prefers_proxy && !proxied.is_empty() { [proxied, direct] } else { [direct, proxied] }
     }
 
-    fn lookup_pause(&self) -> Duration {
-        let most = if self.link.is_urgent() { USUAL_PAUSE } else { IDLE_LOOKUP_PAUSE };
-        if self.has_path { most } else { (self.worked_at.elapsed() / 8).clamp(URGENT_PAUSE, most) }
+    fn lookup_interval(&self) -> Duration {
+        let most = if self.link.is_urgent() { NORMAL_RETRY_DELAY } else { IDLE_LOOKUP_INTERVAL_MAX };
+        if self.has_path { most } else { (self.worked_at.elapsed() / 8).clamp(URGENT_RETRY_DELAY, most) }
     }
 
     /// Ends the probes of a gateway that is not watched.
-    pub(super) fn rest(&mut self, dialer: &Dialer) {
-        self.usual = dialer.usual_address(&self.address());
-        self.rested_at = Instant::now();
+    pub(super) fn stop_probes(&mut self, dialer: &Dialer) {
+        self.default_address = dialer.default_address(&self.address());
+        self.last_unwatched_at = Instant::now();
         self.probes.clear();
     }
 
     /// Returns the time left for an unprobed direct path to succeed before it falls back to relays. `None` for all
     /// other paths.
-    pub(super) fn trial(&self) -> Option<Duration> {
+    pub(super) fn trial_time_left(&self) -> Option<Duration> {
         let is_assumed = self.paths.hop().is_some() && !self.paths.standby.is_empty();
-        is_assumed.then(|| self.link.allow(TRIAL_FOR).saturating_sub(self.rested_at.elapsed()))
+        is_assumed
+            .then(|| self.link.call_timeout(DIRECT_TRIAL_TIMEOUT).saturating_sub(self.last_unwatched_at.elapsed()))
     }
 
     /// Records whether the peer can be dialed. `is_undialed` is whether all its probes fail, or `None` unless the peer
     /// is probed and reports its health.
-    pub(super) fn note_reach(&mut self, is_undialed: Option<bool>) {
-        let (has_failed, by_others) = (self.link.take_failure(), self.testimony.is_dialed);
+    pub(super) fn record_dialability(&mut self, is_undialed: Option<bool>) {
+        let (has_failed, by_others) = (self.link.take_failure(), self.hub_reports.is_dialed);
         self.is_blocked = is_undialed.unwrap_or(by_others.is_some() && (self.is_blocked || has_failed));
         let by_this = is_undialed.map(|_| self.is_dialed());
         self.is_dialable =
@@ -182,52 +183,54 @@ impl Peer {
     }
 
     /// Whether the peer has a single IP address that is likely to work. DNS names and address lists need probes.
-    pub(super) fn is_plain(&self) -> bool {
+    pub(super) fn is_likely_dialable(&self) -> bool {
         !self.is_blocked
-            && self.testimony.is_dialed == Some(true)
+            && self.hub_reports.is_dialed == Some(true)
             && matches!(self.contact.hosts[..], [HostPort::Address(_)])
     }
 
     /// Returns the paths to an unprobed peer: the `relayed` paths, plus its default address if a hub can dial the peer.
-    pub(super) fn assume(&self, relayed: Paths, is_direct: bool) -> Paths {
-        let may_answer = self.usual != NO_ADDRESS && self.testimony.is_dialed == Some(true);
-        if may_answer { relayed.assuming(self.usual, is_direct) } else { relayed }
+    pub(super) fn unprobed_paths(&self, relayed: Paths, is_direct: bool) -> Paths {
+        let may_answer = self.default_address != NO_ADDRESS && self.hub_reports.is_dialed == Some(true);
+        if may_answer { relayed.with_unprobed_address(self.default_address, is_direct) } else { relayed }
     }
 
     /// Starts and stops probes, and returns their results. A peer with one address needs no probe while its health
     /// stream uses that address. With `may_be_behind_nat`, the address is not assumed to work until the stream is up.
-    pub(super) fn probe(&mut self, prober: &mut Prober, reach: Reach, is_doubted: bool) -> Vec<Probe> {
-        self.usual = prober.dialer.usual_address(&self.address());
+    pub(super) fn probe(&mut self, prober: &mut Prober, reach: Reach, may_be_behind_nat: bool) -> Vec<Probe> {
+        self.default_address = prober.dialer.default_address(&self.address());
         let [first, second] = self.tiers(prober);
         if let [(rank, hop)] = first.as_slice() {
-            let is_current = self.current.as_ref().is_none_or(|way| way.path == Path::Dial(hop.clone()));
-            if is_current && (reach == Reach::Up || (reach == Reach::Unknown && !is_doubted)) {
+            let is_current = self.current.as_ref().is_none_or(|way| way.path == GatewayPath::Dial(hop.clone()));
+            if is_current && (reach == Reach::Up || (reach == Reach::Unknown && !may_be_behind_nat)) {
                 self.probes.clear();
-                return vec![Probe { hop: hop.clone(), rank: *rank, verdict: Verdict::Answers }];
+                return vec![Probe { hop: hop.clone(), rank: *rank, verdict: ProbeStatus::Answers }];
             }
         }
-        let mut probes = self.run(first, prober, reach);
-        if probes.iter().all(|probe| matches!(probe.verdict, Verdict::Failed(_))) {
-            probes.extend(self.run(second, prober, reach));
+        let mut probes = self.probe_tier(first, prober, reach);
+        if probes.iter().all(|probe| matches!(probe.verdict, ProbeStatus::Failed(_))) {
+            probes.extend(self.probe_tier(second, prober, reach));
         }
         self.probes.retain(|hop, _| probes.iter().any(|probe| probe.hop == *hop));
         for Probe { hop, verdict, .. } in &probes {
-            if let Verdict::Failed(why) = verdict {
+            if let ProbeStatus::Failed(why) = verdict {
                 self.failures.push(format!("{hop} ({why})"));
             }
         }
         probes
     }
 
-    fn run(&mut self, tier: Tier, prober: &Prober, reach: Reach) -> Vec<Probe> {
+    fn probe_tier(&mut self, tier: Tier, prober: &Prober, reach: Reach) -> Vec<Probe> {
         let (address, has_failed) = (self.address(), reach == Reach::Down);
         let run = |(rank, hop): (usize, Hop)| {
             let task = self.probes.entry(hop.clone()).or_insert_with(|| {
-                let probed = prober.dialer.link_by(&address, prober.connector.for_probe(&hop));
-                let first = if has_failed { Verdict::Failed(NO_ANSWER.to_owned()) } else { Verdict::Pending };
-                Task::start(first, &prober.news, |outlet| probe::run(probed, self.link.clone(), has_failed, outlet))
+                let probed = prober.dialer.link_with_route(&address, prober.connector.for_probe(&hop));
+                let first = if has_failed { ProbeStatus::Failed(NO_ANSWER.to_owned()) } else { ProbeStatus::Pending };
+                BackgroundTask::start(first, &prober.wake_finder, |outlet| {
+                    probe::run(probed, self.link.clone(), has_failed, outlet)
+                })
             });
-            task.set_pause(if self.has_path { USUAL_PAUSE } else { URGENT_PAUSE });
+            task.set_interval(if self.has_path { NORMAL_RETRY_DELAY } else { URGENT_RETRY_DELAY });
             Probe { hop, rank, verdict: task.latest() }
         };
         tier.into_iter().map(run).collect()
@@ -238,51 +241,54 @@ impl Peer {
     pub(super) fn avoided_relays(
         &mut self,
         own: NodeId,
-        is_awaited: bool,
-        through: &dyn Fn(NodeId) -> Duration,
+        awaits_health_report: bool,
+        rtt_through: &dyn Fn(NodeId) -> Duration,
     ) -> impl Iterator<Item = NodeId> + use<'_> {
-        self.avoided.retain(|_, since| since.elapsed() < AVOIDED_FOR);
-        match self.current().relay(own).filter(|_| self.has_path && is_awaited) {
-            Some(relay) if self.unstuck_at.elapsed() < STUCK_AFTER + through(relay) * STUCK_ROUND_TRIPS => {}
+        self.stalled_relays.retain(|_, since| since.elapsed() < RELAY_AVOID_DURATION);
+        match self.current_path().relay(own).filter(|_| self.has_path && awaits_health_report) {
+            Some(relay)
+                if self.stall_timer_start.elapsed()
+                    < RELAY_STALL_TIMEOUT + rtt_through(relay) * RELAY_STALL_ROUND_TRIPS => {}
             stuck => {
-                self.unstuck_at = Instant::now();
+                self.stall_timer_start = Instant::now();
                 // An avoided relay is in use only if all relays are avoided. Clear the list, so that the other relays
                 // are retried.
-                if stuck.is_some_and(|relay| self.avoided.contains_key(&relay)) {
-                    self.avoided.clear();
+                if stuck.is_some_and(|relay| self.stalled_relays.contains_key(&relay)) {
+                    self.stalled_relays.clear();
                 }
-                self.avoided.extend(stuck.map(|relay| (relay, Instant::now())));
+                self.stalled_relays.extend(stuck.map(|relay| (relay, Instant::now())));
             }
         }
-        self.avoided.keys().copied()
+        self.stalled_relays.keys().copied()
     }
 
     /// Stores the selected paths. Returns the channel's new path if it has to change.
-    pub(super) fn adopt(&mut self, paths: Paths) -> Option<Way> {
+    pub(super) fn set_paths(&mut self, paths: Paths) -> Option<ChannelPath> {
         if !std::mem::replace(&mut self.has_path, !paths.preferred.is_empty()) && self.has_path {
             self.link.wake();
         }
         if self.has_path {
             self.worked_at = Instant::now();
         }
-        if self.has_path || self.worked_at.elapsed() >= KEPT_FOR {
+        if self.has_path || self.worked_at.elapsed() >= FAILED_PATHS_RETENTION {
             self.paths = paths;
         }
-        let (preferred, usual) = (&self.paths.preferred, Path::Dial(Hop::Direct(self.usual)));
+        let (preferred, usual) = (&self.paths.preferred, GatewayPath::Dial(Hop::Direct(self.default_address)));
         let kept = self.current.as_ref().map(|way| &way.path).filter(|path| preferred.contains(path));
         let path = kept.or(preferred.first()).unwrap_or(&usual);
 
-        let next = Some(Way { path: path.clone(), is_usual: *path == usual });
+        let next = Some(ChannelPath { path: path.clone(), is_default: *path == usual });
         if self.current == next {
             return None;
         }
-        (self.current, self.unstuck_at) = (next.clone(), Instant::now());
+        (self.current, self.stall_timer_start) = (next.clone(), Instant::now());
         next
     }
 
     /// Returns the selected paths or, if there are none, the path to the peer's default address if it has one.
     pub(super) fn paths_or_current(&self) -> Paths {
-        let usual = (self.paths.preferred.is_empty() && self.usual != NO_ADDRESS).then(|| self.current());
+        let usual =
+            (self.paths.preferred.is_empty() && self.default_address != NO_ADDRESS).then(|| self.current_path());
         usual.map_or_else(|| self.paths.clone(), |usual| Paths { preferred: vec![usual], standby: Vec::new() })
     }
 
@@ -290,7 +296,7 @@ impl Peer {
         self.has_path && self.paths.hop().is_some()
     }
 
-    pub(super) fn current(&self) -> Path {
-        self.current.as_ref().map_or(Path::Dial(Hop::Direct(self.usual)), |way| way.path.clone())
+    pub(super) fn current_path(&self) -> GatewayPath {
+        self.current.as_ref().map_or(GatewayPath::Dial(Hop::Direct(self.default_address)), |way| way.path.clone())
     }
 }

@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
-use attachment::Attachment;
+use attachment::RelayAttachment;
 use bytes::Bytes;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::{ClusterName, Label};
@@ -21,9 +21,9 @@ use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::rules::tenancy::ElasticLimit;
 use isthmus_proxy::Metrics;
-use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
-use isthmus_proxy::metrics::{Direction, Reason};
-use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
+use isthmus_proxy::http::server::SESSION_LIVENESS_TIMEOUT;
+use isthmus_proxy::metrics::{Direction, FailureReason};
+use isthmus_proxy::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
 use isthmus_proxy::net::socket::set_user_timeout;
 use isthmus_proxy::net::splice;
 use isthmus_proxy::net::tcp::TcpStream;
@@ -35,10 +35,10 @@ use tokio::time::sleep;
 use tokio_util::sync::CancellationToken;
 
 /// The limits on relayed connections, separate from the limits for the gateway's own cluster.
-const LIMITS: Limits = Limits { total: 32_768, ..Limits::PUBLIC };
+const LIMITS: ListenerLimits = ListenerLimits { total: 32_768, ..ListenerLimits::PUBLIC };
 /// The connection limits per target cluster, and per pair of source address and target cluster.
-const OF_TARGET: ElasticLimit = ElasticLimit { each: 16_384, all: LIMITS.total };
-const OF_SOURCE_AT_TARGET: ElasticLimit = ElasticLimit { each: 8_192, all: LIMITS.total };
+const PER_TARGET_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 16_384, total_max: LIMITS.total };
+const PER_SOURCE_AND_TARGET_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 8_192, total_max: LIMITS.total };
 /// How long connections to a removed member stay open, so that the registry's leader can notify it of the removal.
 const DEPARTURE_GRACE: Duration = Duration::from_secs(1);
 
@@ -48,29 +48,29 @@ pub(crate) struct Relay(Arc<RelayState>);
 
 struct RelayState {
     /// Whether connections from other clusters are forwarded. Connections from this cluster always are.
-    is_open: bool,
+    serves_other_clusters: bool,
     registry: watch::Receiver<Arc<Registry>>,
     peers: watch::Receiver<Arc<PeerTable>>,
     metrics: Metrics,
     limit: ConnectionLimit,
-    attachments: watch::Sender<BTreeMap<NodeId, Arc<Attachment>>>,
+    attachments: watch::Sender<BTreeMap<NodeId, Arc<RelayAttachment>>>,
     /// A token for each member that has ever attached, cancelled when its membership ends. Relayed connections outlive
     /// an attachment.
-    expulsions: Mutex<HashMap<NodeId, CancellationToken>>,
+    removal_tokens: Mutex<HashMap<NodeId, CancellationToken>>,
     /// The round-robin counter among a cluster's gateways.
-    turn: AtomicUsize,
+    round_robin: AtomicUsize,
 }
 
 /// The next hop of a connection to another cluster.
-pub(crate) enum Next {
-    Attached(Arc<Attachment>),
+pub(crate) enum RelayHop {
+    Attached(Arc<RelayAttachment>),
     /// The target is attached to this other gateway of the own cluster, which may share a load balancer with this one.
     Sibling(Label),
 }
 
 impl Relay {
     pub(crate) fn new(
-        is_open: bool,
+        serves_other_clusters: bool,
         registry: watch::Receiver<Arc<Registry>>,
         peers: watch::Receiver<Arc<PeerTable>>,
         metrics: &Metrics,
@@ -79,17 +79,17 @@ impl Relay {
         // gateway's own work.
         let files = getrlimit(Resource::Nofile).maximum.and_then(|files| usize::try_from(files).ok());
         let total = files.map_or(LIMITS.total, |files| LIMITS.total.min(files / 32 * 15));
-        let limit = ConnectionLimit::with_gauge(Limits { total, ..LIMITS }, Direction::Relay, metrics);
-        let (attachments, expulsions, turn) = Default::default();
+        let limit = ConnectionLimit::with_gauge(ListenerLimits { total, ..LIMITS }, Direction::Relay, metrics);
+        let (attachments, removal_tokens, round_robin) = Default::default();
         Self(Arc::new(RelayState {
-            is_open,
+            serves_other_clusters,
             registry,
             peers,
             metrics: metrics.clone(),
             limit,
             attachments,
-            expulsions,
-            turn,
+            removal_tokens,
+            round_robin,
         }))
     }
 
@@ -99,23 +99,26 @@ impl Relay {
     }
 
     /// Returns a receiver that is notified when a gateway attaches or detaches.
-    pub(super) fn changes(&self) -> watch::Receiver<BTreeMap<NodeId, Arc<Attachment>>> {
+    pub(super) fn watch_attachments(&self) -> watch::Receiver<BTreeMap<NodeId, Arc<RelayAttachment>>> {
         self.0.attachments.subscribe()
     }
 
     /// Returns a connection to an attached gateway, for this gateway or a sidecar of its cluster.
     pub(crate) async fn open(&self, node: NodeId) -> io::Result<TcpStream> {
         let attachment = self.0.attachments.borrow().get(&node).cloned();
-        attachment.ok_or_else(|| io::Error::other("the target gateway is not attached to this relay"))?.take(None).await
+        attachment
+            .ok_or_else(|| io::Error::other("the target gateway is not attached to this relay"))?
+            .take_connection(None)
+            .await
     }
 
     /// Ends the connections to gateways that are fenced, have left, or were replaced. Runs for ever.
-    pub(crate) async fn expel_former_members(self) {
+    pub(crate) async fn disconnect_former_members(self) {
         let mut registry = self.0.registry.clone();
         while registry.changed().await.is_ok() {
             let registry = registry.borrow_and_update().clone();
             let is_gone = |node: &NodeId| !registry.nodes().contains_key(node);
-            let gone: Vec<_> = self.0.expulsions.lock().extract_if(|node, _| is_gone(node)).collect();
+            let gone: Vec<_> = self.0.removal_tokens.lock().extract_if(|node, _| is_gone(node)).collect();
             for (node, expelled) in gone {
                 self.0.attachments.send_if_modified(|all| all.remove(&node).inspect(|one| one.close()).is_some());
                 tokio::spawn(async move {
@@ -133,51 +136,60 @@ impl Relay {
     }
 
     /// Returns the next hop from this gateway, in cluster `own`, to any gateway of `cluster` or to the given `gateway`.
-    pub(crate) fn next(&self, own: &ClusterName, cluster: &ClusterName, gateway: Option<&Label>) -> Option<Next> {
+    pub(crate) fn next_hop(
+        &self,
+        own: &ClusterName,
+        cluster: &ClusterName,
+        gateway: Option<&Label>,
+    ) -> Option<RelayHop> {
         let (registry, peers) = (self.0.registry.borrow().clone(), self.0.peers.borrow().clone());
         let targets = registry.members().filter(|(_, node)| {
-            self.0.is_open
+            self.0.serves_other_clusters
                 && node.cluster == *cluster
                 && !registry.is_untrusted(own)
                 && gateway.is_none_or(|gateway| node.gateway == *gateway)
         });
         let targets: Vec<NodeId> = targets.map(|(id, _)| *id).collect();
         let mut here: Vec<_> = targets.iter().filter_map(|id| self.0.attachments.borrow().get(id).cloned()).collect();
-        let turn = self.0.turn.fetch_add(1, Ordering::Relaxed) % here.len().max(1);
+        let turn = self.0.round_robin.fetch_add(1, Ordering::Relaxed) % here.len().max(1);
         here.rotate_left(turn);
         let is_up = |id: &NodeId| peers.get(id).is_some_and(|peer| peer.reach == Reach::Up);
         if let Some(attachment) = here.into_iter().min_by_key(|attachment| !is_up(&attachment.node)) {
-            return Some(Next::Attached(attachment));
+            return Some(RelayHop::Attached(attachment));
         }
         let has_target = |id: &NodeId| {
             let links = peers.get(id).and_then(|peer| peer.links.as_ref());
-            links.is_some_and(|links| targets.iter().any(|target| links.attached(*target).is_some()))
+            links.is_some_and(|links| targets.iter().any(|target| links.relay_round_trip(*target).is_some()))
         };
         let sibling = registry.members().find(|(id, node)| node.cluster == *own && is_up(id) && has_target(id));
-        sibling.map(|(_, node)| Next::Sibling(node.gateway.clone()))
+        sibling.map(|(_, node)| RelayHop::Sibling(node.gateway.clone()))
     }
 
     /// Counts a connection from `source` to `target` against the relay's limits.
-    pub(crate) fn admit(&self, target: &ClusterName, source: IpAddr) -> Result<ConnectionPermit, Reason> {
-        let shares =
-            [(target.as_str().into(), OF_TARGET), (format!("{source} to {target}").into(), OF_SOURCE_AT_TARGET)];
+    pub(crate) fn admit(&self, target: &ClusterName, source: IpAddr) -> Result<ConnectionPermit, FailureReason> {
+        let shares = [
+            (target.as_str().into(), PER_TARGET_LIMIT),
+            (format!("{source} to {target}").into(), PER_SOURCE_AND_TARGET_LIMIT),
+        ];
         self.0.limit.with_shares(shares).try_admit(source)
     }
 
     /// Splices `client` to a connection from the attached gateway. `read` holds the bytes already read from `client`.
-    pub(crate) async fn pass_on(
+    pub(crate) async fn forward(
         &self,
-        attachment: Arc<Attachment>,
+        attachment: Arc<RelayAttachment>,
         (client, peer, permit): (TcpStream, SocketAddr, ConnectionPermit),
         read: Bytes,
         shutdown: &CancellationToken,
     ) {
-        let (metrics, target, expelled) = (&self.0.metrics, attachment.cluster.clone(), attachment.expelled.clone());
-        let taken = permit.mark_pending().unless_cut(attachment.take(Some(peer)), shutdown, metrics).await;
+        let (metrics, target, expelled) =
+            (&self.0.metrics, attachment.cluster.clone(), attachment.removal_token.clone());
+        let taken =
+            permit.mark_pending().unless_evicted(attachment.take_connection(Some(peer)), shutdown, metrics).await;
         drop(attachment);
         let Some(taken) = taken else { return };
-        let Ok(upstream) = taken else { return metrics.handshake_failed(Reason::Connect) };
-        set_user_timeout(&client, SESSION_SILENCE_MAX);
+        let Ok(upstream) = taken else { return metrics.handshake_failed(FailureReason::Connect) };
+        set_user_timeout(&client, SESSION_LIVENESS_TIMEOUT);
         if let Some(Err(error)) = expelled.run_until_cancelled(splice::relay(client, read, upstream, metrics)).await {
             tracing::debug!(%target, %peer, %error, "a relayed connection ended");
         }

@@ -10,11 +10,11 @@ use isthmus_model::name::host::HostPort;
 use tokio::sync::Notify;
 
 use super::connect::resolve;
-use super::task::{Outlet, Task};
+use super::task::{BackgroundTask, TaskReporter};
 
 /// The addresses of a name.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(super) struct Resolved {
+pub(super) struct ResolvedAddresses {
     /// The addresses from the last successful lookup. They are kept while DNS fails.
     pub(super) addresses: Vec<SocketAddr>,
     /// The error of the last lookup.
@@ -24,44 +24,44 @@ pub(super) struct Resolved {
 }
 
 /// Resolves the DNS names in use. Gateways behind the same load balancer share an entry.
-pub(super) struct Resolver {
+pub(super) struct GatewayResolver {
     /// Each name's lookup task, and the shortest lookup interval requested since the last sweep.
-    names: HashMap<HostPort, (Task<Resolved>, Option<Duration>)>,
+    names: HashMap<HostPort, (BackgroundTask<ResolvedAddresses>, Option<Duration>)>,
     allows_loopback: bool,
-    news: Arc<Notify>,
+    wake_finder: Arc<Notify>,
 }
 
-impl Resolver {
-    pub(super) fn new(allows_loopback: bool, news: Arc<Notify>) -> Self {
-        Self { names: HashMap::new(), allows_loopback, news }
+impl GatewayResolver {
+    pub(super) fn new(allows_loopback: bool, wake_finder: Arc<Notify>) -> Self {
+        Self { names: HashMap::new(), allows_loopback, wake_finder }
     }
 
     /// Returns the latest addresses of `host`, which are none before the first lookup has ended.
-    pub(super) fn addresses(&mut self, host: &HostPort, pause: Duration) -> Resolved {
+    pub(super) fn addresses(&mut self, host: &HostPort, interval: Duration) -> ResolvedAddresses {
         if let HostPort::Address(address) = host {
-            return Resolved { addresses: vec![*address], ..Resolved::default() };
+            return ResolvedAddresses { addresses: vec![*address], ..ResolvedAddresses::default() };
         }
-        let look_up = |outlet| look_up(host.clone(), self.allows_loopback, outlet);
-        let start = || (Task::start(Resolved::default(), &self.news, look_up), None);
+        let look_up = |outlet| resolve_periodically(host.clone(), self.allows_loopback, outlet);
+        let start = || (BackgroundTask::start(ResolvedAddresses::default(), &self.wake_finder, look_up), None);
         let (task, asked) = self.names.entry(host.clone()).or_insert_with(start);
-        *asked = Some(asked.unwrap_or(pause).min(pause));
+        *asked = Some(asked.unwrap_or(interval).min(interval));
         task.latest()
     }
 
     /// Forgets the names that were not asked for since the last call.
     pub(super) fn sweep(&mut self) {
-        self.names.retain(|_, (task, asked)| asked.take().inspect(|pause| task.set_pause(*pause)).is_some());
+        self.names.retain(|_, (task, asked)| asked.take().inspect(|pause| task.set_interval(*pause)).is_some());
     }
 }
 
-async fn look_up(host: HostPort, allows_loopback: bool, outlet: Outlet<Resolved>) {
-    let mut last = Resolved::default();
+async fn resolve_periodically(host: HostPort, allows_loopback: bool, outlet: TaskReporter<ResolvedAddresses>) {
+    let mut last = ResolvedAddresses::default();
     loop {
         last = match resolve(&host, allows_loopback).await {
-            Ok(addresses) => Resolved { addresses, ..Resolved::default() },
+            Ok(addresses) => ResolvedAddresses { addresses, ..ResolvedAddresses::default() },
             Err(error) => {
                 let is_refused = error.kind() == ErrorKind::PermissionDenied;
-                Resolved { error: Some(error.to_string()), is_refused, ..last }
+                ResolvedAddresses { error: Some(error.to_string()), is_refused, ..last }
             }
         };
         outlet.report(last.clone());

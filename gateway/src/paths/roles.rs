@@ -6,20 +6,20 @@ use std::time::Duration;
 
 use isthmus_federation::Handle;
 use isthmus_federation::status::Role;
-use isthmus_model::decision::paths::Path;
+use isthmus_model::decision::paths::GatewayPath;
 use isthmus_model::health::{PeerHealth, PeerTable};
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::node::NodeId;
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
-use super::{PathState, PeerPaths};
+use super::{PathTable, PeerPaths};
 
 /// The polling interval for leadership and paths, and the retry delay after a refused proposal.
-const LOOK_INTERVAL: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// While this gateway is the leader, confirms the pending role of each cluster that it dials. Never returns.
-pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerTable>>, state: PathState) {
+pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerTable>>, state: PathTable) {
     loop {
         // Read health before paths, so that a gateway that is up through a relay is never paired with its previous
         // path.
@@ -27,18 +27,18 @@ pub(crate) async fn confirm(handle: Handle, mut peers: watch::Receiver<Arc<PeerT
         let (registry, leads) = (handle.registry().borrow().clone(), handle.status().borrow().role == Role::Leader);
         let is_due = |(id, peer): &(&NodeId, &PeerPaths)| {
             registry.promised_role(&peer.contact.cluster).is_some()
-                && matches!(peer.current, Path::Dial(_))
-                && health.get(*id).is_some_and(PeerHealth::is_heard)
+                && matches!(peer.current, GatewayPath::Dial(_))
+                && health.get(*id).is_some_and(PeerHealth::has_health_stream)
         };
         match report.peers.iter().filter(|_| leads).find(is_due) {
             Some((_, peer)) => {
                 let cluster = peer.contact.cluster.clone();
                 if let Err(error) = handle.propose(Command::ConfirmRole { cluster }).await {
                     tracing::warn!(cluster = %peer.contact.cluster, %error, "cannot confirm a cluster's role; retrying");
-                    sleep(LOOK_INTERVAL).await;
+                    sleep(POLL_INTERVAL).await;
                 }
             }
-            None => drop(timeout(LOOK_INTERVAL, peers.changed()).await),
+            None => drop(timeout(POLL_INTERVAL, peers.changed()).await),
         }
     }
 }

@@ -8,14 +8,14 @@ use isthmus_model::name::host::HostPort;
 
 /// The settings for indirect paths, with their defaults filled in.
 #[derive(Clone)]
-pub(crate) struct Settings {
-    pub(super) relays: bool,
-    pub(super) is_relayed: bool,
+pub(crate) struct PathSettings {
+    pub(super) acts_as_relay: bool,
+    pub(super) may_use_relays: bool,
     pub(super) has_no_address: bool,
     pub(super) sidecars: SidecarPath,
     /// Whether the cluster joined with version 0.3.0 or later. Only then are indirect paths on by default, so that an
     /// upgrade never bypasses a firewall.
-    pub(crate) is_new: bool,
+    pub(crate) indirect_by_default: bool,
     /// The address at which the cluster's data planes reach the control port. The IP is unspecified if it must be
     /// derived from their connections.
     pub(super) control: SocketAddr,
@@ -23,15 +23,19 @@ pub(crate) struct Settings {
     pub(super) join_peers: Vec<HostPort>,
 }
 
-impl Settings {
+impl PathSettings {
     /// `control` is the bound address of the control port.
-    pub(crate) fn new(config: &GatewayConfig, is_new: bool, control: SocketAddr) -> Self {
+    pub(crate) fn new(config: &GatewayConfig, indirect_by_default: bool, control: SocketAddr) -> Self {
         Self {
-            relays: config.east_west.relay,
-            is_relayed: config.east_west.relayed.unwrap_or(is_new),
+            acts_as_relay: config.east_west.relay,
+            may_use_relays: config.east_west.relayed.unwrap_or(indirect_by_default),
             has_no_address: config.has_no_address(),
-            sidecars: config.east_west.sidecars.unwrap_or(if is_new { SidecarPath::Auto } else { SidecarPath::Direct }),
-            is_new,
+            sidecars: config.east_west.sidecars.unwrap_or(if indirect_by_default {
+                SidecarPath::Auto
+            } else {
+                SidecarPath::Direct
+            }),
+            indirect_by_default,
             control: config.control_contact().unwrap_or(control),
             join_peers: config.join.peers.clone(),
         }

@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use isthmus_model::health::Watch;
+use isthmus_model::health::WatchTerms;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::value::map::OrdMap;
 use isthmus_wire::peer::{HealthRequest, Interest};
@@ -11,34 +11,34 @@ use tokio::sync::watch;
 use tokio::time::Instant;
 
 /// How long a cluster may take to open its health stream to this gateway before a problem is reported.
-const REACHES_WITHIN: Duration = Duration::from_secs(30);
+const INBOUND_STREAM_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// A gateway, as its certificate names it.
-type Name = (ClusterName, Label);
+type WatcherName = (ClusterName, Label);
 
 /// The request parameters of each gateway's latest health stream.
-pub(super) type Streams = OrdMap<Name, watch::Sender<HealthRequest>>;
+pub(super) type WatcherStreams = OrdMap<WatcherName, watch::Sender<HealthRequest>>;
 
 /// The open streams. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Watchers(pub(super) watch::Sender<Streams>);
+pub(crate) struct Watchers(pub(super) watch::Sender<WatcherStreams>);
 
 /// Keeps one health stream registered until dropped.
-pub(crate) struct Watching {
+pub(crate) struct WatcherRegistration {
     all: Watchers,
-    name: Name,
-    terms: watch::Sender<HealthRequest>,
+    name: WatcherName,
+    parameters: watch::Sender<HealthRequest>,
 }
 
 impl Watchers {
-    pub(crate) fn register(&self, name: Name, request: HealthRequest) -> Watching {
-        let terms = watch::Sender::new(request);
-        self.0.send_modify(|all| drop(all.insert(name.clone(), terms.clone())));
-        Watching { all: self.clone(), name, terms }
+    pub(crate) fn register(&self, name: WatcherName, request: HealthRequest) -> WatcherRegistration {
+        let parameters = watch::Sender::new(request);
+        self.0.send_modify(|all| drop(all.insert(name.clone(), parameters.clone())));
+        WatcherRegistration { all: self.clone(), name, parameters }
     }
 
     /// Updates the request parameters of a gateway's health stream. Returns `false` if the gateway has no stream.
-    pub(crate) fn tune(&self, name: &Name, request: HealthRequest) -> bool {
+    pub(crate) fn update_request(&self, name: &WatcherName, request: HealthRequest) -> bool {
         self.0.send_if_modified(|all| all.get(name).map(|terms| terms.send_replace(request)).is_some())
     }
 
@@ -50,23 +50,23 @@ impl Watchers {
 
 /// Converts a stream's request to a `Watch`. Earlier versions expect to be watched back and do not report when they
 /// call, so they get `is_hub` and `is_calling`.
-pub(super) fn watch_of(terms: &watch::Sender<HealthRequest>) -> Watch {
+pub(super) fn watch_of(terms: &watch::Sender<HealthRequest>) -> WatchTerms {
     let HealthRequest { is_quiet, interest, .. } = *terms.borrow();
     let Interest { is_calling, is_hub, is_first_hub, .. } =
         interest.unwrap_or(Interest { is_calling: true, is_hub: true, ..Interest::default() });
-    Watch { is_close: !is_quiet, is_calling, is_hub, is_first_hub }
+    WatchTerms { is_fast: !is_quiet, is_calling, is_hub, is_first_hub }
 }
 
-impl Watching {
-    pub(crate) fn terms(&self) -> watch::Receiver<HealthRequest> {
-        self.terms.subscribe()
+impl WatcherRegistration {
+    pub(crate) fn watch_request(&self) -> watch::Receiver<HealthRequest> {
+        self.parameters.subscribe()
     }
 }
 
-impl Drop for Watching {
+impl Drop for WatcherRegistration {
     fn drop(&mut self) {
         self.all.0.send_if_modified(|all| {
-            all.get(&self.name).is_some_and(|latest| latest.same_channel(&self.terms))
+            all.get(&self.name).is_some_and(|latest| latest.same_channel(&self.parameters))
                 && all.remove(&self.name).is_some()
         });
     }
@@ -75,13 +75,13 @@ impl Drop for Watching {
 /// The reachable clusters that have not opened their expected health stream: their return path is blocked, or this
 /// gateway advertises the wrong address.
 #[derive(Default)]
-pub(super) struct Unreaching {
+pub(super) struct OneWayClusters {
     since: BTreeMap<ClusterName, Instant>,
     pub(super) overdue: BTreeSet<ClusterName>,
 }
 
-impl Unreaching {
-    pub(super) fn follow(&mut self, mut expected: BTreeSet<&ClusterName>, streams: &Streams) {
+impl OneWayClusters {
+    pub(super) fn update(&mut self, mut expected: BTreeSet<&ClusterName>, streams: &WatcherStreams) {
         for (cluster, _) in streams.keys() {
             expected.remove(cluster);
         }
@@ -89,7 +89,7 @@ impl Unreaching {
         self.overdue.retain(|cluster| expected.contains(cluster));
         for cluster in expected {
             let since = self.since.entry(cluster.clone()).or_insert_with(Instant::now);
-            if since.elapsed() >= REACHES_WITHIN && self.overdue.insert(cluster.clone()) {
+            if since.elapsed() >= INBOUND_STREAM_TIMEOUT && self.overdue.insert(cluster.clone()) {
                 tracing::warn!(
                     %cluster,
                     "the gateways of this cluster cannot connect to this one: check the load balancer, firewalls and `advertise`"

@@ -4,34 +4,34 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::decision::watches::{Demand, clusters_in_line};
+use isthmus_model::decision::watches::{WatchDemand, failover_clusters};
 use isthmus_model::name::ClusterName;
 use isthmus_model::view::View;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::HEARTBEAT;
+use super::HEARTBEAT_INTERVAL;
 use crate::live::Live;
-use crate::paths::PathState;
+use crate::paths::PathTable;
 use crate::quotas::Quotas;
 
 /// How long a call keeps its destination watched: as long as an idle session stays open.
-const IN_USE_FOR: Duration = Duration::from_secs(60);
+const DEMAND_TTL: Duration = Duration::from_secs(60);
 
 /// Periodically publishes the clusters that local data planes call or would fail over to. Never returns.
-pub(crate) async fn follow_demand(live: Live, quotas: Quotas, view: watch::Receiver<Arc<View>>, paths: PathState) {
+pub(crate) async fn publish_demand(live: Live, quotas: Quotas, view: watch::Receiver<Arc<View>>, paths: PathTable) {
     let (mut known, mut clusters) = (None, BTreeSet::new());
     // Keep watching a failed cluster after it stops being a failover candidate. Otherwise its hubs' reports would make
     // it a candidate again at once.
     let mut dropped = BTreeMap::<ClusterName, Instant>::new();
     loop {
-        let (view, called) = (view.borrow().clone(), live.called_within(IN_USE_FOR));
+        let (view, called) = (view.borrow().clone(), live.called_within(DEMAND_TTL));
         if known.as_ref().is_none_or(|(generation, before)| *generation != view.generation || *before != called) {
             let services: BTreeSet<_> = called.iter().map(|(service, _)| service).collect();
             let next = services
                 .into_iter()
                 .filter_map(|name| view.services.get(name))
-                .flat_map(|service| clusters_in_line(service));
+                .flat_map(|service| failover_clusters(service));
             let answering = called
                 .iter()
                 .filter_map(|(_, cluster)| cluster.clone())
@@ -43,11 +43,11 @@ pub(crate) async fn follow_demand(live: Live, quotas: Quotas, view: watch::Recei
             }
             known = Some((view.generation, called));
         }
-        dropped.retain(|_, since| since.elapsed() < IN_USE_FOR);
-        paths.set_demand(Demand {
+        dropped.retain(|_, since| since.elapsed() < DEMAND_TTL);
+        paths.set_demand(WatchDemand {
             clusters: clusters.iter().chain(dropped.keys()).cloned().collect(),
-            uses_limits: quotas.has_demand_within(IN_USE_FOR),
+            uses_limits: quotas.has_demand_within(DEMAND_TTL),
         });
-        sleep(HEARTBEAT).await;
+        sleep(HEARTBEAT_INTERVAL).await;
     }
 }

@@ -12,25 +12,25 @@ use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_model::service::Capacity;
 use isthmus_model::service::headless::INSTANCES_PER_CLUSTER_MAX;
 use isthmus_model::service::selection::{
-    SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_CLUSTER_MAX, Variant, Variants,
+    SIDECARS_PER_CLUSTER_MAX, SidecarGroup, SidecarGroups, SidecarId, VARIANTS_PER_CLUSTER_MAX, Variant, Variants,
 };
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
-use isthmus_wire::health::{self, Offered, summary};
+use isthmus_wire::health::{self, ExportedHealth, summary};
 use isthmus_wire::peer::{Activity, HealthUpdate};
 use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
-use super::HEARTBEAT;
+use super::HEARTBEAT_INTERVAL;
 use crate::live::Live;
 use crate::paths::Watchers;
 use crate::quotas::Quotas;
 
 /// The rate limit for summaries that only correct numbers: the mean interval, multiplied by the cluster count, and the
 /// burst allowance. Every gateway receives every summary, so the federation-wide rate is kept constant.
-const CORRECTION_PAUSE_PER_CLUSTER: Duration = Duration::from_secs(5);
-const CORRECTION_CREDIT: Duration = Duration::from_secs(120);
+const CORRECTION_INTERVAL_PER_CLUSTER: Duration = Duration::from_secs(5);
+const CORRECTION_BURST: Duration = Duration::from_secs(120);
 
 /// A summary is signed again at this age times the cluster count, capped at [`RENEW_AFTER_MAX`]. It expires at twice
 /// the resulting age.
@@ -38,22 +38,22 @@ const RENEW_AFTER_PER_CLUSTER: Duration = Duration::from_secs(300);
 const RENEW_AFTER_MAX: Duration = Duration::from_secs(12 * 3600);
 
 /// No summary is built if the cluster offers more services than this.
-const SUMMARIZED_MAX: usize = summary::SUMMARY_BYTES_MAX / 16;
+const SUMMARY_SERVICES_MAX: usize = summary::SUMMARY_BYTES_MAX / 16;
 
 /// How long this gateway keeps reporting `uses_limits` after the last rate limit period in which it had demand.
-const USES_LIMITS_FOR: Duration = Duration::from_secs(600);
+const USES_LIMITS_TTL: Duration = Duration::from_secs(600);
 
 /// The part of a health report that all watchers get.
 #[derive(Clone, Default, PartialEq)]
 pub(crate) struct OwnReport {
-    pub(super) offered: Offered,
+    pub(super) offered: ExportedHealth,
     pub(super) stale: bool,
     pub(super) activity: Activity,
     pub(super) summary: Option<SignedSummary>,
 }
 
 /// Adds the fields that every update has.
-pub(super) fn stamped(change: HealthUpdate, activity: Activity) -> HealthUpdate {
+pub(super) fn with_common_fields(change: HealthUpdate, activity: Activity) -> HealthUpdate {
     let clock = UnixMillis::from(SystemTime::now()).0;
     HealthUpdate {
         protocol: LATEST,
@@ -66,7 +66,7 @@ pub(super) fn stamped(change: HealthUpdate, activity: Activity) -> HealthUpdate 
 }
 
 /// Builds this gateway's health report from these inputs.
-pub(crate) struct Reporter {
+pub(crate) struct HealthReporter {
     pub(crate) view: watch::Receiver<Arc<View>>,
     pub(crate) identity: LiveIdentity,
     pub(crate) quotas: Quotas,
@@ -75,39 +75,39 @@ pub(crate) struct Reporter {
 }
 
 /// The last summary, and the state from which it was made.
-struct Summarized {
+struct LastSummary {
     report: OwnReport,
     at: UnixMillis,
     renew_after: Duration,
     renewals: u64,
     /// The rate limiter's state: each correcting summary advances this time by one interval.
-    spent_until: Instant,
+    budget_spent_until: Instant,
 }
 
-impl Summarized {
-    fn never() -> Self {
+impl LastSummary {
+    fn initial() -> Self {
         Self {
             report: OwnReport::default(),
             at: UnixMillis(0),
             renew_after: Duration::ZERO,
             renewals: 0,
-            spent_until: Instant::now(),
+            budget_spent_until: Instant::now(),
         }
     }
 }
 
-impl Reporter {
+impl HealthReporter {
     /// Spawns a task that updates the report until the view channel closes or all receivers are dropped.
     pub(crate) fn start(mut self) -> watch::Receiver<Arc<OwnReport>> {
-        let mut last = Summarized::never();
-        let (publish, report) = watch::channel(Arc::new(self.next(None, &mut last)));
+        let mut last = LastSummary::initial();
+        let (publish, report) = watch::channel(Arc::new(self.next_report(None, &mut last)));
         tokio::spawn(async move {
             // Also wake on a timer, because activity and drain progress change without a new view.
-            while let waited @ (Ok(Ok(())) | Err(_)) = timeout(HEARTBEAT, self.view.changed()).await
+            while let waited @ (Ok(Ok(())) | Err(_)) = timeout(HEARTBEAT_INTERVAL, self.view.changed()).await
                 && !publish.is_closed()
             {
                 let known = publish.borrow().clone();
-                let next = self.next(waited.is_err().then_some(&known.offered), &mut last);
+                let next = self.next_report(waited.is_err().then_some(&known.offered), &mut last);
                 if next != *known {
                     publish.send_replace(Arc::new(next));
                 }
@@ -116,14 +116,14 @@ impl Reporter {
         report
     }
 
-    fn next(&self, unchanged: Option<&Offered>, last: &mut Summarized) -> OwnReport {
+    fn next_report(&self, unchanged: Option<&ExportedHealth>, last: &mut LastSummary) -> OwnReport {
         let (view, now) = (self.view.borrow().clone(), UnixMillis::from(SystemTime::now()));
         let offered =
             unchanged.filter(|_| view.draining.is_none()).cloned().unwrap_or_else(|| offered_services(&view, now));
         let activity = Activity {
             is_rendezvous: self.watchers.is_rendezvous(),
             has_calls: self.live.has_calls(),
-            uses_limits: self.quotas.has_counted_within(USES_LIMITS_FOR),
+            uses_limits: self.quotas.has_active_period_within(USES_LIMITS_TTL),
         };
         let (clusters, renewals) = (view.clusters.len() as u32 + 1, self.identity.renewals());
         let renew_after = (RENEW_AFTER_PER_CLUSTER * clusters).min(RENEW_AFTER_MAX);
@@ -133,11 +133,13 @@ impl Reporter {
             // Sign again when the federation has doubled: a new gateway signs its first summary before it knows the
             // federation's size.
             || renew_after >= 2 * last.renew_after
-            || summary::misleads(&last.report.offered, &offered);
-        let is_corrected =
-            !is_urgent && last.spent_until <= Instant::now() + CORRECTION_CREDIT && offered != last.report.offered;
+            || summary::is_urgent_change(&last.report.offered, &offered);
+        let is_corrected = !is_urgent
+            && last.budget_spent_until <= Instant::now() + CORRECTION_BURST
+            && offered != last.report.offered;
         if is_corrected {
-            last.spent_until = last.spent_until.max(Instant::now()) + CORRECTION_PAUSE_PER_CLUSTER * clusters;
+            last.budget_spent_until =
+                last.budget_spent_until.max(Instant::now()) + CORRECTION_INTERVAL_PER_CLUSTER * clusters;
         }
         let mut report = OwnReport {
             offered,
@@ -147,38 +149,41 @@ impl Reporter {
         };
         if is_urgent || is_corrected {
             report.summary = self.sign(&report, now.saturating_add(2 * renew_after + CLOCK_SKEW));
-            *last = Summarized { report: report.clone(), at: now, renew_after, renewals, ..*last };
+            *last = LastSummary { report: report.clone(), at: now, renew_after, renewals, ..*last };
         }
         report
     }
 
     fn sign(&self, report: &OwnReport, expires_at: UnixMillis) -> Option<SignedSummary> {
-        let key = self.identity.key().filter(|_| report.offered.services.len() <= SUMMARIZED_MAX)?;
-        summary::seal(&stamped(health::whole(&report.offered), report.activity), expires_at, key.public(), |text| {
-            key.sign(text).ok()
-        })
+        let key = self.identity.key().filter(|_| report.offered.services.len() <= SUMMARY_SERVICES_MAX)?;
+        summary::encode_signed(
+            &with_common_fields(health::whole(&report.offered), report.activity),
+            expires_at,
+            key.public(),
+            |text| key.sign(text).ok(),
+        )
     }
 }
 
 /// Returns the services and instances that this cluster offers. Their capacity shrinks gradually during a drain.
-pub(super) fn offered_services(view: &View, now: UnixMillis) -> Offered {
+pub(super) fn offered_services(view: &View, now: UnixMillis) -> ExportedHealth {
     let remaining = |since, capacity: &Capacity| Capacity {
         ready: drain::advertised_instances(capacity.ready, since, now),
         ..*capacity
     };
     let variants = within_limit(&view.offered_variants, VARIANTS_PER_CLUSTER_MAX, |all| all.len());
     let instances = within_limit(&view.offered_instances, INSTANCES_PER_CLUSTER_MAX, |all| all.len());
-    let count = |sidecars: &Sidecars| sidecars.iter().map(|group| group.ids.len()).sum();
+    let count = |sidecars: &SidecarGroups| sidecars.iter().map(|group| group.ids.len()).sum();
     let sidecars = within_limit(&view.offered_sidecars, SIDECARS_PER_CLUSTER_MAX, count);
     let Some(since) = view.draining else {
-        return Offered { services: view.offered.clone(), instances, variants, sidecars };
+        return ExportedHealth { services: view.offered.clone(), instances, variants, sidecars };
     };
     let drained =
         |variant: &Variant| Variant { capacity: remaining(since, &variant.capacity), labels: variant.labels.clone() };
     let services = view.offered.iter().map(|(name, capacity)| (name.clone(), remaining(since, capacity)));
     let variants =
         variants.iter().map(|(name, variants)| (name.clone(), variants.iter().map(drained).collect::<Variants>()));
-    let few = |sidecars: &Sidecars| -> Sidecars {
+    let few = |sidecars: &SidecarGroups| -> SidecarGroups {
         let all = u32::try_from(count(sidecars)).unwrap_or(u32::MAX);
         let mut left = drain::advertised_instances(all, since, now) as usize;
         let some = |group: &SidecarGroup| {
@@ -189,7 +194,7 @@ pub(super) fn offered_services(view: &View, now: UnixMillis) -> Offered {
         sidecars.iter().map(some).collect()
     };
     let sidecars = sidecars.iter().map(|(name, sidecars)| (name.clone(), few(sidecars)));
-    Offered {
+    ExportedHealth {
         services: services.collect(),
         instances,
         variants: variants.collect(),
@@ -221,21 +226,21 @@ mod tests {
     use super::*;
 
     #[tokio::test]
-    async fn a_summary_is_signed_for_longer_when_the_federation_has_doubled() {
+    async fn summary_renewal_interval_grows_when_cluster_count_doubles() {
         let config = "federation: acme.mesh\ncluster: c1\nlocality: r1\ndata_dir: d\nmanifests: m\naddress: 127.0.0.1";
         let site = GatewayConfig::parse(config, Path::new("")).expect("valid").site();
         let (views, view) = watch::channel(Arc::new(View::empty(site.clone(), Coverage::Complete)));
         let quotas = Quotas::new(watch::channel(Default::default()).1);
-        let reporter = Reporter {
+        let reporter = HealthReporter {
             view,
             identity: LiveIdentity::new(),
             quotas,
             live: Live::default(),
             watchers: Watchers::default(),
         };
-        let mut last = Summarized::never();
+        let mut last = LastSummary::initial();
         for (other, signed_for) in (2..).zip([1, 2, 2, 4, 4, 4, 4, 8]) {
-            reporter.next(None, &mut last);
+            reporter.next_report(None, &mut last);
             assert_eq!(last.renew_after, RENEW_AFTER_PER_CLUSTER * signed_for);
             let cluster = RemoteCluster {
                 name: format!("c{other}").parse().expect("valid"),

@@ -7,12 +7,12 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_federation::link::QUIET_HEARTBEAT;
 use isthmus_federation::{Handle, caller};
-use isthmus_model::health::Links;
+use isthmus_model::health::ReachabilityReport;
 use isthmus_model::name::spiffe::Principal;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::value::time::UnixMillis;
 use isthmus_wire::health::{self, summary};
-use isthmus_wire::links::{self, Watcher};
+use isthmus_wire::links::{self, WatchingGateway};
 use isthmus_wire::peer::{Filler, HealthRequest, HealthUpdate, health_server};
 use isthmus_wire::quota;
 use tokio::sync::{mpsc, watch};
@@ -21,17 +21,17 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status};
 
-use super::report::{OwnReport, stamped};
-use super::{HEARTBEAT, QUIET_HEARTBEAT_MIN};
-use crate::paths::PathState;
+use super::report::{OwnReport, with_common_fields};
+use super::{HEARTBEAT_INTERVAL, QUIET_HEARTBEAT_MIN};
+use crate::paths::PathTable;
 use crate::quotas::Quotas;
 use crate::sidecars::SidecarSources;
 
 /// The most updates queued for a slow peer. Further changes are merged while the queue is full.
-const WAITING_MAX: usize = 4;
+const QUEUED_UPDATES_MAX: usize = 4;
 
 /// The heartbeat interval that version 0.3.0 expects on a quiet (low-rate) stream.
-const OUTDATED_QUIET_HEARTBEAT: Duration = Duration::from_secs(10);
+const LEGACY_QUIET_HEARTBEAT: Duration = Duration::from_secs(10);
 
 /// Reports this cluster's capacity, and this gateway's links, to other gateways.
 #[derive(Clone)]
@@ -41,7 +41,7 @@ pub(crate) struct HealthService {
     pub(crate) cluster: ClusterName,
     pub(crate) report: watch::Receiver<Arc<OwnReport>>,
     pub(crate) quotas: Quotas,
-    pub(crate) paths: PathState,
+    pub(crate) paths: PathTable,
     /// The sidecars' source addresses, reported only to the gateways of this cluster.
     pub(crate) sources: SidecarSources,
     pub(crate) shutdown: CancellationToken,
@@ -49,10 +49,10 @@ pub(crate) struct HealthService {
 
 /// The state last sent to one watcher, from which the next delta is computed.
 #[derive(Default)]
-struct Sent {
+struct WatcherState {
     request: Option<HealthRequest>,
     report: Arc<OwnReport>,
-    links: Option<(Arc<Links>, Watcher)>,
+    links: Option<(Arc<ReachabilityReport>, WatchingGateway)>,
     sources: Option<Arc<BTreeSet<IpAddr>>>,
     has_usage: bool,
 }
@@ -81,17 +81,21 @@ impl HealthService {
     /// message.
     fn next_update(
         &mut self,
-        sent: &mut Sent,
+        sent: &mut WatcherState,
         (request, is_sibling): (HealthRequest, bool),
-        links: Arc<Links>,
+        links: Arc<ReachabilityReport>,
         is_due: bool,
     ) -> Option<HealthUpdate> {
         let (report, is_outdated) = (self.report.borrow_and_update().clone(), request.interest.is_none());
-        let watcher =
-            Watcher { node: request.node, is_sibling, is_client: request.interest.is_some_and(|its| its.is_hub) };
+        let watcher = WatchingGateway {
+            node: request.node,
+            is_sibling,
+            is_client: request.interest.is_some_and(|its| its.is_hub),
+        };
         let before = sent.links.as_ref().map(|(links, watcher)| (&**links, *watcher));
-        let changed = if is_outdated { None } else { links::changes(before, &links, watcher) };
-        let is_relinked = changed.is_some() && before.is_none_or(|(known, _)| !links::are_alike(known, &links));
+        let changed = if is_outdated { None } else { links::encode_changes(before, &links, watcher) };
+        let is_relinked =
+            changed.is_some() && before.is_none_or(|(known, _)| !links::eq_ignoring_round_trips(known, &links));
         let is_tuned = sent.request != Some(request);
         let limits = if is_outdated || !request.is_quiet { self.quotas.local_usage(is_tuned) } else { Vec::new() };
         let is_news =
@@ -110,13 +114,14 @@ impl HealthService {
             limits: quota::encode(&limits),
             links: changed.or_else(lists),
             sidecar_sources: sources.as_ref().filter(is_new).map(|sources| links::encode_sources(sources)),
-            summary: summary::change(sent.report.summary.as_ref(), report.summary.as_ref()).filter(|_| !is_outdated),
-            ..stamped(
+            summary: summary::diff_field(sent.report.summary.as_ref(), report.summary.as_ref())
+                .filter(|_| !is_outdated),
+            ..with_common_fields(
                 health::changes(&sent.report.offered, &report.offered).unwrap_or_else(health::heartbeat),
                 report.activity,
             )
         };
-        *sent = Sent {
+        *sent = WatcherState {
             request: Some(request),
             report,
             links: Some((links, watcher)),
@@ -132,17 +137,17 @@ impl HealthService {
         is_sibling: bool,
         updates: mpsc::Sender<Result<HealthUpdate, Status>>,
     ) {
-        let (mut sent, mut due_at, mut links) = (Sent::default(), Instant::now(), self.paths.links());
+        let (mut sent, mut due_at, mut links) = (WatcherState::default(), Instant::now(), self.paths.links());
         loop {
             let (request, current) = (*terms.borrow_and_update(), links.borrow_and_update().clone());
             if let Some(update) = self.next_update(&mut sent, (request, is_sibling), current, due_at <= Instant::now())
             {
                 let quiet = request
                     .interest
-                    .map_or(OUTDATED_QUIET_HEARTBEAT, |its| Duration::from_millis(its.quiet_heartbeat_ms.into()));
+                    .map_or(LEGACY_QUIET_HEARTBEAT, |its| Duration::from_millis(its.quiet_heartbeat_ms.into()));
                 let is_quiet = request.is_quiet && !sent.has_usage;
                 due_at = Instant::now()
-                    + if is_quiet { quiet.clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT) } else { HEARTBEAT };
+                    + if is_quiet { quiet.clamp(QUIET_HEARTBEAT_MIN, QUIET_HEARTBEAT) } else { HEARTBEAT_INTERVAL };
                 if updates.send(Ok(update)).await.is_err() {
                     return;
                 }
@@ -168,8 +173,8 @@ impl health_server::Health for HealthService {
         let name = self.admit(&request)?;
         let is_sibling = name.0 == self.cluster;
         let watching = self.paths.watchers().register(name, request.into_inner());
-        let (updates, stream) = mpsc::channel(WAITING_MAX);
-        let sending = self.clone().send_updates(watching.terms(), is_sibling, updates);
+        let (updates, stream) = mpsc::channel(QUEUED_UPDATES_MAX);
+        let sending = self.clone().send_updates(watching.watch_request(), is_sibling, updates);
         tokio::spawn(async move {
             sending.await;
             drop(watching);
@@ -178,7 +183,7 @@ impl health_server::Health for HealthService {
     }
 
     async fn tune(&self, request: Request<HealthRequest>) -> Result<Response<Filler>, Status> {
-        let is_open = self.paths.watchers().tune(&self.admit(&request)?, request.into_inner());
+        let is_open = self.paths.watchers().update_request(&self.admit(&request)?, request.into_inner());
         is_open
             .then(|| Response::new(Filler::default()))
             .ok_or_else(|| Status::not_found("the caller has no health stream"))
@@ -188,12 +193,12 @@ impl health_server::Health for HealthService {
 #[cfg(test)]
 mod tests {
     use isthmus_identity::LiveIdentity;
-    use isthmus_model::health::Agreement;
+    use isthmus_model::health::ReplicaFreshness;
     use isthmus_model::view::{Coverage, Site, View};
     use isthmus_wire::peer::Interest;
 
     use super::*;
-    use crate::peers::Reporter;
+    use crate::peers::HealthReporter;
 
     fn site() -> Site {
         let locality = "eu-west/z1".parse().expect("valid");
@@ -201,28 +206,29 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_gateway_reports_a_lost_quorum_at_once_also_on_a_quiet_path() {
+    async fn quorum_loss_is_reported_immediately_even_with_slow_heartbeats() {
         let patient = Some(Interest { quiet_heartbeat_ms: u32::MAX, ..Interest::default() });
         for (is_quiet, interest, heartbeat) in
-            [(false, None, HEARTBEAT), (true, None, OUTDATED_QUIET_HEARTBEAT), (true, patient, QUIET_HEARTBEAT)]
+            [(false, None, HEARTBEAT_INTERVAL), (true, None, LEGACY_QUIET_HEARTBEAT), (true, patient, QUIET_HEARTBEAT)]
         {
             let began = Instant::now();
-            loses_its_quorum_for_one_heartbeat(HealthRequest { node: 2, is_quiet, founded_at: None, interest }).await;
+            assert_quorum_loss_is_reported(HealthRequest { node: 2, is_quiet, founded_at: None, interest }).await;
             assert!((heartbeat..=heartbeat + heartbeat / 10).contains(&began.elapsed()), "{:?}", began.elapsed());
         }
     }
 
-    async fn loses_its_quorum_for_one_heartbeat(request: HealthRequest) {
+    async fn assert_quorum_loss_is_reported(request: HealthRequest) {
         let agreed = |stale_since| {
-            let agreement = Agreement { leader: None, stale_since };
+            let agreement = ReplicaFreshness { leader: None, stale_since };
             Arc::new(View { agreement, ..View::empty(site(), Coverage::Complete) })
         };
         let (view, watched) = watch::channel(agreed(None));
-        let (updates, mut receiver) = mpsc::channel(WAITING_MAX);
+        let (updates, mut receiver) = mpsc::channel(QUEUED_UPDATES_MAX);
         let quotas = Quotas::new(watch::Sender::default().subscribe());
         let (paths, sources, live, watchers, shutdown) = Default::default();
         let report =
-            Reporter { view: watched, identity: LiveIdentity::new(), quotas: quotas.clone(), live, watchers }.start();
+            HealthReporter { view: watched, identity: LiveIdentity::new(), quotas: quotas.clone(), live, watchers }
+                .start();
         let service =
             HealthService { replica: None, cluster: site().cluster, report, quotas, paths, sources, shutdown };
         tokio::spawn(service.send_updates(watch::channel(request).1, false, updates));

@@ -12,7 +12,7 @@ use isthmus_model::view::View;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::HEARTBEAT;
+use super::HEARTBEAT_INTERVAL;
 use super::report::offered_services;
 
 /// The longest wait: a directory without notifications is read once a second, and a round of probes takes up to a second.
@@ -43,6 +43,6 @@ pub async fn wait_for_successor(
             );
             return;
         }
-        sleep(HEARTBEAT).await;
+        sleep(HEARTBEAT_INTERVAL).await;
     }
 }

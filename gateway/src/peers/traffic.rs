@@ -14,12 +14,12 @@ use futures_util::future::join_all;
 use isthmus_api::Proxy;
 use isthmus_federation::raft::types::PeerAddress;
 use isthmus_federation::{Handle, caller};
-use isthmus_model::decision::comparison::Moved;
+use isthmus_model::decision::comparison::MovedTraffic;
 use isthmus_model::health::PeerTable;
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::rules::telemetry::{Edge, LogFilter};
 use isthmus_model::view::View;
 use isthmus_wire::comparison::{decode_move, encode_move};
@@ -39,7 +39,7 @@ use tonic::transport::Channel;
 use tonic::{Request, Response, Status};
 
 use crate::live::{Live, Observed, STEPS};
-use crate::sidecars::{Attached, own_proxies};
+use crate::sidecars::{SidecarTracker, own_proxies};
 
 /// The timeout of one gateway's answer, so that a slow gateway does not delay the others.
 const ANSWER_WITHIN: Duration = Duration::from_millis(1_500);
@@ -50,14 +50,14 @@ const CALLS_MAX: usize = 50_000;
 
 /// Up to this many gateways, all are queried for their calls. Above it, only gateways that report having calls are
 /// queried; that report can lag by ten seconds.
-const ALL_ASKED_MAX: usize = 16;
+const QUERY_ALL_GATEWAYS_MAX: usize = 16;
 
 /// Answers other gateways' queries about calls and sidecars.
 pub struct TrafficService {
     /// The calls that this gateway knows.
     pub live: Live,
     /// The sidecars that are attached to this gateway.
-    pub attached: Attached,
+    pub attached: SidecarTracker,
     /// This gateway's cluster and name.
     pub own: (ClusterName, Label),
     /// The registry, which names the administering clusters.
@@ -67,9 +67,9 @@ pub struct TrafficService {
 }
 
 /// Returns the calls that a gateway of cluster `asking` may see.
-async fn visible_calls(live: &Live, hears_all: bool, asking: &str, with_history: bool) -> RecentCalls {
+async fn visible_calls(live: &Live, may_see_all: bool, asking: &str, with_history: bool) -> RecentCalls {
     let has_end_there = |edge: &Edge| *edge.source_cluster == *asking || *edge.cluster == *asking;
-    let observed = live.look(|edge| hears_all || has_end_there(edge), with_history).await;
+    let observed = live.look(|edge| may_see_all || has_end_there(edge), with_history).await;
     let history = observed.into_iter().map(|Observed { edge, present, steps }| History {
         calls: Some(encode_calls(&edge, &present)),
         counts: steps.iter().map(|(calls, _)| *calls).collect(),
@@ -83,16 +83,16 @@ fn parse<T: FromStr<Err: Display>>(field: &str, text: &str) -> Result<T, Status>
 }
 
 impl TrafficService {
-    fn only_siblings<T>(&self, request: &Request<T>) -> Result<(), Status> {
+    fn require_same_cluster<T>(&self, request: &Request<T>) -> Result<(), Status> {
         if *caller::calling_gateway(request)?.cluster() == self.own.0 {
             return Ok(());
         }
         Err(Status::permission_denied("only gateways of the same cluster may query its sidecars"))
     }
 
-    fn count_watchable(&self, service: &ServiceName) -> u32 {
+    fn count_reporting_sidecars(&self, service: &ServiceName) -> u32 {
         let view = self.view.borrow().clone();
-        self.attached.count_watchable(&view, service)
+        self.attached.count_reporting_sidecars(&view, service)
     }
 }
 
@@ -107,34 +107,34 @@ impl Traffic for TrafficService {
     }
 
     async fn sidecars(&self, request: Request<SidecarsRequest>) -> Result<Response<AttachedSidecars>, Status> {
-        self.only_siblings(&request)?;
+        self.require_same_cluster(&request)?;
         let proxies = serde_json::to_vec(&own_proxies(&self.attached, &self.own.1));
         let proxies = proxies.map_err(|error| Status::internal(error.to_string()))?;
         Ok(Response::new(AttachedSidecars { proxies }))
     }
 
     async fn watch(&self, request: Request<WatchRequest>) -> Result<Response<Watched>, Status> {
-        self.only_siblings(&request)?;
+        self.require_same_cluster(&request)?;
         let WatchRequest { service, tap } = request.into_inner();
         let service = parse::<ServiceName>("service", &service)?;
         let watched = self.live.orders().tap(&service, tap.unwrap_or_default());
         let watched = watched.map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        Ok(Response::new(Watched { sidecars: self.count_watchable(&service), ..watched }))
+        Ok(Response::new(Watched { sidecars: self.count_reporting_sidecars(&service), ..watched }))
     }
 
     async fn log(&self, request: Request<LogRequest>) -> Result<Response<Logging>, Status> {
-        self.only_siblings(&request)?;
+        self.require_same_cluster(&request)?;
         let LogRequest { service, filter, lasts } = request.into_inner();
         let (service, filter) = (parse::<ServiceName>("service", &service)?, parse::<LogFilter>("filter", &filter)?);
         let logging = self.live.orders().log(&service, filter, Duration::from_millis(lasts));
         logging.map_err(|error| Status::resource_exhausted(error.to_string()))?;
-        Ok(Response::new(Logging { sidecars: self.count_watchable(&service) }))
+        Ok(Response::new(Logging { sidecars: self.count_reporting_sidecars(&service) }))
     }
 
     async fn moves(&self, request: Request<MovesRequest>) -> Result<Response<MoveList>, Status> {
-        self.only_siblings(&request)?;
+        self.require_same_cluster(&request)?;
         let MovesRequest { service, port, caller } = request.into_inner();
-        let moved = self.live.comparisons.moved(
+        let moved = self.live.comparisons.moved_calls(
             &parse("service", &service)?,
             u16::try_from(port).unwrap_or(0),
             caller.parse().ok(),
@@ -143,7 +143,7 @@ impl Traffic for TrafficService {
     }
 
     async fn r#try(&self, request: Request<TryRequest>) -> Result<Response<DryRunResult>, Status> {
-        self.only_siblings(&request)?;
+        self.require_same_cluster(&request)?;
         let TryRequest { workload, address, dry_run } = request.into_inner();
         let (workload, address) =
             (parse::<WorkloadName>("workload", &workload)?, parse::<IpAddr>("address", &address)?);
@@ -153,14 +153,14 @@ impl Traffic for TrafficService {
 }
 
 /// The other gateways' answers, and the names of gateways that are unreachable or too old to answer.
-pub struct Answers<T> {
+pub struct PeerResponses<T> {
     /// The entries of all answers.
     pub entries: Vec<T>,
     /// `cluster/gateway` of each gateway that did not answer.
     pub silent: Vec<String>,
 }
 
-impl<T> Default for Answers<T> {
+impl<T> Default for PeerResponses<T> {
     fn default() -> Self {
         Self { entries: Vec::new(), silent: Vec::new() }
     }
@@ -187,7 +187,7 @@ impl OtherGateways {
         &self,
         is_asked: impl Fn(NodeId, &ClusterName) -> bool,
         question: impl Fn(TrafficClient<Channel>, ClusterName) -> F,
-    ) -> Answers<T> {
+    ) -> PeerResponses<T> {
         let client = |channel| TrafficClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
         self.query(is_asked, ANSWER_WITHIN, |channel, cluster| question(client(channel), cluster)).await
     }
@@ -198,7 +198,7 @@ impl OtherGateways {
         is_asked: impl Fn(NodeId, &ClusterName) -> bool,
         question: &(impl Serialize + Sync),
         within: Duration,
-    ) -> Answers<(ClusterName, T)> {
+    ) -> PeerResponses<(ClusterName, T)> {
         let ask = |channel, cluster| async move {
             let mut client = DiagnosisClient::new(channel).max_decoding_message_size(ANSWER_BYTES_MAX);
             let answer = client.ask(Document { json: serde_json::to_vec(question).ok()? }).await.ok()?;
@@ -213,14 +213,14 @@ impl OtherGateways {
         is_asked: impl Fn(NodeId, &ClusterName) -> bool,
         within: Duration,
         question: impl Fn(Channel, ClusterName) -> F,
-    ) -> Answers<T> {
+    ) -> PeerResponses<T> {
         let registry = self.handle.registry().borrow().clone();
         let others = registry.members().filter(|(id, node)| **id != self.own && is_asked(**id, &node.cluster));
         let answers: Vec<_> = others
             .map(|(_, node)| {
                 let address = PeerAddress::from(node);
                 let asking = question(self.handle.dialer().channel(&address), address.cluster.clone());
-                let within = self.handle.dialer().link(&address).allow(within);
+                let within = self.handle.dialer().link(&address).call_timeout(within);
                 async move {
                     let answer = timeout(within, asking).await.ok().flatten();
                     answer.ok_or_else(|| format!("{}/{}", address.cluster, address.gateway))
@@ -228,7 +228,7 @@ impl OtherGateways {
             })
             .collect();
         drop(registry);
-        let mut collected = Answers::default();
+        let mut collected = PeerResponses::default();
         for answer in join_all(answers).await {
             match answer {
                 Ok(entries) => collected.entries.extend(entries),
@@ -239,7 +239,7 @@ impl OtherGateways {
     }
 
     /// Returns the recent calls that the other gateways report.
-    pub async fn recent_calls(&self, with_history: bool) -> Answers<Observed> {
+    pub async fn recent_calls(&self, with_history: bool) -> PeerResponses<Observed> {
         let question = |mut client: TrafficClient<Channel>, cluster: ClusterName| async move {
             let answer = client.recent(RecentRequest { with_history }).await.ok()?.into_inner();
             let history = answer.history.into_iter().take(CALLS_PER_GATEWAY_MAX);
@@ -252,7 +252,7 @@ impl OtherGateways {
         };
         let is_asked = |id, cluster: &_| {
             *cluster == self.cluster
-                || (!registry.is_untrusted(cluster) && (peers.len() <= ALL_ASKED_MAX || has_calls(id)))
+                || (!registry.is_untrusted(cluster) && (peers.len() <= QUERY_ALL_GATEWAYS_MAX || has_calls(id)))
         };
         let mut collected = self.query_gateways(is_asked, question).await;
         collected.entries.truncate(CALLS_MAX);
@@ -260,7 +260,7 @@ impl OtherGateways {
     }
 
     /// Returns the sidecars that are attached to other gateways of this cluster.
-    pub async fn sibling_sidecars(&self) -> Answers<Proxy> {
+    pub async fn sibling_sidecars(&self) -> PeerResponses<Proxy> {
         let question = |mut client: TrafficClient<Channel>, _| async move {
             let answer = client.sidecars(SidecarsRequest {}).await.ok()?.into_inner();
             serde_json::from_slice(&answer.proxies).ok()
@@ -270,7 +270,12 @@ impl OtherGateways {
 
     /// Queries this cluster's other gateways for the calls to a service port that their data planes divert. `caller`
     /// restricts the result to the sidecar at that address.
-    pub async fn sibling_moves(&self, service: &ServiceName, port: u16, caller: Option<IpAddr>) -> Answers<Moved> {
+    pub async fn sibling_moved_calls(
+        &self,
+        service: &ServiceName,
+        port: u16,
+        caller: Option<IpAddr>,
+    ) -> PeerResponses<MovedTraffic> {
         let question = |mut client: TrafficClient<Channel>, _| {
             let caller = caller.map(|address| address.to_string()).unwrap_or_default();
             let request = MovesRequest { service: service.to_string(), port: port.into(), caller };
@@ -282,7 +287,7 @@ impl OtherGateways {
     }
 
     /// Starts or continues a tap at the other gateways of this cluster.
-    pub async fn tap_siblings(&self, service: &ServiceName, tap: &Tap) -> Answers<Watched> {
+    pub async fn tap_siblings(&self, service: &ServiceName, tap: &Tap) -> PeerResponses<Watched> {
         let question = |mut client: TrafficClient<Channel>, _| {
             let request = WatchRequest { service: service.to_string(), tap: Some(tap.clone()) };
             async move { client.watch(request).await.ok().map(|answer| vec![answer.into_inner()]) }
@@ -291,7 +296,12 @@ impl OtherGateways {
     }
 
     /// Sets a temporary log filter at the other gateways of this cluster.
-    pub async fn set_log_filter(&self, service: &ServiceName, filter: &LogFilter, lasts: Duration) -> Answers<Logging> {
+    pub async fn set_log_filter(
+        &self,
+        service: &ServiceName,
+        filter: &LogFilter,
+        lasts: Duration,
+    ) -> PeerResponses<Logging> {
         let lasts = u64::try_from(lasts.as_millis()).unwrap_or(u64::MAX);
         let question = |mut client: TrafficClient<Channel>, _| {
             let request = LogRequest { service: service.to_string(), filter: filter.to_string(), lasts };
@@ -309,7 +319,7 @@ impl OtherGateways {
         dry_run: DryRun,
     ) -> Option<DryRunResult> {
         let registry = self.handle.registry().borrow().clone();
-        let is_meant = |node: &&Node| node.cluster == self.cluster && node.gateway == *gateway;
+        let is_meant = |node: &&NodeRecord| node.cluster == self.cluster && node.gateway == *gateway;
         let address_of = registry.members().map(|(_, node)| node).find(is_meant).map(PeerAddress::from)?;
         let mut client = TrafficClient::new(self.handle.dialer().channel(&address_of));
         let request =
@@ -332,7 +342,7 @@ fn read(History { calls, counts, failed }: History, cluster: &str) -> Option<Obs
 
 #[cfg(test)]
 mod tests {
-    use isthmus_model::rules::telemetry::Tally;
+    use isthmus_model::rules::telemetry::CallCounts;
 
     use super::*;
 
@@ -349,7 +359,7 @@ mod tests {
     async fn a_cluster_hears_only_of_calls_that_have_an_end_there() {
         let live = Live::default();
         let calls = ["own", "west", "east"].map(|cluster| edge("shop/web", "own", cluster));
-        let calls = calls.map(|edge| (edge, Tally { count: 1, ..Tally::default() }));
+        let calls = calls.map(|edge| (edge, CallCounts { count: 1, ..CallCounts::default() }));
         live.record("a", Duration::from_secs(1), calls);
         for (asking, hears_all, expected) in [("own", true, 3), ("west", false, 1), ("north", false, 0)] {
             assert_eq!(visible_calls(&live, hears_all, asking, true).await.history.len(), expected, "{asking}");
@@ -359,7 +369,7 @@ mod tests {
     #[test]
     fn a_cluster_reports_only_its_own_calls() {
         let taken = |source: &str, source_cluster: &str, cluster: &str| {
-            let calls = encode_calls(&edge(source, source_cluster, cluster), &Tally::default());
+            let calls = encode_calls(&edge(source, source_cluster, cluster), &CallCounts::default());
             read(History { calls: Some(calls), ..History::default() }, "west").is_some()
         };
         assert!(taken("shop/web", "west", "east") && taken("", "", "west"));

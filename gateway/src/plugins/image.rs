@@ -30,35 +30,35 @@ const DOCKER: &str = "registry-1.docker.io";
 #[derive(Deserialize)]
 struct Manifest {
     #[serde(default)]
-    layers: Vec<Layer>,
+    layers: Vec<ImageLayer>,
     /// The entries of a manifest list.
     #[serde(default)]
-    manifests: Vec<Listed>,
+    manifests: Vec<ManifestDescriptor>,
 }
 
 #[derive(Deserialize)]
-struct Listed {
+struct ManifestDescriptor {
     digest: String,
     #[serde(default)]
-    platform: Platform,
+    platform: ImagePlatform,
 }
 
 #[derive(Default, Deserialize)]
-struct Platform {
+struct ImagePlatform {
     #[serde(default)]
     os: String,
 }
 
 #[derive(Clone, Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Layer {
+struct ImageLayer {
     media_type: String,
     digest: String,
 }
 
 /// A token response. Registries use either field name, or both.
 #[derive(Deserialize)]
-struct Token {
+struct OciTokenResponse {
     token: Option<String>,
     access_token: Option<String>,
 }
@@ -82,7 +82,7 @@ fn parts(image: &str) -> (String, String, &str) {
 }
 
 /// A client for an image registry.
-struct Registry<'a> {
+struct OciClient<'a> {
     outside: &'a Outside,
     host: &'a str,
     login: Login<'a>,
@@ -90,7 +90,7 @@ struct Registry<'a> {
     authorization: Option<String>,
 }
 
-impl Registry<'_> {
+impl OciClient<'_> {
     async fn get(&mut self, address: String, accept: &str, len_max: usize) -> Result<Bytes, FetchError> {
         let origin = address.clone();
         let mut address = address;
@@ -142,7 +142,7 @@ impl Registry<'_> {
         let address = format!("{realm}?{}", query.join("&"));
         let response =
             self.outside.ask(&address, login.map(|login| (AUTHORIZATION, login)).as_slice(), MANIFEST_LEN_MAX).await?;
-        let token: Token = serde_json::from_slice(response.body()).map_err(|_| refused())?;
+        let token: OciTokenResponse = serde_json::from_slice(response.body()).map_err(|_| refused())?;
         token.token.or(token.access_token).map(|token| format!("Bearer {token}")).ok_or_else(refused)
     }
 }
@@ -150,7 +150,7 @@ impl Registry<'_> {
 /// Pulls the program from `image`. Also returns the image's SHA-256.
 pub(super) async fn program(image: &str, login: Login<'_>, outside: &Outside) -> Result<(Bytes, Digest), FetchError> {
     let (host, repository, reference) = parts(image);
-    let mut registry = Registry { outside, host: &host, login, authorization: None };
+    let mut registry = OciClient { outside, host: &host, login, authorization: None };
     let base = format!("https://{host}/v2/{repository}");
     let (mut manifest, image) = registry.manifest(&base, reference).await?;
     // Skip build attestations, whose platform is `unknown`.
@@ -173,7 +173,7 @@ pub(super) async fn program(image: &str, login: Login<'_>, outside: &Outside) ->
 }
 
 /// Returns the layer with the program: the WebAssembly layer, which a configuration layer may follow, or else the last.
-fn program_layer(layers: &[Layer]) -> Option<&Layer> {
+fn program_layer(layers: &[ImageLayer]) -> Option<&ImageLayer> {
     layers.iter().find(|layer| layer.media_type.contains("wasm")).or(layers.last())
 }
 
@@ -224,14 +224,14 @@ mod tests {
 
     #[test]
     fn the_program_is_in_the_layer_of_webassembly() {
-        let layer = |kind: &str| Layer { media_type: kind.to_owned(), digest: String::new() };
+        let layer = |kind: &str| ImageLayer { media_type: kind.to_owned(), digest: String::new() };
         let of_istio =
             ["application/vnd.module.wasm.content.layer.v1+wasm", "application/vnd.module.wasm.config.v1+json"]
                 .map(layer);
         assert!(program_layer(&of_istio).is_some_and(|layer| layer.media_type.ends_with("+wasm")));
         let of_docker = ["a", "b"].map(layer);
         assert!(program_layer(&of_docker).is_some_and(|layer| layer.media_type == "b"));
-        let token: Token =
+        let token: OciTokenResponse =
             serde_json::from_str(r#"{"token": "a", "access_token": "a", "expires_in": 300}"#).expect("valid");
         assert_eq!(token.token.as_deref(), Some("a"));
     }

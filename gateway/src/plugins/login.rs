@@ -21,12 +21,12 @@ pub(super) enum Login<'a> {
 
 #[derive(Deserialize)]
 struct DockerConfig {
-    auths: BTreeMap<String, Entry>,
+    auths: BTreeMap<String, DockerAuth>,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default)]
-struct Entry {
+struct DockerAuth {
     username: String,
     password: String,
     /// Both, as `username:password` in base64.
@@ -40,7 +40,7 @@ impl Login<'_> {
         let DockerConfig { auths } = serde_json::from_str(text).ok()?;
         let is_docker = |host: &str| host == "docker.io" || host.ends_with(".docker.io");
         // Keys may be URLs, such as `https://index.docker.io/v1/`.
-        let (_, Entry { username, password, auth }) = auths.into_iter().find(|(key, _)| {
+        let (_, DockerAuth { username, password, auth }) = auths.into_iter().find(|(key, _)| {
             let own = key.rsplit("://").next().and_then(|rest| rest.split('/').next()).unwrap_or_default();
             own == host || (is_docker(own) && is_docker(host))
         })?;

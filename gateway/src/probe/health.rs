@@ -15,16 +15,16 @@ use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 /// The timeout of a check.
-const ANSWER_WITHIN: Duration = Duration::from_secs(2);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The longest wait of a starting gateway for health checks: enough for a thousand instances that do not answer.
-const FIRST_CHECKS_WITHIN: Duration = Duration::from_secs(10);
+const STARTUP_CHECKS_TIMEOUT: Duration = Duration::from_secs(10);
 /// How long a catalog update waits for the results of its new checks. Without this wait, editing a check would close
 /// all connections.
-const NEW_CHECKS_WITHIN: Duration = Duration::from_millis(500);
+const NEW_CHECKS_TIMEOUT: Duration = Duration::from_millis(500);
 /// How long the results of removed checks are kept, so that the view can apply the next catalog first.
-const REMOVED_AFTER: Duration = Duration::from_millis(100);
+const RESULT_REMOVAL_DELAY: Duration = Duration::from_millis(100);
 /// The most concurrent checks.
-const AT_ONCE: usize = 256;
+const CONCURRENT_CHECKS_MAX: usize = 256;
 /// The maximum number of checks. Each pair of service and instance is one check.
 const CHECKS_MAX: usize = 4_096;
 
@@ -32,7 +32,7 @@ const CHECKS_MAX: usize = 4_096;
 fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, &Arc<HealthCheck>> {
     let checked = catalog.services.iter().filter_map(|(name, service)| Some((name, service, service.health.as_ref()?)));
     let checks = checked.flat_map(|(name, service, settings)| {
-        service.ready().filter_map(move |endpoint| Some((service.check_of(name, endpoint)?, settings)))
+        service.ready().filter_map(move |endpoint| Some((service.health_check_key(name, endpoint)?, settings)))
     });
     checks.take(CHECKS_MAX).collect()
 }
@@ -41,7 +41,7 @@ fn wanted_checks(catalog: &LocalCatalog) -> BTreeMap<CheckKey, &Arc<HealthCheck>
 pub(crate) fn unchecked_instances(catalog: &LocalCatalog) -> impl Iterator<Item = (&ServiceName, String)> {
     let running = wanted_checks(catalog);
     catalog.services.iter().filter(|(_, service)| service.health.is_some()).filter_map(move |(name, service)| {
-        let checks = service.ready().map(|endpoint| (endpoint.address, service.check_of(name, endpoint)));
+        let checks = service.ready().map(|endpoint| (endpoint.address, service.health_check_key(name, endpoint)));
         let mut unchecked =
             checks.filter(|(_, check)| !check.as_ref().is_some_and(|check| running.contains_key(check)));
         let (address, check) = unchecked.next()?;
@@ -62,7 +62,7 @@ pub(crate) fn unchecked_instances(catalog: &LocalCatalog) -> impl Iterator<Item 
 struct Health {
     is_healthy: bool,
     /// Consecutive results that contradict `is_healthy`.
-    against: u32,
+    contrary_results: u32,
     /// The time of the last result.
     at: Instant,
 }
@@ -71,27 +71,27 @@ impl Health {
     /// Returns the state after a new result. The thresholds do not apply to the first result, nor to the first after
     /// this process was suspended, because the instance may have changed its role meanwhile.
     fn record_result(known: Option<Self>, check: &HealthCheck, is_good: bool, at: Instant) -> Self {
-        let valid_for = (check.every + ANSWER_WITHIN).saturating_mul(check.unhealthy);
+        let valid_for = (check.every + CHECK_TIMEOUT).saturating_mul(check.unhealthy);
         let needed = if is_good { check.healthy } else { check.unhealthy };
         match known.filter(|known| at - known.at <= valid_for) {
-            Some(known) if known.is_healthy != is_good && known.against + 1 < needed => {
-                Self { against: known.against + 1, at, ..known }
+            Some(known) if known.is_healthy != is_good && known.contrary_results + 1 < needed => {
+                Self { contrary_results: known.contrary_results + 1, at, ..known }
             }
-            _ => Self { is_healthy: is_good, against: 0, at },
+            _ => Self { is_healthy: is_good, contrary_results: 0, at },
         }
     }
 }
 
 /// The task of one check.
-struct Check {
+struct HealthChecker {
     key: CheckKey,
     /// Closed when the check is removed.
     settings: watch::Receiver<Arc<HealthCheck>>,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
     publish: watch::Sender<Arc<LocalHealth>>,
 }
 
-impl Check {
+impl HealthChecker {
     /// Repeats the check until it is removed. Drops `first_round` after the first result.
     async fn run(mut self, mut first_round: Option<mpsc::Sender<Infallible>>) {
         let mut known: Option<Health> = None;
@@ -118,9 +118,9 @@ impl Check {
     }
 
     async fn passes(&self) -> bool {
-        let (_turn, CheckKey { address, path, .. }) = (self.turns.acquire().await, &self.key);
+        let (_turn, CheckKey { address, path, .. }) = (self.permits.acquire().await, &self.key);
         let probe = AppHealthCheck { port: address.port(), path: path.clone(), grpc: None, headers: Vec::new() };
-        let answer = Box::pin(timeout(ANSWER_WITHIN, probe.run(*address))).await;
+        let answer = Box::pin(timeout(CHECK_TIMEOUT, probe.run(*address))).await;
         // 2xx and 3xx pass, as with the kubelet.
         matches!(answer, Ok(Ok(status)) if status.is_success() || status.is_redirection())
     }
@@ -139,7 +139,7 @@ pub(super) async fn run_checks(
     publish: watch::Sender<Arc<LocalHealth>>,
     release: watch::Sender<Arc<LocalCatalog>>,
 ) {
-    let (turns, mut patience) = (Arc::new(Semaphore::new(AT_ONCE)), FIRST_CHECKS_WITHIN);
+    let (turns, mut patience) = (Arc::new(Semaphore::new(CONCURRENT_CHECKS_MAX)), STARTUP_CHECKS_TIMEOUT);
     let mut running: BTreeMap<CheckKey, watch::Sender<Arc<HealthCheck>>> = BTreeMap::new();
     loop {
         let (current, mut removed) = (catalog.borrow_and_update().clone(), std::mem::take(&mut running));
@@ -147,7 +147,8 @@ pub(super) async fn run_checks(
         for (key, wanted) in wanted_checks(&current) {
             let task = removed.remove(&key).unwrap_or_else(|| {
                 let (task, settings) = watch::channel(wanted.clone());
-                let check = Check { key: key.clone(), settings, turns: turns.clone(), publish: publish.clone() };
+                let check =
+                    HealthChecker { key: key.clone(), settings, permits: turns.clone(), publish: publish.clone() };
                 tokio::spawn(check.run(Some(first_round.clone())));
                 task
             });
@@ -156,10 +157,10 @@ pub(super) async fn run_checks(
         }
         drop(first_round);
         // After the timeout, the remaining instances count as unhealthy.
-        let _ = timeout(std::mem::replace(&mut patience, NEW_CHECKS_WITHIN), ended.recv()).await;
+        let _ = timeout(std::mem::replace(&mut patience, NEW_CHECKS_TIMEOUT), ended.recv()).await;
         release.send_replace(current);
         if !removed.is_empty() {
-            sleep(REMOVED_AFTER).await;
+            sleep(RESULT_REMOVAL_DELAY).await;
         }
         for key in removed.into_keys() {
             publish.send_if_modified(|all| set_passed(all, &key, false));
@@ -184,7 +185,7 @@ mod tests {
         HealthCheck { path: None, port: Some(80), every: Duration::from_secs(1), healthy: 2, unhealthy: 3 };
 
     #[test]
-    fn thresholds_count_answers_in_a_row() {
+    fn health_changes_only_after_threshold_of_consecutive_results() {
         let now = Instant::now();
         let after = |answers: &[bool]| {
             let hear = |known, is_good: &bool| Some(Health::record_result(known, &CHECK, *is_good, now));
@@ -197,13 +198,13 @@ mod tests {
     }
 
     #[test]
-    fn a_result_from_before_a_long_pause_does_not_count() {
+    fn first_result_after_long_process_pause_bypasses_threshold() {
         let before = Health::record_result(None, &CHECK, true, Instant::now());
         assert!(!Health::record_result(Some(before), &CHECK, false, before.at + 60 * CHECK.every).is_healthy);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_catalog_reaches_the_view_with_the_results_of_its_new_checks() {
+    async fn catalog_is_published_only_after_its_new_checks_have_results() {
         pace_clock();
         let listeners = [(); 2].map(|()| std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
         let [first, second] = listeners.each_ref().map(|listener| {

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use isthmus_federation::caller::Proof;
+use isthmus_federation::caller::CallerState;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::{SpiffeId, WorkloadName};
 use isthmus_model::value::digest::Digest;
@@ -32,7 +32,7 @@ const SOFTWARE_LEN_MAX: usize = 32;
 
 /// The attached sidecars. Clones share them. The stream limit of a connection bounds how many it can attach.
 #[derive(Clone, Default)]
-pub struct Attached {
+pub struct SidecarTracker {
     table: Arc<Mutex<SidecarTable>>,
     /// The key of the authority that must certify every sidecar; `None` while any authority is accepted.
     issuer: watch::Sender<Option<Digest>>,
@@ -41,17 +41,17 @@ pub struct Attached {
 #[derive(Default)]
 struct SidecarTable {
     next: u64,
-    by_number: BTreeMap<u64, Sidecar>,
+    by_number: BTreeMap<u64, SidecarEntry>,
     /// The number of entries in `by_number` per identity. Counts of zero are removed.
     by_identity: HashMap<SpiffeId, usize>,
     /// Sidecars whose stream has ended, with the start of their silence. One that then closes its connection has shut
     /// down; the others have stopped answering.
-    ended: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, Proof)>,
+    ended: BTreeMap<(SpiffeId, IpAddr), (AttachedSidecar, Instant, CallerState)>,
 }
 
 impl SidecarTable {
     /// Adds a sidecar and returns its number, or `None` if its workload is at the limit.
-    fn try_insert(&mut self, sidecar: Sidecar) -> Option<u64> {
+    fn try_insert(&mut self, sidecar: SidecarEntry) -> Option<u64> {
         let of_workload = self.by_identity.entry(sidecar.identity.clone()).or_default();
         if *of_workload >= PER_WORKLOAD_MAX {
             return None;
@@ -68,7 +68,7 @@ impl SidecarTable {
         self.ended.retain(|_, (_, since, proof)| !proof.has_closed() && since.elapsed() < LOST_FOR);
     }
 
-    fn remove(&mut self, number: u64, proof: &Proof) {
+    fn remove(&mut self, number: u64, proof: &CallerState) {
         let Some(sidecar) = self.by_number.remove(&number) else { return };
         self.forget_left();
         if self.ended.len() < LOST_MAX {
@@ -111,7 +111,7 @@ pub struct AttachedSidecar {
 }
 
 /// One attached sidecar.
-struct Sidecar {
+struct SidecarEntry {
     identity: SpiffeId,
     address: IpAddr,
     since: Instant,
@@ -133,14 +133,14 @@ struct Sidecar {
     plugins: Vec<PluginState>,
     redirection_lost: bool,
     /// The channel for dry runs, once the sidecar has an `Observe` stream.
-    dry_runs: Option<mpsc::Sender<Question>>,
+    dry_runs: Option<mpsc::Sender<PendingDryRun>>,
     detach: CancellationToken,
 }
 
 /// A dry run, and the channel for its result.
-pub(crate) type Question = (DryRun, oneshot::Sender<DryRunResult>);
+pub(crate) type PendingDryRun = (DryRun, oneshot::Sender<DryRunResult>);
 
-impl Sidecar {
+impl SidecarEntry {
     fn describe(&self) -> AttachedSidecar {
         AttachedSidecar {
             identity: self.identity.clone(),
@@ -166,7 +166,7 @@ pub enum Requirement {
 }
 
 impl Requirement {
-    fn is_had_by(&self, sidecar: &Sidecar) -> bool {
+    fn is_had_by(&self, sidecar: &SidecarEntry) -> bool {
         match self {
             Self::Trust(root) => sidecar.roots.contains(root),
             Self::CertifiedBy(key) => sidecar.issuer == Some(*key),
@@ -174,7 +174,7 @@ impl Requirement {
     }
 }
 
-impl Attached {
+impl SidecarTracker {
     /// Registers a sidecar that just attached. Returns `None` if its workload already has [`PER_WORKLOAD_MAX`]
     /// sidecars.
     pub(crate) fn register(
@@ -183,10 +183,10 @@ impl Attached {
         address: IpAddr,
         certificate_ends: Option<SystemTime>,
         ticket: Digest,
-        proof: Proof,
+        proof: CallerState,
     ) -> Option<Registration> {
         let detach = CancellationToken::new();
-        let sidecar = Sidecar {
+        let sidecar = SidecarEntry {
             identity,
             address,
             since: Instant::now(),
@@ -217,7 +217,7 @@ impl Attached {
             let silent_for = Some(since.elapsed());
             AttachedSidecar { silent_for, ..sidecar.clone() }
         });
-        let mut list: Vec<_> = table.by_number.values().map(Sidecar::describe).chain(lost).collect();
+        let mut list: Vec<_> = table.by_number.values().map(SidecarEntry::describe).chain(lost).collect();
         drop(table);
         list.sort_by(|one, other| (&one.identity, one.address).cmp(&(&other.identity, other.address)));
         list
@@ -226,13 +226,13 @@ impl Attached {
     /// Counts the sidecars that run plug-ins on a kernel without Landlock.
     #[must_use]
     pub fn without_landlock(&self) -> usize {
-        let lacks = |sidecar: &&Sidecar| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
+        let lacks = |sidecar: &&SidecarEntry| sidecar.plugins.iter().any(|plugin| plugin.lacks_landlock);
         self.table.lock().by_number.values().filter(lacks).count()
     }
 
     /// Returns the workloads that have a sidecar of this version.
     pub(crate) fn with_version(&self, version: &str) -> BTreeSet<WorkloadName> {
-        let has_it = |sidecar: &&Sidecar| sidecar.software.as_deref() == Some(version);
+        let has_it = |sidecar: &&SidecarEntry| sidecar.software.as_deref() == Some(version);
         self.table
             .lock()
             .by_number
@@ -243,7 +243,7 @@ impl Attached {
     }
 
     /// Returns the addresses of the sidecars whose machines have lost their traffic redirection rules.
-    pub(crate) fn bypassed(&self) -> Vec<IpAddr> {
+    pub(crate) fn with_lost_redirection(&self) -> Vec<IpAddr> {
         self.table
             .lock()
             .by_number
@@ -259,12 +259,12 @@ impl Attached {
     }
 
     /// Returns the sidecar whose `Observe` stream begins with this ticket, and the receiver of its dry runs.
-    pub(crate) fn by_ticket(&self, ticket: &[u8]) -> Option<(Watched, mpsc::Receiver<Question>)> {
+    pub(crate) fn by_ticket(&self, ticket: &[u8]) -> Option<(ObservedSidecar, mpsc::Receiver<PendingDryRun>)> {
         let mut table = self.table.lock();
         let (number, sidecar) = table.by_number.iter_mut().find(|(_, sidecar)| sidecar.ticket.0 == *ticket)?;
         let (dry_runs, asked) = mpsc::channel(1);
         sidecar.dry_runs = Some(dry_runs);
-        let watched = Watched {
+        let watched = ObservedSidecar {
             number: *number,
             identity: sidecar.identity.clone(),
             address: sidecar.address,
@@ -277,7 +277,7 @@ impl Attached {
     /// Requests a dry run from the sidecar of `workload` at `address`. `None` if no such sidecar answers.
     pub async fn dry_run(&self, workload: &WorkloadName, address: IpAddr, dry_run: DryRun) -> Option<DryRunResult> {
         let is_meant =
-            |sidecar: &&Sidecar| sidecar.address == address && sidecar.identity.as_workload() == Some(workload);
+            |sidecar: &&SidecarEntry| sidecar.address == address && sidecar.identity.as_workload() == Some(workload);
         let dry_runs =
             self.table.lock().by_number.values().filter(is_meant).find_map(|sidecar| sidecar.dry_runs.clone())?;
         let (answer, answered) = oneshot::channel();
@@ -287,8 +287,8 @@ impl Attached {
 
     /// Counts the sidecars of a service that send reports.
     #[must_use]
-    pub fn count_watchable(&self, view: &View, service: &ServiceName) -> u32 {
-        let is_there = |sidecar: &&Sidecar| view.has_instance(service, sidecar.address);
+    pub fn count_reporting_sidecars(&self, view: &View, service: &ServiceName) -> u32 {
+        let is_there = |sidecar: &&SidecarEntry| view.has_instance(service, sidecar.address);
         let watchable =
             self.table.lock().by_number.values().filter(|sidecar| sidecar.heard.is_some()).filter(is_there).count();
         u32::try_from(watchable).unwrap_or(u32::MAX)
@@ -306,17 +306,17 @@ impl Attached {
 
     /// Counts the sidecars that do not meet `wanted`.
     #[must_use]
-    pub fn count_lacking(&self, wanted: &Requirement) -> usize {
+    pub fn count_noncompliant(&self, wanted: &Requirement) -> usize {
         self.table.lock().by_number.values().filter(|sidecar| !wanted.is_had_by(sidecar)).count()
     }
 
     /// Detaches the sidecars that do not meet `wanted` and have been attached for `patience`. They reattach and start
     /// over.
     pub fn detach_lacking(&self, wanted: &Requirement, patience: Duration) {
-        let is_stuck = |sidecar: &&Sidecar| {
+        let is_stuck = |sidecar: &&SidecarEntry| {
             !wanted.is_had_by(sidecar) && sidecar.since.elapsed() >= patience && !sidecar.detach.is_cancelled()
         };
-        let stuck = |sidecar: &Sidecar| (sidecar.identity.clone(), sidecar.detach.clone());
+        let stuck = |sidecar: &SidecarEntry| (sidecar.identity.clone(), sidecar.detach.clone());
         let stuck: Vec<_> = self.table.lock().by_number.values().filter(is_stuck).map(stuck).collect();
         for (identity, detach) in stuck {
             tracing::warn!(%identity, "a sidecar does not follow the new root; it is detached");
@@ -329,14 +329,14 @@ impl Attached {
 pub(crate) struct Registration {
     number: u64,
     /// Shows whether the sidecar has closed its connection.
-    proof: Proof,
+    proof: CallerState,
     detach: CancellationToken,
     issuer: watch::Receiver<Option<Digest>>,
-    attached: Attached,
+    attached: SidecarTracker,
 }
 
 impl Registration {
-    fn update(&self, note: impl FnOnce(&mut Sidecar)) {
+    fn update(&self, note: impl FnOnce(&mut SidecarEntry)) {
         self.attached.table.lock().by_number.get_mut(&self.number).map(note);
     }
 
@@ -395,15 +395,15 @@ impl Drop for Registration {
 }
 
 /// The `Observe` stream's handle to an attached sidecar.
-pub(crate) struct Watched {
+pub(crate) struct ObservedSidecar {
     number: u64,
     pub(crate) identity: SpiffeId,
     pub(crate) address: IpAddr,
     detach: CancellationToken,
-    attached: Attached,
+    attached: SidecarTracker,
 }
 
-impl Watched {
+impl ObservedSidecar {
     /// Records a report: the sidecar's clock and, in the first one, its version.
     pub(crate) fn record_report(&self, clock: UnixMillis, software: Option<String>) {
         if let Some(sidecar) = self.attached.table.lock().by_number.get_mut(&self.number) {

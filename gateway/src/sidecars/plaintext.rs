@@ -17,11 +17,11 @@ const CLIENTS_MAX: usize = 64;
 
 /// Clients by workload. Clones share them.
 #[derive(Clone, Default)]
-pub struct PlaintextCalls(Arc<Mutex<Calls>>);
+pub struct PlaintextTracker(Arc<Mutex<ClientsByWorkload>>);
 
-type Calls = BTreeMap<WorkloadName, BTreeMap<IpAddr, Instant>>;
+type ClientsByWorkload = BTreeMap<WorkloadName, BTreeMap<IpAddr, Instant>>;
 
-impl PlaintextCalls {
+impl PlaintextTracker {
     /// Records a client of `workload`.
     pub(crate) fn record(&self, workload: &WorkloadName, client: IpAddr) {
         let mut calls = self.lock_calls();
@@ -41,7 +41,7 @@ impl PlaintextCalls {
         recent.iter().map(|(workload, clients)| (workload.clone(), clients.keys().copied().collect())).collect()
     }
 
-    fn lock_calls(&self) -> MutexGuard<'_, Calls> {
+    fn lock_calls(&self) -> MutexGuard<'_, ClientsByWorkload> {
         let mut calls = self.0.lock();
         calls.retain(|_, clients| {
             clients.retain(|_, at| at.elapsed() <= REPORTED_FOR);
@@ -57,7 +57,7 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn reports_expire_and_are_bounded() {
-        let calls = PlaintextCalls::default();
+        let calls = PlaintextTracker::default();
         let workload = "shop/reviews".parse().expect("valid");
         (0..200).for_each(|last| calls.record(&workload, [10, 0, 0, last].into()));
         assert_eq!(calls.recent_clients()[&workload].len(), CLIENTS_MAX);

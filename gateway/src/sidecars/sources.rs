@@ -11,43 +11,43 @@ use parking_lot::{Mutex, MutexGuard};
 
 /// How long an address stays allowed after its sidecar detaches, because the sidecar may be reconnecting to another
 /// gateway.
-const LINGER: Duration = Duration::from_secs(60);
+const ADDRESS_RETENTION: Duration = Duration::from_secs(60);
 
 /// The source addresses of attached sidecars. Clones share the state.
 #[derive(Clone, Default)]
-pub struct SidecarSources(Arc<Mutex<Sources>>);
+pub struct SidecarSources(Arc<Mutex<SourceCounts>>);
 
 #[derive(Default)]
-struct Sources {
+struct SourceCounts {
     sidecars: HashMap<IpAddr, usize>,
     /// The cached keys of `sidecars`; `None` after they change.
-    all: Option<Arc<BTreeSet<IpAddr>>>,
+    cached_addresses: Option<Arc<BTreeSet<IpAddr>>>,
     /// This machine's address on the route to the first sidecar of another machine.
-    facing: Option<IpAddr>,
+    local_address: Option<IpAddr>,
 }
 
 /// Keeps a sidecar's address registered until [`ADDRESS_RETENTION`] after this guard is dropped.
-pub(crate) struct Source(SidecarSources, IpAddr);
+pub(crate) struct SourceGuard(SidecarSources, IpAddr);
 
 impl SidecarSources {
-    fn lock(&self) -> MutexGuard<'_, Sources> {
+    fn lock(&self) -> MutexGuard<'_, SourceCounts> {
         self.0.lock()
     }
 
     /// Registers a sidecar that has authenticated from `address`.
-    pub(crate) fn register(&self, address: IpAddr) -> Source {
+    pub(crate) fn register(&self, address: IpAddr) -> SourceGuard {
         let (mut sources, address) = (self.lock(), address.to_canonical());
         if !sources.sidecars.contains_key(&address) {
-            sources.all = None;
-            sources.facing = sources.facing.or_else(|| facing(address));
+            sources.cached_addresses = None;
+            sources.local_address = sources.local_address.or_else(|| local_address_towards(address));
         }
         *sources.sidecars.entry(address).or_default() += 1;
-        Source(self.clone(), address)
+        SourceGuard(self.clone(), address)
     }
 
     /// The address at which sidecars reach a port that listens on every address.
     pub(crate) fn own_address(&self) -> IpAddr {
-        self.lock().facing.unwrap_or(Ipv4Addr::LOCALHOST.into())
+        self.lock().local_address.unwrap_or(Ipv4Addr::LOCALHOST.into())
     }
 
     pub(crate) fn contains(&self, address: IpAddr) -> bool {
@@ -56,28 +56,30 @@ impl SidecarSources {
 
     /// Returns all addresses. The same `Arc` is returned until they change.
     pub(crate) fn all(&self) -> Arc<BTreeSet<IpAddr>> {
-        let Sources { sidecars, all, .. } = &mut *self.lock();
-        all.get_or_insert_with(|| Arc::new(sidecars.keys().copied().take(SIDECAR_SOURCES_MAX).collect())).clone()
+        let SourceCounts { sidecars, cached_addresses, .. } = &mut *self.lock();
+        cached_addresses
+            .get_or_insert_with(|| Arc::new(sidecars.keys().copied().take(SIDECAR_SOURCES_MAX).collect()))
+            .clone()
     }
 }
 
 /// This machine's address on the route to `other`, if that is another machine. No packet is sent.
-fn facing(other: IpAddr) -> Option<IpAddr> {
+fn local_address_towards(other: IpAddr) -> Option<IpAddr> {
     let any: IpAddr = if other.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).ok()?;
     socket.connect((other, 9)).ok()?;
     Some(socket.local_addr().ok()?.ip()).filter(|own| !own.is_loopback() && *own != other)
 }
 
-impl Drop for Source {
+impl Drop for SourceGuard {
     fn drop(&mut self) {
         let (sources, address) = (self.0.clone(), self.1);
         let release = async move {
-            tokio::time::sleep(LINGER).await;
+            tokio::time::sleep(ADDRESS_RETENTION).await;
             let mut sources = sources.lock();
             if sources.sidecars.entry(address).and_modify(|count| *count -= 1).or_default() == &0 {
                 sources.sidecars.remove(&address);
-                sources.all = None;
+                sources.cached_addresses = None;
             }
         };
         if let Ok(runtime) = tokio::runtime::Handle::try_current() {
@@ -91,16 +93,16 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn an_address_counts_until_a_while_after_its_last_sidecar() {
+    async fn source_address_expires_a_minute_after_its_last_sidecar_detaches() {
         let (sources, address) = (SidecarSources::default(), IpAddr::from([127, 0, 0, 5]));
         let (first, second) = (sources.register(address), sources.register("::ffff:127.0.0.5".parse().expect("valid")));
         let listed = sources.all();
         drop(first);
-        tokio::time::sleep(2 * LINGER).await;
+        tokio::time::sleep(2 * ADDRESS_RETENTION).await;
         drop(second);
-        tokio::time::sleep(LINGER / 2).await;
+        tokio::time::sleep(ADDRESS_RETENTION / 2).await;
         assert!(sources.contains(address) && Arc::ptr_eq(&listed, &sources.all()) && listed.len() == 1);
-        tokio::time::sleep(LINGER).await;
+        tokio::time::sleep(ADDRESS_RETENTION).await;
         assert!(!sources.contains(address) && sources.all().is_empty());
     }
 }

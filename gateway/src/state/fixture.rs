@@ -12,24 +12,24 @@ use isthmus_federation::{ProposeError, RegistryStatus};
 use isthmus_identity::{BearerToken, OpeningKey};
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture;
-use isthmus_model::health::{Agreement, LocalHealth, PeerHealth, PeerTable, Reach};
+use isthmus_model::health::{LocalHealth, PeerHealth, PeerTable, Reach, ReplicaFreshness};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::{Command, Entry};
+use isthmus_model::registry::command::{Command, RegistryEntry};
 use isthmus_model::registry::node::Introduction;
 use isthmus_model::registry::outcome::{Outcome, Refusal};
 use isthmus_model::service::{AppProtocol, Capacity, Endpoint, LocalService, ServicePort};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_model::view::Sources;
+use isthmus_model::view::ViewSources;
 use isthmus_proxy::data_plane::EmptyServices;
-use isthmus_sources::{Problem, Severity, SourceState};
+use isthmus_sources::{Problem, ProblemSeverity, SourceState};
 use parking_lot::Mutex;
 use tokio::sync::watch;
 
 use super::{AdminState, Fetched, Proposals};
 use crate::live::Live;
-use crate::sidecars::{Attached, PlaintextCalls, RefusedSidecars};
+use crate::sidecars::{PlaintextTracker, RefusedSidecars, SidecarTracker};
 use crate::vips::BoundListeners;
 
 const CONFIG: &str = "
@@ -81,7 +81,7 @@ fn catalog() -> LocalCatalog {
 }
 
 fn apply(registry: &mut Registry, origin: &str, command: Command) -> Result<Outcome, Refusal> {
-    registry.apply(&Entry::new(origin.parse().expect("valid"), SystemTime::now().into(), command))
+    registry.apply(&RegistryEntry::new(origin.parse().expect("valid"), SystemTime::now().into(), command))
 }
 
 /// Returns a registry that us-east founded and us-west joined. Both export shop/reviews.
@@ -136,7 +136,7 @@ fn source() -> SourceState {
         file: Some("shop.yaml".to_owned()),
         line: Some(3),
         object: None,
-        severity: Severity::Error,
+        severity: ProblemSeverity::Error,
         reason: "broken".to_owned(),
         cause: None,
     };
@@ -184,7 +184,11 @@ fn peers() -> PeerTable {
 /// Returns listeners whose only virtual address is unbound, because it is not routed to the machine.
 fn served() -> BoundListeners {
     let address = ([10, 11, 0, 1], 80).into();
-    BoundListeners { bound: 0, lacks_rules: false, unbound: BTreeMap::from([(address, "not available".to_owned())]) }
+    BoundListeners {
+        bound: 0,
+        redirect_rules_missing: false,
+        unbound: BTreeMap::from([(address, "not available".to_owned())]),
+    }
 }
 
 impl World {
@@ -193,7 +197,7 @@ impl World {
     pub fn sample() -> Self {
         let config = Arc::new(GatewayConfig::parse(CONFIG, Path::new("")).expect("valid"));
         let registry = agreed();
-        let sources = Sources {
+        let sources = ViewSources {
             site: Arc::new(config.site()),
             registry: Arc::new(registry.clone()),
             catalog: Arc::new(catalog()),
@@ -204,10 +208,10 @@ impl World {
             ingress: None,
             pod_networks: Arc::default(),
             has_flat_network: false,
-            compares_clusters: true,
+            has_brownout_failover: true,
             health_path: None,
             forwarders: Arc::default(),
-            agreement: Agreement { leader: None, stale_since: None },
+            agreement: ReplicaFreshness { leader: None, stale_since: None },
         };
         let snapshot = Arc::new(sources.build(7));
         let publish = watch::Sender::new(Arc::new(registry.clone()));
@@ -230,13 +234,13 @@ impl World {
             proposals,
             refused: RefusedSidecars::default(),
             empty_services: EmptyServices::default(),
-            attached: Attached::default(),
+            attached: SidecarTracker::default(),
             live: Live::default(),
             others: None,
             replica: None,
             plane: None,
             standing: watch::Sender::default().subscribe(),
-            plaintext: PlaintextCalls::default(),
+            plaintext: PlaintextTracker::default(),
             fetched: Fetched::default(),
             plugins: watch::Sender::default().subscribe(),
             istiod: None,

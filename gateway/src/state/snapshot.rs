@@ -25,7 +25,7 @@ use isthmus_api as api;
 use isthmus_api::time::{CLOCK_SKEW_MAX, apart};
 use isthmus_config::{CatalogSource, GatewayConfig};
 use isthmus_federation::RegistryStatus;
-use isthmus_federation::own_identity::Standing;
+use isthmus_federation::own_identity::IdentityStatus;
 use isthmus_federation::status::Role;
 use isthmus_model::health::{PeerTable, Reach};
 use isthmus_model::name::spiffe::WorkloadName;
@@ -36,12 +36,12 @@ use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::View;
 use isthmus_proxy::istiod::Istiod;
 use isthmus_proxy::plugins::PluginState;
-use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
+use isthmus_sources::{ObjectKey, ObjectKind, ProblemSeverity, SourceState};
 pub(crate) use routes::route_object;
 
 use super::{AdminState, ReplicasReader};
-use crate::fetch::problems::Problem;
-use crate::paths::Report;
+use crate::fetch::problems::FetchProblem;
+use crate::paths::PathReport;
 use crate::probe::unchecked_instances;
 use crate::vips::BoundListeners;
 
@@ -55,7 +55,7 @@ pub(crate) struct GatewaySnapshot {
     pub(crate) snapshot: Arc<View>,
     pub(crate) registry: Arc<Registry>,
     pub(crate) status: RegistryStatus,
-    standing: Standing,
+    standing: IdentityStatus,
     pub(crate) source: Arc<SourceState>,
     pub(crate) peers: Arc<PeerTable>,
     pub(crate) vips: Arc<BoundListeners>,
@@ -66,20 +66,20 @@ pub(crate) struct GatewaySnapshot {
     refused: BTreeMap<IpAddr, String>,
     /// Services that were called and have no instance.
     empty_services: Vec<ServiceName>,
-    paths: Arc<Report>,
+    paths: Arc<PathReport>,
     /// Why the last request to istiod failed.
     istiod: Option<String>,
     plaintext: BTreeMap<WorkloadName, Vec<IpAddr>>,
     /// Objects that refer to something which cannot be fetched.
-    unfetched: BTreeMap<ObjectKey, Problem>,
+    unfetched: BTreeMap<ObjectKey, FetchProblem>,
     /// The plug-ins of this gateway.
     plugins: BTreeMap<NamespacedName, PluginState>,
     /// The number of attached sidecars that run plug-ins without Landlock.
     sidecars_without_landlock: usize,
     /// The addresses of the sidecars that have lost their traffic redirection rules.
-    bypassed: Vec<IpAddr>,
+    lost_redirection: Vec<IpAddr>,
     /// The workloads whose sidecars are too old to support evacuations.
-    unsteered: BTreeSet<WorkloadName>,
+    without_evacuation_support: BTreeSet<WorkloadName>,
     replicas: ReplicasReader,
 }
 
@@ -106,8 +106,8 @@ impl AdminState {
             unfetched: self.fetched.problems.all(),
             plugins: self.plugins.borrow().clone(),
             sidecars_without_landlock: self.attached.without_landlock(),
-            bypassed: self.attached.bypassed(),
-            unsteered: self.attached.with_version("0.2.0"),
+            lost_redirection: self.attached.with_lost_redirection(),
+            without_evacuation_support: self.attached.with_version("0.2.0"),
             replicas: self.replicas.clone(),
         }
     }
@@ -146,7 +146,7 @@ impl GatewaySnapshot {
             survives: self.survival().describe(),
             losses: None,
             ongoing: None,
-            services_stale_for_ms: self.ago(self.source.stale_since.map(Into::into)),
+            services_stale_for_ms: self.millis_since(self.source.stale_since.map(Into::into)),
             vips: self.vips(),
             issuance: self.issuance(),
             without_landlock: api::WithoutLandlock {
@@ -181,7 +181,7 @@ impl GatewaySnapshot {
             revision: self.registry.revision(),
             signed: self.registry.requires_signatures(),
             stale_since: status.stale_since,
-            stale_for_ms: self.ago(status.stale_since),
+            stale_for_ms: self.millis_since(status.stale_since),
             problems: status.problems.clone(),
         }
     }
@@ -203,7 +203,7 @@ impl GatewaySnapshot {
             clusters: self.snapshot.clusters.len(),
             leader: agreement.leader.clone(),
             stale_since: agreement.stale_since,
-            stale_for_ms: self.ago(agreement.stale_since),
+            stale_for_ms: self.millis_since(agreement.stale_since),
         }
     }
 
@@ -220,9 +220,9 @@ impl GatewaySnapshot {
         });
         let others = registry
             .chain(self.outages())
-            .chain(self.unreached())
+            .chain(self.inbound_reachability_problems())
             .chain(clocks)
-            .chain(self.clock_correction())
+            .chain(self.clock_problem())
             .chain(refused)
             .chain(self.machine_problems())
             .chain(empty)
@@ -243,8 +243,8 @@ impl GatewaySnapshot {
             line: problem.line,
             object: problem.object.as_ref().map(ToString::to_string),
             severity: match problem.severity {
-                Severity::Error => "error".to_owned(),
-                Severity::Warning => "warning".to_owned(),
+                ProblemSeverity::Error => "error".to_owned(),
+                ProblemSeverity::Warning => "warning".to_owned(),
             },
             reason: problem.reason.clone(),
             since: None,
@@ -262,7 +262,7 @@ impl GatewaySnapshot {
     /// run.
     fn of_objects(&self) -> impl Iterator<Item = api::Problem> {
         let failed = self.plugins.iter().filter_map(|(NamespacedName { namespace, name }, plugin)| {
-            let object = ObjectKey { kind: Kind::WasmPlugin, namespace: namespace.clone(), name: name.clone() };
+            let object = ObjectKey { kind: ObjectKind::WasmPlugin, namespace: namespace.clone(), name: name.clone() };
             Some((object, plugin.problem.clone()?)).filter(|(object, _)| !self.unfetched.contains_key(object))
         });
         let unfetched = self.unfetched.iter().map(|(object, problem)| (object.clone(), problem.whole()));
@@ -271,7 +271,7 @@ impl GatewaySnapshot {
 
     /// Returns the clusters whose gateway's clock is skewed, with the milliseconds that it is ahead.
     pub(crate) fn clocks_apart(&self) -> BTreeMap<&ClusterName, i64> {
-        let apart = self.peers.iter().filter(|(id, _)| !self.is_off(**id)).filter_map(|(id, peer)| {
+        let apart = self.peers.iter().filter(|(id, _)| !self.is_switched_off(**id)).filter_map(|(id, peer)| {
             let ahead =
                 peer.clock_ahead.filter(|ahead| u128::from(ahead.unsigned_abs()) > CLOCK_SKEW_MAX.as_millis())?;
             Some((&self.registry.nodes().get(id)?.cluster, ahead))
@@ -308,7 +308,7 @@ impl GatewaySnapshot {
     }
 
     /// Returns the `isthmus` command prefix that targets a reachable administrator cluster.
-    fn isthmus_of_administrator(&self) -> String {
+    fn administrator_command(&self) -> String {
         let own = &self.config.cluster;
         // If no administrator is reachable, use this cluster, which a takeover makes an administrator.
         let reached = self.registry.members().filter(|(id, _)| self.reach_of(**id) != Reach::Down);
@@ -319,7 +319,7 @@ impl GatewaySnapshot {
         )
     }
 
-    fn ago(&self, moment: Option<UnixMillis>) -> Option<u64> {
+    fn millis_since(&self, moment: Option<UnixMillis>) -> Option<u64> {
         moment.map(|moment| self.now.0.saturating_sub(moment.0))
     }
 }

@@ -36,7 +36,7 @@ impl ClusterInfo {
         Self { info, round_trips }
     }
 
-    pub(super) fn read(&self, clusters: &Clusters) {
+    pub(super) fn update(&self, clusters: &Clusters) {
         self.info.clear();
         self.round_trips.clear();
         for cluster in &clusters.clusters {

@@ -42,7 +42,7 @@ async fn keys_are_fetched_directly_or_by_discovery_and_other_content_is_refused(
         assert!(error.contains(reason) && !error.contains("password"), "{error}");
     }
     let mut strict = outside;
-    strict.servers = Servers::default();
+    strict.servers = FetchAllowlist::default();
     let inside = keys_at(&format!("{address}/keys"), &strict).await.expect_err("it is on loopback");
     assert!(matches!(inside, FetchError::Inside(_)), "{inside}");
     let stranger = on_loopback(TlsConnector::from(web_client_config([])));
@@ -68,9 +68,9 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
     let (_source, catalog) = watch::channel(Arc::new(catalog));
     let outside = on_loopback(tls);
     let (issuers, problems) = (FetchCache::new(Some(FETCH_EVERY)), FetchProblems::default());
-    let mut fetcher = Fetcher { catalog, issuers, outside, problems };
+    let mut fetcher = JwksFetcher { catalog, issuers, outside, problems };
     let catalog = fetcher.catalog.borrow().clone();
-    let known = |fetcher: &Fetcher| match &fetcher.resolve(&catalog).authentications[&name].rules[0].keys {
+    let known = |fetcher: &JwksFetcher| match &fetcher.resolve(&catalog).authentications[&name].rules[0].keys {
         Keys::Known(keys) => keys.iter().filter_map(|key| key.id.clone()).collect::<Vec<_>>(),
         Keys::At(_) => vec!["unresolved".to_owned()],
     };
@@ -82,7 +82,7 @@ async fn the_catalog_gets_new_keys_and_keeps_the_last_ones() {
         answers.send_replace(BTreeMap::from([("/keys", answer)]));
         fetcher.issuers.expire();
         fetcher.fetch();
-        assert!(matches!(fetcher.issuers.next().await, Event::Fetched(..)));
+        assert!(matches!(fetcher.issuers.next().await, CacheEvent::Fetched(..)));
         assert_eq!(known(&fetcher), [expected]);
     }
     fetcher.issuers.follow(&BTreeSet::new());

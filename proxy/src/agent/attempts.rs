@@ -38,7 +38,7 @@ impl fmt::Display for ControlAddr {
 
 /// The authentication method of one attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub enum Proof {
+pub enum AuthMethod {
     /// The workload's token, for the first contact. The gateway's root is checked against the token's pin.
     Token,
     /// The workload's certificate, even if expired; the gateway is verified against the known roots. This is the usual
@@ -51,7 +51,7 @@ pub enum Proof {
 /// The order of attempts. Gateways are tried round-robin, and the authentication method alternates after each failed
 /// round, so that neither an expired token nor a refused certificate locks a sidecar out.
 #[derive(Debug)]
-pub struct Attempts {
+pub struct AttachAttempts {
     gateways: Vec<ControlAddr>,
     /// The number of configured gateways at the start of `gateways`; the rest were learnt from a gateway.
     configured: usize,
@@ -60,7 +60,7 @@ pub struct Attempts {
     failed: u32,
 }
 
-impl Attempts {
+impl AttachAttempts {
     /// Starts with the first of `gateways`, which must not be empty.
     pub fn new(gateways: Vec<ControlAddr>) -> Self {
         Self { configured: gateways.len(), gateways, next: 0, failed: 0 }
@@ -84,15 +84,17 @@ impl Attempts {
 
     /// Returns the gateway and method of the next attempt, which counts as failed until [`record_success`](Self::record_success).
     /// Without a certificate (`certified` is false), a control port always gets the token.
-    pub fn next(&mut self, certified: bool) -> (ControlAddr, Proof) {
+    pub fn next(&mut self, certified: bool) -> (ControlAddr, AuthMethod) {
         let gateway = self.gateways[self.next].clone();
         let round = self.failed as usize / self.gateways.len();
         self.next = (self.next + 1) % self.gateways.len();
         self.failed = self.failed.saturating_add(1);
         let proof = match gateway {
-            ControlAddr::Socket(_) => Proof::User,
-            ControlAddr::Port(_) | ControlAddr::Host(_) if certified && round.is_multiple_of(2) => Proof::Certificate,
-            ControlAddr::Port(_) | ControlAddr::Host(_) => Proof::Token,
+            ControlAddr::Socket(_) => AuthMethod::User,
+            ControlAddr::Port(_) | ControlAddr::Host(_) if certified && round.is_multiple_of(2) => {
+                AuthMethod::Certificate
+            }
+            ControlAddr::Port(_) | ControlAddr::Host(_) => AuthMethod::Token,
         };
         (gateway, proof)
     }
@@ -123,21 +125,21 @@ mod tests {
 
     #[test]
     fn gateways_take_turns_and_proofs_change_with_each_round() {
-        let mut attempts = Attempts::new(vec![gateway(1), gateway(2)]);
+        let mut attempts = AttachAttempts::new(vec![gateway(1), gateway(2)]);
         let tried: Vec<_> = (0..6).map(|_| attempts.next(true)).collect();
-        let expected = [Proof::Certificate, Proof::Token, Proof::Certificate]
+        let expected = [AuthMethod::Certificate, AuthMethod::Token, AuthMethod::Certificate]
             .into_iter()
             .flat_map(|proof| [(gateway(1), proof), (gateway(2), proof)]);
         assert_eq!(tried, expected.collect::<Vec<_>>());
         attempts.record_success();
-        assert_eq!(attempts.next(true), (gateway(1), Proof::Certificate));
-        assert_eq!(attempts.next(false), (gateway(2), Proof::Token));
+        assert_eq!(attempts.next(true), (gateway(1), AuthMethod::Certificate));
+        assert_eq!(attempts.next(false), (gateway(2), AuthMethod::Token));
     }
 
     #[test]
     fn learnt_gateways_follow_configured_ones_and_are_replaced() {
         let port = |number: u16| SocketAddr::from(([127, 0, 0, 1], number));
-        let mut attempts = Attempts::new(vec![gateway(1)]);
+        let mut attempts = AttachAttempts::new(vec![gateway(1)]);
         attempts.next(true);
         attempts.set_learnt_ports(&[port(1), port(2), port(3)]);
         let tried: Vec<_> = (0..4).map(|_| attempts.next(true).0).collect();
@@ -149,7 +151,7 @@ mod tests {
         attempts.set_learnt_ports(&[]);
         assert_eq!(attempts.next(true).0, gateway(1));
         let socket = ControlAddr::Socket("/run/isthmus/control.sock".into());
-        let mut local = Attempts::new(vec![socket.clone()]);
+        let mut local = AttachAttempts::new(vec![socket.clone()]);
         local.set_learnt_ports(&[port(2)]);
         assert_eq!((local.next(true).0, local.next(true).0), (socket.clone(), socket));
     }
@@ -157,16 +159,16 @@ mod tests {
     #[test]
     fn on_the_socket_the_user_is_the_proof_every_time() {
         let socket = ControlAddr::Socket("/run/isthmus/control.sock".into());
-        let mut attempts = Attempts::new(vec![socket.clone()]);
+        let mut attempts = AttachAttempts::new(vec![socket.clone()]);
         for certified in [false, true, true] {
-            assert_eq!(attempts.next(certified), (socket.clone(), Proof::User));
+            assert_eq!(attempts.next(certified), (socket.clone(), AuthMethod::User));
         }
     }
 
     #[test]
     fn waits_double_from_100_ms_to_2_s_and_differ() {
-        let mut attempts = Attempts::new(vec![gateway(1)]);
-        let millis = |attempts: &Attempts, random| attempts.next_backoff(random).as_millis();
+        let mut attempts = AttachAttempts::new(vec![gateway(1)]);
+        let millis = |attempts: &AttachAttempts, random| attempts.next_backoff(random).as_millis();
         attempts.next(true);
         assert_eq!((millis(&attempts, 0), millis(&attempts, 100)), (100, 200));
         attempts.next(true);

@@ -24,9 +24,9 @@ use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 use tonic::transport::{Channel, Endpoint};
 
-use super::attempts::{ControlAddr, Proof};
-use super::{AgentConfig, Introduction};
-use crate::net::grpc::{self, Connection};
+use super::attempts::{AuthMethod, ControlAddr};
+use super::{AgentConfig, BootstrapAuth};
+use crate::net::grpc::{self, GrpcIo};
 use crate::net::socket::new_socket;
 use crate::net::tcp::TcpStream;
 
@@ -43,8 +43,8 @@ pub(super) async fn connect(
     config: &AgentConfig,
     identity: &LiveIdentity,
     gateway: &ControlAddr,
-    proof: Proof,
-) -> Result<ControlClient<Channel>, SessionError> {
+    proof: AuthMethod,
+) -> Result<ControlClient<Channel>, AgentSessionError> {
     let authority = config.trust_domain.gateway_sni();
     let port = match gateway {
         ControlAddr::Port(address) => Some(*address),
@@ -64,9 +64,9 @@ pub(super) async fn connect(
             };
             control_client(Box::new(stream), &authority).await
         }
-        (ControlAddr::Port(_) | ControlAddr::Host(_), None) => Err(SessionError::Closed),
+        (ControlAddr::Port(_) | ControlAddr::Host(_), None) => Err(AgentSessionError::Closed),
         (ControlAddr::Socket(path), None) => {
-            let unreachable = |source| SessionError::Socket { path: path.clone(), source };
+            let unreachable = |source| AgentSessionError::Socket { path: path.clone(), source };
             let stream = in_time(async { UnixStream::connect(path).await.map_err(unreachable) }).await?;
             control_client(Box::new(stream), &authority).await
         }
@@ -74,21 +74,21 @@ pub(super) async fn connect(
 }
 
 /// Whether the sidecar presents its client certificate, if it has one.
-fn shows_certificate(config: &AgentConfig, proof: Proof) -> bool {
-    proof == Proof::Certificate || matches!(config.introduction, Introduction::ServiceAccount { .. })
+fn shows_certificate(config: &AgentConfig, proof: AuthMethod) -> bool {
+    proof == AuthMethod::Certificate || matches!(config.introduction, BootstrapAuth::ServiceAccount { .. })
 }
 
-async fn look_up(host: &str) -> Result<SocketAddr, SessionError> {
-    let mut found = tokio::net::lookup_host(host).await.map_err(SessionError::Connect)?;
-    found.next().ok_or_else(|| SessionError::Connect(io::ErrorKind::NotFound.into()))
+async fn look_up(host: &str) -> Result<SocketAddr, AgentSessionError> {
+    let mut found = tokio::net::lookup_host(host).await.map_err(AgentSessionError::Connect)?;
+    found.next().ok_or_else(|| AgentSessionError::Connect(io::ErrorKind::NotFound.into()))
 }
 
-async fn in_time<T>(connecting: impl Future<Output = Result<T, SessionError>>) -> Result<T, SessionError> {
-    let timeout = SessionError::Timeout { what: "connection", after: CONNECT_WITHIN };
+async fn in_time<T>(connecting: impl Future<Output = Result<T, AgentSessionError>>) -> Result<T, AgentSessionError> {
+    let timeout = AgentSessionError::Timeout { what: "connection", after: CONNECT_WITHIN };
     tokio::time::timeout(CONNECT_WITHIN, connecting).await.map_err(|_| timeout)?
 }
 
-async fn control_client(stream: Box<dyn Connection>, authority: &str) -> Result<ControlClient<Channel>, SessionError> {
+async fn control_client(stream: Box<dyn GrpcIo>, authority: &str) -> Result<ControlClient<Channel>, AgentSessionError> {
     let endpoint = Endpoint::from_shared(format!("http://{authority}"))?
         .http2_keep_alive_interval(PING_EVERY)
         .keep_alive_timeout(PONG_WITHIN)
@@ -96,16 +96,16 @@ async fn control_client(stream: Box<dyn Connection>, authority: &str) -> Result<
     Ok(ControlClient::new(grpc::channel(endpoint, stream).await?).max_decoding_message_size(UPDATE_BYTES_MAX))
 }
 
-fn tls_config(config: &AgentConfig, identity: &LiveIdentity, proof: Proof) -> Arc<ClientConfig> {
+fn tls_config(config: &AgentConfig, identity: &LiveIdentity, proof: AuthMethod) -> Arc<ClientConfig> {
     const ALPN: &[&[u8]] = &[b"h2"];
     let own = config.trust_domain.clone();
     let expected: Expected = Arc::new(move |id| id.is_gateway() && id.trust_domain == own);
     match (proof, &config.introduction) {
         // Present no client certificate: it may have expired, and the gateway would then reject the handshake.
-        (Proof::Token, Introduction::Token { token, .. }) => {
+        (AuthMethod::Token, BootstrapAuth::Token { token, .. }) => {
             pinned_client_config(token.root, token.federation.clone(), expected, None, ALPN)
         }
-        (Proof::Token, Introduction::ServiceAccount { root, .. }) if identity.trust().is_none() => {
+        (AuthMethod::Token, BootstrapAuth::ServiceAccount { root, .. }) if identity.trust().is_none() => {
             pinned_client_config(*root, config.trust_domain.federation.clone(), expected, None, ALPN)
         }
         _ => identity.client_config(expected, ALPN),
@@ -130,19 +130,19 @@ async fn handshake(
     gateway: SocketAddr,
     config: Arc<ClientConfig>,
     sni: &str,
-) -> Result<TlsStream<TcpStream>, SessionError> {
-    let stream = connect_from(own, gateway).await.map_err(SessionError::Connect)?;
-    let name = ServerName::try_from(sni.to_owned()).map_err(|error| SessionError::Tls(io::Error::other(error)))?;
+) -> Result<TlsStream<TcpStream>, AgentSessionError> {
+    let stream = connect_from(own, gateway).await.map_err(AgentSessionError::Connect)?;
+    let name = ServerName::try_from(sni.to_owned()).map_err(|error| AgentSessionError::Tls(io::Error::other(error)))?;
     TlsConnector::from(config).connect(name, stream).await.map_err(|error| match VerifyError::find_in(&error) {
-        Some(refusal) => SessionError::Certificate(refusal.clone()),
-        None => SessionError::Tls(error),
+        Some(refusal) => AgentSessionError::Certificate(refusal.clone()),
+        None => AgentSessionError::Tls(error),
     })
 }
 
 /// Why a session with a gateway ended. The sidecar always continues with its last view, and
 /// tries the next gateway.
 #[derive(Debug, thiserror::Error)]
-pub enum SessionError {
+pub enum AgentSessionError {
     /// TCP failed.
     #[error("cannot connect: {0}; check `gateways` and that the gateway's control port is up")]
     Connect(#[source] io::Error),
@@ -216,14 +216,14 @@ pub enum SessionError {
     Identity(#[from] IdentityError),
 }
 
-impl SessionError {
+impl AgentSessionError {
     /// Whether the gateway's root is unknown to this sidecar.
     pub(super) fn is_unknown_root(&self) -> bool {
         matches!(self, Self::Certificate(VerifyError::UnknownRoot(_) | VerifyError::RootMismatch))
     }
 }
 
-impl From<tonic::Status> for SessionError {
+impl From<tonic::Status> for AgentSessionError {
     fn from(status: tonic::Status) -> Self {
         Self::Status(Box::new(status))
     }

@@ -8,14 +8,14 @@ use isthmus_identity::stored::StoredIdentity;
 use isthmus_identity::{IdentityError, LiveIdentity};
 use tokio::sync::Notify;
 
-use super::{AgentConfig, Introduction};
+use super::{AgentConfig, BootstrapAuth};
 
 /// Returns the path of the identity file. An identity based on the local user is not stored: the control socket issues
 /// a new one.
 pub(super) fn path(config: &AgentConfig) -> Option<&Path> {
     match config.introduction {
-        Introduction::Token { .. } | Introduction::ServiceAccount { .. } => config.identity_file.as_deref(),
-        Introduction::User { .. } => None,
+        BootstrapAuth::Token { .. } | BootstrapAuth::ServiceAccount { .. } => config.identity_file.as_deref(),
+        BootstrapAuth::User { .. } => None,
     }
 }
 
@@ -24,8 +24,8 @@ pub(super) fn path(config: &AgentConfig) -> Option<&Path> {
 pub(super) fn load(config: &AgentConfig, identity: &LiveIdentity) {
     let Some(path) = path(config) else { return };
     let token = match &config.introduction {
-        Introduction::Token { token, .. } => Some(&token.id),
-        Introduction::ServiceAccount { .. } | Introduction::User { .. } => None,
+        BootstrapAuth::Token { token, .. } => Some(&token.id),
+        BootstrapAuth::ServiceAccount { .. } | BootstrapAuth::User { .. } => None,
     };
     let loaded = StoredIdentity::load(path).and_then(|stored| {
         let Some(stored) = stored else { return Ok(()) };
@@ -79,14 +79,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_certificate_from_the_future_has_no_time_left() {
+    fn not_yet_valid_certificate_has_zero_remaining_validity() {
         let at = |hours: u64| SystemTime::UNIX_EPOCH + Duration::from_secs(3_600 * hours);
         let left = [0, 30, 53, 60].map(|now| remaining_validity((at(30), at(54)), at(now)).as_secs() / 3_600);
         assert_eq!(left, [0, 24, 1, 0]);
     }
 
     #[test]
-    fn renewal_is_at_two_thirds_or_a_little_before() {
+    fn renewal_is_due_at_two_thirds_of_validity_minus_jitter() {
         let hour = Duration::from_secs(3600);
         assert_eq!(renew_after(hour, 0).as_secs(), 2401);
         for random in (0..200).chain([u64::MAX]) {

@@ -20,11 +20,11 @@ const FETCH_WITHIN: Duration = Duration::from_secs(60);
 const PROGRAM_LEN_MAX: usize = 32 * 1024 * 1024;
 
 /// The connection to the gateway, and the ticket that identifies the sidecar to it.
-pub(super) type Attachment = Option<(ControlClient<Channel>, Vec<u8>)>;
+pub(super) type ModuleClient = Option<(ControlClient<Channel>, Vec<u8>)>;
 
 /// Downloads modules from whichever gateway the sidecar is attached to.
 #[derive(Clone, Debug)]
-pub struct GatewayModules(pub(super) watch::Receiver<Attachment>);
+pub struct GatewayModules(pub(super) watch::Receiver<ModuleClient>);
 
 impl GatewayModules {
     async fn download_program(&self, digest: Digest) -> Result<Bytes, ModuleError> {

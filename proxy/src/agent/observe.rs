@@ -109,7 +109,7 @@ async fn send_reports(
             }
             // `changed` cannot fail, because `metrics` owns the sender.
             Ok(()) = plugins.changed(), if !has_news => has_news = !plugins.borrow_and_update().is_empty(),
-            () = comparisons.wait_for_news(), if !has_news => has_news = true,
+            () = comparisons.wait_for_reports(), if !has_news => has_news = true,
             // Delay the report after dialing another cluster, because a call is counted only when it ends.
             () = metrics.pairs.dialed_remote.notified(), if !has_news && !taps.is_on() => (has_news, reported) = (true, Instant::now()),
             () = sleep_until(reported + pause) => {

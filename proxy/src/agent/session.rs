@@ -22,10 +22,10 @@ use tokio_stream::wrappers::ReceiverStream;
 use tokio_util::task::AbortOnDropHandle;
 use tonic::Streaming;
 
-use super::attempts::{ControlAddr, Proof};
-use super::connect::{SessionError, connect};
+use super::attempts::{AuthMethod, ControlAddr};
+use super::connect::{AgentSessionError, connect};
 use super::views::{QUESTIONS_PER_ASK, encode_subscriptions};
-use super::{Agent, Introduction, observe, plaintext};
+use super::{Agent, BootstrapAuth, observe, plaintext};
 
 /// The timeout for the gateway's `Welcome`. The gateway may have to look up the token in its registry, but asks no
 /// peer.
@@ -42,7 +42,7 @@ const OUTBOX_LEN: usize = 4;
 const WAITING_LEN_MAX: usize = 64;
 
 /// A stream in progress.
-struct Session<'a> {
+struct AgentSession<'a> {
     agent: &'a mut Agent,
     outbox: mpsc::Sender<FromSidecar>,
     /// Messages that did not fit the outbox. Bounded by [`WAITING_LEN_MAX`] and one message of each other kind.
@@ -56,7 +56,7 @@ struct Session<'a> {
 }
 
 /// An event that the session waits for.
-enum Event {
+enum SessionEvent {
     Gateway(Box<FromGateway>),
     Room(mpsc::OwnedPermit<FromSidecar>),
     Questions(Vec<LookupKey>),
@@ -68,26 +68,30 @@ enum Event {
 }
 
 /// Attaches to `gateway` and serves the stream until it ends. Every end is an error.
-pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) -> Result<Infallible, SessionError> {
+pub(super) async fn run(
+    agent: &mut Agent,
+    gateway: &ControlAddr,
+    proof: AuthMethod,
+) -> Result<Infallible, AgentSessionError> {
     let mut client = connect(&agent.config, &agent.identity, gateway, proof).await?;
     let (outbox, messages) = mpsc::channel(OUTBOX_LEN);
     let hello = from_sidecar::Message::Hello(build_hello(agent, proof)?);
-    outbox.send(FromSidecar { message: Some(hello) }).await.map_err(|_| SessionError::Closed)?;
+    outbox.send(FromSidecar { message: Some(hello) }).await.map_err(|_| AgentSessionError::Closed)?;
     let greeting = async {
         let mut incoming = client.attach(ReceiverStream::new(messages)).await?.into_inner();
         match next_message(&mut incoming).await?.message {
             Some(from_gateway::Message::Welcome(welcome)) => Ok((incoming, welcome)),
-            _ => Err(SessionError::Unexpected("a message before its greeting")),
+            _ => Err(AgentSessionError::Unexpected("a message before its greeting")),
         }
     };
-    let timeout = SessionError::Timeout { what: "greeting", after: GREETING_WITHIN };
+    let timeout = AgentSessionError::Timeout { what: "greeting", after: GREETING_WITHIN };
     let (mut incoming, welcome) = tokio::time::timeout(GREETING_WITHIN, greeting).await.map_err(|_| timeout)??;
     let site = check_welcome(agent, &welcome)?;
     agent.on_attached(gateway);
     agent.views.reset_for_stream(site);
     let waiting = agent.questions.encode_all().into_iter().map(from_sidecar::Message::Ask).collect();
     let hold_back = Instant::now() + HOLD_BACK_MAX;
-    let mut session = Session {
+    let mut session = AgentSession {
         agent,
         outbox,
         waiting,
@@ -115,14 +119,16 @@ pub(super) async fn run(agent: &mut Agent, gateway: &ControlAddr, proof: Proof) 
     }
 }
 
-fn build_hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionError> {
+fn build_hello(agent: &Agent, proof: AuthMethod) -> Result<control::Hello, AgentSessionError> {
     let (token_id, token_secret) = match (proof, &agent.config.introduction) {
-        (Proof::Token, Introduction::Token { token, .. }) => (token.id.to_string(), token.secret.as_bytes().to_vec()),
+        (AuthMethod::Token, BootstrapAuth::Token { token, .. }) => {
+            (token.id.to_string(), token.secret.as_bytes().to_vec())
+        }
         _ => (String::new(), Vec::new()),
     };
     let service_account_token = match &agent.config.introduction {
-        Introduction::ServiceAccount { token_file, .. } => std::fs::read_to_string(token_file)
-            .map_err(|source| SessionError::ServiceAccount { path: token_file.clone(), source })?,
+        BootstrapAuth::ServiceAccount { token_file, .. } => std::fs::read_to_string(token_file)
+            .map_err(|source| AgentSessionError::ServiceAccount { path: token_file.clone(), source })?,
         _ => String::new(),
     };
     let Epoch { restored_at, revision } = agent.views.trust_epoch();
@@ -140,76 +146,76 @@ fn build_hello(agent: &Agent, proof: Proof) -> Result<control::Hello, SessionErr
 }
 
 /// Checks that the gateway serves the local cluster, and supports the policies that protect the workload.
-fn check_welcome(agent: &Agent, welcome: &control::Welcome) -> Result<Site, SessionError> {
+fn check_welcome(agent: &Agent, welcome: &control::Welcome) -> Result<Site, AgentSessionError> {
     let identity: SpiffeId = welcome.identity.parse()?;
     let own = agent.config.trust_domain.clone();
     let federation: FederationDomain = welcome.federation.parse()?;
     let cluster: ClusterName = welcome.cluster.parse()?;
     if identity.trust_domain != own || federation.trust_domain(&cluster) != own || identity.is_gateway() {
-        return Err(SessionError::OtherIdentity { assigned: identity, expected: own.to_string() });
+        return Err(AgentSessionError::OtherIdentity { assigned: identity, expected: own.to_string() });
     }
     if welcome.rules_form < agent.rules_form() {
-        return Err(SessionError::EarlierGateway);
+        return Err(AgentSessionError::EarlierGateway);
     }
     Ok(Site { federation, cluster, locality: welcome.locality.parse()? })
 }
 
-async fn next_message(incoming: &mut Streaming<FromGateway>) -> Result<FromGateway, SessionError> {
-    incoming.message().await?.ok_or(SessionError::Closed)
+async fn next_message(incoming: &mut Streaming<FromGateway>) -> Result<FromGateway, AgentSessionError> {
+    incoming.message().await?.ok_or(AgentSessionError::Closed)
 }
 
-impl Session<'_> {
-    async fn next(&mut self, incoming: &mut Streaming<FromGateway>) -> Result<Event, SessionError> {
+impl AgentSession<'_> {
+    async fn next(&mut self, incoming: &mut Streaming<FromGateway>) -> Result<SessionEvent, AgentSessionError> {
         let renewable = self.requested.is_none();
         let certificate_due = self.requested.as_ref().map_or_else(Instant::now, |(_, until)| *until);
         let (mut questions, mut clients) = (Vec::new(), Vec::new());
         let has_room = self.waiting.len() < WAITING_LEN_MAX;
         Ok(tokio::select! {
-            message = next_message(incoming) => Event::Gateway(Box::new(message?)),
+            message = next_message(incoming) => SessionEvent::Gateway(Box::new(message?)),
             room = self.outbox.clone().reserve_owned(), if !self.waiting.is_empty() => {
-                Event::Room(room.map_err(|_| SessionError::Closed)?)
+                SessionEvent::Room(room.map_err(|_| AgentSessionError::Closed)?)
             }
             count = self.agent.demand.recv_many(&mut questions, QUESTIONS_PER_ASK),
                 if has_room && !self.agent.demand.is_closed() => {
                 questions.truncate(count);
-                Event::Questions(questions)
+                SessionEvent::Questions(questions)
             }
             _ = self.agent.plaintext.recv_many(&mut clients, plaintext::WAITING_MAX),
                 if has_room && self.takes_plaintext_clients && !self.agent.plaintext.is_closed() => {
-                Event::PlaintextClients(clients)
+                SessionEvent::PlaintextClients(clients)
             }
-            () = self.agent.limits.due(), if has_room && self.takes_limit_usages => Event::LimitsDue,
-            () = clock::sleep_until(self.agent.renew_at), if renewable => Event::RenewalDue,
-            () = clock::set_back_before(self.agent.certified_at - CLOCK_SKEW), if renewable => Event::RenewalDue,
-            () = sleep_until(certificate_due), if !renewable => Event::CertificateOverdue,
-            () = sleep_until(self.hold_back), if self.agent.views.holding() => Event::HoldBackOver,
+            () = self.agent.limits.due(), if has_room && self.takes_limit_usages => SessionEvent::LimitsDue,
+            () = clock::sleep_until(self.agent.renew_at), if renewable => SessionEvent::RenewalDue,
+            () = clock::set_back_before(self.agent.certified_at - CLOCK_SKEW), if renewable => SessionEvent::RenewalDue,
+            () = sleep_until(certificate_due), if !renewable => SessionEvent::CertificateOverdue,
+            () = sleep_until(self.hold_back), if self.agent.views.holding() => SessionEvent::HoldBackOver,
         })
     }
 
-    fn handle_event(&mut self, event: Event) -> Result<(), SessionError> {
+    fn handle_event(&mut self, event: SessionEvent) -> Result<(), AgentSessionError> {
         match event {
-            Event::Gateway(message) => self.handle_message(*message)?,
-            Event::Room(room) => {
+            SessionEvent::Gateway(message) => self.handle_message(*message)?,
+            SessionEvent::Room(room) => {
                 let message = self.waiting.pop_front();
                 drop(room.send(FromSidecar { message }));
             }
-            Event::Questions(questions) => self.send_subscriptions(questions),
-            Event::PlaintextClients(clients) => {
+            SessionEvent::Questions(questions) => self.send_subscriptions(questions),
+            SessionEvent::PlaintextClients(clients) => {
                 let addresses = clients.iter().map(ToString::to_string).collect();
                 self.waiting
                     .push_back(from_sidecar::Message::PlaintextClients(control::PlaintextClients { addresses }));
             }
-            Event::LimitsDue => {
+            SessionEvent::LimitsDue => {
                 let limits = quota::encode(&self.agent.limits.report(SystemTime::now()));
                 if !limits.is_empty() {
                     self.waiting.push_back(from_sidecar::Message::LimitUsages(control::LimitUsages { limits }));
                 }
             }
-            Event::RenewalDue => self.request_certificate()?,
-            Event::CertificateOverdue => {
-                return Err(SessionError::Timeout { what: "certificate", after: CERTIFICATE_WITHIN });
+            SessionEvent::RenewalDue => self.request_certificate()?,
+            SessionEvent::CertificateOverdue => {
+                return Err(AgentSessionError::Timeout { what: "certificate", after: CERTIFICATE_WITHIN });
             }
-            Event::HoldBackOver => {
+            SessionEvent::HoldBackOver => {
                 self.agent.publish_view(true);
                 self.hold_back = Instant::now() + HOLD_BACK_MAX;
             }
@@ -217,24 +223,24 @@ impl Session<'_> {
         Ok(())
     }
 
-    fn handle_message(&mut self, message: FromGateway) -> Result<(), SessionError> {
+    fn handle_message(&mut self, message: FromGateway) -> Result<(), AgentSessionError> {
         match message.message {
             Some(from_gateway::Message::Update(update)) => self.update(update)?,
             Some(from_gateway::Message::Certificate(certificate)) => self.install_certificate(certificate)?,
             Some(from_gateway::Message::LimitParts(parts)) => {
-                self.agent.limits.follow(&quota::decode_shares(&parts.limits));
+                self.agent.limits.apply_shares(&quota::decode_shares(&parts.limits));
             }
             // A pending certificate request makes a new one unnecessary: the current authority will sign it.
             Some(from_gateway::Message::Renew(_)) if self.requested.is_none() => self.request_certificate()?,
             Some(from_gateway::Message::Renew(_)) => {}
-            Some(from_gateway::Message::Welcome(_)) => return Err(SessionError::Unexpected("a second greeting")),
-            None => return Err(SessionError::Unexpected("a message of an unknown kind")),
+            Some(from_gateway::Message::Welcome(_)) => return Err(AgentSessionError::Unexpected("a second greeting")),
+            None => return Err(AgentSessionError::Unexpected("a message of an unknown kind")),
         }
         self.agent.on_message();
         Ok(())
     }
 
-    fn update(&mut self, update: control::Update) -> Result<(), SessionError> {
+    fn update(&mut self, update: control::Update) -> Result<(), AgentSessionError> {
         let update_generation = update.generation;
         if let Some(trust) = self.agent.views.apply_update(update)? {
             self.agent.identity.set_trust(trust);
@@ -265,15 +271,15 @@ impl Session<'_> {
     }
 
     /// Requests a certificate for a new key: a leaked key is useless after one certificate's lifetime.
-    fn request_certificate(&mut self) -> Result<(), SessionError> {
+    fn request_certificate(&mut self) -> Result<(), AgentSessionError> {
         let key = PrivateKey::generate()?;
         self.waiting.push_back(from_sidecar::Message::CertificateRequest(key.csr()?));
         self.requested = Some((key, Instant::now() + CERTIFICATE_WITHIN));
         Ok(())
     }
 
-    fn install_certificate(&mut self, certificate: control::Certificate) -> Result<(), SessionError> {
-        let (key, _) = self.requested.take().ok_or(SessionError::Unexpected("a certificate without a request"))?;
+    fn install_certificate(&mut self, certificate: control::Certificate) -> Result<(), AgentSessionError> {
+        let (key, _) = self.requested.take().ok_or(AgentSessionError::Unexpected("a certificate without a request"))?;
         self.agent.identity.set_credentials(certificate.chain, key)?;
         self.agent.on_certificate(SystemTime::now());
         Ok(())

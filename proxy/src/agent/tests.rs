@@ -8,7 +8,7 @@ use std::time::{Duration, SystemTime};
 use gateway::{FakeGateway, Federation, LIFETIME, Seen};
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::name::{NamespacedName, ServiceName};
-use isthmus_model::rules::authorization::{AccessRules, Action, AuthorizationPolicy};
+use isthmus_model::rules::authorization::{AccessRules, AuthorizationPolicy, AuthzAction};
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Service;
@@ -60,7 +60,7 @@ fn sidecar(token: BearerToken, gateways: Vec<SocketAddr>) -> Sidecar {
     let shutdown = CancellationToken::new();
     let cluster = token.cluster.clone().expect("a workload token names its cluster");
     let trust_domain = token.federation.trust_domain(&cluster);
-    let introduction = Introduction::Token { token, gateways };
+    let introduction = BootstrapAuth::Token { token, gateways };
     let config = AgentConfig {
         trust_domain,
         introduction,
@@ -264,7 +264,7 @@ async fn roots_and_denials_that_make_no_sense_are_refused_and_the_old_ones_kept(
 #[tokio::test]
 async fn a_sidecar_with_policies_refuses_a_gateway_that_would_omit_them() {
     let federation = Federation::new("us-east");
-    let nobody = AccessRules { action: Action::Allow, rules: Vec::new() };
+    let nobody = AccessRules { action: AuthzAction::Allow, rules: Vec::new() };
     let policy = AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };
     let named = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
     let guarded =

@@ -16,22 +16,22 @@ use isthmus_wire::control::{self, Ask};
 use isthmus_wire::view::{self, QUESTIONS_PER_SIDECAR_MAX};
 use tracing::warn;
 
-use super::connect::SessionError;
+use super::connect::AgentSessionError;
 
 /// The view of the current stream and the count of published ones.
 #[derive(Debug)]
-pub(super) struct Views {
+pub(super) struct ViewTracker {
     current: Arc<View>,
     /// The last published generation. It increases across streams, independently of the gateways' generations.
     generation: u64,
     holding: bool,
     /// The latest trust data of any stream.
-    trusted: Option<Trusted>,
+    trusted: Option<TrustedRoots>,
 }
 
 /// The roots and revoked keys, with the registry epoch that they come from.
 #[derive(Debug)]
-struct Trusted {
+struct TrustedRoots {
     roots: Arc<[Vec<u8>]>,
     denied: Arc<BTreeSet<Digest>>,
     epoch: Epoch,
@@ -43,7 +43,7 @@ pub(super) fn empty_view(site: Site) -> View {
     View::empty(site, coverage)
 }
 
-impl Views {
+impl ViewTracker {
     pub(super) fn new(site: Site) -> Self {
         Self { current: Arc::new(empty_view(site)), generation: 0, holding: true, trusted: None }
     }
@@ -66,7 +66,7 @@ impl Views {
 
     /// Applies an update. Returns the trust bundle to install, if the update has roots that are not older than the
     /// known ones.
-    pub(super) fn apply_update(&mut self, update: control::Update) -> Result<Option<TrustBundle>, SessionError> {
+    pub(super) fn apply_update(&mut self, update: control::Update) -> Result<Option<TrustBundle>, AgentSessionError> {
         let has_roots = update.roots.is_some();
         let mut next = view::apply(&self.current, update)?;
         let news = if has_roots { self.validate_trust(&mut next)? } else { None };
@@ -76,7 +76,7 @@ impl Views {
 
     /// Validates the trust data of `next`. A lagging gateway does not know the latest revocations, so `next` gets the
     /// newer known data until that gateway has caught up.
-    fn validate_trust(&mut self, next: &mut View) -> Result<Option<TrustBundle>, SessionError> {
+    fn validate_trust(&mut self, next: &mut View) -> Result<Option<TrustBundle>, AgentSessionError> {
         let bundle = TrustBundle::new(next.site.federation.clone(), next.roots.to_vec())?;
         match &self.trusted {
             Some(known) if next.epoch < known.epoch => {
@@ -89,7 +89,7 @@ impl Views {
             _ => {
                 let (roots, denied, epoch) = (next.roots.clone(), next.denied.clone(), next.epoch);
                 let bundle = bundle.with_denied(denied.clone());
-                self.trusted = Some(Trusted { roots, denied, epoch });
+                self.trusted = Some(TrustedRoots { roots, denied, epoch });
                 Ok(Some(bundle))
             }
         }
@@ -102,11 +102,11 @@ impl Views {
 
     /// Returns the view to publish, if any. A stream's first view is held back until it covers all `subscriptions`,
     /// unless `force` is set. A view without root CAs is never published.
-    pub(super) fn view_to_publish(&mut self, questions: &Questions, impatient: bool) -> Option<Arc<View>> {
+    pub(super) fn view_to_publish(&mut self, subscriptions: &Questions, force: bool) -> Option<Arc<View>> {
         if self.current.roots.is_empty() {
             return None;
         }
-        if self.holding && !impatient && !questions.answered_by(&self.current) {
+        if self.holding && !force && !subscriptions.answered_by(&self.current) {
             return None;
         }
         self.holding = false;
@@ -211,7 +211,7 @@ mod tests {
 
     #[test]
     fn generations_grow_over_streams_whatever_the_gateway_counts() {
-        let (mut views, questions) = (Views::new(site()), Questions::default());
+        let (mut views, questions) = (ViewTracker::new(site()), Questions::default());
         let mut published = Vec::new();
         for generation in [90, 2, 2] {
             views.reset_for_stream(site());
@@ -223,7 +223,7 @@ mod tests {
 
     #[test]
     fn a_new_streams_view_is_held_back_until_it_covers_the_subscriptions() {
-        let (mut views, mut questions) = (Views::new(site()), Questions::default());
+        let (mut views, mut questions) = (ViewTracker::new(site()), Questions::default());
         questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
         assert_eq!(views.view_to_publish(&questions, true), None, "nothing without roots");
         views.apply_update(roots(1)).expect("valid");
@@ -238,7 +238,7 @@ mod tests {
 
     #[test]
     fn an_incomplete_view_is_published_after_the_time_limit() {
-        let (mut views, mut questions) = (Views::new(site()), Questions::default());
+        let (mut views, mut questions) = (ViewTracker::new(site()), Questions::default());
         questions.subscribe(LookupKey::Service("shop/reviews".parse().expect("valid")));
         views.apply_update(roots(1)).expect("valid");
         assert!(views.view_to_publish(&questions, true).is_some());
@@ -254,7 +254,7 @@ mod tests {
 
     #[test]
     fn a_lagging_gateway_does_not_restore_denied_keys() {
-        let (mut views, questions) = (Views::new(site()), Questions::default());
+        let (mut views, questions) = (ViewTracker::new(site()), Questions::default());
         assert!(views.apply_update(denials(2, 0, 9)).expect("valid").is_some());
         // The next gateway does not know of the second revocation.
         views.reset_for_stream(site());

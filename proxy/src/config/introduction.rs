@@ -7,12 +7,12 @@ use std::path::{Path, PathBuf};
 use isthmus_identity::BearerToken;
 use isthmus_model::name::TrustDomain;
 use isthmus_model::value::digest::Digest;
-use isthmus_settings::limits::PATH_BYTES_MAX;
-use isthmus_settings::section::{Section, read_text, text};
+use isthmus_settings::limits::SOCKET_PATH_BYTES_MAX;
+use isthmus_settings::section::{ConfigSection, read_text, text};
 use isthmus_settings::tree::Located;
 
 use super::Quoted;
-use crate::agent::Introduction;
+use crate::agent::BootstrapAuth;
 
 /// The most gateways allowed.
 const GATEWAYS_MAX: usize = 16;
@@ -33,11 +33,11 @@ pub enum TokenSource {
 /// The workload's identity and its gateways.
 pub(super) struct Introduced {
     pub(super) trust_domain: TrustDomain,
-    pub(super) introduction: Introduction,
+    pub(super) introduction: BootstrapAuth,
     pub(super) token_source: Option<TokenSource>,
 }
 
-pub(super) fn read(top: &mut Section<'_>, beside: &Path) -> Option<Introduced> {
+pub(super) fn read(top: &mut ConfigSection<'_>, beside: &Path) -> Option<Introduced> {
     let ways = WAYS.into_iter().filter(|way| top.has(way)).count();
     let has_token = top.has("token") || top.has("token_file");
     let inline = |text: &str| text.parse().map(|token| (token, TokenSource::Inline));
@@ -71,7 +71,7 @@ pub(super) fn read(top: &mut Section<'_>, beside: &Path) -> Option<Introduced> {
         return by_token(top, token, source, gateways);
     }
     let has_socket = socket.is_some();
-    let introduction = socket.map(|socket| Introduction::User { socket }).or(account)?;
+    let introduction = socket.map(|socket| BootstrapAuth::User { socket }).or(account)?;
     if let Some(first) = gateways.iter().flatten().next().filter(|_| has_socket) {
         let problem = "`gateways`: not with gateway_socket: only the gateway of this machine knows its users";
         top.report(first.line, problem.to_owned());
@@ -81,11 +81,11 @@ pub(super) fn read(top: &mut Section<'_>, beside: &Path) -> Option<Introduced> {
 }
 
 /// Reads the section `service_account`, for a Kubernetes pod.
-fn service_account(section: &mut Section<'_>) -> Option<Introduction> {
+fn service_account(section: &mut ConfigSection<'_>) -> Option<BootstrapAuth> {
     let token_file = section.required("token_file", text);
     let root = section.required("root", |text| Digest::try_from(text.to_owned()));
     let gateway = section.required("gateway", text);
-    Some(Introduction::ServiceAccount { token_file: token_file?.into(), root: root?, gateway: gateway? })
+    Some(BootstrapAuth::ServiceAccount { token_file: token_file?.into(), root: root?, gateway: gateway? })
 }
 
 /// Parses a Unix socket's path, which must be absolute and short enough for the system.
@@ -94,8 +94,8 @@ pub(super) fn absolute(text: &str) -> Result<PathBuf, String> {
     if !socket.is_absolute() {
         return Err("set an absolute path: others are told it too".to_owned());
     }
-    if text.len() > PATH_BYTES_MAX {
-        return Err(format!("a socket's path has at most {PATH_BYTES_MAX} bytes"));
+    if text.len() > SOCKET_PATH_BYTES_MAX {
+        return Err(format!("a socket's path has at most {SOCKET_PATH_BYTES_MAX} bytes"));
     }
     Ok(socket)
 }
@@ -108,7 +108,7 @@ fn token_file(file: &Path) -> Result<(BearerToken, TokenSource), String> {
 }
 
 fn by_token(
-    top: &mut Section<'_>,
+    top: &mut ConfigSection<'_>,
     token: BearerToken,
     source: TokenSource,
     gateways: Option<Vec<Located<SocketAddr>>>,
@@ -125,19 +125,23 @@ fn by_token(
         return None;
     };
     let trust_domain = token.federation.trust_domain(cluster);
-    Some(Introduced { trust_domain, introduction: Introduction::Token { token, gateways }, token_source: Some(source) })
+    Some(Introduced {
+        trust_domain,
+        introduction: BootstrapAuth::Token { token, gateways },
+        token_source: Some(source),
+    })
 }
 
 /// Writes these fields as YAML, without the token's secret.
 pub(super) fn write(
     f: &mut fmt::Formatter<'_>,
     trust_domain: &TrustDomain,
-    introduction: &Introduction,
+    introduction: &BootstrapAuth,
     source: Option<&TokenSource>,
 ) -> fmt::Result {
     let TrustDomain { federation, cluster } = trust_domain;
     match introduction {
-        Introduction::Token { token, gateways } => {
+        BootstrapAuth::Token { token, gateways } => {
             writeln!(f, "# token {} for cluster {cluster} of {federation}", token.id)?;
             match source {
                 Some(TokenSource::File(path)) => writeln!(f, "token_file: {}", path.display())?,
@@ -146,12 +150,12 @@ pub(super) fn write(
             writeln!(f, "gateways:")?;
             gateways.iter().try_for_each(|gateway| writeln!(f, "  - {}", Quoted(gateway)))
         }
-        Introduction::ServiceAccount { token_file, root, gateway } => {
+        BootstrapAuth::ServiceAccount { token_file, root, gateway } => {
             writeln!(f, "service_account: {{token_file: {token_file:?}, root: {root}, gateway: {gateway:?}}}")?;
             writeln!(f, "federation: {}", Quoted(federation))?;
             writeln!(f, "cluster: {}", Quoted(cluster))
         }
-        Introduction::User { socket } => {
+        BootstrapAuth::User { socket } => {
             writeln!(f, "gateway_socket: {socket:?}")?;
             writeln!(f, "federation: {}", Quoted(federation))?;
             writeln!(f, "cluster: {}", Quoted(cluster))

@@ -2,10 +2,10 @@
 
 use std::net::{AddrParseError, IpAddr};
 
-use isthmus_settings::section::{Section, number, text};
+use isthmus_settings::section::{ConfigSection, number, text};
 
 use crate::app_health::AppHealthCheck;
-use crate::net::redirect_test::RedirectTest;
+use crate::net::redirect_check::RedirectTest;
 use crate::status::ApplicationMetrics;
 
 /// Parses the kubelet's comma-separated list of pod IPs, and returns the address whose IP family differs from `own`.
@@ -14,19 +14,19 @@ pub(super) fn second_address(all: &str, own: Option<IpAddr>) -> Result<Option<Ip
     Ok(all.into_iter().find(|address| own.is_some_and(|own| own.is_ipv4() != address.is_ipv4())))
 }
 
-pub(super) fn health_check(section: &mut Section<'_>) -> Option<AppHealthCheck> {
+pub(super) fn health_check(section: &mut ConfigSection<'_>) -> Option<AppHealthCheck> {
     let port = section.required("port", number);
     let (path, grpc) = (section.value("path", text), section.value("grpc", text));
     let headers = section.pairs("headers");
     Some(AppHealthCheck { port: port?, path, grpc, headers })
 }
 
-pub(super) fn application_metrics(section: &mut Section<'_>) -> Option<ApplicationMetrics> {
+pub(super) fn application_metrics(section: &mut ConfigSection<'_>) -> Option<ApplicationMetrics> {
     let (port, path) = (section.required("port", number), section.required("path", text));
     Some(ApplicationMetrics { port: port?, path: path? })
 }
 
-pub(super) fn redirect_test(section: &mut Section<'_>) -> Option<RedirectTest> {
+pub(super) fn redirect_test(section: &mut ConfigSection<'_>) -> Option<RedirectTest> {
     let (to, required) = (section.required("to", text), section.required("required", str::parse));
     Some(RedirectTest { to: to?, required: required? })
 }

@@ -4,8 +4,8 @@ use isthmus_identity::BearerToken;
 use isthmus_model::value::digest::Digest;
 
 use super::*;
-use crate::agent::Introduction;
-use crate::net::unix::Callers;
+use crate::agent::BootstrapAuth;
+use crate::net::unix::AllowedUsers;
 
 fn token() -> BearerToken {
     let valid = "valid";
@@ -22,26 +22,26 @@ fn parse(text: &str) -> Result<SidecarConfig, ConfigError> {
     SidecarConfig::parse(Path::new("sidecar.yaml"), text)
 }
 
-fn refused(text: &str) -> String {
+fn parse_error(text: &str) -> String {
     parse(text).map(|config| config.to_string()).expect_err("must be refused").to_string()
 }
 
 #[test]
-fn the_smallest_file_gets_the_usual_ports() {
+fn minimal_config_uses_default_ports() {
     let token = token();
     let config = parse(&format!("token: {token}\nworkload_address: 10.0.7.21\n")).expect("valid");
     let workload = Workload { own_ports: [15001, 15006, 15022, 0], ..Workload::at_address([10, 0, 7, 21].into()) };
     assert_eq!(config.workload(), workload);
-    let Introduction::Token { gateways, .. } = config.agent.introduction else { panic!("by token") };
+    let BootstrapAuth::Token { gateways, .. } = config.agent.introduction else { panic!("by token") };
     assert_eq!(gateways, Vec::from_iter(token.addresses()));
     assert_eq!(config.listen.outbound, ([10, 0, 7, 21], 15001).into());
     assert_eq!(config.listen.inbound, ([10, 0, 7, 21], 15006).into());
-    assert_eq!((config.listen.metrics, config.drain), (([10, 0, 7, 21], 15022).into(), DRAIN_WITHIN));
+    assert_eq!((config.listen.metrics, config.drain), (([10, 0, 7, 21], 15022).into(), DRAIN_TIMEOUT_DEFAULT));
     assert_eq!(config.agent.identity_file.as_deref(), Some(Path::new("sidecar.state/10.0.7.21_15006.pem")));
 }
 
 #[test]
-fn the_effective_configuration_reads_back_and_hides_the_secret() {
+fn printed_config_round_trips_and_redacts_the_token() {
     let token = token();
     let text = format!(
         "token: {token}\ngateways: [\"[::1]:15012\"]\nworkload_address: ::1\nmetrics: 127.0.0.1:15020\n\
@@ -67,12 +67,12 @@ fn the_effective_configuration_reads_back_and_hides_the_secret() {
     assert!(again.istio.is_some() && again.istio == config.istio);
     assert_eq!(again.workload_api, config.workload_api);
     let callers = again.workload_api.expect("served").callers;
-    assert_eq!(callers, Callers::Uids([1000, 1001].into()));
+    assert_eq!(callers, AllowedUsers::Uids([1000, 1001].into()));
     assert!(callers.admit(1000) && !callers.admit(0), "nobody is let in for being root");
 }
 
 #[test]
-fn a_pod_gets_its_configuration_as_json() {
+fn pod_config_is_parsed_from_json() {
     let text = format!(
         r#"{{"service_account": {{"token_file": "/t", "root": "{}", "gateway": "gw:15012"}}, "federation": "acme.mesh",
         "cluster": "us-east", "workload_address": "10.0.7.21", "zone": "", "node": "n1", "workload_api": null,
@@ -80,7 +80,7 @@ fn a_pod_gets_its_configuration_as_json() {
         Digest([7; 32])
     );
     let config = parse(&text).expect("valid");
-    assert_eq!(config.place, Place { zone: None, node: Some("n1".into()) });
+    assert_eq!(config.place, Topology { zone: None, node: Some("n1".into()) });
     let health_check = &config.health_checks["web/readiness"];
     assert_eq!((health_check.port, health_check.path.as_deref(), health_check.grpc.as_deref()), (80, Some("/x"), None));
     assert_eq!(
@@ -88,12 +88,12 @@ fn a_pod_gets_its_configuration_as_json() {
         [("Host", "a"), ("x-b", "")].map(|(name, value)| (name.to_owned(), value.to_owned()))
     );
     assert_eq!(config.agent.trust_domain.to_string(), "us-east.acme.mesh");
-    let several = refused("token_file: /none\nworkload_address: here\nsurprise: 1\n");
+    let several = parse_error("token_file: /none\nworkload_address: here\nsurprise: 1\n");
     assert_eq!(several.lines().count(), 3, "{several}");
 }
 
 #[test]
-fn a_token_file_is_looked_for_beside_the_configuration() {
+fn token_file_path_is_relative_to_the_config_file() {
     let token = token();
     let dir = std::env::temp_dir().join(format!("isthmus-sidecar-config-{}", token.id));
     std::fs::create_dir_all(&dir).expect("a directory");
@@ -105,20 +105,20 @@ fn a_token_file_is_looked_for_beside_the_configuration() {
     let damaged = SidecarConfig::load(&path);
     std::fs::remove_dir_all(&dir).expect("removable");
     let introduction = config.expect("valid").agent.introduction;
-    assert!(matches!(introduction, Introduction::Token { token: read, .. } if read == token));
+    assert!(matches!(introduction, BootstrapAuth::Token { token: read, .. } if read == token));
     let error = damaged.expect_err("damaged").to_string();
     assert!(error.contains("sidecar.yaml:1: `token_file`: "), "{error}");
 }
 
 #[test]
-fn on_the_gateways_machine_a_socket_takes_the_place_of_the_token() {
+fn config_with_gateway_socket_needs_no_token() {
     let text = "gateway_socket: /run/isthmus/control.sock\nfederation: acme.mesh\ncluster: us-east\n\
                 workload_address: 10.0.7.21\n";
     let config = parse(text).expect("valid");
     assert_eq!(config.agent.trust_domain.to_string(), "us-east.acme.mesh");
     assert_eq!(parse(&config.to_string()).expect("valid").to_string(), config.to_string());
     let socket = Path::new("/run/isthmus/control.sock");
-    assert!(matches!(config.agent.introduction, Introduction::User { socket: read } if read == socket));
+    assert!(matches!(config.agent.introduction, BootstrapAuth::User { socket: read } if read == socket));
     for (replace, with, expected) in [
         ("cluster: us-east\n", "", "sidecar.yaml:1: `cluster` is missing"),
         ("us-east", "us_east", "sidecar.yaml:3: `cluster`: "),
@@ -126,15 +126,15 @@ fn on_the_gateways_machine_a_socket_takes_the_place_of_the_token() {
         ("workload", "gateways: [10.0.0.5:15012]\nworkload", "sidecar.yaml:4: `gateways`: not with gateway_socket"),
         ("workload", "token_file: token\nworkload", "more than one of"),
     ] {
-        let error = refused(&text.replacen(replace, with, 1));
+        let error = parse_error(&text.replacen(replace, with, 1));
         assert!(error.contains(expected), "{expected}: {error}");
     }
-    let named = refused(&format!("token: {}\ncluster: us-east\nworkload_address: ::1\n", token()));
+    let named = parse_error(&format!("token: {}\ncluster: us-east\nworkload_address: ::1\n", token()));
     assert!(named.contains("sidecar.yaml:2: `cluster`: the token says it already"), "{named}");
 }
 
 #[test]
-fn every_error_says_where_and_what() {
+fn config_errors_name_file_line_and_field() {
     let token = token();
     let with = |lines: &str| format!("token: {token}\nworkload_address: 10.0.7.21\n{lines}\n");
     for (text, expected) in [
@@ -166,7 +166,7 @@ fn every_error_says_where_and_what() {
             "sidecar.yaml:1: `token_file`: /nonexistent/token: cannot read",
         ),
     ] {
-        let error = refused(&text);
+        let error = parse_error(&text);
         assert_eq!(error.lines().count(), 1, "{error}");
         assert!(error.contains(expected), "{expected}: {error}");
         assert!(!error.contains(&token.to_string()), "{error}");

@@ -3,11 +3,11 @@
 use std::fmt;
 use std::path::PathBuf;
 
-use isthmus_settings::limits::is_one_user;
-use isthmus_settings::section::{Section, number};
+use isthmus_settings::limits::uid_identifies_one_user;
+use isthmus_settings::section::{ConfigSection, number};
 
 use super::introduction::absolute;
-use crate::net::unix::Callers;
+use crate::net::unix::AllowedUsers;
 
 /// The most user ids allowed: enough for a workload with privilege separation, which has one per process.
 const UIDS_MAX: usize = 64;
@@ -18,18 +18,19 @@ pub struct WorkloadApiConfig {
     /// The Unix socket, an absolute path.
     pub socket: PathBuf,
     /// Users that get the certificate and key.
-    pub callers: Callers,
+    pub callers: AllowedUsers,
 }
 
-pub(super) fn read(section: &mut Section<'_>) -> Option<WorkloadApiConfig> {
+pub(super) fn read(section: &mut ConfigSection<'_>) -> Option<WorkloadApiConfig> {
     let socket = section.required("socket", absolute);
     section.refuse_empty_list("uids");
     let uids = section.list("uids", UIDS_MAX, |text| match number(text) {
-        Ok(uid) if is_one_user(uid) => Ok(uid),
+        Ok(uid) if uid_identifies_one_user(uid) => Ok(uid),
         Ok(_) => Err("it stands for users that the system cannot name: list others"),
         Err(_) => Err("write a numeric user id; `id -u NAME` tells it"),
     });
-    let callers = uids.map_or(Callers::Owner, |uids| Callers::Uids(uids.into_iter().map(|uid| uid.value).collect()));
+    let callers =
+        uids.map_or(AllowedUsers::Owner, |uids| AllowedUsers::Uids(uids.into_iter().map(|uid| uid.value).collect()));
     Some(WorkloadApiConfig { socket: socket?, callers })
 }
 
@@ -38,8 +39,8 @@ impl fmt::Display for WorkloadApiConfig {
         writeln!(f, "workload_api:")?;
         writeln!(f, "  socket: {:?}", self.socket)?;
         match &self.callers {
-            Callers::Owner => writeln!(f, "  # uids: the sidecar's own user"),
-            Callers::Uids(uids) => {
+            AllowedUsers::Owner => writeln!(f, "  # uids: the sidecar's own user"),
+            AllowedUsers::Uids(uids) => {
                 writeln!(f, "  uids:")?;
                 uids.iter().try_for_each(|uid| writeln!(f, "    - {uid}"))
             }

@@ -12,12 +12,12 @@ use futures_util::Stream;
 use http::HeaderMap;
 use http_body::{Body as HttpBody, Frame, SizeHint};
 use parking_lot::Mutex;
-pub use received::Received;
+pub use received::RequestBody;
 
+use super::body_guard::{BodyEnd, BodyGuard, PassiveGuard};
 use super::deadline::BodyDeadline;
 use super::fields::strip;
-use super::held::{BodyEnd, Held, Inert};
-use super::idle::{IdleTimer, Side};
+use super::idle::{BodyIdleHandle, IdleTimer};
 use super::interim::Interims;
 use super::replay::AttemptBody;
 use super::{grpc, h1, h2};
@@ -42,11 +42,11 @@ impl BodyError {
 }
 
 /// A body that is read from a connection, or derived from such a body.
-pub enum Incoming {
+pub enum IncomingBody {
     /// An HTTP/1 body.
-    Http1(h1::BodyReader),
+    Http1(h1::Http1BodyReader),
     /// An HTTP/2 body.
-    Http2(h2::BodyReader),
+    Http2(h2::Http2BodyReader),
     /// A body that this proxy derives from another.
     Made(Made),
 }
@@ -77,7 +77,7 @@ impl Made {
     }
 }
 
-impl Incoming {
+impl IncomingBody {
     fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
         match self {
             Self::Http1(reader) => reader.poll_frame(cx).map_err(|error| BodyError::Broken(error.into())),
@@ -112,18 +112,18 @@ impl Incoming {
 
 /// A message body. Drops the values that it holds once it is sent or abandoned.
 pub struct Body {
-    content: Content,
-    side: Option<Box<Side>>,
-    held: Option<Box<dyn Held>>,
+    content: BodyContent,
+    side: Option<Box<BodyIdleHandle>>,
+    held: Option<Box<dyn BodyGuard>>,
     deadline: Option<Box<BodyDeadline>>,
     flow: Option<Box<RequestFlow>>,
     interims: Option<Interims>,
 }
 
-enum Content {
+enum BodyContent {
     Empty,
     Whole(Bytes, Option<Box<HeaderMap>>),
-    Streamed(Incoming),
+    Streamed(IncomingBody),
     AttemptBody(AttemptBody),
 }
 
@@ -131,37 +131,37 @@ impl Body {
     /// An empty body.
     #[must_use]
     pub fn empty() -> Self {
-        Content::Empty.into()
+        BodyContent::Empty.into()
     }
 
     /// A body of `bytes`.
     #[must_use]
     pub fn whole(bytes: Bytes) -> Self {
-        if bytes.is_empty() { Self::empty() } else { Content::Whole(bytes, None).into() }
+        if bytes.is_empty() { Self::empty() } else { BodyContent::Whole(bytes, None).into() }
     }
 
     /// A body of `bytes`, with trailers.
     #[must_use]
     pub(crate) fn with_trailers(bytes: Bytes, trailers: Box<HeaderMap>) -> Self {
-        Content::Whole(bytes, Some(trailers)).into()
+        BodyContent::Whole(bytes, Some(trailers)).into()
     }
 
     /// A client's body, as it arrives.
     #[must_use]
     pub(super) fn lent(lent: AttemptBody) -> Self {
-        Content::AttemptBody(lent).into()
+        BodyContent::AttemptBody(lent).into()
     }
 
     /// A body that is forwarded as it arrives.
     #[must_use]
-    pub fn streamed(incoming: Incoming) -> Self {
-        if incoming.is_end_stream() { Self::empty() } else { Content::Streamed(incoming).into() }
+    pub fn streamed(incoming: IncomingBody) -> Self {
+        if incoming.is_end_stream() { Self::empty() } else { BodyContent::Streamed(incoming).into() }
     }
 
     /// Resets `timer` with each frame, and fails when it expires.
     #[must_use]
     pub fn watched(self, timer: &IdleTimer) -> Self {
-        Self { side: Some(Side::of(timer)), ..self }
+        Self { side: Some(BodyIdleHandle::of(timer)), ..self }
     }
 
     /// Fails when `deadline` has passed.
@@ -189,27 +189,27 @@ impl Body {
 
     /// Whether the client waits for `100 Continue`.
     pub(super) fn expects_continue(&self) -> bool {
-        matches!(&self.content, Content::AttemptBody(lent) if lent.expects_continue())
+        matches!(&self.content, BodyContent::AttemptBody(lent) if lent.expects_continue())
     }
 
     /// Buffers small frames that arrive while the body is not being read.
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
         match &mut self.content {
-            Content::Streamed(incoming) => incoming.gather(cx),
-            Content::AttemptBody(lent) => lent.gather(cx),
-            Content::Empty | Content::Whole(..) => {}
+            BodyContent::Streamed(incoming) => incoming.gather(cx),
+            BodyContent::AttemptBody(lent) => lent.gather(cx),
+            BodyContent::Empty | BodyContent::Whole(..) => {}
         }
     }
 
     /// Keeps `held` until the body is dropped, besides values held already.
     #[must_use]
     pub fn holding(self, held: impl Send + 'static) -> Self {
-        self.telling(Inert(held))
+        self.with_end_observer(PassiveGuard(held))
     }
 
     /// Like [`holding`](Self::holding), but also notifies `held` when the body ends with trailers or an error.
     #[must_use]
-    pub(crate) fn telling(mut self, held: impl Held) -> Self {
+    pub(crate) fn with_end_observer(mut self, held: impl BodyGuard) -> Self {
         self.held = match self.held {
             Some(other) => Some(Box::new((other, held))),
             None => Some(Box::new(held)),
@@ -218,7 +218,7 @@ impl Body {
     }
 }
 
-impl Content {
+impl BodyContent {
     fn is_end_stream(&self) -> bool {
         match self {
             Self::Empty => true,
@@ -259,8 +259,8 @@ impl Content {
     }
 }
 
-impl From<Content> for Body {
-    fn from(content: Content) -> Self {
+impl From<BodyContent> for Body {
+    fn from(content: BodyContent) -> Self {
         Self { content, side: None, held: None, deadline: None, flow: None, interims: None }
     }
 }
@@ -290,7 +290,7 @@ impl HttpBody for Body {
             // End with UNAVAILABLE trailers, because the gRPC client would report a reset as INTERNAL. A body with a
             // declared length cannot end early this way.
             if flow.is_grpc && error.is_connection_loss() && content.size_hint().exact().is_none() {
-                (*content, frame) = (Content::Empty, Some(Ok(Frame::trailers(grpc::connection_lost()))));
+                (*content, frame) = (BodyContent::Empty, Some(Ok(Frame::trailers(grpc::connection_lost_trailers()))));
             }
         }
         // Servers stop reading after the announced length.

@@ -310,9 +310,9 @@ pub fn reads_alike(text: &str, other: &str) -> bool {
 
 /// Replaces the client's `X-Forwarded-*` fields with the observed origin, as Envoy does at the edge. With
 /// `is_trusted_proxy`, the fields are kept, and the proxy's address is appended.
-pub fn set_forwarded_fields(headers: &mut HeaderMap, from: IpAddr, scheme: Scheme, keeps: bool) {
+pub fn set_forwarded_fields(headers: &mut HeaderMap, from: IpAddr, scheme: Scheme, is_trusted_proxy: bool) {
     let Ok(address) = HeaderValue::try_from(from.to_string()) else { return };
-    if keeps {
+    if is_trusted_proxy {
         headers.append(FORWARDED_FOR, address);
         headers.entry(FORWARDED_PROTO).or_insert(HeaderValue::from_static(scheme.text()));
     } else {

@@ -7,7 +7,7 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 const PREFIX_LEN: usize = 5;
 
 /// The trailers for a stream whose connection has failed: UNAVAILABLE, which a client without a proxy would report.
-pub(crate) fn connection_lost() -> HeaderMap {
+pub(crate) fn connection_lost_trailers() -> HeaderMap {
     let fields = [("grpc-status", "14"), ("grpc-message", "the connection to the server was lost")];
     fields.into_iter().map(|(name, value)| (HeaderName::from_static(name), HeaderValue::from_static(value))).collect()
 }

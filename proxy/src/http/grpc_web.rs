@@ -12,7 +12,7 @@ use http_body::{Body as _, Frame};
 use http_body_util::BodyStream;
 
 use super::Body;
-use super::body::{BodyError, Incoming, Made};
+use super::body::{BodyError, IncomingBody, Made};
 
 const GRPC: &str = "application/grpc";
 const WEB: &str = "application/grpc-web";
@@ -41,12 +41,12 @@ fn begins(value: Option<&HeaderValue>, kind: &str) -> bool {
 
 /// The translation of one call.
 #[derive(Clone, Copy)]
-pub(crate) struct Translation {
+pub(crate) struct GrpcWebTranslation {
     sends_text: bool,
     wants_text: bool,
 }
 
-impl Translation {
+impl GrpcWebTranslation {
     /// Returns the translation for a request with these headers, if it is one of gRPC-Web.
     pub(crate) fn of(headers: &HeaderMap) -> Option<Self> {
         let (sends_text, accept) = (begins(headers.get(CONTENT_TYPE), TEXT), headers.get(ACCEPT));
@@ -103,7 +103,7 @@ fn changed(
         return body;
     }
     let frames = BodyStream::new(body).and_then(move |frame| future::ready(change(frame)));
-    Body::streamed(Incoming::Made(Made::new(Box::pin(frames), None)))
+    Body::streamed(IncomingBody::Made(Made::new(Box::pin(frames), None)))
 }
 
 /// Decodes the whole groups of four characters in `rest` and `text`, and leaves the others in `rest`.

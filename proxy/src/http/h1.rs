@@ -11,4 +11,4 @@ mod head;
 pub mod server;
 mod write;
 
-pub use channel::{BodyReader, ReadError};
+pub use channel::{BodyReadError, Http1BodyReader};

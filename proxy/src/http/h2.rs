@@ -15,4 +15,4 @@ pub(crate) mod signals;
 mod transport;
 mod tunnel;
 
-pub use body::BodyReader;
+pub use body::Http2BodyReader;

@@ -28,10 +28,10 @@ tokio::task_local! {
 
 /// The idle timer of a stream. Clones share it.
 #[derive(Clone, Debug)]
-pub struct IdleTimer(Arc<State>);
+pub struct IdleTimer(Arc<IdleState>);
 
 #[derive(Debug)]
-struct State {
+struct IdleState {
     began: Instant,
     /// When data moved last, in milliseconds after `began`.
     moved: AtomicU64,
@@ -46,7 +46,7 @@ struct State {
 
 impl IdleTimer {
     fn new() -> Self {
-        Self(Arc::new(State {
+        Self(Arc::new(IdleState {
             began: Instant::now(),
             moved: AtomicU64::new(0),
             whole_request: AtomicBool::new(false),
@@ -93,10 +93,10 @@ impl IdleTimer {
 
     /// While this is held, a transfer is open and idle time counts.
     #[must_use]
-    pub fn part(&self) -> Part {
+    pub fn part(&self) -> IdleHandle {
         self.0.parts.fetch_add(1, Ordering::Relaxed);
         self.note();
-        Part(self.clone())
+        IdleHandle(self.clone())
     }
 
     /// While this is held, idle time does not count: the wait has a bound of its own.
@@ -123,9 +123,9 @@ impl IdleTimer {
 
 /// See [`IdleTimer::part`].
 #[derive(Debug)]
-pub struct Part(IdleTimer);
+pub struct IdleHandle(IdleTimer);
 
-impl Drop for Part {
+impl Drop for IdleHandle {
     fn drop(&mut self) {
         self.0.note();
         self.0.0.parts.fetch_sub(1, Ordering::Relaxed);
@@ -160,12 +160,12 @@ pub(super) fn watched(within: Duration, serving: impl Future<Output = ()>) -> im
 }
 
 /// A body's handle on the idle timer.
-pub(super) struct Side {
-    part: Part,
+pub(super) struct BodyIdleHandle {
+    part: IdleHandle,
     over: Option<Pin<Box<WaitForCancellationFutureOwned>>>,
 }
 
-impl Side {
+impl BodyIdleHandle {
     pub(super) fn of(timer: &IdleTimer) -> Box<Self> {
         Box::new(Self { part: timer.part(), over: None })
     }

@@ -20,21 +20,21 @@ const COST_PER_KIB: Duration = Duration::from_millis(20);
 /// The burst allowance of the rate limit: 100 small responses.
 const BURST: Duration = Duration::from_secs(2);
 /// How long a request's body waits for `100 Continue`, which some servers never send. curl uses the same timeout.
-const INVITED_WITHIN: Duration = Duration::from_secs(1);
+const CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The interim responses to one request. They are passed on by the task that waits for its response.
 #[derive(Clone, Default)]
-pub(crate) struct Interims(Arc<Mutex<Passing>>);
+pub(crate) struct Interims(Arc<Mutex<InterimQueue>>);
 
 #[derive(Default)]
-struct Passing {
+struct InterimQueue {
     waiting: Vec<Response<()>>,
     /// The rate limiter's state: each queued response advances this time by its cost.
-    used_until: Option<Instant>,
+    budget_spent_until: Option<Instant>,
 }
 
 impl Interims {
-    fn lock(&self) -> MutexGuard<'_, Passing> {
+    fn lock(&self) -> MutexGuard<'_, InterimQueue> {
         self.0.lock()
     }
 
@@ -43,9 +43,10 @@ impl Interims {
         strip(response.headers_mut());
         let bytes: usize = response.headers().iter().map(|(name, value)| name.as_str().len() + value.len()).sum();
         let (mut passing, now) = (self.lock(), Instant::now());
-        let used_until = passing.used_until.map_or(now, |until| until.max(now));
+        let used_until = passing.budget_spent_until.map_or(now, |until| until.max(now));
         if used_until < now + BURST {
-            passing.used_until = Some(used_until + COST_PER_KIB * u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX));
+            passing.budget_spent_until =
+                Some(used_until + COST_PER_KIB * u32::try_from(bytes / 1024 + 1).unwrap_or(u32::MAX));
             passing.waiting.push(response);
         }
     }
@@ -76,7 +77,7 @@ impl Hold {
     pub(super) fn new(headers: &mut HeaderMap, is_needed: bool) -> Self {
         Self(is_needed.then(|| {
             headers.insert(EXPECT, HeaderValue::from_static("100-continue"));
-            Box::pin(sleep(INVITED_WITHIN))
+            Box::pin(sleep(CONTINUE_TIMEOUT))
         }))
     }
 
@@ -111,7 +112,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_rate_is_limited_and_the_number_is_not() {
+    async fn interim_responses_are_rate_limited_without_a_total_cap() {
         let interims = Interims::default();
         for expected in [100, 50, 50, 50] {
             (0..1_000).for_each(|_| interims.add(Response::new(())));

@@ -16,9 +16,9 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::time::timeout;
 
 use super::body::BodyError;
-use super::held::{Held, Inert};
+use super::body_guard::{BodyGuard, PassiveGuard};
 use super::server::SHARED_FRAME_MAX;
-use super::{Body, Received};
+use super::{Body, RequestBody};
 use crate::net::flow_control::STREAM_WINDOW;
 use crate::net::flow_control::growth::WINDOW_MAX;
 
@@ -29,12 +29,12 @@ pub const REPLAYED_WITHIN: Duration = Duration::from_secs(300);
 
 /// Bytes of a longer body that are buffered for a retry while it is sent: as many as another data plane accepts before
 /// it has found an application for the request.
-const KEPT_MAX: usize = (STREAM_WINDOW + SHARED_FRAME_MAX) as usize;
+const REPLAY_BUFFER_MAX: usize = (STREAM_WINDOW + SHARED_FRAME_MAX) as usize;
 /// The replay buffer limit in bytes for a body whose session's windows may have grown. Beyond [`REPLAY_BUFFER_MAX`],
 /// bodies may use only half of [`ALL_REPLAY_BUFFERS_MAX`].
-const GROWN_KEPT_MAX: usize = WINDOW_MAX as usize;
+const GROWN_REPLAY_BUFFER_MAX: usize = WINDOW_MAX as usize;
 /// Limit for all bodies together. Further bodies are not buffered.
-const ALL_KEPT_MAX: usize = 32 * 1024 * 1024;
+const ALL_REPLAY_BUFFERS_MAX: usize = 32 * 1024 * 1024;
 /// Memory that a piece takes besides its bytes.
 const PIECE_COST: usize = 256;
 /// Pieces up to this size are copied. Otherwise they would keep the buffer into which they were read.
@@ -47,28 +47,28 @@ pub enum Replay {
     /// Can be sent any number of times.
     Whole(Bytes, Option<Box<HeaderMap>>),
     /// Can be sent again as long as the part already read is buffered.
-    Streamed(Arc<Source>),
+    Streamed(Arc<ReplaySource>),
 }
 
 /// A body that is read while it is sent.
-pub struct Source {
-    state: Mutex<State>,
-    broke: Broke,
+pub struct ReplaySource {
+    state: Mutex<ReplayState>,
+    client_failed: ClientFailureFlag,
 }
 
 /// Whether the client broke off or sent an invalid body, which is not the upstream's fault. Clones share the flag.
 #[derive(Clone, Default)]
-pub(crate) struct Broke(Arc<AtomicBool>);
+pub(crate) struct ClientFailureFlag(Arc<AtomicBool>);
 
-impl Broke {
+impl ClientFailureFlag {
     pub(crate) fn is_set(&self) -> bool {
         self.0.load(Ordering::Relaxed)
     }
 }
 
-struct State {
+struct ReplayState {
     /// The unread rest. `None` once nothing is to come.
-    received: Option<Received>,
+    received: Option<RequestBody>,
     kept: Kept,
     /// The number of the attempt that reads the body. Earlier ones get no more data.
     attempt: u32,
@@ -80,7 +80,7 @@ struct State {
 
 /// The part of a body that was read.
 struct Kept {
-    pieces: VecDeque<Piece>,
+    pieces: VecDeque<ReplayFrame>,
     /// The number of pieces that the current attempt has read.
     given: usize,
     /// The memory that the pieces take, and its limit, in bytes.
@@ -91,7 +91,7 @@ struct Kept {
 }
 
 #[derive(Clone)]
-enum Piece {
+enum ReplayFrame {
     Data(Bytes),
     Trailers(HeaderMap),
 }
@@ -101,7 +101,7 @@ impl Kept {
         Self { pieces: VecDeque::new(), given: 0, cost: 0, most, is_whole: true }
     }
 
-    fn next(&mut self) -> Option<Piece> {
+    fn next(&mut self) -> Option<ReplayFrame> {
         if !self.is_whole {
             return self.pieces.pop_front();
         }
@@ -116,14 +116,14 @@ impl Kept {
             return;
         }
         let piece = match (frame.data_ref(), frame.trailers_ref()) {
-            (Some(data), _) if data.len() <= COPIED_MAX => Piece::Data(Bytes::copy_from_slice(data)),
-            (Some(data), _) => Piece::Data(data.clone()),
-            (None, trailers) => Piece::Trailers(trailers.cloned().unwrap_or_default()),
+            (Some(data), _) if data.len() <= COPIED_MAX => ReplayFrame::Data(Bytes::copy_from_slice(data)),
+            (Some(data), _) => ReplayFrame::Data(data.clone()),
+            (None, trailers) => ReplayFrame::Trailers(trailers.cloned().unwrap_or_default()),
         };
         let cost = PIECE_COST + frame.data_ref().map_or(0, Bytes::len);
         self.cost += cost;
         let all = ALL_KEPT.fetch_add(cost, Ordering::Relaxed) + cost;
-        let all_max = if self.cost <= KEPT_MAX { ALL_KEPT_MAX } else { ALL_KEPT_MAX / 2 };
+        let all_max = if self.cost <= REPLAY_BUFFER_MAX { ALL_REPLAY_BUFFERS_MAX } else { ALL_REPLAY_BUFFERS_MAX / 2 };
         if self.cost <= self.most && all <= all_max {
             self.pieces.push_back(piece);
             self.given += 1;
@@ -145,8 +145,8 @@ impl Kept {
         let given = if self.is_whole { self.given } else { 0 };
         let mut pieces = self.pieces.range(given..);
         pieces.try_fold(0, |sum, piece| match piece {
-            Piece::Data(data) => Some(sum + data.len() as u64),
-            Piece::Trailers(_) => None,
+            ReplayFrame::Data(data) => Some(sum + data.len() as u64),
+            ReplayFrame::Trailers(_) => None,
         })
     }
 }
@@ -159,12 +159,12 @@ impl Drop for Kept {
 
 /// The body of one attempt.
 pub struct AttemptBody {
-    source: Arc<Source>,
+    source: Arc<ReplaySource>,
     attempt: u32,
 }
 
 /// A handle that tells whether a client is still sending its request's body.
-pub(crate) struct Upload(Weak<Source>);
+pub(crate) struct Upload(Weak<ReplaySource>);
 
 impl Upload {
     pub(crate) fn is_open(&self) -> bool {
@@ -192,7 +192,7 @@ impl Drop for AttemptBody {
 
 impl AttemptBody {
     /// The state that this attempt reads from, unless another one has begun.
-    fn state(&self) -> Option<MutexGuard<'_, State>> {
+    fn state(&self) -> Option<MutexGuard<'_, ReplayState>> {
         Some(self.source.state.lock()).filter(|state| state.attempt == self.attempt)
     }
 
@@ -205,8 +205,8 @@ impl AttemptBody {
             state.kept.forget();
         }
         match state.kept.next() {
-            Some(Piece::Data(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
-            Some(Piece::Trailers(trailers)) => return Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
+            Some(ReplayFrame::Data(data)) => return Poll::Ready(Some(Ok(Frame::data(data)))),
+            Some(ReplayFrame::Trailers(trailers)) => return Poll::Ready(Some(Ok(Frame::trailers(trailers)))),
             None => {}
         }
         let Some(received) = &mut state.received else { return Poll::Ready(None) };
@@ -214,7 +214,7 @@ impl AttemptBody {
         match &frame {
             Some(Ok(frame)) => state.kept.add(frame),
             Some(Err(_)) => {
-                self.source.broke.0.store(true, Ordering::Relaxed);
+                self.source.client_failed.0.store(true, Ordering::Relaxed);
                 // Discard the buffer, or a retry would send the partial body as if it were complete.
                 state.kept.forget();
             }
@@ -225,12 +225,12 @@ impl AttemptBody {
 
     pub(super) fn gather(&mut self, cx: &mut Context<'_>) {
         if let Some(received) = self.state().as_mut().and_then(|state| state.received.as_mut()) {
-            received.gather(cx);
+            received.buffer_small_frames(cx);
         }
     }
 
     pub(super) fn expects_continue(&self) -> bool {
-        self.source.state.lock().received.as_ref().is_some_and(Received::expects_continue)
+        self.source.state.lock().received.as_ref().is_some_and(RequestBody::expects_continue)
     }
 
     pub(super) fn is_end_stream(&self) -> bool {
@@ -251,7 +251,7 @@ impl Replay {
     ///
     /// # Errors
     /// When the client breaks off while its body is read, or takes longer than [`REPLAYED_WITHIN`].
-    pub async fn prepare(received: Received) -> Result<Self, BodyError> {
+    pub async fn prepare(received: RequestBody) -> Result<Self, BodyError> {
         if received.is_end_stream() {
             return Ok(Self::Whole(Bytes::new(), None));
         }
@@ -263,29 +263,34 @@ impl Replay {
                 let trailers = collected.trailers().cloned().map(Box::new);
                 Ok(Self::Whole(collected.to_bytes(), trailers))
             }
-            _ => Ok(Self::streamed(received, KEPT_MAX)),
+            _ => Ok(Self::streamed(received, REPLAY_BUFFER_MAX)),
         }
     }
 
     /// An unbuffered body: it can be sent again until an attempt has begun to read it.
     #[must_use]
-    pub fn once(received: Received) -> Self {
+    pub fn once(received: RequestBody) -> Self {
         Self::streamed(received, 0)
     }
 
-    fn streamed(received: Received, most: usize) -> Self {
+    fn streamed(received: RequestBody, most: usize) -> Self {
         if received.is_end_stream() {
             return Self::Whole(Bytes::new(), None);
         }
-        let state =
-            State { received: Some(received), kept: Kept::new(most), attempt: 0, is_lent: false, held: Vec::new() };
-        Self::Streamed(Arc::new(Source { state: Mutex::new(state), broke: Broke::default() }))
+        let state = ReplayState {
+            received: Some(received),
+            kept: Kept::new(most),
+            attempt: 0,
+            is_lent: false,
+            held: Vec::new(),
+        };
+        Self::Streamed(Arc::new(ReplaySource { state: Mutex::new(state), client_failed: ClientFailureFlag::default() }))
     }
 
     /// Buffers more of the body, because the peer may accept more before it has found an application for the request.
     pub(crate) fn expect_grown_window(&self) {
         if let Self::Streamed(source) = self {
-            source.state.lock().kept.most = GROWN_KEPT_MAX;
+            source.state.lock().kept.most = GROWN_REPLAY_BUFFER_MAX;
         }
     }
 
@@ -311,7 +316,7 @@ impl Replay {
     }
 
     /// Returns the number of buffered bytes, or `None` if the body cannot be replayed.
-    pub(crate) fn kept_len(&self) -> Option<usize> {
+    pub(crate) fn buffered_len(&self) -> Option<usize> {
         match self {
             Self::Whole(bytes, _) => Some(bytes.len()),
             Self::Streamed(source) => {
@@ -322,13 +327,13 @@ impl Replay {
 
     /// Whether an attempt failed because the client broke off or sent an invalid body.
     #[must_use]
-    pub fn broke(&self) -> bool {
-        matches!(self, Self::Streamed(source) if source.broke.is_set())
+    pub fn has_client_failed(&self) -> bool {
+        matches!(self, Self::Streamed(source) if source.client_failed.is_set())
     }
 
     /// Returns a flag that is set if the client aborts or sends an invalid body. `None` if the body is complete.
-    pub(crate) fn watch_broke(&self) -> Option<Broke> {
-        if let Self::Streamed(source) = self { Some(source.broke.clone()) } else { None }
+    pub(crate) fn client_failure_flag(&self) -> Option<ClientFailureFlag> {
+        if let Self::Streamed(source) = self { Some(source.client_failed.clone()) } else { None }
     }
 
     /// The body for one attempt.
@@ -353,15 +358,15 @@ impl Replay {
     /// Attaches guards to the last attempt's response body: `held` lives until that body ends, and `place` until the
     /// request body has ended too.
     #[must_use]
-    pub(crate) fn keep(&self, answer: Body, held: impl Held, place: impl Send + Sync + 'static) -> Body {
-        let Self::Streamed(source) = self else { return answer.telling((held, Inert(place))) };
+    pub(crate) fn attach_guards(&self, answer: Body, held: impl BodyGuard, place: impl Send + Sync + 'static) -> Body {
+        let Self::Streamed(source) = self else { return answer.with_end_observer((held, PassiveGuard(place))) };
         let place = Arc::new(place);
         let mut state = source.state.lock();
         if state.is_lent {
             state.held.push(place.clone());
         }
         drop(state);
-        answer.telling((held, Inert(place)))
+        answer.with_end_observer((held, PassiveGuard(place)))
     }
 }
 
@@ -375,11 +380,11 @@ mod tests {
     const PIECE: usize = 64 * 1024;
 
     /// A body of `pieces` pieces and unknown length, with trailers.
-    fn body(pieces: u8) -> Received {
+    fn body(pieces: u8) -> RequestBody {
         let data = (0..pieces).map(|number| Frame::data(Bytes::from(vec![number; PIECE])));
         let trailers = HeaderMap::from_iter([(http::header::ETAG, http::HeaderValue::from_static("x"))]);
         let frames = data.chain([Frame::trailers(trailers)]).map(Ok);
-        Received::made(Made::new(Box::pin(stream::iter(frames.collect::<Vec<_>>())), None), None)
+        RequestBody::derived(Made::new(Box::pin(stream::iter(frames.collect::<Vec<_>>())), None), None)
     }
 
     async fn read(body: &mut Body, pieces: u8) {
@@ -410,12 +415,12 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_body_that_broke_is_not_replayed_as_complete() {
+    async fn aborted_request_body_is_not_replayable() {
         let frames = [Ok(Frame::data(Bytes::from(vec![0; PIECE]))), Err(BodyError::Broken("reset".into()))];
-        let received = Received::made(Made::new(Box::pin(stream::iter(frames)), None), None);
+        let received = RequestBody::derived(Made::new(Box::pin(stream::iter(frames)), None), None);
         let replay = Replay::prepare(received).await.expect("a body");
         assert!(replay.lend().collect().await.is_err());
-        assert!(replay.broke() && !replay.is_intact());
+        assert!(replay.has_client_failed() && !replay.is_intact());
     }
 
     #[tokio::test]

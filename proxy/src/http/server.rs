@@ -11,9 +11,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 
 use super::idle::watched;
-use super::{Body, Received, h1, h2};
+use super::{Body, RequestBody, h1, h2};
 use crate::net::flow_control::STREAM_WINDOW;
-use crate::net::socket::{Prefixed, Stream};
+use crate::net::socket::{BoxedStream, Prefixed};
 
 /// Time limit of a request's head: nginx's `client_header_timeout`.
 pub const HEAD_WITHIN: Duration = Duration::from_secs(60);
@@ -73,19 +73,19 @@ pub const SEND_BUFFER: usize = 64 * 1024;
 /// Interval of the pings to an HTTP/2 client.
 pub const PING_EVERY: Duration = Duration::from_secs(10);
 /// How long the client may take to answer a ping. gRPC waits 20 s (its keepalive timeout).
-pub const PONG_WITHIN: Duration = Duration::from_secs(20);
+pub const PING_ACK_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long a data plane of another cluster may send nothing, or leave data unread. Pings queue behind a full window of
 /// data in the gateway, and the peer's first WINDOW_UPDATE follows a third of that window, so this timeout allows links
 /// as slow as 10 kbit/s. The gateway observes the link directly, and closes a dead session after
 /// [`SESSION_LIVENESS_TIMEOUT`].
-pub const DISTANT_SILENCE_MAX: Duration = Duration::from_secs(300);
+pub const REMOTE_LIVENESS_TIMEOUT: Duration = Duration::from_secs(300);
 /// The time without peer activity after which a session is considered dead. Until then its streams wait, because a
 /// migrating machine or a CPU-starved process recovers.
-pub const SESSION_SILENCE_MAX: Duration = Duration::from_secs(60);
+pub const SESSION_LIVENESS_TIMEOUT: Duration = Duration::from_secs(60);
 
 /// The protocol of a client's connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Protocol {
+pub enum DownstreamProtocol {
     /// HTTP/1.0 or HTTP/1.1.
     Http1,
     /// HTTP/2 with prior knowledge.
@@ -100,32 +100,32 @@ pub enum PeerKind {
     /// One client from outside, with the idle timeout of its streams.
     ExternalHosts(Duration),
     /// One client.
-    One,
+    SingleClient,
     /// A data plane of this cluster, with many clients that must not affect each other.
-    Near,
+    SameCluster,
     /// A data plane of another cluster, with many clients.
-    Distant,
+    OtherCluster,
 }
 
 impl PeerKind {
     pub(super) fn is_session(self) -> bool {
-        matches!(self, Self::Near | Self::Distant)
+        matches!(self, Self::SameCluster | Self::OtherCluster)
     }
 
     /// How long the peer may show no activity while a ping is outstanding.
-    pub(super) fn silence_max(self) -> Duration {
-        if self == Self::Distant { DISTANT_SILENCE_MAX } else { PONG_WITHIN }
+    pub(super) fn liveness_timeout(self) -> Duration {
+        if self == Self::OtherCluster { REMOTE_LIVENESS_TIMEOUT } else { PING_ACK_TIMEOUT }
     }
 }
 
 /// The end of the wait for a client's next request, in milliseconds after the connection began. The timer checks it when
 /// it fires, so that requests need not reset the timer.
-pub(super) struct Waiting {
+pub(super) struct IdleDeadline {
     began: Instant,
     until: AtomicU64,
 }
 
-impl Waiting {
+impl IdleDeadline {
     const NEVER: u64 = u64::MAX;
 
     /// Begins the wait for the first request.
@@ -161,8 +161,8 @@ impl Waiting {
     }
 }
 
-/// Answers a client's requests: one type for all handlers, as [`Stream`] is for connections.
-pub type Handler = Arc<dyn Fn(Request<Received>) -> Answering + Send + Sync>;
+/// Answers a client's requests: one type for all handlers, as [`BoxedStream`] is for connections.
+pub type Handler = Arc<dyn Fn(Request<RequestBody>) -> Answering + Send + Sync>;
 
 /// A pending response.
 pub type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
@@ -170,16 +170,16 @@ pub type Answering = Pin<Box<dyn Future<Output = Response<Body>> + Send>>;
 /// Serves one client's requests in the given version. `quiet` is the idle timeout of a client from outside: for its connection
 /// with HTTP/1, for each stream with HTTP/2.
 pub async fn serve_client(
-    stream: Prefixed<Stream>,
-    protocol: Protocol,
+    stream: Prefixed<BoxedStream>,
+    protocol: DownstreamProtocol,
     quiet: Option<Duration>,
     drain: &CancellationToken,
     handle: Handler,
 ) {
     // Each in its own box, so that a connection only takes the memory that its version needs.
     match (protocol, quiet) {
-        (Protocol::Http2, _) => {
-            let carries = quiet.map_or(PeerKind::One, PeerKind::ExternalHosts);
+        (DownstreamProtocol::Http2, _) => {
+            let carries = quiet.map_or(PeerKind::SingleClient, PeerKind::ExternalHosts);
             Box::pin(h2::server::serve(Box::new(stream), carries, drain.cancelled(), handle)).await;
         }
         (_, quiet) => {
@@ -205,7 +205,7 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_client_of_http2_without_requests_is_sent_away_although_it_answers_pings() {
         const LONG: Duration = Duration::from_secs(200);
-        for carries in [PeerKind::One, PeerKind::ExternalHosts(2 * LONG)] {
+        for carries in [PeerKind::SingleClient, PeerKind::ExternalHosts(2 * LONG)] {
             let (near, far) = duplex(1 << 16);
             let handle = |_| -> Answering {
                 Box::pin(async {

@@ -18,16 +18,16 @@ const SEPARATOR: u8 = b',';
 
 /// The names of a message that have capitals, each followed by [`SEPARATOR`].
 #[derive(Debug)]
-pub(crate) struct Spelling(SmallVec<[u8; LEN_USUAL]>);
+pub(crate) struct HeaderCase(SmallVec<[u8; LEN_USUAL]>);
 
 /// The derived one would copy byte by byte.
-impl Clone for Spelling {
+impl Clone for HeaderCase {
     fn clone(&self) -> Self {
         Self(SmallVec::from_slice(&self.0))
     }
 }
 
-impl Spelling {
+impl HeaderCase {
     /// Notes the spelling of `names` in a message's extensions, unless all are in lower case.
     pub(super) fn note<'a>(names: impl Iterator<Item = &'a [u8]>, extensions: &mut Extensions) {
         let mut all = SmallVec::new();
@@ -81,12 +81,12 @@ mod tests {
     #[test]
     fn names_keep_their_spelling_in_any_order_and_others_stay_in_lower_case() {
         let (mut sent, mut headers, mut received) = (Extensions::new(), HeaderMap::new(), Extensions::new());
-        Spelling::note(["Host", "accept", "SOAPAction", "X-Action"].into_iter().map(str::as_bytes), &mut sent);
-        Spelling::send(sent.remove(), &mut headers);
-        received.insert(Spelling::take(&mut headers).expect("sent"));
+        HeaderCase::note(["Host", "accept", "SOAPAction", "X-Action"].into_iter().map(str::as_bytes), &mut sent);
+        HeaderCase::send(sent.remove(), &mut headers);
+        received.insert(HeaderCase::take(&mut headers).expect("sent"));
         assert!(headers.is_empty());
         let names = ["soapaction", "action", "host", "accept", "x-action", "soap"].map(HeaderName::from_static);
-        let spelled: Vec<_> = names.iter().map(Spelling::of(&received)).map(String::from_utf8_lossy).collect();
+        let spelled: Vec<_> = names.iter().map(HeaderCase::of(&received)).map(String::from_utf8_lossy).collect();
         assert_eq!(spelled, ["SOAPAction", "action", "Host", "accept", "X-Action", "soap"]);
     }
 }

@@ -26,7 +26,7 @@ const SILENT_MAX: u32 = 6;
 
 /// The progress of sending a body.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Progress {
+pub(super) struct SendProgress {
     frames: u64,
     /// Whether its peer waits for more.
     is_awaited: bool,
@@ -35,14 +35,14 @@ pub(super) struct Progress {
 /// A body that is sent to a peer, with its progress.
 pub(super) struct Supply {
     body: Body,
-    progress: Progress,
+    progress: SendProgress,
     /// Set while the peer accepts no data.
     stalled: Option<Stalled>,
 }
 
 impl Supply {
     pub(super) fn new(body: Body) -> Self {
-        Self { body, progress: Progress::default(), stalled: None }
+        Self { body, progress: SendProgress::default(), stalled: None }
     }
 
     /// Marks the peer as stalled, and buffers small frames that arrive meanwhile.
@@ -63,7 +63,7 @@ impl Supply {
         self.body.is_end_stream()
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> SendProgress {
         self.progress
     }
 }
@@ -73,7 +73,7 @@ pub(super) trait Rest: Send + 'static {
     /// Ready when the body is sent or has failed. Dropping it earlier abandons the body.
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<()>;
 
-    fn progress(&self) -> Progress;
+    fn progress(&self) -> SendProgress;
 }
 
 /// Dropped when a response is over.

@@ -17,12 +17,12 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 
 use super::Body;
-use super::for_others::is_tunnel;
+use super::absolute_form::is_tunnel;
 use super::head::has_body;
-use super::spelling::Spelling;
+use super::spelling::HeaderCase;
 use crate::net::accept::Lifetime;
-use crate::net::copy::{Until, copy};
-use crate::net::socket::Stream;
+use crate::net::copy::{CloseConditions, copy};
+use crate::net::socket::BoxedStream;
 
 /// The status of a success that did not switch protocols, where a success status would mean that it did.
 const STATUS: HeaderName = HeaderName::from_static("x-isthmus-status");
@@ -31,13 +31,13 @@ const WEBSOCKET: &[u8] = b"websocket";
 const HTTP_BY_OTHER_MEANS: [&str; 3] = ["h2c", "tls", "http"];
 
 /// Hands over the stream once a response has switched its protocol.
-pub(super) struct Switch(oneshot::Sender<Stream>);
+pub(super) struct UpgradeSender(oneshot::Sender<BoxedStream>);
 
-/// The other end of a [`Switch`], on the message.
+/// The other end of a [`UpgradeSender`], on the message.
 #[derive(Clone)]
-struct Switching(Arc<Mutex<Option<oneshot::Receiver<Stream>>>>);
+struct Switching(Arc<Mutex<Option<oneshot::Receiver<BoxedStream>>>>);
 
-impl Switch {
+impl UpgradeSender {
     /// Stores the receiving end in a message's extensions.
     pub(super) fn new(extensions: &mut Extensions) -> Self {
         let (switch, switching) = oneshot::channel();
@@ -45,14 +45,14 @@ impl Switch {
         Self(switch)
     }
 
-    pub(super) fn complete(self, stream: Stream) {
+    pub(super) fn complete(self, stream: BoxedStream) {
         // If the receiver is gone, the connection closes.
         let _ = self.0.send(stream);
     }
 }
 
 /// An HTTP/1 connection or HTTP/2 stream that may switch protocols after a response. `None`: no switch was requested.
-pub struct Switched(Option<oneshot::Receiver<Stream>>);
+pub struct Switched(Option<oneshot::Receiver<BoxedStream>>);
 
 impl Switched {
     /// Takes it from a message's extensions.
@@ -65,7 +65,7 @@ impl Switched {
     ///
     /// # Errors
     /// When the connection ended first, or did not switch.
-    pub async fn stream(self) -> io::Result<Stream> {
+    pub async fn stream(self) -> io::Result<BoxedStream> {
         let switching = self.0.ok_or(io::ErrorKind::Unsupported)?;
         switching.await.map_err(|_| io::ErrorKind::ConnectionReset.into())
     }
@@ -143,7 +143,7 @@ impl PendingUpgrade {
         self,
         mut response: Response<Body>,
         life: &Lifetime,
-        until: Until,
+        until: CloseConditions,
         held: impl Send + 'static,
     ) -> Response<Body> {
         if !is_accepted(&response) {
@@ -185,7 +185,7 @@ impl PendingUpgrade {
                 parts.headers.remove(SEC_WEBSOCKET_ACCEPT);
             }
         }
-        let spelling = parts.extensions.remove::<Spelling>();
+        let spelling = parts.extensions.remove::<HeaderCase>();
         parts.extensions.clear();
         spelling.map(|spelling| parts.extensions.insert(spelling));
         Response::from_parts(parts, Body::empty())

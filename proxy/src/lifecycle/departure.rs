@@ -15,7 +15,7 @@ use crate::data_plane::DataPlane;
 
 /// How long a connection stays open after a draining gateway stops watching instances. Sessions move to other gateways
 /// in this time.
-const UNWATCHED_FOR: Duration = Duration::from_secs(3);
+const DRAIN_GRACE: Duration = Duration::from_secs(3);
 
 impl DataPlane {
     /// Returns a future that completes when the local instance at `address` is no longer ready and healthy in
@@ -23,23 +23,23 @@ impl DataPlane {
     /// once if the instance became unready while connecting. A connection to a named instance ends only when the
     /// instance has been ready and then leaves.
     #[must_use]
-    pub fn departure(
+    pub fn wait_for_instance_departure(
         &self,
         service: &ServiceName,
         address: IpAddr,
         is_balanced: bool,
     ) -> Option<BoxFuture<'static, ()>> {
-        let mut before = Fitness::of(&self.view(), service, address)?;
-        if is_balanced && before == Fitness::Unready {
+        let mut before = InstanceHealth::of(&self.view(), service, address)?;
+        if is_balanced && before == InstanceHealth::Unready {
             return Some(Box::pin(ready(())));
         }
         let (mut views, service) = (self.watch_view(), service.clone());
         Some(Box::pin(async move {
             let has_left = |view: &Arc<View>| {
-                Fitness::of(view, &service, address).is_some_and(|now| now < std::mem::replace(&mut before, now))
+                InstanceHealth::of(view, &service, address).is_some_and(|now| now < std::mem::replace(&mut before, now))
             };
             if views.wait_for(has_left).await.is_err() {
-                sleep(UNWATCHED_FOR).await;
+                sleep(DRAIN_GRACE).await;
             }
         }))
     }
@@ -47,14 +47,14 @@ impl DataPlane {
 
 /// The health of an instance, from worst to best. Each change to a worse state closes its connections.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Fitness {
+enum InstanceHealth {
     Unready,
     /// The instance is ready, but fails its probes. It gets connections only if all instances fail their probes.
-    Silent,
+    FailingProbes,
     Serving,
 }
 
-impl Fitness {
+impl InstanceHealth {
     /// Returns the health of the instance at `address`. `None` if the view lacks the service, or the service does not
     /// close connections to departed instances.
     fn of(view: &View, service: &ServiceName, address: IpAddr) -> Option<Self> {
@@ -62,7 +62,7 @@ impl Fitness {
         let ready = service.endpoints_at(address).iter().filter(|endpoint| endpoint.ready);
         Some(
             ready
-                .map(|one| if one.answers_any() { Self::Serving } else { Self::Silent })
+                .map(|one| if one.has_healthy_port() { Self::Serving } else { Self::FailingProbes })
                 .max()
                 .unwrap_or(Self::Unready),
         )

@@ -27,8 +27,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::data_plane::DataPlane;
 use crate::http::Body;
-use crate::upstream::session::Callee;
-use crate::upstream::suspicion::Suspicion;
+use crate::upstream::session::SessionTarget;
+use crate::upstream::stall::Suspicion;
 
 /// How long requests for a service are served after the workload left it. Its callers know within a fraction of that.
 const SERVED_FOR: Duration = Duration::from_secs(2);
@@ -158,7 +158,7 @@ impl SessionDrain {
     }
 
     /// Resolves at the next shutdown notice from the gateway at `source`.
-    pub(crate) async fn wait_for_notice(&self, source: IpAddr) {
+    pub(crate) async fn wait_for_shutdown_notice(&self, source: IpAddr) {
         let mut presence = self.presence.subscribe();
         let before = presence.borrow_and_update().stopped.get(&source).copied();
         if presence.wait_for(|presence| presence.stopped.get(&source).copied() != before).await.is_err() {
@@ -232,7 +232,7 @@ impl DataPlane {
         let Some((endpoint, service)) = endpoint else { return true };
         let (destination, key) = (Upstream::Local(endpoint), UpstreamKey::Local(sidecar));
         let notifying = async {
-            let callee = Callee { destination: &destination, key: &key, service: &service, site: &view.site };
+            let callee = SessionTarget { destination: &destination, key: &key, service: &service, site: &view.site };
             let lease = self.sessions().lease_stream(callee, &Suspicion::default()).await;
             let lease = lease.map_err(|error| error.to_string())?;
             let mut request = Request::new(Body::empty());
@@ -287,7 +287,7 @@ mod tests {
     }
 
     /// Starts a [`SessionDrain`] that tracks the views from the returned sender.
-    fn followed(ready: Option<bool>) -> (Arc<SessionDrain>, watch::Sender<Arc<View>>) {
+    fn start_drain_tracking(ready: Option<bool>) -> (Arc<SessionDrain>, watch::Sender<Arc<View>>) {
         let (publish, views) = watch::channel(view(ready));
         let drain = Arc::new(SessionDrain::default());
         let following = drain.clone();
@@ -295,35 +295,35 @@ mod tests {
         (drain, publish)
     }
 
-    async fn ends_after(drain: &SessionDrain, selection: Option<&Selection>) -> Option<Duration> {
+    async fn time_until_drain(drain: &SessionDrain, selection: Option<&Selection>) -> Option<Duration> {
         let began = Instant::now();
         let ended = timeout(Duration::from_secs(60), drain.wait_for_drain(&reviews(), selection, GATEWAY)).await;
         ended.is_ok().then(|| began.elapsed())
     }
 
     #[tokio::test(start_paused = true)]
-    async fn sessions_end_when_the_workload_takes_no_more_work() {
+    async fn sessions_drain_when_workload_is_unready_or_removed() {
         for next in [Some(false), None] {
-            let (drain, publish) = followed(Some(true));
-            assert_eq!(ends_after(&drain, None).await, None, "while it is ready");
-            let (ended, _) = tokio::join!(ends_after(&drain, None), async { publish.send_replace(view(next)) });
+            let (drain, publish) = start_drain_tracking(Some(true));
+            assert_eq!(time_until_drain(&drain, None).await, None, "while it is ready");
+            let (ended, _) = tokio::join!(time_until_drain(&drain, None), async { publish.send_replace(view(next)) });
             assert_eq!(ended, Some(Duration::ZERO));
             let instance = Selection::Instance("db-0".parse().expect("valid"));
-            assert_eq!(ends_after(&drain, Some(&instance)).await, None, "it was named");
+            assert_eq!(time_until_drain(&drain, Some(&instance)).await, None, "it was named");
         }
     }
 
     #[tokio::test(start_paused = true)]
     async fn a_caller_may_know_first_that_the_workload_is_ready() {
-        let (drain, publish) = followed(Some(false));
-        assert_eq!(ends_after(&drain, None).await, Some(READY_WITHIN));
-        let (ended, _) = tokio::join!(ends_after(&drain, None), async { publish.send_replace(view(Some(true))) });
+        let (drain, publish) = start_drain_tracking(Some(false));
+        assert_eq!(time_until_drain(&drain, None).await, Some(READY_WITHIN));
+        let (ended, _) = tokio::join!(time_until_drain(&drain, None), async { publish.send_replace(view(Some(true))) });
         assert_eq!(ended, None);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_service_that_was_left_is_served_for_a_moment() {
-        let (drain, publish) = followed(Some(true));
+    async fn service_is_served_for_a_grace_period_after_workload_leaves_it() {
+        let (drain, publish) = start_drain_tracking(Some(true));
         tokio::task::yield_now().await;
         publish.send_replace(view(None));
         tokio::time::sleep(Duration::from_millis(1)).await;
@@ -334,8 +334,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_gateway_of_the_own_cluster_ends_sessions_and_only_its_own() {
-        let (drain, _publish) = followed(Some(true));
+    async fn shutdown_notice_requires_local_gateway_and_drains_only_its_sessions() {
+        let (drain, _publish) = start_drain_tracking(Some(true));
         let id = |text: &str| -> SpiffeId { text.parse().expect("valid") };
         let own = id("spiffe://us-east.acme.mesh/ns/shop/sa/reviews");
         let request = |host: &str| Request::options(format!("http://{host}/")).body(()).expect("a request");
@@ -344,9 +344,9 @@ mod tests {
         assert!(!hears("reviews.shop.svc.clusterset.local", gateway, GATEWAY));
         assert!(!hears(HOST, "spiffe://us-west.acme.mesh/gateway/isthmus-0", GATEWAY));
         assert!(!hears(HOST, "spiffe://us-east.acme.mesh/ns/shop/sa/reviews", GATEWAY));
-        let (ended, _) = tokio::join!(ends_after(&drain, None), async { hears(HOST, gateway, OWN) });
+        let (ended, _) = tokio::join!(time_until_drain(&drain, None), async { hears(HOST, gateway, OWN) });
         assert_eq!(ended, None, "of another gateway");
-        let (ended, _) = tokio::join!(ends_after(&drain, None), async { hears(HOST, gateway, GATEWAY) });
+        let (ended, _) = tokio::join!(time_until_drain(&drain, None), async { hears(HOST, gateway, GATEWAY) });
         assert_eq!(ended, Some(Duration::ZERO));
     }
 }

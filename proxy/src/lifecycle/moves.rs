@@ -19,14 +19,14 @@ use tokio_rustls::server::TlsStream;
 
 use super::drain::SessionDrain;
 use crate::data_plane::DataPlane;
-use crate::http::h2::signals::{OFFER_LASTS, Offer, Secret, Signal, Signals};
-use crate::metrics::Reason;
-use crate::net::movable::{Movable, Switch};
+use crate::http::h2::signals::{MOVE_TIMEOUT, MoveOffer, MoveSignal, Secret, Signals};
+use crate::metrics::FailureReason;
+use crate::net::movable::{Movable, MoveSender};
 use crate::net::tcp::TcpStream;
 
 /// The delay between a gateway's shutdown notice and the offer to move. Most sessions carry only short requests, and
 /// end within this time.
-const ENDS_WITHIN: Duration = Duration::from_millis(250);
+const MOVE_OFFER_DELAY: Duration = Duration::from_millis(250);
 
 /// A connection that continues a session, with the address that it comes from.
 type Continuation = (Box<TlsStream<Movable<TcpStream>>>, IpAddr);
@@ -34,18 +34,18 @@ type Continuation = (Box<TlsStream<Movable<TcpStream>>>, IpAddr);
 /// The pending offers to move a session, at most one per session, keyed by the hash of their secret. Each names the
 /// caller that may redeem it.
 #[derive(Default)]
-pub(crate) struct Offers(Mutex<HashMap<Digest, (SpiffeId, oneshot::Sender<Continuation>)>>);
+pub(crate) struct MoveOffers(Mutex<HashMap<Digest, (SpiffeId, oneshot::Sender<Continuation>)>>);
 
 /// Withdraws an offer when it is dropped.
-struct Open<'a>(&'a Offers, Digest);
+struct OfferGuard<'a>(&'a MoveOffers, Digest);
 
-impl Drop for Open<'_> {
+impl Drop for OfferGuard<'_> {
     fn drop(&mut self) {
         self.0.lock().remove(&self.1);
     }
 }
 
-impl Offers {
+impl MoveOffers {
     fn lock(&self) -> MutexGuard<'_, HashMap<Digest, (SpiffeId, oneshot::Sender<Continuation>)>> {
         self.0.lock()
     }
@@ -53,7 +53,7 @@ impl Offers {
     /// Hands a connection from `source` to the session that it continues, or closes it.
     pub(crate) async fn redeem(&self, plane: &DataPlane, mut tls: TlsStream<Movable<TcpStream>>, source: IpAddr) {
         let mut secret = Secret::default();
-        let read = timeout(OFFER_LASTS, tls.read_exact(&mut secret)).await;
+        let read = timeout(MOVE_TIMEOUT, tls.read_exact(&mut secret)).await;
         // Not an error: a caller that races several paths closes all but one connection without sending anything.
         let Ok(Ok(_)) = read else { return };
         // This checks the certificate against the present denylist.
@@ -64,18 +64,18 @@ impl Offers {
         });
         match session {
             Some((_, session)) => drop(session.send((Box::new(tls), source))),
-            None => plane.metrics().handshake_failed(Reason::Identity),
+            None => plane.metrics().handshake_failed(FailureReason::Identity),
         }
     }
 
     /// Offers to move the session, and returns the caller's new connection. `None` if the offer expires.
-    async fn make(&self, caller: &SpiffeId, sidecar: SidecarId, signals: &mut Signals) -> Option<Continuation> {
+    async fn offer_move(&self, caller: &SpiffeId, sidecar: SidecarId, signals: &mut Signals) -> Option<Continuation> {
         let (secret, (redeem, mut redeemed)) = (random_digest().ok()?.0, oneshot::channel());
-        let open = Open(self, sha256(&secret));
+        let open = OfferGuard(self, sha256(&secret));
         self.lock().insert(open.1, (caller.clone(), redeem));
-        let ends = Instant::now() + OFFER_LASTS;
+        let ends = Instant::now() + MOVE_TIMEOUT;
         loop {
-            signals.send(&Signal::Offer(Offer { secret, sidecar }));
+            signals.send(&MoveSignal::Offer(MoveOffer { secret, sidecar }));
             tokio::select! {
                 continuation = &mut redeemed => return continuation.ok(),
                 // Resend the offer with the same secret, because the caller's `Ask` may have crossed it in flight.
@@ -87,34 +87,34 @@ impl Offers {
 }
 
 /// Moves a session from another cluster to a new connection when needed.
-pub(crate) struct Moves<'a> {
+pub(crate) struct InboundMoves<'a> {
     pub(crate) drain: &'a SessionDrain,
-    pub(crate) offers: &'a Offers,
+    pub(crate) offers: &'a MoveOffers,
     pub(crate) plane: &'a DataPlane,
     pub(crate) caller: &'a SpiffeId,
     pub(crate) service: &'a ServiceName,
     /// The workload's address, with the listener's port.
     pub(crate) own: SocketAddr,
     pub(crate) signals: Signals,
-    pub(crate) switch: Switch<TcpStream>,
+    pub(crate) switch: MoveSender<TcpStream>,
 }
 
-impl Moves<'_> {
+impl InboundMoves<'_> {
     /// Moves the session whenever its gateway stops or its caller asks. `source` is the address of the session's
     /// initial gateway.
     pub(crate) async fn run(mut self, mut source: IpAddr) -> Infallible {
         loop {
             tokio::select! {
-                () = self.drain.wait_for_notice(source) => sleep(ENDS_WITHIN).await,
+                () = self.drain.wait_for_shutdown_notice(source) => sleep(MOVE_OFFER_DELAY).await,
                 _ = self.signals.next() => {}
             }
             let Some(sidecar) = self.own_id() else { continue };
-            let offered = self.offers.make(self.caller, sidecar, &mut self.signals);
+            let offered = self.offers.offer_move(self.caller, sidecar, &mut self.signals);
             let Some((tls, from)) = Box::pin(offered).await else { continue };
-            match timeout(OFFER_LASTS, accept(tls)).await.unwrap_or_else(|late| Err(late.into())) {
+            match timeout(MOVE_TIMEOUT, confirm_move(tls)).await.unwrap_or_else(|late| Err(late.into())) {
                 Ok(stream) => {
                     self.signals.clear();
-                    if self.switch.to(stream).await {
+                    if self.switch.move_to(stream).await {
                         source = from;
                     }
                 }
@@ -139,7 +139,7 @@ impl Moves<'_> {
 
 /// Confirms a move, and returns the new connection once the caller has switched to it. Until then, the old connection
 /// is untouched.
-async fn accept(mut tls: Box<TlsStream<Movable<TcpStream>>>) -> io::Result<TcpStream> {
+async fn confirm_move(mut tls: Box<TlsStream<Movable<TcpStream>>>) -> io::Result<TcpStream> {
     tls.write_u8(1).await?;
     tls.flush().await?;
     let stream = tls.into_inner().0.into_inner();

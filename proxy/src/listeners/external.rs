@@ -19,20 +19,20 @@ use tokio::time::timeout;
 
 use crate::data_plane::DataPlane;
 use crate::http::head::{Authority, HTTP_PORT};
-use crate::http::server::{HEAD_BYTES_MAX, HEAD_WITHIN, Protocol};
-use crate::metrics::{Reason, ReasonLabels};
-use crate::net::accept::Accepted;
+use crate::http::server::{DownstreamProtocol, HEAD_BYTES_MAX, HEAD_WITHIN};
+use crate::metrics::{FailureReason, ReasonLabels};
+use crate::net::accept::AcceptedConnection;
 use crate::net::copy::IDLE_MAX;
 use crate::net::preface::Preface;
-use crate::net::socket::{Prefixed, Stream};
+use crate::net::socket::{BoxedStream, Prefixed};
 use crate::net::tcp::TcpStream;
-use crate::observe::pairs::Called;
+use crate::observe::pairs::CalledDestination;
 use crate::pipeline::classify::{Detected, Detector, is_tls};
-use crate::pipeline::context::{Connection, Error, Listener, Peer, Scope};
+use crate::pipeline::context::{Connection, ConnectionScope, DownstreamPeer, Error, Listener};
 use crate::pipeline::external::ExternalCall;
 use crate::pipeline::{resolve, route, tunnel};
 use crate::upstream::names::RESOLVING_MAX;
-use crate::upstream::passthrough::{Flow, Server};
+use crate::upstream::passthrough::{FlowTuple, PassthroughTarget};
 
 /// The timeout for the rest of a ClientHello. It also delays other clients whose first bytes look like one.
 const HELLO_WITHIN: Duration = Duration::from_secs(5);
@@ -40,26 +40,31 @@ const HELLO_WITHIN: Duration = Duration::from_secs(5);
 const REFUSALS_LOGGED_MAX: usize = 256;
 
 /// A connection, with the bytes that were read from it put back.
-struct Opening {
-    protocol: Protocol,
+struct SniffedConnection {
+    protocol: DownstreamProtocol,
     is_tls: bool,
     /// The host that the client names.
     named: Option<Authority>,
     /// The entry at the connection's address, if it had to be searched because the server may speak first.
     found: Option<ExternalCall>,
-    stream: Stream,
+    stream: BoxedStream,
 }
 
 impl Listener {
     /// Serves a connection that was redirected from `original`.
-    pub(super) async fn serve_egress(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
-        let Accepted { stream, peer, life, permit } = accepted;
-        let (view, flow) = (plane.view(), Flow::new(peer, original));
+    pub(super) async fn serve_egress(
+        self: Arc<Self>,
+        plane: DataPlane,
+        original: SocketAddr,
+        accepted: AcceptedConnection,
+    ) {
+        let AcceptedConnection { stream, peer, life, permit } = accepted;
+        let (view, flow) = (plane.view(), FlowTuple::new(peer, original));
         let (is_restricted, rules) = (self.is_restricted(&view), view.outside.rules_at(original.port()));
         let addresses = [original];
         let as_it_is = |call: Option<ExternalCall>| {
-            let called = call.map_or(Called::Passthrough, |call| Called::External(call.name()));
-            Server { called, addresses: &addresses, tls: None, tcp: TcpSettings::default() }
+            let called = call.map_or(CalledDestination::Passthrough, |call| CalledDestination::External(call.name()));
+            PassthroughTarget { called, addresses: &addresses, tls: None, tcp: TcpSettings::default() }
         };
         // Without rules, a connection is read only for the host's name in metrics. That must not delay a server that speaks first.
         let (is_listed, is_free) = (view.outside.has_port(original.port()), !is_restricted && rules.is_none());
@@ -73,13 +78,16 @@ impl Listener {
             self.passthrough.forward(plane.observer(), flow, as_it_is(at_address), stream).await;
             return drop(permit);
         }
-        let scope = Scope::Redirected(original);
-        let connection = self.clone().new_connection(plane.clone(), Peer::OwnWorkload, scope, life, Arc::new(permit));
+        let scope = ConnectionScope::Redirected(original);
+        let connection =
+            self.clone().new_connection(plane.clone(), DownstreamPeer::OwnWorkload, scope, life, Arc::new(permit));
         let opening = open(&plane, stream, original, is_restricted, rules);
         let Some(Ok(opening)) = connection.while_detecting(opening).await else { return };
-        let Opening { protocol, is_tls, named, found, stream } = opening;
-        let (is_for_proxy, is_nameless) =
-            (named.is_none() && protocol == Protocol::Http1, named.is_none() && protocol == Protocol::Bytes);
+        let SniffedConnection { protocol, is_tls, named, found, stream } = opening;
+        let (is_for_proxy, is_nameless) = (
+            named.is_none() && protocol == DownstreamProtocol::Http1,
+            named.is_none() && protocol == DownstreamProtocol::Bytes,
+        );
         let mut call =
             found.map_or_else(|| resolve::resolve_redirected(&plane.view(), named, original, is_restricted), Ok);
         if call.is_err() && is_nameless && !is_free {
@@ -90,22 +98,22 @@ impl Listener {
             }
         }
         let has_rules = call.as_ref().is_ok_and(|call| call.entry.has_rules(&call.port));
-        let is_counted = protocol != Protocol::Bytes && !is_for_proxy;
+        let is_counted = protocol != DownstreamProtocol::Bytes && !is_for_proxy;
         let is_counted = is_counted && call.as_ref().is_ok_and(|call| call.port.protocol.is_http());
         // Only the requests of an HTTP/2 connection show their hosts.
         let may_be_listed =
-            protocol == Protocol::Http2 && (rules == Some(true) || has_http(&plane.view(), original.port()));
+            protocol == DownstreamProtocol::Http2 && (rules == Some(true) || has_http(&plane.view(), original.port()));
         if !(is_restricted || has_rules || is_counted || may_be_listed) {
             return self.passthrough.forward(plane.observer(), flow, as_it_is(call.ok()), stream).await;
         }
         let is_opaque =
             call.as_ref().is_ok_and(|call| call.original.is_some() && (is_for_proxy || !call.port.protocol.is_http()));
-        if protocol != Protocol::Bytes && !is_opaque {
+        if protocol != DownstreamProtocol::Bytes && !is_opaque {
             return connection.serve_http(stream).await;
         }
         let forwarded = async { self.forward(&connection, flow, call?, is_tls, stream).await };
         if let Err(error) = forwarded.await {
-            plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+            plane.metrics().refused.get_or_create(&ReasonLabels { reason: FailureReason::Policy }).inc();
             self.log_refusal(&error);
         }
     }
@@ -123,10 +131,10 @@ impl Listener {
     async fn forward(
         &self,
         connection: &Connection,
-        flow: Flow,
+        flow: FlowTuple,
         mut call: ExternalCall,
         is_tls: bool,
-        stream: Stream,
+        stream: BoxedStream,
     ) -> Result<(), Error> {
         let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
         self.outbound_policy().check_egress(plane, entry.namespace.as_ref(), || vec![call.host.clone()], port)?;
@@ -140,7 +148,12 @@ impl Listener {
         // A client that speaks TLS itself gets no second layer.
         let tls = if is_tls { None } else { call.tls_connector(plane)? };
         let addresses = &call.resolve_addresses(plane).await?;
-        let server = Server { called: Called::External(call.name()), addresses, tls, tcp: call.tcp() };
+        let server = PassthroughTarget {
+            called: CalledDestination::External(call.name()),
+            addresses,
+            tls,
+            tcp: call.tcp_settings(),
+        };
         self.passthrough.forward(plane.observer(), flow, server, stream).await;
         Ok(())
     }
@@ -169,7 +182,7 @@ async fn open(
     original: SocketAddr,
     is_restricted: bool,
     rules: Option<bool>,
-) -> io::Result<Opening> {
+) -> io::Result<SniffedConnection> {
     // If only metrics need the host, the connection waits neither for DNS nor for a slow client.
     let (needs_host, takes_requests) = (is_restricted || rules.is_some(), rules == Some(true));
     let mut detector = Detector::default();
@@ -191,14 +204,14 @@ async fn open(
     }
     let Detected { protocol, read, .. } = detector.into_detected();
     let (is_tls, port) = (is_tls(&read), original.port());
-    if protocol == Protocol::Http1 {
+    if protocol == DownstreamProtocol::Http1 {
         let (read, named) = timeout(HEAD_WITHIN, first_host(read, &mut stream)).await??;
-        return Ok(Opening { protocol, is_tls, named, found, stream: Box::new(Prefixed::new(read, stream)) });
+        return Ok(SniffedConnection { protocol, is_tls, named, found, stream: Box::new(Prefixed::new(read, stream)) });
     }
     let mut stream = Prefixed::new(read, stream);
     let mut preface = Preface::new(&mut stream, HELLO_WITHIN);
     let named = if is_tls { preface.server_name().await.ok().map(|host| Authority { host, port }) } else { None };
-    Ok(Opening { protocol, is_tls, named, found, stream: Box::new(Prefixed::new(preface.rest(), stream)) })
+    Ok(SniffedConnection { protocol, is_tls, named, found, stream: Box::new(Prefixed::new(preface.rest(), stream)) })
 }
 
 /// Reads the head of the first request. Returns the bytes, and its `Host`, unless it is meant for a proxy at that address.

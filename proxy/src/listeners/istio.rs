@@ -11,14 +11,14 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::server::Acceptor;
 
 use crate::istiod::Istiod;
-use crate::metrics::Reason;
+use crate::metrics::FailureReason;
 use crate::net::handshake;
 use crate::net::handshake::{HANDSHAKE_WITHIN, Unread};
 use crate::net::preface::Preface;
-use crate::net::socket::{Prefixed, Stream};
+use crate::net::socket::{BoxedStream, Prefixed};
 use crate::net::tcp::TcpStream;
 use crate::pipeline::classify::{DETECT_WITHIN, PAUSE_MAX};
-use crate::pipeline::context::{ApplicationPort, Connection, Peer};
+use crate::pipeline::context::{ApplicationPort, Connection, DownstreamPeer};
 use crate::pipeline::plaintext;
 
 /// Serves a connection for `target`: after Istio's handshake, if it begins with one.
@@ -44,7 +44,7 @@ pub(super) async fn serve(
     let stream = if is_istio {
         Box::pin(accept(&istiod, &mut connection, stream)).await
     } else {
-        Some(Box::new(stream) as Stream)
+        Some(Box::new(stream) as BoxedStream)
     };
     if let Some(stream) = stream {
         Box::pin(plaintext::serve(connection, target, stream)).await;
@@ -68,17 +68,17 @@ fn offers_istio(mut read: &[u8]) -> bool {
 }
 
 /// Completes the handshake, and makes its client the peer of `connection`.
-async fn accept(istiod: &Istiod, connection: &mut Connection, stream: Prefixed<TcpStream>) -> Option<Stream> {
+async fn accept(istiod: &Istiod, connection: &mut Connection, stream: Prefixed<TcpStream>) -> Option<BoxedStream> {
     let (metrics, address) = (connection.plane.metrics(), stream.get_ref().peer_addr().ok()?.ip().to_canonical());
     let refuse = |error: &dyn std::error::Error| {
         tracing::debug!(%address, %error, "a client with a sidecar of Istio is refused");
-        metrics.handshake_failed(Reason::Identity);
+        metrics.handshake_failed(FailureReason::Identity);
     };
     let credentials = istiod.credentials().inspect_err(|error| refuse(error)).ok()?;
     let (tls, pending) = (TlsAcceptor::from(credentials.server_config()), connection.permit.as_ref()?.mark_pending());
     let stream = handshake::accept(&tls, stream, pending, metrics).await?;
     let workload = credentials.client(stream.get_ref().1).inspect_err(|error| refuse(error)).ok()?;
     let id = SpiffeId::workload(connection.plane.view().site.trust_domain(), workload);
-    connection.peer = Peer::Istio(address, Arc::new(id));
+    connection.peer = DownstreamPeer::Istio(address, Arc::new(id));
     Some(Box::new(stream))
 }

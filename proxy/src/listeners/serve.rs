@@ -18,25 +18,25 @@ use super::istio;
 use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
 use crate::http::h2::signals::{MOVE_ALPN, Signals};
-use crate::http::server::{Answering, DISTANT_SILENCE_MAX, PeerKind, SHARED_RECORDS_MAX};
-use crate::http::{Received, h2, reply};
+use crate::http::server::{Answering, PeerKind, REMOTE_LIVENESS_TIMEOUT, SHARED_RECORDS_MAX};
+use crate::http::{RequestBody, h2, reply};
 use crate::lifecycle::drain::belongs_elsewhere;
-use crate::lifecycle::moves::Moves;
-use crate::metrics::{LastCount, Reason, ReasonLabels};
-use crate::net::accept::{Accepted, Lifetime, Tasks};
+use crate::lifecycle::moves::InboundMoves;
+use crate::metrics::{FailureReason, LastCount, ReasonLabels};
+use crate::net::accept::{AcceptedConnection, Lifetime, Tasks};
 use crate::net::limits::ConnectionPermit;
 use crate::net::movable::Movable;
-use crate::net::socket::{Stream, cut_when_revoked, original_destination, set_user_timeout};
+use crate::net::socket::{BoxedStream, cut_when_revoked, original_destination, set_user_timeout};
 use crate::net::tcp::TcpStream;
 use crate::net::{handshake, send_queue};
 use crate::observe::pairs::LastPair;
 use crate::on_wake::OnWake;
 use crate::pipeline::context::{
-    ApplicationPort, Connection, Inbound, LandingSite, LastDestination, Listener, Peer, PeerSession, Role, Scope,
-    ServiceDestination, UNREAD_PEER_MAX, Workload,
+    ApplicationPort, Connection, ConnectionScope, DownstreamPeer, Inbound, InboundTarget, LastDestination, Listener,
+    ListenerRole, PeerSession, ServiceDestination, UNREAD_PEER_MAX, Workload,
 };
 use crate::pipeline::resolve::destination_from_lookup;
-use crate::pipeline::serve::Serving;
+use crate::pipeline::serve::ServeFuture;
 use crate::pipeline::{plaintext, run, tunnel};
 use crate::upstream::private::PrivateUpstream;
 
@@ -48,8 +48,8 @@ impl Listener {
     pub(super) fn new_connection(
         self: Arc<Self>,
         plane: DataPlane,
-        peer: Peer,
-        scope: Scope,
+        peer: DownstreamPeer,
+        scope: ConnectionScope,
         life: Lifetime,
         permit: impl Into<Option<Arc<ConnectionPermit>>>,
     ) -> Connection {
@@ -58,9 +58,9 @@ impl Listener {
             listener: self,
             peer,
             scope,
-            last: LastDestination::default(),
-            counted: LastCount::default(),
-            paired: LastPair::default(),
+            last_destination: LastDestination::default(),
+            last_count: LastCount::default(),
+            last_pair: LastPair::default(),
             is_within_connect: false,
             named_instance: None,
             private: PrivateUpstream::default(),
@@ -71,31 +71,41 @@ impl Listener {
 
     /// Serves a connection. Each branch is boxed separately, so that a connection allocates only for its own: idle
     /// connections are most of a data plane's memory.
-    pub(super) fn serve_connection(self: Arc<Self>, plane: DataPlane, is_ready: bool, accepted: Accepted) -> Serving {
+    pub(super) fn serve_connection(
+        self: Arc<Self>,
+        plane: DataPlane,
+        is_ready: bool,
+        accepted: AcceptedConnection,
+    ) -> ServeFuture {
         set_user_timeout(&accepted.stream, self.role.unread_max());
-        let client = Peer::Address(accepted.peer.ip().to_canonical());
-        if let Role::Outbound { sources, .. } | Role::ForwardProxy { sources, .. } = &self.role
+        let client = DownstreamPeer::Address(accepted.peer.ip().to_canonical());
+        if let ListenerRole::Outbound { sources, .. } | ListenerRole::ForwardProxy { sources, .. } = &self.role
             && !sources.admits_peer(accepted.peer, &accepted.stream)
         {
-            plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Unlisted }).inc();
+            plane.metrics().refused.get_or_create(&ReasonLabels { reason: FailureReason::Unlisted }).inc();
             return Box::pin(std::future::ready(()));
         }
         match &self.role {
-            Role::Outbound { .. } => match original_destination(&accepted.stream) {
+            ListenerRole::Outbound { .. } => match original_destination(&accepted.stream) {
                 Some(original) => Box::pin(self.serve_redirected(plane, original, accepted)),
                 None => {
-                    let Accepted { stream, life, permit, .. } = accepted;
-                    let connection =
-                        self.new_connection(plane, Peer::OwnWorkload, Scope::Authority, life, Arc::new(permit));
+                    let AcceptedConnection { stream, life, permit, .. } = accepted;
+                    let connection = self.new_connection(
+                        plane,
+                        DownstreamPeer::OwnWorkload,
+                        ConnectionScope::Authority,
+                        life,
+                        Arc::new(permit),
+                    );
                     connection.serve_http(Box::new(stream))
                 }
             },
-            Role::ForwardProxy { .. } => {
-                let Accepted { stream, life, permit, .. } = accepted;
-                let connection = self.new_connection(plane, client, Scope::Authority, life, Arc::new(permit));
+            ListenerRole::ForwardProxy { .. } => {
+                let AcceptedConnection { stream, life, permit, .. } = accepted;
+                let connection = self.new_connection(plane, client, ConnectionScope::Authority, life, Arc::new(permit));
                 connection.serve_http(Box::new(stream))
             }
-            Role::Service { name, port, extent } => {
+            ListenerRole::Service { name, port, extent } => {
                 let (name, port, extent) = (name.clone(), *port, *extent);
                 Box::pin(async move {
                     let found = match extent {
@@ -110,7 +120,7 @@ impl Listener {
                     }
                 })
             }
-            Role::Inbound(workload) => {
+            ListenerRole::Inbound(workload) => {
                 let workload = *workload;
                 // Data planes connect to this port directly. A redirected connection was meant for the application.
                 if workload.inbound == Inbound::Permissive
@@ -130,12 +140,12 @@ impl Listener {
                     Box::pin(std::future::ready(()))
                 }
             }
-            Role::Ingress { .. } => Box::pin(self.serve_ingress(plane, accepted)),
+            ListenerRole::Ingress { .. } => Box::pin(self.serve_ingress(plane, accepted)),
         }
     }
 
     /// Serves an outbound connection that was redirected here from `original`.
-    async fn serve_redirected(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: Accepted) {
+    async fn serve_redirected(self: Arc<Self>, plane: DataPlane, original: SocketAddr, accepted: AcceptedConnection) {
         let mut found = plane.find_address(original, self.role.answer_within(original.ip())).await;
         let mut is_in_mesh = self.role.has_services_at(original.ip());
         if matches!(found, Lookup::NotRequested(_))
@@ -150,7 +160,7 @@ impl Listener {
                 let extent = service.extent_of(original.ip());
                 let destination =
                     ServiceDestination { service, port, extent, external: None, is_pinned: false }.for_extent(extent);
-                self.for_service(plane, Peer::OwnWorkload, destination, accepted).await;
+                self.for_service(plane, DownstreamPeer::OwnWorkload, destination, accepted).await;
             }
             Lookup::NotRequested(_) if is_in_mesh => {
                 tracing::warn!(%original, "no gateway answered the lookup of this service: connection closed");
@@ -170,12 +180,12 @@ impl Listener {
     fn for_service(
         self: Arc<Self>,
         plane: DataPlane,
-        peer: Peer,
+        peer: DownstreamPeer,
         destination: ServiceDestination,
-        accepted: Accepted,
-    ) -> Serving {
-        let Accepted { stream, life, permit, .. } = accepted;
-        let scope = Scope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
+        accepted: AcceptedConnection,
+    ) -> ServeFuture {
+        let AcceptedConnection { stream, life, permit, .. } = accepted;
+        let scope = ConnectionScope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
         let connection = self.new_connection(plane, peer, scope, life, Arc::new(permit));
         tunnel::serve(connection, destination, Box::new(stream))
     }
@@ -187,12 +197,12 @@ impl Listener {
         plane: DataPlane,
         workload: Workload,
         original: SocketAddr,
-        accepted: Accepted,
-    ) -> Serving {
-        let Accepted { stream, peer, life, permit } = accepted;
+        accepted: AcceptedConnection,
+    ) -> ServeFuture {
+        let AcceptedConnection { stream, peer, life, permit } = accepted;
         let view = plane.view();
         let known = workload.addresses().find_map(|address| services_at(&view, address, original.port()));
-        if !workload.takes_plaintext(original.port(), known.is_some()) {
+        if !workload.allows_plaintext(original.port(), known.is_some()) {
             tracing::debug!(%peer, port = original.port(), "no port for plaintext clients: closed");
             return Box::pin(std::future::ready(()));
         }
@@ -200,13 +210,13 @@ impl Listener {
         // No namespace filter is needed: a sidecar's view omits other namespaces' claims to its address.
         let promised = workload
             .addresses()
-            .find_map(|address| view.promised_http(SocketAddr::new(address, original.port()), None));
+            .find_map(|address| view.declared_http_protocol(SocketAddr::new(address, original.port()), None));
         let (application, protocol) =
             (SocketAddr::new(workload.application, original.port()), promised.unwrap_or(protocol));
         let Workload { address, other_address, .. } = workload;
         let target = Arc::new(ApplicationPort { services, address, other_address, application, protocol });
-        let peer = Peer::Address(peer.ip().to_canonical());
-        let scope = Scope::Application(target.clone());
+        let peer = DownstreamPeer::Address(peer.ip().to_canonical());
+        let scope = ConnectionScope::Application(target.clone());
         let connection = self.new_connection(plane, peer, scope, life, Arc::new(permit));
         match connection.plane.istiod().cloned() {
             Some(istiod) => Box::pin(istio::serve(istiod, connection, target, stream)),
@@ -215,9 +225,9 @@ impl Listener {
     }
 
     /// Serves another data plane's connection: the TLS handshake, then the session.
-    async fn serve_peer(self: Arc<Self>, plane: DataPlane, workload: Workload, accepted: Accepted) {
+    async fn serve_peer(self: Arc<Self>, plane: DataPlane, workload: Workload, accepted: AcceptedConnection) {
         let Some(tls) = self.tls.clone() else { return };
-        let Accepted { stream, peer, life, permit } = accepted;
+        let AcceptedConnection { stream, peer, life, permit } = accepted;
         let late = async {
             life.drain.cancelled().await;
             tokio::time::sleep(LAST_HANDSHAKE_WITHIN).await;
@@ -227,25 +237,27 @@ impl Listener {
             () = late => return,
         };
         let Some(tls) = handshake else { return };
-        let (site, permit) = (LandingSite::Workload(workload), Some(Arc::new(permit)));
+        let (site, permit) = (InboundTarget::Workload(workload), Some(Arc::new(permit)));
         let source = peer.ip().to_canonical();
         let serving = async move {
             let tune = |tls: &TlsStream<Movable<TcpStream>>| {
-                set_user_timeout(tls.get_ref().0.get_ref(), DISTANT_SILENCE_MAX);
-                tls.get_ref().0.get_ref().kernel().into_iter().for_each(send_queue::tune);
+                set_user_timeout(tls.get_ref().0.get_ref(), REMOTE_LIVENESS_TIMEOUT);
+                tls.get_ref().0.get_ref().kernel_socket().into_iter().for_each(send_queue::tune);
             };
             if tls.get_ref().1.alpn_protocol() == Some(MOVE_ALPN) {
                 tune(&tls);
                 return Box::pin(self.offers.redeem(&plane, tls, source)).await;
             }
             let Some((mut tls, session)) = authenticate(tls, &plane, peer).await else { return };
-            if !is_distant(&session, &plane) {
-                return self.serve_session((guarded(tls, &session), session), plane, site, life, permit, peer).await;
+            if !is_from_other_cluster(&session, &plane) {
+                return self
+                    .serve_session((with_revocation_check(tls, &session), session), plane, site, life, permit, peer)
+                    .await;
             }
             tune(&tls);
             let switch = tls.get_mut().0.switch();
-            let (stream, signals) = Signals::on(guarded(tls, &session), true);
-            let moves = Moves {
+            let (stream, signals) = Signals::wrap_stream(with_revocation_check(tls, &session), true);
+            let moves = InboundMoves {
                 drain: &self.drain,
                 offers: &self.offers,
                 plane: &plane,
@@ -268,20 +280,20 @@ impl Listener {
     /// Serves a peer's HTTP/2 session after the TLS handshake.
     async fn serve_session(
         self: Arc<Self>,
-        (stream, session): (Stream, Arc<PeerSession>),
+        (stream, session): (BoxedStream, Arc<PeerSession>),
         plane: DataPlane,
-        site: LandingSite,
+        site: InboundTarget,
         life: Lifetime,
         permit: Option<Arc<ConnectionPermit>>,
         address: SocketAddr,
     ) {
         let (drain, ending, source) = (life.drain.clone(), session.clone(), address.ip().to_canonical());
-        let is_elsewhere = is_distant(&session, &plane);
+        let is_elsewhere = is_from_other_cluster(&session, &plane);
         let (listener, own, view_of) = (self.clone(), plane.identity().id(), plane.clone());
         let ends = async move {
             let leaving = async {
                 match site {
-                    LandingSite::Workload(workload) if is_elsewhere => {
+                    InboundTarget::Workload(workload) if is_elsewhere => {
                         let (service, selection) = (&ending.service, ending.selection.as_ref());
                         tokio::select! {
                             () = listener.drain.wait_for_drain(service, selection, source) => {}
@@ -298,15 +310,20 @@ impl Listener {
             }
         };
         let (listener, peer) = (self.clone(), session.clone());
-        let connection =
-            Arc::new(self.new_connection(plane, Peer::Mesh(source), Scope::Session(session, site), life, permit));
-        let handle = move |request: Request<Received>| -> Answering {
+        let connection = Arc::new(self.new_connection(
+            plane,
+            DownstreamPeer::Mesh(source),
+            ConnectionScope::Session(session, site),
+            life,
+            permit,
+        ));
+        let handle = move |request: Request<RequestBody>| -> Answering {
             if listener.drain.take_notice(&request, peer.peer.id(), own.as_ref(), source) {
                 return Box::pin(std::future::ready(reply::empty(StatusCode::OK)));
             }
             Box::pin(run(connection.clone(), request))
         };
-        let carries = if is_elsewhere { PeerKind::Distant } else { PeerKind::Near };
+        let carries = if is_elsewhere { PeerKind::OtherCluster } else { PeerKind::SameCluster };
         h2::server::serve(stream, carries, ends, Arc::new(handle)).await;
     }
 }
@@ -334,12 +351,15 @@ where
 }
 
 /// Wraps a session's TLS stream so that it fails when the peer's key is revoked.
-fn guarded<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(mut tls: TlsStream<S>, session: &PeerSession) -> Stream {
+fn with_revocation_check<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
+    mut tls: TlsStream<S>,
+    session: &PeerSession,
+) -> BoxedStream {
     tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
     Box::new(cut_when_revoked(tls, session.peer.clone()))
 }
 
-fn is_distant(session: &PeerSession, plane: &DataPlane) -> bool {
+fn is_from_other_cluster(session: &PeerSession, plane: &DataPlane) -> bool {
     session.peer.id().trust_domain.cluster != plane.view().site.cluster
 }
 
@@ -351,19 +371,19 @@ where
     S: AsyncRead + AsyncWrite + Unpin + Send + 'static,
 {
     let Some((tls, session)) = authenticate(tls, &plane, peer).await else { return };
-    let session = (guarded(tls, &session), session);
-    let role = Role::Inbound(Workload::at_address(peer.ip()));
+    let session = (with_revocation_check(tls, &session), session);
+    let role = ListenerRole::Inbound(Workload::at_address(peer.ip()));
     let listener = Arc::new(Listener::new(&plane, role, Vec::new(), 0));
     let tasks = Tasks::new(shutdown);
-    listener.serve_session(session, plane, LandingSite::Gateway, tasks.life().clone(), None, peer).await;
+    listener.serve_session(session, plane, InboundTarget::Gateway, tasks.life().clone(), None, peer).await;
     // Tunnels outlive the session.
     tasks.wait_for_tasks().await;
 }
 
 /// Serves an accepted plaintext connection that was redirected from `original`, where the application of `workload`
 /// listens.
-pub async fn serve_plaintext(plane: DataPlane, workload: Workload, original: SocketAddr, accepted: Accepted) {
-    let listener = Arc::new(Listener::new(&plane, Role::Inbound(workload), Vec::new(), original.port()));
+pub async fn serve_plaintext(plane: DataPlane, workload: Workload, original: SocketAddr, accepted: AcceptedConnection) {
+    let listener = Arc::new(Listener::new(&plane, ListenerRole::Inbound(workload), Vec::new(), original.port()));
     set_user_timeout(&accepted.stream, UNREAD_PEER_MAX);
     listener.serve_plaintext(plane, workload, original, accepted).await;
 }

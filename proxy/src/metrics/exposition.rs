@@ -12,13 +12,15 @@ use std::sync::atomic::Ordering;
 use std::time::SystemTime;
 
 use http::{HeaderMap, header};
-use isthmus_model::rules::telemetry::{DURATION_BOUNDS, MetricRule, PASSTHROUGH, Settings};
+use isthmus_model::rules::telemetry::{DURATION_BOUNDS, MetricRule, PASSTHROUGH, TelemetrySettings};
 use prometheus_client::encoding::text::{encode_eof, encode_registry};
 use prometheus_client::registry::Registry;
 
 use super::Metrics;
 use crate::observe::flow::NONE;
-use crate::observe::pairs::{Called, Distribution, End, Exemplar, LENGTH_BOUNDS, Pair, PairKey, Protocol, Reporter};
+use crate::observe::pairs::{
+    CallProtocol, CalledDestination, Distribution, Exemplar, LENGTH_BOUNDS, Pair, PairEnd, PairKey, ReporterSide,
+};
 use crate::observe::peer::GATEWAY_NAMESPACE;
 
 /// The media type of OpenMetrics.
@@ -27,7 +29,7 @@ pub(crate) const OPENMETRICS: &str = "application/openmetrics-text";
 const UNKNOWN: &str = "unknown";
 
 type Label<'a> = (&'static str, Cow<'a, str>);
-type Labels<'a> = Vec<Label<'a>>;
+type MetricLabels<'a> = Vec<Label<'a>>;
 
 /// Returns the content type and the metrics, in the format that the scraper accepts: OpenMetrics, or Prometheus' text
 /// format 0.0.4.
@@ -73,7 +75,8 @@ fn classic(text: &str) -> Result<String, fmt::Error> {
 /// Writes the series of all pairs, without the metrics and labels that the telemetry settings remove.
 fn pairs(metrics: &Metrics, has_exemplars: bool, text: &mut String) -> fmt::Result {
     let (pairs, settings) = (metrics.pairs.current(), metrics.telemetry.settings());
-    let (connections, requests): (Vec<_>, Vec<_>) = pairs.iter().partition(|pair| pair.key.protocol == Protocol::Tcp);
+    let (connections, requests): (Vec<_>, Vec<_>) =
+        pairs.iter().partition(|pair| pair.key.protocol == CallProtocol::Tcp);
     if !requests.is_empty() {
         requests_of(&requests, &settings, has_exemplars, text)?;
     }
@@ -84,21 +87,21 @@ fn pairs(metrics: &Metrics, has_exemplars: bool, text: &mut String) -> fmt::Resu
 }
 
 /// The series of one metric.
-struct Series<'a, V> {
+struct MetricSeries<'a, V> {
     metric: &'static str,
-    settings: &'a Settings,
-    series: Vec<(Labels<'a>, V)>,
+    settings: &'a TelemetrySettings,
+    series: Vec<(MetricLabels<'a>, V)>,
     /// Whether labels were removed from some series, which may then be duplicates.
     has_removed: bool,
 }
 
-impl<'a, V: AddAssign> Series<'a, V> {
-    fn new(metric: &'static str, settings: &'a Settings) -> Self {
+impl<'a, V: AddAssign> MetricSeries<'a, V> {
+    fn new(metric: &'static str, settings: &'a TelemetrySettings) -> Self {
         Self { metric, settings, series: Vec::new(), has_removed: false }
     }
 
     fn add(&mut self, key: &'a PairKey, further: impl IntoIterator<Item = Label<'a>>, value: V) {
-        let is_source = key.reporter == Reporter::Source;
+        let is_source = key.reporter == ReporterSide::Source;
         let rules = if is_source { &self.settings.measured.client } else { &self.settings.measured.server };
         let rule = rules.iter().find(|rule| rule.metric == self.metric);
         let mut labels = labels(key);
@@ -125,7 +128,7 @@ impl<'a, V: AddAssign> Series<'a, V> {
         let mut series = self.series;
         if self.has_removed {
             let mut places = HashMap::new();
-            let mut sums: Vec<(Labels<'_>, V)> = Vec::new();
+            let mut sums: Vec<(MetricLabels<'_>, V)> = Vec::new();
             for (labels, value) in series {
                 let place = *places.entry(labels.clone()).or_insert(sums.len());
                 match sums.get_mut(place) {
@@ -150,7 +153,7 @@ impl<'a, V: AddAssign> Series<'a, V> {
     }
 }
 
-impl<const BOUNDS: usize> Series<'_, Distribution<BOUNDS>> {
+impl<const BOUNDS: usize> MetricSeries<'_, Distribution<BOUNDS>> {
     /// Writes histograms.
     fn histograms(self, help: &str, bounds: &[f64; BOUNDS], has_exemplars: bool, text: &mut String) -> fmt::Result {
         self.write(help, "histogram", text, |distribution, metric, labels, text| {
@@ -174,7 +177,7 @@ impl<const BOUNDS: usize> Series<'_, Distribution<BOUNDS>> {
     }
 }
 
-impl Series<'_, u64> {
+impl MetricSeries<'_, u64> {
     /// Writes counters.
     fn counters(self, help: &str, text: &mut String) -> fmt::Result {
         self.write(help, "counter", text, |count, metric, labels, text| {
@@ -201,8 +204,13 @@ fn write_label((name, value): &Label<'_>, text: &mut String) {
     text.push('"');
 }
 
-fn requests_of(pairs: &[&Arc<Pair>], settings: &Settings, has_exemplars: bool, text: &mut String) -> fmt::Result {
-    let mut requests = Series::new("istio_requests", settings);
+fn requests_of(
+    pairs: &[&Arc<Pair>],
+    settings: &TelemetrySettings,
+    has_exemplars: bool,
+    text: &mut String,
+) -> fmt::Result {
+    let mut requests = MetricSeries::new("istio_requests", settings);
     for pair in pairs {
         for (outcome, count) in &pair.counts().outcomes {
             let code = ("response_code", outcome.code.to_string().into());
@@ -211,8 +219,8 @@ fn requests_of(pairs: &[&Arc<Pair>], settings: &Settings, has_exemplars: bool, t
         }
     }
     requests.counters("Finished requests", text)?;
-    let mut durations = Series::new("istio_request_duration_milliseconds", settings);
-    let mut lengths = ["istio_request_bytes", "istio_response_bytes"].map(|name| Series::new(name, settings));
+    let mut durations = MetricSeries::new("istio_request_duration_milliseconds", settings);
+    let mut lengths = ["istio_request_bytes", "istio_response_bytes"].map(|name| MetricSeries::new(name, settings));
     for pair in pairs {
         let counts = pair.counts();
         durations.add(&pair.key, None, counts.milliseconds.clone());
@@ -225,16 +233,16 @@ fn requests_of(pairs: &[&Arc<Pair>], settings: &Settings, has_exemplars: bool, t
     sent.histograms("Lengths of the bodies of responses", &LENGTH_BOUNDS, false, text)
 }
 
-fn connections_of(pairs: &[&Arc<Pair>], settings: &Settings, text: &mut String) -> fmt::Result {
+fn connections_of(pairs: &[&Arc<Pair>], settings: &TelemetrySettings, text: &mut String) -> fmt::Result {
     let mut sum = |name, help, read: fn(&Pair) -> u64| {
-        let mut series = Series::new(name, settings);
+        let mut series = MetricSeries::new(name, settings);
         pairs.iter().for_each(|pair| series.add(&pair.key, [("response_flags", NONE.into())], read(pair)));
         series.counters(help, text)
     };
     sum("istio_tcp_connections_opened", "Connections that began", |pair| pair.counts().opened)?;
     sum("istio_tcp_received_bytes", "Bytes that clients sent", |pair| pair.bytes[0].load(Ordering::Relaxed))?;
     sum("istio_tcp_sent_bytes", "Bytes that clients got", |pair| pair.bytes[1].load(Ordering::Relaxed))?;
-    let mut closed = Series::new("istio_tcp_connections_closed", settings);
+    let mut closed = MetricSeries::new("istio_tcp_connections_closed", settings);
     for pair in pairs {
         for (outcome, count) in &pair.counts().outcomes {
             closed.add(&pair.key, [("response_flags", outcome.flag.into())], *count);
@@ -243,7 +251,7 @@ fn connections_of(pairs: &[&Arc<Pair>], settings: &Settings, text: &mut String) 
     closed.counters("Connections that ended", text)
 }
 
-fn labels(key: &PairKey) -> Labels<'_> {
+fn labels(key: &PairKey) -> MetricLabels<'_> {
     const SOURCE: [&str; 8] = [
         "source_workload",
         "source_app",
@@ -266,22 +274,22 @@ fn labels(key: &PairKey) -> Labels<'_> {
     ];
     let PairKey { reporter, protocol, source, destination, service } = key;
     let (host, name, namespace): (Cow<'_, str>, &str, &str) = match service {
-        Called::Unknown => (UNKNOWN.into(), UNKNOWN, UNKNOWN),
-        Called::Service(service) => {
+        CalledDestination::Unknown => (UNKNOWN.into(), UNKNOWN, UNKNOWN),
+        CalledDestination::Service(service) => {
             let (name, namespace) = (service.name.as_str(), service.namespace.as_str());
             (format!("{name}.{namespace}.svc.cluster.local").into(), name, namespace)
         }
-        Called::External(host) => (host.as_ref().into(), host, UNKNOWN),
-        Called::Passthrough => (PASSTHROUGH.into(), PASSTHROUGH, UNKNOWN),
+        CalledDestination::External(host) => (host.as_ref().into(), host, UNKNOWN),
+        CalledDestination::Passthrough => (PASSTHROUGH.into(), PASSTHROUGH, UNKNOWN),
     };
-    let mut labels: Labels<'_> = vec![
-        ("reporter", if *reporter == Reporter::Source { "source" } else { "destination" }.into()),
+    let mut labels: MetricLabels<'_> = vec![
+        ("reporter", if *reporter == ReporterSide::Source { "source" } else { "destination" }.into()),
         (
             "request_protocol",
             match protocol {
-                Protocol::Http => "http",
-                Protocol::Grpc => "grpc",
-                Protocol::Tcp => "tcp",
+                CallProtocol::Http => "http",
+                CallProtocol::Grpc => "grpc",
+                CallProtocol::Tcp => "tcp",
             }
             .into(),
         ),
@@ -296,7 +304,7 @@ fn labels(key: &PairKey) -> Labels<'_> {
     labels
 }
 
-impl End {
+impl PairEnd {
     /// Returns the label values: workload, app, version, canonical service (the app), canonical revision (the version),
     /// namespace, principal and cluster.
     fn values(&self) -> [Cow<'_, str>; 8] {
@@ -329,7 +337,7 @@ mod tests {
     use tokio::time::Instant;
 
     use super::*;
-    use crate::observe::pairs::Outcome;
+    use crate::observe::pairs::PairOutcome;
 
     fn metrics() -> (Registry, Metrics) {
         let mut registry = Registry::default();
@@ -350,20 +358,20 @@ mod tests {
         let id = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
         let id: isthmus_model::name::spiffe::SpiffeId = id.parse().expect("valid");
         let source =
-            End { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names: "r-v1/r/v1".parse().ok() };
-        let service = Called::Service("shop/ratings".parse().expect("valid"));
+            PairEnd { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names: "r-v1/r/v1".parse().ok() };
+        let service = CalledDestination::Service("shop/ratings".parse().expect("valid"));
         let key = |protocol| PairKey {
-            reporter: Reporter::Source,
+            reporter: ReporterSide::Source,
             protocol,
             source: source.clone(),
-            destination: End::default(),
+            destination: PairEnd::default(),
             service: service.clone(),
         };
-        let outcome = Outcome { code: 200, grpc_status: Some(0), flag: NONE };
+        let outcome = PairOutcome { code: 200, grpc_status: Some(0), flag: NONE };
         let took = Duration::from_millis(2);
-        pairs.get(key(Protocol::Grpc)).count_request(Instant::now(), took, outcome, [5, 0]);
-        pairs.get(key(Protocol::Grpc)).note_trace(0xabc, took);
-        pairs.get(key(Protocol::Tcp)).count_opened();
+        pairs.get(key(CallProtocol::Grpc)).count_request(Instant::now(), took, outcome, [5, 0]);
+        pairs.get(key(CallProtocol::Grpc)).note_trace(0xabc, took);
+        pairs.get(key(CallProtocol::Tcp)).count_opened();
         let open = text(&metrics, Some(OPENMETRICS));
         assert!(!text(&metrics, None).contains("trace_id"));
         let exemplar = format!(" 1 # {{trace_id=\"{:032x}\"}} 2 ", 0xabc);
@@ -393,15 +401,15 @@ mod tests {
         let metrics = metrics();
         for version in ["v1", "v2"] {
             let names = format!("web-{version}/web/{version}").parse().ok();
-            let source = End { names, ..End::default() };
+            let source = PairEnd { names, ..PairEnd::default() };
             let key = PairKey {
-                reporter: Reporter::Source,
-                protocol: Protocol::Http,
+                reporter: ReporterSide::Source,
+                protocol: CallProtocol::Http,
                 source,
-                destination: End::default(),
-                service: Called::Unknown,
+                destination: PairEnd::default(),
+                service: CalledDestination::Unknown,
             };
-            let outcome = Outcome { code: 200, grpc_status: None, flag: NONE };
+            let outcome = PairOutcome { code: 200, grpc_status: None, flag: NONE };
             metrics.1.pairs.get(key).count_request(Instant::now(), Duration::from_millis(2), outcome, [5, 0]);
         }
         let removed = ["source_workload", "source_version", "source_canonical_revision"].map(str::to_owned);
@@ -410,7 +418,7 @@ mod tests {
             is_disabled: Some(is_disabled),
             removed: removed.clone().into(),
         };
-        let mut settings = Settings::default();
+        let mut settings = TelemetrySettings::default();
         settings.measured.client = vec![
             rule("istio_requests", false),
             rule("istio_request_bytes", true),

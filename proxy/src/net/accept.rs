@@ -21,7 +21,7 @@ use tokio_util::task::TaskTracker;
 
 use super::tcp::{TcpStream, simulated};
 use crate::metrics::{Direction, Metrics};
-use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
+use crate::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
 use crate::net::socket::keep_alive;
 use crate::on_wake::OnWake;
 
@@ -83,7 +83,7 @@ pub struct BindError {
 
 /// The kind of a bound address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Owner {
+pub enum AddressKind {
     /// On an interface of the machine.
     Machine,
     /// In a range that is routed to the machine, on no interface.
@@ -92,7 +92,7 @@ pub enum Owner {
 
 /// A bound listener with its limits.
 #[derive(Debug)]
-pub struct Accepting {
+pub struct LimitedListener {
     listener: GatedListener,
     direction: Direction,
     /// A limit shared with other listeners, if any.
@@ -101,7 +101,7 @@ pub struct Accepting {
 
 /// An accepted connection.
 #[derive(Debug)]
-pub struct Accepted {
+pub struct AcceptedConnection {
     /// The connection.
     pub stream: TcpStream,
     /// The peer's address.
@@ -164,20 +164,20 @@ impl Tasks {
     }
 }
 
-impl Accepting {
+impl LimitedListener {
     /// Binds. Must be called within a Tokio runtime.
     ///
     /// # Errors
     /// [`BindError`].
     pub fn bind(address: SocketAddr, direction: Direction) -> Result<Self, BindError> {
-        Self::bind_owned(address, Owner::Machine, direction)
+        Self::bind_owned(address, AddressKind::Machine, direction)
     }
 
     /// As [`bind`](Self::bind), for an address that may be on no interface.
     ///
     /// # Errors
     /// [`BindError`].
-    pub fn bind_owned(address: SocketAddr, owner: Owner, direction: Direction) -> Result<Self, BindError> {
+    pub fn bind_owned(address: SocketAddr, owner: AddressKind, direction: Direction) -> Result<Self, BindError> {
         let listener = GatedListener::bind(address, owner).map_err(|source| BindError { address, source })?;
         Ok(Self { listener, direction, gate: None })
     }
@@ -190,7 +190,7 @@ impl Accepting {
 
     /// Counts this listener's connections against the given limit, which other listeners may share.
     #[must_use]
-    pub fn with_gate(self, gate: ConnectionLimit) -> Self {
+    pub fn with_connection_limit(self, gate: ConnectionLimit) -> Self {
         Self { gate: Some(gate), ..self }
     }
 
@@ -201,18 +201,22 @@ impl Accepting {
     }
 
     /// Accepts until `shutdown`, with one task per connection, then waits for the tasks. Dropping this drops them.
-    pub async fn run<F>(mut self, metrics: &Metrics, shutdown: CancellationToken, handle: impl Fn(Accepted) -> F)
-    where
+    pub async fn run<F>(
+        mut self,
+        metrics: &Metrics,
+        shutdown: CancellationToken,
+        handle: impl Fn(AcceptedConnection) -> F,
+    ) where
         F: Future<Output = ()> + Send + 'static,
     {
         let tasks = Tasks::new(shutdown.clone());
         let gate = self.gate.take().unwrap_or_else(|| {
-            ConnectionLimit::with_gauge(Limits::for_direction(self.direction), self.direction, metrics)
+            ConnectionLimit::with_gauge(ListenerLimits::for_direction(self.direction), self.direction, metrics)
         });
         accept_each(&mut self.listener, &shutdown, |stream, peer| {
             match gate.try_admit(peer.ip()) {
                 Ok(permit) => {
-                    let accepted = Accepted { stream, peer, life: tasks.life().clone(), permit };
+                    let accepted = AcceptedConnection { stream, peer, life: tasks.life().clone(), permit };
                     tasks.life().spawn(handle(accepted));
                 }
                 Err(reason) => metrics.refuse(reason),
@@ -226,7 +230,7 @@ impl Accepting {
 }
 
 /// A listening TCP or Unix socket.
-pub trait Listener: Send {
+pub trait ListenSocket: Send {
     /// A connection.
     type Stream: Send;
     /// The peer's address.
@@ -236,7 +240,7 @@ pub trait Listener: Send {
     fn accept(&mut self) -> impl Future<Output = io::Result<(Self::Stream, Self::Peer)>> + Send;
 }
 
-impl Listener for TcpListener {
+impl ListenSocket for TcpListener {
     type Stream = TcpStream;
     type Peer = SocketAddr;
 
@@ -245,7 +249,7 @@ impl Listener for TcpListener {
     }
 }
 
-impl Listener for UnixListener {
+impl ListenSocket for UnixListener {
     type Stream = UnixStream;
     type Peer = unix::SocketAddr;
 
@@ -255,7 +259,7 @@ impl Listener for UnixListener {
 }
 
 /// Gives each connection to `admit` until `shutdown`, one at a time: further ones wait in the kernel's queue while `admit` does.
-pub async fn accept_each<L: Listener, F: Future<Output = ()>>(
+pub async fn accept_each<L: ListenSocket, F: Future<Output = ()>>(
     listener: &mut L,
     shutdown: &CancellationToken,
     admit: impl Fn(L::Stream, L::Peer) -> F,
@@ -297,7 +301,7 @@ const REOPEN_PAUSE: Duration = Duration::from_secs(1);
 #[derive(Debug)]
 pub(super) struct GatedListener {
     local: SocketAddr,
-    owner: Owner,
+    owner: AddressKind,
     listener: Option<TcpListener>,
     /// The connections of a [`RedirectedPort`] or of a simulated network, which replace the socket.
     queue: Option<mpsc::Receiver<TcpStream>>,
@@ -305,7 +309,7 @@ pub(super) struct GatedListener {
 }
 
 impl GatedListener {
-    pub(super) fn bind(address: SocketAddr, owner: Owner) -> io::Result<Self> {
+    pub(super) fn bind(address: SocketAddr, owner: AddressKind) -> io::Result<Self> {
         if let Some(network) = simulated() {
             return Ok(Self::with_queue(address, network.listen(address)));
         }
@@ -314,7 +318,7 @@ impl GatedListener {
     }
 
     fn with_queue(local: SocketAddr, queue: mpsc::Receiver<TcpStream>) -> Self {
-        Self { local, owner: Owner::RoutedRange, listener: None, queue: Some(queue), open: None }
+        Self { local, owner: AddressKind::RoutedRange, listener: None, queue: Some(queue), open: None }
     }
 
     pub(super) fn only_while(mut self, open: watch::Receiver<bool>) -> Self {
@@ -329,7 +333,7 @@ impl GatedListener {
     }
 }
 
-impl Listener for GatedListener {
+impl ListenSocket for GatedListener {
     type Stream = TcpStream;
     type Peer = SocketAddr;
 
@@ -351,7 +355,7 @@ impl Listener for GatedListener {
             }
             let next = async {
                 match &mut self.listener {
-                    Some(listener) => Some(Listener::accept(listener).await),
+                    Some(listener) => Some(ListenSocket::accept(listener).await),
                     None if open => {
                         tokio::time::sleep(REOPEN_PAUSE).await;
                         None
@@ -378,13 +382,13 @@ async fn wait_for_change(open: &mut Option<watch::Receiver<bool>>) {
     }
 }
 
-fn listen(address: SocketAddr, owner: Owner) -> io::Result<TcpListener> {
+fn listen(address: SocketAddr, owner: AddressKind) -> io::Result<TcpListener> {
     let socket = Socket::new(Domain::for_address(address), Type::STREAM, Some(Protocol::TCP))?;
     // A restart must not wait for the connections of the last process to time out.
     socket.set_reuse_address(true)?;
     // Linux lets an IPv4 socket bind any address of a local route, but an IPv6 socket only an interface's. IPv4 does not
     // need the option; without it, a range that is not routed here is an error.
-    if owner == Owner::RoutedRange && address.is_ipv6() {
+    if owner == AddressKind::RoutedRange && address.is_ipv6() {
         socket.set_freebind_v6(true)?;
     }
     // Requests and responses are written whole: Nagle's algorithm only adds delay. Connections inherit this option.

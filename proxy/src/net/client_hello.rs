@@ -17,7 +17,7 @@ const NAME_TYPE_HOST: u8 = 0;
 
 /// The parser's progress.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum ClientHelloProgress {
     /// Incomplete; at least this many bytes are needed.
     NeedMore(usize),
     /// The name, in lower case.
@@ -28,7 +28,7 @@ pub enum Progress {
 
 /// Why a connection's ClientHello cannot be routed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum ClientHelloError {
     /// Not TLS.
     #[error("the connection does not start with a TLS handshake")]
     NotTls,
@@ -50,7 +50,7 @@ pub enum Malformed {
 ///
 /// # Errors
 /// As soon as the bytes cannot become a ClientHello with at most one valid name.
-pub fn sni(bytes: &[u8]) -> Result<Progress, Malformed> {
+pub fn sni(bytes: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
     let mut message = Vec::new();
     let mut rest = bytes;
     loop {
@@ -62,14 +62,14 @@ pub fn sni(bytes: &[u8]) -> Result<Progress, Malformed> {
             [kind, major, ..] => kind == RECORD_HANDSHAKE && major == 3,
         };
         if !starts_well {
-            return Err(Malformed::NotTls);
+            return Err(ClientHelloError::NotTls);
         }
         let Some((header, after)) = rest.split_at_checked(RECORD_HEADER) else {
             return more(consumed + RECORD_HEADER);
         };
         let length = usize::from(u16::from_be_bytes([header[3], header[4]]));
         if length == 0 {
-            return Err(Malformed::Length);
+            return Err(ClientHelloError::Length);
         }
         let available = &after[..length.min(after.len())];
         message.extend_from_slice(available);
@@ -91,46 +91,46 @@ pub fn sni(bytes: &[u8]) -> Result<Progress, Malformed> {
     }
 }
 
-fn more(total: usize) -> Result<Progress, Malformed> {
-    if total > CLIENT_HELLO_MAX { Err(Malformed::TooLong) } else { Ok(Progress::NeedMore(total)) }
+fn more(total: usize) -> Result<ClientHelloProgress, ClientHelloError> {
+    if total > CLIENT_HELLO_MAX { Err(ClientHelloError::TooLong) } else { Ok(ClientHelloProgress::NeedMore(total)) }
 }
 
 /// The length of the handshake message with its header, if known yet.
-fn message_length(message: &[u8]) -> Result<Option<usize>, Malformed> {
+fn message_length(message: &[u8]) -> Result<Option<usize>, ClientHelloError> {
     if message.first().is_some_and(|kind| *kind != HANDSHAKE_CLIENT_HELLO) {
-        return Err(Malformed::NotTls);
+        return Err(ClientHelloError::NotTls);
     }
     let Some(header) = message.get(..HANDSHAKE_HEADER) else { return Ok(None) };
     let length = u32::from_be_bytes([0, header[1], header[2], header[3]]);
-    let total = usize::try_from(length).map_err(|_| Malformed::TooLong)? + HANDSHAKE_HEADER;
-    if total + RECORD_HEADER > CLIENT_HELLO_MAX { Err(Malformed::TooLong) } else { Ok(Some(total)) }
+    let total = usize::try_from(length).map_err(|_| ClientHelloError::TooLong)? + HANDSHAKE_HEADER;
+    if total + RECORD_HEADER > CLIENT_HELLO_MAX { Err(ClientHelloError::TooLong) } else { Ok(Some(total)) }
 }
 
 /// A cursor over bytes with untrusted lengths.
-struct Fields<'a>(&'a [u8]);
+struct ByteCursor<'a>(&'a [u8]);
 
-impl<'a> Fields<'a> {
-    fn take(&mut self, count: usize) -> Result<&'a [u8], Malformed> {
-        let (taken, rest) = self.0.split_at_checked(count).ok_or(Malformed::Length)?;
+impl<'a> ByteCursor<'a> {
+    fn take(&mut self, count: usize) -> Result<&'a [u8], ClientHelloError> {
+        let (taken, rest) = self.0.split_at_checked(count).ok_or(ClientHelloError::Length)?;
         self.0 = rest;
         Ok(taken)
     }
 
-    fn u8(&mut self) -> Result<u8, Malformed> {
+    fn u8(&mut self) -> Result<u8, ClientHelloError> {
         Ok(self.take(1)?[0])
     }
 
-    fn u16(&mut self) -> Result<u16, Malformed> {
+    fn u16(&mut self) -> Result<u16, ClientHelloError> {
         let bytes = self.take(2)?;
         Ok(u16::from_be_bytes([bytes[0], bytes[1]]))
     }
 
-    fn vector8(&mut self) -> Result<&'a [u8], Malformed> {
+    fn vector8(&mut self) -> Result<&'a [u8], ClientHelloError> {
         let length = self.u8()?;
         self.take(usize::from(length))
     }
 
-    fn vector16(&mut self) -> Result<&'a [u8], Malformed> {
+    fn vector16(&mut self) -> Result<&'a [u8], ClientHelloError> {
         let length = self.u16()?;
         self.take(usize::from(length))
     }
@@ -140,42 +140,42 @@ impl<'a> Fields<'a> {
     }
 }
 
-fn server_name(hello: &[u8]) -> Result<Progress, Malformed> {
-    let mut hello = Fields(hello);
+fn server_name(hello: &[u8]) -> Result<ClientHelloProgress, ClientHelloError> {
+    let mut hello = ByteCursor(hello);
     hello.take(2 + 32)?; // legacy_version, random
     hello.vector8()?; // legacy_session_id
     hello.vector16()?; // cipher_suites
     hello.vector8()?; // legacy_compression_methods
     if hello.is_empty() {
-        return Ok(Progress::NoSni);
+        return Ok(ClientHelloProgress::NoSni);
     }
-    let mut extensions = Fields(hello.vector16()?);
+    let mut extensions = ByteCursor(hello.vector16()?);
     if !hello.is_empty() {
-        return Err(Malformed::Length);
+        return Err(ClientHelloError::Length);
     }
     let mut name = None;
     while !extensions.is_empty() {
         let kind = extensions.u16()?;
         let data = extensions.vector16()?;
         if kind == EXTENSION_SERVER_NAME && name.replace(one_name(data)?).is_some() {
-            return Err(Malformed::NotOneName);
+            return Err(ClientHelloError::NotOneName);
         }
     }
-    Ok(name.map_or(Progress::NoSni, Progress::Sni))
+    Ok(name.map_or(ClientHelloProgress::NoSni, ClientHelloProgress::Sni))
 }
 
-fn one_name(extension: &[u8]) -> Result<String, Malformed> {
-    let mut extension = Fields(extension);
-    let mut list = Fields(extension.vector16()?);
+fn one_name(extension: &[u8]) -> Result<String, ClientHelloError> {
+    let mut extension = ByteCursor(extension);
+    let mut list = ByteCursor(extension.vector16()?);
     if !extension.is_empty() {
-        return Err(Malformed::Length);
+        return Err(ClientHelloError::Length);
     }
     if list.is_empty() {
-        return Err(Malformed::NotOneName);
+        return Err(ClientHelloError::NotOneName);
     }
     let (kind, name) = (list.u8()?, list.vector16()?);
     if kind != NAME_TYPE_HOST || !list.is_empty() {
-        return Err(Malformed::NotOneName);
+        return Err(ClientHelloError::NotOneName);
     }
     let label = |label: &[u8]| {
         !label.is_empty() && label.len() <= 63 && label.iter().all(|b| b.is_ascii_alphanumeric() || *b == b'-')
@@ -185,7 +185,7 @@ fn one_name(extension: &[u8]) -> Result<String, Malformed> {
     let address = name.rsplit(|b| *b == b'.').next().is_none_or(|last| last.iter().all(u8::is_ascii_digit));
     match std::str::from_utf8(name) {
         Ok(name) if labels && !address => Ok(name.to_ascii_lowercase()),
-        _ => Err(Malformed::NotAHostName),
+        _ => Err(ClientHelloError::NotAHostName),
     }
 }
 

@@ -11,7 +11,7 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use futures_util::future::BoxFuture;
-use lane::Lane;
+use lane::CopyDirection;
 use tokio::sync::Notify;
 
 use super::socket::{ByteStream, deliver_on_close, reset_on_close, set_user_timeout};
@@ -24,12 +24,12 @@ pub const IDLE_MAX: Duration = Duration::from_secs(3600);
 const BROKEN_IDLE_MAX: Duration = Duration::from_secs(10);
 /// The maximum number of bytes discarded from a source after a write to its sink failed, while the sink's last bytes
 /// are delivered to the source. Covers the data in flight in kernel buffers and flow-control windows.
-const DISCARDED_MAX: usize = 16 * 1024 * 1024;
+const DISCARDED_BYTES_MAX: usize = 16 * 1024 * 1024;
 /// The idle time after which both sides are checked for errors. A side that is half-closed or under backpressure is not
 /// read, so a keepalive failure would otherwise go unnoticed.
-const PROBE_AFTER: Duration = Duration::from_secs(300);
+const IDLE_PROBE_INTERVAL: Duration = Duration::from_secs(300);
 /// How many times progress is checked within one idle timeout.
-const LOOKS: u32 = 8;
+const CHECKS_PER_TIMEOUT: u32 = 8;
 
 /// The least freed memory that the process keeps, in bytes.
 const KEPT_MEMORY: usize = 1 << 20;
@@ -43,12 +43,12 @@ pub fn keep_freed_memory() {
 
 /// The conditions under which the proxy closes a connection that both peers keep open.
 #[derive(Default)]
-pub(crate) struct Until {
+pub(crate) struct CloseConditions {
     /// The idle timeout: the maximum time without a byte in either direction. With `None`, a client may also leave data
     /// unread indefinitely.
     pub(crate) idle: Option<Duration>,
     /// When this future completes, both sides are reset.
-    pub(crate) cut: Option<BoxFuture<'static, ()>>,
+    pub(crate) abort: Option<BoxFuture<'static, ()>>,
 }
 
 /// Two pairs of counters, for the bytes from the client and from the server.
@@ -63,23 +63,24 @@ type Counters<'a> = [&'a [AtomicU64; 2]; 2];
 pub(crate) async fn copy(
     client: &mut dyn ByteStream,
     server: &mut dyn ByteStream,
-    Until { idle, cut }: Until,
+    CloseConditions { idle, abort }: CloseConditions,
     counters: Option<Counters<'_>>,
 ) -> io::Result<()> {
     if let Some(socket) = client.socket().filter(|_| idle.is_none()) {
         set_user_timeout(socket, Duration::ZERO);
     }
-    let (moved, broken, is_probe_due) = (Progress::default(), Notify::new(), AtomicBool::new(false));
-    let lane =
-        |direction: usize| Lane::new(moved.clone(), counters.map(|counters| counters.map(|both| &both[direction])));
-    let mut both = Both { client, server, there: lane(0), back: lane(1) };
+    let (moved, broken, is_probe_due) = (ProgressCounter::default(), Notify::new(), AtomicBool::new(false));
+    let lane = |direction: usize| {
+        CopyDirection::new(moved.clone(), counters.map(|counters| counters.map(|both| &both[direction])))
+    };
+    let mut both = BidirectionalCopy { client, server, to_server: lane(0), to_client: lane(1) };
     both.sockets().into_iter().for_each(reset_on_close);
     let copying = poll_fn(|cx| {
         if is_probe_due.swap(false, Ordering::Relaxed) {
             both.probe(cx)?;
         }
         let copied = both.poll(cx);
-        if both.there.is_broken() || both.back.is_broken() {
+        if both.to_server.is_broken() || both.to_client.is_broken() {
             broken.notify_one();
         }
         copied
@@ -90,7 +91,7 @@ pub(crate) async fn copy(
     };
     let silent = async {
         loop {
-            moved.stalled(idle.unwrap_or(PROBE_AFTER)).await;
+            moved.stalled(idle.unwrap_or(IDLE_PROBE_INTERVAL)).await;
             if idle.is_some() {
                 return;
             }
@@ -98,7 +99,7 @@ pub(crate) async fn copy(
             tokio::task::yield_now().await;
         }
     };
-    let cut = async { if let Some(cut) = cut { cut.await } else { pending().await } };
+    let cut = async { if let Some(cut) = abort { cut.await } else { pending().await } };
     let is_idle = tokio::select! {
         biased;
         () = cut => return Err(io::Error::other("the instance has left its service")),
@@ -110,53 +111,53 @@ pub(crate) async fn copy(
         both.sockets().into_iter().for_each(deliver_on_close);
         return Err(io::ErrorKind::TimedOut.into());
     }
-    let Both { there, back, .. } = &mut both;
-    [&mut there.failed, &mut back.failed, &mut there.refused, &mut back.refused]
+    let BidirectionalCopy { to_server: there, to_client: back, .. } = &mut both;
+    [&mut there.read_error, &mut back.read_error, &mut there.write_error, &mut back.write_error]
         .into_iter()
         .find_map(Option::take)
         .map_or(Ok(()), Err)
 }
 
 /// Both directions of a copy.
-struct Both<'a, 'b> {
+struct BidirectionalCopy<'a, 'b> {
     client: &'a mut dyn ByteStream,
     server: &'a mut dyn ByteStream,
     /// From the client to the server.
-    there: Lane<'b>,
-    back: Lane<'b>,
+    to_server: CopyDirection<'b>,
+    to_client: CopyDirection<'b>,
 }
 
-impl Both<'_, '_> {
+impl BidirectionalCopy<'_, '_> {
     fn sockets(&self) -> [Option<&TcpStream>; 2] {
         [self.client.socket(), self.server.socket()]
     }
 
     fn poll(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let Self { client, server, there, back } = self;
-        let had_ended = [there.has_ended(), back.has_ended()];
-        there.advance(cx, pinned(*client), pinned(*server), back.saw_reset())?;
-        if there.has_ended() && !had_ended[0] {
+        let Self { client, server, to_server, to_client } = self;
+        let had_ended = [to_server.has_ended(), to_client.has_ended()];
+        to_server.advance(cx, pinned(*client), pinned(*server), to_client.saw_reset())?;
+        if to_server.has_ended() && !had_ended[0] {
             deliver_on_close(server.socket());
         }
-        back.advance(cx, pinned(*server), pinned(*client), there.saw_reset())?;
-        if back.has_ended() && !had_ended[1] {
+        to_client.advance(cx, pinned(*server), pinned(*client), to_server.saw_reset())?;
+        if to_client.has_ended() && !had_ended[1] {
             deliver_on_close(client.socket());
         }
-        let is_over = (there.has_ended() && back.has_ended())
-            || pass_reset(cx, *server, there, back).is_ready()
-            || pass_reset(cx, *client, back, there).is_ready();
+        let is_over = (to_server.has_ended() && to_client.has_ended())
+            || poll_propagate_reset(cx, *server, to_server, to_client).is_ready()
+            || poll_propagate_reset(cx, *client, to_client, to_server).is_ready();
         if is_over { Poll::Ready(Ok(())) } else { Poll::Pending }
     }
 
     fn probe(&mut self, cx: &mut Context<'_>) -> io::Result<()> {
-        for socket in self.sockets().into_iter().flatten().filter_map(TcpStream::kernel) {
+        for socket in self.sockets().into_iter().flatten().filter_map(TcpStream::kernel_socket) {
             socket.take_error()?.map_or(Ok(()), Err)?;
         }
         // A stream within a session has no socket to check, so probe it with an empty write.
-        if self.there.has_ended() {
-            self.back.probe(cx, pinned(self.client));
-        } else if self.back.has_ended() {
-            self.there.probe(cx, pinned(self.server));
+        if self.to_server.has_ended() {
+            self.to_client.probe(cx, pinned(self.client));
+        } else if self.to_client.has_ended() {
+            self.to_server.probe(cx, pinned(self.server));
         }
         Ok(())
     }
@@ -168,19 +169,24 @@ fn pinned(side: &mut dyn ByteStream) -> Pin<&mut dyn ByteStream> {
 
 /// Propagates a reset to `side`. Ready when the opposite side has failed and `side` can be dropped. `incoming` writes
 /// to `side`, and `outgoing` reads from it.
-fn pass_reset(cx: &mut Context<'_>, side: &mut dyn ByteStream, incoming: &Lane<'_>, outgoing: &Lane<'_>) -> Poll<()> {
-    let is_other_gone = incoming.failed.is_some() || outgoing.refused.is_some();
-    if !is_other_gone || !incoming.has_delivered() {
+fn poll_propagate_reset(
+    cx: &mut Context<'_>,
+    side: &mut dyn ByteStream,
+    incoming: &CopyDirection<'_>,
+    outgoing: &CopyDirection<'_>,
+) -> Poll<()> {
+    let is_other_gone = incoming.read_error.is_some() || outgoing.write_error.is_some();
+    if !is_other_gone || !incoming.is_done_writing() {
         return Poll::Pending;
     }
-    if outgoing.discarded > DISCARDED_MAX { Poll::Ready(()) } else { side.poll_reset(cx) }
+    if outgoing.discarded > DISCARDED_BYTES_MAX { Poll::Ready(()) } else { side.poll_reset(cx) }
 }
 
 /// Counts progress, which saves a timer per read.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Progress(Arc<AtomicU64>);
+pub(crate) struct ProgressCounter(Arc<AtomicU64>);
 
-impl Progress {
+impl ProgressCounter {
     pub(crate) fn note(&self) {
         self.0.fetch_add(1, Ordering::Relaxed);
     }
@@ -188,8 +194,8 @@ impl Progress {
     /// Resolves after `idle` without progress, with a delay of up to `idle / 8`.
     pub(crate) async fn stalled(&self, idle: Duration) {
         let (mut seen, mut unchanged) = (self.0.load(Ordering::Relaxed), 0);
-        while unchanged < LOOKS {
-            tokio::time::sleep(idle / LOOKS).await;
+        while unchanged < CHECKS_PER_TIMEOUT {
+            tokio::time::sleep(idle / CHECKS_PER_TIMEOUT).await;
             let now = self.0.load(Ordering::Relaxed);
             (seen, unchanged) = (now, if now == seen { unchanged + 1 } else { 0 });
         }

@@ -69,7 +69,7 @@ fn window_for(stalled: usize) -> u32 {
 }
 
 /// The window that the streams of one connection should have.
-pub(crate) struct Window {
+pub(crate) struct FlowWindow {
     /// The base window that all connections have, in bytes.
     common: u32,
     /// The extra bytes for this connection's bandwidth-delay product. `growth` delivers updates.
@@ -77,7 +77,7 @@ pub(crate) struct Window {
     growth: Option<watch::Receiver<u32>>,
 }
 
-impl Window {
+impl FlowWindow {
     /// The window of a new connection.
     pub(crate) fn current() -> Self {
         Self { common: *WINDOW.borrow(), added: 0, growth: None }
@@ -88,7 +88,7 @@ impl Window {
     }
 
     /// Enables window growth. Returns the channel that sets how many bytes are added to the base window.
-    pub(crate) fn let_grow(&mut self) -> watch::Sender<u32> {
+    pub(crate) fn enable_growth(&mut self) -> watch::Sender<u32> {
         let (added, growth) = watch::channel(0);
         self.growth = Some(growth);
         added
@@ -99,7 +99,7 @@ impl Window {
     pub(crate) async fn next(mut self, is_set: bool) -> Self {
         let grown = async { self.growth.as_mut()?.changed().await.ok() };
         tokio::select! {
-            common = next_common(self.common) => self.common = common,
+            common = wait_for_base_window_change(self.common) => self.common = common,
             Some(()) = grown => {}
             () = sleep(AGAIN_AFTER), if !is_set => {}
         }
@@ -109,7 +109,7 @@ impl Window {
 }
 
 /// Resolves with the window of all connections, once it differs from `window`.
-async fn next_common(window: u32) -> u32 {
+async fn wait_for_base_window_change(window: u32) -> u32 {
     let mut windows = WINDOW.subscribe();
     loop {
         let next = windows.wait_for(|next| *next != window).await.map(|next| *next);

@@ -8,12 +8,12 @@ use tonic::transport::{Channel, Endpoint, Error};
 use tower::service_fn;
 
 /// A type-erased connection. Each concrete type would add another HTTP/2 client of 100 kB to the binary.
-pub(crate) trait Connection: AsyncRead + AsyncWrite + Unpin + Send {}
+pub(crate) trait GrpcIo: AsyncRead + AsyncWrite + Unpin + Send {}
 
-impl<T: AsyncRead + AsyncWrite + Unpin + Send> Connection for T {}
+impl<T: AsyncRead + AsyncWrite + Unpin + Send> GrpcIo for T {}
 
 /// A channel that lasts as long as `connection`. The endpoint's scheme has to be `http`, so that tonic adds no TLS of its own.
-pub(crate) async fn channel(endpoint: Endpoint, connection: Box<dyn Connection>) -> Result<Channel, Error> {
+pub(crate) async fn channel(endpoint: Endpoint, connection: Box<dyn GrpcIo>) -> Result<Channel, Error> {
     let mut connection = Some(TokioIo::new(connection));
     let once = service_fn(move |_| {
         let connection =

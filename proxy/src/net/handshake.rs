@@ -9,7 +9,7 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 
 use super::tcp::TcpStream;
-use crate::metrics::{Metrics, Reason};
+use crate::metrics::{FailureReason, Metrics};
 use crate::net::limits::PendingConnection;
 use crate::net::movable::Movable;
 use crate::net::socket::Prefixed;
@@ -82,7 +82,7 @@ async fn within<T>(
     let handshake = tokio::select! {
         handshake = timeout(limit, handshake) => handshake,
         () = pending.evicted() => {
-            metrics.handshake_failed(Reason::Displaced);
+            metrics.handshake_failed(FailureReason::Displaced);
             return None;
         }
     };
@@ -90,11 +90,11 @@ async fn within<T>(
         Ok(Ok(tls)) => tls,
         Ok(Err(error)) => {
             tracing::debug!(%error, "a TLS handshake failed");
-            metrics.handshake_failed(Reason::Tls);
+            metrics.handshake_failed(FailureReason::Tls);
             None
         }
         Err(_) => {
-            metrics.handshake_failed(Reason::Timeout);
+            metrics.handshake_failed(FailureReason::Timeout);
             None
         }
     }
@@ -111,7 +111,7 @@ mod tests {
 
     use super::*;
     use crate::metrics::Direction;
-    use crate::net::limits::{ConnectionLimit, Limits};
+    use crate::net::limits::{ConnectionLimit, ListenerLimits};
 
     #[tokio::test]
     async fn a_connection_that_says_nothing_and_leaves_is_no_failed_handshake() {
@@ -120,7 +120,7 @@ mod tests {
         let metrics = Metrics::register(&mut Registry::default());
         let tls = TlsAcceptor::from(LiveIdentity::new().server_config(ClientAuth::Required, &[b"h2"]));
         let reset = |peer: &TcpStream| {
-            socket2::SockRef::from(peer.kernel().expect("a socket")).set_linger(Some(Duration::ZERO))
+            socket2::SockRef::from(peer.kernel_socket().expect("a socket")).set_linger(Some(Duration::ZERO))
         };
         for (what, words, resets, failed) in [
             ("a probe", &b""[..], false, 0),
@@ -135,14 +135,14 @@ mod tests {
                 reset(&peer).expect("set");
             }
             drop(peer);
-            let gate = ConnectionLimit::new(Limits::for_direction(Direction::Control), Gauge::default());
+            let gate = ConnectionLimit::new(ListenerLimits::for_direction(Direction::Control), Gauge::default());
             let entry = gate.try_admit(address.ip()).expect("the first");
             let pending = entry.mark_pending();
             assert!(
                 accept_new(&tls, TcpStream::from(stream), HANDSHAKE_WITHIN, pending, &metrics).await.is_none(),
                 "{what}"
             );
-            let labels = crate::metrics::ReasonLabels { reason: Reason::Tls };
+            let labels = crate::metrics::ReasonLabels { reason: FailureReason::Tls };
             assert_eq!(metrics.handshakes_failed.get_or_create(&labels).get(), failed, "{what}");
         }
     }

@@ -20,24 +20,24 @@ use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::tenancy::ElasticLimit;
 use parking_lot::Mutex;
 use prometheus_client::metrics::gauge::Gauge;
-pub use sizes::Limits;
-use sizes::{OF_GATEWAY, OF_NAMESPACE};
+pub use sizes::ListenerLimits;
+use sizes::{GATEWAY_LIMIT, NAMESPACE_LIMIT};
 use tokio::sync::Notify;
 use tokio::task::yield_now;
 use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
-use crate::metrics::{Direction, DirectionLabels, Metrics, Reason};
+use crate::metrics::{Direction, DirectionLabels, FailureReason, Metrics};
 
 /// The minimum interval between two log lines about one limit.
-const LOG_EVERY: Duration = Duration::from_secs(10);
+const LOG_INTERVAL: Duration = Duration::from_secs(10);
 
 /// The unit of per-source limits: an IPv4 address or an IPv6 /64, the smallest network that a customer gets (RFC 6177),
 /// in which its owner can use any address.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
-struct Source(IpAddr);
+struct SourcePrefix(IpAddr);
 
-impl Source {
+impl SourcePrefix {
     /// `::ffff:a.b.c.d` and `a.b.c.d` are one source.
     fn from_address(address: IpAddr) -> Self {
         Self(match address.to_canonical() {
@@ -50,21 +50,21 @@ impl Source {
 /// Counts the connections of one listener, or of several that share it.
 #[derive(Clone, Debug)]
 pub struct ConnectionLimit {
-    state: Arc<State>,
+    state: Arc<LimiterState>,
     /// Further limits, such as a Gateway's and its namespace's, for the connections admitted through this handle.
-    shares: Option<Arc<[Share; 2]>>,
+    shares: Option<Arc<[NamedLimit; 2]>>,
 }
 
 /// A name, such as a Gateway's or a namespace's, and the connection limit for that name.
-pub type Share = (Arc<str>, ElasticLimit);
+pub type NamedLimit = (Arc<str>, ElasticLimit);
 
 #[derive(Debug)]
-struct State {
-    limits: Limits,
+struct LimiterState {
+    limits: ListenerLimits,
     /// Open connections.
     open: Gauge,
-    counts: Mutex<Counts>,
-    queues: Mutex<Queues>,
+    counts: Mutex<ConnectionCounts>,
+    queues: Mutex<PendingQueues>,
     next: AtomicU64,
     /// Notified when a connection closes.
     left: Notify,
@@ -73,20 +73,20 @@ struct State {
 }
 
 #[derive(Debug, Default)]
-struct Counts {
+struct ConnectionCounts {
     total: usize,
     /// At most `total` entries: sources without connections are removed.
-    by_source: HashMap<Source, usize>,
-    /// The number of connections per [`Share`] name. Names without connections are removed.
+    by_source: HashMap<SourcePrefix, usize>,
+    /// The number of connections per [`NamedLimit`] name. Names without connections are removed.
     by_share: HashMap<Arc<str>, usize>,
 }
 
 impl ConnectionLimit {
     /// A limit without connections; `open` is the gauge of admitted ones.
     #[must_use]
-    pub fn new(limits: Limits, open: Gauge) -> Self {
+    pub fn new(limits: ListenerLimits, open: Gauge) -> Self {
         let (counts, queues, next) = (Mutex::default(), Mutex::default(), AtomicU64::new(0));
-        let state = State { limits, open, counts, queues, next, left: Notify::new(), logged: Mutex::default() };
+        let state = LimiterState { limits, open, counts, queues, next, left: Notify::new(), logged: Mutex::default() };
         Self { state: Arc::new(state), shares: None }
     }
 
@@ -97,18 +97,18 @@ impl ConnectionLimit {
         let (name, namespace) = gateway.map_or(("the shared address".into(), "".into()), |gateway| {
             (gateway.to_string().into(), gateway.namespace.as_str().into())
         });
-        self.with_shares([(name, OF_GATEWAY), (namespace, OF_NAMESPACE)])
+        self.with_shares([(name, GATEWAY_LIMIT), (namespace, NAMESPACE_LIMIT)])
     }
 
     /// Returns a handle to this limit whose connections also count against `shares`.
     #[must_use]
-    pub fn with_shares(&self, shares: [Share; 2]) -> Self {
+    pub fn with_shares(&self, shares: [NamedLimit; 2]) -> Self {
         Self { state: self.state.clone(), shares: Some(Arc::new(shares)) }
     }
 
     /// As [`new`](Self::new), with the connection gauge of `direction`.
     #[must_use]
-    pub fn with_gauge(limits: Limits, direction: Direction, metrics: &Metrics) -> Self {
+    pub fn with_gauge(limits: ListenerLimits, direction: Direction, metrics: &Metrics) -> Self {
         Self::new(limits, metrics.connections.get_or_create_owned(&DirectionLabels { direction }))
     }
 
@@ -116,7 +116,7 @@ impl ConnectionLimit {
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn try_admit(&self, source: IpAddr) -> Result<ConnectionPermit, Reason> {
+    pub fn try_admit(&self, source: IpAddr) -> Result<ConnectionPermit, FailureReason> {
         self.try_admit_within(source, &self.state.limits)
     }
 
@@ -124,16 +124,16 @@ impl ConnectionLimit {
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn try_admit_within(&self, source: IpAddr, limits: &Limits) -> Result<ConnectionPermit, Reason> {
-        self.admit(Source::from_address(source), limits)
+    pub fn try_admit_within(&self, source: IpAddr, limits: &ListenerLimits) -> Result<ConnectionPermit, FailureReason> {
+        self.admit(SourcePrefix::from_address(source), limits)
     }
 
-    fn admit(&self, source: Source, limits: &Limits) -> Result<ConnectionPermit, Reason> {
+    fn admit(&self, source: SourcePrefix, limits: &ListenerLimits) -> Result<ConnectionPermit, FailureReason> {
         let mut counts = self.state.counts.lock();
         let own = |name| counts.by_share.get(name).copied().unwrap_or(0);
         if let Some((name, limit)) = self.shares().find(|(name, limit)| !limit.has_room(own(name), counts.total)) {
             if self.state.is_log_due() {
-                let ElasticLimit { each, all } = limit;
+                let ElasticLimit { per_user_max: each, total_max: all } = limit;
                 tracing::warn!(
                     of = &**name,
                     limit = each,
@@ -141,18 +141,21 @@ impl ConnectionLimit {
                     "a share of the limit is used up: new connections or requests are refused"
                 );
             }
-            return Err(Reason::Total);
+            return Err(FailureReason::Total);
         }
-        let counted =
-            if counts.total < limits.total { counts.try_count(source, limits.per_source) } else { Err(Reason::Total) };
+        let counted = if counts.total < limits.total {
+            counts.try_count(source, limits.per_source)
+        } else {
+            Err(FailureReason::Total)
+        };
         counted.inspect_err(|reason| self.state.log_refusal(source, *reason, limits))?;
         counts.total += 1;
         self.shares().for_each(|(name, _)| *counts.by_share.entry(name.clone()).or_default() += 1);
         self.state.open.inc();
-        Ok(ConnectionPermit { gate: self.clone(), source })
+        Ok(ConnectionPermit { limit: self.clone(), source })
     }
 
-    fn shares(&self) -> impl Iterator<Item = &Share> {
+    fn shares(&self) -> impl Iterator<Item = &NamedLimit> {
         self.shares.iter().flat_map(|shares| shares.iter())
     }
 
@@ -170,11 +173,11 @@ impl ConnectionLimit {
     }
 }
 
-impl Counts {
-    fn try_count(&mut self, source: Source, per_source: usize) -> Result<(), Reason> {
+impl ConnectionCounts {
+    fn try_count(&mut self, source: SourcePrefix, per_source: usize) -> Result<(), FailureReason> {
         let of_source = self.by_source.get(&source).copied().unwrap_or(0);
         if of_source >= per_source {
-            return Err(Reason::Source);
+            return Err(FailureReason::Source);
         }
         self.by_source.insert(source, of_source + 1);
         Ok(())
@@ -191,24 +194,24 @@ fn release<K: Eq + Hash>(counts: &mut HashMap<K, usize>, key: &K) {
     }
 }
 
-impl State {
+impl LimiterState {
     /// Whether to log that a limit was reached. True at most once per [`LOG_INTERVAL`].
     fn is_log_due(&self) -> bool {
         let mut logged = self.logged.lock();
-        let is_due = logged.is_none_or(|before| before.elapsed() >= LOG_EVERY);
+        let is_due = logged.is_none_or(|before| before.elapsed() >= LOG_INTERVAL);
         if is_due {
             *logged = Some(Instant::now());
         }
         is_due
     }
 
-    fn log_refusal(&self, source: Source, reason: Reason, limits: &Limits) {
+    fn log_refusal(&self, source: SourcePrefix, reason: FailureReason, limits: &ListenerLimits) {
         if !self.is_log_due() {
             return;
         }
-        let Limits { total, per_source, .. } = *limits;
+        let ListenerLimits { total, per_source, .. } = *limits;
         match reason {
-            Reason::Source => {
+            FailureReason::Source => {
                 tracing::warn!(client = %source.0, limit = per_source, "a client has reached its limit: more of it is refused")
             }
             _ => {
@@ -221,8 +224,8 @@ impl State {
 /// Counts an admitted connection until it is dropped.
 #[derive(Debug)]
 pub struct ConnectionPermit {
-    gate: ConnectionLimit,
-    source: Source,
+    limit: ConnectionLimit,
+    source: SourcePrefix,
 }
 
 impl ConnectionPermit {
@@ -230,12 +233,12 @@ impl ConnectionPermit {
     ///
     /// # Errors
     /// The limit that the other source has reached. The connection then keeps its former source.
-    pub fn move_to(&mut self, source: IpAddr) -> Result<(), Reason> {
-        let source = Source::from_address(source);
-        let mut counts = self.gate.state.counts.lock();
+    pub fn move_to(&mut self, source: IpAddr) -> Result<(), FailureReason> {
+        let source = SourcePrefix::from_address(source);
+        let mut counts = self.limit.state.counts.lock();
         if source != self.source {
-            let entered = counts.try_count(source, self.gate.state.limits.per_source);
-            entered.inspect_err(|reason| self.gate.state.log_refusal(source, *reason, &self.gate.state.limits))?;
+            let entered = counts.try_count(source, self.limit.state.limits.per_source);
+            entered.inspect_err(|reason| self.limit.state.log_refusal(source, *reason, &self.limit.state.limits))?;
             release(&mut counts.by_source, &self.source);
             self.source = source;
         }
@@ -246,53 +249,53 @@ impl ConnectionPermit {
     ///
     /// # Errors
     /// The limit that was reached.
-    pub fn admit_another(&self) -> Result<Self, Reason> {
-        self.gate.admit(self.source, &self.gate.state.limits)
+    pub fn admit_another(&self) -> Result<Self, FailureReason> {
+        self.limit.admit(self.source, &self.limit.state.limits)
     }
 
     /// Marks the connection as pending. At a limit, evicts the oldest pending connection of this source if the source
     /// is at its own limit, and otherwise of the source with the most pending connections.
     #[must_use]
     pub fn mark_pending(&self) -> PendingConnection {
-        self.pend_within(self.gate.state.limits.pending_per_source)
+        self.mark_pending_within(self.limit.state.limits.pending_per_source)
     }
 
     /// Like [`mark_pending`](Self::mark_pending), for a load balancer's connection whose client address is not known
     /// yet. The load balancer may take all pending slots, but is evicted first. At most half of its connections may be
     /// pending, so that new ones are still admitted.
     #[must_use]
-    pub fn pend_for_many(&self) -> PendingConnection {
-        let limits = &self.gate.state.limits;
-        self.pend_within(limits.pending.min(limits.per_source / 2))
+    pub fn mark_pending_proxied(&self) -> PendingConnection {
+        let limits = &self.limit.state.limits;
+        self.mark_pending_within(limits.pending.min(limits.per_source / 2))
     }
 
-    fn pend_within(&self, per_source: usize) -> PendingConnection {
-        let id = self.gate.state.next.fetch_add(1, Ordering::Relaxed);
+    fn mark_pending_within(&self, per_source: usize) -> PendingConnection {
+        let id = self.limit.state.next.fetch_add(1, Ordering::Relaxed);
         let displaced = CancellationToken::new();
-        let mut queues = self.gate.state.queues.lock();
+        let mut queues = self.limit.state.queues.lock();
         if queues.count_of(self.source) >= per_source {
             queues.evict_oldest(self.source);
-        } else if queues.total >= self.gate.state.limits.pending
+        } else if queues.total >= self.limit.state.limits.pending
             && let Some(fullest) = queues.fullest_source()
         {
             queues.evict_oldest(fullest);
         }
         queues.update_queue(self.source, |queue| queue.push_back((id, displaced.clone())));
-        PendingConnection { gate: self.gate.state.clone(), source: self.source, id, displaced }
+        PendingConnection { gate: self.limit.state.clone(), source: self.source, id, displaced }
     }
 }
 
 impl Drop for ConnectionPermit {
     fn drop(&mut self) {
-        let mut counts = self.gate.state.counts.lock();
+        let mut counts = self.limit.state.counts.lock();
         counts.total = counts.total.saturating_sub(1);
-        self.gate.state.open.dec();
+        self.limit.state.open.dec();
         release(&mut counts.by_source, &self.source);
-        for (name, _) in self.gate.shares() {
+        for (name, _) in self.limit.shares() {
             release(&mut counts.by_share, name);
         }
         drop(counts);
-        self.gate.state.left.notify_waiters();
+        self.limit.state.left.notify_waiters();
     }
 }
 
@@ -300,29 +303,29 @@ impl Drop for ConnectionPermit {
 type Queue = VecDeque<(u64, CancellationToken)>;
 
 /// Order in which sources are evicted: by the number of pending connections, then by the age of the oldest.
-type Rank = (usize, Reverse<u64>);
+type EvictionRank = (usize, Reverse<u64>);
 
 /// The pending connections of all sources.
 #[derive(Debug, Default)]
-struct Queues {
+struct PendingQueues {
     total: usize,
     /// Has no empty queues, and so at most `total` entries.
-    by_source: HashMap<Source, Queue>,
+    by_source: HashMap<SourcePrefix, Queue>,
     /// Each source of `by_source`. Ids are unique, so no two ranks are equal.
-    by_rank: BTreeMap<Rank, Source>,
+    by_rank: BTreeMap<EvictionRank, SourcePrefix>,
 }
 
-impl Queues {
-    fn count_of(&self, source: Source) -> usize {
+impl PendingQueues {
+    fn count_of(&self, source: SourcePrefix) -> usize {
         self.by_source.get(&source).map_or(0, Queue::len)
     }
 
-    fn fullest_source(&self) -> Option<Source> {
+    fn fullest_source(&self) -> Option<SourcePrefix> {
         self.by_rank.last_key_value().map(|(_, source)| *source)
     }
 
     /// Evicts the oldest connection of a source.
-    fn evict_oldest(&mut self, source: Source) {
+    fn evict_oldest(&mut self, source: SourcePrefix) {
         self.update_queue(source, |queue| {
             if let Some((_, oldest)) = queue.pop_front() {
                 oldest.cancel();
@@ -330,7 +333,7 @@ impl Queues {
         });
     }
 
-    fn update_queue(&mut self, source: Source, change: impl FnOnce(&mut Queue)) {
+    fn update_queue(&mut self, source: SourcePrefix, change: impl FnOnce(&mut Queue)) {
         let rank = |queue: &Queue| queue.front().map(|(oldest, _)| (queue.len(), Reverse(*oldest)));
         let queue = self.by_source.entry(source).or_default();
         if let Some(rank) = rank(queue) {
@@ -349,8 +352,8 @@ impl Queues {
 /// Counts a connection as pending until it is dropped.
 #[derive(Debug)]
 pub struct PendingConnection {
-    gate: Arc<State>,
-    source: Source,
+    gate: Arc<LimiterState>,
+    source: SourcePrefix,
     id: u64,
     displaced: CancellationToken,
 }
@@ -363,13 +366,13 @@ impl PendingConnection {
 
     /// Returns the result of `reading`, or `None` if the connection is evicted or its listener stops first. An eviction
     /// is counted as a failed handshake.
-    pub async fn unless_cut<T>(
+    pub async fn unless_evicted<T>(
         &self,
         reading: impl Future<Output = T>,
         stop: &CancellationToken,
         metrics: &Metrics,
     ) -> Option<T> {
-        self.wait_or_evict(reading, stop, || metrics.handshake_failed(Reason::Displaced)).await
+        self.wait_or_evict(reading, stop, || metrics.handshake_failed(FailureReason::Displaced)).await
     }
 
     /// Returns the result of `waiting`, and ends the pending state. `None` if the connection is evicted or its listener
@@ -380,7 +383,7 @@ impl PendingConnection {
         drain: &CancellationToken,
         metrics: &Metrics,
     ) -> Option<T> {
-        let count = || metrics.refuse(Reason::Displaced);
+        let count = || metrics.refuse(FailureReason::Displaced);
         self.wait_or_evict(waiting, drain, count).await
     }
 
@@ -419,7 +422,7 @@ impl Drop for PendingConnection {
 mod tests {
     use super::*;
 
-    const SMALL: Limits = Limits { total: 5, per_source: 3, pending: 3, pending_per_source: 2 };
+    const SMALL: ListenerLimits = ListenerLimits { total: 5, per_source: 3, pending: 3, pending_per_source: 2 };
 
     fn gate() -> (ConnectionLimit, Gauge) {
         let open = Gauge::default();
@@ -441,9 +444,9 @@ mod tests {
         let mapped = "::ffff:10.0.0.1".parse().expect("valid");
         let first = gate.try_admit(ip(1)).expect("room");
         let _rest = [gate.try_admit(mapped).expect("room"), gate.try_admit(ip(1)).expect("room")];
-        assert_eq!(gate.try_admit(ip(1)).err(), Some(Reason::Source));
+        assert_eq!(gate.try_admit(ip(1)).err(), Some(FailureReason::Source));
         let _others = [gate.try_admit(ip(2)).expect("room"), gate.try_admit(ip(3)).expect("room")];
-        assert_eq!(gate.try_admit(ip(4)).err(), Some(Reason::Total));
+        assert_eq!(gate.try_admit(ip(4)).err(), Some(FailureReason::Total));
         drop(first);
         assert_eq!(open.get(), 4);
         assert!(gate.try_admit(ip(1)).is_ok());
@@ -451,16 +454,16 @@ mod tests {
     }
 
     #[test]
-    fn silent_connections_of_a_load_balancer_displace_each_other_and_shut_nobody_out() {
+    fn idle_load_balancer_connections_are_evicted_to_admit_new_ones() {
         for direction in [Direction::Ingress, Direction::EastWest] {
-            let limits = Limits::for_direction(direction);
+            let limits = ListenerLimits::for_direction(direction);
             let gate = ConnectionLimit::new(limits, Gauge::default());
             let mut held: VecDeque<(ConnectionPermit, PendingConnection)> = VecDeque::new();
             for _ in 0..2 * limits.pending {
                 // Evicted connections close.
                 held.retain(|(_, pending)| !pending.displaced.is_cancelled());
                 let entry = gate.try_admit(ip(9)).expect("room for the newest");
-                let pending = entry.pend_for_many();
+                let pending = entry.mark_pending_proxied();
                 held.push_back((entry, pending));
             }
             assert!(held.len() > limits.pending_per_source, "it may have more than one client");
@@ -472,7 +475,7 @@ mod tests {
         let (gate, open) = gate();
         let outer = gate.try_admit(ip(1)).expect("room");
         let within = [outer.admit_another().expect("room"), outer.admit_another().expect("room")];
-        assert_eq!((outer.admit_another().err(), open.get()), (Some(Reason::Source), 3));
+        assert_eq!((outer.admit_another().err(), open.get()), (Some(FailureReason::Source), 3));
         drop(outer);
         assert_eq!(counted(&gate), BTreeMap::from([(ip(1), 2)]));
         drop(within);
@@ -484,7 +487,7 @@ mod tests {
         let (gate, _) = gate();
         let enter = |address: &str| gate.try_admit(address.parse().expect("valid"));
         let _held = ["2001:db8::1", "2001:db8::2", "2001:db8::ffff:1:2:3"].map(|address| enter(address).expect("room"));
-        assert_eq!(enter("2001:db8::4").err(), Some(Reason::Source));
+        assert_eq!(enter("2001:db8::4").err(), Some(FailureReason::Source));
         assert!(enter("2001:db8:0:1::1").is_ok());
     }
 
@@ -500,7 +503,7 @@ mod tests {
         }
         assert_eq!(counted(&gate), BTreeMap::from([(ip(1), 3)]));
         let mut refused = gate.try_admit(balancer).expect("room");
-        assert_eq!(refused.move_to(ip(1)), Err(Reason::Source), "its own limit, not the load balancer's");
+        assert_eq!(refused.move_to(ip(1)), Err(FailureReason::Source), "its own limit, not the load balancer's");
         assert_eq!(counted(&gate), BTreeMap::from([(ip(1), 3), (balancer, 1)]));
         moved[0].move_to(ip(1)).expect("it is there already");
         drop((moved, refused));
@@ -508,7 +511,7 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn a_connection_whose_bytes_have_arrived_is_not_displaced_by_a_burst() {
+    async fn pending_connection_with_received_data_is_not_evicted_by_a_burst() {
         let ((gate, _), listener) = (gate(), std::net::TcpListener::bind("127.0.0.1:0").expect("bound"));
         let entry = gate.try_admit(ip(1)).expect("room");
         let mut client = std::net::TcpStream::connect(listener.local_addr().expect("bound")).expect("connected");
@@ -522,7 +525,7 @@ mod tests {
     }
 
     #[test]
-    fn the_oldest_pending_of_a_source_that_has_too_many_makes_room() {
+    fn per_source_pending_limit_evicts_oldest_connection_of_that_source() {
         let (gate, _) = gate();
         let (one, other) = (gate.try_admit(ip(1)).expect("room"), gate.try_admit(ip(2)).expect("room"));
         let (first, second, neighbour) = (one.mark_pending(), one.mark_pending(), other.mark_pending());
@@ -539,7 +542,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_burst_waits_for_displaced_connections_and_is_not_refused() {
-        let gate = ConnectionLimit::new(Limits::by_age(1), Gauge::default());
+        let gate = ConnectionLimit::new(ListenerLimits::evicting_oldest(1), Gauge::default());
         let mut served = Vec::new();
         for _ in 0..100 {
             let entry = gate.wait_for_permit(ip(1)).await;
@@ -558,7 +561,7 @@ mod tests {
     }
 
     #[test]
-    fn when_all_together_are_too_many_the_source_with_the_most_makes_room() {
+    fn total_pending_limit_evicts_from_source_with_most_connections() {
         let (gate, _) = gate();
         let [one, other, newcomer] = [1, 2, 3].map(|host| gate.try_admit(ip(host)).expect("room"));
         let (single, first, second) = (other.mark_pending(), one.mark_pending(), one.mark_pending());
@@ -589,8 +592,8 @@ mod tests {
     }
 
     #[test]
-    fn a_flooded_gateway_leaves_room_for_its_namespace_and_for_others() {
-        let limits = Limits { per_source: usize::MAX, ..Limits::PUBLIC }.for_all_gateways();
+    fn flooded_gateway_leaves_capacity_for_other_gateways_and_namespaces() {
+        let limits = ListenerLimits { per_source: usize::MAX, ..ListenerLimits::PUBLIC }.for_all_gateways();
         let all = ConnectionLimit::new(limits, Gauge::default());
         let flood = |name: &str| -> Vec<_> {
             let own = all.for_gateway(Some(&name.to_owned().try_into().expect("valid")));

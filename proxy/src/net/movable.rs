@@ -20,14 +20,14 @@ use super::flow_control::growth::WINDOW_MAX;
 /// ends that write before they read would deadlock. Only bytes that were already in flight can arrive.
 const READ_AHEAD_MAX: usize = WINDOW_MAX as usize;
 /// The buffer space reserved for each read-ahead call, in bytes.
-const READ_AHEAD_PIECE: usize = 16 * 1024;
+const READ_AHEAD_CHUNK_LEN: usize = 16 * 1024;
 
 /// Hands a [`Movable`] its next connection. The peer's [`Movable`] must get the other end of that connection.
-pub(crate) struct Switch<S>(mpsc::Sender<Box<S>>);
+pub(crate) struct MoveSender<S>(mpsc::Sender<Box<S>>);
 
-impl<S> Switch<S> {
+impl<S> MoveSender<S> {
     /// Moves the stream to the connection `next`. Returns whether the stream still exists.
-    pub(crate) async fn to(&self, next: S) -> bool {
+    pub(crate) async fn move_to(&self, next: S) -> bool {
         self.0.send(Box::new(next)).await.is_ok()
     }
 }
@@ -38,13 +38,13 @@ pub(crate) struct Movable<S> {
     /// The bytes of the stream that were read from and written to the current connection.
     read: u64,
     written: u64,
-    is_shut: bool,
+    is_shut_down: bool,
     next: Option<mpsc::Receiver<Box<S>>>,
-    leaving: Option<Box<Leaving<S>>>,
+    migration: Option<Box<StreamMigration<S>>>,
 }
 
 /// The state of a migration from the old connection to the current one.
-struct Leaving<S> {
+struct StreamMigration<S> {
     old: S,
     /// The number of bytes read from `old`, including the bytes buffered in `ahead`.
     read: u64,
@@ -57,7 +57,7 @@ struct Leaving<S> {
 
 impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
     pub(crate) fn new(current: S) -> Self {
-        Self { current, read: 0, written: 0, is_shut: false, next: None, leaving: None }
+        Self { current, read: 0, written: 0, is_shut_down: false, next: None, migration: None }
     }
 
     pub(crate) fn get_ref(&self) -> &S {
@@ -74,31 +74,36 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
     }
 
     /// Enables migration, and returns the handle that supplies the next connection.
-    pub(crate) fn switch(&mut self) -> Switch<S> {
+    pub(crate) fn switch(&mut self) -> MoveSender<S> {
         let (switch, next) = mpsc::channel(1);
         self.next = Some(next);
-        Switch(switch)
+        MoveSender(switch)
     }
 
     /// Switches to the next connection, if one was supplied. Ready when stream data can be written to the current
     /// connection.
     fn poll_switch(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        if self.leaving.is_none()
+        if self.migration.is_none()
             && let Some(Poll::Ready(Some(next))) = self.next.as_mut().map(|next| next.poll_recv(cx))
         {
             let (old, read) = (std::mem::replace(&mut self.current, *next), std::mem::take(&mut self.read));
             let own_count = BytesMut::from(&std::mem::take(&mut self.written).to_be_bytes()[..]);
-            self.leaving =
-                Some(Box::new(Leaving { old, read, ahead: BytesMut::new(), own_count, peer_count: Vec::new() }));
+            self.migration = Some(Box::new(StreamMigration {
+                old,
+                read,
+                ahead: BytesMut::new(),
+                own_count,
+                peer_count: Vec::new(),
+            }));
         }
-        let Some(Leaving { own_count, .. }) = self.leaving.as_deref_mut() else { return Poll::Ready(Ok(())) };
+        let Some(StreamMigration { own_count, .. }) = self.migration.as_deref_mut() else { return Poll::Ready(Ok(())) };
         while !own_count.is_empty() {
             match ready!(Pin::new(&mut self.current).poll_write(cx, own_count))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count => own_count.advance(count),
             }
         }
-        if self.is_shut { Pin::new(&mut self.current).poll_shutdown(cx) } else { Poll::Ready(Ok(())) }
+        if self.is_shut_down { Pin::new(&mut self.current).poll_shutdown(cx) } else { Poll::Ready(Ok(())) }
     }
 
     fn poll_write_with(
@@ -110,7 +115,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
             Poll::Ready(()) => write(Pin::new(&mut self.current), cx)?,
             Poll::Pending => Poll::Pending,
         };
-        match (written, &mut self.leaving) {
+        match (written, &mut self.migration) {
             (Poll::Ready(count), _) => self.written += count as u64,
             (Poll::Pending, Some(leaving)) => leaving.read_ahead(cx),
             (Poll::Pending, None) => {}
@@ -119,10 +124,10 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Movable<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> Leaving<S> {
+impl<S: AsyncRead + Unpin> StreamMigration<S> {
     fn read_ahead(&mut self, cx: &mut Context<'_>) {
         while self.ahead.len() < READ_AHEAD_MAX {
-            self.ahead.reserve(READ_AHEAD_PIECE);
+            self.ahead.reserve(READ_AHEAD_CHUNK_LEN);
             // EOF and errors can be ignored here, because the next read returns them again.
             let Poll::Ready(Ok(count @ 1..)) = poll_read_buf(Pin::new(&mut self.old), cx, &mut self.ahead) else {
                 return;
@@ -149,7 +154,7 @@ impl<S: AsyncRead + Unpin> Leaving<S> {
     }
 
     /// Reads remaining bytes of the old connection into `buf`. Returns whether any were left.
-    fn poll_rest(&mut self, cx: &mut Context<'_>, new: &mut S, buf: &mut ReadBuf<'_>) -> Poll<io::Result<bool>> {
+    fn poll_read_old(&mut self, cx: &mut Context<'_>, new: &mut S, buf: &mut ReadBuf<'_>) -> Poll<io::Result<bool>> {
         if !self.ahead.is_empty() {
             buf.put_slice(&self.ahead.split_to(self.ahead.len().min(buf.remaining())));
             return Poll::Ready(Ok(true));
@@ -178,12 +183,12 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncRead for Movable<S> {
         let this = self.get_mut();
         loop {
             let switched = this.poll_switch(cx);
-            let Some(leaving) = &mut this.leaving else { break };
-            if buf.remaining() == 0 || ready!(leaving.poll_rest(cx, &mut this.current, buf))? {
+            let Some(leaving) = &mut this.migration else { break };
+            if buf.remaining() == 0 || ready!(leaving.poll_read_old(cx, &mut this.current, buf))? {
                 return Poll::Ready(Ok(()));
             }
             ready!(switched)?;
-            this.leaving = None;
+            this.migration = None;
         }
         let before = buf.filled().len();
         ready!(Pin::new(&mut this.current).poll_read(cx, buf))?;
@@ -209,7 +214,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for Movable<S> {
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_switch(cx))?;
-        self.is_shut = true;
+        self.is_shut_down = true;
         Pin::new(&mut self.current).poll_shutdown(cx)
     }
 }
@@ -236,7 +241,7 @@ mod tests {
     }
 
     /// Sends the traffic, and returns all that the peer sends.
-    async fn converse(stream: &mut Movable<DuplexStream>, traffic: &Traffic) -> io::Result<Vec<u8>> {
+    async fn send_and_receive(stream: &mut Movable<DuplexStream>, traffic: &Traffic) -> io::Result<Vec<u8>> {
         let (mut reader, mut writer) = split(stream);
         let sending = async {
             let mut rest = &bytes_of(traffic)[..];
@@ -260,7 +265,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn a_stream_moves_at_any_point_while_both_ends_send(
+        fn migration_at_any_point_preserves_bytes_in_both_directions(
             (there, back) in (traffic(), traffic()),
             moves in prop::collection::vec((0..100_u64, 0..30_u64, 1..5_000_usize), 1..6),
         ) {
@@ -272,13 +277,13 @@ mod tests {
                     for (pause, lag, room) in moves {
                         let (near, far) = duplex(room);
                         sleep(Duration::from_millis(pause)).await;
-                        assert!(near_switch.to(near).await);
+                        assert!(near_switch.move_to(near).await);
                         sleep(Duration::from_millis(lag)).await;
-                        assert!(far_switch.to(far).await);
+                        assert!(far_switch.move_to(far).await);
                     }
                     Ok(())
                 };
-                let all = async { tokio::try_join!(converse(&mut near, &there), converse(&mut far, &back), moving) };
+                let all = async { tokio::try_join!(send_and_receive(&mut near, &there), send_and_receive(&mut far, &back), moving) };
                 timeout(Duration::from_secs(60), all).await.expect("no end waits for the other").expect("unbroken")
             });
             prop_assert!(heard.0 == bytes_of(&back) && heard.1 == bytes_of(&there));
@@ -286,10 +291,10 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn ends_that_write_before_they_read_free_the_old_connection_and_a_loss_on_it_is_an_error() {
+    async fn blocked_writer_drains_old_connection_and_missing_byte_is_an_error() {
         let ((old, mut old_peer), (new, mut new_peer)) = (duplex(64), duplex(64));
         let mut stream = Movable::new(old);
-        assert!(stream.switch().to(new).await);
+        assert!(stream.switch().move_to(new).await);
         tokio::select! {
             _ = stream.write_all(&[0; 1_000]) => panic!("nothing reads the new connection"),
             written = old_peer.write_all(&[1; 1_000]) => written.expect("taken"),

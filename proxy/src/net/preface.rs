@@ -15,7 +15,7 @@ use tokio_util::sync::CancellationToken;
 use super::client_hello::{self, CLIENT_HELLO_MAX, sni};
 use super::proxy_protocol;
 use super::tcp::TcpStream;
-use crate::metrics::{Metrics, Reason};
+use crate::metrics::{FailureReason, Metrics};
 use crate::net::limits::ConnectionPermit;
 
 /// Size of the first read: the common ClientHello fits, including a key share for X25519MLKEM768.
@@ -47,10 +47,10 @@ pub enum OpeningError {
     NoSni,
     /// The ClientHello is malformed.
     #[error(transparent)]
-    ClientHello(#[from] client_hello::Malformed),
+    ClientHello(#[from] client_hello::ClientHelloError),
     /// The PROXY header is malformed.
     #[error(transparent)]
-    ProxyHeader(#[from] proxy_protocol::Malformed),
+    ProxyHeader(#[from] proxy_protocol::ProxyHeaderError),
     /// The connection failed.
     #[error("the connection failed: {0}")]
     Io(io::Error),
@@ -58,17 +58,22 @@ pub enum OpeningError {
 
 impl OpeningError {
     /// The metric label of a failed handshake, if it is one: `default` when the bytes read are at fault.
-    fn reason(&self, default: Reason) -> Option<Reason> {
+    fn reason(&self, default: FailureReason) -> Option<FailureReason> {
         match self {
             Self::Nothing => None,
-            Self::Timeout => Some(Reason::Timeout),
+            Self::Timeout => Some(FailureReason::Timeout),
             _ => Some(default),
         }
     }
 }
 
 /// The value read, or `None` after counting the failure: as `default` when the bytes read are at fault.
-pub fn usable<T>(read: Result<T, OpeningError>, default: Reason, peer: SocketAddr, metrics: &Metrics) -> Option<T> {
+pub fn usable<T>(
+    read: Result<T, OpeningError>,
+    default: FailureReason,
+    peer: SocketAddr,
+    metrics: &Metrics,
+) -> Option<T> {
     read.inspect_err(|error| {
         if let Some(reason) = error.reason(default) {
             tracing::debug!(%peer, %error, "a connection that cannot be routed");
@@ -87,7 +92,7 @@ pub struct Preface<'s, S> {
 }
 
 /// A parser's result.
-enum Step<T> {
+enum ParseStep<T> {
     /// At least this many bytes are needed.
     NeedMore(usize),
     Done(T),
@@ -105,8 +110,8 @@ impl<'s, S: AsyncRead + Unpin> Preface<'s, S> {
     /// See [`OpeningError`]; the connection must then be closed.
     pub async fn proxy_header(&mut self) -> Result<Option<SocketAddr>, OpeningError> {
         let header = |bytes: &[u8]| match proxy_protocol::header(bytes)? {
-            proxy_protocol::Progress::NeedMore(total) => Ok(Step::NeedMore(total)),
-            proxy_protocol::Progress::Header(header) => Ok(Step::Done(header)),
+            proxy_protocol::ProxyHeaderProgress::NeedMore(total) => Ok(ParseStep::NeedMore(total)),
+            proxy_protocol::ProxyHeaderProgress::Header(header) => Ok(ParseStep::Done(header)),
         };
         let header = self.read(header).await?;
         self.bytes.advance(header.len);
@@ -135,22 +140,25 @@ impl<'s, S: AsyncRead + Unpin> Preface<'s, S> {
     /// See [`OpeningError`].
     pub async fn server_name(&mut self) -> Result<String, OpeningError> {
         let name = |bytes: &[u8]| match sni(bytes)? {
-            client_hello::Progress::NeedMore(total) => Ok(Step::NeedMore(total)),
-            client_hello::Progress::Sni(sni) => Ok(Step::Done(sni)),
-            client_hello::Progress::NoSni => Err(OpeningError::NoSni),
+            client_hello::ClientHelloProgress::NeedMore(total) => Ok(ParseStep::NeedMore(total)),
+            client_hello::ClientHelloProgress::Sni(sni) => Ok(ParseStep::Done(sni)),
+            client_hello::ClientHelloProgress::NoSni => Err(OpeningError::NoSni),
         };
         self.read(name).await
     }
 
-    async fn read<T>(&mut self, parse: impl Fn(&[u8]) -> Result<Step<T>, OpeningError>) -> Result<T, OpeningError> {
+    async fn read<T>(
+        &mut self,
+        parse: impl Fn(&[u8]) -> Result<ParseStep<T>, OpeningError>,
+    ) -> Result<T, OpeningError> {
         let deadline = self.deadline;
         let read = async {
             let mut needed = 1;
             loop {
                 self.fill(needed).await?;
                 match parse(&self.bytes)? {
-                    Step::NeedMore(total) => needed = total,
-                    Step::Done(parsed) => return Ok(parsed),
+                    ParseStep::NeedMore(total) => needed = total,
+                    ParseStep::Done(parsed) => return Ok(parsed),
                 }
             }
         };
@@ -207,12 +215,12 @@ impl LoadBalancers {
         if !self.contain(peer.ip()) {
             return Some(peer);
         }
-        let pending = entry.pend_for_many();
-        let parsed_header = pending.unless_cut(opening.proxy_header(), stop, metrics).await?;
+        let pending = entry.mark_pending_proxied();
+        let parsed_header = pending.unless_evicted(opening.proxy_header(), stop, metrics).await?;
         drop(pending);
         self.note(peer, &parsed_header);
         // A load balancer's own health check keeps its address.
-        let Some(client) = usable(parsed_header, Reason::ProxyHeader, peer, metrics)? else { return Some(peer) };
+        let Some(client) = usable(parsed_header, FailureReason::ProxyHeader, peer, metrics)? else { return Some(peer) };
         if let Err(reason) = entry.move_to(client.ip()) {
             metrics.refuse(reason);
             return None;
@@ -271,7 +279,7 @@ mod tests {
         assert!(matches!(read(HEADER).await, Err(OpeningError::Nothing)), "a client that only looks, behind it");
         assert!(matches!(read(&[HEADER, &[22, 3, 1]].concat()).await, Err(OpeningError::Closed)));
         let twice = read(&[HEADER, HEADER].concat()).await;
-        assert!(matches!(twice, Err(OpeningError::ClientHello(client_hello::Malformed::NotTls))), "one header");
+        assert!(matches!(twice, Err(OpeningError::ClientHello(client_hello::ClientHelloError::NotTls))), "one header");
     }
 
     #[tokio::test(start_paused = true)]

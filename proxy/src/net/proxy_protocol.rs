@@ -29,16 +29,16 @@ const FIELD_CRC32C: u8 = 0x03;
 
 /// The parser's progress.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Progress {
+pub enum ProxyHeaderProgress {
     /// Incomplete; at least this many bytes are needed.
     NeedMore(usize),
     /// A complete header.
-    Header(Header),
+    Header(ProxyHeader),
 }
 
 /// A header.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Header {
+pub struct ProxyHeader {
     /// The client's address. `None` when the load balancer opened the connection itself, as a health check, or does not
     /// know it: the connection's own address applies then.
     pub source: Option<SocketAddr>,
@@ -48,7 +48,7 @@ pub struct Header {
 
 /// Why the header is invalid.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Malformed {
+pub enum ProxyHeaderError {
     /// Starts like neither version.
     #[error("the connection does not start with a PROXY header")]
     NotProxy,
@@ -76,15 +76,15 @@ pub enum Malformed {
 ///
 /// # Errors
 /// As soon as the bytes cannot become a header.
-pub fn header(bytes: &[u8]) -> Result<Progress, Malformed> {
+pub fn header(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
     if bytes.is_empty() {
-        Ok(Progress::NeedMore(LINE_LEN_MIN))
+        Ok(ProxyHeaderProgress::NeedMore(LINE_LEN_MIN))
     } else if starts_as(bytes, SIGNATURE) {
         binary(bytes)
     } else if starts_as(bytes, LINE_BEGIN) {
         line(bytes)
     } else {
-        Err(Malformed::NotProxy)
+        Err(ProxyHeaderError::NotProxy)
     }
 }
 
@@ -95,23 +95,23 @@ fn starts_as(bytes: &[u8], begin: &[u8]) -> bool {
 }
 
 /// Version 1.
-fn line(bytes: &[u8]) -> Result<Progress, Malformed> {
+fn line(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
     let within = &bytes[..bytes.len().min(LINE_LEN_MAX)];
     let Some(end) = within.windows(LINE_END.len()).position(|window| window == LINE_END) else {
         let missing = if within.ends_with(b"\r") { 1 } else { LINE_END.len() };
         let least = within.len() + missing;
         return if least > LINE_LEN_MAX {
-            Err(Malformed::LineTooLong)
+            Err(ProxyHeaderError::LineTooLong)
         } else {
-            Ok(Progress::NeedMore(least.max(LINE_LEN_MIN)))
+            Ok(ProxyHeaderProgress::NeedMore(least.max(LINE_LEN_MIN)))
         };
     };
     let len = end + LINE_END.len();
-    let words = std::str::from_utf8(&within[LINE_BEGIN.len()..end]).map_err(|_| Malformed::Line)?;
-    Ok(Progress::Header(Header { source: source_of_words(words)?, len }))
+    let words = std::str::from_utf8(&within[LINE_BEGIN.len()..end]).map_err(|_| ProxyHeaderError::Line)?;
+    Ok(ProxyHeaderProgress::Header(ProxyHeader { source: source_of_words(words)?, len }))
 }
 
-fn source_of_words(words: &str) -> Result<Option<SocketAddr>, Malformed> {
+fn source_of_words(words: &str) -> Result<Option<SocketAddr>, ProxyHeaderError> {
     let mut words = words.split(' ');
     let family = words.next();
     // The rest of the line is ignored.
@@ -121,86 +121,87 @@ fn source_of_words(words: &str) -> Result<Option<SocketAddr>, Malformed> {
     let [Some(source), Some(destination), Some(source_port), Some(destination_port), None] =
         std::array::from_fn(|_| words.next())
     else {
-        return Err(Malformed::Line);
+        return Err(ProxyHeaderError::Line);
     };
     let source = match family {
         Some("TCP4") => both::<Ipv4Addr>(source, destination)?,
         Some("TCP6") => both::<Ipv6Addr>(source, destination)?,
-        _ => return Err(Malformed::Line),
+        _ => return Err(ProxyHeaderError::Line),
     };
     port(destination_port)?;
     Ok(Some(SocketAddr::new(source, port(source_port)?)))
 }
 
 /// The first of two addresses of one family.
-fn both<A: FromStr + Into<IpAddr>>(source: &str, destination: &str) -> Result<IpAddr, Malformed> {
+fn both<A: FromStr + Into<IpAddr>>(source: &str, destination: &str) -> Result<IpAddr, ProxyHeaderError> {
     match (source.parse::<A>(), destination.parse::<A>()) {
         (Ok(source), Ok(_)) => Ok(source.into()),
-        _ => Err(Malformed::Line),
+        _ => Err(ProxyHeaderError::Line),
     }
 }
 
 /// A port as §2.1 writes it: digits, without a zero before others.
-fn port(text: &str) -> Result<u16, Malformed> {
+fn port(text: &str) -> Result<u16, ProxyHeaderError> {
     let is_plain = text.bytes().all(|byte| byte.is_ascii_digit()) && (text == "0" || !text.starts_with('0'));
-    text.parse().ok().filter(|_| is_plain).ok_or(Malformed::Line)
+    text.parse().ok().filter(|_| is_plain).ok_or(ProxyHeaderError::Line)
 }
 
 /// Version 2.
-fn binary(bytes: &[u8]) -> Result<Progress, Malformed> {
+fn binary(bytes: &[u8]) -> Result<ProxyHeaderProgress, ProxyHeaderError> {
     let Some((fixed, rest)) = bytes.split_first_chunk::<FIXED_LEN>() else {
-        return Ok(Progress::NeedMore(FIXED_LEN));
+        return Ok(ProxyHeaderProgress::NeedMore(FIXED_LEN));
     };
     let [.., version_and_command, kind, high, low] = *fixed;
     let block_len = usize::from(u16::from_be_bytes([high, low]));
     let is_local = match version_and_command {
         0x20 => true,
         0x21 => false,
-        _ => return Err(Malformed::Kind),
+        _ => return Err(ProxyHeaderError::Kind),
     };
     if block_len > BLOCK_LEN_MAX {
-        return Err(Malformed::BlockTooLong(block_len));
+        return Err(ProxyHeaderError::BlockTooLong(block_len));
     }
     let len = FIXED_LEN + block_len;
-    let Some(block) = rest.get(..block_len) else { return Ok(Progress::NeedMore(len)) };
+    let Some(block) = rest.get(..block_len) else { return Ok(ProxyHeaderProgress::NeedMore(len)) };
     // §2.2: the rest of a load balancer's own header is ignored.
     if is_local {
-        return Ok(Progress::Header(Header { source: None, len }));
+        return Ok(ProxyHeaderProgress::Header(ProxyHeader { source: None, len }));
     }
     let (source, fields) = match kind {
         // Unknown, or a client on a Unix socket of the load balancer's machine.
-        0x00 | 0x31 => return Ok(Progress::Header(Header { source: None, len })),
+        0x00 | 0x31 => return Ok(ProxyHeaderProgress::Header(ProxyHeader { source: None, len })),
         0x11 => addresses::<4>(block)?,
         0x21 => addresses::<16>(block)?,
-        _ => return Err(Malformed::Kind),
+        _ => return Err(ProxyHeaderError::Kind),
     };
     check(&bytes[..len], fields)?;
-    Ok(Progress::Header(Header { source: Some(source), len }))
+    Ok(ProxyHeaderProgress::Header(ProxyHeader { source: Some(source), len }))
 }
 
 /// The source address of a block, and the fields after its addresses: two of `N` bytes and two ports.
-fn addresses<const N: usize>(block: &[u8]) -> Result<(SocketAddr, &[u8]), Malformed>
+fn addresses<const N: usize>(block: &[u8]) -> Result<(SocketAddr, &[u8]), ProxyHeaderError>
 where
     IpAddr: From<[u8; N]>,
 {
-    let (source, rest) = block.split_first_chunk::<N>().ok_or(Malformed::Length)?;
-    let (_destination, rest) = rest.split_first_chunk::<N>().ok_or(Malformed::Length)?;
-    let (&[high, low, _, _], fields) = rest.split_first_chunk::<4>().ok_or(Malformed::Length)?;
+    let (source, rest) = block.split_first_chunk::<N>().ok_or(ProxyHeaderError::Length)?;
+    let (_destination, rest) = rest.split_first_chunk::<N>().ok_or(ProxyHeaderError::Length)?;
+    let (&[high, low, _, _], fields) = rest.split_first_chunk::<4>().ok_or(ProxyHeaderError::Length)?;
     Ok((SocketAddr::new(IpAddr::from(*source), u16::from_be_bytes([high, low])), fields))
 }
 
 /// Walks the fields at the end of `header`, and verifies its checksum if it has one.
-fn check(header: &[u8], mut fields: &[u8]) -> Result<(), Malformed> {
+fn check(header: &[u8], mut fields: &[u8]) -> Result<(), ProxyHeaderError> {
     while !fields.is_empty() {
-        let (&[kind, high, low], rest) = fields.split_first_chunk::<3>().ok_or(Malformed::Length)?;
-        let (value, rest) = rest.split_at_checked(u16::from_be_bytes([high, low]).into()).ok_or(Malformed::Length)?;
+        let (&[kind, high, low], rest) = fields.split_first_chunk::<3>().ok_or(ProxyHeaderError::Length)?;
+        let (value, rest) =
+            rest.split_at_checked(u16::from_be_bytes([high, low]).into()).ok_or(ProxyHeaderError::Length)?;
         if kind == FIELD_CRC32C {
-            let value: [u8; 4] = value.try_into().map_err(|_| Malformed::Length)?;
+            let value: [u8; 4] = value.try_into().map_err(|_| ProxyHeaderError::Length)?;
             // The checksum is computed with its own field set to zero.
             let (before, after) = (&header[..header.len() - rest.len() - value.len()], rest);
             let sum = [before, &[0; 4], after].into_iter().flatten().fold(u32::MAX, crc32c);
             if !sum != u32::from_be_bytes(value) {
-                return Err(Malformed::Checksum);
+                return Err(ProxyHeaderError::Checksum);
             }
         }
         fields = rest;

@@ -24,9 +24,9 @@ const UNSENT_MAX: u32 = 128 * 1024;
 const RETRY_PAUSE: Duration = Duration::from_millis(2);
 /// A connection earns one write retry per this many written bytes, so that slow and stalled connections cause few
 /// retries.
-const RETRY_COST: usize = 32 * 1024;
+const BYTES_PER_RETRY: usize = 32 * 1024;
 /// The maximum retry credit, in bytes: enough retries for a round trip of half a second.
-const CREDIT_MAX: usize = 256 * RETRY_COST;
+const RETRY_CREDIT_MAX: usize = 256 * BYTES_PER_RETRY;
 
 /// The `SO_SNDBUF` that gives a larger buffer than Linux would choose by itself, if the machine allows one.
 static SEND_BUFFER: LazyLock<Option<usize>> = LazyLock::new(|| {
@@ -56,14 +56,14 @@ pub(crate) fn tune(stream: &tokio::net::TcpStream) {
 /// Retries blocked writes on a timer. Linux reports a socket as writable only when a third of its buffer is free, so a
 /// writer that waits for readiness keeps only two thirds in flight.
 #[derive(Default)]
-pub(super) struct Refill {
+pub(super) struct WriteRetry {
     credit: usize,
     /// Whether the last write would have blocked. `timer` then schedules the retry.
     is_blocked: bool,
     timer: Option<Pin<Box<Sleep>>>,
 }
 
-impl Refill {
+impl WriteRetry {
     /// Returns `written`, the result of an async write, if it is ready. Otherwise retries with `write` on a timer while
     /// credit remains.
     pub(super) fn poll(
@@ -72,10 +72,10 @@ impl Refill {
         mut written: Poll<io::Result<usize>>,
         write: impl Fn() -> io::Result<usize>,
     ) -> Poll<io::Result<usize>> {
-        while written.is_pending() && self.credit >= RETRY_COST {
+        while written.is_pending() && self.credit >= BYTES_PER_RETRY {
             if self.is_blocked {
                 ready!(self.timer.get_or_insert_with(|| Box::pin(sleep(RETRY_PAUSE))).as_mut().poll(cx));
-                (self.timer, self.credit) = (None, self.credit - RETRY_COST);
+                (self.timer, self.credit) = (None, self.credit - BYTES_PER_RETRY);
             }
             match write() {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => self.is_blocked = true,
@@ -83,39 +83,39 @@ impl Refill {
             }
         }
         if let Poll::Ready(Ok(count)) = written {
-            *self = Self { credit: (self.credit + count).min(CREDIT_MAX), is_blocked: false, timer: None };
+            *self = Self { credit: (self.credit + count).min(RETRY_CREDIT_MAX), is_blocked: false, timer: None };
         }
         written
     }
 }
 
 /// A connection that uses its whole send buffer once it is tuned.
-pub struct Refilled {
+pub struct TunableStream {
     stream: TcpStream,
-    refill: Option<Refill>,
+    write_retry: Option<WriteRetry>,
 }
 
-impl Refilled {
+impl TunableStream {
     /// Wraps `stream`. Writes pass through unchanged until [`tune`](Self::tune) is called.
     #[must_use]
     pub fn new(stream: TcpStream) -> Self {
-        Self { stream, refill: None }
+        Self { stream, write_retry: None }
     }
 
     /// Prepares the connection for a link between clusters.
     pub fn tune(&mut self) {
-        self.stream.kernel().into_iter().for_each(tune);
-        self.refill = Some(Refill::default());
+        self.stream.kernel_socket().into_iter().for_each(tune);
+        self.write_retry = Some(WriteRetry::default());
     }
 }
 
-impl AsyncRead for Refilled {
+impl AsyncRead for TunableStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl AsyncWrite for Refilled {
+impl AsyncWrite for TunableStream {
     delegate_write!(stream: poll_flush, poll_shutdown);
 
     fn poll_write(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
@@ -127,9 +127,9 @@ impl AsyncWrite for Refilled {
         cx: &mut Context<'_>,
         bufs: &[IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        let Self { stream, refill } = self.get_mut();
+        let Self { stream, write_retry } = self.get_mut();
         let written = Pin::new(&mut *stream).poll_write_vectored(cx, bufs);
-        let (Some(refill), Some(socket)) = (refill, stream.kernel()) else { return written };
+        let (Some(refill), Some(socket)) = (write_retry, stream.kernel_socket()) else { return written };
         refill.poll(cx, written, || SockRef::from(socket).send_vectored(bufs))
     }
 
@@ -149,8 +149,8 @@ mod tests {
 
     /// Writes `written` bytes, then blocks a write until attempt number `succeeds_at`. Returns whether that write
     /// completed, and the number of attempts.
-    async fn blocked(written: usize, succeeds_at: u32) -> (bool, u32) {
-        let (mut refill, tries) = (Refill::default(), Cell::new(0));
+    async fn run_blocked_write(written: usize, succeeds_at: u32) -> (bool, u32) {
+        let (mut refill, tries) = (WriteRetry::default(), Cell::new(0));
         let write = || {
             tries.set(tries.get() + 1);
             if tries.get() == succeeds_at { Ok(1) } else { Err(io::ErrorKind::WouldBlock.into()) }
@@ -161,9 +161,9 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn only_a_connection_that_has_written_much_tries_again_and_not_for_ever() {
-        assert_eq!(blocked(1_000, 1).await, (false, 0));
-        assert_eq!(blocked(1 << 20, 5).await, (true, 5));
-        assert_eq!(blocked(1 << 30, u32::MAX).await, (false, 257));
+    async fn blocked_write_retries_are_earned_by_written_bytes_and_capped() {
+        assert_eq!(run_blocked_write(1_000, 1).await, (false, 0));
+        assert_eq!(run_blocked_write(1 << 20, 5).await, (true, 5));
+        assert_eq!(run_blocked_write(1 << 30, u32::MAX).await, (false, 257));
     }
 }

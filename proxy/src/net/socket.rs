@@ -10,8 +10,8 @@ use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
 use bytes::{Buf, Bytes};
-use isthmus_identity::Peer;
-use isthmus_identity::tls::Guarded;
+use isthmus_identity::TlsPeer;
+use isthmus_identity::tls::AbortableStream;
 use isthmus_identity::tls::dial::{SMALL_SEGMENT, Segments};
 use isthmus_model::rules::traffic::Keepalive;
 use isthmus_runtime::delegate_write;
@@ -29,11 +29,11 @@ use super::tcp::{TcpStream, simulated};
 /// # Errors
 /// The system's error, or [`io::ErrorKind::TimedOut`].
 pub async fn connect(address: SocketAddr, within: Duration) -> io::Result<TcpStream> {
-    connect_probed(address, Keepalive::DEFAULT, within).await
+    connect_with_keepalive(address, Keepalive::DEFAULT, within).await
 }
 
 /// Like [`connect`], with the TCP keepalive settings of a traffic policy.
-pub(crate) async fn connect_probed(
+pub(crate) async fn connect_with_keepalive(
     address: SocketAddr,
     keepalive: Keepalive,
     within: Duration,
@@ -77,7 +77,7 @@ pub fn loopback(is_ipv6: bool) -> IpAddr {
 /// The original destination, if the connection was redirected here.
 pub(crate) fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
     let local = stream.local_addr().ok()?;
-    let socket = SockRef::from(stream.kernel()?);
+    let socket = SockRef::from(stream.kernel_socket()?);
     let original =
         if local.ip().to_canonical().is_ipv4() { socket.original_dst_v4() } else { socket.original_dst_v6() };
     // Without connection tracking the option does not exist, and nothing was redirected.
@@ -89,7 +89,9 @@ pub(crate) fn original_destination(stream: &TcpStream) -> Option<SocketAddr> {
 /// Sets `TCP_USER_TIMEOUT` (tcp(7)): the system breaks `stream` when the peer does not take written data within `after`,
 /// so that a peer that is gone or does not read cannot hold it for ever. Idle connections are not affected.
 pub fn set_user_timeout(stream: &TcpStream, after: Duration) {
-    if let Some(Err(error)) = stream.kernel().map(|socket| SockRef::from(socket).set_tcp_user_timeout(Some(after))) {
+    if let Some(Err(error)) =
+        stream.kernel_socket().map(|socket| SockRef::from(socket).set_tcp_user_timeout(Some(after)))
+    {
         tracing::debug!(%error, "cannot set TCP_USER_TIMEOUT");
     }
 }
@@ -118,7 +120,7 @@ fn set_linger(socket: Option<&TcpStream>, linger: Option<Duration>) {
     if let Some(TcpStream::Simulated(stream)) = socket {
         stream.set_reset_on_close(linger.is_some());
     } else if let Some(Err(error)) =
-        socket.and_then(TcpStream::kernel).map(|socket| SockRef::from(socket).set_linger(linger))
+        socket.and_then(TcpStream::kernel_socket).map(|socket| SockRef::from(socket).set_linger(linger))
     {
         tracing::debug!(%error, "cannot set SO_LINGER");
     }
@@ -126,7 +128,7 @@ fn set_linger(socket: Option<&TcpStream>, linger: Option<Duration>) {
 
 /// Ready when the kernel has sent all that was written, or the connection is broken.
 fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-    let Some(socket) = socket.kernel() else { return Poll::Ready(Ok(())) };
+    let Some(socket) = socket.kernel_socket() else { return Poll::Ready(Ok(())) };
     // With this threshold, a socket is writable only when it has no unsent data. The runtime's cached readiness may be
     // stale, so poll(2) confirms it.
     SockRef::from(socket).set_tcp_notsent_lowat(1)?;
@@ -145,9 +147,9 @@ fn poll_sent(socket: &TcpStream, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
 
 /// A stream. One boxed type for all kinds: servers would be compiled again for each, which costs a hundred kilobytes of memory in every
 /// sidecar. An indirect call is cheap beside the read or write itself.
-pub type Stream = Box<dyn ByteStream>;
+pub type BoxedStream = Box<dyn ByteStream>;
 
-/// The trait of a [`Stream`].
+/// The trait of a [`BoxedStream`].
 pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
     /// Returns the underlying TCP connection, if this stream has one to itself.
     fn socket(&self) -> Option<&TcpStream> {
@@ -167,7 +169,7 @@ pub trait ByteStream: AsyncRead + AsyncWrite + Unpin + Send {
     }
 }
 
-impl ByteStream for Stream {
+impl ByteStream for BoxedStream {
     fn socket(&self) -> Option<&TcpStream> {
         (**self).socket()
     }
@@ -209,7 +211,7 @@ impl<S: ByteStream> ByteStream for tokio_rustls::client::TlsStream<S> {
 impl ByteStream for tokio::io::DuplexStream {}
 
 /// A session between data planes carries many streams, so it exposes no socket.
-impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for Guarded<S> {}
+impl<S: AsyncRead + AsyncWrite + Unpin + Send> ByteStream for AbortableStream<S> {}
 
 /// Reads `prefix` first, then the stream.
 #[derive(Debug)]
@@ -261,8 +263,8 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for Prefixed<S> {
 }
 
 /// Breaks `stream` when the key of `peer` is revoked. Other reasons to distrust it leave time to finish.
-pub(crate) fn cut_when_revoked<S>(stream: S, peer: Arc<Peer>) -> Guarded<S> {
-    Guarded::new(stream, async move {
+pub(crate) fn cut_when_revoked<S>(stream: S, peer: Arc<TlsPeer>) -> AbortableStream<S> {
+    AbortableStream::new(stream, async move {
         peer.revoked().await;
         tracing::warn!(peer = %peer.id(), "session cut: its key is denied");
     })
@@ -291,7 +293,7 @@ mod tests {
     #[tokio::test]
     async fn a_boxed_stream_supports_vectored_writes() {
         let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
-        let stream: Stream =
+        let stream: BoxedStream =
             Box::new(TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected"));
         assert!(stream.is_write_vectored());
     }

@@ -23,8 +23,8 @@ use tokio::sync::Notify;
 
 use super::tcp::TcpStream;
 use crate::metrics::Metrics;
-use crate::net::copy::{IDLE_MAX, Progress};
-use crate::net::send_queue::{self, Refill};
+use crate::net::copy::{IDLE_MAX, ProgressCounter};
+use crate::net::send_queue::{self, WriteRetry};
 
 /// Bytes that one direction copies before it creates a pipe.
 const COPIED_FIRST: u64 = 64 * 1024;
@@ -67,7 +67,7 @@ pub async fn relay(
         let (from_client, to_client) = Box::pin(tokio::io::copy_bidirectional(&mut client, &mut upstream)).await?;
         return Ok(Relayed { to_upstream: first + from_client, to_client });
     };
-    let (moved, ended) = (Progress::default(), AtomicBool::new(false));
+    let (moved, ended) = (ProgressCounter::default(), AtomicBool::new(false));
     let ((from_client, to_client), (from_upstream, to_upstream)) = (client.split(), upstream.split());
     let mut there = OneWay {
         from: from_client,
@@ -121,7 +121,7 @@ fn new_pipe() -> rustix::io::Result<Pipe> {
 struct OneWay<'a> {
     from: ReadHalf<'a>,
     to: WriteHalf<'a>,
-    moved: &'a Progress,
+    moved: &'a ProgressCounter,
     /// Whether one direction has ended.
     ended: &'a AtomicBool,
     /// Whether some bytes were read but not yet written.
@@ -221,7 +221,7 @@ impl OneWay<'_> {
     async fn splice(&self, pipe: &Pipe) -> io::Result<u64> {
         const FLAGS: SpliceFlags = SpliceFlags::MOVE.union(SpliceFlags::NONBLOCK);
         let (from, to): (&tokio::net::TcpStream, &tokio::net::TcpStream) = (self.from.as_ref(), self.to.as_ref());
-        let (mut total, mut refill) = (0, Refill::default());
+        let (mut total, mut refill) = (0, WriteRetry::default());
         loop {
             let fill = || retry_interrupted(|| splice(from, None, &pipe.into, None, CHUNK, FLAGS));
             let filled = from.async_io(Interest::READABLE, fill).await?;

@@ -20,11 +20,11 @@ struct LoadedRoots {
     at: Instant,
 }
 
-static LAST: Mutex<Option<LoadedRoots>> = Mutex::new(None);
+static CACHED_ROOTS: Mutex<Option<LoadedRoots>> = Mutex::new(None);
 
 /// Returns the authorities: the same allocation as long as they do not change. Only the first call waits for the files.
 pub fn system_roots() -> Roots {
-    let known = LAST.lock().as_mut().map(|last| {
+    let known = CACHED_ROOTS.lock().as_mut().map(|last| {
         if last.at.elapsed() >= READ_EVERY {
             last.at = Instant::now();
             tokio::task::spawn_blocking(read);
@@ -37,7 +37,7 @@ pub fn system_roots() -> Roots {
 fn read() -> Roots {
     let found = load_native_certs();
     let errors: Vec<String> = found.errors.iter().map(ToString::to_string).collect();
-    let mut last = LAST.lock();
+    let mut last = CACHED_ROOTS.lock();
     let last =
         last.get_or_insert_with(|| LoadedRoots { roots: Roots::default(), errors: Vec::new(), at: Instant::now() });
     for error in errors.iter().filter(|error| !last.errors.contains(error)) {

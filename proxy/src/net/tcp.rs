@@ -1,5 +1,5 @@
 //! The TCP connections of data planes and gateways. They are kernel sockets, unless a test has installed an in-memory
-//! [`Network`] on its thread. Simulations therefore run the production code, without a special build.
+//! [`VirtualNetwork`] on its thread. Simulations therefore run the production code, without a special build.
 
 use std::cell::RefCell;
 use std::future::poll_fn;
@@ -14,11 +14,11 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::mpsc;
 
 thread_local! {
-    static NETWORK: RefCell<Option<Arc<dyn Network>>> = const { RefCell::new(None) };
+    static NETWORK: RefCell<Option<Arc<dyn VirtualNetwork>>> = const { RefCell::new(None) };
 }
 
 /// A replacement for the kernel's network.
-pub trait Network: Send + Sync {
+pub trait VirtualNetwork: Send + Sync {
     /// Opens a connection.
     fn connect(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>>;
 
@@ -29,7 +29,7 @@ pub trait Network: Send + Sync {
     fn seed(&self) -> u64;
 }
 
-/// One end of a [`Network`]'s connection.
+/// One end of a [`VirtualNetwork`]'s connection.
 pub trait SimulatedStream: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::fmt::Debug {
     /// Returns the local address and the peer's address.
     fn addresses(&self) -> (SocketAddr, SocketAddr);
@@ -42,11 +42,11 @@ pub trait SimulatedStream: AsyncRead + AsyncWrite + Send + Sync + Unpin + std::f
 }
 
 /// Installs a simulated network on this thread. `None` restores the kernel's network.
-pub fn simulate(network: Option<Arc<dyn Network>>) {
+pub fn simulate(network: Option<Arc<dyn VirtualNetwork>>) {
     NETWORK.set(network);
 }
 
-pub(crate) fn simulated() -> Option<Arc<dyn Network>> {
+pub(crate) fn simulated() -> Option<Arc<dyn VirtualNetwork>> {
     NETWORK.with_borrow(Clone::clone)
 }
 
@@ -55,7 +55,7 @@ pub(crate) fn simulated() -> Option<Arc<dyn Network>> {
 pub enum TcpStream {
     /// A socket.
     Kernel(tokio::net::TcpStream),
-    /// A connection of a [`Network`].
+    /// A connection of a [`VirtualNetwork`].
     Simulated(Box<dyn SimulatedStream>),
 }
 
@@ -79,7 +79,7 @@ impl TcpStream {
 
     /// Returns the kernel socket, for socket options and system calls. `None` for a simulated connection.
     #[must_use]
-    pub fn kernel(&self) -> Option<&tokio::net::TcpStream> {
+    pub fn kernel_socket(&self) -> Option<&tokio::net::TcpStream> {
         if let Self::Kernel(socket) = self { Some(socket) } else { None }
     }
 

@@ -2,7 +2,7 @@
 //! kernel for each connection.
 //!
 //! Other users get a few short connections, on which they receive the reason for their refusal. The service decides
-//! that by the [`Caller`] in each request's extensions.
+//! that by the [`UnixCaller`] in each request's extensions.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
@@ -21,7 +21,7 @@ use hyper::body::Incoming;
 use hyper::server::conn::http2;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
-use isthmus_settings::limits::PATH_BYTES_MAX;
+use isthmus_settings::limits::SOCKET_PATH_BYTES_MAX;
 use parking_lot::Mutex;
 use socket2::{Domain, SockAddr, Socket, Type};
 use tokio::net::{UnixListener, UnixStream};
@@ -40,8 +40,8 @@ use super::accept::accept_each;
 /// When `path` is too long or is something else than a socket, or its directory does not exist or is not
 /// writable.
 pub fn bind(path: &Path, mode: u32) -> io::Result<UnixListener> {
-    if path.as_os_str().len() > PATH_BYTES_MAX {
-        let reason = format!("the path is longer than {PATH_BYTES_MAX} bytes");
+    if path.as_os_str().len() > SOCKET_PATH_BYTES_MAX {
+        let reason = format!("the path is longer than {SOCKET_PATH_BYTES_MAX} bytes");
         return Err(io::Error::new(io::ErrorKind::InvalidInput, reason));
     }
     // Replace only sockets: a misconfigured path must not delete another kind of file.
@@ -97,14 +97,14 @@ const END_WITHIN: Duration = Duration::from_secs(1);
 
 /// Served users.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Callers {
+pub enum AllowedUsers {
     /// The process's own user, by the mode of the socket.
     Owner,
     /// Only these users, by the kernel's credentials of each connection.
     Uids(BTreeSet<u32>),
 }
 
-impl Callers {
+impl AllowedUsers {
     /// Whether processes of the user `uid` are served, once the socket has let them connect.
     #[must_use]
     pub fn admit(&self, uid: u32) -> bool {
@@ -126,7 +126,7 @@ impl Callers {
 
 /// The user who makes a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Caller {
+pub struct UnixCaller {
     /// The user, when the connection was made.
     pub uid: u32,
     /// Whether the user is listed.
@@ -148,7 +148,7 @@ pub struct Bounds {
 
 /// Why binding failed.
 #[derive(Debug, thiserror::Error)]
-pub enum BindError {
+pub enum UnixBindError {
     /// The socket cannot be created.
     #[error("cannot create {}: {source}; does its directory exist, and may this process's user write there?", path.display())]
     Socket {
@@ -167,7 +167,7 @@ pub enum BindError {
 pub struct UnixServer {
     listener: UnixListener,
     path: PathBuf,
-    callers: Callers,
+    callers: AllowedUsers,
     bounds: Bounds,
 }
 
@@ -175,14 +175,14 @@ impl UnixServer {
     /// Binds the socket, replacing that of a dead process. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`BindError`].
-    pub fn bind(path: PathBuf, callers: Callers, bounds: Bounds) -> Result<Self, BindError> {
+    /// [`UnixBindError`].
+    pub fn bind(path: PathBuf, callers: AllowedUsers, bounds: Bounds) -> Result<Self, UnixBindError> {
         if answers(&path) {
-            return Err(BindError::Taken(path));
+            return Err(UnixBindError::Taken(path));
         }
         match bind(&path, callers.socket_mode()) {
             Ok(listener) => Ok(Self { listener, path, callers, bounds }),
-            Err(source) => Err(BindError::Socket { path, source }),
+            Err(source) => Err(UnixBindError::Socket { path, source }),
         }
     }
 
@@ -194,7 +194,7 @@ impl UnixServer {
 
     /// Served users.
     #[must_use]
-    pub fn callers(&self) -> &Callers {
+    pub fn callers(&self) -> &AllowedUsers {
         &self.callers
     }
 
@@ -229,20 +229,20 @@ impl UnixServer {
     /// Accepts until `shutdown`, with one task from `serve` per connection within the limits.
     async fn accept<F>(
         &mut self,
-        serve: impl Fn(UnixStream, Caller) -> F,
+        serve: impl Fn(UnixStream, UnixCaller) -> F,
         connections: &TaskTracker,
         shutdown: &CancellationToken,
     ) where
         F: Future<Output = Option<()>> + Send + 'static,
     {
         let Self { listener, path, callers, bounds } = self;
-        let (slots, full) = (Slots::new(*bounds), AtomicBool::new(false));
+        let (slots, full) = (UnixSlots::new(*bounds), AtomicBool::new(false));
         let admit = |stream: UnixStream| {
             let uid = match stream.peer_cred() {
                 Ok(peer) => peer.uid(),
                 Err(error) => return debug!(%error, socket = %path.display(), "a caller's user is not known"),
             };
-            let caller = Caller { uid, admitted: callers.admit(uid) };
+            let caller = UnixCaller { uid, admitted: callers.admit(uid) };
             let Some(slot) = slots.try_admit(caller) else {
                 // Logged once, and not at all for unlisted users, who could fill the log.
                 if caller.admitted && !full.swap(true, Ordering::Relaxed) {
@@ -267,25 +267,25 @@ impl UnixServer {
 
 /// Counts connections.
 #[derive(Clone, Debug)]
-struct Slots {
+struct UnixSlots {
     bounds: Bounds,
-    taken: Arc<Mutex<Taken>>,
+    taken: Arc<Mutex<SlotCounts>>,
 }
 
 #[derive(Debug, Default)]
-struct Taken {
+struct SlotCounts {
     strangers: usize,
     /// By listed user; users without a connection are removed.
     by_user: BTreeMap<u32, usize>,
 }
 
-impl Slots {
+impl UnixSlots {
     fn new(bounds: Bounds) -> Self {
         Self { bounds, taken: Arc::default() }
     }
 
     /// Takes a slot, if one is free.
-    fn try_admit(&self, caller: Caller) -> Option<Slot> {
+    fn try_admit(&self, caller: UnixCaller) -> Option<UnixSlot> {
         let mut taken = self.taken.lock();
         if caller.admitted {
             let all: usize = taken.by_user.values().sum();
@@ -299,18 +299,18 @@ impl Slots {
         } else {
             return None;
         }
-        Some(Slot { slots: self.clone(), caller })
+        Some(UnixSlot { slots: self.clone(), caller })
     }
 }
 
 /// A connection's slot, released on drop.
 #[derive(Debug)]
-struct Slot {
-    slots: Slots,
-    caller: Caller,
+struct UnixSlot {
+    slots: UnixSlots,
+    caller: UnixCaller,
 }
 
-impl Drop for Slot {
+impl Drop for UnixSlot {
     fn drop(&mut self) {
         let mut taken = self.slots.taken.lock();
         if !self.caller.admitted {
@@ -324,8 +324,13 @@ impl Drop for Slot {
 
 /// Serves one connection until the client closes it, or `shutdown` and its streams have ended. There are no pings:
 /// a Unix socket closes with its process.
-async fn connection<S, B>(stream: UnixStream, caller: Caller, bounds: Bounds, service: S, shutdown: CancellationToken)
-where
+async fn connection<S, B>(
+    stream: UnixStream,
+    caller: UnixCaller,
+    bounds: Bounds,
+    service: S,
+    shutdown: CancellationToken,
+) where
     S: Service<Request<Incoming>, Response = Response<B>, Error = Infallible, Future: Send> + Clone + Send + 'static,
     B: Body<Data: Send, Error: Into<BoxError>> + Send + 'static,
 {
@@ -391,18 +396,18 @@ mod tests {
         std::fs::write(&file, "keep").expect("written");
         assert!(bind(&file, 0o600).expect_err("a file").to_string().contains("not a socket"));
         assert_eq!(std::fs::read(&file).expect("still there"), b"keep");
-        let long = dir.path().join("a".repeat(PATH_BYTES_MAX));
+        let long = dir.path().join("a".repeat(SOCKET_PATH_BYTES_MAX));
         assert!(bind(&long, 0o600).expect_err("too long").to_string().contains("longer than 100 bytes"));
         // The longest path allowed fits the system's limit even with its temporary name.
-        let short = PATH_BYTES_MAX - dir.path().as_os_str().len() - 1;
+        let short = SOCKET_PATH_BYTES_MAX - dir.path().as_os_str().len() - 1;
         bind(&dir.path().join("a".repeat(short)), 0o600).expect("bound");
     }
 
     #[test]
     fn listed_and_unlisted_users_have_separate_limits() {
-        let slots = Slots::new(Bounds { connections: 3, per_user: 2, streams: 1, stream_window: 1 });
-        let listed = |uid| slots.try_admit(Caller { uid, admitted: true });
-        let stranger = || slots.try_admit(Caller { uid: 1, admitted: false });
+        let slots = UnixSlots::new(Bounds { connections: 3, per_user: 2, streams: 1, stream_window: 1 });
+        let listed = |uid| slots.try_admit(UnixCaller { uid, admitted: true });
+        let stranger = || slots.try_admit(UnixCaller { uid: 1, admitted: false });
         let strangers: Vec<_> = (0..STRANGERS_MAX).map(|_| stranger().expect("room")).collect();
         assert!(stranger().is_none());
         let mut ones = vec![listed(1).expect("room"), listed(1).expect("room")];

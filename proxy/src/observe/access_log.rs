@@ -11,14 +11,14 @@ use std::sync::Arc;
 use std::thread;
 use std::time::Duration;
 
-use isthmus_model::rules::telemetry::{LogFilter, LogFormat, Settings};
+use isthmus_model::rules::telemetry::{AccessLogFormat, LogFilter, TelemetrySettings};
 use line::request_of;
 use parking_lot::{Condvar, Mutex, MutexGuard};
 use prometheus_client::metrics::counter::Counter;
 use tokio::time::Instant;
 
-use super::pairs::Reporter;
-use super::telemetry::{Details, Ended};
+use super::pairs::ReporterSide;
+use super::telemetry::{CompletedCall, Details};
 
 /// The most bytes of lines that may wait to be written.
 const BUFFER_MAX: usize = 256 * 1024;
@@ -39,27 +39,27 @@ pub(super) struct AccessLog(Arc<LogBuffer>);
 
 #[derive(Debug, Default)]
 struct LogBuffer {
-    lines: Mutex<Lines>,
+    lines: Mutex<PendingLines>,
     /// Notified when the thread has something to do at once, and when it has written.
     changed: Condvar,
     dropped: Counter,
 }
 
 #[derive(Debug, Default)]
-struct Lines {
+struct PendingLines {
     waiting: Vec<u8>,
     is_thread_running: bool,
     /// Whether the process is exiting.
     is_last: bool,
     /// The count of failed requests in the current second.
-    failures: Option<Failures>,
+    failures: Option<FailureWindow>,
 }
 
 #[derive(Debug)]
-struct Failures {
+struct FailureWindow {
     begun: Instant,
     count: u32,
-    format: LogFormat,
+    format: AccessLogFormat,
 }
 
 thread_local! {
@@ -75,9 +75,9 @@ impl AccessLog {
     }
 
     /// Queues a line, if the settings select the request or an `AUDIT` policy matches it.
-    pub(super) fn note(&self, settings: &Settings, details: &Details, ended: &Ended<'_>) {
+    pub(super) fn note(&self, settings: &TelemetrySettings, details: &Details, ended: &CompletedCall<'_>) {
         let logged = &settings.logged;
-        let filter = if ended.pair.key.reporter == Reporter::Source { &logged.client } else { &logged.server };
+        let filter = if ended.pair.key.reporter == ReporterSide::Source { &logged.client } else { &logged.server };
         let is_audited = details.audited.is_some();
         if !is_audited && !filter.takes(ended.has_failed(), || request_of(details, ended)) {
             return;
@@ -106,7 +106,7 @@ impl AccessLog {
         self.start_thread(lines);
     }
 
-    fn start_thread(&self, mut lines: MutexGuard<'_, Lines>) {
+    fn start_thread(&self, mut lines: MutexGuard<'_, PendingLines>) {
         if lines.is_thread_running {
             return;
         }
@@ -153,24 +153,24 @@ impl AccessLog {
     }
 }
 
-impl Lines {
+impl PendingLines {
     /// Counts a failed request, and returns whether it is within [`ERRORS_PER_SECOND`].
-    fn takes_error(&mut self, format: LogFormat) -> bool {
+    fn takes_error(&mut self, format: AccessLogFormat) -> bool {
         self.end_second();
-        let failures = self.failures.get_or_insert_with(|| Failures { begun: Instant::now(), count: 0, format });
+        let failures = self.failures.get_or_insert_with(|| FailureWindow { begun: Instant::now(), count: 0, format });
         failures.count = failures.count.saturating_add(1);
         failures.count <= ERRORS_PER_SECOND
     }
 
     /// Logs how many failed requests got no line in the last second, once that second is over.
     fn end_second(&mut self) {
-        let is_over = |failures: &mut Failures| failures.begun.elapsed() >= Duration::from_secs(1);
-        let Some(Failures { count, format, .. }) = self.failures.take_if(is_over) else { return };
+        let is_over = |failures: &mut FailureWindow| failures.begun.elapsed() >= Duration::from_secs(1);
+        let Some(FailureWindow { count, format, .. }) = self.failures.take_if(is_over) else { return };
         let left_out = count.saturating_sub(ERRORS_PER_SECOND);
         if left_out > 0 && self.waiting.len() < BUFFER_MAX {
             let _ = match format {
-                LogFormat::Json => writeln!(self.waiting, "{{\"failed_requests_left_out\":{left_out}}}"),
-                LogFormat::Text => writeln!(self.waiting, "# {left_out} failed requests are left out"),
+                AccessLogFormat::Json => writeln!(self.waiting, "{{\"failed_requests_left_out\":{left_out}}}"),
+                AccessLogFormat::Text => writeln!(self.waiting, "# {left_out} failed requests are left out"),
             };
         }
     }
@@ -183,15 +183,15 @@ mod tests {
     use isthmus_model::rules::telemetry::PerSide;
 
     use super::super::flow::NONE;
-    use super::super::pairs::{Called, End, Outcome, Pair, PairKey, Pairs, Protocol};
-    use super::super::telemetry::Telemetry;
+    use super::super::pairs::{CallProtocol, CalledDestination, Pair, PairEnd, PairKey, PairOutcome, Pairs};
+    use super::super::telemetry::TelemetrySinks;
     use super::*;
 
     fn details() -> Details {
         let fields = [("host", "reviews:9080"), ("user-agent", "a\"b\\c\td")];
         let headers = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().expect("valid")));
         Details {
-            telemetry: Telemetry::default(),
+            telemetry: TelemetrySinks::default(),
             method: Method::GET,
             uri: "/api/v1?token=secret".parse().expect("valid"),
             headers: headers.into_iter().collect(),
@@ -214,15 +214,15 @@ mod tests {
     }
 
     fn pair() -> Arc<Pair> {
-        let source = End { names: "web-1/web/v1".parse().ok(), ..End::default() };
-        let service = Called::Service("shop/reviews".parse().expect("valid"));
-        let (reporter, protocol) = (Reporter::Source, Protocol::Http);
-        Pairs::new(9).get(PairKey { reporter, protocol, source, destination: End::default(), service })
+        let source = PairEnd { names: "web-1/web/v1".parse().ok(), ..PairEnd::default() };
+        let service = CalledDestination::Service("shop/reviews".parse().expect("valid"));
+        let (reporter, protocol) = (ReporterSide::Source, CallProtocol::Http);
+        Pairs::new(9).get(PairKey { reporter, protocol, source, destination: PairEnd::default(), service })
     }
 
-    fn note(log: &AccessLog, settings: &Settings, details: &Details, code: u16, flag: &'static str) {
-        let (pair, outcome) = (pair(), Outcome { code, grpc_status: None, flag });
-        let ended = Ended { pair: &pair, outcome, took: Duration::from_millis(12), lengths: [5, 70] };
+    fn note(log: &AccessLog, settings: &TelemetrySettings, details: &Details, code: u16, flag: &'static str) {
+        let (pair, outcome) = (pair(), PairOutcome { code, grpc_status: None, flag });
+        let ended = CompletedCall { pair: &pair, outcome, took: Duration::from_millis(12), lengths: [5, 70] };
         log.note(settings, details, &ended);
     }
 
@@ -233,7 +233,8 @@ mod tests {
 
     #[test]
     fn a_line_is_json_with_the_keys_of_istio_and_no_query() {
-        let (log, settings) = (log(), Settings { logged: PerSide::both(LogFilter::All), ..Settings::default() });
+        let (log, settings) =
+            (log(), TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() });
         let policy = NamespacedName { namespace: "shop".parse().expect("valid"), name: "watch".to_owned() };
         let audited = Some(isthmus_model::rules::authorization::Audited { policy, would_deny: false });
         note(&log, &settings, &Details { audited, ..details() }, 200, NONE);
@@ -263,8 +264,15 @@ mod tests {
     #[test]
     fn the_text_format_is_istios() {
         let logged = PerSide { client: "response.code >= 500".parse().expect("valid"), server: LogFilter::Off };
-        let (log, settings) =
-            (log(), Settings { logged, format: LogFormat::Text, with_query: true, ..Settings::default() });
+        let (log, settings) = (
+            log(),
+            TelemetrySettings {
+                logged,
+                format: AccessLogFormat::Text,
+                with_query: true,
+                ..TelemetrySettings::default()
+            },
+        );
         let failed = Details { reason: Some("no instance".into()), ..details() };
         note(&log, &settings, &failed, 404, NONE);
         note(&log, &settings, &failed, 503, "UH");
@@ -279,16 +287,17 @@ mod tests {
 
     #[test]
     fn connections_have_lines_with_their_bytes_and_no_path() {
-        let (log, settings) = (log(), Settings { logged: PerSide::both(LogFilter::All), ..Settings::default() });
+        let (log, settings) =
+            (log(), TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() });
         let upstream = Some(([10, 0, 0, 7], 15006).into());
-        let details = Details::of_connection(Telemetry::default(), Some([10, 0, 0, 9].into()), upstream, 5432);
-        let (reporter, protocol) = (Reporter::Source, Protocol::Tcp);
-        let service = Called::Service("shop/db".parse().expect("valid"));
-        let (source, destination) = (End::default(), End::default());
+        let details = Details::of_connection(TelemetrySinks::default(), Some([10, 0, 0, 9].into()), upstream, 5432);
+        let (reporter, protocol) = (ReporterSide::Source, CallProtocol::Tcp);
+        let service = CalledDestination::Service("shop/db".parse().expect("valid"));
+        let (source, destination) = (PairEnd::default(), PairEnd::default());
         let pair = Pairs::new(9).get(PairKey { reporter, protocol, source, destination, service });
-        let outcome = Outcome { code: 0, grpc_status: None, flag: NONE };
-        let ended = Ended { pair: &pair, outcome, took: Duration::from_secs(3), lengths: [5, 70] };
-        log.note(&Settings::default(), &details, &ended);
+        let outcome = PairOutcome { code: 0, grpc_status: None, flag: NONE };
+        let ended = CompletedCall { pair: &pair, outcome, took: Duration::from_secs(3), lengths: [5, 70] };
+        log.note(&TelemetrySettings::default(), &details, &ended);
         assert!(taken(&log).is_empty(), "it did not fail");
         log.note(&settings, &details, &ended);
         let line: serde_json::Value = serde_json::from_str(&taken(&log)[0]).expect("JSON");
@@ -296,13 +305,13 @@ mod tests {
         let cluster = "outbound|5432||db.shop.svc.cluster.local";
         let expected = serde_json::json!([null, null, 5, 70, "10.0.0.9", cluster]);
         assert_eq!(serde_json::Value::from(keys.map(|key| line[key].clone()).to_vec()), expected);
-        log.note(&Settings { format: LogFormat::Text, ..settings }, &details, &ended);
+        log.note(&TelemetrySettings { format: AccessLogFormat::Text, ..settings }, &details, &ended);
         assert!(taken(&log)[0][25..].starts_with("] \"- - -\" 0 - via_upstream - \"-\" 5 70 3000 "));
     }
 
     #[test]
     fn by_default_failures_are_logged_and_ten_of_them_a_second() {
-        let (log, settings) = (log(), Settings::default());
+        let (log, settings) = (log(), TelemetrySettings::default());
         let details = details();
         note(&log, &settings, &details, 200, NONE);
         note(&log, &settings, &details, 404, NONE);
@@ -318,7 +327,8 @@ mod tests {
 
     #[test]
     fn a_reader_that_does_not_read_costs_lines_and_not_memory() {
-        let (log, settings) = (log(), Settings { logged: PerSide::both(LogFilter::All), ..Settings::default() });
+        let (log, settings) =
+            (log(), TelemetrySettings { logged: PerSide::both(LogFilter::All), ..TelemetrySettings::default() });
         let details = details();
         (0..2_000).for_each(|_| note(&log, &settings, &details, 200, NONE));
         assert!(log.0.lines.lock().waiting.len() < BUFFER_MAX + 4_096 && log.0.dropped.get() > 100);

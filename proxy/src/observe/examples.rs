@@ -15,27 +15,27 @@ use parking_lot::Mutex;
 use tokio::time::Instant;
 
 /// How long an example is kept after the last matching call.
-const KEPT_FOR: Duration = Duration::from_secs(3_600);
+const EXAMPLE_TTL: Duration = Duration::from_secs(3_600);
 /// The interval at which a frequent call renews its example.
-const RENEWED_EVERY_SECS: u64 = 60;
+const RENEWAL_INTERVAL_SECS: u64 = 60;
 /// The maximum number of combinations of client, service and port. At the limit, the least recently used is evicted.
 const DESTINATIONS_MAX: usize = 512;
 /// The maximum number of examples per combination of client, service and port.
-const REQUESTS_MAX: usize = 8;
+const EXAMPLES_PER_DESTINATION_MAX: usize = 8;
 /// The least time between two evictions, which bounds the work for calls that all differ.
 const EVICTION_INTERVAL: Duration = Duration::from_millis(10);
 /// The maximum combined length of an example's method and path, in bytes.
 pub const TEXT_LEN_MAX: usize = 256;
 /// The most examples in a list, which has to fit into a control message of 1 MiB.
-const LISTED_MAX: usize = 1_536;
+const LISTED_EXAMPLES_MAX: usize = 1_536;
 /// The number of leading path segments that distinguish examples. Later segments mostly name single objects.
-const SEGMENTS: usize = 2;
+const PREFIX_SEGMENTS: usize = 2;
 /// The number of slots in the cache that lets frequent calls skip the table's lock.
-const CACHED: usize = 256;
+const CACHE_SLOTS: usize = 256;
 
 /// A call as its client makes it.
 #[derive(Clone, Copy)]
-pub(crate) struct Call<'a> {
+pub(crate) struct ClientCall<'a> {
     pub(crate) service: &'a Service,
     pub(crate) port: u16,
     pub(crate) extent: Extent,
@@ -51,25 +51,25 @@ pub(crate) struct Call<'a> {
 pub(crate) struct Examples {
     began: Instant,
     /// Hashes of the calls that were recorded in this interval.
-    recorded: [AtomicU32; CACHED],
-    table: Mutex<Table>,
+    recorded: [AtomicU32; CACHE_SLOTS],
+    table: Mutex<ExampleTable>,
 }
 
 #[derive(Default)]
-struct Table {
+struct ExampleTable {
     /// The examples by the hash of their client and destination, the least recent first.
     examples: HashMap<u64, Vec<Example>>,
     evicted_at: Option<Instant>,
 }
 
-impl Table {
+impl ExampleTable {
     /// Makes room for the example with this `hash`, and returns the destination's examples. `None` if an eviction is
     /// needed too soon after the last one.
-    fn room_for(&mut self, destination: u64, hash: u64, now: Instant) -> Option<&mut Vec<Example>> {
+    fn make_room(&mut self, destination: u64, hash: u64, now: Instant) -> Option<&mut Vec<Example>> {
         let is_full = self.examples.len() >= DESTINATIONS_MAX;
         let mut known = self.examples.get_mut(&destination);
         known.iter_mut().for_each(|examples| examples.retain(|example| example.hash != hash));
-        if known.as_ref().map_or(is_full, |examples| examples.len() >= REQUESTS_MAX) {
+        if known.as_ref().map_or(is_full, |examples| examples.len() >= EXAMPLES_PER_DESTINATION_MAX) {
             if self.evicted_at.is_some_and(|at| now < at + EVICTION_INTERVAL) {
                 return None;
             }
@@ -93,30 +93,30 @@ struct Example {
 
 impl Default for Examples {
     fn default() -> Self {
-        Self { began: Instant::now(), recorded: [const { AtomicU32::new(0) }; CACHED], table: Mutex::default() }
+        Self { began: Instant::now(), recorded: [const { AtomicU32::new(0) }; CACHE_SLOTS], table: Mutex::default() }
     }
 }
 
 impl Examples {
     /// Records a call as an example, unless it addresses a specific instance or cluster: such calls never fail over.
-    pub(crate) fn record(&self, call: Call<'_>, now: Instant) {
-        let Call { service, port, extent, client, ingress, method, path } = call;
+    pub(crate) fn record(&self, call: ClientCall<'_>, now: Instant) {
+        let ClientCall { service, port, extent, client, ingress, method, path } = call;
         if matches!(extent, Extent::Instance(_) | Extent::Exporter(_)) || method.len() + path.len() > TEXT_LEN_MAX {
             return;
         }
         let (mut hasher, is_local) = (DefaultHasher::new(), extent != Extent::Clusterset);
         (&service.name, &service.subset, port, is_local, client, ingress).hash(&mut hasher);
         let destination = hasher.clone();
-        (method, beginning(path)).hash(&mut hasher);
+        (method, path_prefix(path)).hash(&mut hasher);
         let hash = hasher.finish();
-        let mark = ((hash >> 32) + now.saturating_duration_since(self.began).as_secs() / RENEWED_EVERY_SECS) as u32;
-        let cached = &self.recorded[hash as usize % CACHED];
+        let mark = ((hash >> 32) + now.saturating_duration_since(self.began).as_secs() / RENEWAL_INTERVAL_SECS) as u32;
+        let cached = &self.recorded[hash as usize % CACHE_SLOTS];
         if cached.load(Ordering::Relaxed) == mark {
             return;
         }
         // Never block a call on the lock. If it is held, the next similar call is recorded instead.
         let Some(mut table) = self.table.try_lock() else { return };
-        let Some(examples) = table.room_for(destination.finish(), hash, now) else { return };
+        let Some(examples) = table.make_room(destination.finish(), hash, now) else { return };
         cached.store(mark, Ordering::Relaxed);
         let call = DryRun {
             service: service.name.to_string(),
@@ -135,19 +135,22 @@ impl Examples {
     pub(crate) fn list(&self, now: Instant) -> Vec<DryRun> {
         let table = self.table.lock();
         // Go round-robin over the destinations, so that a truncated list includes each of them.
-        let all = (0..REQUESTS_MAX)
+        let all = (0..EXAMPLES_PER_DESTINATION_MAX)
             .flat_map(|turn| table.examples.values().filter_map(move |examples| examples.iter().nth_back(turn)));
-        all.filter(|example| now < example.at + KEPT_FOR).take(LISTED_MAX).map(|example| example.call.clone()).collect()
+        all.filter(|example| now < example.at + EXAMPLE_TTL)
+            .take(LISTED_EXAMPLES_MAX)
+            .map(|example| example.call.clone())
+            .collect()
     }
 }
 
 /// Returns the first segments of a path, up to an ID. A version such as `v1` does not count as a segment.
 #[must_use]
-pub fn beginning(path: &str) -> &str {
+pub fn path_prefix(path: &str) -> &str {
     let (mut end, mut counted) = (0, 0);
     for segment in path.split('/').skip(1) {
         let digits = segment.bytes().filter(u8::is_ascii_digit).count();
-        if counted == SEGMENTS || digits > 2 || digits == segment.len() {
+        if counted == PREFIX_SEGMENTS || digits > 2 || digits == segment.len() {
             break;
         }
         counted += usize::from(digits == 0 || !segment.starts_with('v'));
@@ -164,7 +167,7 @@ mod tests {
     fn similar_calls_share_an_example_and_the_table_is_bounded() {
         let (examples, service, now) =
             (Examples::default(), Service::new("shop/a".parse().expect("valid")), Instant::now());
-        let call = Call {
+        let call = ClientCall {
             service: &service,
             port: 80,
             extent: Extent::Clusterset,
@@ -174,16 +177,16 @@ mod tests {
             path: "/",
         };
         for path in ["/books/1", "/books/2", "/books/7f3a9c", "/api/v1/books/a", "/api/v1/books/b", "/api/v1/admin"] {
-            examples.record(Call { path, ..call }, now);
+            examples.record(ClientCall { path, ..call }, now);
         }
         let paths = |at| Vec::from_iter(examples.list(at).into_iter().map(|call| call.path));
         assert_eq!(paths(now), ["/api/v1/admin", "/api/v1/books/a", "/books/1"]);
-        examples.record(Call { path: "/books/3", ..call }, now + KEPT_FOR / 2);
-        assert_eq!(paths(now + KEPT_FOR), ["/books/3"]);
+        examples.record(ClientCall { path: "/books/3", ..call }, now + EXAMPLE_TTL / 2);
+        assert_eq!(paths(now + EXAMPLE_TTL), ["/books/3"]);
         for (port, letter) in (1..600).flat_map(|port| ('a'..='k').map(move |letter| (port, letter))) {
-            examples.record(Call { port, path: &format!("/{letter}"), ..call }, now);
+            examples.record(ClientCall { port, path: &format!("/{letter}"), ..call }, now);
         }
         let kept = examples.table.lock().examples.values().flatten().count();
-        assert_eq!((kept, paths(now).len()), (DESTINATIONS_MAX * REQUESTS_MAX, LISTED_MAX));
+        assert_eq!((kept, paths(now).len()), (DESTINATIONS_MAX * EXAMPLES_PER_DESTINATION_MAX, LISTED_EXAMPLES_MAX));
     }
 }

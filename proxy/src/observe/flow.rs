@@ -9,8 +9,8 @@ use http::{HeaderMap, HeaderName};
 use http_body::Frame;
 use tokio::time::Instant;
 
-use super::pairs::{Outcome, Pair, Reporter};
-use super::telemetry::{Details, Ended, Telemetry};
+use super::pairs::{Pair, PairOutcome, ReporterSide};
+use super::telemetry::{CompletedCall, Details, TelemetrySinks};
 
 /// The response flag of a request that did not fail.
 pub(crate) const NONE: &str = "-";
@@ -53,7 +53,7 @@ pub(crate) fn grpc_status(headers: &HeaderMap) -> Option<u8> {
 pub(crate) struct RequestFlow {
     pub(crate) pair: Arc<Pair>,
     pub(crate) started: Instant,
-    pub(crate) outcome: Outcome,
+    pub(crate) outcome: PairOutcome,
     pub(crate) is_grpc: bool,
     pub(crate) received: Length,
     pub(crate) sent: u64,
@@ -89,7 +89,7 @@ impl Drop for RequestFlow {
         let took = now.saturating_duration_since(self.started);
         self.pair.count_request(now, took, self.outcome, lengths);
         if let Some(details) = &self.details {
-            details.telemetry.ended(details, &Ended { pair: &self.pair, outcome: self.outcome, took, lengths });
+            details.telemetry.ended(details, &CompletedCall { pair: &self.pair, outcome: self.outcome, took, lengths });
         }
     }
 }
@@ -97,7 +97,7 @@ impl Drop for RequestFlow {
 /// The ends of an opaque connection, for its metrics and its line in the access log.
 pub(crate) struct ConnectionEnds {
     pub(crate) pair: Arc<Pair>,
-    pub(crate) telemetry: Telemetry,
+    pub(crate) telemetry: TelemetrySinks,
     pub(crate) client: Option<IpAddr>,
     /// The instance or gateway that the connection leads to.
     pub(crate) upstream: Option<SocketAddr>,
@@ -110,7 +110,7 @@ impl ConnectionEnds {
     pub(crate) fn begin(self) -> ConnectionFlow {
         let Self { pair, telemetry, client, upstream, port } = self;
         pair.count_opened();
-        let is_kept = telemetry.keeps(pair.key.reporter == Reporter::Source);
+        let is_kept = telemetry.keeps(pair.key.reporter == ReporterSide::Source);
         let details = is_kept.then(|| Box::new(Details::of_connection(telemetry, client, upstream, port)));
         ConnectionFlow { pair, started: Instant::now(), flag: NONE, bytes: Default::default(), details }
     }
@@ -143,8 +143,10 @@ impl Drop for ConnectionFlow {
     fn drop(&mut self) {
         self.pair.count_closed(self.flag);
         let Some(details) = &self.details else { return };
-        let outcome = Outcome { code: 0, grpc_status: None, flag: self.flag };
+        let outcome = PairOutcome { code: 0, grpc_status: None, flag: self.flag };
         let lengths = self.bytes.each_ref().map(|bytes| bytes.load(Ordering::Relaxed));
-        details.telemetry.ended(details, &Ended { pair: &self.pair, outcome, took: self.started.elapsed(), lengths });
+        details
+            .telemetry
+            .ended(details, &CompletedCall { pair: &self.pair, outcome, took: self.started.elapsed(), lengths });
     }
 }

@@ -13,7 +13,7 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::rules::telemetry::{DURATION_BOUNDS, PASSTHROUGH, Tally};
+use isthmus_model::rules::telemetry::{CallCounts, DURATION_BOUNDS, PASSTHROUGH};
 use parking_lot::{Mutex, MutexGuard, RwLock};
 use prometheus_client::metrics::counter::Counter;
 use tokio::sync::Notify;
@@ -40,14 +40,14 @@ pub(crate) const LENGTH_BOUNDS: [f64; 8] = [1.0, 10.0, 1e2, 1e3, 1e4, 1e5, 1e6, 
 
 /// The end that reports a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Reporter {
+pub(crate) enum ReporterSide {
     Source,
     Destination,
 }
 
 /// The protocol of a call.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) enum Protocol {
+pub(crate) enum CallProtocol {
     Http,
     Grpc,
     Tcp,
@@ -55,7 +55,7 @@ pub(crate) enum Protocol {
 
 /// The service that a client called.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) enum Called {
+pub(crate) enum CalledDestination {
     /// No known service.
     #[default]
     Unknown,
@@ -66,7 +66,7 @@ pub(crate) enum Called {
     Passthrough,
 }
 
-impl Called {
+impl CalledDestination {
     /// Returns the host as Istio names it, if it is known.
     pub(crate) fn host(&self) -> Option<Cow<'_, str>> {
         match self {
@@ -88,7 +88,7 @@ impl Called {
 
 /// One end of a call. Unknown parts are `None`.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Hash)]
-pub(crate) struct End {
+pub(crate) struct PairEnd {
     pub(crate) cluster: Option<ClusterName>,
     /// The identity in its certificate; `None` for plaintext.
     pub(crate) id: Option<SpiffeId>,
@@ -98,19 +98,19 @@ pub(crate) struct End {
 /// The labels that a pair's series share.
 #[derive(Clone, Debug, PartialEq, Eq, Hash)]
 pub(crate) struct PairKey {
-    pub(crate) reporter: Reporter,
-    pub(crate) protocol: Protocol,
-    pub(crate) source: End,
-    pub(crate) destination: End,
-    pub(crate) service: Called,
+    pub(crate) reporter: ReporterSide,
+    pub(crate) protocol: CallProtocol,
+    pub(crate) source: PairEnd,
+    pub(crate) destination: PairEnd,
+    pub(crate) service: CalledDestination,
 }
 
 impl PairKey {
     /// The end that is not this data plane.
-    fn other_end(&mut self) -> &mut End {
+    fn other_end(&mut self) -> &mut PairEnd {
         match self.reporter {
-            Reporter::Source => &mut self.destination,
-            Reporter::Destination => &mut self.source,
+            ReporterSide::Source => &mut self.destination,
+            ReporterSide::Destination => &mut self.source,
         }
     }
 
@@ -118,8 +118,8 @@ impl PairKey {
     fn foreign_cluster(&self) -> Option<&ClusterName> {
         let (source, destination) = (self.source.cluster.as_ref(), self.destination.cluster.as_ref());
         let (other, own) = match self.reporter {
-            Reporter::Source => (destination, source),
-            Reporter::Destination => (source, destination),
+            ReporterSide::Source => (destination, source),
+            ReporterSide::Destination => (source, destination),
         };
         other.filter(|other| own != Some(*other))
     }
@@ -131,18 +131,23 @@ impl PairKey {
 
     /// Whether this is the overflow key, shared by all pairs that are not listed.
     pub(crate) fn is_unlisted(&self) -> bool {
-        self.source == End::default() && self.destination == End::default()
+        self.source == PairEnd::default() && self.destination == PairEnd::default()
     }
 
     /// Returns the overflow key for this reporter and protocol.
     fn unlisted(&self) -> Self {
-        Self { source: End::default(), destination: End::default(), service: Called::Unknown, ..*self }
+        Self {
+            source: PairEnd::default(),
+            destination: PairEnd::default(),
+            service: CalledDestination::Unknown,
+            ..*self
+        }
     }
 }
 
 /// The outcome of a request or connection.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Outcome {
+pub(crate) struct PairOutcome {
     /// The HTTP status; 0 if no response began, and for connections.
     pub(crate) code: u16,
     /// The status of gRPC calls.
@@ -155,7 +160,7 @@ pub(crate) struct Outcome {
 #[derive(Debug)]
 pub(crate) struct Pair {
     pub(crate) key: PairKey,
-    counts: Mutex<Counts>,
+    counts: Mutex<PairCounts>,
     /// The bytes of TCP connections: from the client, and to it.
     pub(crate) bytes: [AtomicU64; 2],
     /// The port of the pair's first logged call, and the access log fields that were cached for it.
@@ -163,16 +168,16 @@ pub(crate) struct Pair {
 }
 
 #[derive(Clone, Debug)]
-pub(crate) struct Counts {
+pub(crate) struct PairCounts {
     /// The number of finished requests or connections, by outcome.
-    pub(crate) outcomes: Vec<(Outcome, u64)>,
+    pub(crate) outcomes: Vec<(PairOutcome, u64)>,
     /// Connections that began.
     pub(crate) opened: u64,
     pub(crate) milliseconds: Distribution<{ DURATION_BOUNDS.len() }>,
     /// Body lengths: of requests, and of responses.
     pub(crate) lengths: [Distribution<{ LENGTH_BOUNDS.len() }>; 2],
     /// The counts already reported to the gateway.
-    pub(crate) reported: Tally,
+    pub(crate) reported: CallCounts,
     last: Instant,
 }
 
@@ -215,18 +220,18 @@ impl<const BOUNDS: usize> Distribution<BOUNDS> {
 
 impl Pair {
     fn new(key: PairKey) -> Self {
-        let counts = Counts {
+        let counts = PairCounts {
             outcomes: Vec::new(),
             opened: 0,
             milliseconds: Distribution::EMPTY,
             lengths: [const { Distribution::EMPTY }; 2],
-            reported: Tally::default(),
+            reported: CallCounts::default(),
             last: Instant::now(),
         };
         Self { key, counts: Mutex::new(counts), bytes: Default::default(), line: OnceLock::new() }
     }
 
-    pub(crate) fn counts(&self) -> MutexGuard<'_, Counts> {
+    pub(crate) fn counts(&self) -> MutexGuard<'_, PairCounts> {
         self.counts.lock()
     }
 
@@ -236,7 +241,7 @@ impl Pair {
     }
 
     /// Counts a request that ends `now`, with the lengths of its body and of the response's.
-    pub(crate) fn count_request(&self, now: Instant, took: Duration, outcome: Outcome, lengths: [u64; 2]) {
+    pub(crate) fn count_request(&self, now: Instant, took: Duration, outcome: PairOutcome, lengths: [u64; 2]) {
         let mut counts = self.counts();
         counts.last = now;
         counts.count(outcome);
@@ -268,16 +273,16 @@ impl Pair {
     pub(crate) fn count_closed(&self, flag: &'static str) {
         let mut counts = self.counts();
         counts.last = Instant::now();
-        counts.count(Outcome { code: 0, grpc_status: None, flag });
+        counts.count(PairOutcome { code: 0, grpc_status: None, flag });
     }
 }
 
-impl Counts {
-    fn count(&mut self, mut outcome: Outcome) {
+impl PairCounts {
+    fn count(&mut self, mut outcome: PairOutcome) {
         let is_full = self.outcomes.len() >= OUTCOMES_MAX;
         if is_full && !self.outcomes.iter().any(|(known, _)| *known == outcome) {
             let grpc_status = outcome.grpc_status.map(|status| if status == 0 { 0 } else { 2 });
-            outcome = Outcome { code: outcome.code / 100 * 100, grpc_status, flag: super::flow::NONE };
+            outcome = PairOutcome { code: outcome.code / 100 * 100, grpc_status, flag: super::flow::NONE };
         }
         match self.outcomes.iter_mut().find(|(known, _)| *known == outcome) {
             Some((_, count)) => *count += 1,
@@ -295,9 +300,9 @@ impl LastPair {
     /// Returns the pair of a call; `find` looks it up if it differs from the last one.
     pub(crate) fn get(
         &self,
-        protocol: Protocol,
-        service: &Called,
-        destination: &End,
+        protocol: CallProtocol,
+        service: &CalledDestination,
+        destination: &PairEnd,
         find: impl FnOnce() -> Arc<Pair>,
     ) -> Arc<Pair> {
         let mut last = self.0.lock();
@@ -310,33 +315,33 @@ impl LastPair {
 
 /// A pair in the table, which is found by its key.
 #[derive(Debug)]
-struct Listed(Arc<Pair>);
+struct KeyedPair(Arc<Pair>);
 
-impl Borrow<PairKey> for Listed {
+impl Borrow<PairKey> for KeyedPair {
     fn borrow(&self) -> &PairKey {
         &self.0.key
     }
 }
 
-impl Hash for Listed {
+impl Hash for KeyedPair {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.0.key.hash(state);
     }
 }
 
-impl PartialEq for Listed {
+impl PartialEq for KeyedPair {
     fn eq(&self, other: &Self) -> bool {
         self.0.key == other.0.key
     }
 }
 
-impl Eq for Listed {}
+impl Eq for KeyedPair {}
 
 /// All pairs of a data plane.
 #[derive(Debug)]
 pub(crate) struct Pairs {
     max: usize,
-    table: RwLock<Table>,
+    table: RwLock<PairTable>,
     /// The number of lookups of pairs that the table had no room for.
     pub(crate) unlisted: Counter,
     /// The time of the last report to the gateway.
@@ -346,8 +351,8 @@ pub(crate) struct Pairs {
 }
 
 #[derive(Debug, Default)]
-struct Table {
-    pairs: HashSet<Listed>,
+struct PairTable {
+    pairs: HashSet<KeyedPair>,
     /// The names that the workloads of each service account claim.
     names: HashMap<SpiffeId, Vec<WorkloadNames>>,
     /// The number of pairs with an end in each foreign cluster.
@@ -367,18 +372,18 @@ impl Pairs {
 
     /// Returns the pair for `key`, creating it if necessary, or the overflow pair if the table has no room.
     pub(crate) fn get(&self, mut key: PairKey) -> Arc<Pair> {
-        let find = |table: &Table, key: &mut PairKey| {
+        let find = |table: &PairTable, key: &mut PairKey| {
             if !table.pairs.contains(key) {
                 table.limit(key, self.max);
             }
-            table.pairs.get(key).map(|Listed(pair)| pair.clone())
+            table.pairs.get(key).map(|KeyedPair(pair)| pair.clone())
         };
         let known = find(&self.table.read(), &mut key);
         let pair = known.unwrap_or_else(|| {
             let mut table = self.table.write();
             find(&table, &mut key).unwrap_or_else(|| {
                 let pair = Arc::new(Pair::new(key));
-                table.insert(Listed(pair.clone()));
+                table.insert(KeyedPair(pair.clone()));
                 pair
             })
         });
@@ -390,7 +395,8 @@ impl Pairs {
 
     /// Returns all pairs, after evicting those that had no traffic for a day.
     pub(crate) fn current(&self) -> Vec<Arc<Pair>> {
-        let all = |table: &Table| -> Vec<Arc<Pair>> { table.pairs.iter().map(|Listed(pair)| pair.clone()).collect() };
+        let all =
+            |table: &PairTable| -> Vec<Arc<Pair>> { table.pairs.iter().map(|KeyedPair(pair)| pair.clone()).collect() };
         let pairs = all(&self.table.read());
         if !pairs.iter().any(|pair| pair.is_over()) {
             return pairs;
@@ -398,15 +404,15 @@ impl Pairs {
         drop(pairs);
         let mut table = self.table.write();
         // A pair that is still referenced is kept: open sessions cache their last pair.
-        let kept = |Listed(pair): &Listed| Arc::strong_count(pair) > 1 || !pair.is_over();
-        let kept: Vec<Listed> = table.pairs.drain().filter(kept).collect();
-        *table = Table::default();
+        let kept = |KeyedPair(pair): &KeyedPair| Arc::strong_count(pair) > 1 || !pair.is_over();
+        let kept: Vec<KeyedPair> = table.pairs.drain().filter(kept).collect();
+        *table = PairTable::default();
         kept.into_iter().for_each(|listed| table.insert(listed));
         all(&table)
     }
 }
 
-impl Table {
+impl PairTable {
     /// Applies the limits to the key of a new pair. Removes the other end's names if its service account has too many,
     /// and substitutes the overflow key if there is no room.
     fn limit(&self, key: &mut PairKey, max: usize) {
@@ -423,12 +429,12 @@ impl Table {
         }
     }
 
-    fn insert(&mut self, listed: Listed) {
+    fn insert(&mut self, listed: KeyedPair) {
         let mut key = listed.0.key.clone();
         if let Some(cluster) = key.foreign_cluster() {
             *self.foreign.entry(cluster.clone()).or_default() += 1;
         }
-        if let End { id: Some(id), names: Some(names), .. } = key.other_end() {
+        if let PairEnd { id: Some(id), names: Some(names), .. } = key.other_end() {
             let known = self.names.entry(id.clone()).or_default();
             if !known.contains(names) {
                 known.push(names.clone());
@@ -442,15 +448,15 @@ impl Table {
 mod tests {
     use super::*;
 
-    fn end(id: &str, names: &str) -> End {
+    fn end(id: &str, names: &str) -> PairEnd {
         let id: SpiffeId = id.parse().expect("valid");
-        End { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names: names.parse().ok() }
+        PairEnd { cluster: Some(id.trust_domain.cluster.clone()), id: Some(id), names: names.parse().ok() }
     }
 
-    fn call(source: End) -> PairKey {
+    fn call(source: PairEnd) -> PairKey {
         let destination = end("spiffe://us-east.acme.mesh/ns/shop/sa/reviews", "reviews-v1/reviews/v1");
-        let service = Called::Service("shop/reviews".parse().expect("valid"));
-        PairKey { reporter: Reporter::Destination, protocol: Protocol::Http, source, destination, service }
+        let service = CalledDestination::Service("shop/reviews".parse().expect("valid"));
+        PairKey { reporter: ReporterSide::Destination, protocol: CallProtocol::Http, source, destination, service }
     }
 
     #[test]
@@ -473,8 +479,8 @@ mod tests {
 
     #[test]
     fn excess_codes_are_counted_by_status_class() {
-        let pair = Pair::new(call(End::default()));
-        let outcome = |code| Outcome { code, grpc_status: None, flag: super::super::flow::NONE };
+        let pair = Pair::new(call(PairEnd::default()));
+        let outcome = |code| PairOutcome { code, grpc_status: None, flag: super::super::flow::NONE };
         for code in (400..450).chain([404]) {
             pair.count_request(Instant::now(), Duration::ZERO, outcome(code), [0, 10_001]);
         }

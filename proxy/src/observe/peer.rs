@@ -10,7 +10,7 @@ use isthmus_model::name::spiffe::SpiffeId;
 use parking_lot::Mutex;
 
 use super::Observer;
-use super::pairs::{Pair, Protocol};
+use super::pairs::{CallProtocol, Pair};
 
 /// The longest name: the limit of a label value in Kubernetes.
 const NAME_LEN_MAX: usize = 63;
@@ -79,16 +79,16 @@ const NAMED_MESSAGES: u8 = 16;
 /// A cache of the pair of a session's last exchange. Most sessions lead to one pod, so one lookup suffices.
 #[derive(Default)]
 pub(crate) struct SessionPair {
-    last: Mutex<Last>,
+    last: Mutex<PairCache>,
     /// The number of messages sent with `x-isthmus-peer`.
     named: AtomicU8,
 }
 
 #[derive(Default)]
-struct Last {
+struct PairCache {
     /// The other end's last `x-isthmus-peer` header.
     peer_header: Option<HeaderValue>,
-    pair: Option<(Protocol, Arc<Pair>)>,
+    pair: Option<(CallProtocol, Arc<Pair>)>,
 }
 
 impl SessionPair {
@@ -106,7 +106,7 @@ impl SessionPair {
     pub(crate) fn get(
         &self,
         peer_header: Option<HeaderValue>,
-        protocol: Protocol,
+        protocol: CallProtocol,
         find: impl FnOnce(Option<&HeaderValue>) -> Arc<Pair>,
     ) -> Arc<Pair> {
         let mut last = self.last.lock();

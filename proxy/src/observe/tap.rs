@@ -12,8 +12,8 @@ use parking_lot::{Mutex, RwLock};
 use tokio::time::Instant;
 
 use super::access_log::line::{json_line, request_of};
-use super::pairs::End;
-use super::telemetry::{Details, Ended};
+use super::pairs::PairEnd;
+use super::telemetry::{CompletedCall, Details};
 
 /// The most concurrent taps.
 const TAPS_MAX: usize = 8;
@@ -41,11 +41,11 @@ struct Tap {
     filter: LogFilter,
     source: String,
     headers: Vec<HeaderName>,
-    seen: Mutex<Seen>,
+    seen: Mutex<TapBuffer>,
 }
 
 #[derive(Debug, Default)]
-struct Seen {
+struct TapBuffer {
     records: Vec<Vec<u8>>,
     requests: u32,
 }
@@ -79,7 +79,7 @@ impl Taps {
     /// Takes the records since the last call, with an entry for each tap.
     pub(crate) fn take(&self) -> Vec<Tapped> {
         let taken = |tap: &Arc<Tap>| {
-            let Seen { records, requests } = std::mem::take(&mut *tap.seen.lock());
+            let TapBuffer { records, requests } = std::mem::take(&mut *tap.seen.lock());
             self.waiting.fetch_sub(records.iter().map(Vec::len).sum(), Ordering::Relaxed);
             Tapped { id: tap.id, records, seen: requests }
         };
@@ -87,7 +87,7 @@ impl Taps {
     }
 
     /// Adds a finished request to each tap whose filter it matches.
-    pub(super) fn note(&self, details: &Details, ended: &Ended<'_>) {
+    pub(super) fn note(&self, details: &Details, ended: &CompletedCall<'_>) {
         for tap in &*self.taps() {
             if !is_from(&tap.source, &ended.pair.key.source) {
                 continue;
@@ -118,7 +118,7 @@ impl Taps {
 }
 
 /// Whether a caller matches `namespace/name`.
-fn is_from(wanted: &str, caller: &End) -> bool {
+fn is_from(wanted: &str, caller: &PairEnd) -> bool {
     let Some((namespace, name)) = wanted.split_once('/') else { return wanted.is_empty() };
     let Some(workload) = caller.id.as_ref().and_then(SpiffeId::as_workload) else { return false };
     let mut names = caller.names.iter().flat_map(|names| names.parts().take(2));
@@ -133,7 +133,7 @@ mod tests {
     #[test]
     fn a_caller_is_known_by_service_account_workload_and_app() {
         let id = "spiffe://us-east.acme.mesh/ns/shop/sa/web".parse().ok();
-        let caller = End { id, names: "front-7/front/v1".parse().ok(), cluster: None };
+        let caller = PairEnd { id, names: "front-7/front/v1".parse().ok(), cluster: None };
         for (wanted, expected) in [
             ("", true),
             ("shop/web", true),
@@ -144,7 +144,7 @@ mod tests {
         ] {
             assert_eq!(is_from(wanted, &caller), expected, "{wanted}");
         }
-        assert!(!is_from("shop/web", &End::default()));
+        assert!(!is_from("shop/web", &PairEnd::default()));
     }
 
     #[test]

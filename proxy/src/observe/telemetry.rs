@@ -8,23 +8,23 @@ use std::time::{Duration, SystemTime};
 
 use http::{HeaderMap, Method, Uri, Version};
 use isthmus_model::rules::authorization::Audited;
-use isthmus_model::rules::telemetry::{LogFilter, PerSide, Settings, Tracing};
+use isthmus_model::rules::telemetry::{LogFilter, PerSide, TelemetrySettings, Tracing};
 use parking_lot::RwLock;
 use prometheus_client::metrics::counter::Counter;
 
 use super::access_log::AccessLog;
 use super::flow::NONE;
-use super::pairs::{Outcome, Pair, Protocol, Reporter};
+use super::pairs::{CallProtocol, Pair, PairOutcome, ReporterSide};
 use super::tap::Taps;
-use super::trace::{Finished, Position, Spans, Trace};
+use super::trace::{Finished, SpanPosition, Spans, Trace};
 
 /// Access log and spans. Clones share them.
 #[derive(Clone, Debug, Default)]
-pub struct Telemetry(Arc<TelemetryState>);
+pub struct TelemetrySinks(Arc<TelemetryState>);
 
 #[derive(Debug, Default)]
 struct TelemetryState {
-    settings: RwLock<Arc<Settings>>,
+    settings: RwLock<Arc<TelemetrySettings>>,
     /// Whether tracing is on, copied from the settings so that most requests need no lock.
     is_tracing: AtomicBool,
     /// Two flags for each side, copied from the settings: whether it logs at all, and whether it may log successes.
@@ -36,7 +36,7 @@ struct TelemetryState {
 
 /// The details of a request that logs and spans need beyond its metrics.
 pub(crate) struct Details {
-    pub(crate) telemetry: Telemetry,
+    pub(crate) telemetry: TelemetrySinks,
     pub(crate) method: Method,
     pub(crate) uri: Uri,
     pub(crate) headers: HeaderMap,
@@ -58,7 +58,7 @@ pub(crate) struct Details {
 impl Details {
     /// Returns the details of an opaque connection.
     pub(super) fn of_connection(
-        telemetry: Telemetry,
+        telemetry: TelemetrySinks,
         client: Option<IpAddr>,
         upstream: Option<SocketAddr>,
         port: u16,
@@ -81,18 +81,18 @@ impl Details {
 }
 
 /// A request or connection that has ended.
-pub(super) struct Ended<'a> {
+pub(super) struct CompletedCall<'a> {
     pub(super) pair: &'a Pair,
-    pub(super) outcome: Outcome,
+    pub(super) outcome: PairOutcome,
     pub(super) took: Duration,
     /// The body lengths of the request and the response, in bytes.
     pub(super) lengths: [u64; 2],
 }
 
-impl Ended<'_> {
+impl CompletedCall<'_> {
     /// Whether this is an opaque TCP connection and not a request.
     pub(super) fn is_connection(&self) -> bool {
-        self.pair.key.protocol == Protocol::Tcp
+        self.pair.key.protocol == CallProtocol::Tcp
     }
 
     pub(super) fn milliseconds(&self) -> u64 {
@@ -101,12 +101,12 @@ impl Ended<'_> {
 
     /// Whether the request or connection failed. Only failures are logged by default.
     pub(super) fn has_failed(&self) -> bool {
-        let Outcome { code, flag, .. } = self.outcome;
+        let PairOutcome { code, flag, .. } = self.outcome;
         flag != NONE || (!self.is_connection() && (code == 0 || code >= 500))
     }
 }
 
-impl Telemetry {
+impl TelemetrySinks {
     /// Starts with the default settings. The counters count dropped lines and spans.
     pub(crate) fn new(lines_dropped: Counter, spans_dropped: Counter) -> Self {
         let (log, spans) = (AccessLog::new(lines_dropped), Spans::new(spans_dropped));
@@ -116,7 +116,7 @@ impl Telemetry {
     }
 
     /// Replaces the settings.
-    pub fn follow(&self, settings: Arc<Settings>) {
+    pub fn follow(&self, settings: Arc<TelemetrySettings>) {
         self.0.is_tracing.store(settings.tracing.is_some(), Ordering::Relaxed);
         let PerSide { client, server } = &settings.logged;
         for (filter, [logs, logs_successes]) in [(client, &self.0.logs.client), (server, &self.0.logs.server)] {
@@ -126,7 +126,7 @@ impl Telemetry {
         *self.0.settings.write() = settings;
     }
 
-    pub(crate) fn settings(&self) -> Arc<Settings> {
+    pub(crate) fn settings(&self) -> Arc<TelemetrySettings> {
         self.0.settings.read().clone()
     }
 
@@ -147,7 +147,7 @@ impl Telemetry {
     pub(crate) fn trace(
         &self,
         headers: &mut HeaderMap,
-        position: Position,
+        position: SpanPosition,
         random: impl Fn() -> u64,
     ) -> Option<Box<Trace>> {
         if !self.0.is_tracing.load(Ordering::Relaxed) {
@@ -167,8 +167,8 @@ impl Telemetry {
     }
 
     /// Passes a finished request or connection to the taps, the access log and the span queue, as the settings select.
-    pub(super) fn ended(&self, details: &Details, ended: &Ended<'_>) {
-        let (is_client, outcome) = (ended.pair.key.reporter == Reporter::Source, &ended.outcome);
+    pub(super) fn ended(&self, details: &Details, ended: &CompletedCall<'_>) {
+        let (is_client, outcome) = (ended.pair.key.reporter == ReporterSide::Source, &ended.outcome);
         if !is_client && self.0.taps.is_on() && !ended.is_connection() {
             self.0.taps.note(details, ended);
         }

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
-use context::{Context, Formats};
+use context::{Formats, TraceContext};
 use http::{HeaderMap, HeaderName};
 use isthmus_model::rules::telemetry::{PerSide, SHARE_MAX, Tracing};
 use parking_lot::Mutex;
@@ -45,7 +45,7 @@ pub(crate) struct Trace {
 
 /// The position of a span on a request's path.
 #[derive(Clone, Copy)]
-pub(crate) struct Position {
+pub(crate) struct SpanPosition {
     /// Whether this is the caller's side.
     pub(crate) is_client: bool,
     /// Whether the client's sampling decision is followed. That of an external client is not.
@@ -58,10 +58,10 @@ impl Trace {
     pub(super) fn begin(
         tracing: &Tracing,
         headers: &mut HeaderMap,
-        position: Position,
+        position: SpanPosition,
         random: impl Fn() -> u64,
     ) -> Option<Self> {
-        let sent = Context::read(headers);
+        let sent = TraceContext::read(headers);
         let PerSide { client, server } = tracing.sample;
         let draw = || random() % u64::from(SHARE_MAX) < u64::from(if position.is_client { client } else { server });
         let is_sampled = sent.is_sampled.filter(|_| position.trusts_sampling).unwrap_or_else(draw);
@@ -90,25 +90,25 @@ impl Trace {
 
 /// The queue of finished spans. Clones share it.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Spans(Arc<Waiting>);
+pub(crate) struct Spans(Arc<SpanQueue>);
 
 #[derive(Debug, Default)]
-struct Waiting {
-    spans: Mutex<Ended>,
+struct SpanQueue {
+    spans: Mutex<SpanBatch>,
     /// Notified for the first span in the queue, and when a batch is full.
     due: Notify,
     dropped: Counter,
 }
 
 #[derive(Debug, Default)]
-struct Ended {
+struct SpanBatch {
     spans: Vec<Bytes>,
     bytes: usize,
 }
 
 impl Spans {
     pub(super) fn new(dropped: Counter) -> Self {
-        Self(Arc::new(Waiting { dropped, ..Waiting::default() }))
+        Self(Arc::new(SpanQueue { dropped, ..SpanQueue::default() }))
     }
 
     pub(super) fn add(&self, span: Bytes) {
@@ -177,7 +177,7 @@ mod tests {
             Trace::begin(
                 &Tracing::new(collector, sample),
                 &mut headers,
-                Position { is_client: true, trusts_sampling: trusts },
+                SpanPosition { is_client: true, trusts_sampling: trusts },
                 random,
             ),
             headers,

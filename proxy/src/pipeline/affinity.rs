@@ -8,22 +8,22 @@ use http::{HeaderValue, Request, Response};
 use isthmus_model::rules::traffic::Affinity;
 
 use super::authenticate::{cookie_values, parameter_values};
-use crate::http::{Body, Received};
+use crate::http::{Body, RequestBody};
 
 /// The client of a request.
-pub(super) struct Client {
+pub(super) struct AffinityKey {
     /// The hash key that identifies the client.
     pub(super) key: u64,
     /// The cookie to set, if the client has none.
     cookie: Option<Box<HeaderValue>>,
 }
 
-impl Client {
+impl AffinityKey {
     /// Returns `None` if the request lacks the value that identifies clients. `address` is the client's, or a number
     /// for the local workload. `random` becomes the value of a new cookie.
     pub(super) fn from_request(
         affinity: &Affinity,
-        request: &Request<Received>,
+        request: &Request<RequestBody>,
         address: Result<IpAddr, u64>,
         random: impl FnOnce() -> u64,
     ) -> Option<Self> {

@@ -6,7 +6,9 @@
 use http::header::COOKIE;
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, StatusCode, Uri};
-use isthmus_model::rules::authentication::{Claim, ClaimHeader, Jwk, JwtRule, Keys, PublicKey, Token, TokenPlace};
+use isthmus_model::rules::authentication::{
+    ClaimHeader, Jwk, JwtClaim, JwtRule, Keys, PublicKey, TokenPlace, VerifiedJwt,
+};
 use jsonwebtoken::dangerous::insecure_decode_claims;
 use jsonwebtoken::{Algorithm, DecodingKey, Validation, decode, decode_header};
 
@@ -17,14 +19,14 @@ use crate::http::fields::reads_alike;
 const TOKENS_MAX: usize = 4;
 
 /// A token, with its location in the request.
-struct Found<'a> {
+struct ExtractedToken<'a> {
     text: String,
     place: &'a TokenPlace,
 }
 
 /// Validates the tokens of a request against `rules`, and returns the claims of the first. Adds the headers that the
 /// rules specify, and removes the tokens that they do not forward.
-pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> Result<Option<Token>, Error> {
+pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> Result<Option<VerifiedJwt>, Error> {
     for rule in rules {
         // The application trusts these headers, so the client's own values are removed.
         let written = rule.claim_headers.iter().map(|claim| &claim.header).chain(&rule.payload_header);
@@ -36,7 +38,7 @@ pub(super) fn authenticate<T>(rules: &[&JwtRule], request: &mut Request<T>) -> R
             }
         }
     }
-    let mut valid: Vec<(Found<'_>, &JwtRule, Token)> = Vec::new();
+    let mut valid: Vec<(ExtractedToken<'_>, &JwtRule, VerifiedJwt)> = Vec::new();
     for found in find_tokens(rules, request)? {
         let (rule, token) = verify(rules, &found.text)?;
         valid.push((found, rule, token));
@@ -56,8 +58,8 @@ fn token_error(reason: impl std::fmt::Display) -> Error {
 }
 
 /// Collects the tokens at the locations that the rules name, without duplicates.
-fn find_tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec<Found<'a>>, Error> {
-    let mut all: Vec<Found<'a>> = Vec::new();
+fn find_tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec<ExtractedToken<'a>>, Error> {
+    let mut all: Vec<ExtractedToken<'a>> = Vec::new();
     for place in rules.iter().flat_map(|rule| &rule.places) {
         for text in tokens_at(place, request) {
             if all.iter().any(|known| known.text == text && known.place == place) {
@@ -66,7 +68,7 @@ fn find_tokens<'a, T>(rules: &[&'a JwtRule], request: &Request<T>) -> Result<Vec
             if all.len() == TOKENS_MAX {
                 return Err(token_error(format_args!("the request has more than {TOKENS_MAX} tokens")));
             }
-            all.push(Found { text, place });
+            all.push(ExtractedToken { text, place });
         }
     }
     Ok(all)
@@ -123,10 +125,10 @@ pub(super) fn parameter_values<'a>(target: &'a Uri, name: &'a str) -> impl Itera
 }
 
 /// Returns the rule that accepts a token, and the token's claims.
-fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, Token), Error> {
+fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, VerifiedJwt), Error> {
     let header = decode_header(text).map_err(token_error)?;
     // The issuer is read unverified, to select the keys that can have signed the token.
-    let issuer = insecure_decode_claims::<Claim>(text).map(Token::from).map_err(token_error)?;
+    let issuer = insecure_decode_claims::<JwtClaim>(text).map(VerifiedJwt::from).map_err(token_error)?;
     let issuer = issuer.texts(&["iss".to_owned()]);
     let mut last = "no RequestAuthentication names its issuer".to_owned();
     for rule in rules.iter().filter(|rule| *issuer == [rule.issuer.as_str()]) {
@@ -144,7 +146,7 @@ fn verify<'a>(rules: &[&'a JwtRule], text: &str) -> Result<(&'a JwtRule, Token),
     Err(token_error(last))
 }
 
-fn verify_token(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> jsonwebtoken::errors::Result<Claim> {
+fn verify_token(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> jsonwebtoken::errors::Result<JwtClaim> {
     let decoding = match &key.key {
         PublicKey::Rsa(modulus, exponent) => DecodingKey::from_rsa_components(modulus, exponent),
         PublicKey::P256(x, y) | PublicKey::P384(x, y) => DecodingKey::from_ec_components(x, y),
@@ -171,11 +173,11 @@ fn verify_token(text: &str, rule: &JwtRule, key: &Jwk, algorithm: Algorithm) -> 
         validation.set_audience(&rule.audiences);
         validation.set_required_spec_claims(&["iss", "aud"]);
     }
-    decode::<Claim>(text, &decoding, &validation).map(|token| token.claims)
+    decode::<JwtClaim>(text, &decoding, &validation).map(|token| token.claims)
 }
 
 /// Removes a token from the request. A cookie stays, because its header also has the application's cookies.
-fn take_out<T>(request: &mut Request<T>, found: &Found<'_>) -> Result<(), Error> {
+fn take_out<T>(request: &mut Request<T>, found: &ExtractedToken<'_>) -> Result<(), Error> {
     match found.place {
         TokenPlace::Header(name, _) => drop(request.headers_mut().remove(name.as_str())),
         TokenPlace::Parameter(name) => {
@@ -194,7 +196,7 @@ fn take_out<T>(request: &mut Request<T>, found: &Found<'_>) -> Result<(), Error>
 }
 
 /// Writes the headers that the rule specifies for the application.
-fn write(headers: &mut HeaderMap, rule: &JwtRule, found: &Found<'_>, token: &Token) {
+fn write(headers: &mut HeaderMap, rule: &JwtRule, found: &ExtractedToken<'_>, token: &VerifiedJwt) {
     let mut write = |name: &str, value: &str| {
         if let (Ok(name), Ok(value)) = (HeaderName::try_from(name), HeaderValue::try_from(value)) {
             headers.insert(name, value);

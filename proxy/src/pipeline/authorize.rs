@@ -6,8 +6,8 @@ mod application_port;
 pub(super) mod ingress;
 mod istio;
 mod judged_request;
+pub(super) mod opaque;
 mod tokens;
-pub(super) mod unread;
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -31,11 +31,11 @@ pub(super) use istio::DirectCall;
 use judged_request::JudgedRequest;
 pub(super) use tokens::check_tokens;
 
-use super::context::{Connection, Error, Exchange, LandingSite, PeerSession, Scope, Workload};
-use crate::http::Received;
+use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, PeerSession, Workload};
+use crate::http::RequestBody;
 use crate::http::fields::DeliveryStatus;
 use crate::http::head::{Authority, HTTP_PORT};
-use crate::upstream::application::Pooling;
+use crate::upstream::application::PoolSettings;
 use crate::upstream::istio::IstioServer;
 
 /// The endpoints for an authorized call.
@@ -46,16 +46,16 @@ pub(super) struct LocalEndpoints {
     pub(super) protocol: AppProtocol,
     /// The TLS settings, if the application speaks TLS, as an application without a sidecar may.
     pub(super) tls: Option<Arc<ServerTls>>,
-    pub(super) pooling: Pooling,
+    pub(super) pooling: PoolSettings,
     /// The addresses that have a sidecar of Istio.
     pub(super) istio: BTreeMap<SocketAddr, IstioServer>,
     /// The policies' remaining requirements: the normalized path, external checks and auditing.
     pub(super) permitted: Permitted,
 }
 
-impl From<membership::Denial> for Error {
-    fn from(denial: membership::Denial) -> Self {
-        use membership::Denial::{NoSuchPort, NotExported, NotHere, NotMember};
+impl From<membership::MembershipDenial> for Error {
+    fn from(denial: membership::MembershipDenial) -> Self {
+        use membership::MembershipDenial::{NoSuchPort, NotExported, NotHere, NotMember};
         match denial {
             NotMember(_) | NotExported(_) => Self::denied(denial),
             // The caller's view is older or newer than this one: another upstream may accept the request.
@@ -67,12 +67,12 @@ impl From<membership::Denial> for Error {
     }
 }
 
-impl From<authorization::Denial> for Error {
-    fn from(denial: authorization::Denial) -> Self {
+impl From<authorization::AuthzDenial> for Error {
+    fn from(denial: authorization::AuthzDenial) -> Self {
         match &denial {
-            authorization::Denial::Path(_) => return Self::bad_request(denial),
-            authorization::Denial::Denied(policy) => tracing::debug!(%policy, "a policy denies a request"),
-            authorization::Denial::NotAllowed => {}
+            authorization::AuthzDenial::Path(_) => return Self::bad_request(denial),
+            authorization::AuthzDenial::Denied(policy) => tracing::debug!(%policy, "a policy denies a request"),
+            authorization::AuthzDenial::NotAllowed => {}
         }
         Self::denied(denial)
     }
@@ -81,7 +81,7 @@ impl From<authorization::Denial> for Error {
 /// Returns a function that finds the application's port for an inbound request; by default the called port.
 pub(super) fn application_port<'a>(
     connection: &'a Connection,
-    request: &Request<Received>,
+    request: &Request<RequestBody>,
 ) -> impl Fn() -> u16 + use<'a> {
     let called = request.uri().port_u16().unwrap_or(HTTP_PORT);
     move || application_port_in(&connection.plane.view(), connection, called)
@@ -89,12 +89,12 @@ pub(super) fn application_port<'a>(
 
 fn application_port_in(view: &View, connection: &Connection, called: u16) -> u16 {
     match &connection.scope {
-        Scope::Session(session, LandingSite::Workload(workload)) => {
+        ConnectionScope::Session(session, InboundTarget::Workload(workload)) => {
             let mut own =
                 view.services.get(&session.service).into_iter().flat_map(|one| one.endpoints_at(workload.address));
             own.find_map(|own| own.ports.get(&called)).copied().unwrap_or(called)
         }
-        Scope::Application(target) => target.application.port(),
+        ConnectionScope::Application(target) => target.application.port(),
         _ => called,
     }
 }
@@ -103,7 +103,7 @@ fn application_port_in(view: &View, connection: &Connection, called: u16) -> u16
 pub(super) fn of_session(
     connection: &Connection,
     session: &PeerSession,
-    site: LandingSite,
+    site: InboundTarget,
     exchange: &Exchange,
 ) -> Result<LocalEndpoints, Error> {
     let called = exchange.request.uri().authority().map(http::uri::Authority::as_str).unwrap_or_default();
@@ -126,9 +126,9 @@ pub(super) fn of_session(
     let judged = JudgedRequest { exchange, scheme: Scheme::Http };
     // A tunnel's content is authorized as opaque bytes.
     let http = (!exchange.is_connect).then_some(&judged as &dyn HttpRequest);
-    let call = Call { peer, caller, service, selection, port: called.port, http, own, random };
+    let call = AuthzCall { peer, caller, service, selection, port: called.port, http, own, random };
     let mut endpoints = match (call.authorize(&view, site), site) {
-        (Err(error), LandingSite::Workload(workload)) if !is_at(&view, service, workload.address) => {
+        (Err(error), InboundTarget::Workload(workload)) if !is_at(&view, service, workload.address) => {
             match connection.listener.drain.last_view(service) {
                 Some(last) => call.authorize_late(&last, &view, workload)?,
                 // A caller in another cluster needs a new session; one in this cluster picks another instance.
@@ -140,15 +140,15 @@ pub(super) fn of_session(
         }
         (authorized, _) => authorized?,
     };
-    if matches!(site, LandingSite::Workload(workload) if has_lost_role(&view, session, workload)) {
+    if matches!(site, InboundTarget::Workload(workload) if is_remote_call_to_unready(&view, session, workload)) {
         return Err(Error::unavailable(format!("this instance of {service} is not ready")));
     }
     if peer.is_gateway() && !plane.vouches_to_istio(exchange.ingress.as_ref()) {
         endpoints.istio.clear();
     }
-    unread::check_connect(connection, std::slice::from_ref(service), &endpoints, exchange)?;
+    opaque::check_connect(connection, std::slice::from_ref(service), &endpoints, exchange)?;
     if exchange.is_connect {
-        unread::check_bytes(connection, (service, called.port), &endpoints, exchange.is_tls)?;
+        opaque::check_bytes(connection, (service, called.port), &endpoints, exchange.is_tls)?;
         only_requests(&endpoints.permitted)?;
         plane.metrics().count_dry_run(&endpoints.permitted);
     }
@@ -157,7 +157,7 @@ pub(super) fn of_session(
 
 /// Whether a remote caller, whose view may be stale, has reached an unready instance of a service that closes
 /// connections to unready instances. Local callers are exempt, because they may address the instance directly.
-fn has_lost_role(view: &View, session: &PeerSession, workload: Workload) -> bool {
+fn is_remote_call_to_unready(view: &View, session: &PeerSession, workload: Workload) -> bool {
     let is_out = |service: &Arc<Service>| {
         service.closes_connections() && !service.endpoints_at(workload.address).iter().any(|own| own.ready)
     };
@@ -181,7 +181,7 @@ fn istio_servers(service: &Service, port: u16) -> BTreeMap<SocketAddr, IstioServ
 }
 
 /// A peer's call to authorize.
-struct Call<'a> {
+struct AuthzCall<'a> {
     peer: &'a SpiffeId,
     caller: Caller<'a>,
     service: &'a ServiceName,
@@ -196,8 +196,8 @@ struct Call<'a> {
     random: u64,
 }
 
-impl Call<'_> {
-    fn authorize(&self, view: &View, site: LandingSite) -> Result<LocalEndpoints, Error> {
+impl AuthzCall<'_> {
+    fn authorize(&self, view: &View, site: InboundTarget) -> Result<LocalEndpoints, Error> {
         let Self { peer, service, port, .. } = *self;
         let called = view.services.get(service);
         let known = called.and_then(|service| service.port(port));
@@ -205,17 +205,17 @@ impl Call<'_> {
         let is_tcp = known.is_some_and(|known| known.protocol == AppProtocol::Tcp);
         let call = &Self { http: self.http.filter(|_| !is_tcp), ..*self };
         let (addresses, permitted) = match site {
-            LandingSite::Workload(workload) => {
+            InboundTarget::Workload(workload) => {
                 let found = may_call_at(view, peer, service, port, workload.address)?;
                 let permitted = call.evaluate_policies(view, call.own, workload.address, found.port())?;
                 (vec![SocketAddr::new(workload.application, found.port())], permitted)
             }
-            LandingSite::Gateway => call.permitted_instances(view)?,
+            InboundTarget::Gateway => call.permitted_instances(view)?,
         };
-        let known = known.ok_or_else(|| membership::Denial::NoSuchPort(service.clone(), port))?;
-        let at_gateway = called.filter(|_| site == LandingSite::Gateway);
+        let known = known.ok_or_else(|| membership::MembershipDenial::NoSuchPort(service.clone(), port))?;
+        let at_gateway = called.filter(|_| site == InboundTarget::Gateway);
         let tls = at_gateway.and_then(|service| service.traffic_policy(port).tls.clone());
-        let pooling = called.map(|service| Pooling::of(service.traffic_policy(port))).unwrap_or_default();
+        let pooling = called.map(|service| PoolSettings::of(service.traffic_policy(port))).unwrap_or_default();
         let istio = at_gateway.map(|service| istio_servers(service, port)).unwrap_or_default();
         Ok(LocalEndpoints { addresses, protocol: known.protocol, tls, pooling, istio, permitted })
     }
@@ -225,9 +225,9 @@ impl Call<'_> {
     fn authorize_late(&self, last: &View, view: &View, workload: Workload) -> Result<LocalEndpoints, Error> {
         if last.plugins.keys().any(|name| !view.plugins.contains_key(name)) {
             // A plug-in that was removed since may have protected the service.
-            return Err(membership::Denial::NotHere(self.service.clone()).into());
+            return Err(membership::MembershipDenial::NotHere(self.service.clone()).into());
         }
-        let found = self.authorize(last, LandingSite::Workload(workload))?;
+        let found = self.authorize(last, InboundTarget::Workload(workload))?;
         let now = self.evaluate_policies(view, self.own, workload.address, found.addresses[0].port())?;
         Ok(LocalEndpoints { permitted: found.permitted.merge(now), ..found })
     }
@@ -239,7 +239,7 @@ impl Call<'_> {
         workload: Option<&WorkloadName>,
         address: IpAddr,
         app_port: u16,
-    ) -> Result<Permitted, authorization::Denial> {
+    ) -> Result<Permitted, authorization::AuthzDenial> {
         let request = AccessRequest {
             caller: self.caller,
             destination: Some(address),
@@ -262,7 +262,7 @@ impl Call<'_> {
         let endpoints = selected.as_ref().map_or(&found.endpoints, |selected| &selected.endpoints);
         // Filter by per-port health, which the caller does not know. A quick refusal lets the caller try another
         // cluster.
-        let bare = endpoints.iter().filter(|endpoint| endpoint.sidecar_port.is_none() && endpoint.answers(port));
+        let bare = endpoints.iter().filter(|endpoint| endpoint.sidecar_port.is_none() && endpoint.is_healthy_on(port));
         let (mut addresses, mut permitted, mut denied) = (Vec::new(), None::<Permitted>, None);
         for endpoint in bare {
             let Some(app_port) = endpoint.ports.get(&port) else { continue };
@@ -279,7 +279,7 @@ impl Call<'_> {
         }
         let (Some(permitted), count @ 1..) = (permitted, addresses.len() as u64) else {
             let error = Error::unavailable(format!("{service} has no ready instance for port {port} here"));
-            let mut ready = endpoints.iter().filter(|endpoint| endpoint.answers_any()).peekable();
+            let mut ready = endpoints.iter().filter(|endpoint| endpoint.has_healthy_port()).peekable();
             let has_only_sidecars = ready.peek().is_some() && ready.all(|endpoint| endpoint.sidecar_port.is_some());
             // Ask for a new session, unless this one selects instances without a sidecar: the new session would
             // terminate at this gateway again.

@@ -7,22 +7,22 @@ use isthmus_wire::ext_authz::{AppendAction, HeaderValueOption};
 
 /// Header changes. Never includes the headers that data planes vouch for.
 #[derive(Default)]
-pub(super) struct Changes {
+pub(super) struct HeaderMutations {
     remove: Vec<HeaderName>,
-    put: Vec<(Change, HeaderName, HeaderValue)>,
+    put: Vec<(MutationKind, HeaderName, HeaderValue)>,
 }
 
 #[derive(Clone, Copy)]
-pub(super) enum Change {
+pub(super) enum MutationKind {
     Set,
     Append,
     AddIfAbsent,
     SetIfPresent,
 }
 
-impl Changes {
+impl HeaderMutations {
     /// Applies the same `change` to each of `headers`.
-    pub(super) fn for_each_header(change: Change, headers: Vec<(HeaderName, HeaderValue)>) -> Self {
+    pub(super) fn for_each_header(change: MutationKind, headers: Vec<(HeaderName, HeaderValue)>) -> Self {
         let put = headers.into_iter().map(|(name, value)| (change, name, value)).collect();
         Self { remove: Vec::new(), put }
     }
@@ -31,25 +31,27 @@ impl Changes {
         let put = options.into_iter().filter_map(|option| {
             let (action, header) = (option.append_action(), option.header?);
             let change = match action {
-                AppendAction::AppendIfExistsOrAdd if option.append.is_some_and(|append| append.value) => Change::Append,
-                AppendAction::AppendIfExistsOrAdd | AppendAction::OverwriteIfExistsOrAdd => Change::Set,
-                AppendAction::AddIfAbsent => Change::AddIfAbsent,
-                AppendAction::OverwriteIfExists => Change::SetIfPresent,
+                AppendAction::AppendIfExistsOrAdd if option.append.is_some_and(|append| append.value) => {
+                    MutationKind::Append
+                }
+                AppendAction::AppendIfExistsOrAdd | AppendAction::OverwriteIfExistsOrAdd => MutationKind::Set,
+                AppendAction::AddIfAbsent => MutationKind::AddIfAbsent,
+                AppendAction::OverwriteIfExists => MutationKind::SetIfPresent,
             };
             let value = if header.raw_value.is_empty() { header.value.into_bytes() } else { header.raw_value };
             Some((change, writable_name(&header.key)?, HeaderValue::from_bytes(&value).ok()?))
         });
         let mut put: Vec<_> = put.collect();
         // Appends are applied last, as in Envoy's `ext_authz`.
-        put.sort_by_key(|(change, ..)| matches!(change, Change::Append));
+        put.sort_by_key(|(change, ..)| matches!(change, MutationKind::Append));
         Self { remove: Vec::new(), put }
     }
 
     /// Adapts the changes to a future response, whose headers are not known yet.
     pub(super) fn for_later(mut self) -> Self {
         for (change, ..) in &mut self.put {
-            if matches!(change, Change::SetIfPresent | Change::AddIfAbsent) {
-                *change = Change::Set;
+            if matches!(change, MutationKind::SetIfPresent | MutationKind::AddIfAbsent) {
+                *change = MutationKind::Set;
             }
         }
         self
@@ -71,9 +73,9 @@ impl Changes {
         }
         for (change, name, value) in self.put {
             match (change, headers.contains_key(&name)) {
-                (Change::Set, _) | (Change::SetIfPresent, true) => drop(headers.try_insert(name, value)),
-                (Change::Append, _) | (Change::AddIfAbsent, false) => drop(headers.try_append(name, value)),
-                (Change::SetIfPresent, false) | (Change::AddIfAbsent, true) => {}
+                (MutationKind::Set, _) | (MutationKind::SetIfPresent, true) => drop(headers.try_insert(name, value)),
+                (MutationKind::Append, _) | (MutationKind::AddIfAbsent, false) => drop(headers.try_append(name, value)),
+                (MutationKind::SetIfPresent, false) | (MutationKind::AddIfAbsent, true) => {}
             }
         }
     }
@@ -118,7 +120,7 @@ mod tests {
         ] {
             let mut headers = HeaderMap::new();
             headers.insert("x-there", HeaderValue::from_static("old"));
-            Changes::from_options(vec![option("x-there", append, action), option("x-absent", append, action)])
+            HeaderMutations::from_options(vec![option("x-there", append, action), option("x-absent", append, action)])
                 .apply(&mut headers);
             let all = |name: &str| -> Vec<&str> {
                 headers.get_all(name).iter().map(|value| value.to_str().expect("text")).collect()

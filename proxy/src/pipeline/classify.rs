@@ -13,11 +13,11 @@ use std::io;
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-pub(super) use guard::{guard_stream, no_bytes, only_tls};
+pub(super) use guard::{deny_client_bytes, guard_stream, only_tls};
 use tokio::io::{AsyncRead, AsyncReadExt};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::http::server::{HEAD_BYTES_MAX, Protocol};
+use crate::http::server::{DownstreamProtocol, HEAD_BYTES_MAX};
 use crate::net::copy::IDLE_MAX;
 
 /// How long to wait for the client before connecting to the server, which may speak first. A client that speaks first
@@ -39,7 +39,7 @@ const READ_BYTES: usize = 1_024;
 
 /// Detects the protocol that begins with `read`. `None` if more bytes are needed.
 #[must_use]
-pub fn detect_protocol(read: &[u8]) -> Option<Protocol> {
+pub fn detect_protocol(read: &[u8]) -> Option<DownstreamProtocol> {
     FirstLine::default().scan(read)
 }
 
@@ -60,9 +60,9 @@ struct FirstLine {
 
 impl FirstLine {
     /// Continues the scan. `read` begins with the bytes scanned before.
-    fn scan(&mut self, read: &[u8]) -> Option<Protocol> {
+    fn scan(&mut self, read: &[u8]) -> Option<DownstreamProtocol> {
         match is_http2(read) {
-            Some(true) => return Some(Protocol::Http2),
+            Some(true) => return Some(DownstreamProtocol::Http2),
             None => return None,
             Some(false) => {}
         }
@@ -72,16 +72,16 @@ impl FirstLine {
                 b'\r' | b'\n' if is_first => self.start += 1,
                 b'\n' if self.has_method => {
                     let is_request = is_request_line(&read[self.start..self.scanned]);
-                    return Some(if is_request { Protocol::Http1 } else { Protocol::Bytes });
+                    return Some(if is_request { DownstreamProtocol::Http1 } else { DownstreamProtocol::Bytes });
                 }
                 b' ' if !is_first => self.has_method = true,
                 _ if self.has_method && (!byte.is_ascii_control() || matches!(byte, b'\r' | b'\t')) => {}
                 _ if !self.has_method && is_token(*byte) && self.scanned - self.start < METHOD_BYTES_MAX => {}
-                _ => return Some(Protocol::Bytes),
+                _ => return Some(DownstreamProtocol::Bytes),
             }
             self.scanned += 1;
             if self.scanned > HEAD_BYTES_MAX {
-                return Some(Protocol::Bytes);
+                return Some(DownstreamProtocol::Bytes);
             }
         }
         None
@@ -131,13 +131,13 @@ pub(crate) struct Detector {
     read: BytesMut,
     first_line: FirstLine,
     said: BytesMut,
-    protocol: Option<Protocol>,
+    protocol: Option<DownstreamProtocol>,
 }
 
 /// The detected protocol, and the bytes to put back.
 #[derive(Debug)]
 pub(crate) struct Detected {
-    pub(crate) protocol: Protocol,
+    pub(crate) protocol: DownstreamProtocol,
     /// The bytes read from the client.
     pub(crate) read: Bytes,
     /// The bytes read from the server.
@@ -147,7 +147,7 @@ pub(crate) struct Detected {
 impl Detector {
     /// Whether the client speaks HTTP.
     pub(crate) fn is_http(&self) -> bool {
-        matches!(self.protocol, Some(Protocol::Http1 | Protocol::Http2))
+        matches!(self.protocol, Some(DownstreamProtocol::Http1 | DownstreamProtocol::Http2))
     }
 
     /// Whether the client speaks TLS.
@@ -210,7 +210,7 @@ impl Detector {
                     return Err(io::Error::from(io::ErrorKind::UnexpectedEof));
                 }
                 if let Some(is_http2) = is_http2(&self.read) {
-                    return Ok(if is_http2 { Protocol::Http2 } else { Protocol::Http1 });
+                    return Ok(if is_http2 { DownstreamProtocol::Http2 } else { DownstreamProtocol::Http1 });
                 }
             }
         };
@@ -248,24 +248,24 @@ impl Detector {
                 }
                 // A server's error is not returned here: it recurs when the bytes are copied.
                 count = server.read_buf(&mut self.said), if server_may_decide => match is_http2_server(&self.said) {
-                    _ if !matches!(count, Ok(1..)) => self.protocol = Some(Protocol::Bytes),
+                    _ if !matches!(count, Ok(1..)) => self.protocol = Some(DownstreamProtocol::Bytes),
                     Some(true) => server_may_decide = false,
-                    Some(false) => self.protocol = Some(Protocol::Bytes),
+                    Some(false) => self.protocol = Some(DownstreamProtocol::Bytes),
                     None => {}
                 },
-                () = sleep_until(due) => self.protocol = Some(Protocol::Bytes),
+                () = sleep_until(due) => self.protocol = Some(DownstreamProtocol::Bytes),
             }
         }
         Ok(())
     }
 
     fn client_spoke(&mut self, count: usize) {
-        self.protocol = if count == 0 { Some(Protocol::Bytes) } else { self.first_line.scan(&self.read) };
+        self.protocol = if count == 0 { Some(DownstreamProtocol::Bytes) } else { self.first_line.scan(&self.read) };
     }
 
     /// Returns the result. An undetected protocol counts as opaque bytes.
     pub(crate) fn into_detected(self) -> Detected {
-        let protocol = self.protocol.unwrap_or(Protocol::Bytes);
+        let protocol = self.protocol.unwrap_or(DownstreamProtocol::Bytes);
         Detected { protocol, read: self.read.freeze(), said: self.said.freeze() }
     }
 }
@@ -279,7 +279,7 @@ mod tests {
 
     #[test]
     fn http_begins_with_a_request_line_or_the_preface_and_all_else_is_bytes() {
-        use Protocol::{Bytes, Http1, Http2};
+        use DownstreamProtocol::{Bytes, Http1, Http2};
         for (text, expected) in [
             ("GET / HTTP/1.1\r\n", Http1),
             ("OPTIONS * HTTP/1.0\n", Http1),
@@ -338,11 +338,11 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn the_first_to_speak_decides() {
         for (client_says, server_says, expected) in [
-            (&b"GET / HTTP/1.1\r\n"[..], &b""[..], Protocol::Http1),
-            (b"hello\n", b"", Protocol::Bytes),
-            (b"", b"220 mail\r\n", Protocol::Bytes),
-            (PREFACE, b"\0\0\x00\x04\0\0\0\0\0", Protocol::Http2),
-            (b"GET ", b"", Protocol::Bytes),
+            (&b"GET / HTTP/1.1\r\n"[..], &b""[..], DownstreamProtocol::Http1),
+            (b"hello\n", b"", DownstreamProtocol::Bytes),
+            (b"", b"220 mail\r\n", DownstreamProtocol::Bytes),
+            (PREFACE, b"\0\0\x00\x04\0\0\0\0\0", DownstreamProtocol::Http2),
+            (b"GET ", b"", DownstreamProtocol::Bytes),
         ] {
             let ((mut client, mut near), (mut far, mut server)) = (duplex(1_024), duplex(1_024));
             let start = Instant::now();
@@ -363,7 +363,9 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_request_after_a_long_silence_is_a_request() {
-        for (silence, expected) in [(IDLE_MAX / 2, Protocol::Http1), (2 * IDLE_MAX, Protocol::Bytes)] {
+        for (silence, expected) in
+            [(IDLE_MAX / 2, DownstreamProtocol::Http1), (2 * IDLE_MAX, DownstreamProtocol::Bytes)]
+        {
             let ((mut client, mut near), (mut far, _server)) = (duplex(1_024), duplex(1_024));
             let mut detector = Detector::default();
             let speak = async {

@@ -1,4 +1,4 @@
-//! The types that all pipeline stages share: the [`Connection`], the [`Exchange`] of one request, its [`Record`], and
+//! The types that all pipeline stages share: the [`Connection`], the [`Exchange`] of one request, its [`RequestRecord`], and
 //! the [`Error`] that ends it. This module depends on no stage.
 
 mod connection;
@@ -12,17 +12,17 @@ mod peer;
 mod record;
 mod workload;
 
-pub(crate) use connection::{Connection, Scope, client_of};
+pub(crate) use connection::{Connection, ConnectionScope, client_of};
 pub(crate) use destination::{LastDestination, ServiceDestination};
 pub(crate) use error::{DENIED, Error, FAULT_INJECTED, NO_CAPACITY};
 pub(crate) use exchange::{DRY_RUN_HOST, Exchange, IsDryRun, dry_run_authority, is_dry_run, is_grpc};
-pub(crate) use extensions::{Extensions, PluginStream, Visit, has_plugins_for, is_sent};
+pub(crate) use extensions::{Extensions, PluginStream, PluginStreamState, has_plugins_for, is_sent_by_workload};
 pub(crate) use ingress_port::IngressHandshake;
-pub use ingress_port::{ChainCertificates, GatewayPorts, Security};
+pub use ingress_port::{ChainCertificates, GatewayPorts, IngressSecurity};
 pub(crate) use listener::{Listener, UNREAD_PEER_MAX};
-pub use listener::{OutboundPolicy, Role};
+pub use listener::{ListenerRole, OutboundPolicy};
 pub use peer::ClientSources;
-pub(crate) use peer::{Peer, PeerSession};
-pub(crate) use record::{OtherEnd, Record};
+pub(crate) use peer::{DownstreamPeer, PeerSession};
+pub(crate) use record::{RequestPeer, RequestRecord};
 pub(crate) use workload::ApplicationPort;
-pub use workload::{Inbound, LandingSite, Workload};
+pub use workload::{Inbound, InboundTarget, Workload};

@@ -15,7 +15,7 @@ use http::uri::{PathAndQuery, Uri};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use isthmus_model::decision::plan::{UpstreamKey, cluster_shares};
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::rules::http::{Action, Backend, Matched, Rule, WEIGHT_MAX};
+use isthmus_model::rules::http::{MatchedRule, RouteAction, RouteBackend, RouteRule, WEIGHT_MAX};
 use isthmus_model::service::AppProtocol;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Extent, Service};
@@ -25,7 +25,9 @@ use tokio::sync::watch;
 use tokio::time::{Instant, timeout};
 
 use super::authorize::LocalEndpoints;
-use super::context::{DENIED, DRY_RUN_HOST, Error, IsDryRun, OtherEnd, OutboundPolicy, Scope, ServiceDestination};
+use super::context::{
+    ConnectionScope, DENIED, DRY_RUN_HOST, Error, IsDryRun, OutboundPolicy, RequestPeer, ServiceDestination,
+};
 use super::forward::OwnRequest;
 use super::resolve::{destination_from_lookup, destination_of_host};
 use super::route::{CalledPort, MatchedHead, RouteMatch};
@@ -34,33 +36,33 @@ use crate::agent::DryRunRequest;
 use crate::data_plane::DataPlane;
 use crate::http::head::absolute;
 use crate::http::replay::Replay;
-use crate::http::{Body, Received, reply};
+use crate::http::{Body, RequestBody, reply};
 use crate::upstream::application::CONNECT_WITHIN;
 
 /// The maximum number of services listed in a result.
-const KNOWN_MAX: usize = 1_000;
+const LISTED_SERVICES_MAX: usize = 1_000;
 /// The timeout of a dry run.
-const ANSWER_WITHIN: Duration = Duration::from_secs(5);
+const DRY_RUN_TIMEOUT: Duration = Duration::from_secs(5);
 /// The timeout of the attempts that only look for a denial. It leaves time for further backends.
-const DENIED_WITHIN: Duration = Duration::from_secs(2);
+const DENIAL_CHECK_TIMEOUT: Duration = Duration::from_secs(2);
 /// The timeout of a DNS lookup. Some resolvers retry an unresponsive server for longer than a diagnosis may take.
-const RESOLVE_WITHIN: Duration = Duration::from_secs(2);
+const DNS_TIMEOUT: Duration = Duration::from_secs(2);
 /// The status for a call that depends on external authorization. A dry run does not ask that service.
-const DEPENDS: StatusCode = StatusCode::ACCEPTED;
+const EXTERNAL_CHECK_STATUS: StatusCode = StatusCode::ACCEPTED;
 
 /// The most clusters that one dry run tries for a backend.
 const CLUSTERS_MAX: usize = 8;
 
 /// A backend, and the request that a route sends it.
-struct Target {
+struct DryRunTarget {
     destination: ServiceDestination,
     head: Parts,
     /// Whether external authorization applies.
-    depends: bool,
+    has_external_check: bool,
 }
 
 /// The result of one dry-run attempt, and the upstream that it came from.
-type Attempt = (Result<StatusCode, Error>, OtherEnd);
+type DryRunResponse = (Result<StatusCode, Error>, RequestPeer);
 
 impl DataPlane {
     /// Performs the requested dry runs in sequence, until the sender of `requests` is dropped. `uses_dns` says whether
@@ -68,13 +70,13 @@ impl DataPlane {
     pub async fn answer_dry_runs(
         &self,
         mut requests: watch::Receiver<DryRunRequest>,
-        needs_names: bool,
+        uses_dns: bool,
         policy: OutboundPolicy,
     ) {
         while requests.changed().await.is_ok() {
             let request = requests.borrow_and_update().clone();
             if let Some((dry_run, answers)) = request {
-                let resolves = needs_names && !dry_run.is_local && !dry_run.wants_view;
+                let resolves = uses_dns && !dry_run.is_local && !dry_run.wants_view;
                 let resolving =
                     async { if resolves { resolver_failure(&dry_run.service).await } else { String::new() } };
                 let (dry_run_result, unresolved) = tokio::join!(Box::pin(self.dry_run(&dry_run, policy)), resolving);
@@ -94,7 +96,7 @@ impl DataPlane {
         let known = |service: &Arc<Service>| {
             let near = service.endpoints.iter().map(|endpoint| KnownDestination {
                 name: endpoint.address.to_string(),
-                ready: endpoint.answers_any().into(),
+                ready: endpoint.has_healthy_port().into(),
                 total: 1,
                 ejected_for: ejected_for(
                     service,
@@ -112,7 +114,7 @@ impl DataPlane {
             });
             KnownService { name: service.name.to_string(), destinations: near.chain(far).collect() }
         };
-        view.services.values().take(KNOWN_MAX).map(known).collect()
+        view.services.values().take(LISTED_SERVICES_MAX).map(known).collect()
     }
 
     /// Performs a dry run, or lists the example calls or known services if `dry_run` asks for them.
@@ -125,7 +127,7 @@ impl DataPlane {
         if dry_run.wants_view {
             return DryRunResult { known: self.known_services(), ..dry_run_result };
         }
-        let (began, mut other) = (Instant::now(), OtherEnd::default());
+        let (began, mut other) = (Instant::now(), RequestPeer::default());
 
         match self.send_dry_run(dry_run, policy, &mut dry_run_result, &mut other).await {
             Ok(status) => dry_run_result.status = u32::from(status.as_u16()),
@@ -137,14 +139,14 @@ impl DataPlane {
                     "NR" | "NC" => Cause::Route,
                     "UH" => Cause::Instance,
                     // A request can be refused before any attempt, or by the instance without a failure of the attempt.
-                    _ if other.failed_at == Cause::None => {
+                    _ if other.failed_step == Cause::None => {
                         if other.attempts == 0 {
                             Cause::Route
                         } else {
                             Cause::Instance
                         }
                     }
-                    _ => other.failed_at,
+                    _ => other.failed_step,
                 });
                 (dry_run_result.status, dry_run_result.reason) =
                     (u32::from(error.status.as_u16()), error.reason.into_owned());
@@ -163,23 +165,23 @@ impl DataPlane {
         dry_run: &DryRun,
         policy: OutboundPolicy,
         dry_run_result: &mut DryRunResult,
-        other: &mut OtherEnd,
+        other: &mut RequestPeer,
     ) -> Result<StatusCode, Error> {
         let (mut status, began) = (StatusCode::OK, Instant::now());
         let (own, lost) = (self.view().site.cluster.clone(), dry_run.lost_cluster.parse::<ClusterName>().ok());
-        for Target { destination, head, depends } in self.targets(dry_run, policy).await? {
+        for DryRunTarget { destination, head, has_external_check } in self.resolve_targets(dry_run, policy).await? {
             let (mut service, port) = (destination.service.clone(), destination.port.port);
             dry_run_result.backend = format!("{}:{port}", service.name);
             let lost = lost.as_ref().filter(|_| destination.external.is_none());
             let stays = destination.external.is_some()
                 || (destination.extent == Extent::Cluster && !service.with_alternatives().spans_clusters());
             if let Some(lost) = lost {
-                service = Arc::new(service.without(lost, &own));
+                service = Arc::new(service.without_cluster(lost, &own));
             }
             let serving = cluster_shares(&service, port, &own);
             dry_run_result.serving_clusters.extend(serving.keys().filter(|_| !stays).map(ToString::to_string));
             let parts = serving.keys().take(CLUSTERS_MAX).map(|cluster| ServiceDestination {
-                service: Arc::new(service.only_in(cluster, &own)),
+                service: Arc::new(service.only_in_cluster(cluster, &own)),
                 is_pinned: true,
                 ..destination.clone()
             });
@@ -192,18 +194,20 @@ impl DataPlane {
                 destinations.insert(0, destination);
             }
             let attempts = join_all(destinations.iter().map(|one| {
-                let deadline = began + if one.is_pinned && !is_failover { DENIED_WITHIN } else { ANSWER_WITHIN };
+                let deadline =
+                    began + if one.is_pinned && !is_failover { DENIAL_CHECK_TIMEOUT } else { DRY_RUN_TIMEOUT };
                 self.attempt(dry_run, &head, one, deadline)
             }))
             .await;
             let is_decisive =
-                |(answer, _): &Attempt| answer.as_ref().is_err_and(|error| is_failover || error.flag == DENIED);
+                |(answer, _): &DryRunResponse| answer.as_ref().is_err_and(|error| is_failover || error.flag == DENIED);
             let decisive = attempts.iter().position(is_decisive).unwrap_or(0);
             let nowhere =
-                || (Err(Error::no_instance("no other cluster would take the call".to_owned())), OtherEnd::default());
+                || (Err(Error::no_instance("no other cluster would take the call".to_owned())), RequestPeer::default());
             let (answer, end) = attempts.into_iter().nth(decisive).unwrap_or_else(nowhere);
             *other = end;
-            status = answer.map(|status| if depends && !dry_run.is_sent { DEPENDS } else { status })?;
+            status = answer
+                .map(|status| if has_external_check && !dry_run.is_sent { EXTERNAL_CHECK_STATUS } else { status })?;
         }
         Ok(status)
     }
@@ -214,27 +218,30 @@ impl DataPlane {
         head: &Parts,
         destination: &ServiceDestination,
         deadline: Instant,
-    ) -> Attempt {
+    ) -> DryRunResponse {
         let request = OwnRequest {
-            head: Request::from_parts(head.clone(), Received::ended()),
+            head: Request::from_parts(head.clone(), RequestBody::ended()),
             body: Replay::Whole(Bytes::new(), None),
             is_http2: false,
             client: dry_run.client.parse().ok(),
             ingress: dry_run.ingress.as_ref().and_then(|objects| objects.parse().ok()),
             deadline,
         };
-        let mut other = OtherEnd::default();
+        let mut other = RequestPeer::default();
         (request.send_to(self, destination, &mut other).await.map(|response| response.status()), other)
     }
 
     /// Resolves the called name, and applies its route. The result is empty if a rule responds itself.
-    async fn targets(&self, dry_run: &DryRun, policy: OutboundPolicy) -> Result<Vec<Target>, Error> {
+    async fn resolve_targets(&self, dry_run: &DryRun, policy: OutboundPolicy) -> Result<Vec<DryRunTarget>, Error> {
         let name: ServiceName = dry_run.service.parse().map_err(Error::bad_request)?;
         let port = u16::try_from(dry_run.port).map_err(Error::bad_request)?;
         let request = || build_request(&name, port, dry_run);
-        let only = |destination| Ok(vec![Target { destination, head: request()?.into_parts().0, depends: false }]);
+        let only = |destination| {
+            Ok(vec![DryRunTarget { destination, head: request()?.into_parts().0, has_external_check: false }])
+        };
         if dry_run.ingress.is_some() {
-            let backend = Backend { subset: dry_run.subset.parse().ok(), ..Backend::new(name.clone(), port, 1) };
+            let backend =
+                RouteBackend { subset: dry_run.subset.parse().ok(), ..RouteBackend::new(name.clone(), port, 1) };
             return only(route::for_requests(self, &backend, CalledPort { extent: Extent::Clusterset, port }).await?);
         }
         let found = match dry_run.host.as_str() {
@@ -256,7 +263,7 @@ impl DataPlane {
         let (rule, target) = {
             let request = request()?;
             let head = MatchedHead::new(&request, [port; 2], routes.compare_paths())?;
-            let Matched { rule, path } = routes.match_request(&head).ok_or_else(route::no_match)?;
+            let MatchedRule { rule, path } = routes.match_request(&head).ok_or_else(route::no_match)?;
             (rule, filter::rewritten_target(&RouteMatch { rule, matched: path, head: &head })?)
         };
         let mut targets = Vec::new();
@@ -269,21 +276,21 @@ impl DataPlane {
             }
             filter::modify_request(None, rule, backend.headers.as_deref(), &mut request);
             let depends = rule.authorizer.is_some() || !rule.processors.is_empty();
-            targets.push(Target { destination, head: request.into_parts().0, depends });
+            targets.push(DryRunTarget { destination, head: request.into_parts().0, has_external_check: depends });
         }
         Ok(targets)
     }
 
     /// Returns the rule's backends with a non-zero weight, or picks one backend if the request is really sent
     /// (`is_sent`).
-    fn backends<'a>(&self, rule: &'a Rule, is_sent: bool) -> Result<Vec<&'a Backend>, Error> {
+    fn backends<'a>(&self, rule: &'a RouteRule, is_sent: bool) -> Result<Vec<&'a RouteBackend>, Error> {
         let refused =
             |how, status| Err(Error::new(StatusCode::INTERNAL_SERVER_ERROR, format!("the rule {how} status {status}")));
         match (&rule.action, rule.fault.as_ref().and_then(|fault| fault.abort)) {
-            (Action::Respond(response), _) if response.status >= 400 => refused("answers with", response.status),
-            (Action::Respond(_) | Action::Redirect(_), _) => Ok(Vec::new()),
-            (Action::Forward(_), Some((status, WEIGHT_MAX))) => refused("injects a fault with", status),
-            (Action::Forward(all), _) => {
+            (RouteAction::Respond(response), _) if response.status >= 400 => refused("answers with", response.status),
+            (RouteAction::Respond(_) | RouteAction::Redirect(_), _) => Ok(Vec::new()),
+            (RouteAction::Forward(_), Some((status, WEIGHT_MAX))) => refused("injects a fault with", status),
+            (RouteAction::Forward(all), _) => {
                 let picked = route::pick_backend(self, rule)?;
                 Ok(if is_sent { vec![picked] } else { all.iter().filter(|backend| backend.weight > 0).collect() })
             }
@@ -294,15 +301,15 @@ impl DataPlane {
 /// Returns why the system's resolver does not find a service's name, or an empty string if it does.
 async fn resolver_failure(service: &str) -> String {
     let Ok(service) = service.parse::<ServiceName>() else { return String::new() };
-    match timeout(RESOLVE_WITHIN, lookup_host((service.host(), 0))).await {
+    match timeout(DNS_TIMEOUT, lookup_host((service.host(), 0))).await {
         Ok(Ok(_)) => String::new(),
         Ok(Err(error)) => error.to_string(),
-        Err(_) => format!("its resolver does not answer within {RESOLVE_WITHIN:?}"),
+        Err(_) => format!("its resolver does not answer within {DNS_TIMEOUT:?}"),
     }
 }
 
-fn build_request(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<Request<Received>, Error> {
-    let mut head = Request::new(Received::ended());
+fn build_request(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<Request<RequestBody>, Error> {
+    let mut head = Request::new(RequestBody::ended());
     *head.method_mut() = Method::from_bytes(dry_run.method.as_bytes()).map_err(Error::bad_request)?;
     *head.uri_mut() = Uri::from(PathAndQuery::try_from(dry_run.path.as_str()).map_err(Error::bad_request)?);
     let host = HeaderValue::try_from(format!("{}:{port}", service.host())).map_err(Error::bad_request)?;
@@ -314,8 +321,10 @@ fn build_request(service: &ServiceName, port: u16, dry_run: &DryRun) -> Result<R
 }
 
 /// Whether an incoming request is a dry run. If so, restores the service's authority.
-pub(super) fn detect_dry_run(scope: &Scope, request: &mut Request<Received>) -> Result<bool, Error> {
-    let (Scope::Session(session, _), Some(authority)) = (scope, request.uri().authority()) else { return Ok(false) };
+pub(super) fn detect_dry_run(scope: &ConnectionScope, request: &mut Request<RequestBody>) -> Result<bool, Error> {
+    let (ConnectionScope::Session(session, _), Some(authority)) = (scope, request.uri().authority()) else {
+        return Ok(false);
+    };
     // A prefix check, because this runs for every request and parsing the authority costs more.
     if !authority.as_str().starts_with(DRY_RUN_HOST) {
         return Ok(false);
@@ -333,7 +342,7 @@ pub(super) async fn answer_dry_run(plane: &DataPlane, endpoints: &LocalEndpoints
         for address in &endpoints.addresses {
             match plane.applications().try_connect(*address).await {
                 Ok(()) if endpoints.permitted.checks().is_empty() => return Ok(reply::empty(StatusCode::OK)),
-                Ok(()) => return Ok(reply::empty(DEPENDS)),
+                Ok(()) => return Ok(reply::empty(EXTERNAL_CHECK_STATUS)),
                 Err(error) => last = Error::unavailable(error.to_string()),
             }
         }

@@ -7,38 +7,38 @@ use isthmus_model::rules::http::Scheme;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::Extent;
 
-use super::context::{Connection, Error, Exchange, Record};
+use super::context::{Connection, Error, Exchange, RequestRecord};
 use super::external::ExternalCall;
-use super::filter::Called;
-use super::forward::Servers;
-use super::resolve::Destination;
+use super::filter::OriginalUrl;
+use super::forward::ForwardTarget;
+use super::resolve::RequestDestination;
 use super::route::{CalledPort, MatchedHead};
-use super::rule::{apply, apply_rule};
+use super::rule::{apply_rule, evaluate_match};
 use super::{forward, route, tunnel};
 use crate::http::Body;
 
 pub(super) async fn serve_egress(
     connection: &Arc<Connection>,
-    destination: &Destination,
+    destination: &RequestDestination,
     exchange: &mut Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     let call = match destination {
-        Destination::External(call) => call,
-        Destination::Original(address, name) => {
+        RequestDestination::External(call) => call,
+        RequestDestination::Original(address, name) => {
             record.set_external(name.clone(), address.port());
             record.set_application(*address);
             let host = || address.to_string();
             let addresses = [*address];
             return forward::to_application(
                 connection,
-                &Servers::in_plaintext(&addresses, AppProtocol::Detect),
+                &ForwardTarget::in_plaintext(&addresses, AppProtocol::Detect),
                 exchange,
                 &host,
             )
             .await;
         }
-        Destination::Service(_) => return Err(Error::unavailable("no external host")),
+        RequestDestination::Service(_) => return Err(Error::unavailable("no external host")),
     };
     let (plane, port, host) = (&connection.plane, call.port.number, || call.host.clone());
     record.set_external(Some(call.name()), port);
@@ -47,12 +47,12 @@ pub(super) async fn serve_egress(
     }
     if let Some(routes) = call.entry.routes.for_port(port) {
         let head = MatchedHead::new(&exchange.request, [port; 2], routes.compare_paths())?;
-        let matched = apply(
+        let matched = evaluate_match(
             connection,
             routes.match_request(&head),
             &exchange.request,
             &head,
-            &Called { scheme: Scheme::Http, host: &host, port },
+            &OriginalUrl { scheme: Scheme::Http, host: &host, port },
         )?;
         let called = CalledPort { extent: Extent::Clusterset, port };
         return apply_rule(connection, matched, called, Some(destination), exchange, record).await;
@@ -62,7 +62,8 @@ pub(super) async fn serve_egress(
     }
     let addresses = call.resolve_addresses(plane).await?;
     record.set_application(addresses[0]);
-    let servers = Servers { tls: call.port.tls.as_ref(), ..Servers::in_plaintext(&addresses, call.protocol()) };
+    let servers =
+        ForwardTarget { tls: call.port.tls.as_ref(), ..ForwardTarget::in_plaintext(&addresses, call.protocol()) };
     forward::to_application(connection, &servers, exchange, &host).await
 }
 
@@ -71,7 +72,7 @@ async fn connect(
     connection: &Arc<Connection>,
     mut call: ExternalCall,
     exchange: &mut Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     let (plane, entry, port) = (&connection.plane, call.entry.clone(), call.port.number);
     if let Some(rule) = entry.routes.find_connection(port, Some(&call.host)) {
@@ -86,7 +87,11 @@ async fn connect(
     let addresses = call.resolve_addresses(plane).await?;
     record.set_application(addresses[0]);
     let tls = call.tls_connector(plane)?;
-    let server =
-        tunnel::Server { addresses: &addresses, protocol: AppProtocol::Tcp, tls: &|_| tls.clone(), tcp: call.tcp() };
+    let server = tunnel::TunnelTarget {
+        addresses: &addresses,
+        protocol: AppProtocol::Tcp,
+        tls: &|_| tls.clone(),
+        tcp: call.tcp_settings(),
+    };
     tunnel::connect_to_address(connection, server, exchange, record.workload_pair()).await
 }

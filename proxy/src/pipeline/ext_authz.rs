@@ -12,7 +12,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, Response, StatusCode, Uri, Version};
 use http_body_util::{BodyExt, Limited};
 use isthmus_model::rules::authorization::Permitted;
-use isthmus_model::rules::http::Backend;
+use isthmus_model::rules::http::RouteBackend;
 use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::view::Extent;
@@ -24,13 +24,13 @@ use prost::Message;
 use tokio::time::{Instant, timeout_at};
 use tower::BoxError;
 
-use super::changes::{Change, Changes, with_path_and_query, writable_name};
-use super::context::{Connection, DENIED, Error, Exchange, Peer as PeerKind};
+use super::changes::{HeaderMutations, MutationKind, with_path_and_query, writable_name};
+use super::context::{Connection, DENIED, DownstreamPeer as PeerKind, Error, Exchange};
 use super::forward::OwnRequest;
 use super::route::CalledPort;
 use crate::http::replay::Replay;
 use crate::http::upgrade::original_method;
-use crate::http::{Body, Received, grpc};
+use crate::http::{Body, RequestBody, grpc};
 
 /// The maximum size of a service's response body, in bytes.
 const ANSWER_LEN_MAX: usize = 64 * 1024;
@@ -38,7 +38,7 @@ const ANSWER_LEN_MAX: usize = 64 * 1024;
 const PARTIAL_BODY: HeaderName = HeaderName::from_static("x-envoy-auth-partial-body");
 
 /// The combined result of a request's checks.
-pub(super) enum Verdict {
+pub(super) enum ExtAuthzDecision {
     /// The request may pass. Its response gets these headers.
     Admitted(HeaderMap),
     /// The request is refused with this response.
@@ -50,7 +50,7 @@ pub(super) async fn call_authorizers(
     connection: &Connection,
     authorizers: &[Arc<ExternalAuthorizer>],
     exchange: &mut Exchange,
-) -> Result<Verdict, Error> {
+) -> Result<ExtAuthzDecision, Error> {
     let mut added = HeaderMap::new();
     for authorizer in authorizers {
         let body = match &authorizer.body {
@@ -58,7 +58,7 @@ pub(super) async fn call_authorizers(
             None => None,
         };
         let deadline = Instant::now() + authorizer.timeout;
-        let check = Check { connection, authorizer, exchange, body, deadline };
+        let check = ExtAuthzCheck { connection, authorizer, exchange, body, deadline };
         let answer = match timeout_at(deadline, check.send()).await {
             Ok(Ok(answer)) => answer,
             failed => {
@@ -77,14 +77,14 @@ pub(super) async fn call_authorizers(
             }
         };
         match answer {
-            Answer::Refuses(response) => return Ok(Verdict::Refused(response)),
-            Answer::Admits { request, response } => {
+            ExtAuthzResponse::Refuses(response) => return Ok(ExtAuthzDecision::Refused(response)),
+            ExtAuthzResponse::Admits { request, response } => {
                 request.apply(exchange.request.headers_mut());
                 response.apply(&mut added);
             }
         }
     }
-    Ok(Verdict::Admitted(added))
+    Ok(ExtAuthzDecision::Admitted(added))
 }
 
 /// The part of a request's body that is sent to a service.
@@ -102,7 +102,7 @@ impl CheckedBody {
     }
 }
 
-async fn read_checked_body(check: &BodyCheck, body: &mut Received) -> Result<CheckedBody, Error> {
+async fn read_checked_body(check: &BodyCheck, body: &mut RequestBody) -> Result<CheckedBody, Error> {
     let &BodyCheck { max_len, allow_partial, as_bytes } = check;
     let (bytes, is_whole) = body.peek(max_len as usize, allow_partial).await?;
     if !is_whole && !allow_partial {
@@ -120,12 +120,12 @@ pub(super) fn append_headers(headers: &mut HeaderMap, added: &HeaderMap) {
 }
 
 /// One service's answer.
-enum Answer {
-    Admits { request: Changes, response: Changes },
+enum ExtAuthzResponse {
+    Admits { request: HeaderMutations, response: HeaderMutations },
     Refuses(Box<Response<Body>>),
 }
 
-struct Check<'a> {
+struct ExtAuthzCheck<'a> {
     connection: &'a Connection,
     authorizer: &'a ExternalAuthorizer,
     exchange: &'a Exchange,
@@ -133,22 +133,22 @@ struct Check<'a> {
     deadline: Instant,
 }
 
-impl Check<'_> {
-    async fn send(&self) -> Result<Answer, BoxError> {
+impl ExtAuthzCheck<'_> {
+    async fn send(&self) -> Result<ExtAuthzResponse, BoxError> {
         match &self.authorizer.protocol {
-            CheckProtocol::Grpc => self.by_grpc().await,
-            CheckProtocol::Http(check) => self.by_http(check).await,
+            CheckProtocol::Grpc => self.check_over_grpc().await,
+            CheckProtocol::Http(check) => self.check_over_http(check).await,
         }
     }
 
     async fn send_check(
         &self,
-        head: Request<Received>,
+        head: Request<RequestBody>,
         body: Bytes,
         is_http2: bool,
     ) -> Result<Response<Body>, BoxError> {
         let ExternalAuthorizer { service, port, .. } = self.authorizer;
-        let backend = Backend::new(service.clone(), *port, 1);
+        let backend = RouteBackend::new(service.clone(), *port, 1);
         let body = Replay::Whole(body, None);
         let request = OwnRequest { head, body, is_http2, client: None, ingress: None, deadline: self.deadline };
         let sent =
@@ -160,10 +160,10 @@ impl Check<'_> {
         self.exchange.request.uri().path_and_query().map_or("/", PathAndQuery::as_str)
     }
 
-    async fn by_http(&self, check: &HttpCheck) -> Result<Answer, BoxError> {
+    async fn check_over_http(&self, check: &HttpCheck) -> Result<ExtAuthzResponse, BoxError> {
         let asked = &self.exchange.request;
         let target = PathAndQuery::try_from(format!("{}{}", check.path_prefix, self.target()));
-        let mut head = Request::new(Received::ended());
+        let mut head = Request::new(RequestBody::ended());
         *head.method_mut() = original_method(asked).clone();
         *head.uri_mut() = target.map(Uri::from)?;
         for (name, value) in asked.headers() {
@@ -193,21 +193,24 @@ impl Check<'_> {
             return Err(format!("the authorizer answered {}", head.status).into());
         }
         if head.status == StatusCode::OK {
-            let changes = |change, patterns| Changes::for_each_header(change, listed(patterns));
-            let request = changes(Change::Set, &check.to_application);
-            return Ok(Answer::Admits { request, response: changes(Change::Append, &check.to_admitted) });
+            let changes = |change, patterns| HeaderMutations::for_each_header(change, listed(patterns));
+            let request = changes(MutationKind::Set, &check.to_application);
+            return Ok(ExtAuthzResponse::Admits {
+                request,
+                response: changes(MutationKind::Append, &check.to_admitted),
+            });
         }
         let body = body?;
         let all = [Pattern::Any];
         let to_client = if check.to_refused.is_empty() { &all[..] } else { &check.to_refused };
         let always = ["location", "www-authenticate"].map(|name| Pattern::Exact(name.to_owned()));
         let to_client = [to_client, &always].concat();
-        Ok(Answer::Refuses(denial_response(head.status, listed(&to_client), body.to_bytes()).into()))
+        Ok(ExtAuthzResponse::Refuses(denial_response(head.status, listed(&to_client), body.to_bytes()).into()))
     }
 
-    async fn by_grpc(&self) -> Result<Answer, BoxError> {
+    async fn check_over_grpc(&self) -> Result<ExtAuthzResponse, BoxError> {
         let request = CheckRequest { attributes: Some(self.attributes()) };
-        let mut head = Request::new(Received::ended());
+        let mut head = Request::new(RequestBody::ended());
         *head.method_mut() = Method::POST;
         *head.version_mut() = Version::HTTP_2;
         *head.uri_mut() = Uri::from_static("/envoy.service.auth.v3.Authorization/Check");
@@ -270,7 +273,10 @@ impl Check<'_> {
             socket_address: Some(SocketAddress { address: address.to_string(), port_value: port }),
         };
         AttributeContext {
-            source: Some(Peer { address: connection.peer.other_end().map(|ip| address(ip, 0)), principal: caller }),
+            source: Some(Peer {
+                address: connection.peer.remote_address().map(|ip| address(ip, 0)),
+                principal: caller,
+            }),
             destination: Some(Peer { address: None, principal: called }),
             request: Some(isthmus_wire::ext_authz::Request {
                 http: Some(HttpRequest {
@@ -293,18 +299,23 @@ fn is_listed(patterns: &[Pattern], name: &HeaderName) -> bool {
     patterns.iter().any(|pattern| pattern.matches(name.as_str()))
 }
 
-fn from_grpc_response(response: CheckResponse) -> Answer {
+fn from_grpc_response(response: CheckResponse) -> ExtAuthzResponse {
     let CheckResponse { status, denied_response, ok_response } = response;
     // Treat a missing status as OK, as Envoy does: protobuf may omit a status whose code is 0.
     if status.is_none_or(|status| status.code == 0) {
         let OkHttpResponse { headers, headers_to_remove, response_headers_to_add } = ok_response.unwrap_or_default();
-        let request = Changes::from_options(headers).with_removed(&headers_to_remove);
-        return Answer::Admits { request, response: Changes::from_options(response_headers_to_add).for_later() };
+        let request = HeaderMutations::from_options(headers).with_removed(&headers_to_remove);
+        return ExtAuthzResponse::Admits {
+            request,
+            response: HeaderMutations::from_options(response_headers_to_add).for_later(),
+        };
     }
     let DeniedHttpResponse { status, headers, body } = denied_response.unwrap_or_default();
     let status = status.and_then(|status| u16::try_from(status.code).ok()).filter(|code| (300..600).contains(code));
     let status = status.and_then(|code| StatusCode::from_u16(code).ok()).unwrap_or(StatusCode::FORBIDDEN);
-    Answer::Refuses(denial_response(status, Changes::from_options(headers).into_headers(), body.into()).into())
+    ExtAuthzResponse::Refuses(
+        denial_response(status, HeaderMutations::from_options(headers).into_headers(), body.into()).into(),
+    )
 }
 
 fn denial_response(status: StatusCode, headers: Vec<(HeaderName, HeaderValue)>, body: Bytes) -> Response<Body> {
@@ -321,7 +332,7 @@ pub(super) async fn finish_authorization(
     connection: &Connection,
     permitted: Permitted,
     exchange: &mut Exchange,
-) -> Result<Verdict, Error> {
+) -> Result<ExtAuthzDecision, Error> {
     let checks = permitted.checks().to_vec();
     connection.plane.metrics().count_dry_run(&permitted);
     exchange.audited = permitted.audited().cloned();
@@ -329,7 +340,7 @@ pub(super) async fn finish_authorization(
         *exchange.request.uri_mut() = with_path(&path, exchange.request.uri())?;
     }
     match checks.as_slice() {
-        [] => Ok(Verdict::Admitted(HeaderMap::new())),
+        [] => Ok(ExtAuthzDecision::Admitted(HeaderMap::new())),
         checks => Box::pin(call_authorizers(connection, checks, exchange)).await,
     }
 }
@@ -369,7 +380,9 @@ mod tests {
             response_headers_to_add: vec![header("set-cookie", "a=1", false)],
         };
         let admitted = CheckResponse { status: Some(Status { code: 0 }), denied_response: None, ok_response: Some(ok) };
-        let Answer::Admits { request, response } = from_grpc_response(admitted) else { unreachable!("it admits") };
+        let ExtAuthzResponse::Admits { request, response } = from_grpc_response(admitted) else {
+            unreachable!("it admits")
+        };
         let mut headers: HeaderMap = [(HOST, "shop"), (http::header::COOKIE, "b=2")]
             .map(|(name, value)| (name, HeaderValue::from_static(value)))
             .into_iter()
@@ -384,7 +397,7 @@ mod tests {
 
     #[test]
     fn only_an_answer_with_another_code_than_0_refuses() {
-        assert!(matches!(from_grpc_response(CheckResponse::default()), Answer::Admits { .. }));
+        assert!(matches!(from_grpc_response(CheckResponse::default()), ExtAuthzResponse::Admits { .. }));
         for (response, expected) in [
             (CheckResponse { status: Some(Status { code: 7 }), ..CheckResponse::default() }, 403),
             (
@@ -400,7 +413,7 @@ mod tests {
                 302,
             ),
         ] {
-            let Answer::Refuses(response) = from_grpc_response(response) else { unreachable!("it refuses") };
+            let ExtAuthzResponse::Refuses(response) = from_grpc_response(response) else { unreachable!("it refuses") };
             assert_eq!(response.status(), expected);
             assert_eq!(response.headers().contains_key("location"), expected == 302);
         }

@@ -13,7 +13,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Response, StatusCode, Uri, Version, response};
 use http_body::Frame;
 use http_body_util::{BodyExt, Limited};
-use isthmus_model::rules::http::{Backend, Processed, Processor};
+use isthmus_model::rules::http::{Processed, Processor, RouteBackend};
 use isthmus_model::view::Extent;
 use isthmus_wire::ext_authz::HeaderValue as Header;
 use isthmus_wire::ext_proc::body_mutation::Mutation;
@@ -27,7 +27,7 @@ use prost::Message;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, timeout};
 
-use super::changes::{Changes, final_status};
+use super::changes::{HeaderMutations, final_status};
 use super::context::{Connection, Error, Exchange};
 use super::forward::OwnRequest;
 use super::respond::by_grpc;
@@ -35,7 +35,7 @@ use super::route::CalledPort;
 use crate::http::body::Made;
 use crate::http::replay::Replay;
 use crate::http::upgrade::original_method;
-use crate::http::{Body, Received, grpc};
+use crate::http::{Body, RequestBody, grpc};
 
 const GRPC_STATUS: &str = "grpc-status";
 /// The maximum size of a body that is sent to a service, in bytes.
@@ -44,17 +44,17 @@ const BODY_MAX: usize = 1024 * 1024;
 /// The maximum size of a service's answer: a body of [`BODY_MAX`], plus room for growth and headers.
 const ANSWER_MAX: usize = BODY_MAX + 128 * 1024;
 
-type Opening = Pin<Box<dyn Future<Output = Result<Response<Body>, Error>> + Send>>;
+type PendingResponse = Pin<Box<dyn Future<Output = Result<Response<Body>, Error>> + Send>>;
 
 /// The services that have seen a request, and will see its response.
-pub(super) struct Processing(Vec<Stream>);
+pub(super) struct Processing(Vec<ExtProcStream>);
 
 /// One request's gRPC stream to one service.
-struct Stream {
+struct ExtProcStream {
     processor: Processor,
     outbox: mpsc::Sender<Bytes>,
     /// The pending call, until the first answer.
-    opening: Option<Opening>,
+    opening: Option<PendingResponse>,
     body: Body,
     input: BytesMut,
     /// Whether the service has ended the stream with status OK, so that later messages pass unchanged.
@@ -62,7 +62,7 @@ struct Stream {
 }
 
 /// A service's answer to a message.
-enum Answer {
+enum ExtProcResponse {
     Change(CommonResponse),
     Reply(ImmediateResponse),
 }
@@ -75,12 +75,12 @@ pub(super) async fn process_request(
 ) -> Result<(Processing, Option<Response<Body>>), Error> {
     let mut processing = Processing(Vec::new());
     for processor in processors {
-        let mut stream = Stream::open(connection, processor)?;
+        let mut stream = ExtProcStream::open(connection, processor)?;
         match stream.process_request(connection, exchange).await {
             Ok(None) => processing.0.push(stream),
             Ok(Some(reply)) => return Ok((processing, Some(reply))),
-            Err(Fault::Failed(reason)) => stream.handle_failure(&reason)?,
-            Err(Fault::Refused(error)) => return Err(error),
+            Err(ExtProcError::Failed(reason)) => stream.handle_failure(&reason)?,
+            Err(ExtProcError::Refused(error)) => return Err(error),
         }
     }
     Ok((processing, None))
@@ -94,11 +94,11 @@ impl Processing {
             response = match stream.process_response(&mut parts, body).await {
                 Ok(Ok(body)) => Response::from_parts(parts, body),
                 Ok(Err(reply)) => reply,
-                Err((Fault::Failed(reason), body)) => {
+                Err((ExtProcError::Failed(reason), body)) => {
                     stream.handle_failure(&reason)?;
                     Response::from_parts(parts, body)
                 }
-                Err((Fault::Refused(error), _)) => return Err(error),
+                Err((ExtProcError::Refused(error), _)) => return Err(error),
             };
         }
         Ok(response)
@@ -106,26 +106,26 @@ impl Processing {
 }
 
 /// Why there is no answer.
-enum Fault {
+enum ExtProcError {
     /// The service failed to answer.
     Failed(String),
     /// The body cannot be sent to the service. `fail_open` does not apply.
     Refused(Error),
 }
 
-impl<E: ToString> From<E> for Fault {
+impl<E: ToString> From<E> for ExtProcError {
     fn from(error: E) -> Self {
         Self::Failed(error.to_string())
     }
 }
 
-impl Stream {
+impl ExtProcStream {
     fn open(connection: &Connection, processor: &Processor) -> Result<Self, Error> {
         let (outbox, messages) = mpsc::channel(1);
         let frames = stream::unfold(messages, |mut messages: mpsc::Receiver<Bytes>| async move {
             Some((Ok(Frame::data(messages.recv().await?)), messages))
         });
-        let mut head = Request::new(Received::ended());
+        let mut head = Request::new(RequestBody::ended());
         *head.method_mut() = Method::POST;
         *head.version_mut() = Version::HTTP_2;
         *head.uri_mut() = Uri::from_static("/envoy.service.ext_proc.v3.ExternalProcessor/Process");
@@ -133,11 +133,11 @@ impl Stream {
         head.headers_mut().insert(HOST, host.map_err(Error::bad_request)?);
         head.headers_mut().insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
         head.headers_mut().insert(TE, HeaderValue::from_static("trailers"));
-        let body = Replay::once(Received::made(Made::new(Box::pin(frames), None), None));
+        let body = Replay::once(RequestBody::derived(Made::new(Box::pin(frames), None), None));
         let within = processor.timeout;
         let (plane, port) = (connection.plane.clone(), processor.port);
-        let backend = Backend::new(processor.service.clone(), port, 1);
-        let opening: Opening = Box::pin(async move {
+        let backend = RouteBackend::new(processor.service.clone(), port, 1);
+        let opening: PendingResponse = Box::pin(async move {
             // The deadline starts at the first poll, because a service may process only the response.
             let deadline = Instant::now() + within;
             let request = OwnRequest { head, body, is_http2: true, client: None, ingress: None, deadline };
@@ -161,9 +161,9 @@ impl Stream {
         ))
     }
 
-    async fn send_and_receive(&mut self, sent: Sent) -> Result<Answer, Fault> {
+    async fn send_and_receive(&mut self, sent: Sent) -> Result<ExtProcResponse, ExtProcError> {
         if self.is_over {
-            return Ok(Answer::Change(CommonResponse::default()));
+            return Ok(ExtProcResponse::Change(CommonResponse::default()));
         }
         let message = ProcessingRequest { request: Some(sent) }.encode_to_vec();
         let within = self.processor.timeout;
@@ -172,10 +172,12 @@ impl Stream {
             let _ = self.outbox.send(grpc::framed(&message)).await;
             self.receive_answer().await
         };
-        timeout(within, asking).await.unwrap_or_else(|_| Err(Fault::Failed(format!("no answer within {within:?}"))))
+        timeout(within, asking)
+            .await
+            .unwrap_or_else(|_| Err(ExtProcError::Failed(format!("no answer within {within:?}"))))
     }
 
-    async fn receive_answer(&mut self) -> Result<Answer, Fault> {
+    async fn receive_answer(&mut self) -> Result<ExtProcResponse, ExtProcError> {
         if let Some(opening) = self.opening.take() {
             let response = opening.await?;
             if response.headers().contains_key(GRPC_STATUS) {
@@ -198,25 +200,27 @@ impl Stream {
             ResponseKind::RequestHeaders(PartResponse { response })
             | ResponseKind::ResponseHeaders(PartResponse { response })
             | ResponseKind::RequestBody(PartResponse { response })
-            | ResponseKind::ResponseBody(PartResponse { response }) => Answer::Change(response.unwrap_or_default()),
-            ResponseKind::ImmediateResponse(reply) => Answer::Reply(reply),
+            | ResponseKind::ResponseBody(PartResponse { response }) => {
+                ExtProcResponse::Change(response.unwrap_or_default())
+            }
+            ResponseKind::ImmediateResponse(reply) => ExtProcResponse::Reply(reply),
         })
     }
 
-    fn handle_trailers(&mut self, trailers: &HeaderMap) -> Result<Answer, Fault> {
+    fn handle_trailers(&mut self, trailers: &HeaderMap) -> Result<ExtProcResponse, ExtProcError> {
         let status = trailers.get(GRPC_STATUS);
         self.is_over = status.is_some_and(|status| status == "0");
         if self.is_over {
-            return Ok(Answer::Change(CommonResponse::default()));
+            return Ok(ExtProcResponse::Change(CommonResponse::default()));
         }
-        Err(Fault::Failed(format!("it ended the stream with the gRPC status {status:?}")))
+        Err(ExtProcError::Failed(format!("it ended the stream with the gRPC status {status:?}")))
     }
 
     async fn process_request(
         &mut self,
         connection: &Connection,
         exchange: &mut Exchange,
-    ) -> Result<Option<Response<Body>>, Fault> {
+    ) -> Result<Option<Response<Body>>, ExtProcError> {
         if self.processor.request == Processed::Nothing {
             return Ok(None);
         }
@@ -230,7 +234,7 @@ impl Stream {
         ];
         let sent = Sent::RequestHeaders(headers_message(&target, request.headers(), is_ended(request.body())));
         match self.send_and_receive(sent).await? {
-            Answer::Change(change) => {
+            ExtProcResponse::Change(change) => {
                 let replacement = replacement_body(&change).filter(|_| exchange.upgrade.is_none());
                 change_headers(change, request.headers_mut());
                 if let Some(body) = replacement {
@@ -238,27 +242,27 @@ impl Stream {
                     return Ok(None);
                 }
             }
-            Answer::Reply(reply) => return Ok(Some(reply_of(reply))),
+            ExtProcResponse::Reply(reply) => return Ok(Some(reply_of(reply))),
         }
         // The bytes after an upgrade request are not a body.
         if self.processor.request == Processed::Headers || is_ended(request.body()) || exchange.upgrade.is_some() {
             return Ok(None);
         }
         let (bytes, is_whole) =
-            request.body_mut().peek(BODY_MAX, false).await.map_err(|error| Fault::Refused(error.into()))?;
+            request.body_mut().peek(BODY_MAX, false).await.map_err(|error| ExtProcError::Refused(error.into()))?;
         if !is_whole {
             let reason = format!("a service processes this request, and takes bodies of at most {BODY_MAX} bytes");
-            return Err(Fault::Refused(Error::new(StatusCode::PAYLOAD_TOO_LARGE, reason)));
+            return Err(ExtProcError::Refused(Error::new(StatusCode::PAYLOAD_TOO_LARGE, reason)));
         }
         match self.send_and_receive(Sent::RequestBody(HttpBody { body: bytes.into(), end_of_stream: true })).await? {
-            Answer::Change(change) => {
+            ExtProcResponse::Change(change) => {
                 if let Some(body) = changed_body(&change) {
                     replace_body(request, &body);
                 }
                 change_headers(change, request.headers_mut());
                 Ok(None)
             }
-            Answer::Reply(reply) => Ok(Some(reply_of(reply))),
+            ExtProcResponse::Reply(reply) => Ok(Some(reply_of(reply))),
         }
     }
 
@@ -267,7 +271,7 @@ impl Stream {
         &mut self,
         parts: &mut response::Parts,
         body: Body,
-    ) -> Result<Result<Body, Response<Body>>, (Fault, Body)> {
+    ) -> Result<Result<Body, Response<Body>>, (ExtProcError, Body)> {
         if self.processor.response == Processed::Nothing {
             return Ok(Ok(body));
         }
@@ -275,7 +279,7 @@ impl Stream {
         let sent =
             Sent::ResponseHeaders(headers_message(&[(":status", parts.status.as_str())], &parts.headers, is_bare));
         match self.send_and_receive(sent).await {
-            Ok(Answer::Change(change)) => {
+            Ok(ExtProcResponse::Change(change)) => {
                 let replacement = replacement_body(&change).filter(|_| parts.status != StatusCode::SWITCHING_PROTOCOLS);
                 change_headers(change, &mut parts.headers);
                 if let Some(body) = replacement {
@@ -283,7 +287,7 @@ impl Stream {
                     return Ok(Ok(Body::whole(body.into())));
                 }
             }
-            Ok(Answer::Reply(reply)) => return Ok(Err(reply_of(reply))),
+            Ok(ExtProcResponse::Reply(reply)) => return Ok(Err(reply_of(reply))),
             Err(fault) => return Err((fault, body)),
         }
         if self.processor.response == Processed::Headers || is_bare {
@@ -292,7 +296,7 @@ impl Stream {
         let Ok(collected) = Limited::new(body, BODY_MAX).collect().await else {
             let reason =
                 format!("the response broke off, or has more than the {BODY_MAX} bytes that a service processes");
-            return Err((Fault::Refused(Error::no_response(reason)), Body::empty()));
+            return Err((ExtProcError::Refused(Error::no_response(reason)), Body::empty()));
         };
         let trailers = collected.trailers().cloned().map(Box::new);
         let bytes = collected.to_bytes();
@@ -301,7 +305,7 @@ impl Stream {
             None => Body::whole(bytes),
         };
         match self.send_and_receive(Sent::ResponseBody(HttpBody { body: bytes.to_vec(), end_of_stream: true })).await {
-            Ok(Answer::Change(change)) => {
+            Ok(ExtProcResponse::Change(change)) => {
                 let changed = changed_body(&change);
                 if changed.is_some() {
                     parts.headers.remove(CONTENT_LENGTH);
@@ -310,7 +314,7 @@ impl Stream {
                 change_headers(change, &mut parts.headers);
                 Ok(Ok(whole(bytes)))
             }
-            Ok(Answer::Reply(reply)) => Ok(Err(reply_of(reply))),
+            Ok(ExtProcResponse::Reply(reply)) => Ok(Err(reply_of(reply))),
             Err(fault) => Err((fault, whole(bytes))),
         }
     }
@@ -332,7 +336,7 @@ fn headers_message(target: &[(&str, &str)], headers: &HeaderMap, end_of_stream: 
 
 fn change_headers(change: CommonResponse, headers: &mut HeaderMap) {
     let mutation = change.header_mutation.unwrap_or_default();
-    Changes::from_options(mutation.set_headers).with_removed(&mutation.remove_headers).apply(headers);
+    HeaderMutations::from_options(mutation.set_headers).with_removed(&mutation.remove_headers).apply(headers);
 }
 
 fn changed_body(change: &CommonResponse) -> Option<Vec<u8>> {
@@ -347,10 +351,10 @@ fn replacement_body(change: &CommonResponse) -> Option<Vec<u8>> {
     (change.status() == ResponseStatus::ContinueAndReplace).then(|| changed_body(change).unwrap_or_default())
 }
 
-fn replace_body(request: &mut Request<Received>, body: &[u8]) {
+fn replace_body(request: &mut Request<RequestBody>, body: &[u8]) {
     request.headers_mut().remove(CONTENT_LENGTH);
     let interims = request.body().interims();
-    *request.body_mut() = Received::whole(body, None, interims);
+    *request.body_mut() = RequestBody::whole(body, None, interims);
 }
 
 fn reply_of(reply: ImmediateResponse) -> Response<Body> {
@@ -363,7 +367,7 @@ fn reply_of(reply: ImmediateResponse) -> Response<Body> {
             response
         }
     };
-    for (name, value) in Changes::from_options(reply.headers.unwrap_or_default().set_headers).into_headers() {
+    for (name, value) in HeaderMutations::from_options(reply.headers.unwrap_or_default().set_headers).into_headers() {
         response.headers_mut().append(name, value);
     }
     response

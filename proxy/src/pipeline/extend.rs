@@ -11,32 +11,34 @@ mod head;
 use std::collections::VecDeque;
 use std::sync::Arc;
 
-use body::{Changed, Fault};
-use head::Changes;
+use body::{Changed, PluginAbort};
+use head::PluginMutations;
 use http::{Response, StatusCode};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::plugin::Phase;
+use isthmus_model::rules::plugin::PluginPhase;
 use isthmus_model::view::PolicyTarget;
 use isthmus_wire::plugin::Reply;
 
 use super::changes::final_status;
-use super::context::{Connection, Error, Exchange, Extensions, PluginStream, Visit, is_grpc, is_sent};
+use super::context::{
+    Connection, Error, Exchange, Extensions, PluginStream, PluginStreamState, is_grpc, is_sent_by_workload,
+};
 use super::respond::{by_grpc, grpc_code};
-use crate::http::{Body, Received};
-use crate::plugins::Running;
+use crate::http::{Body, RequestBody};
+use crate::plugins::PluginProcess;
 
 /// Selects the running plug-ins that match `is_meant` for a request. CONNECT requests get none.
-fn select_plugins(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&Running) -> bool) {
+fn select_plugins(connection: &Connection, exchange: &mut Exchange, is_meant: impl Fn(&PluginProcess) -> bool) {
     let Some(running) = connection.plane.plugins().current().filter(|_| !exchange.is_connect) else { return };
-    let ahead: VecDeque<_> = running.iter().filter(|running| is_meant(running)).cloned().collect();
-    if !ahead.is_empty() {
-        exchange.extensions = Some(Box::new(Extensions { passed: Vec::new(), ahead, has_other_target: false }));
+    let remaining: VecDeque<_> = running.iter().filter(|running| is_meant(running)).cloned().collect();
+    if !remaining.is_empty() {
+        exchange.extensions = Some(Box::new(Extensions { passed: Vec::new(), remaining, is_target_changed: false }));
     }
 }
 
 /// Selects the plug-ins at a sidecar, where all are for its workload. `port` returns the called port.
 pub(super) fn begin_for_workload(connection: &Connection, exchange: &mut Exchange, port: impl Fn() -> u16) {
-    if let Some(is_sent) = is_sent(connection) {
+    if let Some(is_sent) = is_sent_by_workload(connection) {
         select_plugins(connection, exchange, |running| running.plugin.sees(is_sent, port()));
     }
 }
@@ -56,7 +58,7 @@ pub(super) fn begin_for_gateways(connection: &Connection, exchange: &mut Exchang
 pub(super) async fn run_plugins(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
-    phase: Phase,
+    phase: PluginPhase,
 ) -> Result<Option<Response<Body>>, Error> {
     match exchange.extensions.take() {
         Some(extensions) => Box::pin(run_phase(connection, exchange, extensions, phase)).await,
@@ -68,12 +70,12 @@ async fn run_phase(
     connection: &Arc<Connection>,
     exchange: &mut Exchange,
     mut extensions: Box<Extensions>,
-    phase: Phase,
+    phase: PluginPhase,
 ) -> Result<Option<Response<Body>>, Error> {
     let mut replied = None;
-    extensions.has_other_target = false;
-    while extensions.ahead.front().is_some_and(|running| running.plugin.phase <= phase)
-        && let Some(running) = extensions.ahead.pop_front()
+    extensions.is_target_changed = false;
+    while extensions.remaining.front().is_some_and(|running| running.plugin.phase <= phase)
+        && let Some(running) = extensions.remaining.pop_front()
     {
         let Some(link) = running.link().await else {
             if running.plugin.fails_open {
@@ -81,26 +83,26 @@ async fn run_phase(
             }
             return Err(plugin_error(&running, "its process is not running"));
         };
-        let (number, [of_request, of_response]) = link.begin(connection.clone());
-        let (is_over, outcome) = Default::default();
-        let visit = Arc::new(Visit { link, number, running, is_over, outcome });
+        let (stream_id, [of_request, of_response]) = link.begin(connection.clone());
+        let (is_response_complete, outcome) = Default::default();
+        let visit = Arc::new(PluginStreamState { link, stream_id, running, is_response_complete, outcome });
         let session = PluginStream { visit: visit.clone(), response: of_response };
         // The bytes after an upgrade request are not a body.
         let is_bare = exchange.upgrade.is_some();
-        let body = if is_bare { Received::ended() } else { take_body(exchange) };
+        let body = if is_bare { RequestBody::ended() } else { take_body(exchange) };
         let (interims, may_be_read) = (body.interims(), !body.expects_continue());
         let mut changed = Changed::new(visit, of_request, false, body);
         let head = head::of_request(&exchange.request, connection.listener.scheme());
         match changed.send_headers(head, may_be_read).await {
             Ok(changes) => {
-                let changes = Changes::read(changes, changed.is_resized());
-                extensions.has_other_target |= changes.apply_to_request(&mut exchange.request);
+                let changes = PluginMutations::read(changes, changed.is_resized());
+                extensions.is_target_changed |= changes.apply_to_request(&mut exchange.request);
                 if !is_bare {
                     *exchange.request.body_mut() = changed.into_received(interims, changes.keeps_length);
                 }
                 extensions.passed.push(session);
             }
-            Err(Fault::Reply(reply)) => {
+            Err(PluginAbort::Reply(reply)) => {
                 extensions.passed.push(session);
                 replied = Some(response_of(exchange, reply)?);
                 break;
@@ -117,8 +119,8 @@ async fn run_phase(
     Ok(replied)
 }
 
-fn take_body(exchange: &mut Exchange) -> Received {
-    std::mem::replace(exchange.request.body_mut(), Received::ended())
+fn take_body(exchange: &mut Exchange) -> RequestBody {
+    std::mem::replace(exchange.request.body_mut(), RequestBody::ended())
 }
 
 impl Extensions {
@@ -140,11 +142,11 @@ impl Extensions {
             let mut changed = Changed::new(visit, inbox, true, body);
             response = match changed.send_headers(head::of_response(&parts), true).await {
                 Ok(changes) => {
-                    let changes = Changes::read(changes, changed.is_resized());
+                    let changes = PluginMutations::read(changes, changed.is_resized());
                     changes.apply_to_response(&mut parts);
                     Response::from_parts(parts, kept.unwrap_or_else(|| changed.into_body(changes.keeps_length)))
                 }
-                Err(Fault::Reply(reply)) => response_of(exchange, reply)?,
+                Err(PluginAbort::Reply(reply)) => response_of(exchange, reply)?,
                 Err(fault) => {
                     let changed = changed.bypass(fault)?;
                     Response::from_parts(parts, kept.unwrap_or_else(|| changed.into_body(true)))
@@ -156,7 +158,7 @@ impl Extensions {
 }
 
 /// Returns the error for a request whose plug-in failed and does not fail open.
-fn plugin_error(running: &Running, reason: &str) -> Error {
+fn plugin_error(running: &PluginProcess, reason: &str) -> Error {
     let name = &running.name;
     tracing::debug!(plugin = %name, reason, "a plug-in failed while processing a request");
     Error::new(StatusCode::SERVICE_UNAVAILABLE, format!("the plug-in {name} failed: {reason}"))

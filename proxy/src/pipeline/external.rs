@@ -23,7 +23,7 @@ use isthmus_model::view::{Extent, Service};
 use super::context::{Error, ServiceDestination};
 use crate::data_plane::DataPlane;
 use crate::http::head::Authority;
-use crate::upstream::application::Pool;
+use crate::upstream::application::ApplicationPool;
 
 /// The maximum number of addresses that a call without a traffic policy tries.
 const ADDRESSES_TRIED_MAX: usize = 4;
@@ -50,7 +50,7 @@ impl ExternalCall {
                     "{host:?} may be called from here, but not on port {port}; a ServiceEntry allows {allowed}"
                 )))
             }
-            Permission::Refused => Err(not_ours(&host)),
+            Permission::Refused => Err(host_denied_error(&host)),
         }
     }
 
@@ -83,13 +83,13 @@ impl ExternalCall {
     }
 
     /// Returns the TLS connector, if this proxy originates TLS to the host.
-    pub(crate) fn tls_connector(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
+    pub(crate) fn tls_connector(&self, plane: &DataPlane) -> Result<Option<ApplicationPool>, Error> {
         let tls = self.port.tls.as_ref().map(|tls| plane.tls_applications().pool_for_host(tls, &self.host));
         tls.transpose().map_err(|error| Error::new(StatusCode::BAD_GATEWAY, error.to_string()))
     }
 
     /// The settings of connections to the host.
-    pub(crate) fn tcp(&self) -> TcpSettings {
+    pub(crate) fn tcp_settings(&self) -> TcpSettings {
         self.port.traffic.as_ref().map(|traffic| traffic.tcp).unwrap_or_default()
     }
 
@@ -192,7 +192,7 @@ fn service_name(host: &str, port: u16) -> ServiceName {
     format!("isthmus-external/{readable}-{:08x}", hasher.finish() >> 32).parse().expect("a host consists of labels")
 }
 
-pub(super) fn not_ours(host: &str) -> Error {
+pub(super) fn host_denied_error(host: &str) -> Error {
     Error::denied(format!(
         "{host:?} is neither a federation service, whose names end in .svc.clusterset.local, nor a host that may be called from here"
     ))

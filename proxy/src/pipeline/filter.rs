@@ -6,18 +6,19 @@ use http::header::{HOST, LOCATION};
 use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Uri};
 use isthmus_model::rules::http::{
-    Action, BackendHeaders, DirectResponse, Fault, Field, HeaderChange, PathRewrite, Redirect, Rule, Scheme, WEIGHT_MAX,
+    BackendHeaders, DirectResponse, FaultInjection, HeaderChange, HeaderField, PathRewrite, Redirect, RouteAction,
+    RouteRule, Scheme, WEIGHT_MAX,
 };
 pub(super) use variables::Variables;
 
 use super::context::{Connection, Error, FAULT_INJECTED};
 use super::route::RouteMatch;
 use crate::http::head::Authority;
-use crate::http::{Body, Received, reply};
+use crate::http::{Body, RequestBody, reply};
 use crate::upstream::balance::Balancer;
 
 /// The URL that the client called, which supplies a redirect's defaults.
-pub(super) struct Called<'a> {
+pub(super) struct OriginalUrl<'a> {
     pub(super) scheme: Scheme,
     pub(super) host: &'a dyn Fn() -> String,
     pub(super) port: u16,
@@ -27,18 +28,18 @@ pub(super) struct Called<'a> {
 pub(super) fn direct_response(
     connection: &Connection,
     route: &RouteMatch<'_, '_>,
-    called: &Called<'_>,
+    called: &OriginalUrl<'_>,
 ) -> Option<Result<Response<Body>, Error>> {
     let variables = Variables { connection: Some(connection), request: route.head.request(), upstream: None };
     let to = match &route.rule.action {
-        Action::Forward(_) => return None,
-        Action::Respond(DirectResponse { status, body }) => {
+        RouteAction::Forward(_) => return None,
+        RouteAction::Respond(DirectResponse { status, body }) => {
             let mut response = Response::new(Body::whole(body.clone().into()));
             *response.status_mut() = StatusCode::from_u16(*status).unwrap_or_default();
             self::modify_response(route.rule, None, variables, &mut response);
             return Some(Ok(response));
         }
-        Action::Redirect(to) => to,
+        RouteAction::Redirect(to) => to,
     };
     Some(redirect_location(route, to, called).map(|location| {
         let mut response = reply::empty(StatusCode::from_u16(to.status).unwrap_or(StatusCode::FOUND));
@@ -48,7 +49,11 @@ pub(super) fn direct_response(
     }))
 }
 
-fn redirect_location(route: &RouteMatch<'_, '_>, to: &Redirect, called: &Called<'_>) -> Result<HeaderValue, Error> {
+fn redirect_location(
+    route: &RouteMatch<'_, '_>,
+    to: &Redirect,
+    called: &OriginalUrl<'_>,
+) -> Result<HeaderValue, Error> {
     let scheme = to.scheme.unwrap_or(called.scheme);
     let written =
         route.head.request().headers().get(HOST).and_then(|host| Authority::parse(host.to_str().ok()?, None).ok());
@@ -97,9 +102,9 @@ fn with_query(route: &RouteMatch<'_, '_>, path: &str) -> String {
 /// the backend's changes, for mirrored requests.
 pub(super) fn modify_request(
     connection: Option<&Connection>,
-    rule: &Rule,
+    rule: &RouteRule,
     backend: Option<&BackendHeaders>,
-    request: &mut Request<Received>,
+    request: &mut Request<RequestBody>,
 ) -> Option<Box<HeaderMap>> {
     let variables = Variables { connection, request, upstream: None };
     let of_rule = variables.expand_change(&rule.request_headers, None);
@@ -116,7 +121,7 @@ pub(super) fn modify_request(
 }
 
 /// Injects a rule's fault: delays or aborts a share of the requests.
-pub(super) async fn inject_fault(fault: &Fault, balancer: &Balancer) -> Result<(), Error> {
+pub(super) async fn inject_fault(fault: &FaultInjection, balancer: &Balancer) -> Result<(), Error> {
     let is_meant = |share: u32| balancer.random() % u64::from(WEIGHT_MAX) < u64::from(share);
     if let Some((delay, _)) = fault.delay.filter(|(_, share)| is_meant(*share)) {
         tokio::time::sleep(delay).await;
@@ -133,7 +138,7 @@ pub(super) async fn inject_fault(fault: &Fault, balancer: &Balancer) -> Result<(
 
 /// Applies the backend's response header changes, and then the rule's.
 pub(super) fn modify_response(
-    rule: &Rule,
+    rule: &RouteRule,
     backend: Option<&BackendHeaders>,
     variables: Variables<'_>,
     response: &mut Response<Body>,
@@ -147,7 +152,7 @@ pub(super) fn modify_response(
 /// Applies a rule's header changes, in the order of Envoy's `router/header_parser.cc`. Names and values were validated
 /// when the rule was parsed.
 fn apply_header_change(headers: &mut HeaderMap, change: &HeaderChange) {
-    let read = |field: &Field| {
+    let read = |field: &HeaderField| {
         let name: HeaderName = field.name.parse().ok()?;
         Some((name, HeaderValue::from_bytes(field.value.as_bytes()).ok()?))
     };

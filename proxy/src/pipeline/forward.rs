@@ -17,59 +17,60 @@ use http::{Response, StatusCode};
 use http_body::Body as _;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ClusterName;
-use isthmus_model::rules::http::Rule;
+use isthmus_model::rules::http::RouteRule;
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::AppProtocol;
 use isthmus_model::view::{Service, Site};
-use mirror::Origin;
-use outgoing::Outgoing;
+use mirror::MirrorContext;
+use outgoing::UpstreamRequest;
 pub(crate) use own_request::OwnRequest;
 use parking_lot::Mutex;
-use watch::Responding;
+use watch::RespondingAttempt;
 
 use super::affinity;
-use super::authorize::unread;
+use super::authorize::opaque;
 use super::context::{
-    Connection, Error, Exchange, LandingSite, NO_CAPACITY, OtherEnd, Record, Scope, ServiceDestination, client_of,
+    Connection, ConnectionScope, Error, Exchange, InboundTarget, NO_CAPACITY, RequestPeer, RequestRecord,
+    ServiceDestination, client_of,
 };
 use super::route::CalledPort;
 use crate::data_plane::DataPlane;
 use crate::http::Body;
+use crate::http::absolute_form::strip_response;
 use crate::http::deadline::BodyDeadline;
 use crate::http::fields::DeliveryStatus;
-use crate::http::for_others::strip_response;
 use crate::http::grpc_web::is_grpc_web;
 use crate::http::replay::Replay;
-use crate::observe::pairs::Protocol as CallProtocol;
-use crate::upstream::application::{AppError, Pool, Pooling};
+use crate::observe::pairs::CallProtocol;
+use crate::upstream::application::{AppError, ApplicationPool, PoolSettings};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Delivery, Destinations, Hedged, Rules};
-use crate::upstream::balance::circuit_breaker::Kind;
-use crate::upstream::balance::ending::Ending;
+use crate::upstream::balance::attempts::{AttemptFailure, AttemptPolicy, Attempts, Delivery, Destinations, HedgeState};
+use crate::upstream::balance::circuit_breaker::ResourceKind;
+use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::istio::IstioServer;
 use crate::upstream::private::PrivateUpstream;
 use crate::upstream::session::SESSIONS_USUAL;
 
 /// How many further sessions an attempt tries if its session is closing. Even if all of the usual pooled sessions are
 /// closing, the last try gets a new session.
-pub(super) const SPARE_SESSIONS: usize = SESSIONS_USUAL;
+pub(super) const SESSION_RETRIES_MAX: usize = SESSIONS_USUAL;
 
 /// Sends a request to a service, with the timeouts and retries of the `rule` that sends it there.
 pub(super) async fn to_service(
     connection: &Connection,
     destination: &ServiceDestination,
     exchange: &mut Exchange,
-    rule: Option<&Rule>,
-    record: &mut Record,
+    rule: Option<&RouteRule>,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
-    unread::check_outbound_connect(connection, destination, rule.is_some(), exchange)?;
+    opaque::check_outbound_connect(connection, destination, rule.is_some(), exchange)?;
     let plane = &connection.plane;
     let (service, port) = (&destination.service, destination.port.port);
     let host = &|| format!("{}:{port}", service.name.host());
-    let client = connection.peer.address();
+    let client = connection.peer.unauthenticated_address();
     let client_address = client_of(connection, exchange.request.headers());
-    let (speaks_http2, headers) = (exchange.prefers_http2, exchange.headers_of_copies.take());
-    let (mut outgoing, received) = Outgoing::new(connection, exchange, destination.port.protocol, host);
+    let (speaks_http2, headers) = (exchange.prefers_http2, exchange.mirror_headers.take());
+    let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, destination.port.protocol, host);
     outgoing.client_address = client_address;
     outgoing.apply_rule(rule);
     // Dropped here, so that it takes no memory while the request is in flight.
@@ -80,11 +81,11 @@ pub(super) async fn to_service(
     }
     if let Some(rule) = rule.filter(|rule| !rule.mirrors.is_empty()) {
         let called = CalledPort { extent: destination.extent, port };
-        mirror::send(plane, rule, &Origin { client, speaks_http2, headers, called }, &outgoing);
+        mirror::send(plane, rule, &MirrorContext { client, speaks_http2, headers, called }, &outgoing);
     }
     let kept = service.traffic_policy(port).affinity.as_ref().and_then(|affinity| {
         let client = client_address.ok_or(plane.balancer().own_client());
-        affinity::Client::from_request(affinity, outgoing.head, client, || plane.balancer().random())
+        affinity::AffinityKey::from_request(affinity, outgoing.head, client, || plane.balancer().random())
     });
     outgoing.client = kept.as_ref().map(|client| client.key);
     let protocol = Some(record.protocol());
@@ -105,9 +106,9 @@ async fn send_with_retries(
     plane: &DataPlane,
     client: Option<IpAddr>,
     destination: &ServiceDestination,
-    outgoing: &Outgoing<'_>,
+    outgoing: &UpstreamRequest<'_>,
     protocol: Option<CallProtocol>,
-    other: &mut OtherEnd,
+    other: &mut RequestPeer,
 ) -> Result<Response<Body>, Error> {
     let view = plane.view();
     let refreshed = destination.refreshed(&view);
@@ -116,19 +117,20 @@ async fn send_with_retries(
     let (service, port) = (&destination.service, destination.port.port);
     let traffic = &plane.balancer().port_balancer(service, port);
     let authority = &traffic.authority(port);
-    let permit = traffic.permits().try_acquire(Kind::Requests, &service.traffic_policy(port).limits);
+    let permit = traffic.permits().try_acquire(ResourceKind::Requests, &service.traffic_policy(port).limits);
     let permit = permit.map_err(|overflow| Error::busy(format!("{}: {overflow}", service.name)))?;
     let refresh = &|| Some(destination.refreshed(&plane.view())?.service);
     let mut attempts = {
         let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
         let destinations = Destinations { balancer, traffic, sessions, site: &site, service, refresh, port };
-        let rules = Rules { safety: outgoing.safety(), retry: outgoing.retry, budget, deadline: outgoing.deadline };
-        Attempts::new(destinations, outgoing.call(client), Some(&outgoing.body), rules)
+        let rules =
+            AttemptPolicy { safety: outgoing.safety(), retry: outgoing.retry, budget, deadline: outgoing.deadline };
+        Attempts::new(destinations, outgoing.pick_criteria(client), Some(&outgoing.body), rules)
     };
     // `rejection` holds a response with a retriable status, which is returned if no further attempt begins.
     let (mut rejection, mut is_first) = (None, true);
     let suspicions = Default::default();
-    let mut hedged = Hedged::new(&suspicions);
+    let mut hedged = HedgeState::new(&suspicions);
     loop {
         let start = |pick: Pick, suspicion| {
             if !std::mem::take(&mut is_first) {
@@ -140,24 +142,24 @@ async fn send_with_retries(
             Attempt { plane, destination, authority, site: &site, outgoing, protocol, pair, suspicion }.run(pick)
         };
         let Some(((pick, pair), result)) = attempts.next(&mut hedged, start).await else { break };
-        other.record_end(cluster_of(&pick.destination, &site), pick.key(), pair);
+        other.record_attempt_end(cluster_of(&pick.destination, &site), pick.key(), pair);
         match result {
             Ok(response) => {
-                let responding = Responding::new(pick, &response, outgoing, &attempts);
-                if !outgoing.is_retried(&response) || !attempts.record_rejection(&responding.pick) {
-                    return Ok(response.map(|body| outgoing.body.keep(body, responding, permit)));
+                let responding = RespondingAttempt::new(pick, &response, outgoing, &attempts);
+                if !outgoing.is_retried(&response) || !attempts.record_retriable_response(&responding.pick) {
+                    return Ok(response.map(|body| outgoing.body.attach_guards(body, responding, permit)));
                 }
                 outgoing.note_failure(response.status().as_u16(), "");
-                (rejection, hedged) = (Some(Box::new((response, responding))), Hedged::new(&suspicions));
+                (rejection, hedged) = (Some(Box::new((response, responding))), HedgeState::new(&suspicions));
             }
             Err(AttemptError::Refused(error)) => {
-                attempts.record_ending(&pick, Ending::Refused);
+                attempts.record_ending(&pick, AttemptOutcome::Refused);
                 return Err(error);
             }
             Err(AttemptError::Failed(failure)) => {
-                other.failed_at = failure.cause;
+                other.failed_step = failure.cause;
                 outgoing.note_failure(0, &failure.reason);
-                if outgoing.body.broke() {
+                if outgoing.body.has_client_failed() {
                     return Err(Error::bad_request(format!("the request broke off: {}", failure.reason)));
                 }
                 attempts.record_failure(&pick, failure);
@@ -168,7 +170,7 @@ async fn send_with_retries(
         }
     }
     let (response, responding) = *rejection.ok_or_else(|| no_response_error(plane, service, attempts.failure()))?;
-    Ok(response.map(|body| outgoing.body.keep(body, responding, permit)))
+    Ok(response.map(|body| outgoing.body.attach_guards(body, responding, permit)))
 }
 
 fn timeout_error(service: &Service) -> Error {
@@ -181,7 +183,7 @@ pub(super) fn no_response_error(plane: &DataPlane, service: &Service, failure: O
     match failure {
         None => Error::no_instance(plane.no_instance(service)),
         Some(AttemptFailure { status: StatusCode::GATEWAY_TIMEOUT, .. }) => timeout_error(service),
-        Some(AttemptFailure { delivery, reason, .. }) if delivery.may_be_seen() => {
+        Some(AttemptFailure { delivery, reason, .. }) if delivery.may_be_delivered() => {
             Error::no_response(format!("{name} did not answer: {reason}"))
         }
         Some(AttemptFailure { delivery, reason, .. }) => {
@@ -199,24 +201,24 @@ fn cluster_of<'a>(upstream: &'a Upstream, site: &'a Site) -> &'a ClusterName {
 }
 
 /// The addresses of an application or an external host, and the way to call them.
-pub(super) struct Servers<'a> {
+pub(super) struct ForwardTarget<'a> {
     /// Best first.
     pub(super) addresses: &'a [SocketAddr],
     pub(super) protocol: AppProtocol,
     pub(super) tls: Option<&'a Arc<ServerTls>>,
-    pub(super) pooling: Pooling,
+    pub(super) pooling: PoolSettings,
     /// The addresses that have a sidecar of Istio.
     pub(super) istio: Option<&'a BTreeMap<SocketAddr, IstioServer>>,
 }
 
-impl<'a> Servers<'a> {
+impl<'a> ForwardTarget<'a> {
     /// Servers that are called in plaintext.
     pub(super) fn in_plaintext(addresses: &'a [SocketAddr], protocol: AppProtocol) -> Self {
-        Self { addresses, protocol, tls: None, pooling: Pooling::default(), istio: None }
+        Self { addresses, protocol, tls: None, pooling: PoolSettings::default(), istio: None }
     }
 
     /// Returns the connections to `address`, if it has a sidecar of Istio.
-    pub(super) fn istio_pool(&self, plane: &DataPlane, address: SocketAddr) -> Option<Pool> {
+    pub(super) fn istio_pool(&self, plane: &DataPlane, address: SocketAddr) -> Option<ApplicationPool> {
         plane.istio_pool(self.istio?.get(&address))
     }
 }
@@ -224,25 +226,28 @@ impl<'a> Servers<'a> {
 /// Sends a request to the first of `servers` that accepts it. `host` supplies a missing `Host`.
 pub(super) async fn to_application(
     connection: &Connection,
-    servers: &Servers<'_>,
+    servers: &ForwardTarget<'_>,
     exchange: &mut Exchange,
     host: &(dyn Fn() -> String + Sync),
 ) -> Result<Response<Body>, Error> {
-    let Servers { addresses, protocol, tls, pooling, .. } = *servers;
-    let (mut outgoing, received) = Outgoing::new(connection, exchange, protocol, host);
-    let over_tls = outgoing.over_tls(&connection.plane, tls)?;
+    let ForwardTarget { addresses, protocol, tls, pooling, .. } = *servers;
+    let (mut outgoing, received) = UpstreamRequest::new(connection, exchange, protocol, host);
+    let over_tls = outgoing.tls_pool(&connection.plane, tls)?;
     let applications = over_tls.as_ref().unwrap_or_else(|| connection.plane.applications());
     // An HTTP/2 server may refuse a stream that was already sent, and one that is taken for HTTP/1 the whole request. The
     // body is buffered for resending.
     let may_be_http2 = || outgoing.is_http2 || outgoing.prefers_http2 || is_grpc_web(outgoing.head.headers());
     let is_kept = !received.is_end_stream() && may_be_http2();
     outgoing.body = if is_kept { Box::pin(Replay::prepare(received)).await? } else { Replay::once(received) };
-    let Outgoing { body, is_http2, private, .. } = &outgoing;
+    let UpstreamRequest { body, is_http2, private, .. } = &outgoing;
     // A client with an NTLM or Negotiate login must stay with the address that it used last.
     let last_used = private.and_then(PrivateUpstream::destination);
     let is_last_used = |address: &&SocketAddr| last_used == Some(UpstreamKey::Local(**address));
     let first = addresses.iter().find(is_last_used);
-    let is_beside = matches!(connection.scope, Scope::Session(_, LandingSite::Workload(_)) | Scope::Application(_));
+    let is_beside = matches!(
+        connection.scope,
+        ConnectionScope::Session(_, InboundTarget::Workload(_)) | ConnectionScope::Application(_)
+    );
     let mut last = Error::unavailable("no instance");
     for address in first.into_iter().chain(addresses.iter().filter(|address| !is_last_used(address))) {
         let istio = servers.istio_pool(&connection.plane, *address);
@@ -260,7 +265,7 @@ pub(super) async fn to_application(
                 strip_response(&mut response);
                 return Ok(response);
             }
-            Err(_) if body.broke() => return Err(Error::bad_request("the request broke off")),
+            Err(_) if body.has_client_failed() => return Err(Error::bad_request("the request broke off")),
             Err(error @ AppError::Response(_, status, _)) => {
                 return Err(Error { delivery: DeliveryStatus::InPlace, ..Error::new(status, error.to_string()) });
             }

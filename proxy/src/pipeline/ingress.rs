@@ -7,15 +7,17 @@ use http::{HeaderMap, HeaderValue, Method, Response, StatusCode};
 use isthmus_model::decision::plan::has_healthy_instance;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::http as rules;
-use isthmus_model::rules::http::{Action, Routes, Rule};
-use isthmus_model::rules::plugin::Phase;
+use isthmus_model::rules::http::{RouteAction, RouteRule, RouteTable};
+use isthmus_model::rules::plugin::PluginPhase;
 use isthmus_model::view::{Extent, ISTIO_PORT_OFFSET, View};
 
-use super::context::{Connection, Error, Exchange, IngressHandshake, Listener, Record, Security, is_grpc};
-use super::ext_authz::{Verdict, finish_authorization};
-use super::filter::Called;
-use super::route::{CalledPort, Claims, MatchedHead};
-use super::rule::{apply, apply_rule};
+use super::context::{
+    Connection, Error, Exchange, IngressHandshake, IngressSecurity, Listener, RequestRecord, is_grpc,
+};
+use super::ext_authz::{ExtAuthzDecision, finish_authorization};
+use super::filter::OriginalUrl;
+use super::route::{CalledPort, MatchedHead, RequestClaims};
+use super::rule::{apply_rule, evaluate_match};
 use super::{authorize, cors, ext_authz, extend, route};
 use crate::http::fields::set_called;
 use crate::http::{Body, reply};
@@ -27,7 +29,7 @@ pub(super) async fn serve_ingress(
     connection: &Arc<Connection>,
     ingress: &IngressHandshake,
     exchange: &mut Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     let (listener, server_name) = (&connection.listener, ingress.server_name.as_deref());
     if exchange.is_connect {
@@ -43,7 +45,7 @@ pub(super) async fn serve_ingress(
     let routes = security.routes_for_host(&connection.plane.view(), ingress, &called.host)?;
     // Health checkers have no credentials, so this comes before policies.
     if matches!(*exchange.request.method(), Method::GET | Method::HEAD)
-        && let Some(rules) = routes.checked_rules(scheme, &called.host, exchange.request.uri().path())
+        && let Some(rules) = routes.health_checked_rules(scheme, &called.host, exchange.request.uri().path())
     {
         return Ok(Box::pin(answer_health_check(connection, &rules)).await);
     }
@@ -53,25 +55,25 @@ pub(super) async fn serve_ingress(
     // The Gateways whose policies and plug-ins were applied to the request.
     let mut judged = None;
     if connection.plane.plugins().current().is_some() {
-        let gateways = route_at_ingress(connection, &called.host, &routes, exchange, Claims::Unchecked)?.1;
+        let gateways = route_at_ingress(connection, &called.host, &routes, exchange, RequestClaims::Unchecked)?.1;
         extend::begin_for_gateways(connection, exchange, gateways);
         judged = Some(gateways);
     }
     let has_policies = |view: &View| !view.authorizations.is_empty() || !view.authentications.is_empty();
     let mut added = HeaderMap::new();
-    for phase in [Phase::Authorization, Phase::Last] {
+    for phase in [PluginPhase::Authorization, PluginPhase::Last] {
         if let Some(reply) = extend::run_plugins(connection, exchange, phase).await? {
             return Ok(reply);
         }
-        let is_first = phase == Phase::Authorization;
+        let is_first = phase == PluginPhase::Authorization;
         // The application must get the request as it was authorized.
-        let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.has_other_target);
+        let is_other = exchange.extensions.as_ref().is_some_and(|extensions| extensions.is_target_changed);
         if (is_first || is_other) && has_policies(&connection.plane.view()) {
             let (verdict, gateways) =
                 Box::pin(authorize_route(connection, server_name, &called.host, &routes, exchange, is_first)).await?;
             match verdict {
-                Verdict::Admitted(headers) => added = headers,
-                Verdict::Refused(response) => return Ok(record.record_denial(*response)),
+                ExtAuthzDecision::Admitted(headers) => added = headers,
+                ExtAuthzDecision::Refused(response) => return Ok(record.record_denial(*response)),
             }
             if judged.replace(gateways).is_some_and(|judged| judged != gateways) {
                 return Err(Error::denied(OTHER_GATEWAY));
@@ -80,7 +82,7 @@ pub(super) async fn serve_ingress(
     }
     let head =
         MatchedHead::new(&exchange.request, matched_ports(listener), routes.compare_paths(scheme, &called.host))?;
-    let head = head.at_ingress(scheme, Claims::Of(exchange.token.as_deref()));
+    let head = head.at_ingress(scheme, RequestClaims::Of(exchange.token.as_deref()));
     let found = routes.match_request(scheme, &called.host, &head);
     // JWT rules and external authorizers change headers, so another rule may match now.
     if judged.is_some_and(|judged| found.is_some_and(|(_, gateways)| gateways != judged)) {
@@ -91,35 +93,35 @@ pub(super) async fn serve_ingress(
     // The port that the client called says nothing about the backend's port.
     let matched = {
         // A listener of `gateway.yaml` at an unusual port may be behind a port mapping, which only the client's host shows.
-        let is_known = listener.port() == scheme.default_port() || matches!(security, Security::Gateway { .. });
+        let is_known = listener.port() == scheme.default_port() || matches!(security, IngressSecurity::Gateway { .. });
         let port = if is_known { listener.port() } else { called.port };
-        let called = Called { scheme, host: &|| called.host.clone(), port };
-        apply(connection, found, &exchange.request, &head, &called)?
+        let called = OriginalUrl { scheme, host: &|| called.host.clone(), port };
+        evaluate_match(connection, found, &exchange.request, &head, &called)?
     };
     // The client's HTTP version says nothing about the application's.
     exchange.prefers_http2 = is_grpc(exchange.request.headers());
     let called = CalledPort { extent: Extent::Clusterset, port: listener.port() };
     let followed = Box::pin(apply_rule(connection, matched, called, None, exchange, record)).await;
-    let mut response = followed.map_err(Error::for_public)?;
+    let mut response = followed.map_err(Error::redacted)?;
     ext_authz::append_headers(response.headers_mut(), &added);
     Ok(response)
 }
 
 /// Answers a health check for a host with these `rules`: 200 if this cluster should receive its traffic, otherwise 503.
 /// The response is public, so it gives no reason.
-async fn answer_health_check(connection: &Connection, rules: &[&Rule]) -> Response<Body> {
+async fn answer_health_check(connection: &Connection, rules: &[&RouteRule]) -> Response<Body> {
     let (plane, called) =
         (&connection.plane, CalledPort { extent: Extent::Clusterset, port: connection.listener.port() });
     let mut backends = Vec::new();
     for rule in rules {
-        if let Action::Forward(all) = &rule.action {
+        if let RouteAction::Forward(all) = &rule.action {
             backends.extend(all.iter().filter(|backend| backend.weight > 0));
         }
     }
     let mut is_served = rules.iter().all(|rule| match &rule.action {
-        Action::Forward(_) => false,
-        Action::Redirect(_) => true,
-        Action::Respond(response) => response.status < 500,
+        RouteAction::Forward(_) => false,
+        RouteAction::Redirect(_) => true,
+        RouteAction::Respond(response) => response.status < 500,
     });
     while !is_served && let Some(backend) = backends.pop() {
         let found = route::for_requests(plane, backend, called).await;
@@ -135,8 +137,8 @@ async fn answer_health_check(connection: &Connection, rules: &[&Rule]) -> Respon
 /// Returns the ports that a rule's condition may name for a listener.
 fn matched_ports(listener: &Listener) -> [u16; 2] {
     match (listener.role.security(), listener.port()) {
-        (Some(Security::Gateway { .. }), usual @ (80 | 443)) => [usual, usual + ISTIO_PORT_OFFSET],
-        (Some(Security::Gateway { .. }), port) => [port, port],
+        (Some(IngressSecurity::Gateway { .. }), usual @ (80 | 443)) => [usual, usual + ISTIO_PORT_OFFSET],
+        (Some(IngressSecurity::Gateway { .. }), port) => [port, port],
         (_, port) => [port, listener.scheme().default_port()],
     }
 }
@@ -145,10 +147,10 @@ fn matched_ports(listener: &Listener) -> [u16; 2] {
 fn route_at_ingress<'r>(
     connection: &Connection,
     host: &str,
-    routes: &'r Routes,
+    routes: &'r RouteTable,
     exchange: &Exchange,
-    claims: Claims<'_>,
-) -> Result<(rules::Matched<'r>, &'r [NamespacedName]), Error> {
+    claims: RequestClaims<'_>,
+) -> Result<(rules::MatchedRule<'r>, &'r [NamespacedName]), Error> {
     let scheme = connection.listener.scheme();
     let ports = matched_ports(&connection.listener);
     let head = MatchedHead::new(&exchange.request, ports, routes.compare_paths(scheme, host))?;
@@ -161,22 +163,22 @@ async fn authorize_route<'r>(
     connection: &Connection,
     server_name: Option<&str>,
     host: &str,
-    routes: &'r Routes,
+    routes: &'r RouteTable,
     exchange: &mut Exchange,
     is_first: bool,
-) -> Result<(Verdict, &'r [NamespacedName]), Error> {
+) -> Result<(ExtAuthzDecision, &'r [NamespacedName]), Error> {
     if exchange.request.method() == Method::OPTIONS
-        && let Ok((matched, gateways)) = route_at_ingress(connection, host, routes, exchange, Claims::Of(None))
+        && let Ok((matched, gateways)) = route_at_ingress(connection, host, routes, exchange, RequestClaims::Of(None))
         && matched.rule.cors.as_ref().is_some_and(|cors| cors::preflight_response(cors, &exchange.request).is_some())
         && exchange.token.is_none()
     {
-        return Ok((Verdict::Admitted(HeaderMap::new()), gateways));
+        return Ok((ExtAuthzDecision::Admitted(HeaderMap::new()), gateways));
     }
-    let (_, gateways) = route_at_ingress(connection, host, routes, exchange, Claims::Unchecked)?;
+    let (_, gateways) = route_at_ingress(connection, host, routes, exchange, RequestClaims::Unchecked)?;
     if is_first {
-        authorize::ingress::check_token(connection, gateways, exchange).map_err(Error::for_public)?;
+        authorize::ingress::check_token(connection, gateways, exchange).map_err(Error::redacted)?;
     }
-    let permitted = authorize::ingress::authorize_request(connection, server_name, gateways, exchange)
-        .map_err(Error::for_public)?;
-    Ok((finish_authorization(connection, permitted, exchange).await.map_err(Error::for_public)?, gateways))
+    let permitted =
+        authorize::ingress::authorize_request(connection, server_name, gateways, exchange).map_err(Error::redacted)?;
+    Ok((finish_authorization(connection, permitted, exchange).await.map_err(Error::redacted)?, gateways))
 }

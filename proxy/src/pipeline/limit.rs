@@ -8,7 +8,7 @@ use tokio::time::Instant;
 
 use super::context::{Connection, Error, client_of};
 use super::route::MatchedHead;
-use crate::http::Received;
+use crate::http::RequestBody;
 
 /// Counts a request against the limits that apply to it.
 ///
@@ -17,7 +17,7 @@ use crate::http::Received;
 pub(super) fn check_rate_limits(
     connection: &Connection,
     limits: &[RateLimit],
-    request: &Request<Received>,
+    request: &Request<RequestBody>,
     head: &MatchedHead<'_>,
 ) -> Result<(), Error> {
     let limiter = connection.plane.limiter();
@@ -30,9 +30,9 @@ pub(super) fn check_rate_limits(
     let keys = limits.iter().filter_map(|limit| Some((key(limit)?, limit)));
     let (shared, own): (Vec<_>, Vec<_>) = keys.partition(|(_, limit)| limit.federated);
     let federated = connection.plane.federated_limits();
-    federated.take(&shared, SystemTime::now()).map_err(Error::over_limit)?;
+    federated.take(&shared, SystemTime::now()).map_err(Error::rate_limited)?;
     limiter.take(&own, Instant::now()).map_err(|waits| {
         federated.refund(&shared);
-        Error::over_limit(waits)
+        Error::rate_limited(waits)
     })
 }

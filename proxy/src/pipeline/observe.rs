@@ -5,22 +5,22 @@ use std::borrow::Cow;
 use http::Response;
 use http_body::Body as _;
 
-use super::context::{Connection, Error, Exchange, LandingSite, Record, Scope};
+use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, RequestRecord};
 use super::respond::{error_response, grpc_code};
 use crate::http::Body;
 use crate::http::fields::set_peer;
 use crate::http::idle::IdleTimer;
-use crate::http::spelling::Spelling;
+use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::original_method;
 use crate::metrics::{CalledService, KnownCluster, RequestLabels, class};
 use crate::observe::flow::{CLIENT_LEFT, GRPC_CANCELLED, RequestFlow, grpc_status};
-use crate::observe::pairs::{Called, Outcome};
+use crate::observe::pairs::{CalledDestination, PairOutcome};
 use crate::observe::telemetry::Details;
 
 /// A request with its record. If the client leaves before the response begins, the request is counted on drop.
 pub(super) struct Underway {
     pub(super) exchange: Exchange,
-    pub(super) record: Record,
+    pub(super) record: RequestRecord,
 }
 
 impl Underway {
@@ -54,7 +54,7 @@ impl Drop for Underway {
     }
 }
 
-impl Record {
+impl RequestRecord {
     /// Counts the request, and has its response counted when that ends. `error` is why it was not served.
     fn finish(
         &mut self,
@@ -70,21 +70,21 @@ impl Record {
         let (listener, metrics) = (&connection.listener, connection.plane.metrics());
         listener.latency.observe(self.started.elapsed().as_secs_f64());
         let service = match &self.service {
-            Called::Service(service) => CalledService::Service(service.clone()),
-            Called::External(_) | Called::Passthrough => CalledService::External,
-            Called::Unknown => CalledService::Unknown,
+            CalledDestination::Service(service) => CalledService::Service(service.clone()),
+            CalledDestination::External(_) | CalledDestination::Passthrough => CalledService::External,
+            CalledDestination::Unknown => CalledService::Unknown,
         };
         let (cluster, status) = (KnownCluster(self.other.cluster.clone()), response.status());
         let code = class(error.map_or(status, |error| error.status));
-        connection.counted.count(metrics, RequestLabels { direction: listener.direction(), service, cluster, code });
-        if let Scope::Session(session, LandingSite::Workload(_)) = &connection.scope
+        connection.last_count.count(metrics, RequestLabels { direction: listener.direction(), service, cluster, code });
+        if let ConnectionScope::Session(session, InboundTarget::Workload(_)) = &connection.scope
             && let Some(own) = session.describe_own(&connection.plane)
         {
             set_peer(response.headers_mut(), own);
         }
-        if matches!(connection.scope, Scope::Session(..)) {
+        if matches!(connection.scope, ConnectionScope::Session(..)) {
             let spelling = response.extensions_mut().remove();
-            Spelling::send(spelling, response.headers_mut());
+            HeaderCase::send(spelling, response.headers_mut());
         }
         let flag = error.map_or(self.flag, |error| error.flag);
         if self.is_connect {
@@ -96,11 +96,11 @@ impl Record {
         }
         let outcome = match error.filter(|_| self.is_grpc) {
             // The outcome that the gRPC client sees, even if the landing side reports the error as an HTTP status.
-            Some(error) => Outcome { code: 200, grpc_status: Some(grpc_code(error.status)), flag },
+            Some(error) => PairOutcome { code: 200, grpc_status: Some(grpc_code(error.status)), flag },
             None => {
                 let grpc_status = if self.is_grpc { grpc_status(response.headers()) } else { None };
                 // HTTP/2 accepts an upgrade with 200, which is recorded as 101.
-                Outcome { code: if self.is_upgraded { 101 } else { status.as_u16() }, grpc_status, flag }
+                PairOutcome { code: if self.is_upgraded { 101 } else { status.as_u16() }, grpc_status, flag }
             }
         };
         let reason = error.map(|error| error.reason.clone());
@@ -116,7 +116,7 @@ impl Record {
     fn collect_details(&self, exchange: &mut Exchange, reason: Option<Cow<'static, str>>) -> Option<Details> {
         let telemetry = self.connection.plane.telemetry();
         let (audited, mut trace) = (exchange.audited.take(), exchange.trace.take());
-        if audited.is_none() && trace.is_none() && !telemetry.keeps(self.connection.is_for_callers()) {
+        if audited.is_none() && trace.is_none() && !telemetry.keeps(self.connection.is_caller_side()) {
             return None;
         }
         if let (Some(trace), Some(last)) = (&mut trace, self.other.span) {
@@ -129,7 +129,7 @@ impl Record {
             uri: original.map_or_else(|| std::mem::take(request.uri_mut()), |original| *original),
             headers: std::mem::take(request.headers_mut()),
             version: self.version,
-            client: self.connection.peer.other_end(),
+            client: self.connection.peer.remote_address(),
             upstream: self.other.upstream,
             port: self.port,
             attempts: self.other.attempts,
@@ -139,7 +139,7 @@ impl Record {
         })
     }
 
-    fn request_flow(&self, outcome: Outcome, details: Option<Details>) -> RequestFlow {
+    fn request_flow(&self, outcome: PairOutcome, details: Option<Details>) -> RequestFlow {
         RequestFlow {
             pair: self.workload_pair(),
             started: self.started,
@@ -164,7 +164,7 @@ impl Record {
                 .fail(CLIENT_LEFT);
         }
         let grpc_status = self.is_grpc.then_some(GRPC_CANCELLED);
-        let outcome = Outcome { code: 0, grpc_status, flag: CLIENT_LEFT };
+        let outcome = PairOutcome { code: 0, grpc_status, flag: CLIENT_LEFT };
         drop(self.request_flow(outcome, self.collect_details(exchange, None)));
     }
 }

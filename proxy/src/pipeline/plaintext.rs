@@ -12,21 +12,21 @@ use isthmus_model::service::AppProtocol;
 use super::authorize::LocalEndpoints;
 use super::classify::{Detected, Detector, guard_stream, only_tls};
 use super::context::{ApplicationPort, Connection};
-use crate::http::server::{HEAD_WITHIN, Protocol};
-use crate::metrics::{Reason, ReasonLabels};
-use crate::net::copy::{Until, copy};
-use crate::net::socket::{Prefixed, Stream, reset_on_close};
+use crate::http::server::{DownstreamProtocol, HEAD_WITHIN};
+use crate::metrics::FailureReason;
+use crate::net::copy::{CloseConditions, copy};
+use crate::net::socket::{BoxedStream, Prefixed, reset_on_close};
 use crate::net::tcp::TcpStream;
-use crate::observe::pairs::{Called, Protocol as CallProtocol};
+use crate::observe::pairs::{CallProtocol, CalledDestination};
 use crate::upstream::application::CONNECT_WITHIN;
 
 /// Serves a plaintext connection to `target`, as requests or as opaque bytes.
-pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, mut stream: Stream) {
+pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, mut stream: BoxedStream) {
     let detecting = detect_protocol(&connection, &target, &mut stream);
     let ended = match connection.while_detecting(detecting).await {
         None => Ok(()),
         Some(Err(error)) => Err(error),
-        Some(Ok((Detected { protocol: Protocol::Bytes, read, said }, Some(application)))) => {
+        Some(Ok((Detected { protocol: DownstreamProtocol::Bytes, read, said }, Some(application)))) => {
             let client = Box::new(Prefixed::new(read, stream));
             copy_bytes(&Arc::new(connection), &target, client, said, application).await
         }
@@ -45,7 +45,7 @@ pub(crate) async fn serve(connection: Connection, target: Arc<ApplicationPort>, 
 async fn copy_bytes(
     connection: &Arc<Connection>,
     target: &ApplicationPort,
-    mut client: Stream,
+    mut client: BoxedStream,
     said: Bytes,
     application: TcpStream,
 ) -> io::Result<()> {
@@ -56,13 +56,16 @@ async fn copy_bytes(
     } else if target.protocol.is_http() {
         client = only_tls(client);
     }
-    let called = target.services.first().cloned().map_or(Called::Unknown, Called::Service);
-    let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, connection.calling_end(), false);
+    let called = target.services.first().cloned().map_or(CalledDestination::Unknown, CalledDestination::Service);
+    let pair = connection.plane.observer().incoming(CallProtocol::Tcp, called, connection.caller_labels(), false);
     let flow = connection.connection_ends(pair, Some(target.application), port).begin();
-    let departures =
-        target.services.iter().filter_map(|service| connection.plane.departure(service, target.address, false));
-    let cut = departures.reduce(|one, other| select(one, other).map(drop).boxed());
-    copy(&mut client, &mut Prefixed::new(said, application), Until { idle: None, cut }, Some(flow.bytes())).await
+    let departures = target
+        .services
+        .iter()
+        .filter_map(|service| connection.plane.wait_for_instance_departure(service, target.address, false));
+    let abort = departures.reduce(|one, other| select(one, other).map(drop).boxed());
+    copy(&mut client, &mut Prefixed::new(said, application), CloseConditions { idle: None, abort }, Some(flow.bytes()))
+        .await
 }
 
 /// Detects the client's protocol unless the port declares it. Connects to the application if the traffic may be opaque
@@ -70,7 +73,7 @@ async fn copy_bytes(
 async fn detect_protocol(
     connection: &Connection,
     target: &ApplicationPort,
-    stream: &mut Stream,
+    stream: &mut BoxedStream,
 ) -> io::Result<(Detected, Option<TcpStream>)> {
     let (plane, mut detector) = (&connection.plane, Detector::default());
     if target.protocol.is_http() {
@@ -78,8 +81,8 @@ async fn detect_protocol(
         if !detector.is_tls() {
             return Ok((detector.into_detected(), None));
         }
-        connection.may_pass_bytes(target.application).map_err(io::Error::other)?;
-        connection.may_pass_tls(target.application.port()).map_err(io::Error::other)?;
+        connection.check_opaque_allowed(target.application).map_err(io::Error::other)?;
+        connection.check_tls_passthrough(target.application.port()).map_err(io::Error::other)?;
     }
     let is_undeclared = target.protocol == AppProtocol::Detect;
     let bytes_may_pass = target.authorize(connection, None);
@@ -94,10 +97,10 @@ async fn detect_protocol(
         }
     }
     let LocalEndpoints { permitted, .. } = bytes_may_pass.map_err(|denial| {
-        plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+        plane.metrics().refuse(FailureReason::Policy);
         io::Error::new(io::ErrorKind::PermissionDenied, denial)
     })?;
-    let (callers, caller) = (&connection.listener.callers, connection.peer.other_end());
+    let (callers, caller) = (&connection.listener.callers, connection.peer.remote_address());
     let application = callers.connect(caller, target.application, Keepalive::DEFAULT, CONNECT_WITHIN).await;
     let mut application = application.inspect_err(|_| reset_on_close(stream.socket()))?;
     if is_undeclared {
@@ -107,7 +110,7 @@ async fn detect_protocol(
     let mut detected = detector.into_detected();
     if is_opaque {
         plane.metrics().count_dry_run(&permitted);
-        detected.protocol = Protocol::Bytes;
+        detected.protocol = DownstreamProtocol::Bytes;
     }
     Ok((detected, Some(application)))
 }

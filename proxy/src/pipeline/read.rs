@@ -7,26 +7,27 @@ use http::{HeaderValue, Request, Version, uri};
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::Scheme;
 
-use super::context::{Connection, Error, Exchange, Peer, Record, Scope};
+use super::context::{Connection, ConnectionScope, DownstreamPeer, Error, Exchange, RequestRecord};
+use crate::http::absolute_form::{AbsoluteForm, Inspected, strip_request};
 use crate::http::fields::{CLIENT_CERTIFICATE, PeerFields, client_address};
-use crate::http::for_others::{AbsoluteForm, Inspected, strip_request};
 use crate::http::head::{BadRequest, requested};
-use crate::http::spelling::Spelling;
+use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::{OriginalMethod, PendingUpgrade, is_connect, may_pass};
-use crate::http::{Received, for_others};
+use crate::http::{RequestBody, absolute_form};
 
 /// Validates and normalizes the head of a new request, and fills in `exchange`.
-pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mut Record) -> Result<(), Error> {
+pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mut RequestRecord) -> Result<(), Error> {
     let request = &mut exchange.request;
     exchange.permit = connection.listener.request_permit(&connection.peer)?;
     if let Some(permit) = &exchange.permit {
         request.body_mut().hold(permit.clone());
     }
     if is_for_others(&connection.scope, request) {
-        for_others::mark(request)?;
+        absolute_form::mark(request)?;
     }
     // In HTTP/2, Istio's ingress passes on the scheme that its client used.
-    let scheme = if matches!(connection.peer, Peer::Istio(..)) { Scheme::Https } else { connection.listener.scheme() };
+    let scheme =
+        if matches!(connection.peer, DownstreamPeer::Istio(..)) { Scheme::Https } else { connection.listener.scheme() };
     if request.uri().scheme().is_some_and(|given| given.as_str() == scheme.text() && *given != uri::Scheme::HTTP) {
         let target = uri::Builder::from(std::mem::take(request.uri_mut())).scheme(uri::Scheme::HTTP).build();
         *request.uri_mut() = target.map_err(Error::bad_request)?;
@@ -43,13 +44,13 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
         return Err(Error::bad_request("the requested protocol carries requests: send them as they are"));
     }
     // Only a data plane's peer fields are trusted.
-    let is_session = matches!(connection.scope, Scope::Session(..));
+    let is_session = matches!(connection.scope, ConnectionScope::Session(..));
     let mut peer_fields = if is_session { PeerFields::take(request.headers_mut())? } else { PeerFields::default() };
-    if let Scope::Session(session, site) = &connection.scope {
+    if let ConnectionScope::Session(session, site) = &connection.scope {
         let pair = session.workload_pair(&connection.plane, *site, peer_fields.peer.take(), record.protocol());
         record.other.pair = Some(pair);
     }
-    if let Peer::Istio(from, _) = connection.peer {
+    if let DownstreamPeer::Istio(from, _) = connection.peer {
         // Istio's ingress names its client in these headers, in the last entry of `X-Forwarded-For`.
         let client = client_address(request.headers(), from, |hop| hop == from);
         peer_fields.client = Some(client).filter(|client| *client != from);
@@ -65,7 +66,7 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
     if is_session {
         peer_fields.scheme.map(|scheme| request.extensions_mut().insert(AbsoluteForm(scheme)));
         peer_fields.is_inspected.then(|| request.extensions_mut().insert(Inspected));
-        Spelling::take(request.headers_mut()).map(|spelling| request.extensions_mut().insert(spelling));
+        HeaderCase::take(request.headers_mut()).map(|spelling| request.extensions_mut().insert(spelling));
     }
     exchange.upgrade = if exchange.is_connect { None } else { PendingUpgrade::take(request, is_session) };
     strip_request(request);
@@ -84,7 +85,7 @@ pub(super) fn read(connection: &Connection, exchange: &mut Exchange, record: &mu
 
 /// Whether a request that was sent to a service's own address names another host in its target. The service is a forward
 /// proxy then.
-fn is_for_others(scope: &Scope, request: &Request<Received>) -> bool {
+fn is_for_others(scope: &ConnectionScope, request: &Request<RequestBody>) -> bool {
     // Every request of HTTP/2 has an authority.
     let named = request.uri().authority().filter(|_| request.version() < Version::HTTP_2 || is_connect(request));
     let Some(named) = named else { return false };
@@ -98,9 +99,11 @@ fn is_for_others(scope: &Scope, request: &Request<Received>) -> bool {
     };
     match scope {
         // The data plane itself answers a CONNECT for a service of the federation.
-        Scope::Port(..) if is_connect(request) && ServiceName::from_host(named.host()).is_some() => false,
-        Scope::Port(service, port, _) => !is_own(service) || (is_connect(request) && named.port_u16() != Some(*port)),
-        Scope::Application(application) => is_connect(request) || !application.services.iter().any(is_own),
+        ConnectionScope::Port(..) if is_connect(request) && ServiceName::from_host(named.host()).is_some() => false,
+        ConnectionScope::Port(service, port, _) => {
+            !is_own(service) || (is_connect(request) && named.port_u16() != Some(*port))
+        }
+        ConnectionScope::Application(application) => is_connect(request) || !application.services.iter().any(is_own),
         _ => false,
     }
 }

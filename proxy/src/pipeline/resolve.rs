@@ -10,20 +10,20 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::view::{Extent, View};
 
-use super::context::{Connection, Error, Exchange, Role, Scope, ServiceDestination};
-use super::external::{ExternalCall, not_ours};
+use super::context::{Connection, ConnectionScope, Error, Exchange, ListenerRole, ServiceDestination};
+use super::external::{ExternalCall, host_denied_error};
 use crate::data_plane::DataPlane;
 use crate::http::head::Authority;
 
 /// A request's destination.
-pub(super) enum Destination {
+pub(super) enum RequestDestination {
     Service(ServiceDestination),
     External(Box<ExternalCall>),
     /// The address that a redirected connection was for, if no rule applies, and the host's name if an entry lists it.
     Original(SocketAddr, Option<Arc<str>>),
 }
 
-impl Destination {
+impl RequestDestination {
     /// The port that is called.
     pub(super) fn port(&self) -> u16 {
         match self {
@@ -36,58 +36,58 @@ impl Destination {
 
 /// Resolves a request on the caller's side. If the connection's address is a service's, it takes precedence over
 /// `Host`, because applications that are proxies forward their clients' `Host`.
-pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Result<Destination, Error> {
+pub(super) async fn resolve(connection: &Connection, exchange: &Exchange) -> Result<RequestDestination, Error> {
     let plane = &connection.plane;
-    if let Scope::Port(name, port, extent) = &connection.scope {
+    if let ConnectionScope::Port(name, port, extent) = &connection.scope {
         if exchange.is_connect {
             check_connect(name, *port, exchange)?;
         }
         connection.listener.outbound_policy().check_service(plane, name, *port)?;
         if let Some(Authority { host, port }) = connection.named_instance.as_deref() {
             return destination_of_host(plane, plane.find_host(host, *port).await, host, *port)
-                .map(Destination::Service);
+                .map(RequestDestination::Service);
         }
         let found = destination_from_lookup(plane, plane.find_service(name, *port).await, &|| name.host(), *port)?;
-        return Ok(Destination::Service(found.for_extent(*extent)));
+        return Ok(RequestDestination::Service(found.for_extent(*extent)));
     }
     let view = plane.view();
     let host = exchange.request.headers().get(HOST).filter(|_| !exchange.is_connect);
-    if let Some(known) = host.and_then(|host| connection.last.get(&view, host)) {
-        return Ok(Destination::Service(known));
+    if let Some(known) = host.and_then(|host| connection.last_destination.get(&view, host)) {
+        return Ok(RequestDestination::Service(known));
     }
     let authority = exchange.authority(Scheme::Http)?;
-    if let Scope::Redirected(original) = &connection.scope
+    if let ConnectionScope::Redirected(original) = &connection.scope
         && !connection.listener.is_restricted(&view)
     {
         return Ok(match resolve_redirected(&view, Some(authority), *original, false) {
-            Ok(call) if call.entry.has_rules(&call.port) => Destination::External(Box::new(call)),
-            call => Destination::Original(*original, call.ok().map(|call| call.name())),
+            Ok(call) if call.entry.has_rules(&call.port) => RequestDestination::External(Box::new(call)),
+            call => RequestDestination::Original(*original, call.ok().map(|call| call.name())),
         });
     }
     let found = plane.find_host(&authority.host, authority.port).await;
     if matches!(found, Lookup::NotOurs) {
         return resolve_external(connection, authority, exchange.is_connect)
-            .map(|call| Destination::External(Box::new(call)));
+            .map(|call| RequestDestination::External(Box::new(call)));
     }
     let found = destination_of_host(plane, found, &authority.host, authority.port)?;
     connection.listener.outbound_policy().check_service(plane, &found.service.name, found.port.port)?;
     // The result is cached only if the view has not changed meanwhile.
     if let Some(host) = host.filter(|_| Arc::ptr_eq(&view, &plane.view())) {
-        connection.last.set(&view, host, &found);
+        connection.last_destination.set(&view, host, &found);
     }
-    Ok(Destination::Service(found))
+    Ok(RequestDestination::Service(found))
 }
 
 /// Resolves a request for a host that is not a service.
 fn resolve_external(connection: &Connection, authority: Authority, is_connect: bool) -> Result<ExternalCall, Error> {
     let Connection { plane, listener, scope, .. } = connection;
     let call = match scope {
-        Scope::Redirected(original) => resolve_redirected(&plane.view(), Some(authority), *original, true)?,
+        ConnectionScope::Redirected(original) => resolve_redirected(&plane.view(), Some(authority), *original, true)?,
         _ => ExternalCall::by_authority(&plane.view().outside, authority)?,
     };
     let ExternalCall { host, port, entry, .. } = &call;
     // A sidecar's workload calls hosts directly, and needs no CONNECT for ports that are not HTTP.
-    if !is_connect && !port.protocol.is_http() && !matches!(listener.role, Role::Outbound { .. }) {
+    if !is_connect && !port.protocol.is_http() && !matches!(listener.role, ListenerRole::Outbound { .. }) {
         return Err(Error::denied(format!(
             "port {} of {host:?} takes no plaintext requests: use CONNECT",
             port.number
@@ -162,8 +162,8 @@ pub(crate) fn destination_from_lookup(
             let ports: Vec<String> = others.map(|port| port.port.to_string()).collect();
             not_found(format!("{} has no port {port}; it has {}", service.name, ports.join(", ")))
         }
-        Lookup::NotFound => not_found(unknown_host(&plane.view(), &host())),
-        Lookup::NotOurs => Err(not_ours(&host())),
+        Lookup::NotFound => not_found(unknown_host_reason(&plane.view(), &host())),
+        Lookup::NotOurs => Err(host_denied_error(&host())),
         Lookup::NotRequested(_) => {
             let reason = plane.failure_reason("this cluster's gateway does not answer; check the gateway");
             Err(Error::unavailable(format!("{:?} has not been used here before, and {reason}", host())))
@@ -172,7 +172,7 @@ pub(crate) fn destination_from_lookup(
 }
 
 /// Returns the error message for a federation host name that resolves to no service.
-fn unknown_host(view: &View, host: &str) -> String {
+fn unknown_host_reason(view: &View, host: &str) -> String {
     let (name, cluster) = match ServiceName::from_host_in(host) {
         Some((name, cluster)) => (Some(name), Some(cluster)),
         None => (ServiceName::from_host(host), None),

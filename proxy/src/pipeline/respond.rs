@@ -18,7 +18,7 @@
 use http::header::{CONTENT_TYPE, RETRY_AFTER, WWW_AUTHENTICATE};
 use http::{HeaderName, HeaderValue, Response, StatusCode};
 
-use super::context::{Connection, Error, Record, Scope};
+use super::context::{Connection, ConnectionScope, Error, RequestRecord};
 use crate::http::fields::set_delivery_status;
 use crate::http::{Body, reply};
 
@@ -26,8 +26,8 @@ const GRPC_STATUS: HeaderName = HeaderName::from_static("grpc-status");
 const GRPC_MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// The response to a request that is not served.
-pub(super) fn error_response(connection: &Connection, record: &Record, error: &Error) -> Response<Body> {
-    let is_for_data_plane = matches!(connection.scope, Scope::Session(..));
+pub(super) fn error_response(connection: &Connection, record: &RequestRecord, error: &Error) -> Response<Body> {
+    let is_for_data_plane = matches!(connection.scope, ConnectionScope::Session(..));
     if record.is_grpc && !is_for_data_plane {
         return grpc_error_response(error);
     }

@@ -8,9 +8,11 @@ use std::sync::OnceLock;
 use http::{HeaderValue, Request, StatusCode};
 use isthmus_model::decision::plan::Lookup;
 use isthmus_model::rules;
-use isthmus_model::rules::authentication::Token;
+use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::external::Permission;
-use isthmus_model::rules::http::{Backend, BackendHeaders, CALLED_PORT, CLAIMS, HostPattern, PathMatch, Rule, Scheme};
+use isthmus_model::rules::http::{
+    BackendHeaders, CALLED_PORT, CLAIMS, HostPattern, PathMatch, RouteBackend, RouteRule, Scheme,
+};
 use isthmus_model::rules::path::RequestPath;
 use isthmus_model::rules::text::TextMatch;
 use isthmus_model::service::AppProtocol;
@@ -18,16 +20,16 @@ use isthmus_model::view::Extent;
 
 use super::context::{Error, ServiceDestination};
 use super::external::ExternalCall;
-use super::resolve::{Destination, destination_from_lookup};
+use super::resolve::{RequestDestination, destination_from_lookup};
 use crate::data_plane::DataPlane;
-use crate::http::Received;
+use crate::http::RequestBody;
 use crate::http::head::Authority;
 use crate::http::upgrade::original_method;
 
 /// A rule that matches a request.
 #[derive(Clone, Copy)]
 pub(super) struct RouteMatch<'r, 'h> {
-    pub(super) rule: &'r Rule,
+    pub(super) rule: &'r RouteRule,
     /// The path condition that matched.
     pub(super) matched: &'r PathMatch,
     pub(super) head: &'h MatchedHead<'h>,
@@ -35,40 +37,47 @@ pub(super) struct RouteMatch<'r, 'h> {
 
 /// A request's head, prepared for matching against rules.
 pub(super) struct MatchedHead<'a> {
-    request: &'a Request<Received>,
+    request: &'a Request<RequestBody>,
     /// The parsed path. `None` if no rule compares paths: then the path is not validated.
     path: Option<RequestPath<'a>>,
     /// The port that the client called, and at the ingress also its scheme's default port.
     ports: [u16; 2],
     scheme: Scheme,
-    claims: Claims<'a>,
+    claims: RequestClaims<'a>,
     /// The query's parameters; the first wins for a repeated name. Parsed once, when a rule needs one.
     parameters: OnceLock<HashMap<&'a str, &'a str>>,
 }
 
 /// The claims of a request's token.
 #[derive(Clone, Copy)]
-pub(super) enum Claims<'a> {
+pub(super) enum RequestClaims<'a> {
     /// The token rules are not known yet: they are those of the route's Gateways.
     Unchecked,
-    Of(Option<&'a Token>),
+    Of(Option<&'a VerifiedJwt>),
 }
 
 impl<'a> MatchedHead<'a> {
     /// # Errors
     /// When rules compare paths, and the request's can be read in more than one way.
-    pub(super) fn new(request: &'a Request<Received>, ports: [u16; 2], compare_paths: bool) -> Result<Self, Error> {
+    pub(super) fn new(request: &'a Request<RequestBody>, ports: [u16; 2], compare_paths: bool) -> Result<Self, Error> {
         let path = if request.uri().path() == "*" { "/" } else { request.uri().path() };
         let path = compare_paths.then(|| RequestPath::read(path)).transpose().map_err(Error::bad_request)?;
-        Ok(Self { request, path, ports, scheme: Scheme::Http, claims: Claims::Of(None), parameters: OnceLock::new() })
+        Ok(Self {
+            request,
+            path,
+            ports,
+            scheme: Scheme::Http,
+            claims: RequestClaims::Of(None),
+            parameters: OnceLock::new(),
+        })
     }
 
     /// Adds the properties that only requests at the ingress have.
-    pub(super) fn at_ingress(self, scheme: Scheme, claims: Claims<'a>) -> Self {
+    pub(super) fn at_ingress(self, scheme: Scheme, claims: RequestClaims<'a>) -> Self {
         Self { scheme, claims, ..self }
     }
 
-    pub(super) fn request(&self) -> &'a Request<Received> {
+    pub(super) fn request(&self) -> &'a Request<RequestBody> {
         self.request
     }
 
@@ -78,7 +87,7 @@ impl<'a> MatchedHead<'a> {
             (":method", _) => value.matches(original_method(self.request).as_str()),
             (":scheme", _) => value.matches(self.scheme.text()),
             (":path", _) => self.request.uri().path_and_query().is_some_and(|target| value.matches(target.as_str())),
-            (_, Claims::Of(Some(token))) => {
+            (_, RequestClaims::Of(Some(token))) => {
                 let path = name.trim_start_matches(CLAIMS).trim_matches(['[', ']']).split("][");
                 token.texts(&path.map(str::to_owned).collect::<Vec<_>>()).iter().any(|text| value.matches(text))
             }
@@ -117,7 +126,7 @@ impl<'a> MatchedHead<'a> {
     }
 }
 
-impl rules::http::Request for MatchedHead<'_> {
+impl rules::http::RoutableRequest for MatchedHead<'_> {
     fn path(&self) -> &str {
         self.path.as_ref().map_or("/", RequestPath::canonical)
     }
@@ -146,7 +155,7 @@ impl rules::http::Request for MatchedHead<'_> {
     }
 
     fn has_checked_token(&self) -> bool {
-        !matches!(self.claims, Claims::Unchecked)
+        !matches!(self.claims, RequestClaims::Unchecked)
     }
 
     fn has_parameter(&self, name: &str, value: &TextMatch) -> bool {
@@ -163,7 +172,7 @@ fn leads_nowhere() -> Error {
     Error::new(StatusCode::INTERNAL_SERVER_ERROR, "the route leads to no service")
 }
 
-fn leads_astray(backend: &Backend, why: &str) -> Error {
+fn leads_astray(backend: &RouteBackend, why: &str) -> Error {
     let reason = format!("the route leads to {}, which {why}", backend.name());
     Error::new(StatusCode::INTERNAL_SERVER_ERROR, reason)
 }
@@ -178,15 +187,17 @@ pub(crate) struct CalledPort {
 /// Chooses a rule's backend for a request, with its header changes. `origin` is the destination that was called, if any.
 pub(super) async fn resolve_rule<'a>(
     plane: &DataPlane,
-    rule: &'a Rule,
+    rule: &'a RouteRule,
     called: CalledPort,
-    origin: Option<&Destination>,
+    origin: Option<&RequestDestination>,
 ) -> Result<(ServiceDestination, Option<&'a BackendHeaders>), Error> {
     let backend = pick_backend(plane, rule)?;
     let destination = match origin {
         // Most rules lead to the called service, which needs no second lookup.
-        Some(Destination::Service(service)) if leads_to(backend, service) => service.clone().kept_within(called.extent),
-        Some(Destination::External(call)) if backend.external.is_some() => {
+        Some(RequestDestination::Service(service)) if leads_to(backend, service) => {
+            service.clone().restrict_if_local(called.extent)
+        }
+        Some(RequestDestination::External(call)) if backend.external.is_some() => {
             let call = resolve_external(plane, backend, called.port, Some(call))?;
             Box::pin(call.as_service(plane, backend.subset.as_ref())).await?
         }
@@ -196,7 +207,7 @@ pub(super) async fn resolve_rule<'a>(
 }
 
 /// Picks one of a rule's backends by their weights.
-pub(crate) fn pick_backend<'a>(plane: &DataPlane, rule: &'a Rule) -> Result<&'a Backend, Error> {
+pub(crate) fn pick_backend<'a>(plane: &DataPlane, rule: &'a RouteRule) -> Result<&'a RouteBackend, Error> {
     rule.pick_backend(plane.balancer().random()).ok_or_else(leads_nowhere)
 }
 
@@ -204,7 +215,7 @@ pub(crate) fn pick_backend<'a>(plane: &DataPlane, rule: &'a Rule) -> Result<&'a 
 /// external host that was called, if any.
 pub(crate) fn resolve_external(
     plane: &DataPlane,
-    backend: &Backend,
+    backend: &RouteBackend,
     called_port: u16,
     origin: Option<&ExternalCall>,
 ) -> Result<ExternalCall, Error> {
@@ -226,7 +237,7 @@ pub(crate) fn resolve_external(
     Ok(ExternalCall { original: origin.and_then(|call| call.original), ..call })
 }
 
-fn leads_to(backend: &Backend, called: &ServiceDestination) -> bool {
+fn leads_to(backend: &RouteBackend, called: &ServiceDestination) -> bool {
     backend.subset.is_none()
         && [CALLED_PORT, called.port.port].contains(&backend.port)
         && backend.service == called.service.name
@@ -246,7 +257,7 @@ pub(super) async fn of_connection(
 /// Chooses a rule's backend for a connection.
 pub(super) async fn connection_backend(
     plane: &DataPlane,
-    rule: &Rule,
+    rule: &RouteRule,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
     backend_for_bytes(plane, pick_backend(plane, rule)?, called).await
@@ -255,7 +266,7 @@ pub(super) async fn connection_backend(
 /// Resolves a backend for a connection.
 pub(super) async fn backend_for_bytes(
     plane: &DataPlane,
-    backend: &Backend,
+    backend: &RouteBackend,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
     let destination = resolve_backend(plane, backend, called).await?;
@@ -272,7 +283,7 @@ pub(super) async fn backend_for_bytes(
 /// Resolves a backend for requests, and refuses one whose port is TCP.
 pub(super) async fn for_requests(
     plane: &DataPlane,
-    backend: &Backend,
+    backend: &RouteBackend,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
     let destination = resolve_backend(plane, backend, called).await?;
@@ -287,7 +298,7 @@ pub(super) async fn for_requests(
 /// its local instances, whatever others export under its name. Cluster-local calls stay in the cluster.
 async fn resolve_backend(
     plane: &DataPlane,
-    backend: &Backend,
+    backend: &RouteBackend,
     called: CalledPort,
 ) -> Result<ServiceDestination, Error> {
     let port = if backend.port == CALLED_PORT { called.port } else { backend.port };
@@ -312,7 +323,7 @@ async fn resolve_backend(
             _ => leads_astray(backend, "does not exist"),
         }
     })?;
-    let Some(name) = &backend.subset else { return Ok(destination.kept_within(called.extent)) };
+    let Some(name) = &backend.subset else { return Ok(destination.restrict_if_local(called.extent)) };
     let service = &destination.service;
     let subset = service.subsets.get(name).cloned();
     let subset = subset.ok_or_else(|| leads_astray(backend, &format!("has no subset {name}")))?;

@@ -3,34 +3,34 @@
 use http::header::ORIGIN;
 use http::{Request, Response, Uri};
 use isthmus_model::rules::http as rules;
-use isthmus_model::rules::http::Rule;
+use isthmus_model::rules::http::RouteRule;
 
-use super::context::{Connection, Error, Exchange, Record};
-use super::ext_authz::Verdict;
-use super::filter::{Called, Variables};
-use super::resolve::Destination;
+use super::context::{Connection, Error, Exchange, RequestRecord};
+use super::ext_authz::ExtAuthzDecision;
+use super::filter::{OriginalUrl, Variables};
+use super::resolve::RequestDestination;
 use super::route::{CalledPort, MatchedHead, RouteMatch};
 use super::{cors, ext_authz, ext_proc, filter, forward, limit, route};
 use crate::http::idle::IdleTimer;
-use crate::http::{Body, Received};
+use crate::http::{Body, RequestBody};
 
 /// The action of a matched rule.
-pub(super) enum Matched<'a> {
+pub(super) enum MatchedAction<'a> {
     Answer(Box<Response<Body>>),
     /// Forwards the request, with a new target if the rule rewrites it.
-    Forward(&'a Rule, Option<Box<Uri>>),
+    Forward(&'a RouteRule, Option<Box<Uri>>),
 }
 
-pub(super) fn apply<'a, 'h>(
+pub(super) fn evaluate_match<'a, 'h>(
     connection: &Connection,
-    found: Option<rules::Matched<'a>>,
-    request: &Request<Received>,
+    found: Option<rules::MatchedRule<'a>>,
+    request: &Request<RequestBody>,
     head: &'h MatchedHead<'h>,
-    called: &Called<'_>,
-) -> Result<Matched<'a>, Error> {
-    let rules::Matched { rule, path: matched } = found.ok_or_else(route::no_match)?;
+    called: &OriginalUrl<'_>,
+) -> Result<MatchedAction<'a>, Error> {
+    let rules::MatchedRule { rule, path: matched } = found.ok_or_else(route::no_match)?;
     if let Some(answer) = rule.cors.as_ref().and_then(|cors| cors::preflight_response(cors, request)) {
-        return Ok(Matched::Answer(Box::new(answer)));
+        return Ok(MatchedAction::Answer(Box::new(answer)));
     }
     if !rule.limits.is_empty() {
         limit::check_rate_limits(connection, &rule.limits, request, head)?;
@@ -39,29 +39,29 @@ pub(super) fn apply<'a, 'h>(
     match filter::direct_response(connection, &route, called) {
         Some(responded) => responded.map(|mut response| {
             cors::write_cors_headers(rule.cors.as_deref(), request.headers().get(ORIGIN), response.headers_mut());
-            Matched::Answer(Box::new(response))
+            MatchedAction::Answer(Box::new(response))
         }),
-        None => Ok(Matched::Forward(rule, filter::rewritten_target(&route)?.map(Box::new))),
+        None => Ok(MatchedAction::Forward(rule, filter::rewritten_target(&route)?.map(Box::new))),
     }
 }
 
 pub(super) async fn apply_rule(
     connection: &Connection,
-    matched: Matched<'_>,
+    matched: MatchedAction<'_>,
     called: CalledPort,
-    origin: Option<&Destination>,
+    origin: Option<&RequestDestination>,
     exchange: &mut Exchange,
-    record: &mut Record,
+    record: &mut RequestRecord,
 ) -> Result<Response<Body>, Error> {
     let (rule, target) = match matched {
-        Matched::Answer(response) => return Ok(*response),
-        Matched::Forward(rule, target) => (rule, target),
+        MatchedAction::Answer(response) => return Ok(*response),
+        MatchedAction::Forward(rule, target) => (rule, target),
     };
     let mut added = None;
     if let Some(authorizer) = &rule.authorizer {
         match Box::pin(ext_authz::call_authorizers(connection, std::slice::from_ref(authorizer), exchange)).await? {
-            Verdict::Admitted(headers) => added = Some(Box::new(headers)),
-            Verdict::Refused(response) => return Ok(record.record_denial(*response)),
+            ExtAuthzDecision::Admitted(headers) => added = Some(Box::new(headers)),
+            ExtAuthzDecision::Refused(response) => return Ok(record.record_denial(*response)),
         }
     }
     let mut processing = None;
@@ -76,7 +76,7 @@ pub(super) async fn apply_rule(
         Box::pin(filter::inject_fault(fault, connection.plane.balancer())).await?;
     }
     let (destination, backend) = route::resolve_rule(&connection.plane, rule, called, origin).await?;
-    if matches!(origin, Some(Destination::External(_))) && destination.external.is_none() {
+    if matches!(origin, Some(RequestDestination::External(_))) && destination.external.is_none() {
         exchange.write_caller_headers(connection);
     }
     match &destination.external {
@@ -84,7 +84,7 @@ pub(super) async fn apply_rule(
         None => record.set_service(&destination.service.name, destination.port.port),
     }
     let origin = rule.cors.as_ref().and_then(|_| exchange.request.headers().get(ORIGIN).cloned());
-    exchange.headers_of_copies = filter::modify_request(Some(connection), rule, backend, &mut exchange.request);
+    exchange.mirror_headers = filter::modify_request(Some(connection), rule, backend, &mut exchange.request);
     if let Some(target) = target {
         exchange.original_target = Some(Box::new(std::mem::replace(exchange.request.uri_mut(), *target)));
     }

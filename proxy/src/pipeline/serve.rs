@@ -10,15 +10,15 @@ use tokio::time::timeout;
 use super::classify::{DETECT_WITHIN, Detected, Detector};
 use super::context::Connection;
 use super::run;
-use crate::http::server::{HEAD_WITHIN, PING_EVERY, PONG_WITHIN, Protocol, serve_client};
-use crate::net::socket::{ByteStream, Prefixed, Stream, set_user_timeout};
+use crate::http::server::{DownstreamProtocol, HEAD_WITHIN, PING_ACK_TIMEOUT, PING_EVERY, serve_client};
+use crate::net::socket::{BoxedStream, ByteStream, Prefixed, set_user_timeout};
 
 /// How long an HTTP/2 client may leave its connection unread: the same time that it has to answer a ping. A healthy
 /// client keeps reading its connection even while its streams are blocked.
-const UNREAD_HTTP2_MAX: Duration = Duration::from_secs(PING_EVERY.as_secs() + PONG_WITHIN.as_secs());
+const HTTP2_UNREAD_TIMEOUT: Duration = Duration::from_secs(PING_EVERY.as_secs() + PING_ACK_TIMEOUT.as_secs());
 
 /// A boxed future, because the stages serve a tunnel's content recursively.
-pub(crate) type Serving = Pin<Box<dyn Future<Output = ()> + Send>>;
+pub(crate) type ServeFuture = Pin<Box<dyn Future<Output = ()> + Send>>;
 
 impl Connection {
     /// Awaits protocol detection, which lasts until either side sends data. The connection is marked as pending only
@@ -32,14 +32,18 @@ impl Connection {
     }
 
     /// Serves a client that speaks HTTP, in whichever version.
-    pub(crate) fn serve_http(self, stream: Stream) -> Serving {
+    pub(crate) fn serve_http(self, stream: BoxedStream) -> ServeFuture {
         self.serve_negotiated(None, stream)
     }
 
     /// Serves an HTTP client. If ALPN `negotiated` a version, the client must speak it (RFC 7301 §3.2).
-    pub(crate) fn serve_negotiated(self, negotiated: Option<Protocol>, mut stream: Stream) -> Serving {
+    pub(crate) fn serve_negotiated(
+        self,
+        negotiated: Option<DownstreamProtocol>,
+        mut stream: BoxedStream,
+    ) -> ServeFuture {
         Box::pin(async move {
-            let Some(Detected { protocol, read, .. }) = self.first_bytes(&mut stream).await else { return };
+            let Some(Detected { protocol, read, .. }) = self.detect_http_version(&mut stream).await else { return };
             if negotiated.is_none_or(|negotiated| negotiated == protocol) {
                 self.serve(protocol, Prefixed::new(read, stream)).await;
             } else {
@@ -49,7 +53,7 @@ impl Connection {
     }
 
     /// Reads from a client that is expected to speak HTTP, until its version is known. `None` if it sends nothing in time.
-    pub(super) async fn first_bytes(&self, stream: &mut Stream) -> Option<Detected> {
+    pub(super) async fn detect_http_version(&self, stream: &mut BoxedStream) -> Option<Detected> {
         let mut detector = Detector::default();
         let read = self.while_pending(detector.read_http_version(stream, HEAD_WITHIN)).await?;
         read.inspect_err(|error| tracing::debug!(%error, "a connection closed before its first request")).ok()?;
@@ -57,10 +61,10 @@ impl Connection {
     }
 
     /// Serves the requests of a client that speaks `protocol`.
-    pub(crate) fn serve(self, protocol: Protocol, stream: Prefixed<Stream>) -> Serving {
+    pub(crate) fn serve(self, protocol: DownstreamProtocol, stream: Prefixed<BoxedStream>) -> ServeFuture {
         Box::pin(async move {
-            if let Some(socket) = stream.socket().filter(|_| protocol == Protocol::Http2) {
-                set_user_timeout(socket, UNREAD_HTTP2_MAX);
+            if let Some(socket) = stream.socket().filter(|_| protocol == DownstreamProtocol::Http2) {
+                set_user_timeout(socket, HTTP2_UNREAD_TIMEOUT);
             }
             let (drain, idle) = (self.life.drain.clone(), self.listener.idle_timeout());
             let connection = Arc::new(self);

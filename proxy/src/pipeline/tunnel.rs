@@ -11,32 +11,31 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use http::{Response, StatusCode, Version};
-use isthmus_model::rules::http::{Backend, Routes, Scheme};
+use isthmus_model::rules::http::{RouteBackend, RouteTable, Scheme};
 use isthmus_model::rules::traffic::TcpSettings;
 use isthmus_model::service::{AppProtocol, ServicePort};
 use isthmus_model::view::Extent;
-use open::{Opened, open, open_with};
+use open::{UpstreamTunnel, open, open_with};
 
-use super::classify::{Detected, Detector, guard_stream, is_tls, no_bytes, only_tls};
-use super::context::{Connection, Error, Exchange, LandingSite, Scope, ServiceDestination};
+use super::classify::{Detected, Detector, deny_client_bytes, guard_stream, is_tls, only_tls};
+use super::context::{Connection, ConnectionScope, Error, Exchange, InboundTarget, ServiceDestination};
 use super::route::CalledPort;
-use super::serve::Serving;
+use super::serve::ServeFuture;
 use super::{authorize, route};
 use crate::http::fields::{DeliveryStatus, PeerFields};
-use crate::http::server::{HEAD_WITHIN, Protocol};
+use crate::http::server::{DownstreamProtocol, HEAD_WITHIN};
 use crate::http::upgrade::Switched;
 use crate::http::{Body, reply};
-use crate::metrics::ReasonLabels;
-use crate::net::copy::{Until, copy};
+use crate::net::copy::{CloseConditions, copy};
 use crate::net::limits::ConnectionPermit;
 use crate::net::preface::Preface;
-use crate::net::socket::{Prefixed, Stream, reset_on_close};
+use crate::net::socket::{BoxedStream, Prefixed, reset_on_close};
 use crate::net::tcp::TcpStream;
-use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
-use crate::upstream::application::{CONNECT_WITHIN, Pool};
+use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
+use crate::upstream::application::{ApplicationPool, CONNECT_WITHIN};
 
 /// Serves a client's connection for a service's port, by the protocol that the port declares.
-pub(crate) fn serve(connection: Connection, destination: ServiceDestination, stream: Stream) -> Serving {
+pub(crate) fn serve(connection: Connection, destination: ServiceDestination, stream: BoxedStream) -> ServeFuture {
     if let Err(error) = connection.listener.outbound_policy().check_service(
         &connection.plane,
         &destination.service.name,
@@ -61,8 +60,8 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
             let copied = match open(&connection, &destination).await {
                 Ok(opened) => opened.copy(Bytes::new(), stream).await.map_err(io::Error::other),
                 Err(error) => {
-                    let called = Called::Service(destination.service.name.clone());
-                    let pair = connection.plane.observer().outgoing(CallProtocol::Tcp, called, End::default());
+                    let called = CalledDestination::Service(destination.service.name.clone());
+                    let pair = connection.plane.observer().outgoing(CallProtocol::Tcp, called, PairEnd::default());
                     connection.connection_ends(pair, None, destination.port.port).fail(error.flag);
                     Err(io::Error::other(error))
                 }
@@ -75,8 +74,8 @@ pub(crate) fn serve(connection: Connection, destination: ServiceDestination, str
 
 /// Serves a connection for a port that declares HTTP: as requests, unless the client begins with a ClientHello. Charts
 /// call a port `http` whether or not its server is set up for TLS.
-async fn serve_declared(connection: Connection, destination: ServiceDestination, mut stream: Stream) {
-    let Some(Detected { protocol, read, .. }) = connection.first_bytes(&mut stream).await else { return };
+async fn serve_declared(connection: Connection, destination: ServiceDestination, mut stream: BoxedStream) {
+    let Some(Detected { protocol, read, .. }) = connection.detect_http_version(&mut stream).await else { return };
     let (is_tls, stream) = (is_tls(&read), Prefixed::new(read, stream));
     if !is_tls {
         // A long connection must not keep an old version of the service in memory.
@@ -85,11 +84,11 @@ async fn serve_declared(connection: Connection, destination: ServiceDestination,
     }
     let copied = async {
         let port = destination.port.port;
-        connection.may_pass_tls(port).map_err(io::Error::other)?;
+        connection.check_tls_passthrough(port).map_err(io::Error::other)?;
         if destination.service.traffic_policy(port).tls.is_some() {
             return Err(io::Error::other("the client speaks TLS, which the data plane begins for this port"));
         }
-        let fields = PeerFields { client: connection.peer.address(), is_tls, ..PeerFields::default() };
+        let fields = PeerFields { client: connection.peer.unauthenticated_address(), is_tls, ..PeerFields::default() };
         let opened = open_with(&connection.plane, &destination, &fields).await.map_err(io::Error::other)?;
         opened.copy(Bytes::new(), only_tls(Box::new(stream))).await
     };
@@ -105,7 +104,7 @@ fn follows_routes(destination: &ServiceDestination) -> Option<bool> {
 }
 
 /// Serves a connection that follows TCPRoutes or TLSRoutes. Its bytes pass unread, even if the port declares no protocol.
-async fn serve_routed(connection: Connection, called: ServiceDestination, by_name: bool, mut stream: Stream) {
+async fn serve_routed(connection: Connection, called: ServiceDestination, by_name: bool, mut stream: BoxedStream) {
     let (plane, mut preface) = (connection.plane.clone(), Preface::new(&mut stream, HEAD_WITHIN));
     let server_name = if by_name {
         let Some(name) = connection.while_pending(preface.server_name()).await else { return };
@@ -125,9 +124,9 @@ async fn serve_routed(connection: Connection, called: ServiceDestination, by_nam
 /// Serves a connection for an external host's `port`, whose route leads to the service of `backend`.
 pub(crate) async fn to_backend(
     connection: &Connection,
-    backend: &Backend,
+    backend: &RouteBackend,
     port: u16,
-    stream: Stream,
+    stream: BoxedStream,
 ) -> Result<(), Error> {
     let called = CalledPort { extent: Extent::Clusterset, port };
     let destination = route::backend_for_bytes(&connection.plane, backend, called).await?;
@@ -136,8 +135,8 @@ pub(crate) async fn to_backend(
 }
 
 /// Serves an ingress connection whose bytes are passed on unread.
-pub(crate) async fn pass_on(connection: Connection, routes: Routes, stream: Stream) {
-    let Scope::Routes(ingress) = &connection.scope else { return };
+pub(crate) async fn pass_on(connection: Connection, routes: RouteTable, stream: BoxedStream) {
+    let ConnectionScope::Routes(ingress) = &connection.scope else { return };
     let (plane, server_name) = (&connection.plane, ingress.server_name.as_deref());
     let copied = async {
         let named = server_name.and_then(|name| routes.find_connection(name));
@@ -146,9 +145,10 @@ pub(crate) async fn pass_on(connection: Connection, routes: Routes, stream: Stre
         let called = CalledPort { extent: Extent::Clusterset, port: connection.listener.port() };
         let destination = route::connection_backend(plane, rule, called).await?;
         let ingress = Some(authorize::ingress::peer_header(&plane.view(), gateways));
-        let fields = PeerFields { client: connection.peer.address(), ingress, ..PeerFields::default() };
+        let fields = PeerFields { client: connection.peer.unauthenticated_address(), ingress, ..PeerFields::default() };
         drop(routes);
-        let opened = open_with(plane, &destination, &fields).await?.with_idle_max(connection.listener.bytes_idle_max());
+        let opened =
+            open_with(plane, &destination, &fields).await?.with_idle_timeout(connection.listener.tcp_idle_timeout());
         Ok::<_, Error>(opened.copy(Bytes::new(), stream).await)
     };
     if let Err(error) = copied.await.unwrap_or_else(|error| Err(io::Error::other(error))) {
@@ -167,9 +167,9 @@ fn log_end(destination: &ServiceDestination, copied: io::Result<()>) {
 fn detect_and_serve(
     connection: Connection,
     destination: ServiceDestination,
-    opened: Option<Opened>,
-    mut stream: Stream,
-) -> Serving {
+    opened: Option<UpstreamTunnel>,
+    mut stream: BoxedStream,
+) -> ServeFuture {
     Box::pin(async move {
         let mut detector = Detector::default();
         let detecting = async {
@@ -192,7 +192,7 @@ fn detect_and_serve(
         let Detected { protocol, read, said } = detector.into_detected();
         let stream = Prefixed::new(read, stream);
         match opened {
-            Some(opened) if protocol == Protocol::Bytes => {
+            Some(opened) if protocol == DownstreamProtocol::Bytes => {
                 let connection = Arc::new(connection);
                 let stream = guard_stream(Box::new(stream), &connection, destination.port.port);
                 log_end(&destination, opened.copy(said, stream).await);
@@ -212,8 +212,8 @@ async fn open_unless_http(
     connection: &Connection,
     destination: &ServiceDestination,
     detector: &mut Detector,
-    client: &mut Stream,
-) -> io::Result<Option<Opened>> {
+    client: &mut BoxedStream,
+) -> io::Result<Option<UpstreamTunnel>> {
     detector.client_first(client).await?;
     if detector.is_http() {
         return Ok(None);
@@ -222,7 +222,7 @@ async fn open_unless_http(
     // A cluster that declares the port as HTTP refuses opaque tunnels. Keep waiting then, because a client may connect
     // long before its first request.
     let is_refused = opened.as_ref().is_err_and(|error| error.delivery == DeliveryStatus::Denied);
-    if is_refused && destination.service.is_contested(destination.port.port) {
+    if is_refused && destination.service.has_protocol_conflict(destination.port.port) {
         detector.read_client(client, HEAD_WITHIN).await?;
     }
     if detector.is_http() { Ok(None) } else { opened.map(Some).map_err(io::Error::other) }
@@ -234,7 +234,7 @@ fn own_permit(connection: &Connection, exchange: &Exchange) -> Result<Option<Arc
     match &connection.permit {
         Some(permit) if exchange.request.version() >= Version::HTTP_2 => {
             let another = permit.admit_another().map_err(|reason| {
-                connection.plane.metrics().refused.get_or_create(&ReasonLabels { reason }).inc();
+                connection.plane.metrics().refuse(reason);
                 Error::busy("too many connections are open here; close those that are not needed")
             })?;
             Ok(Some(Arc::new(another)))
@@ -251,9 +251,9 @@ pub(super) async fn connect_to_service(
     destination: ServiceDestination,
     exchange: &mut Exchange,
 ) -> Result<Response<Body>, Error> {
-    let scope = Scope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
+    let scope = ConnectionScope::Port(destination.service.name.clone(), destination.port.port, destination.extent);
     let mut within = connection.inner_connection(scope, own_permit(connection, exchange)?);
-    if matches!((&connection.scope, destination.extent), (Scope::Authority, Extent::Instance(_))) {
+    if matches!((&connection.scope, destination.extent), (ConnectionScope::Authority, Extent::Instance(_))) {
         within.named_instance = Some(Box::new(exchange.authority(Scheme::Http)?));
     }
     let protocol = destination.port.protocol;
@@ -265,7 +265,7 @@ pub(super) async fn connect_to_service(
             let backend = route::of_connection(plane, &destination, None).await?;
             Some(open(connection, &backend).await?)
         }
-        None if protocol.is_http() || destination.service.is_contested(destination.port.port) => None,
+        None if protocol.is_http() || destination.service.has_protocol_conflict(destination.port.port) => None,
         None => Some(open(connection, &destination).await?),
     };
     let client = Switched::of(exchange.request.extensions_mut());
@@ -289,19 +289,19 @@ pub(super) async fn connect_to_service(
 }
 
 /// The target of a tunnel: a local application (inbound), or an external host.
-pub(super) struct Server<'a> {
+pub(super) struct TunnelTarget<'a> {
     /// The server's addresses, in order of preference.
     pub(super) addresses: &'a [SocketAddr],
     pub(super) protocol: AppProtocol,
     /// Returns the TLS connector for an address, or `None` for plaintext.
-    pub(super) tls: &'a (dyn Fn(SocketAddr) -> Option<Pool> + Sync),
+    pub(super) tls: &'a (dyn Fn(SocketAddr) -> Option<ApplicationPool> + Sync),
     pub(super) tcp: TcpSettings,
 }
 
 /// Answers a CONNECT for the first address of a server that can be connected to. The connection is counted in `pair`.
 pub(super) async fn connect_to_address(
     connection: &Arc<Connection>,
-    Server { addresses, protocol, tls, tcp }: Server<'_>,
+    TunnelTarget { addresses, protocol, tls, tcp }: TunnelTarget<'_>,
     exchange: &mut Exchange,
     pair: Arc<Pair>,
 ) -> Result<Response<Body>, Error> {
@@ -309,8 +309,8 @@ pub(super) async fn connect_to_address(
     // Only a gateway watches here for the instance leaving its service. A sidecar's workload is watched by its callers,
     // and by the gateway that forwards their sessions.
     let (caller, watched) = match &connection.scope {
-        Scope::Session(_, LandingSite::Workload(_)) => (connection.peer.other_end(), None),
-        Scope::Session(session, LandingSite::Gateway) => (None, Some(&session.service)),
+        ConnectionScope::Session(_, InboundTarget::Workload(_)) => (connection.peer.remote_address(), None),
+        ConnectionScope::Session(session, InboundTarget::Gateway) => (None, Some(&session.service)),
         _ => (None, None),
     };
     let mut last = Error::unavailable("the destination has no address to connect to");
@@ -324,21 +324,22 @@ pub(super) async fn connect_to_address(
         };
         let (address, client) = (*address, Switched::of(exchange.request.extensions_mut()));
         let ends = connection.connection_ends(pair, Some(address), address.port());
-        let cut = watched.and_then(|service| connection.plane.departure(service, address.ip(), true));
-        let (tls, until) = (tls(address), Until { idle: tcp.idle_timeout, cut });
+        let abort =
+            watched.and_then(|service| connection.plane.wait_for_instance_departure(service, address.ip(), true));
+        let (tls, until) = (tls(address), CloseConditions { idle: tcp.idle_timeout, abort });
         let undeclared = (protocol == AppProtocol::Detect).then(|| connection.clone());
         connection.life.spawn(async move {
             let flow = ends.begin();
             let copying = async {
                 let client = client.stream().await?;
                 let client = match undeclared {
-                    Some(connection) if connection.is_http_only(address) => no_bytes(client, address.port()),
+                    Some(connection) if connection.is_http_only(address) => deny_client_bytes(client, address.port()),
                     Some(connection) => guard_stream(client, &connection, address.port()),
                     None if protocol.is_http() => only_tls(client),
                     None => client,
                 };
                 let (mut client, mut stream) = match tls {
-                    None => (client, Box::new(stream) as Stream),
+                    None => (client, Box::new(stream) as BoxedStream),
                     Some(tls) => Box::pin(within_tls(client, stream, &tls)).await?,
                 };
                 copy(&mut client, &mut stream, until, Some(flow.bytes())).await
@@ -354,11 +355,16 @@ pub(super) async fn connect_to_address(
 }
 
 /// Begins TLS with `server`, unless that is the application's and the client does so itself.
-async fn within_tls(mut client: Stream, server: TcpStream, tls: &Pool) -> io::Result<(Stream, Stream)> {
+async fn within_tls(
+    mut client: BoxedStream,
+    server: TcpStream,
+    tls: &ApplicationPool,
+) -> io::Result<(BoxedStream, BoxedStream)> {
     let mut detector = Detector::default();
     if tls.is_over_tls() {
         detector.client_first(&mut client).await?;
     }
-    let server = if detector.is_tls() { Box::new(server) } else { tls.start_tls(server, Protocol::Bytes).await? };
+    let server =
+        if detector.is_tls() { Box::new(server) } else { tls.start_tls(server, DownstreamProtocol::Bytes).await? };
     Ok((Box::new(Prefixed::new(detector.into_detected().read, client)), server))
 }

@@ -38,7 +38,7 @@ const UNUSED_FOR: Duration = Duration::from_secs(3);
 pub(crate) type Inbox = UnboundedReceiver<FromPlugin>;
 
 /// The state of one request and its response. Arrays have the request's side first.
-struct Stream {
+struct LinkStream {
     /// The channels for messages about each side. `None` if the process has ended.
     waiting: Option<[UnboundedSender<FromPlugin>; 2]>,
     /// The bytes of each body that were received but not yet forwarded.
@@ -48,22 +48,22 @@ struct Stream {
 
 /// The requests in flight at a process, by stream number.
 #[derive(Default)]
-struct Streams {
-    by_number: HashMap<u32, Stream>,
+struct LinkStreams {
+    by_number: HashMap<u32, LinkStream>,
     is_closed: bool,
 }
 
 /// The link to one process. The process exits when the link is dropped.
-pub(crate) struct Link {
+pub(crate) struct PluginLink {
     socket: UnixStream,
     output: Mutex<BytesMut>,
     /// Notified when there is output.
     has_output: Notify,
-    streams: Mutex<Streams>,
+    streams: Mutex<LinkStreams>,
     next: AtomicU32,
 }
 
-impl Link {
+impl PluginLink {
     pub(super) fn new(socket: UnixStream) -> Self {
         let (output, streams, next) = Default::default();
         Self { socket, output, has_output: Notify::new(), streams, next }
@@ -76,7 +76,7 @@ impl Link {
         let number = self.next.fetch_add(1, Ordering::Relaxed) % (1 << 30) + 1;
         let mut streams = self.streams.lock();
         let waiting = (!streams.is_closed).then_some([request, response]);
-        streams.by_number.insert(number, Stream { waiting, held: Default::default(), connection });
+        streams.by_number.insert(number, LinkStream { waiting, held: Default::default(), connection });
         (number, [of_request, of_response])
     }
 
@@ -190,7 +190,7 @@ impl Link {
             _ => return other(number, message),
         };
         let streams = self.streams.lock();
-        let Some(Stream { waiting: Some(waiting), .. }) = streams.by_number.get(&number) else { return };
+        let Some(LinkStream { waiting: Some(waiting), .. }) = streams.by_number.get(&number) else { return };
         if matches!(message, FromPlugin::Failed(_)) {
             // A failure ends both the request and the response.
             let _ = waiting[1].send(message.clone());

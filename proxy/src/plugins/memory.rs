@@ -14,9 +14,9 @@ const RESERVE_MIN: u64 = 32 << 20;
 const SHARE_MIN: u64 = 1 << 20;
 
 /// Returns the bytes for each of `plugins` child processes, or `None` if this process has no memory limit.
-pub(super) fn in_container(plugins: usize) -> Option<u64> {
+pub(super) fn limit_per_plugin(plugins: usize) -> Option<u64> {
     let groups = read_to_string("/proc/self/cgroup").ok()?;
-    Some(share(limit(&groups, Path::new("/sys/fs/cgroup"))?, plugins))
+    Some(share(cgroup_limit(&groups, Path::new("/sys/fs/cgroup"))?, plugins))
 }
 
 /// Returns each plug-in's share of `limit`, in bytes. Compiling takes by far the most memory, so the limit is divided
@@ -28,7 +28,7 @@ fn share(limit: u64, plugins: usize) -> u64 {
 
 /// The lowest limit of the control groups in `groups` and of their parents (cgroups(7)). A container's own group may be
 /// mounted as the root.
-fn limit(groups: &str, mount: &Path) -> Option<u64> {
+fn cgroup_limit(groups: &str, mount: &Path) -> Option<u64> {
     let files = groups.lines().filter_map(|line| match line.split_once(':')?.1.split_once(':')? {
         ("", group) => Some((mount.to_owned(), group, "memory.max")),
         ("memory", group) => Some((mount.join("memory"), group, "memory.limit_in_bytes")),
@@ -46,14 +46,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn plugins_leave_room_for_the_data_plane() {
+    fn plugin_memory_share_excludes_the_data_plane_reserve() {
         let mebibytes = |limit: u64, plugins| share(limit << 20, plugins) >> 20;
         assert_eq!([mebibytes(256, 1), mebibytes(256, 2), mebibytes(256, 4)], [192, 96, 96]);
         assert_eq!([mebibytes(64, 1), mebibytes(16, 1)], [32, 1]);
     }
 
     #[test]
-    fn the_limit_is_found_in_both_versions_of_cgroups() {
+    fn memory_limit_is_read_from_cgroups_v1_and_v2() {
         let mount = tempfile::tempdir().expect("a directory");
         let write = |file: &str, text: &str| {
             let file = mount.path().join(file);
@@ -61,10 +61,10 @@ mod tests {
             std::fs::write(file, text).expect("written");
         };
         write("pod/sidecar/memory.max", "max\n");
-        assert_eq!(limit("0::/pod/sidecar\n", mount.path()), None);
+        assert_eq!(cgroup_limit("0::/pod/sidecar\n", mount.path()), None);
         write("pod/memory.max", "4096\n");
-        assert_eq!(limit("0::/pod/sidecar\n", mount.path()), Some(4096));
+        assert_eq!(cgroup_limit("0::/pod/sidecar\n", mount.path()), Some(4096));
         write("memory/memory.limit_in_bytes", "8192\n");
-        assert_eq!(limit("5:cpu,cpuacct:/pod\n4:memory:/kubepods/pod1/c\n0::/\n", mount.path()), Some(8192));
+        assert_eq!(cgroup_limit("5:cpu,cpuacct:/pod\n4:memory:/kubepods/pod1/c\n0::/\n", mount.path()), Some(8192));
     }
 }

@@ -20,13 +20,13 @@ pub(crate) struct PluginMetrics(Mutex<MetricTable>);
 #[derive(Debug, Default)]
 struct MetricTable {
     /// By name, and then by plug-in.
-    metrics: BTreeMap<String, (MetricType, BTreeMap<NamespacedName, Value>)>,
+    metrics: BTreeMap<String, (MetricType, BTreeMap<NamespacedName, MetricValue>)>,
     /// The metrics' names, by plug-in and the ID that it gave the metric.
     names: HashMap<(NamespacedName, u32), String>,
 }
 
 #[derive(Clone, Debug, Default)]
-struct Value {
+struct MetricValue {
     /// The value of a counter or gauge, or the sum of a histogram.
     total: u64,
     /// The number of records in each bucket. The last one has no bound.
@@ -92,7 +92,7 @@ impl PluginMetrics {
     }
 }
 
-impl Value {
+impl MetricValue {
     #[allow(clippy::cast_precision_loss, reason = "bounds are round numbers")]
     fn record(&mut self, recorded: u64) {
         self.total = self.total.saturating_add(recorded);

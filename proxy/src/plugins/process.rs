@@ -13,9 +13,9 @@ use tokio::time::{Instant, sleep};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::AbortOnDropHandle;
 
-use super::link::Link;
+use super::link::PluginLink;
 use super::spawn::spawn;
-use super::{Launcher, Modules, READY_WITHIN, Running, State, memory};
+use super::{Launcher, Modules, PluginProcess, ProcessState, READY_WITHIN, memory};
 
 /// The first and the longest backoff before a restart. The backoff is reset after a process has run for longer than the
 /// longest.
@@ -27,8 +27,8 @@ const STARTS_WITHIN: Duration = Duration::from_secs(180);
 /// Keeps a plug-in's process running until it is `retired`, and publishes its state in `state`.
 pub(super) async fn keep(
     launcher: Launcher,
-    running: Arc<Running>,
-    state: watch::Sender<State>,
+    running: Arc<PluginProcess>,
+    state: watch::Sender<ProcessState>,
     retired: CancellationToken,
 ) {
     let mut pause = PAUSE_FIRST;
@@ -47,7 +47,7 @@ pub(super) async fn keep(
                 let turn = launcher.plugins.starting().join(&running.name.namespace);
                 let Some(()) = retired.run_until_cancelled(turn.granted()).await else { return };
                 match run(&launcher, module, &running, &state, turn, &retired).await {
-                    Ok(End::Displaced) => continue,
+                    Ok(ProcessExit::Displaced) => continue,
                     ended => ended.map(drop),
                 }
             }
@@ -59,18 +59,18 @@ pub(super) async fn keep(
         let ends_again = ended.is_ok() && !retired.is_cancelled() && pause > READY_WITHIN;
         let ended = if ends_again { Err("its process ends again and again".to_owned()) } else { ended };
         if let Err(problem) = ended {
-            let is_news = !matches!(&*state.borrow(), State::Failed(known) if *known == problem);
+            let is_news = !matches!(&*state.borrow(), ProcessState::Failed(known) if *known == problem);
             if is_news {
                 tracing::warn!(plugin = %running.name, problem, "a plug-in does not run");
             }
-            state.send_replace(State::Failed(problem));
+            state.send_replace(ProcessState::Failed(problem));
         }
         retired.run_until_cancelled(sleep(pause)).await;
         pause = (2 * pause).min(PAUSE_LAST);
     }
 }
 
-async fn fetch(modules: &dyn Modules, running: &Running) -> Result<Bytes, String> {
+async fn fetch(modules: &dyn Modules, running: &PluginProcess) -> Result<Bytes, String> {
     let module = &running.plugin.module;
     let missing = || match &*module.url {
         "" => "its WasmPlugin is invalid; see `isthmus problem list`".to_owned(),
@@ -81,7 +81,7 @@ async fn fetch(modules: &dyn Modules, running: &Running) -> Result<Bytes, String
 }
 
 /// The ways in which a process can end without an error to report.
-enum End {
+enum ProcessExit {
     /// The process had served, or was retired.
     Over,
     /// The process was starting, and its slot was revoked for another namespace.
@@ -93,16 +93,17 @@ enum End {
 async fn run(
     launcher: &Launcher,
     module: &Bytes,
-    running: &Arc<Running>,
-    state: &watch::Sender<State>,
+    running: &Arc<PluginProcess>,
+    state: &watch::Sender<ProcessState>,
     turn: Ticket,
     retired: &CancellationToken,
-) -> Result<End, String> {
+) -> Result<ProcessExit, String> {
     let (process, socket) = spawn().await?;
-    let (link, plugin) = (Arc::new(Link::new(socket)), &running.plugin);
-    let share = memory::in_container(running.count).filter(|share| process.is_child() && *share < launcher.memory_max);
+    let (link, plugin) = (Arc::new(PluginLink::new(socket)), &running.plugin);
+    let share = memory::limit_per_plugin(running.plugin_count)
+        .filter(|share| process.is_child() && *share < launcher.memory_max);
     let memory_max = share.unwrap_or(launcher.memory_max);
-    link.send(0, ToPlugin::Start(start(running, module, memory_max)));
+    link.send(0, ToPlugin::Start(start_message(running, module, memory_max)));
     let flushed = link.clone();
     let _flushing = AbortOnDropHandle::new(tokio::spawn(async move { flushed.flush().await }));
     let (started, mut problem) = (CancellationToken::new(), None);
@@ -111,7 +112,7 @@ async fn run(
         FromPlugin::Started(Started { lacks_landlock }) => {
             started.cancel();
             tracing::info!(plugin = %running.name, url = plugin.module.url, "a plug-in runs");
-            state.send_replace(State::Ready { link: link.clone(), lacks_landlock });
+            state.send_replace(ProcessState::Ready { link: link.clone(), lacks_landlock });
         }
         FromPlugin::Failed(why) => problem = Some(why),
         FromPlugin::Line(Line { level, text }) => log(running, level, &text),
@@ -127,32 +128,34 @@ async fn run(
         tokio::select! {
             biased;
             () = started.cancelled() => drop(turn),
-            () = retired.cancelled() => return Ok(End::Over),
-            () = turn.revoked() => return Ok(End::Displaced),
+            () = retired.cancelled() => return Ok(ProcessExit::Over),
+            () = turn.revoked() => return Ok(ProcessExit::Displaced),
             () = sleep(STARTS_WITHIN) => return Err(format!("it does not start within {} s", STARTS_WITHIN.as_secs())),
         }
         retired.cancelled().await;
         let place = launcher.plugins.retiring().join(&running.name.namespace);
         tokio::select! {
-            () = link.unused() => Ok(End::Over),
-            () = place.revoked() => Ok(End::Over),
+            () = link.unused() => Ok(ProcessExit::Over),
+            () = place.revoked() => Ok(ProcessExit::Over),
         }
     };
     let ended = tokio::select! {
         received = received => Err(received.err()),
         end = unwanted => Ok(end),
     };
-    state.send_if_modified(|state| matches!(std::mem::replace(state, State::Starting), State::Ready { .. }));
+    state.send_if_modified(|state| {
+        matches!(std::mem::replace(state, ProcessState::Starting), ProcessState::Ready { .. })
+    });
     link.close();
     let status = process.end().await;
     match (ended, problem) {
         (_, Some(problem)) => Err(problem),
         (Ok(end), None) => end,
-        (Err(_), None) if retired.is_cancelled() => Ok(End::Over),
+        (Err(_), None) if retired.is_cancelled() => Ok(ProcessExit::Over),
         (Err(error), None) if started.is_cancelled() => {
             let (plugin, error) = (&running.name, error.map(tracing::field::display));
             tracing::warn!(%plugin, status, error, "a plug-in's process ended; it is started again");
-            Ok(End::Over)
+            Ok(ProcessExit::Over)
         }
         (Err(_), None) => Err(format!(
             "its process ended during startup ({status}): compiling it may need more than {} MiB of memory{}",
@@ -162,7 +165,7 @@ async fn run(
     }
 }
 
-fn start(Running { name, plugin, .. }: &Running, module: &Bytes, memory_max: u64) -> Start {
+fn start_message(PluginProcess { name, plugin, .. }: &PluginProcess, module: &Bytes, memory_max: u64) -> Start {
     let variable = |(name, value): &(String, String)| Variable { name: name.clone(), value: value.clone() };
     Start {
         module: module.clone(),
@@ -174,7 +177,7 @@ fn start(Running { name, plugin, .. }: &Running, module: &Bytes, memory_max: u64
 }
 
 /// Writes a plug-in's line into this process's log.
-fn log(running: &Running, level: u32, text: &str) {
+fn log(running: &PluginProcess, level: u32, text: &str) {
     let plugin = &running.name;
     match level {
         0 | 1 => tracing::debug!(%plugin, "{text}"),

@@ -104,7 +104,7 @@ impl FederatedLimits {
     }
 
     /// Applies the quota shares that the gateway sent.
-    pub fn follow(&self, shares: &[(u64, QuotaShare)]) {
+    pub fn apply_shares(&self, shares: &[(u64, QuotaShare)]) {
         let mut counts = self.0.counts.lock();
         for (key, granted) in shares {
             if let Some(count) = counts.get_mut(key) {

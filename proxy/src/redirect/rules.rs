@@ -4,11 +4,11 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::RangeInclusive;
 
 use ipnet::IpNet;
-use isthmus_settings::sidecar::{INBOUND_PORT, Listeners, METRICS_PORT, OUTBOUND_PORT};
+use isthmus_settings::sidecar::{INBOUND_PORT, METRICS_PORT, OUTBOUND_PORT, SidecarListeners};
 
 use super::RedirectArgs;
-use crate::net::redirect_test;
-use crate::net::source::{FIRST_BYTES, STAND_INS};
+use crate::net::original_source::{CALLER_LOOPBACK_RANGE, PRIVATE_FIRST_OCTETS};
+use crate::net::redirect_check;
 
 /// Destinations that `--all` leaves out: link-local ones, which have the metadata and identity services of clouds and
 /// node-local DNS, and the addresses of those services in the IPv6 networks of AWS and Google Cloud.
@@ -22,7 +22,7 @@ const MACHINE_PRIORITY: i32 = DSTNAT - 10;
 /// The priority of the source NAT chain: before the usual 100, at which container engines masquerade loopback
 /// addresses.
 const SOURCE_PRIORITY: i32 = 90;
-/// The rule by which a sidecar notices that the table is there ([`redirect_test::watch_rules`]).
+/// The rule by which a sidecar notices that the table is there ([`redirect_check::watch_rules`]).
 const PRESENCE_TEST: &str = "oifname \"lo\" ip ttl 1 udp length 8 drop";
 
 fn chain(hook: &str, priority: i32, rules: &[String]) -> String {
@@ -31,73 +31,75 @@ fn chain(hook: &str, priority: i32, rules: &[String]) -> String {
 }
 
 /// Returns the chains that redirect every port of the local `networks` to the gateway's `port`.
-pub(super) fn of_gateway(networks: &[IpNet], port: u16) -> String {
-    let rules = to_networks(networks, &format!("meta l4proto tcp dnat to :{port}"));
+pub(super) fn gateway_chains(networks: &[IpNet], port: u16) -> String {
+    let rules = rules_for_networks(networks, &format!("meta l4proto tcp dnat to :{port}"));
     chain("output", GATEWAY_PRIORITY, &rules) + &chain("prerouting", GATEWAY_PRIORITY, &rules)
 }
 
 /// Returns the chains of a pod.
-pub(super) fn of_pod(args: &RedirectArgs) -> String {
-    let (users, back) = (args.uid.join(", "), redirect_test::PORT);
+pub(super) fn pod_chains(args: &RedirectArgs) -> String {
+    let (users, back) = (args.uid.join(", "), redirect_check::PORT);
     let test = |hop_limit| format!("meta skuid {{ {users} }} {hop_limit} 1 meta l4proto tcp redirect to :{back}");
     let mut out = Vec::from(["ip ttl", "ip6 hoplimit"].map(test));
     out.push(PRESENCE_TEST.to_owned());
     out.extend(exempt(&args.uid));
     out.push("oifname \"lo\" return".to_owned());
     let skipped = NODE_LOCAL.iter().map(|network| network.parse().expect("a network")).chain(args.skip_to.clone());
-    out.extend(to_networks(&skipped.collect::<Vec<IpNet>>(), "return"));
-    out.extend(to_ports(&args.skip_to_port, "return"));
+    out.extend(rules_for_networks(&skipped.collect::<Vec<IpNet>>(), "return"));
+    out.extend(rule_for_ports(&args.skip_to_port, "return"));
     let outbound = format!("meta l4proto tcp redirect to :{OUTBOUND_PORT}");
-    out.extend(if args.to.is_empty() { vec![outbound] } else { to_networks(&args.to, &outbound) });
+    out.extend(if args.to.is_empty() { vec![outbound] } else { rules_for_networks(&args.to, &outbound) });
     let own = [OUTBOUND_PORT, INBOUND_PORT, METRICS_PORT].map(|port| port..=port);
-    let mut into = Vec::from_iter(to_ports(&[&own[..], &args.skip_port].concat(), "return"));
+    let mut into = Vec::from_iter(rule_for_ports(&[&own[..], &args.skip_port].concat(), "return"));
     into.push(format!("meta l4proto tcp redirect to :{INBOUND_PORT}"));
     chain("output", DSTNAT, &out) + &chain("prerouting", DSTNAT, &into)
 }
 
 /// Returns the chains of a machine. `sidecar` is known if the command has its configuration.
-pub(super) fn of_machine(args: &RedirectArgs, sidecar: Option<&Listeners>) -> String {
+pub(super) fn machine_chains(args: &RedirectArgs, sidecar: Option<&SidecarListeners>) -> String {
     let (outbound, inbound) =
         sidecar.map_or((OUTBOUND_PORT, INBOUND_PORT), |own| (own.outbound.port(), own.inbound.port()));
     let ports: Vec<_> = args.port.iter().map(|port| *port..=*port).collect();
 
     let mut out = Vec::from_iter((!ports.is_empty()).then(|| PRESENCE_TEST.to_owned()));
     out.extend(exempt(&args.uid));
-    out.extend(to_networks(&args.to, &format!("meta l4proto tcp redirect to :{outbound}")));
-    let mut into = Vec::from_iter(sidecar.and_then(|sidecar| from_containers(&args.to, sidecar)));
+    out.extend(rules_for_networks(&args.to, &format!("meta l4proto tcp redirect to :{outbound}")));
+    let mut into = Vec::from_iter(sidecar.and_then(|sidecar| outbound_sources_rule(&args.to, sidecar)));
     // Exempt service addresses from the inbound redirect: on a gateway's machine they are local addresses too.
-    into.extend(to_networks(&args.to, "return"));
+    into.extend(rules_for_networks(&args.to, "return"));
     // Use DNAT to the sidecar's address. `redirect` would target the incoming interface, such as a bridge, where the
     // sidecar does not listen.
     if let Some(own) = sidecar.map(|sidecar| sidecar.inbound).filter(|own| !own.ip().is_unspecified()) {
         into.extend(
-            to_ports(&ports, &lead_to(own)).into_iter().flat_map(|rule| to_networks(&[own.ip().into()], &rule)),
+            rule_for_ports(&ports, &redirect_statement(own))
+                .into_iter()
+                .flat_map(|rule| rules_for_networks(&[own.ip().into()], &rule)),
         );
     }
     // Match only local addresses: other addresses belong to containers and virtual machines on this machine.
     into.extend(
-        to_ports(&ports, &format!("redirect to :{inbound}")).map(|rule| format!("fib daddr type local {rule}")),
+        rule_for_ports(&ports, &format!("redirect to :{inbound}")).map(|rule| format!("fib daddr type local {rule}")),
     );
     chain("output", MACHINE_PRIORITY, &out) + &chain("prerouting", MACHINE_PRIORITY, &into)
 }
 
 /// Returns the rule that redirects calls from `outbound_sources` to `networks`. It covers only the listener's IP
 /// family, because NAT cannot change the family.
-fn from_containers(networks: &[IpNet], sidecar: &Listeners) -> Option<String> {
-    let listener = sidecar.for_sources()?;
+fn outbound_sources_rule(networks: &[IpNet], sidecar: &SidecarListeners) -> Option<String> {
+    let listener = sidecar.outbound_sources_address()?;
     let family = family(listener.ip());
-    let (from, to) = (set_of(family, &sidecar.outbound_sources)?, set_of(family, networks)?);
-    Some(format!("{family} saddr {from} {family} daddr {to} meta l4proto tcp {}", lead_to(listener)))
+    let (from, to) = (network_set(family, &sidecar.outbound_sources)?, network_set(family, networks)?);
+    Some(format!("{family} saddr {from} {family} daddr {to} meta l4proto tcp {}", redirect_statement(listener)))
 }
 
 /// Returns the source NAT chain that restores the caller's address on connections from `users` to the application
-/// ([`crate::net::source`]).
-pub(super) fn of_sources(users: &[String]) -> String {
-    let ([first, last], users) = (STAND_INS, users.join(", "));
+/// ([`crate::net::original_source`]).
+pub(super) fn source_nat_chain(users: &[String]) -> String {
+    let ([first, last], users) = (CALLER_LOOPBACK_RANGE, users.join(", "));
     let stand_ins = format!("meta skuid {{ {users} }} ip saddr {first}-{last} ip daddr != 127.0.0.0/8");
     let restore =
         |byte| format!("oifname \"lo\" {stand_ins} ip ttl {byte} snat ip to ip saddr & 0.255.255.255 | {byte}.0.0.0");
-    let mut rules = Vec::from(FIRST_BYTES.map(restore));
+    let mut rules = Vec::from(PRIVATE_FIRST_OCTETS.map(restore));
     // Drop such packets outside loopback. With `route_localnet`, which Podman sets, they would reach a container that
     // cannot reply.
     rules.push(format!("oifname != \"lo\" {stand_ins} drop"));
@@ -108,7 +110,7 @@ fn exempt(users: &[String]) -> impl Iterator<Item = String> {
     users.iter().map(|user| format!("meta skuid {user} return"))
 }
 
-fn lead_to(listener: SocketAddr) -> String {
+fn redirect_statement(listener: SocketAddr) -> String {
     match listener.ip() {
         any if any.is_unspecified() => format!("redirect to :{}", listener.port()),
         own => format!("dnat {} to {listener}", family(own)),
@@ -120,17 +122,17 @@ fn family(address: IpAddr) -> &'static str {
 }
 
 /// Returns the set of the networks of one family, unless there are none.
-fn set_of(wanted: &str, networks: &[IpNet]) -> Option<String> {
+fn network_set(wanted: &str, networks: &[IpNet]) -> Option<String> {
     let own: Vec<_> = networks.iter().filter(|one| family(one.addr()) == wanted).map(ToString::to_string).collect();
     (!own.is_empty()).then(|| format!("{{ {} }}", own.join(", ")))
 }
 
-fn to_networks(networks: &[IpNet], verdict: &str) -> Vec<String> {
-    let rule = |family| Some(format!("{family} daddr {} {verdict}", set_of(family, networks)?));
+fn rules_for_networks(networks: &[IpNet], verdict: &str) -> Vec<String> {
+    let rule = |family| Some(format!("{family} daddr {} {verdict}", network_set(family, networks)?));
     ["ip", "ip6"].into_iter().filter_map(rule).collect()
 }
 
-fn to_ports(ports: &[RangeInclusive<u16>], verdict: &str) -> Option<String> {
+fn rule_for_ports(ports: &[RangeInclusive<u16>], verdict: &str) -> Option<String> {
     let text = |range: &RangeInclusive<u16>| match range.clone().into_inner() {
         (first, last) if first == last => first.to_string(),
         (first, last) => format!("{first}-{last}"),
@@ -145,15 +147,21 @@ mod tests {
 
     use super::*;
 
-    fn written(args: &[&str]) -> String {
+    fn rules_for_args(args: &[&str]) -> String {
         let args = RedirectArgs::parse_from([&["redirect"], args].concat());
-        if args.all { of_pod(&args) } else { of_machine(&args, None) }
+        if args.all { pod_chains(&args) } else { machine_chains(&args, None) }
     }
 
     #[test]
-    fn on_a_machine_only_what_is_named_is_redirected() {
-        let rules =
-            written(&["--to", "10.11.0.0/16,fd00::/64,10.12.0.1", "--port", "9080", "--uid", "7,isthmus-sidecar"]);
+    fn machine_rules_redirect_only_listed_networks_and_ports() {
+        let rules = rules_for_args(&[
+            "--to",
+            "10.11.0.0/16,fd00::/64,10.12.0.1",
+            "--port",
+            "9080",
+            "--uid",
+            "7,isthmus-sidecar",
+        ]);
         let expected = "  chain output {
     type nat hook output priority -110; policy accept;
     oifname \"lo\" ip ttl 1 udp length 8 drop
@@ -173,8 +181,8 @@ mod tests {
     }
 
     #[test]
-    fn in_a_pod_everything_is_but_the_sidecars_own_ports() {
-        let rules = written(&["--all", "--skip-port", "22", "--skip-to-port", "5432"]);
+    fn pod_rules_redirect_all_tcp_except_sidecar_ports_and_exclusions() {
+        let rules = rules_for_args(&["--all", "--skip-port", "22", "--skip-to-port", "5432"]);
         for line in [
             "ip daddr { 169.254.0.0/16 } return",
             "ip6 daddr { fe80::/10, fd00:ec2::/112, fd20:ce::254/128 } return",

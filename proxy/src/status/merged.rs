@@ -17,12 +17,12 @@ use crate::metrics::exposition::OPENMETRICS;
 /// The path on the status port.
 pub const MERGED_PATH: &str = "/metrics/merged";
 /// The most bytes of the application's metrics, which the sidecar holds in memory.
-const LEN_MAX: usize = 16 << 20;
+const METRICS_LEN_MAX: usize = 16 << 20;
 /// The maximum number of concurrent scrapes, enough for a pair of Prometheus servers. Further scrapes wait.
 const SCRAPES_MAX: usize = 2;
 /// The timeout for scraping the application. Prometheus waits 10 s, and should still get the sidecar's metrics.
-const ANSWER_WITHIN: Duration = Duration::from_secs(8);
-const CLASSIC: &str = "text/plain";
+const SCRAPE_TIMEOUT: Duration = Duration::from_secs(8);
+const PROMETHEUS_TEXT: &str = "text/plain";
 
 /// The endpoint of the application's metrics.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -37,63 +37,63 @@ pub struct ApplicationMetrics {
 pub(crate) struct Scraper {
     address: SocketAddr,
     path: String,
-    turns: Arc<Semaphore>,
+    permits: Arc<Semaphore>,
 }
 
 /// A connection's scrape permit. It is held until the connection ends, because a slow reader keeps the response in
 /// memory.
-pub(super) type Turn = OnceLock<OwnedSemaphorePermit>;
+pub(super) type ScrapePermit = OnceLock<OwnedSemaphorePermit>;
 
 /// The result of one scrape.
-pub(super) struct Scraped {
+pub(super) struct ScrapeResult {
     /// The application's metrics, or `None` if the scrape failed.
     text: Option<String>,
-    is_open: bool,
+    is_openmetrics: bool,
 }
 
 impl Scraper {
     pub(crate) fn new(application: IpAddr, ApplicationMetrics { port, path }: ApplicationMetrics) -> Self {
-        Self { address: SocketAddr::new(application, port), path, turns: Semaphore::new(SCRAPES_MAX).into() }
+        Self { address: SocketAddr::new(application, port), path, permits: Semaphore::new(SCRAPES_MAX).into() }
     }
 
     /// Scrapes the application. Requests OpenMetrics if `request_headers` accept it, and never a binary format.
-    pub(super) async fn scrape(&self, asked: &HeaderMap, turn: &Turn) -> Scraped {
-        let mut accepted = asked.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
+    pub(super) async fn scrape(&self, request_headers: &HeaderMap, turn: &ScrapePermit) -> ScrapeResult {
+        let mut accepted = request_headers.get_all(header::ACCEPT).iter().filter_map(|accept| accept.to_str().ok());
         let accept = match accepted.any(|accept| accept.contains(OPENMETRICS)) {
-            true => format!("{OPENMETRICS};version=1.0.0,{CLASSIC};version=0.0.4;q=0.5"),
-            false => format!("{CLASSIC};version=0.0.4"),
+            true => format!("{OPENMETRICS};version=1.0.0,{PROMETHEUS_TEXT};version=0.0.4;q=0.5"),
+            false => format!("{PROMETHEUS_TEXT};version=0.0.4"),
         };
         let scraped =
-            timeout(ANSWER_WITHIN, self.fetch(accept, turn)).await.map_err(|error| error.to_string()).flatten();
+            timeout(SCRAPE_TIMEOUT, self.fetch(accept, turn)).await.map_err(|error| error.to_string()).flatten();
         scraped.unwrap_or_else(|error| {
             tracing::debug!(error, address = %self.address, "cannot scrape the application's metrics");
-            Scraped { text: None, is_open: false }
+            ScrapeResult { text: None, is_openmetrics: false }
         })
     }
 
-    async fn fetch(&self, accept: String, turn: &Turn) -> Result<Scraped, String> {
-        let permit = self.turns.clone().acquire_owned().await.map_err(|error| error.to_string())?;
+    async fn fetch(&self, accept: String, turn: &ScrapePermit) -> Result<ScrapeResult, String> {
+        let permit = self.permits.clone().acquire_owned().await.map_err(|error| error.to_string())?;
         turn.get_or_init(|| permit);
         let (head, body) = get(self.address, &self.path, &[("accept", &accept)]).await?.into_parts();
         if !head.status.is_success() {
             return Err(head.status.to_string());
         }
         let kind = head.headers.get(header::CONTENT_TYPE).and_then(|kind| kind.to_str().ok()).unwrap_or_default();
-        let body = Limited::new(body, LEN_MAX).collect().await.map_err(|error| error.to_string())?;
+        let body = Limited::new(body, METRICS_LEN_MAX).collect().await.map_err(|error| error.to_string())?;
         let text = String::from_utf8(body.to_bytes().into()).map_err(|error| error.to_string())?;
-        Ok(Scraped { text: Some(text), is_open: kind.starts_with(OPENMETRICS) })
+        Ok(ScrapeResult { text: Some(text), is_openmetrics: kind.starts_with(OPENMETRICS) })
     }
 }
 
-impl Scraped {
+impl ScrapeResult {
     /// The header fields that ask for the sidecar's metrics in the application's format.
-    pub(super) fn format(&self) -> HeaderMap {
-        let format = if self.is_open { OPENMETRICS } else { CLASSIC };
+    pub(super) fn accept_headers(&self) -> HeaderMap {
+        let format = if self.is_openmetrics { OPENMETRICS } else { PROMETHEUS_TEXT };
         HeaderMap::from_iter([(header::ACCEPT, HeaderValue::from_static(format))])
     }
 
     /// Appends the application's metrics to the sidecar's.
-    pub(super) fn after(self, own: &str) -> String {
+    pub(super) fn append_to(self, own: &str) -> String {
         let (name, is_up) = ("isthmus_application_metrics_up", u8::from(self.text.is_some()));
         let (own, text) = (own.trim_end_matches("# EOF\n"), self.text.unwrap_or_default());
         let end = if text.is_empty() || text.ends_with('\n') { "" } else { "\n" };

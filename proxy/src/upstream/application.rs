@@ -18,23 +18,23 @@ use http::uri::Scheme;
 use http::{HeaderValue, Request, Response, StatusCode, Uri, Version};
 use isthmus_model::rules::traffic::{Keepalive, TrafficPolicy};
 
-use super::balance::attempts::{Delivery, Safety};
+use super::balance::attempts::{Delivery, RetrySafety};
 use super::istio::IstioClient;
 use super::over_tls::TlsClient;
-use super::pool::{CONNECTIONS_PER_ADDRESS, ConnectionPool, FRESH_MAX, Http1, IDLE_MAX, Next, Returning};
+use super::pool::{CONNECTIONS_PER_ADDRESS, ConnectionPool, ConnectionReuse, FRESH_MAX, Http1, IDLE_MAX, Returning};
 use super::private::{PrivateUpstream, logs_connection_in};
 use super::streams;
-use crate::http::for_others::is_tunnel;
-use crate::http::grpc_web::{self, Translation};
-use crate::http::h1::client::{Connection, NoResponse};
-use crate::http::h2::client::{Sender, Server};
+use crate::http::absolute_form::is_tunnel;
+use crate::http::grpc_web::{self, GrpcWebTranslation};
+use crate::http::h1::client::{Http1ClientConnection, Http1RequestError};
+use crate::http::h2::client::{Sender, ServerKind};
 use crate::http::head::{absolute, check_framing};
 use crate::http::replay::Replay;
-use crate::http::server::Protocol as Content;
+use crate::http::server::DownstreamProtocol as Content;
 use crate::http::{Body, upgrade};
-use crate::net::socket::{Stream, connect_probed};
+use crate::net::socket::{BoxedStream, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
-use crate::upstream::session::SendError;
+use crate::upstream::session::SessionSendError;
 
 /// The connect timeout for an application. It exceeds a second because the kernel retransmits a SYN after one when a
 /// burst overflows the application's backlog, which is often short. Istio waits 10 s; here the next instance is tried instead.
@@ -59,7 +59,7 @@ pub enum AppError {
     Http1Only(SocketAddr),
     /// The connection failed.
     #[error("the application at {0} did not answer: {1}")]
-    Exchange(SocketAddr, SendError),
+    Exchange(SocketAddr, SessionSendError),
     /// The application's response is invalid. Holds the status for the client, and the reason.
     #[error("the application at {0} {2}")]
     Response(SocketAddr, StatusCode, String),
@@ -68,9 +68,9 @@ pub enum AppError {
 impl AppError {
     /// Returns the request's delivery state. Only an orderly close is sure to come from the application. A reset may
     /// come from a firewall, unless the application is this sidecar's own (`is_own_app`).
-    pub(crate) fn delivery(&self, is_beside: bool) -> Delivery {
+    pub(crate) fn delivery(&self, is_own_app: bool) -> Delivery {
         let cause = match self {
-            Self::Exchange(_, SendError::Broken(cause)) => cause,
+            Self::Exchange(_, SessionSendError::Broken(cause)) => cause,
             Self::Response(..) => return Delivery::Ended,
             Self::TooManyConnections(_) => return Delivery::NoCapacity,
             Self::Connect(..) | Self::Http1Only(_) | Self::Exchange(..) => return Delivery::NotDelivered,
@@ -79,11 +79,11 @@ impl AppError {
             // Many servers close their connection without a TLS `close_notify`.
             io::ErrorKind::UnexpectedEof => true,
             // `h2` reports both an orderly end and a failed write as a broken pipe.
-            kind => is_beside && matches!(kind, io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe),
+            kind => is_own_app && matches!(kind, io::ErrorKind::ConnectionReset | io::ErrorKind::BrokenPipe),
         };
         let has_ended = match (cause.downcast_ref(), cause.downcast_ref::<h2::Error>()) {
-            (Some(NoResponse::Closed), _) => true,
-            (Some(NoResponse::Io(error)), _) => is_end(error),
+            (Some(Http1RequestError::Closed), _) => true,
+            (Some(Http1RequestError::Io(error)), _) => is_end(error),
             (_, error) => error.is_some_and(|error| error.is_remote() || error.get_io().is_some_and(is_end)),
         };
         if has_ended { Delivery::Ended } else { Delivery::Unknown }
@@ -100,13 +100,13 @@ enum Http1Outcome {
 
 /// A service's settings for the connections that carry its requests.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Pooling {
+pub(crate) struct PoolSettings {
     /// How long an idle HTTP/1 connection is kept, if a rule says so.
     idle_timeout: Option<Duration>,
     pub(crate) keepalive: Keepalive,
 }
 
-impl Pooling {
+impl PoolSettings {
     pub(crate) fn of(policy: &TrafficPolicy) -> Self {
         Self { idle_timeout: policy.idle_timeout, keepalive: policy.tcp.keepalive }
     }
@@ -117,36 +117,36 @@ impl Pooling {
 pub(crate) struct Reuse<'a> {
     /// The client's own connection, which replaces the pool.
     pub(crate) private: Option<&'a PrivateUpstream>,
-    pub(crate) pooling: Pooling,
+    pub(crate) pooling: PoolSettings,
     /// Whether the request may be sent again if the application closes the connection at that moment.
     pub(crate) is_repeatable: bool,
     /// Whether a route's retry policy counts the attempts, so that the pool must not retry on its own.
-    pub(crate) is_counted: bool,
+    pub(crate) has_route_retries: bool,
     /// Whether the application is this sidecar's own.
-    pub(crate) is_beside: bool,
+    pub(crate) is_own_app: bool,
 }
 
 /// A pool of connections to applications: the process's plaintext ones, or those with one TLS configuration and server
 /// name. Clones share it.
 #[derive(Clone, Default)]
-pub struct Pool(Arc<ConnectionPool>, Option<Arc<Security>>);
+pub struct ApplicationPool(Arc<ConnectionPool>, Option<Arc<PoolTls>>);
 
 /// The TLS of a pool's connections.
-pub(super) enum Security {
+pub(super) enum PoolTls {
     /// The application's own.
     Tls(TlsClient),
     /// Mutual TLS, which ends at the application's sidecar of Istio.
     Istio(IstioClient),
 }
 
-impl Pool {
-    pub(super) fn with_security(security: Security) -> Self {
+impl ApplicationPool {
+    pub(super) fn with_security(security: PoolTls) -> Self {
         Self(Arc::default(), Some(Arc::new(security)))
     }
 
     /// Whether the TLS ends at the application itself.
     pub(crate) fn is_over_tls(&self) -> bool {
-        matches!(self.1.as_deref(), Some(Security::Tls(_)))
+        matches!(self.1.as_deref(), Some(PoolTls::Tls(_)))
     }
 
     /// Closes the connections once their requests have ended.
@@ -163,18 +163,23 @@ impl Pool {
         self.connect(address, Keepalive::DEFAULT, Content::Http1).await.map(drop)
     }
 
-    async fn connect(&self, address: SocketAddr, keepalive: Keepalive, content: Content) -> Result<Stream, AppError> {
+    async fn connect(
+        &self,
+        address: SocketAddr,
+        keepalive: Keepalive,
+        content: Content,
+    ) -> Result<BoxedStream, AppError> {
         let failed = |error| AppError::Connect(address, error);
-        let stream = connect_probed(address, keepalive, CONNECT_WITHIN).await.map_err(failed)?;
+        let stream = connect_with_keepalive(address, keepalive, CONNECT_WITHIN).await.map_err(failed)?;
         self.start_tls(stream, content).await.map_err(failed)
     }
 
     /// Begins TLS on `stream`, if the pool's applications speak it.
-    pub(crate) async fn start_tls(&self, stream: TcpStream, content: Content) -> io::Result<Stream> {
+    pub(crate) async fn start_tls(&self, stream: TcpStream, content: Content) -> io::Result<BoxedStream> {
         match self.1.as_deref() {
             None => Ok(Box::new(stream)),
-            Some(Security::Tls(tls)) => Box::pin(tls.open(stream, content == Content::Http2)).await,
-            Some(Security::Istio(istio)) => Box::pin(istio.open(stream, content)).await,
+            Some(PoolTls::Tls(tls)) => Box::pin(tls.open(stream, content == Content::Http2)).await,
+            Some(PoolTls::Istio(istio)) => Box::pin(istio.open(stream, content)).await,
         }
     }
 
@@ -201,7 +206,7 @@ impl Pool {
         match self.send_http1(address, reuse, body, attempt).await? {
             Http1Outcome::Answered(response) => {
                 if http2 {
-                    self.0.set_only(address, Version::HTTP_11);
+                    self.0.set_only_version(address, Version::HTTP_11);
                 }
                 Ok(response)
             }
@@ -216,7 +221,7 @@ impl Pool {
             }
             Http1Outcome::Http2Only => Box::pin(self.send_translated(address, keepalive, body, attempt))
                 .await
-                .inspect(|_| self.0.set_only(address, Version::HTTP_2)),
+                .inspect(|_| self.0.set_only_version(address, Version::HTTP_2)),
         }
     }
 
@@ -229,9 +234,9 @@ impl Pool {
         attempt: &(dyn Fn() -> Request<Body> + Sync),
     ) -> Result<Response<Body>, AppError> {
         if !body.is_intact() {
-            return Err(AppError::Exchange(address, SendError::Broken(NoResponse::Http2.into())));
+            return Err(AppError::Exchange(address, SessionSendError::Broken(Http1RequestError::Http2.into())));
         }
-        let Some(translation) = Translation::of(attempt().headers()) else {
+        let Some(translation) = GrpcWebTranslation::of(attempt().headers()) else {
             return self.send_http2(address, keepalive, body, attempt).await;
         };
         let sent = self.send_http2(address, keepalive, body, &|| translation.request(attempt())).await;
@@ -247,7 +252,7 @@ impl Pool {
     ) -> Result<Response<Body>, AppError> {
         for _ in 0..REFUSED_RETRIES_MAX {
             match self.try_http2(address, keepalive, body, attempt()).await {
-                Err(AppError::Exchange(_, SendError::NotSent(error))) if body.is_intact() => {
+                Err(AppError::Exchange(_, SessionSendError::NotSent(error))) if body.is_intact() => {
                     tracing::debug!(%address, %error, "the application refused an HTTP/2 stream; retrying");
                 }
                 done => return done,
@@ -287,16 +292,16 @@ impl Pool {
                 let logs_in = logs_connection_in(request.headers(), AUTHORIZATION);
                 is_web = grpc_web::is_grpc_web(request.headers());
                 let request = http1_form(request);
-                (protocol, logs_in, Safety::of(request.method()), used.connection.send(request))
+                (protocol, logs_in, RetrySafety::of(request.method()), used.connection.send(request))
             };
             match sending.await {
                 Ok(response) => break (used, protocol, logs_in, response),
-                Err(NoResponse::Http2) if !is_kept => return Ok(Http1Outcome::Http2Only),
+                Err(Http1RequestError::Http2) if !is_kept => return Ok(Http1Outcome::Http2Only),
                 Err(error) => {
                     // The application may have closed the connection while the request was in flight.
-                    let was_stale = is_kept && matches!(error, NoResponse::Closed | NoResponse::Io(_));
-                    let error = AppError::Exchange(address, SendError::Broken(error.into()));
-                    let may_resend = safety.may_repeat(error.delivery(reuse.is_beside)) && !reuse.is_counted;
+                    let was_stale = is_kept && matches!(error, Http1RequestError::Closed | Http1RequestError::Io(_));
+                    let error = AppError::Exchange(address, SessionSendError::Broken(error.into()));
+                    let may_resend = safety.may_repeat(error.delivery(reuse.is_own_app)) && !reuse.has_route_retries;
                     if !(was_stale && may_resend && body.is_intact()) {
                         return Err(error);
                     }
@@ -306,14 +311,14 @@ impl Pool {
         // Close the connection after an invalid response: the application may still be reading the request.
         let response = check_response(address, protocol.as_ref(), response).inspect_err(|_| used.connection.close())?;
         let next = match occupied {
-            Some(occupied) => Next::Private(occupied),
-            None if logs_in || logs_connection_in(response.headers(), WWW_AUTHENTICATE) => Next::Close,
-            None => Next::Shared(self.0.clone(), idle_max),
+            Some(occupied) => ConnectionReuse::Private(occupied),
+            None if logs_in || logs_connection_in(response.headers(), WWW_AUTHENTICATE) => ConnectionReuse::Close,
+            None => ConnectionReuse::Shared(self.0.clone(), idle_max),
         };
         let returning = Returning::new(address, used, next);
         let outcome =
             if is_web && grpc_web::may_be_refusal(&response) { Http1Outcome::Refused } else { Http1Outcome::Answered };
-        Ok(outcome(response.map(|answer| body.keep(answer, (), returning))))
+        Ok(outcome(response.map(|answer| body.attach_guards(answer, (), returning))))
     }
 
     /// Distinguishes this pool from those for other servers, which may have the same address.
@@ -330,7 +335,7 @@ impl Pool {
 
     async fn open_http1(&self, address: SocketAddr, keepalive: Keepalive) -> Result<Http1, AppError> {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
-        let connection = Connection::new(self.connect(address, keepalive, Content::Http1).await?);
+        let connection = Http1ClientConnection::new(self.connect(address, keepalive, Content::Http1).await?);
         Ok(Http1 { connection, pool: self.pool_id(), _slot: slot })
     }
 
@@ -358,18 +363,18 @@ impl Pool {
         if asked {
             upgrade::from_http2(&mut response);
         }
-        Ok(response.map(|answer| body.keep(answer, (), place)))
+        Ok(response.map(|answer| body.attach_guards(answer, (), place)))
     }
 
     async fn open_http2(
         &self,
         address: SocketAddr,
         keepalive: Keepalive,
-    ) -> Result<(Sender, streams::Stream), AppError> {
+    ) -> Result<(Sender, streams::StreamGuard), AppError> {
         let slot = self.0.open(address).ok_or(AppError::TooManyConnections(address))?;
         let stream = self.connect(address, keepalive, Content::Http2).await?;
         let streams_max = self.0.streams_max(address);
-        let opened = Sender::open(stream, Server::Application, |builder| {
+        let opened = Sender::open(stream, ServerKind::Application, |builder| {
             builder.initial_max_send_streams(streams_max);
         });
         let (sender, connection) = opened.await.map_err(|error| AppError::Connect(address, io::Error::other(error)))?;
@@ -476,7 +481,7 @@ mod tests {
 
     #[tokio::test]
     async fn a_connection_closed_on_reuse_fails_only_unrepeatable_requests() {
-        let (pool, address, body) = (Pool::default(), curt().await, Replay::Whole(Bytes::new(), None));
+        let (pool, address, body) = (ApplicationPool::default(), curt().await, Replay::Whole(Bytes::new(), None));
         for (method, is_answered) in [(Method::GET, true), (Method::GET, true), (Method::POST, false)] {
             let request = || {
                 let request = Request::builder().method(method.clone()).uri("/").header(HOST, "a");

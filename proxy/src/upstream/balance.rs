@@ -2,18 +2,18 @@
 //!
 //! The model's plan says which localities share the traffic ([`locality`]). Within one, an upstream is chosen by the
 //! power of two choices, over latency, load and weight ([`load`]), and upstreams that fail or hang are ejected for a while
-//! (`ending`, [`outliers`], `silence`). Calls leave a cluster that does worse than another ([`crate::comparisons`]).
+//! (`outcome`, [`outliers`], `hangs`). Calls leave a cluster that does worse than another ([`crate::comparisons`]).
 //! Concurrent requests and retries are limited ([`circuit_breaker`]); [`attempts`] says when and where
 //! a failed request is retried.
 
 pub mod attempts;
 mod candidates;
 pub mod circuit_breaker;
-pub(crate) mod ending;
+pub(crate) mod hangs;
 mod load;
 mod locality;
+pub(crate) mod outcome;
 pub mod outliers;
-pub(crate) mod silence;
 
 #[cfg(test)]
 pub(crate) mod tests;
@@ -24,10 +24,10 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Duration;
 
-pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, Tried};
+pub use attempts::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, TriedDestinations};
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::service::Place;
+use isthmus_model::service::Topology;
 use isthmus_model::value::map::DiffItem;
 use isthmus_model::view::{Service, View};
 pub(crate) use locality::REMOTE_SIDECARS_MAX;
@@ -48,23 +48,23 @@ pub const SERVICES_MAX: usize = 16_384;
 pub struct Balancer {
     services: RwLock<BTreeMap<ServiceName, Arc<PortBalancer>>>,
     /// The balancers of subsets, and of ports with their own traffic policy.
-    parts: RwLock<BTreeMap<Part, Arc<PortBalancer>>>,
+    parts: RwLock<BTreeMap<BalancerKey, Arc<PortBalancer>>>,
     chance: Rng,
     /// The affinity key of this sidecar's local clients, which count as one client.
     own_client: u64,
     /// The zone and node of the local clients.
-    place: Place,
+    place: Topology,
     metrics: Arc<Metrics>,
     pub(crate) comparisons: Arc<Comparisons>,
 }
 
 /// A subset of a service, a port of it, or both.
-type Part = (ServiceName, Option<Label>, Option<u16>);
+type BalancerKey = (ServiceName, Option<Label>, Option<u16>);
 
 impl Balancer {
     /// Creates a balancer without any history.
     #[must_use]
-    pub fn new(metrics: Arc<Metrics>, place: Place, comparisons: Arc<Comparisons>) -> Self {
+    pub fn new(metrics: Arc<Metrics>, place: Topology, comparisons: Arc<Comparisons>) -> Self {
         let chance = Rng::seeded();
         let (services, parts) = (RwLock::default(), RwLock::default());
         Self { services, parts, own_client: chance.next(), chance, place, metrics, comparisons }

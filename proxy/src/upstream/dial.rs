@@ -4,7 +4,7 @@
 //! used from then on, a round trip before the server's SETTINGS. Requests whose body could not be resent after a
 //! refusal wait for the SETTINGS, see [`Lease::wait_for_settings`](super::session::Lease::wait_for_settings).
 
-mod first_word;
+mod first_message;
 mod moves;
 
 use std::convert::Infallible;
@@ -17,11 +17,11 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use first_word::FirstWord;
-pub(super) use first_word::Word;
+pub(super) use first_message::FirstMessage;
+use first_message::FirstMessageStream;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::dial::{NotOpened, Progress, RELAYED_PATIENCE_MIN, Way, dial};
-use isthmus_identity::{Peer, VerifyError};
+use isthmus_identity::tls::dial::{ConnectRtt, DialCandidate, DialFailure, RELAYED_HEDGE_DELAY_MIN, dial};
+use isthmus_identity::{TlsPeer, VerifyError};
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ServiceName;
@@ -29,7 +29,7 @@ use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::service::selection::Selection;
 use isthmus_model::value::round_trip::RoundTrip;
 use isthmus_model::view::{Site, View};
-pub(super) use moves::Moves;
+pub(super) use moves::OutboundMoves;
 use tokio::io::AsyncBufReadExt;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout};
@@ -38,16 +38,16 @@ use tokio_rustls::client::TlsStream;
 use tokio_rustls::rustls::ClientConfig;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::suspicion::{Doubt, Path};
-use crate::http::h2::client::{Connection, Sender, Server};
-use crate::http::h2::flow::{Flow, LastLong};
+use super::stall::{PathLiveness, PeerStall};
+use crate::http::h2::client::{Http2ClientConnection, Sender, ServerKind};
+use crate::http::h2::flow::{LastLongStream, SessionFlow};
 use crate::http::h2::signals::Signals;
-use crate::http::server::{SESSION_SILENCE_MAX, SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
-use crate::metrics::{Metrics, Reason};
+use crate::http::server::{SESSION_LIVENESS_TIMEOUT, SHARED_FRAME_MAX, SHARED_RECORDS_MAX};
+use crate::metrics::{FailureReason, Metrics};
 use crate::net::handshake::HANDSHAKE_WITHIN;
 use crate::net::movable::Movable;
-use crate::net::send_queue::Refilled;
-use crate::net::socket::{Stream, connect_with, cut_when_revoked, set_user_timeout};
+use crate::net::send_queue::TunableStream;
+use crate::net::socket::{BoxedStream, connect_with, cut_when_revoked, set_user_timeout};
 use crate::net::tcp::TcpStream;
 use crate::upstream::session::DESTINATIONS_MAX;
 
@@ -55,13 +55,13 @@ use crate::upstream::session::DESTINATIONS_MAX;
 const SERVER_NAME_LEN_MAX: usize = 253;
 /// How long to wait for the view to authorize a new instance of another cluster, which takes a registry write: a fixed
 /// time plus a number of round trips.
-const NEWS_WITHIN: (Duration, u32) = (Duration::from_millis(500), 4);
+const VIEW_UPDATE_WAIT: (Duration, u32) = (Duration::from_millis(500), 4);
 /// The longest wait for a view update. A connect with lost SYNs takes seconds, and all calls to the destination wait
 /// for its dial.
-const NEWS_WITHIN_MAX: Duration = Duration::from_secs(3);
+const VIEW_UPDATE_WAIT_MAX: Duration = Duration::from_secs(3);
 
 /// How long a connect may take before the fallback gateways are dialed too. Longer than nearly every round trip.
-const FALLBACK_AFTER: Duration = Duration::from_millis(500);
+const FALLBACK_DELAY: Duration = Duration::from_millis(500);
 
 /// Why a session could not be opened.
 #[derive(Clone, Debug, thiserror::Error)]
@@ -77,10 +77,10 @@ pub enum DialError {
     Closed(SocketAddr),
     /// The dial timed out. Holds the address, the elapsed seconds, and a text that says how far the dial got.
     #[error("no session with {0} within {1} s: {2}")]
-    Silent(SocketAddr, u64, &'static str),
+    TimedOut(SocketAddr, u64, &'static str),
     /// The handshake timed out, while other instances behind the same gateway respond.
     #[error("an instance behind {0} does not answer the handshake")]
-    SilentInstance(SocketAddr),
+    InstanceTimedOut(SocketAddr),
     /// The peer's identity is not authorized to serve the service.
     #[error("{0} is not among the identities that may answer for the service")]
     Identity(SocketAddr),
@@ -96,16 +96,16 @@ impl DialError {
     /// Whether the peer did not answer in time.
     #[must_use]
     pub fn is_timeout(&self) -> bool {
-        matches!(self, Self::Silent(..) | Self::SilentInstance(_))
+        matches!(self, Self::TimedOut(..) | Self::InstanceTimedOut(_))
     }
 
-    fn reason(&self) -> Reason {
+    fn reason(&self) -> FailureReason {
         match self {
-            Self::Connect(..) => Reason::Connect,
-            Self::Tls(..) | Self::Closed(_) => Reason::Tls,
-            Self::Silent(..) | Self::SilentInstance(_) => Reason::Timeout,
-            Self::Identity(_) => Reason::Identity,
-            Self::PoolFull | Self::Abandoned => Reason::Total,
+            Self::Connect(..) => FailureReason::Connect,
+            Self::Tls(..) | Self::Closed(_) => FailureReason::Tls,
+            Self::TimedOut(..) | Self::InstanceTimedOut(_) => FailureReason::Timeout,
+            Self::Identity(_) => FailureReason::Identity,
+            Self::PoolFull | Self::Abandoned => FailureReason::Total,
         }
     }
 }
@@ -120,7 +120,7 @@ pub(super) fn may_answer(destination: &Upstream, site: &Site, id: &SpiffeId) -> 
             id.trust_domain.cluster == site.cluster
                 && matches!(&id.principal, Principal::Workload(workload) if *workload == endpoint.workload)
         }
-        Upstream::Remote { backend, .. } => backend.may_answer(id),
+        Upstream::Remote { backend, .. } => backend.accepts_server_identity(id),
     }
 }
 
@@ -130,32 +130,32 @@ pub(super) struct Dial {
     pub(super) key: UpstreamKey,
     pub(super) service: ServiceName,
     pub(super) site: Arc<Site>,
-    pub(super) path: Arc<Path>,
+    pub(super) path: Arc<PathLiveness>,
     /// The time that a handshake with this cluster has taken through a relay.
     pub(super) relayed_handshake: Option<Duration>,
-    pub(super) last_long: Arc<LastLong>,
+    pub(super) last_long_stream: Arc<LastLongStream>,
     /// Whether the last session needed a fallback gateway. If so, the next dial tries the fallbacks without delay.
     pub(super) needs_fallback: Arc<AtomicBool>,
-    pub(super) progress: Progress,
+    pub(super) progress: ConnectRtt,
 }
 
 /// A new session whose connection is not driven yet.
-pub(super) struct Opened {
+pub(super) struct DialedSession {
     pub(super) sender: Sender,
-    pub(super) connection: Connection,
-    pub(super) peer: Arc<Peer>,
+    pub(super) connection: Http2ClientConnection,
+    pub(super) peer: Arc<TlsPeer>,
     pub(super) renewals: u64,
     /// The peer's first message.
-    pub(super) heard: watch::Receiver<Word>,
-    pub(super) path: Arc<Path>,
+    pub(super) first_message: watch::Receiver<FirstMessage>,
+    pub(super) path: Arc<PathLiveness>,
     /// The duration of the handshake.
     pub(super) round_trip: RoundTrip,
     /// Set for a session to another cluster.
-    pub(super) flow: Option<Arc<Flow>>,
+    pub(super) flow: Option<Arc<SessionFlow>>,
     /// The fallback gateway that forwards the session, if the destination's address did not accept the connection.
     pub(super) fallback: Option<SocketAddr>,
     /// Migrates the session between gateways. Set for a session to a sidecar of another cluster.
-    pub(super) moves: Option<Box<Moves>>,
+    pub(super) migrator: Option<Box<OutboundMoves>>,
 }
 
 impl Dial {
@@ -181,8 +181,8 @@ impl Dial {
         identity: &LiveIdentity,
         view: watch::Receiver<Arc<View>>,
         metrics: &Metrics,
-        mut on_doubt: impl FnMut(Option<Doubt>),
-    ) -> Result<Opened, DialError> {
+        mut on_doubt: impl FnMut(Option<PeerStall>),
+    ) -> Result<DialedSession, DialError> {
         let mut opened = Box::pin(self.open(identity, &view, &mut on_doubt)).await;
         if let Err(DialError::Tls(_, error)) = &opened
             && let Some(VerifyError::Unexpected(stranger)) = VerifyError::find_in(error.as_ref())
@@ -197,7 +197,7 @@ impl Dial {
         opened
     }
 
-    /// Waits up to [`NEWS_WITHIN`] for the view to authorize the unexpected identity `stranger` for the service. The
+    /// Waits up to [`VIEW_UPDATE_WAIT`] for the view to authorize the unexpected identity `stranger` for the service. The
     /// other cluster's gateway learns of new instances before this view does.
     async fn is_introduced(&mut self, stranger: &SpiffeId, mut view: watch::Receiver<Arc<View>>) -> bool {
         let Upstream::Remote { backend, .. } = &mut self.destination else { return false };
@@ -208,15 +208,15 @@ impl Dial {
             loop {
                 let known = view.borrow_and_update().services.get(&self.service).and_then(|service| {
                     let of_cluster = service.remotes.iter().find(|known| known.cluster.name == backend.cluster.name);
-                    of_cluster.filter(|known| known.may_answer(stranger)).cloned()
+                    of_cluster.filter(|known| known.accepts_server_identity(stranger)).cloned()
                 });
                 if known.is_some() || view.changed().await.is_err() {
                     return known;
                 }
             }
         };
-        let within = NEWS_WITHIN.0 + self.progress.get().copied().unwrap_or_default() * NEWS_WITHIN.1;
-        match timeout(within.min(NEWS_WITHIN_MAX), introduced).await {
+        let within = VIEW_UPDATE_WAIT.0 + self.progress.get().copied().unwrap_or_default() * VIEW_UPDATE_WAIT.1;
+        match timeout(within.min(VIEW_UPDATE_WAIT_MAX), introduced).await {
             Ok(Some(known)) => {
                 *backend = Arc::new(known);
                 true
@@ -226,16 +226,16 @@ impl Dial {
     }
 
     /// Reports a stall when the connect or the handshake is overdue, or at once if the address is already unresponsive.
-    async fn report_doubt(&self, began: Instant, on_doubt: &mut impl FnMut(Option<Doubt>)) -> Infallible {
+    async fn report_stall(&self, began: Instant, on_doubt: &mut impl FnMut(Option<PeerStall>)) -> Infallible {
         let known = self.path.round_trip();
-        let mut patience = self.path.patience(known);
-        if known.usual().is_none() && self.is_indirect() {
+        let mut patience = self.path.hedge_delay(known);
+        if known.median().is_none() && self.is_indirect() {
             // Give the fallback gateways time to connect before the call fails over to another cluster.
-            patience = patience.max(FALLBACK_AFTER + RELAYED_PATIENCE_MIN);
+            patience = patience.max(FALLBACK_DELAY + RELAYED_HEDGE_DELAY_MIN);
         }
         // The path may look unresponsive because of one other instance, so this dial gets its own time before its stall
         // is severe.
-        let inherited = self.path.silent_since().map(|since| Doubt { since, grave_at: began + patience });
+        let inherited = self.path.stalled_since().map(|since| PeerStall { since, severe_at: began + patience });
         if inherited.is_some() {
             on_doubt(inherited);
             return pending().await;
@@ -246,10 +246,10 @@ impl Dial {
             took = &mut connected => took,
             () = sleep_until(began + patience) => {
                 // Only a measured path is marked unresponsive: an unmeasured path may just have a long round trip.
-                if known.usual().is_some() {
-                    self.path.record_silence(began);
+                if known.median().is_some() {
+                    self.path.record_stall(began);
                 }
-                on_doubt(Some(Doubt::new(began, patience)));
+                on_doubt(Some(PeerStall::new(began, patience)));
                 let took = connected.await;
                 on_doubt(None);
                 took
@@ -257,10 +257,11 @@ impl Dial {
         };
         // A dial-back can make a handshake three times as long as the last one.
         let measured = self.relayed_handshake.map_or(Duration::MAX, |last| last * 4);
-        patience = took + RoundTrip::of(took).patience().max(self.handshake_patience_min().min(measured));
+        patience =
+            took + RoundTrip::from_sample(took).hedge_delay().max(self.handshake_hedge_delay_min().min(measured));
         sleep_until(began + patience).await;
-        self.path.record_silence(began);
-        on_doubt(Some(Doubt::new(began, patience)));
+        self.path.record_stall(began);
+        on_doubt(Some(PeerStall::new(began, patience)));
         pending().await
     }
 
@@ -268,16 +269,17 @@ impl Dial {
         self.destination.gateway().is_some_and(|gateway| gateway.is_indirect)
     }
 
-    fn handshake_patience_min(&self) -> Duration {
-        if self.is_indirect() { RELAYED_PATIENCE_MIN } else { self.path.patience_min }
+    fn handshake_hedge_delay_min(&self) -> Duration {
+        if self.is_indirect() { RELAYED_HEDGE_DELAY_MIN } else { self.path.hedge_delay_min }
     }
 
     /// Returns the addresses to dial: the destination's and, until it accepts a connection, its fallback gateways. A
     /// firewall may let only gateways out of the cluster, which no gateway can observe, and a relay may fail before the
     /// view shows it. A fallback does not change the session's destination, so load balancing is unaffected.
-    fn ways(&self, view: &View) -> Vec<Way<SocketAddr>> {
-        let way = |address| Way::new(address, self.destination.is_behind_load_balancer());
-        let mut ways = vec![Way { patience_min: self.handshake_patience_min(), ..way(self.key.address()) }];
+    fn dial_candidates(&self, view: &View) -> Vec<DialCandidate<SocketAddr>> {
+        let way = |address| DialCandidate::new(address, self.destination.is_behind_load_balancer());
+        let mut ways =
+            vec![DialCandidate { hedge_delay_min: self.handshake_hedge_delay_min(), ..way(self.key.address()) }];
         // Keep the fallbacks after connecting to a relay: it accepts a connection before it knows whether it can
         // forward it.
         if let (Upstream::Remote { backend, .. }, Some(gateway)) = (&self.destination, self.destination.gateway())
@@ -285,19 +287,23 @@ impl Dial {
         {
             // Use addresses from the current view too: a newly started gateway discovers its paths only after its
             // sidecars have attached.
-            let is_new =
-                |address: &&SocketAddr| backend.cluster.up_at(**address).all(|known| known.name != gateway.name);
+            let is_new = |address: &&SocketAddr| {
+                backend.cluster.live_gateways_at(**address).all(|known| known.name != gateway.name)
+            };
             let present = view.clusters.get(&backend.cluster.name).into_iter().flat_map(|now| now.gateways.values());
             // Skip a remote gateway that the local gateway cannot reach: it would not answer through a fallback either.
             let up = present.filter(|now| now.name == gateway.name && now.reach == Reach::Up);
             let others = up.flat_map(|now| Some(&now.east_west).filter(is_new).into_iter().chain(&now.fallbacks));
-            let detour_after = Some(match self.progress.get() {
-                Some(took) => *took + RoundTrip::of(*took).patience().max(RELAYED_PATIENCE_MIN),
+            let fallback_delay = Some(match self.progress.get() {
+                Some(took) => *took + RoundTrip::from_sample(*took).hedge_delay().max(RELAYED_HEDGE_DELAY_MIN),
                 None if self.needs_fallback.load(Ordering::Relaxed) => Duration::ZERO,
-                None => FALLBACK_AFTER,
+                None => FALLBACK_DELAY,
             });
-            let detour =
-                |address: &SocketAddr| Way { patience_min: RELAYED_PATIENCE_MIN, detour_after, ..way(*address) };
+            let detour = |address: &SocketAddr| DialCandidate {
+                hedge_delay_min: RELAYED_HEDGE_DELAY_MIN,
+                fallback_delay,
+                ..way(*address)
+            };
             ways.extend(others.filter(|other| **other != self.key.address()).map(detour));
         }
         ways
@@ -307,30 +313,30 @@ impl Dial {
         &self,
         identity: &LiveIdentity,
         view: &watch::Receiver<Arc<View>>,
-        on_doubt: &mut impl FnMut(Option<Doubt>),
-    ) -> Result<Opened, DialError> {
+        on_doubt: &mut impl FnMut(Option<PeerStall>),
+    ) -> Result<DialedSession, DialError> {
         let (began, address, renewals) = (Instant::now(), self.key.address(), identity.renewals());
         let ways = || {
             let present = view.borrow().clone();
-            self.ways(&present)
+            self.dial_candidates(&present)
         };
         let connect =
             |to, segments| async move { connect_with(to, segments).await.inspect(|_| self.path.record_accepted()) };
         let opened = tokio::select! {
             biased;
             opened = dial(ways, connect, |tcp| self.handshake(identity, tcp), &self.progress) => opened,
-            never = self.report_doubt(began, on_doubt) => match never {},
+            never = self.report_stall(began, on_doubt) => match never {},
         };
         let ((mut tls, round_trip), used) = opened.map_err(|error| match error {
-            NotOpened::Connect(error) => DialError::Connect(address, Arc::new(error)),
-            NotOpened::Handshake(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
+            DialFailure::Connect(error) => DialError::Connect(address, Arc::new(error)),
+            DialFailure::Handshake(error) if matches!(error.kind(), UnexpectedEof | ConnectionReset | BrokenPipe) => {
                 DialError::Closed(address)
             }
-            NotOpened::Handshake(error) => DialError::Tls(address, Arc::new(error)),
-            NotOpened::TimedOut(_) if self.path.has_answered_since(began) && self.progress.initialized() => {
-                DialError::SilentInstance(address)
+            DialFailure::Handshake(error) => DialError::Tls(address, Arc::new(error)),
+            DialFailure::TimedOut(_) if self.path.has_answered_since(began) && self.progress.initialized() => {
+                DialError::InstanceTimedOut(address)
             }
-            NotOpened::TimedOut(text) => DialError::Silent(address, began.elapsed().as_secs(), text),
+            DialFailure::TimedOut(text) => DialError::TimedOut(address, began.elapsed().as_secs(), text),
         })?;
         if self.destination.gateway().is_some_and(|gateway| !gateway.fallbacks.is_empty()) {
             self.needs_fallback.store(used != address, Ordering::Relaxed);
@@ -341,30 +347,43 @@ impl Dial {
         let peer = peer.ok_or(DialError::Identity(address))?;
         let flow = matches!(self.destination, Upstream::Remote { .. }).then(|| {
             tls.get_mut().0.get_mut().tune();
-            Arc::new(Flow::reporting_to(self.last_long.clone()))
+            Arc::new(SessionFlow::reporting_to(self.last_long_stream.clone()))
         });
         let switch = (flow.is_some() && !peer.id().is_gateway()).then(|| tls.get_mut().0.switch());
-        let (stream, heard) = FirstWord::new(tls);
-        let stream: Stream = Box::new(cut_when_revoked(stream, peer.clone()));
+        let (stream, first_message) = FirstMessageStream::new(tls);
+        let stream: BoxedStream = Box::new(cut_when_revoked(stream, peer.clone()));
         let (stream, moves) = match switch {
             Some(switch) => {
-                let (stream, signals) = Signals::on(stream, false);
+                let (stream, signals) = Signals::wrap_stream(stream, false);
                 let (identity, view, peer, service) =
                     (identity.clone(), view.clone(), peer.id().clone(), self.service.clone());
-                (stream, Some(Box::new(Moves { identity, view, peer, service, way: used, signals, switch })))
+                let migrator = OutboundMoves { identity, view, peer, service, current_address: used, signals, switch };
+                (stream, Some(Box::new(migrator)))
             }
             None => (stream, None),
         };
-        let opened = Sender::open(stream, flow.clone().map_or(Server::Near, Server::Distant), |builder| {
-            builder.max_frame_size(SHARED_FRAME_MAX);
-        });
+        let opened =
+            Sender::open(stream, flow.clone().map_or(ServerKind::SameCluster, ServerKind::OtherCluster), |builder| {
+                builder.max_frame_size(SHARED_FRAME_MAX);
+            });
         let (sender, connection) =
             opened.await.map_err(|error| DialError::Tls(address, Arc::new(io::Error::other(error))))?;
         let (path, fallback) = (self.path.clone(), (used != address).then_some(used));
-        Ok(Opened { sender, connection, peer, renewals, heard, path, round_trip, flow, fallback, moves })
+        Ok(DialedSession {
+            sender,
+            connection,
+            peer,
+            renewals,
+            first_message,
+            path,
+            round_trip,
+            flow,
+            fallback,
+            migrator: moves,
+        })
     }
 
-    async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<(Tls, RoundTrip)> {
+    async fn handshake(&self, identity: &LiveIdentity, tcp: TcpStream) -> io::Result<(SessionTls, RoundTrip)> {
         let (destination, site, began) = (self.destination.clone(), self.site.clone(), Instant::now());
         let expected = Arc::new(move |id: &SpiffeId| may_answer(&destination, &site, id));
         let mut tls = handshake(identity.client_config(expected, &[b"h2"]), &self.sni(), tcp).await?;
@@ -375,19 +394,19 @@ impl Dial {
         if took > HANDSHAKE_WITHIN / 2 && tls.fill_buf().await?.is_empty() {
             return Err(io::ErrorKind::UnexpectedEof.into());
         }
-        Ok((tls, RoundTrip::of(took)))
+        Ok((tls, RoundTrip::from_sample(took)))
     }
 }
 
 /// The TLS stream of a session.
-type Tls = TlsStream<Movable<Refilled>>;
+type SessionTls = TlsStream<Movable<TunableStream>>;
 
 /// Performs the TLS handshake. Fails unless the peer selects one of the ALPN protocols in `config`.
-async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::Result<Tls> {
+async fn handshake(config: Arc<ClientConfig>, sni: &str, tcp: TcpStream) -> io::Result<SessionTls> {
     // The kernel must not deliver requests after their session has failed.
-    set_user_timeout(&tcp, SESSION_SILENCE_MAX);
+    set_user_timeout(&tcp, SESSION_LIVENESS_TIMEOUT);
     let name = ServerName::try_from(sni.to_owned()).map_err(io::Error::other)?;
-    let mut tls = TlsConnector::from(config).connect(name, Movable::new(Refilled::new(tcp))).await?;
+    let mut tls = TlsConnector::from(config).connect(name, Movable::new(TunableStream::new(tcp))).await?;
     tls.get_mut().1.set_buffer_limit(Some(SHARED_RECORDS_MAX));
     if tls.get_ref().1.alpn_protocol().is_none() {
         return Err(io::Error::other("the peer does not speak HTTP/2"));
@@ -401,7 +420,7 @@ mod tests {
     use crate::upstream::balance::tests::{PORT, remote, service};
 
     /// Returns the milliseconds after which an unanswered dial through a relay is reported as stalled.
-    async fn doubted_after(is_connected: bool, last_handshake_ms: Option<u64>) -> u128 {
+    async fn millis_until_stall(is_connected: bool, last_handshake_ms: Option<u64>) -> u128 {
         let mut backend = remote(1, 1);
         let gateway = Arc::make_mut(&mut backend.cluster).gateways.get_mut(&1).expect("its only one");
         gateway.is_indirect = true;
@@ -419,26 +438,26 @@ mod tests {
             destination,
             service: service(0).name.clone(),
             site: Arc::new(Site { federation: "acme.mesh".parse().expect("valid"), cluster, locality }),
-            path: Arc::new(Path::new(true)),
+            path: Arc::new(PathLiveness::new(true)),
             relayed_handshake: last_handshake_ms.map(Duration::from_millis),
-            last_long: Arc::default(),
+            last_long_stream: Arc::default(),
             needs_fallback: Arc::default(),
-            progress: Progress::new_with(is_connected.then_some(Duration::ZERO)),
+            progress: ConnectRtt::new_with(is_connected.then_some(Duration::ZERO)),
         };
         let (began, mut after) = (Instant::now(), None);
-        let _ = timeout(HANDSHAKE_WITHIN, dial.report_doubt(began, &mut |_| after = Some(began.elapsed()))).await;
+        let _ = timeout(HANDSHAKE_WITHIN, dial.report_stall(began, &mut |_| after = Some(began.elapsed()))).await;
         after.expect("a doubt").as_millis()
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_detour_gets_the_whole_time_of_a_relayed_handshake() {
-        assert_eq!(doubted_after(false, None).await, 1_500);
+    async fn dial_stalls_only_after_fallback_delay_plus_relayed_handshake_time() {
+        assert_eq!(millis_until_stall(false, None).await, 1_500);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_relayed_handshake_is_doubted_sooner_after_a_quick_one() {
+    async fn relayed_handshake_stalls_sooner_if_previous_handshake_was_fast() {
         for (last, after) in [(None, 1_000), (Some(5), 300), (Some(200), 800)] {
-            assert_eq!(doubted_after(true, last).await, after, "{last:?}");
+            assert_eq!(millis_until_stall(true, last).await, after, "{last:?}");
         }
     }
 }

@@ -13,11 +13,11 @@ use parking_lot::Mutex;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 
-use super::application::{CONNECT_WITHIN, Pool, Security};
+use super::application::{ApplicationPool, CONNECT_WITHIN, PoolTls};
 use super::over_tls::make_room;
-use crate::http::server::Protocol;
+use crate::http::server::DownstreamProtocol;
 use crate::istiod::Istiod;
-use crate::net::socket::Stream;
+use crate::net::socket::BoxedStream;
 use crate::net::tcp::TcpStream;
 
 /// The most servers whose connections are pooled: a gateway may call every service of a large cluster.
@@ -55,7 +55,7 @@ impl IstioServer {
 /// One process's connection pools for the sidecars of Istio.
 pub(crate) struct IstioPools {
     istiod: Istiod,
-    pools: Mutex<HashMap<IstioServer, Pool>>,
+    pools: Mutex<HashMap<IstioServer, ApplicationPool>>,
 }
 
 impl IstioPools {
@@ -67,7 +67,7 @@ impl IstioPools {
         &self.istiod
     }
 
-    pub(crate) fn get(&self, server: &IstioServer) -> Pool {
+    pub(crate) fn get(&self, server: &IstioServer) -> ApplicationPool {
         let mut pools = self.pools.lock();
         if let Some(pool) = pools.get(server) {
             return pool.clone();
@@ -75,8 +75,10 @@ impl IstioPools {
         if let Some(other) = make_room(&mut pools, SERVERS_MAX) {
             other.close();
         }
-        let pool =
-            Pool::with_security(Security::Istio(IstioClient { istiod: self.istiod.clone(), server: server.clone() }));
+        let pool = ApplicationPool::with_security(PoolTls::Istio(IstioClient {
+            istiod: self.istiod.clone(),
+            server: server.clone(),
+        }));
         pools.insert(server.clone(), pool.clone());
         pool
     }
@@ -89,12 +91,12 @@ pub(super) struct IstioClient {
 }
 
 impl IstioClient {
-    pub(super) async fn open(&self, stream: TcpStream, content: Protocol) -> io::Result<Stream> {
+    pub(super) async fn open(&self, stream: TcpStream, content: DownstreamProtocol) -> io::Result<BoxedStream> {
         // The sidecar selects its filters by these offers. Without `istio-peer-exchange`, it adds no bytes of its own.
         let alpn: &[&[u8]] = match content {
-            Protocol::Http1 => &[b"istio-http/1.1", b"istio", b"http/1.1"],
-            Protocol::Http2 => &[b"istio-h2", b"istio", b"h2"],
-            Protocol::Bytes => &[b"istio"],
+            DownstreamProtocol::Http1 => &[b"istio-http/1.1", b"istio", b"http/1.1"],
+            DownstreamProtocol::Http2 => &[b"istio-h2", b"istio", b"h2"],
+            DownstreamProtocol::Bytes => &[b"istio"],
         };
         let config = self.istiod.credentials()?.client_config(self.server.workload.clone(), alpn);
         let name = server_name(&self.server.name()).map_err(io::Error::other)?;

@@ -23,21 +23,21 @@ const KEPT_FOR: Duration = Duration::from_secs(5);
 const KEPT_MAX: usize = 1_024;
 
 /// The resolver of one data plane.
-pub(crate) struct Names {
+pub(crate) struct CachingResolver {
     resolving: Arc<Semaphore>,
-    kept: Mutex<HashMap<String, Resolved>>,
+    kept: Mutex<HashMap<String, CachedLookup>>,
 }
 
 /// A cached lookup: its expiry time and its addresses.
-type Resolved = (Instant, Arc<[IpAddr]>);
+type CachedLookup = (Instant, Arc<[IpAddr]>);
 
-impl Default for Names {
+impl Default for CachingResolver {
     fn default() -> Self {
         Self { resolving: Arc::new(Semaphore::new(RESOLVING_MAX)), kept: Mutex::default() }
     }
 }
 
-impl Names {
+impl CachingResolver {
     /// Returns the addresses of `host`, which may be an address itself.
     pub(crate) async fn look_up(&self, host: &str) -> io::Result<Arc<[IpAddr]>> {
         if let Ok(address) = host.parse() {

@@ -13,8 +13,8 @@ use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 
-use super::application::{Pool, Security};
-use crate::net::socket::Stream;
+use super::application::{ApplicationPool, PoolTls};
+use crate::net::socket::BoxedStream;
 use crate::net::system_roots::{Roots, system_roots};
 use crate::net::tcp::TcpStream;
 
@@ -36,7 +36,7 @@ struct Application {
     system: Option<Roots>,
     connectors: Connectors,
     /// Connections, by the server name in the TLS handshake.
-    pools: Mutex<HashMap<String, Pool>>,
+    pools: Mutex<HashMap<String, ApplicationPool>>,
 }
 
 #[derive(Clone)]
@@ -50,7 +50,7 @@ impl TlsApplications {
     ///
     /// # Errors
     /// If there is no trusted CA, or the server name is neither a DNS name nor an IP address.
-    pub(crate) fn pool_for_host(&self, tls: &Arc<ServerTls>, host: &str) -> Result<Pool, ServerTlsError> {
+    pub(crate) fn pool_for_host(&self, tls: &Arc<ServerTls>, host: &str) -> Result<ApplicationPool, ServerTlsError> {
         let known = self.known.lock().get(tls).cloned();
         let system = tls.roots.is_none().then(system_roots);
         let address = |roots: &Option<Roots>| roots.as_deref().map(<[_]>::as_ptr);
@@ -82,13 +82,13 @@ impl Application {
         Ok(Self { system, connectors, pools: Mutex::default() })
     }
 
-    fn get_or_create(&self, asked: &str) -> Result<Pool, ServerTlsError> {
+    fn get_or_create(&self, asked: &str) -> Result<ApplicationPool, ServerTlsError> {
         let mut pools = self.pools.lock();
         if let Some(pool) = pools.get(asked) {
             return Ok(pool.clone());
         }
         let client = TlsClient { connectors: self.connectors.clone(), name: server_name(asked)? };
-        let pool = Pool::with_security(Security::Tls(client));
+        let pool = ApplicationPool::with_security(PoolTls::Tls(client));
         if let Some(other) = make_room(&mut pools, NAMES_MAX) {
             other.close();
         }
@@ -97,7 +97,7 @@ impl Application {
     }
 
     fn close(&self) {
-        self.pools.lock().values().for_each(Pool::close);
+        self.pools.lock().values().for_each(ApplicationPool::close);
     }
 }
 
@@ -108,7 +108,7 @@ pub(super) struct TlsClient {
 }
 
 impl TlsClient {
-    pub(super) async fn open(&self, stream: TcpStream, is_http2: bool) -> io::Result<Stream> {
+    pub(super) async fn open(&self, stream: TcpStream, is_http2: bool) -> io::Result<BoxedStream> {
         let connector = if is_http2 { &self.connectors.http2 } else { &self.connectors.http1 };
         let stream = timeout(HANDSHAKE_WITHIN, connector.connect(self.name.clone(), stream)).await??;
         if is_http2 && stream.get_ref().1.alpn_protocol() != Some(b"h2") {

@@ -15,13 +15,13 @@ use std::time::Duration;
 use isthmus_model::rules::traffic::TcpSettings;
 use parking_lot::Mutex;
 
-use super::application::{CONNECT_WITHIN, Pool};
-use crate::http::server::Protocol as Content;
-use crate::net::copy::{Until, copy};
-use crate::net::socket::{ByteStream, connect_probed, reset_on_close};
+use super::application::{ApplicationPool, CONNECT_WITHIN};
+use crate::http::server::DownstreamProtocol as Content;
+use crate::net::copy::{CloseConditions, copy};
+use crate::net::socket::{ByteStream, connect_with_keepalive, reset_on_close};
 use crate::observe::Observer;
 use crate::observe::flow::ConnectionEnds;
-use crate::observe::pairs::{Called, End, Protocol};
+use crate::observe::pairs::{CallProtocol, CalledDestination, PairEnd};
 
 /// The connect timeout for the original destination. The client has its own timeout; this only keeps abandoned
 /// connections from piling up. Istio waits 10 s (`connectTimeout`).
@@ -33,33 +33,33 @@ pub(crate) struct Passthrough(Arc<Mutex<Ends>>);
 
 #[derive(Debug, Default)]
 struct Ends {
-    clients: HashSet<Flow>,
-    own: HashSet<Flow>,
+    clients: HashSet<FlowTuple>,
+    own: HashSet<FlowTuple>,
     /// Whether a loop was logged. Later ones come from the same redirection rule.
     is_loop_logged: bool,
 }
 
 /// A connection's source and original destination.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash)]
-pub(crate) struct Flow {
+pub(crate) struct FlowTuple {
     source: SocketAddr,
     original: SocketAddr,
 }
 
 /// The destination of a connection.
-pub(crate) struct Server<'a> {
+pub(crate) struct PassthroughTarget<'a> {
     /// The name under which the connection is counted.
-    pub(crate) called: Called,
+    pub(crate) called: CalledDestination,
     /// The addresses, best first.
     pub(crate) addresses: &'a [SocketAddr],
     /// The TLS settings, if the client's bytes are sent within TLS.
-    pub(crate) tls: Option<Pool>,
+    pub(crate) tls: Option<ApplicationPool>,
     pub(crate) tcp: TcpSettings,
 }
 
 /// The owner of a flow's socket.
 #[derive(Clone, Copy, Debug)]
-enum Side {
+enum SocketOwner {
     Client,
     Own,
 }
@@ -67,8 +67,8 @@ enum Side {
 /// A guard that keeps a flow recorded until it is dropped.
 struct Noted<'a> {
     passthrough: &'a Passthrough,
-    side: Side,
-    flow: Flow,
+    side: SocketOwner,
+    flow: FlowTuple,
 }
 
 impl Passthrough {
@@ -77,12 +77,12 @@ impl Passthrough {
     pub(crate) async fn forward(
         &self,
         observer: &Observer,
-        flow: Flow,
-        server: Server<'_>,
+        flow: FlowTuple,
+        server: PassthroughTarget<'_>,
         mut client: impl ByteStream,
     ) {
-        let Flow { source: peer, original } = flow;
-        let pair = observer.outgoing(Protocol::Tcp, server.called.clone(), End::default());
+        let FlowTuple { source: peer, original } = flow;
+        let pair = observer.outgoing(CallProtocol::Tcp, server.called.clone(), PairEnd::default());
         let (telemetry, source) = (observer.telemetry().clone(), Some(peer.ip()));
         let ends = ConnectionEnds { pair, telemetry, client: source, upstream: None, port: original.port() };
         if let Err(error) = self.copy(flow, &server, &mut client, ends).await {
@@ -92,24 +92,25 @@ impl Passthrough {
 
     async fn copy(
         &self,
-        flow: Flow,
-        Server { addresses, tls, tcp, .. }: &Server<'_>,
+        flow: FlowTuple,
+        PassthroughTarget { addresses, tls, tcp, .. }: &PassthroughTarget<'_>,
         client: &mut dyn ByteStream,
         ends: ConnectionEnds,
     ) -> io::Result<()> {
-        let _client = self.register_flow(Side::Client, flow)?;
+        let _client = self.register_flow(SocketOwner::Client, flow)?;
         let mut last = io::Error::from(io::ErrorKind::AddrNotAvailable);
         for address in *addresses {
             let within = if addresses.len() == 1 { REDIRECTED_WITHIN } else { CONNECT_WITHIN };
-            match connect_probed(*address, tcp.keepalive, within).await {
+            match connect_with_keepalive(*address, tcp.keepalive, within).await {
                 Ok(upstream) => {
-                    let _own = self.register_flow(Side::Own, Flow::new(upstream.local_addr()?, *address))?;
+                    let _own =
+                        self.register_flow(SocketOwner::Own, FlowTuple::new(upstream.local_addr()?, *address))?;
                     let counted = ConnectionEnds { upstream: Some(*address), ..ends }.begin();
                     let mut upstream = match tls {
                         None => Box::new(upstream),
                         Some(tls) => tls.start_tls(upstream, Content::Bytes).await?,
                     };
-                    let until = Until { idle: tcp.idle_timeout, cut: None };
+                    let until = CloseConditions { idle: tcp.idle_timeout, abort: None };
                     return copy(client, &mut upstream, until, Some(counted.bytes())).await;
                 }
                 Err(error) => last = error,
@@ -123,11 +124,11 @@ impl Passthrough {
     ///
     /// # Errors
     /// When the other side has the same flow, which means a redirection loop.
-    fn register_flow(&self, side: Side, flow: Flow) -> io::Result<Noted<'_>> {
+    fn register_flow(&self, side: SocketOwner, flow: FlowTuple) -> io::Result<Noted<'_>> {
         let mut ends = self.0.lock();
         let other = match side {
-            Side::Client => &ends.own,
-            Side::Own => &ends.clients,
+            SocketOwner::Client => &ends.own,
+            SocketOwner::Own => &ends.clients,
         };
         if !other.contains(&flow) {
             ends.flows_of(side).insert(flow);
@@ -143,7 +144,7 @@ impl Passthrough {
     }
 }
 
-impl Flow {
+impl FlowTuple {
     /// Creates a flow with canonical addresses, because a dual-stack listener sees IPv4 addresses as IPv4-mapped.
     pub(crate) fn new(source: SocketAddr, original: SocketAddr) -> Self {
         let canonical = |address: SocketAddr| SocketAddr::new(address.ip().to_canonical(), address.port());
@@ -152,10 +153,10 @@ impl Flow {
 }
 
 impl Ends {
-    fn flows_of(&mut self, side: Side) -> &mut HashSet<Flow> {
+    fn flows_of(&mut self, side: SocketOwner) -> &mut HashSet<FlowTuple> {
         match side {
-            Side::Client => &mut self.clients,
-            Side::Own => &mut self.own,
+            SocketOwner::Client => &mut self.clients,
+            SocketOwner::Own => &mut self.own,
         }
     }
 }
@@ -170,15 +171,15 @@ impl Drop for Noted<'_> {
 mod tests {
     use super::*;
 
-    fn flow(source: &str, original: &str) -> Flow {
-        Flow::new(source.parse().expect("an address"), original.parse().expect("an address"))
+    fn flow(source: &str, original: &str) -> FlowTuple {
+        FlowTuple::new(source.parse().expect("an address"), original.parse().expect("an address"))
     }
 
     #[test]
     fn a_loop_is_cut_whichever_end_is_seen_first() {
         let passthrough = Passthrough::default();
         let there = flow("10.0.0.1:40000", "10.9.9.9:80");
-        for (first, second) in [(Side::Client, Side::Own), (Side::Own, Side::Client)] {
+        for (first, second) in [(SocketOwner::Client, SocketOwner::Own), (SocketOwner::Own, SocketOwner::Client)] {
             let noted = passthrough.register_flow(first, there).expect("the first");
             assert!(passthrough.register_flow(second, there).is_err());
             assert!(
@@ -193,7 +194,7 @@ mod tests {
     #[test]
     fn a_source_port_may_be_shared_by_different_destinations() {
         let passthrough = Passthrough::default();
-        let _own = passthrough.register_flow(Side::Own, flow("10.0.0.1:40000", "10.9.9.9:80")).expect("ours");
-        assert!(passthrough.register_flow(Side::Client, flow("10.0.0.1:40000", "10.8.8.8:80")).is_ok());
+        let _own = passthrough.register_flow(SocketOwner::Own, flow("10.0.0.1:40000", "10.9.9.9:80")).expect("ours");
+        assert!(passthrough.register_flow(SocketOwner::Client, flow("10.0.0.1:40000", "10.8.8.8:80")).is_ok());
     }
 }

@@ -12,8 +12,8 @@ use tokio::time::{Instant, sleep_until};
 use tokio_util::task::AbortOnDropHandle;
 
 use super::private::Occupied;
-use super::streams::{Stream, Streams};
-use crate::http::h1::client::Connection;
+use super::streams::{StreamCount, StreamGuard};
+use crate::http::h1::client::Http1ClientConnection;
 use crate::http::h2::client::Sender;
 
 /// The default idle timeout. It is below that of common servers (5 s), so that a request does not race with the server's close.
@@ -31,9 +31,9 @@ const STREAMS_ASSUMED: usize = 100;
 
 /// Open and idle connections by address. Addresses without connections are removed, which bounds the table.
 #[derive(Default)]
-pub(super) struct ConnectionPool(Mutex<BTreeMap<SocketAddr, Host>>);
+pub(super) struct ConnectionPool(Mutex<BTreeMap<SocketAddr, HostConnections>>);
 
-struct Host {
+struct HostConnections {
     open: usize,
     /// The idle HTTP/1 connections, most recently used last.
     idle: Vec<Idle>,
@@ -53,15 +53,15 @@ struct Idle {
     used: Http1,
 }
 
-/// An HTTP/1 connection. It must not be dropped while the pool is locked, because dropping its [`Slot`] takes the lock.
+/// An HTTP/1 connection. It must not be dropped while the pool is locked, because dropping its [`PoolSlot`] takes the lock.
 pub(super) struct Http1 {
-    pub(super) connection: Connection,
+    pub(super) connection: Http1ClientConnection,
     /// The identity of the pool that opened the connection.
     pub(super) pool: usize,
-    pub(super) _slot: Slot,
+    pub(super) _slot: PoolSlot,
 }
 
-impl Default for Host {
+impl Default for HostConnections {
     fn default() -> Self {
         let (open, idle, sweeper, http2, only) = Default::default();
         Self { open, idle, sweeper, http2, streams_max: STREAMS_ASSUMED, only }
@@ -71,12 +71,12 @@ impl Default for Host {
 /// An HTTP/2 connection.
 struct Http2Connection {
     sender: Sender,
-    streams: Arc<Streams>,
+    streams: Arc<StreamCount>,
 }
 
 impl Http2Connection {
     /// Counts one more stream on the connection, even above the limit.
-    fn add_stream(&self) -> (Sender, Stream) {
+    fn add_stream(&self) -> (Sender, StreamGuard) {
         (self.sender.clone(), self.streams.add_stream())
     }
 }
@@ -106,12 +106,12 @@ impl ConnectionPool {
 
     /// Records that the application speaks only `version`. This is forgotten with its last connection, so a new
     /// application at the address does not inherit it.
-    pub(super) fn set_only(&self, address: SocketAddr, version: Version) {
+    pub(super) fn set_only_version(&self, address: SocketAddr, version: Version) {
         self.0.lock().entry(address).and_modify(|host| host.only = Some(version));
     }
 
     /// Reserves a stream on an HTTP/2 connection with capacity.
-    pub(super) fn reserve_stream(&self, address: SocketAddr) -> Option<(Sender, Stream)> {
+    pub(super) fn reserve_stream(&self, address: SocketAddr) -> Option<(Sender, StreamGuard)> {
         let mut hosts = self.0.lock();
         let host = hosts.get_mut(&address)?;
         // One idle connection is kept for the next burst.
@@ -129,7 +129,7 @@ impl ConnectionPool {
     }
 
     /// Adds an HTTP/2 connection to the pool, and reserves its first stream.
-    pub(super) fn add_http2(&self, address: SocketAddr, sender: Sender) -> (Sender, Stream) {
+    pub(super) fn add_http2(&self, address: SocketAddr, sender: Sender) -> (Sender, StreamGuard) {
         let shared = Http2Connection { sender, streams: Arc::default() };
         let place = shared.add_stream();
         self.0.lock().entry(address).or_default().http2.push(shared);
@@ -137,14 +137,14 @@ impl ConnectionPool {
     }
 
     /// Counts a new connection; `None` when there are too many.
-    pub(super) fn open(self: &Arc<Self>, address: SocketAddr) -> Option<Slot> {
+    pub(super) fn open(self: &Arc<Self>, address: SocketAddr) -> Option<PoolSlot> {
         let mut hosts = self.0.lock();
         let host = hosts.entry(address).or_default();
         if host.open >= CONNECTIONS_PER_ADDRESS {
             return None;
         }
         host.open += 1;
-        Some(Slot { kept: self.clone(), address })
+        Some(PoolSlot { kept: self.clone(), address })
     }
 
     /// Adds an idle connection to the pool.
@@ -186,12 +186,12 @@ async fn sweep_idle(kept: Weak<ConnectionPool>, address: SocketAddr, first: Inst
 }
 
 /// Counts an open connection until it is dropped.
-pub(super) struct Slot {
+pub(super) struct PoolSlot {
     kept: Arc<ConnectionPool>,
     address: SocketAddr,
 }
 
-impl Drop for Slot {
+impl Drop for PoolSlot {
     fn drop(&mut self) {
         let mut hosts = self.kept.0.lock();
         if let Some(host) = hosts.get_mut(&self.address) {
@@ -204,7 +204,7 @@ impl Drop for Slot {
 }
 
 /// The fate of an HTTP/1 connection after an exchange.
-pub(super) enum Next {
+pub(super) enum ConnectionReuse {
     /// It returns to the pool, for any client, with this idle timeout.
     Shared(Arc<ConnectionPool>, Duration),
     /// It stays reserved for its client.
@@ -213,15 +213,15 @@ pub(super) enum Next {
     Close,
 }
 
-/// A guard that disposes of a connection as its [`Next`] says, when dropped after the exchange.
+/// A guard that disposes of a connection as its [`ConnectionReuse`] says, when dropped after the exchange.
 pub(super) struct Returning {
     address: SocketAddr,
     used: Option<Http1>,
-    next: Next,
+    next: ConnectionReuse,
 }
 
 impl Returning {
-    pub(super) fn new(address: SocketAddr, used: Http1, next: Next) -> Self {
+    pub(super) fn new(address: SocketAddr, used: Http1, next: ConnectionReuse) -> Self {
         Self { address, used: Some(used), next }
     }
 }
@@ -230,9 +230,11 @@ impl Drop for Returning {
     fn drop(&mut self) {
         let Some(used) = self.used.take() else { return };
         match &mut self.next {
-            Next::Private(occupied) => **occupied = Some((self.address, used)),
-            Next::Shared(kept, idle_max) if used.connection.is_done() => kept.put_idle(self.address, used, *idle_max),
-            Next::Shared(..) | Next::Close => {}
+            ConnectionReuse::Private(occupied) => **occupied = Some((self.address, used)),
+            ConnectionReuse::Shared(kept, idle_max) if used.connection.is_done() => {
+                kept.put_idle(self.address, used, *idle_max)
+            }
+            ConnectionReuse::Shared(..) | ConnectionReuse::Close => {}
         }
     }
 }
@@ -252,7 +254,7 @@ mod tests {
     fn connection(kept: &Arc<ConnectionPool>) -> (Http1, DuplexStream) {
         let (near, far) = duplex(1 << 10);
         let slot = kept.open(address()).expect("room");
-        (Http1 { connection: Connection::new(Box::new(near)), pool: 0, _slot: slot }, far)
+        (Http1 { connection: Http1ClientConnection::new(Box::new(near)), pool: 0, _slot: slot }, far)
     }
 
     #[tokio::test(start_paused = true)]

@@ -34,10 +34,10 @@ pub(crate) fn logs_connection_in(headers: &HeaderMap, field: HeaderName) -> bool
 
 /// The upstream connection of one client's connection, if that needs its own. Clones share it.
 #[derive(Clone, Default)]
-pub(crate) struct PrivateUpstream(Arc<State>);
+pub(crate) struct PrivateUpstream(Arc<PrivateUpstreamState>);
 
 #[derive(Default)]
-struct State {
+struct PrivateUpstreamState {
     /// Whether a login has appeared on the client's connection.
     is_needed: AtomicBool,
     /// The destination of the last request.

@@ -5,8 +5,8 @@
 //! until it answers again.
 
 mod lease;
+mod liveness;
 mod open;
-mod pulse;
 mod slots;
 
 use std::collections::VecDeque;
@@ -17,21 +17,21 @@ use std::time::Duration;
 
 use futures_util::future::OptionFuture;
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::dial::OPEN_WITHIN;
+use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use isthmus_model::service::selection::Selection;
 use isthmus_model::view::{Site, View};
-pub use lease::{Lease, SendError};
-use open::{SESSION_IDLE, Session};
+pub use lease::{Lease, SessionSendError};
+pub(crate) use liveness::SessionLiveness;
+use open::{SESSION_IDLE_TIMEOUT, Session};
 use parking_lot::Mutex;
-pub(crate) use pulse::Pulse;
-use slots::{Choice, Slots};
+use slots::{SessionChoice, SessionSlots};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::dial::{self, Dial, DialError};
-use super::suspicion::{Doubt, Suspicion};
+use super::stall::{PeerStall, Suspicion};
 use crate::metrics::Metrics;
 use crate::upstream::balance::REMOTE_SIDECARS_MAX;
 use crate::upstream::private::PrivateUpstream;
@@ -53,75 +53,75 @@ const REMOTE_SESSIONS_USUAL: usize = REMOTE_SIDECARS_MAX;
 const REFUSALS_MAX: usize = 256;
 /// How long a request waits for the overdue dial of a dedicated session before it shares a session with a long stream.
 /// A lost SYN is retransmitted after one second.
-const OWN_SESSION_WITHIN: Duration = Duration::from_secs(2);
+const DEDICATED_SESSION_WAIT: Duration = Duration::from_secs(2);
 /// How often a waiting request checks whether the session's peer has answered.
-const ANSWERED_EVERY: Duration = Duration::from_millis(20);
+const ANSWER_POLL_INTERVAL: Duration = Duration::from_millis(20);
 
-type Key = (UpstreamKey, ServiceName);
+type SessionPoolKey = (UpstreamKey, ServiceName);
 
 /// The state of a dial.
 #[derive(Clone)]
-enum Dialing {
-    Running(Option<Doubt>),
+enum DialState {
+    Running(Option<PeerStall>),
     Ended(Result<Arc<Session>, DialError>),
 }
 
 /// A data plane, and the service that it is called for.
 #[derive(Clone, Copy)]
-pub(crate) struct Callee<'a> {
+pub(crate) struct SessionTarget<'a> {
     pub(crate) destination: &'a Upstream,
     pub(crate) key: &'a UpstreamKey,
     pub(crate) service: &'a ServiceName,
     pub(crate) site: &'a Arc<Site>,
 }
 
-impl Callee<'_> {
-    fn slot_key(&self) -> Key {
+impl SessionTarget<'_> {
+    fn slot_key(&self) -> SessionPoolKey {
         (self.key.clone(), self.service.clone())
     }
 }
 
 /// The sessions of one process. Clones share them.
 #[derive(Clone)]
-pub struct Pool(Arc<PoolState>);
+pub struct SessionPool(Arc<PoolState>);
 
 struct PoolState {
     view: watch::Receiver<Arc<View>>,
     identity: LiveIdentity,
     metrics: Arc<Metrics>,
-    slots: Mutex<Slots>,
+    slots: Mutex<SessionSlots>,
     /// Sidecars of other clusters that have refused a session.
-    refusals: Mutex<VecDeque<Key>>,
+    refusals: Mutex<VecDeque<SessionPoolKey>>,
     needs_fallback: Arc<AtomicBool>,
 }
 
 /// A session that is in no pool, because it carries the requests of one client's connection only.
 pub(crate) struct PrivateSession {
-    key: Key,
+    key: SessionPoolKey,
     session: Arc<Session>,
 }
 
 /// Whether a request can go to a sidecar of another cluster at once.
-pub(crate) enum Readiness {
+pub(crate) enum SessionReadiness {
     /// The sidecar has a session, or no other remote destination of the service has one either.
     Ready,
     /// Only these other destinations have sessions. If requests are frequent enough to keep a further session in use,
     /// one is being opened.
-    Others(Vec<UpstreamKey>, Option<Opening>),
+    Others(Vec<UpstreamKey>, Option<PendingSession>),
 }
 
 /// A session that is being opened while no request waits for it.
-pub(crate) struct Opening(watch::Receiver<Dialing>);
+pub(crate) struct PendingSession(watch::Receiver<DialState>);
 
-impl Opening {
+impl PendingSession {
     /// Waits for the dial to end, and returns its error, if any.
     pub(crate) async fn wait_for_error(mut self) -> Option<DialError> {
-        let ended = self.0.wait_for(|dialing| matches!(dialing, Dialing::Ended(_))).await.ok()?.clone();
-        if let Dialing::Ended(Err(error)) = ended { Some(error) } else { None }
+        let ended = self.0.wait_for(|dialing| matches!(dialing, DialState::Ended(_))).await.ok()?.clone();
+        if let DialState::Ended(Err(error)) = ended { Some(error) } else { None }
     }
 }
 
-impl Pool {
+impl SessionPool {
     /// An empty pool for the destinations in `view`.
     #[must_use]
     pub fn new(view: watch::Receiver<Arc<View>>, identity: LiveIdentity, metrics: Arc<Metrics>) -> Self {
@@ -134,13 +134,22 @@ impl Pool {
     ///
     /// # Errors
     /// When there is no session and none can be opened. Nothing was sent.
-    pub(crate) async fn lease_stream(&self, callee: Callee<'_>, suspicion: &Suspicion) -> Result<Lease, DialError> {
+    pub(crate) async fn lease_stream(
+        &self,
+        callee: SessionTarget<'_>,
+        suspicion: &Suspicion,
+    ) -> Result<Lease, DialError> {
         self.lease(callee, true, suspicion).await
     }
 
-    async fn lease(&self, callee: Callee<'_>, may_spread: bool, suspicion: &Suspicion) -> Result<Lease, DialError> {
-        match self.pooled_or_dialing(callee, may_spread)? {
-            Pooled::Place(lease) => Ok(lease),
+    async fn lease(
+        &self,
+        callee: SessionTarget<'_>,
+        may_spread: bool,
+        suspicion: &Suspicion,
+    ) -> Result<Lease, DialError> {
+        match self.lease_or_dial(callee, may_spread)? {
+            Pooled::Leased(lease) => Ok(lease),
             Pooled::Dialing(wait) => Box::pin(self.wait_for_session(callee, wait, may_spread, suspicion)).await,
         }
     }
@@ -148,57 +157,57 @@ impl Pool {
     /// Waits for a dial to finish, or for an unresponsive session to answer again.
     async fn wait_for_session(
         &self,
-        callee: Callee<'_>,
+        callee: SessionTarget<'_>,
         mut wait: Wait,
         mut may_spread: bool,
         suspicion: &Suspicion,
     ) -> Result<Lease, DialError> {
-        let (mut step, began) = (suspicion.of_step(false), Instant::now());
-        let deadline = began + OPEN_WITHIN;
+        let (mut step, began) = (suspicion.begin_step(false), Instant::now());
+        let deadline = began + DIAL_TIMEOUT;
         // The timeout error of a dial that began before this request. The request redials until its own deadline.
         let mut timed_out = None;
         loop {
             let dialing = wait.dialing.borrow_and_update().clone();
             match dialing {
-                Dialing::Running(doubt) => {
+                DialState::Running(doubt) => {
                     // New connections may hang while the open ones work.
-                    let is_alive = |doubt: &Doubt| self.has_answered_since(callee.key, doubt.since);
-                    let is_unneeded = wait.has_others && doubt.as_ref().is_some_and(is_alive);
+                    let is_alive = |doubt: &PeerStall| self.has_answered_since(callee.key, doubt.since);
+                    let is_unneeded = wait.can_share && doubt.as_ref().is_some_and(is_alive);
                     if is_unneeded
-                        && let Pooled::Place(lease) = self.pooled_or_dialing(callee, false)?
+                        && let Pooled::Leased(lease) = self.lease_or_dial(callee, false)?
                         && !lease.is_congested()
                     {
                         return Ok(lease);
                     }
-                    let silent = wait.silent.as_ref().map(|session| &session.pulse);
-                    step.report(silent.and_then(|pulse| pulse.doubt()).or(doubt).filter(|_| !is_unneeded));
+                    let silent = wait.stalled_session.as_ref().map(|session| &session.liveness);
+                    step.report(silent.and_then(|pulse| pulse.stall()).or(doubt).filter(|_| !is_unneeded));
                     tokio::select! {
                         changed = wait.dialing.changed() => {
                             changed.map_err(|_| DialError::Abandoned)?;
                             continue;
                         }
-                        Some(()) = OptionFuture::from(silent.map(|pulse| pulse.revived())) => {}
-                        () = sleep_until(began + OWN_SESSION_WITHIN), if wait.has_others && doubt.is_some() => may_spread = false,
+                        Some(()) = OptionFuture::from(silent.map(|pulse| pulse.wait_until_responsive())) => {}
+                        () = sleep_until(began + DEDICATED_SESSION_WAIT), if wait.can_share && doubt.is_some() => may_spread = false,
                         () = sleep_until(deadline), if timed_out.is_some() => {
                             return Err(timed_out.unwrap_or(DialError::Abandoned));
                         }
                     }
                 }
-                Dialing::Ended(Ok(session)) => {
+                DialState::Ended(Ok(session)) => {
                     // More requests may have waited than the new session allows streams.
-                    let most = if wait.is_own { 1 } else { session.streams_max() };
-                    if let Some(lease) = Lease::within(session, most) {
+                    let most = if wait.is_dedicated { 1 } else { session.streams_max() };
+                    if let Some(lease) = Lease::try_new(session, most) {
                         return Ok(lease);
                     }
                 }
-                Dialing::Ended(Err(_)) if wait.has_others => may_spread = false,
-                Dialing::Ended(Err(error)) if error.is_timeout() && Instant::now() < deadline => {
+                DialState::Ended(Err(_)) if wait.can_share => may_spread = false,
+                DialState::Ended(Err(error)) if error.is_timeout() && Instant::now() < deadline => {
                     timed_out = Some(error);
                 }
-                Dialing::Ended(Err(error)) => return Err(error),
+                DialState::Ended(Err(error)) => return Err(error),
             }
-            wait = match self.pooled_or_dialing(callee, may_spread)? {
-                Pooled::Place(lease) => return Ok(lease),
+            wait = match self.lease_or_dial(callee, may_spread)? {
+                Pooled::Leased(lease) => return Ok(lease),
                 Pooled::Dialing(wait) => wait,
             };
         }
@@ -206,18 +215,23 @@ impl Pool {
 
     /// Waits for a session to `callee` and, if `since` is set, for an answer from the peer after that time. Returns
     /// false if no session can be opened.
-    pub(crate) async fn is_alive(&self, callee: Callee<'_>, since: Option<Instant>, suspicion: &Suspicion) -> bool {
+    pub(crate) async fn is_alive(
+        &self,
+        callee: SessionTarget<'_>,
+        since: Option<Instant>,
+        suspicion: &Suspicion,
+    ) -> bool {
         loop {
             match self.lease(callee, false, suspicion).await {
                 Ok(lease)
                     if since.is_some_and(|since| !lease.has_answered_since(since))
-                        || lease.pulse().is_unconfirmed() =>
+                        || lease.liveness().is_unconfirmed() =>
                 {
-                    lease.pulse().ask()
+                    lease.liveness().request_ping()
                 }
                 ended => return ended.is_ok(),
             }
-            sleep(ANSWERED_EVERY).await;
+            sleep(ANSWER_POLL_INTERVAL).await;
         }
     }
 
@@ -228,7 +242,7 @@ impl Pool {
     pub(crate) async fn lease_private(
         &self,
         private: &PrivateUpstream,
-        callee: Callee<'_>,
+        callee: SessionTarget<'_>,
         suspicion: &Suspicion,
     ) -> Result<Lease, DialError> {
         let key = callee.slot_key();
@@ -238,7 +252,7 @@ impl Pool {
         let session = match open {
             Some(open) => open.session,
             None => {
-                let (dial, mut step) = (self.0.dial(callee, &mut self.0.slots.lock()), suspicion.of_step(false));
+                let (dial, mut step) = (self.0.dial(callee, &mut self.0.slots.lock()), suspicion.begin_step(false));
                 let (identity, view) = (&self.0.identity, self.0.view.clone());
                 let opened = dial.run(identity, view, &self.0.metrics, |doubt| step.report(doubt)).await?;
                 Session::start(opened, &self.0, key.clone())
@@ -252,17 +266,17 @@ impl Pool {
     pub(crate) fn may_try_another(
         &self,
         lease: &Lease,
-        error: &SendError,
+        error: &SessionSendError,
         destination: &UpstreamKey,
         service: &ServiceName,
     ) -> bool {
         match error {
-            SendError::NotSent(_) => true,
-            SendError::Refused => {
+            SessionSendError::NotSent(_) => true,
+            SessionSendError::Refused => {
                 lease.retire();
                 self.0.note_refusal(&(destination.clone(), service.clone()))
             }
-            SendError::Broken(_) => false,
+            SessionSendError::Broken(_) => false,
         }
     }
 
@@ -274,41 +288,49 @@ impl Pool {
     /// Waits until the address of `destination` has answered or accepted a connection after `since`.
     pub(crate) async fn wait_for_path(&self, destination: &UpstreamKey, since: Instant) {
         while self.0.slots.lock().known_path(destination).is_some_and(|path| !path.has_accepted_since(since)) {
-            sleep(ANSWERED_EVERY).await;
+            sleep(ANSWER_POLL_INTERVAL).await;
         }
     }
 
     /// The usual round trip to `destination`, while there are sessions on its path.
     pub(crate) fn round_trip(&self, destination: &UpstreamKey) -> Option<Duration> {
-        self.0.slots.lock().known_path(destination)?.round_trip().usual()
+        self.0.slots.lock().known_path(destination)?.round_trip().median()
     }
 
     /// Whether a request for `service` can go to `destination`, a sidecar of another cluster, without waiting for a session.
-    pub(crate) fn readiness(&self, destination: &Upstream, key: &UpstreamKey, service: &ServiceName) -> Readiness {
+    pub(crate) fn readiness(
+        &self,
+        destination: &Upstream,
+        key: &UpstreamKey,
+        service: &ServiceName,
+    ) -> SessionReadiness {
         let (site, renewals) = (self.0.view.borrow().site.clone(), self.0.identity.renewals());
-        let callee = Callee { destination, key, service, site: &site };
+        let callee = SessionTarget { destination, key, service, site: &site };
         let mut slots = self.0.slots.lock();
         let (is_open, is_dialing) = slots.get_mut(&callee.slot_key()).map_or((false, false), |slot| {
-            let answers = |session: &Arc<Session>| !session.pulse.is_silent() && self.is_usable(session, callee);
+            let answers = |session: &Arc<Session>| !session.liveness.is_stalled() && self.is_usable(session, callee);
             (slot.sessions.iter().any(answers), !slot.dials.is_empty())
         });
         if is_open {
-            return Readiness::Ready;
+            return SessionReadiness::Ready;
         }
         let (others, unused_for) = slots.open_elsewhere(service, renewals);
         if others.is_empty() {
-            return Readiness::Ready;
+            return SessionReadiness::Ready;
         }
         let count = others.len() + 1;
         // Only at this request rate does each session get a request before its idle timeout.
-        let is_worth_it = u32::try_from(count).is_ok_and(|count| unused_for * count * 2 <= SESSION_IDLE);
+        let is_worth_it = u32::try_from(count).is_ok_and(|count| unused_for * count * 2 <= SESSION_IDLE_TIMEOUT);
         let opens = !is_dialing && is_worth_it && count <= REMOTE_SESSIONS_USUAL;
-        Readiness::Others(others, opens.then(|| self.start_dial(callee, &mut slots).ok().map(Opening)).flatten())
+        SessionReadiness::Others(
+            others,
+            opens.then(|| self.start_dial(callee, &mut slots).ok().map(PendingSession)).flatten(),
+        )
     }
 
     /// Whether a session may carry another request. Its peer may have lost the authorization to serve since it was
     /// opened.
-    fn is_usable(&self, session: &Session, callee: Callee<'_>) -> bool {
+    fn is_usable(&self, session: &Session, callee: SessionTarget<'_>) -> bool {
         session.is_open()
             && session.has_current_certificate(self.0.identity.renewals())
             && dial::may_answer(callee.destination, callee.site, session.peer())
@@ -316,39 +338,45 @@ impl Pool {
 
     /// Returns a lease on a pooled session, or a dial to wait for. `may_spread` allows a dedicated session for this
     /// request.
-    fn pooled_or_dialing(&self, callee: Callee<'_>, may_spread: bool) -> Result<Pooled, DialError> {
+    fn lease_or_dial(&self, callee: SessionTarget<'_>, may_spread: bool) -> Result<Pooled, DialError> {
         let mut slots = self.0.slots.lock();
         let slot = slots.get_or_insert(&callee.slot_key()).ok_or(DialError::PoolFull)?;
         slot.sessions.retain(|session| self.is_usable(session, callee));
-        let Choice { session, dials, is_own } = slot.choose(may_spread);
+        let SessionChoice { session, needs_dial, is_dedicated } = slot.choose(may_spread);
         let (has_others, is_first) = (session.is_some(), slot.dials.is_empty());
-        let silent = if has_others { None } else { slot.sessions.last().cloned() };
-        let dialing = if is_own || (dials && is_first) {
+        let stalled_session = if has_others { None } else { slot.sessions.last().cloned() };
+        let dialing = if is_dedicated || (needs_dial && is_first) {
             Some(self.start_dial(callee, &mut slots)?)
         } else {
             slot.dials.first().cloned()
         };
         let lease = match (session, dialing.is_some()) {
-            _ if is_own => None,
+            _ if is_dedicated => None,
             // On a full session, a request would wait for another to end, which may be never.
             (Some(session), true) => {
                 let most = session.streams_max();
-                Lease::within(session, most)
+                Lease::try_new(session, most)
             }
             (session, _) => session.map(Lease::new),
         };
-        let wait = |dialing| Pooled::Dialing(Wait { dialing, silent, is_own, has_others: is_own && has_others });
-        lease.map(Pooled::Place).or_else(|| dialing.map(wait)).ok_or(DialError::Abandoned)
+        let wait = |dialing| {
+            Pooled::Dialing(Wait { dialing, stalled_session, is_dedicated, can_share: is_dedicated && has_others })
+        };
+        lease.map(Pooled::Leased).or_else(|| dialing.map(wait)).ok_or(DialError::Abandoned)
     }
 
     /// Dials in its own task: a client that disconnects must not end the dial for the others.
-    fn start_dial(&self, callee: Callee<'_>, slots: &mut Slots) -> Result<watch::Receiver<Dialing>, DialError> {
+    fn start_dial(
+        &self,
+        callee: SessionTarget<'_>,
+        slots: &mut SessionSlots,
+    ) -> Result<watch::Receiver<DialState>, DialError> {
         let (key, dial) = (callee.slot_key(), self.0.dial(callee, slots));
-        let (state, dialing) = watch::channel(Dialing::Running(None));
+        let (state, dialing) = watch::channel(DialState::Running(None));
         slots.get_or_insert(&key).ok_or(DialError::PoolFull)?.dials.push(dialing.clone());
         let (shared, own) = (self.0.clone(), dialing.clone());
         tokio::spawn(async move {
-            let on_doubt = |doubt| drop(state.send_replace(Dialing::Running(doubt)));
+            let on_doubt = |doubt| drop(state.send_replace(DialState::Running(doubt)));
             let opened = dial.run(&shared.identity, shared.view.clone(), &shared.metrics, on_doubt).await;
             let ended = opened.map(|opened| Session::start(opened, &shared, key.clone()));
             let mut slots = shared.slots.lock();
@@ -357,33 +385,33 @@ impl Pool {
                 slots.remove_if_empty(&key);
             }
             drop(slots);
-            state.send_replace(Dialing::Ended(ended));
+            state.send_replace(DialState::Ended(ended));
         });
         Ok(dialing)
     }
 }
 
 enum Pooled {
-    Place(Lease),
+    Leased(Lease),
     Dialing(Wait),
 }
 
 /// A request's wait for a session.
 struct Wait {
-    dialing: watch::Receiver<Dialing>,
+    dialing: watch::Receiver<DialState>,
     /// An unresponsive session that the request uses instead of the dial if its peer answers again.
-    silent: Option<Arc<Session>>,
+    stalled_session: Option<Arc<Session>>,
     /// Whether the dial is for this request alone. If so, `can_share` says whether an existing session could be used
     /// instead.
-    is_own: bool,
-    has_others: bool,
+    is_dedicated: bool,
+    can_share: bool,
 }
 
 impl PoolState {
     /// Records a refused session, and returns whether the next dial will differ. Sidecars of version 0.1.0 refuse an
     /// SNI that selects one instance, so the next dial names only the service, and the gateway chooses. That would lose
     /// a variant, but these sidecars never had one.
-    fn note_refusal(&self, key: &Key) -> bool {
+    fn note_refusal(&self, key: &SessionPoolKey) -> bool {
         let is_named = matches!(key.0, UpstreamKey::Remote(_, _, Selection::Sidecar { variant: None, .. }));
         let mut refusals = self.refusals.lock();
         if is_named && !refusals.contains(key) {
@@ -393,12 +421,12 @@ impl PoolState {
         is_named
     }
 
-    fn dial(&self, callee: Callee<'_>, slots: &mut Slots) -> Dial {
-        let Callee { destination, key, service, site } = callee;
+    fn dial(&self, callee: SessionTarget<'_>, slots: &mut SessionSlots) -> Dial {
+        let SessionTarget { destination, key, service, site } = callee;
         let mut refusals = self.refusals.lock();
         let at = refusals.iter().position(|refused| refused.0 == *key && refused.1 == *service);
         let unnamed = at.and_then(|at| refusals.remove(at)).and_then(|(sidecar, _)| sidecar.gateway_key());
-        let (path, last_long) = (slots.path(key), slots.last_long(service));
+        let (path, last_long_stream) = (slots.path(key), slots.last_long_stream(service));
         let relayed_handshake = slots.relayed_handshake(destination, key);
         path.record_use();
         if key.cluster().is_some() {
@@ -413,24 +441,25 @@ impl PoolState {
             site,
             path,
             relayed_handshake,
-            last_long,
+            last_long_stream,
             needs_fallback,
             progress: Default::default(),
         }
     }
 
     /// Whether requests should avoid a session because its gateway, its `fallback` gateway or its sidecar is gone.
-    fn is_gateway_down(&self, (destination, service): &Key, fallback: Option<SocketAddr>) -> bool {
+    fn is_gateway_down(&self, (destination, service): &SessionPoolKey, fallback: Option<SocketAddr>) -> bool {
         let UpstreamKey::Remote(cluster, east_west, selection) = destination else { return false };
         let view = self.view.borrow().clone();
-        let gateways = || view.clusters.get(cluster).into_iter().flat_map(|cluster| cluster.up_at(*east_west));
+        let gateways =
+            || view.clusters.get(cluster).into_iter().flat_map(|cluster| cluster.live_gateways_at(*east_west));
         view.is_gateway_down(cluster, *east_west)
             || fallback.is_some_and(|used| !gateways().any(|gateway| gateway.fallbacks.contains(&used)))
             || matches!(selection, Selection::Sidecar { id, .. } if view.is_sidecar_gone(*id, cluster, service))
     }
 
     /// Removes a session from the pool, so that it gets no new requests. It ends after its current ones.
-    fn remove_session(&self, key: &Key, session: &Arc<Session>) {
+    fn remove_session(&self, key: &SessionPoolKey, session: &Arc<Session>) {
         let mut slots = self.slots.lock();
         if let Some(slot) = slots.get_mut(key) {
             slot.sessions.retain(|other| !Arc::ptr_eq(other, session));

@@ -5,32 +5,32 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 
 /// How many requests are on a connection.
 #[derive(Debug, Default)]
-pub(super) struct Streams(AtomicUsize);
+pub(super) struct StreamCount(AtomicUsize);
 
 /// Counts one request until it is dropped.
 #[derive(Debug)]
-pub(super) struct Stream(Arc<Streams>);
+pub(super) struct StreamGuard(Arc<StreamCount>);
 
-impl Streams {
+impl StreamCount {
     pub(super) fn count(&self) -> usize {
         self.0.load(Ordering::Acquire)
     }
 
     /// Counts one more request.
-    pub(super) fn add_stream(self: &Arc<Self>) -> Stream {
+    pub(super) fn add_stream(self: &Arc<Self>) -> StreamGuard {
         self.0.fetch_add(1, Ordering::AcqRel);
-        Stream(self.clone())
+        StreamGuard(self.clone())
     }
 
     /// Counts one more request if there are fewer than `limit`.
-    pub(super) fn try_add_stream(self: &Arc<Self>, limit: usize) -> Option<Stream> {
+    pub(super) fn try_add_stream(self: &Arc<Self>, limit: usize) -> Option<StreamGuard> {
         let one_more = |count: usize| (count < limit).then_some(count + 1);
         let entered = self.0.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);
-        entered.is_ok().then(|| Stream(self.clone()))
+        entered.is_ok().then(|| StreamGuard(self.clone()))
     }
 }
 
-impl Drop for Stream {
+impl Drop for StreamGuard {
     fn drop(&mut self) {
         self.0.0.fetch_sub(1, Ordering::AcqRel);
     }

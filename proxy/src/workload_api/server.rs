@@ -17,7 +17,7 @@ use tracing::info;
 use super::feed::{Bundles, Feed, Material};
 use crate::agent::AgentHandle;
 use crate::config::WorkloadApiConfig;
-use crate::net::unix::{BindError, Bounds, Caller, UnixServer};
+use crate::net::unix::{Bounds, UnixBindError, UnixCaller, UnixServer};
 
 /// The server's limits. A process keeps one connection open for life, and servers that fork workers have some dozens.
 /// Each call takes a stream, and as many again are needed while a client restarts its calls.
@@ -37,8 +37,8 @@ impl WorkloadApi {
     /// Binds the socket, replacing that of a killed sidecar. Must be called within a Tokio runtime.
     ///
     /// # Errors
-    /// [`BindError`].
-    pub fn bind(config: WorkloadApiConfig, agent: AgentHandle) -> Result<Self, BindError> {
+    /// [`UnixBindError`].
+    pub fn bind(config: WorkloadApiConfig, agent: AgentHandle) -> Result<Self, UnixBindError> {
         let WorkloadApiConfig { socket, callers } = config;
         Ok(Self { socket: UnixServer::bind(socket, callers, BOUNDS)?, feed: Arc::new(Feed::new(agent)) })
     }
@@ -47,7 +47,7 @@ impl WorkloadApi {
     pub async fn serve(self, shutdown: CancellationToken) {
         let (path, callers) = (self.socket.path().display(), self.socket.callers());
         info!(socket = %path, ?callers, "serving the SPIFFE Workload API");
-        let server = SpiffeWorkloadApiServer::new(Service(self.feed.clone()));
+        let server = SpiffeWorkloadApiServer::new(WorkloadApiService(self.feed.clone()));
         let server = server.max_decoding_message_size(REQUEST_BYTES_MAX as usize);
         let following = async {
             // The agent may end first: its last data is served to the end.
@@ -71,23 +71,23 @@ pub(super) fn admit(request: Request<()>) -> Result<Request<()>, Status> {
         _ => return Err(Status::invalid_argument(format!("send the metadata {SECURITY_HEADER}: true, once"))),
     }
     match request.extensions().get() {
-        Some(Caller { admitted: true, .. }) => Ok(request),
+        Some(UnixCaller { admitted: true, .. }) => Ok(request),
         // SPIFFE clients recognize this exact message.
         _ => Err(Status::permission_denied("no identity issued")),
     }
 }
 
-type Answers<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
+type ResponseStream<M> = Pin<Box<dyn Stream<Item = Result<M, Status>> + Send>>;
 
 /// Answers admitted calls. A stream buffers only its last message: a slow reader misses intermediate updates,
 /// but not the current one.
 #[derive(Clone, Debug)]
-pub(super) struct Service(pub(super) Arc<Feed>);
+pub(super) struct WorkloadApiService(pub(super) Arc<Feed>);
 
 #[tonic::async_trait]
-impl SpiffeWorkloadApi for Service {
-    type FetchX509SVIDStream = Answers<X509svidResponse>;
-    type FetchX509BundlesStream = Answers<X509BundlesResponse>;
+impl SpiffeWorkloadApi for WorkloadApiService {
+    type FetchX509SVIDStream = ResponseStream<X509svidResponse>;
+    type FetchX509BundlesStream = ResponseStream<X509BundlesResponse>;
 
     async fn fetch_x509svid(
         &self,
@@ -114,7 +114,7 @@ impl SpiffeWorkloadApi for Service {
     }
 }
 
-impl Service {
+impl WorkloadApiService {
     /// Returns a stream of the current data and then each change.
     ///
     /// A call that cannot be answered yet fails with UNAVAILABLE, so that the client retries. PERMISSION_DENIED would
@@ -163,7 +163,7 @@ mod tests {
 
     use super::*;
 
-    fn verdict(values: &[&'static str], caller: Option<Caller>) -> Code {
+    fn verdict(values: &[&'static str], caller: Option<UnixCaller>) -> Code {
         let mut request = Request::new(());
         for value in values {
             request.metadata_mut().append(SECURITY_HEADER, value.parse().expect("valid"));
@@ -176,7 +176,8 @@ mod tests {
 
     #[test]
     fn calls_need_the_header_and_an_admitted_caller() {
-        let (ours, stranger) = (Some(Caller { uid: 1, admitted: true }), Some(Caller { uid: 2, admitted: false }));
+        let (ours, stranger) =
+            (Some(UnixCaller { uid: 1, admitted: true }), Some(UnixCaller { uid: 2, admitted: false }));
         assert_eq!(verdict(&["true"], ours), Code::Ok);
         for forged in [&[][..], &["True"], &["1"], &[""], &["true", "true"], &["true", "false"]] {
             assert_eq!(verdict(forged, ours), Code::InvalidArgument, "{forged:?}");

@@ -27,9 +27,9 @@ use tonic::transport::{Channel, Endpoint};
 use super::server::WorkloadApi;
 use crate::agent::tests::gateway::{FakeGateway, Federation};
 use crate::agent::tests::metrics;
-use crate::agent::{Agent, AgentConfig, AgentHandle, Introduction};
+use crate::agent::{Agent, AgentConfig, AgentHandle, BootstrapAuth};
 use crate::config::WorkloadApiConfig;
-use crate::net::unix::Callers;
+use crate::net::unix::AllowedUsers;
 
 async fn soon<T>(step: impl Future<Output = T>) -> T {
     tokio::time::timeout(HANG_GUARD, step).await.expect("in time")
@@ -71,11 +71,11 @@ struct Served {
 }
 
 impl Served {
-    fn start(federation: &Federation, gateway: SocketAddr, callers: Callers) -> Self {
+    fn start(federation: &Federation, gateway: SocketAddr, callers: AllowedUsers) -> Self {
         let dir = tempfile::tempdir().expect("a directory");
         let (shutdown, agent_shutdown) = (CancellationToken::new(), CancellationToken::new());
         let workload_address = [127, 0, 0, 9].into();
-        let introduction = Introduction::Token { token: federation.token(), gateways: vec![gateway] };
+        let introduction = BootstrapAuth::Token { token: federation.token(), gateways: vec![gateway] };
         let config = AgentConfig {
             introduction,
             trust_domain: federation.trust_domain(),
@@ -95,7 +95,7 @@ impl Served {
     /// Starts the API for this process's user, and waits until the agent is attached to a gateway that serves `facts`.
     async fn ready(federation: &Federation, facts: watch::Receiver<View>, lifetime: Duration) -> (Self, FakeGateway) {
         let gateway = FakeGateway::start(federation, facts, lifetime).await;
-        let served = Self::start(federation, gateway.address, Callers::Owner);
+        let served = Self::start(federation, gateway.address, AllowedUsers::Owner);
         soon(served.agent.ready()).await;
         (served, gateway)
     }

@@ -11,11 +11,11 @@ mod wasi;
 
 use wasmtime::{Caller, Engine, Linker, Trap};
 
-use crate::host::Host;
+use crate::host::HostState;
 
 /// The error status of a host call, numbered as in the proxy-wasm ABI.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Status {
+pub(crate) enum AbiStatus {
     NotFound = 1,
     BadArgument = 2,
     Empty = 7,
@@ -24,38 +24,38 @@ pub(crate) enum Status {
 }
 
 /// The outcome of a failed host call.
-pub(crate) enum Failure {
+pub(crate) enum HostCallError {
     /// The host function returns this status.
-    Status(Status),
+    Status(AbiStatus),
     /// The instance traps.
     Fatal(wasmtime::Error),
 }
 
-impl From<Status> for Failure {
-    fn from(status: Status) -> Self {
+impl From<AbiStatus> for HostCallError {
+    fn from(status: AbiStatus) -> Self {
         Self::Status(status)
     }
 }
 
-impl From<wasmtime::Error> for Failure {
+impl From<wasmtime::Error> for HostCallError {
     fn from(error: wasmtime::Error) -> Self {
         Self::Fatal(error)
     }
 }
 
-type Done = Result<(), Failure>;
+type Done = Result<(), HostCallError>;
 
 /// Converts a host call's result to the status code that the plug-in gets, or to a trap.
 fn to_status(done: Done) -> wasmtime::Result<i32> {
     match done {
         Ok(()) => Ok(0),
-        Err(Failure::Status(status)) => Ok(status as i32),
-        Err(Failure::Fatal(error)) => Err(error),
+        Err(HostCallError::Status(status)) => Ok(status as i32),
+        Err(HostCallError::Fatal(error)) => Err(error),
     }
 }
 
 /// A piece of the plug-in's memory: address and length.
-type Piece = (i32, i32);
+type GuestSlice = (i32, i32);
 
 /// Bytes copied for the plug-in per unit of fuel (one instruction).
 const BYTES_PER_FUEL: usize = 8;
@@ -65,35 +65,39 @@ const CALL_FUEL: usize = 100;
 pub(crate) const PROPERTY_FUEL: usize = 50_000;
 
 /// A host call in progress, with access to the calling instance's memory.
-struct Call<'a>(Caller<'a, Host>);
+struct HostCall<'a>(Caller<'a, HostState>);
 
-impl<'a> Call<'a> {
-    fn new(caller: Caller<'a, Host>) -> wasmtime::Result<Self> {
+impl<'a> HostCall<'a> {
+    fn new(caller: Caller<'a, HostState>) -> wasmtime::Result<Self> {
         let mut call = Self(caller);
         call.charge(CALL_FUEL)?;
         Ok(call)
     }
 }
 
-impl Call<'_> {
-    fn host(&mut self) -> &mut Host {
+impl HostCall<'_> {
+    fn host(&mut self) -> &mut HostState {
         self.0.data_mut()
     }
 
     /// Returns the plug-in's memory together with the host's state.
-    fn memory(&mut self) -> Result<(&mut [u8], &mut Host), Failure> {
-        let memory = self.0.data().memory.ok_or(Status::InternalFailure)?;
+    fn memory(&mut self) -> Result<(&mut [u8], &mut HostState), HostCallError> {
+        let memory = self.0.data().memory.ok_or(AbiStatus::InternalFailure)?;
         Ok(memory.data_and_store_mut(&mut self.0))
     }
 
     /// Runs `work` on a range of the plug-in's memory, and charges fuel for its length.
-    fn with<T>(&mut self, piece: Piece, work: impl FnOnce(&[u8], &mut Host) -> T) -> Result<T, Failure> {
+    fn with<T>(
+        &mut self,
+        piece: GuestSlice,
+        work: impl FnOnce(&[u8], &mut HostState) -> T,
+    ) -> Result<T, HostCallError> {
         self.charge_for(piece.1.cast_unsigned() as usize)?;
         let (memory, host) = self.memory()?;
         Ok(work(slice(memory, piece)?, host))
     }
 
-    fn read(&mut self, piece: Piece) -> Result<Vec<u8>, Failure> {
+    fn read(&mut self, piece: GuestSlice) -> Result<Vec<u8>, HostCallError> {
         self.with(piece, |bytes, _| bytes.to_vec())
     }
 
@@ -101,7 +105,7 @@ impl Call<'_> {
         let (memory, _) = self.memory()?;
         let start = at.cast_unsigned() as usize;
         let place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..bytes.len()));
-        place.ok_or(Status::BadArgument)?.copy_from_slice(bytes);
+        place.ok_or(AbiStatus::BadArgument)?.copy_from_slice(bytes);
         Ok(())
     }
 
@@ -111,12 +115,12 @@ impl Call<'_> {
 
     /// Copies bytes into memory allocated by the plug-in, and writes their address and length to the two addresses in
     /// `at`.
-    fn give(&mut self, bytes: &[u8], at: Piece) -> Done {
-        let length = i32::try_from(bytes.len()).map_err(|_| Status::InternalFailure)?;
+    fn give(&mut self, bytes: &[u8], at: GuestSlice) -> Done {
+        let length = i32::try_from(bytes.len()).map_err(|_| AbiStatus::InternalFailure)?;
         self.charge_for(bytes.len())?;
         let mut address = 0;
         if length > 0 {
-            let allocate = self.0.data().allocate.clone().ok_or(Status::InternalFailure)?;
+            let allocate = self.0.data().allocate.clone().ok_or(AbiStatus::InternalFailure)?;
             address = allocate.call(&mut self.0, length)?;
             self.write(address, bytes)?;
         }
@@ -136,14 +140,14 @@ impl Call<'_> {
     }
 }
 
-fn slice(memory: &[u8], (start, length): Piece) -> Result<&[u8], Failure> {
+fn slice(memory: &[u8], (start, length): GuestSlice) -> Result<&[u8], HostCallError> {
     let (start, length) = (start.cast_unsigned() as usize, length.cast_unsigned() as usize);
     let piece = memory.get(start..).and_then(|rest| rest.get(..length));
-    piece.ok_or(Failure::Status(Status::BadArgument))
+    piece.ok_or(HostCallError::Status(AbiStatus::BadArgument))
 }
 
 /// Returns a linker with all host functions.
-pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<Host>> {
+pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<HostState>> {
     let mut linker = Linker::new(engine);
     http::link(&mut linker)?;
     upstream::link(&mut linker)?;

@@ -12,7 +12,7 @@ const CHANGES_LEN_MAX: usize = 1024 * 1024;
 
 /// Headers or trailers, with the plug-in's changes since the last `take_changes`.
 #[derive(Clone, Debug, Default)]
-pub(crate) struct Headers {
+pub(crate) struct PluginHeaders {
     pairs: Vec<(Bytes, Bytes)>,
     changes: Vec<Change>,
     changes_len: usize,
@@ -22,7 +22,7 @@ pub(crate) struct Headers {
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Full;
 
-impl Headers {
+impl PluginHeaders {
     /// Parses a header map: the number of pairs, the lengths of all names and values, then the names and values, each
     /// followed by a zero byte. `None` if it is malformed.
     pub(crate) fn read(serialized: &Bytes) -> Option<Self> {
@@ -130,23 +130,23 @@ impl Headers {
 mod tests {
     use super::*;
 
-    fn headers(pairs: &[(&'static str, &'static str)]) -> Headers {
+    fn headers(pairs: &[(&'static str, &'static str)]) -> PluginHeaders {
         let pairs = pairs
             .iter()
             .map(|(name, value)| (Bytes::from_static(name.as_bytes()), Bytes::from_static(value.as_bytes())));
-        Headers { pairs: pairs.collect(), ..Headers::default() }
+        PluginHeaders { pairs: pairs.collect(), ..PluginHeaders::default() }
     }
 
     #[test]
     fn headers_round_trip_and_truncated_input_is_refused() {
         let written = Bytes::from(headers(&[(":path", "/a"), ("x-empty", "")]).write());
-        let read = Headers::read(&written).expect("own form");
+        let read = PluginHeaders::read(&written).expect("own form");
         assert_eq!(read.pairs, headers(&[(":path", "/a"), ("x-empty", "")]).pairs);
         for end in 1..written.len() {
-            assert!(Headers::read(&written.slice(..end)).is_none(), "{end}");
+            assert!(PluginHeaders::read(&written.slice(..end)).is_none(), "{end}");
         }
         let boundless = Bytes::from_static(&[255; 64]);
-        assert!(Headers::read(&boundless).is_none() && Headers::read(&Bytes::new()).is_some());
+        assert!(PluginHeaders::read(&boundless).is_none() && PluginHeaders::read(&Bytes::new()).is_some());
     }
 
     #[test]
@@ -162,7 +162,7 @@ mod tests {
 
     #[test]
     fn headers_and_their_changes_are_bounded() {
-        let mut headers = Headers::default();
+        let mut headers = PluginHeaders::default();
         let added = (0..).take_while(|_| headers.change(Kind::Add, b"a", b"b").is_ok()).count();
         assert_eq!((added, headers.len()), (PAIRS_MAX, PAIRS_MAX));
         headers.take_changes();

@@ -7,12 +7,12 @@ use bytes::Bytes;
 use isthmus_wire::plugin::{Answer, Start, wanted};
 use wasmtime::{Memory, ResourceLimiter, TypedFunc};
 
-use crate::calls::metrics::Metrics;
+use crate::calls::metrics::DefinedMetrics;
 use crate::calls::shared::SharedData;
-use crate::calls::{Failure, Status};
-use crate::headers::Headers;
-use crate::link::Link;
-use crate::stream::Stream;
+use crate::calls::{AbiStatus, HostCallError};
+use crate::headers::PluginHeaders;
+use crate::link::DataPlaneLink;
+use crate::stream::GuestStream;
 
 /// The most bytes of an instance's linear memory.
 const MEMORY_LEN_MAX: usize = 32 * 1024 * 1024;
@@ -25,18 +25,18 @@ const TABLES_MAX: usize = 4;
 pub(crate) const ROOT: i32 = 1;
 
 /// The host's state for an instance. It is passed on to the next instance after a failure.
-pub(crate) struct Host {
-    pub(crate) link: Link,
+pub(crate) struct HostState {
+    pub(crate) link: DataPlaneLink,
     pub(crate) start: Start,
     pub(crate) memory: Option<Memory>,
     /// The instance's exported allocator.
     pub(crate) allocate: Option<TypedFunc<i32, i32>>,
     /// The active requests, by context id.
-    pub(crate) streams: HashMap<i32, Stream>,
+    pub(crate) streams: HashMap<i32, GuestStream>,
     /// The id of the effective context.
     pub(crate) context: i32,
     /// The plug-in's pending outbound calls, by id.
-    pub(crate) calls: HashMap<u32, Sent>,
+    pub(crate) calls: HashMap<u32, PendingCall>,
     pub(crate) next_call: u32,
     pub(crate) answered: Option<Answered>,
     pub(crate) tick: Option<Duration>,
@@ -49,11 +49,11 @@ pub(crate) struct Host {
     /// Lines that this callback may still write.
     pub(crate) lines_left: u32,
     pub(crate) shared: SharedData,
-    pub(crate) metrics: Metrics,
+    pub(crate) metrics: DefinedMetrics,
 }
 
 /// A pending outbound call.
-pub(crate) struct Sent {
+pub(crate) struct PendingCall {
     /// The context that made the call. `None`: the response is not wanted, but the call is still pending in the data
     /// plane.
     pub(crate) context: Option<i32>,
@@ -64,14 +64,14 @@ pub(crate) struct Sent {
 /// The response to an outbound call, held during the plug-in's callback for it.
 #[derive(Default)]
 pub(crate) struct Answered {
-    pub(crate) headers: Headers,
+    pub(crate) headers: PluginHeaders,
     pub(crate) body: Bytes,
-    pub(crate) trailers: Headers,
+    pub(crate) trailers: PluginHeaders,
 }
 
 impl Answered {
     pub(crate) fn of(answer: &Answer) -> Self {
-        let read = |headers| Headers::read(headers).unwrap_or_default();
+        let read = |headers| PluginHeaders::read(headers).unwrap_or_default();
         Self { headers: read(&answer.headers), body: answer.body.clone(), trailers: read(&answer.trailers) }
     }
 
@@ -84,8 +84,8 @@ impl Answered {
     }
 }
 
-impl Host {
-    pub(crate) fn new(link: Link, start: Start) -> Self {
+impl HostState {
+    pub(crate) fn new(link: DataPlaneLink, start: Start) -> Self {
         Self {
             link,
             start,
@@ -102,7 +102,7 @@ impl Host {
             is_logging: false,
             lines_left: 0,
             shared: SharedData::default(),
-            metrics: Metrics::default(),
+            metrics: DefinedMetrics::default(),
         }
     }
 
@@ -131,8 +131,8 @@ impl Host {
         }
         match self.content(is_response) {
             Ok(content) => Ok(content.len()),
-            Err(Failure::Status(_)) => Ok(0),
-            Err(Failure::Fatal(error)) => Err(error),
+            Err(HostCallError::Status(_)) => Ok(0),
+            Err(HostCallError::Fatal(error)) => Err(error),
         }
     }
 
@@ -142,9 +142,9 @@ impl Host {
     }
 
     /// Returns the body bytes that have arrived but not been forwarded, fetching any missing ones from the data plane.
-    pub(crate) fn content(&mut self, is_response: bool) -> Result<&mut Vec<u8>, Failure> {
+    pub(crate) fn content(&mut self, is_response: bool) -> Result<&mut Vec<u8>, HostCallError> {
         let (number, link) = (Self::number(self.context), &mut self.link);
-        let stream = self.streams.get_mut(&self.context).ok_or(Status::NotFound)?;
+        let stream = self.streams.get_mut(&self.context).ok_or(AbiStatus::NotFound)?;
         let message = stream.message(is_response);
         if message.covered < message.held {
             let given = link.ask(number, wanted::What::BodyOfResponse(is_response)).map_err(wasmtime::Error::from)?;
@@ -158,7 +158,7 @@ impl Host {
     }
 }
 
-impl ResourceLimiter for Host {
+impl ResourceLimiter for HostState {
     fn memory_growing(&mut self, _: usize, desired: usize, _: Option<usize>) -> wasmtime::Result<bool> {
         wasmtime::ensure!(desired <= MEMORY_LEN_MAX, "it needs more than {} MiB of memory", MEMORY_LEN_MAX >> 20);
         Ok(true)

@@ -20,7 +20,7 @@ const LENGTH_LEN: usize = 4;
 
 /// The link to the data plane. Output is buffered until [`flush`](Self::flush), so that the answers to a batch of
 /// messages take one system call.
-pub(crate) struct Link {
+pub(crate) struct DataPlaneLink {
     socket: UnixStream,
     /// The socket's current read timeout.
     timeout: Option<Duration>,
@@ -31,7 +31,7 @@ pub(crate) struct Link {
     set_aside: VecDeque<ToPlugin>,
 }
 
-impl Link {
+impl DataPlaneLink {
     pub(crate) fn new(socket: UnixStream) -> Self {
         let (buffer, [input, output]) = (vec![0; READ_LEN].into(), Default::default());
         Self { socket, timeout: None, buffer, input, output, set_aside: VecDeque::new() }

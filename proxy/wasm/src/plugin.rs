@@ -11,8 +11,8 @@ use wasmtime::{
 
 use crate::calls::linker;
 use crate::calls::other::LINES_MAX;
-use crate::host::{Answered, Host, ROOT, Sent};
-use crate::stream::{Due, Message, Stage, Stream};
+use crate::host::{Answered, HostState, PendingCall, ROOT};
+use crate::stream::{Due, GuestStream, Message, MessageStage};
 
 /// The fuel of one callback, in WebAssembly instructions: about 10 ms.
 const CALLBACK_FUEL: u64 = 30_000_000;
@@ -43,31 +43,35 @@ struct Callbacks {
 }
 
 /// A running instance.
-struct Running {
-    store: Store<Host>,
+struct VmInstance {
+    store: Store<HostState>,
     callbacks: Callbacks,
 }
 
 /// The plug-in, whose instance is replaced when it fails.
-pub(crate) struct Plugin {
+pub(crate) struct PluginVm {
     engine: Engine,
-    module: InstancePre<Host>,
-    running: Option<Running>,
+    module: InstancePre<HostState>,
+    running: Option<VmInstance>,
 }
 
-fn export<P: WasmParams, R: WasmResults>(instance: &Instance, store: &mut Store<Host>, name: &str) -> Callback<P, R> {
+fn export<P: WasmParams, R: WasmResults>(
+    instance: &Instance,
+    store: &mut Store<HostState>,
+    name: &str,
+) -> Callback<P, R> {
     instance.get_typed_func(store, name).ok()
 }
 
-impl Running {
-    fn start(engine: &Engine, module: &InstancePre<Host>, host: Host) -> wasmtime::Result<Self> {
+impl VmInstance {
+    fn start(engine: &Engine, module: &InstancePre<HostState>, host: HostState) -> wasmtime::Result<Self> {
         let mut store = Store::new(engine, host);
         store.limiter(|host| host);
         let callbacks = Self::initialize(&mut store, module)?;
         Ok(Self { store, callbacks })
     }
 
-    fn initialize(store: &mut Store<Host>, module: &InstancePre<Host>) -> wasmtime::Result<Callbacks> {
+    fn initialize(store: &mut Store<HostState>, module: &InstancePre<HostState>) -> wasmtime::Result<Callbacks> {
         store.set_fuel(START_FUEL)?;
         (store.data_mut().context, store.data_mut().lines_left) = (ROOT, LINES_MAX);
         let instance = module.instantiate(&mut *store)?;
@@ -118,7 +122,7 @@ impl Running {
 
     /// Calls the plug-in on behalf of a context.
     fn call<P: WasmParams, R: WasmResults>(
-        store: &mut Store<Host>,
+        store: &mut Store<HostState>,
         context: i32,
         callback: &Callback<P, R>,
         arguments: P,
@@ -162,9 +166,9 @@ impl Running {
 
     fn send_passed(&mut self, context: i32, is_response: bool) -> wasmtime::Result<()> {
         let Some(message) = self.message(context, is_response) else { return Ok(()) };
-        let (passed, is_over) = (message.passed(), message.stage == Stage::Over);
+        let (passed, is_over) = (message.passed(), message.stage == MessageStage::Over);
         if let Some(passed) = passed {
-            self.store.data_mut().link.send(Host::number(context), Out::Passed(Passed { is_response, ..passed }));
+            self.store.data_mut().link.send(HostState::number(context), Out::Passed(Passed { is_response, ..passed }));
         }
         if is_response && is_over { self.finish(context) } else { Ok(()) }
     }
@@ -206,10 +210,10 @@ impl Running {
                     is_over: part.is_last,
                     ..Passed::default()
                 };
-                self.store.data_mut().link.send(Host::number(context), Out::Passed(passed));
+                self.store.data_mut().link.send(HostState::number(context), Out::Passed(passed));
                 return Ok(());
             }
-            self.store.data_mut().streams.insert(context, Stream::default());
+            self.store.data_mut().streams.insert(context, GuestStream::default());
             self.create(context)?;
         }
         if !self.message(context, is_response).is_some_and(|message| message.take(part)) {
@@ -221,7 +225,9 @@ impl Running {
     fn answer(&mut self, answer: &Answer) -> wasmtime::Result<()> {
         let Self { store, callbacks } = self;
         let host = store.data_mut();
-        let Some(Sent { context: Some(context), is_grpc, .. }) = host.calls.remove(&answer.call) else { return Ok(()) };
+        let Some(PendingCall { context: Some(context), is_grpc, .. }) = host.calls.remove(&answer.call) else {
+            return Ok(());
+        };
         if context != ROOT && !host.streams.contains_key(&context) {
             return Ok(());
         }
@@ -243,7 +249,7 @@ impl Running {
     }
 }
 
-impl Running {
+impl VmInstance {
     /// Advances the messages that a callback of another context has resumed. An error includes the context that failed.
     fn pass_resumed(&mut self) -> Result<(), (i32, wasmtime::Error)> {
         while let Some((context, is_response)) = self.store.data_mut().resumed.pop_first() {
@@ -275,9 +281,9 @@ impl Running {
     }
 }
 
-impl Plugin {
+impl PluginVm {
     /// Compiles a module and starts an instance.
-    pub(crate) fn start(module: &[u8], host: Host) -> wasmtime::Result<Self> {
+    pub(crate) fn start(module: &[u8], host: HostState) -> wasmtime::Result<Self> {
         let mut config = Config::new();
         config.consume_fuel(true);
         // Copy-on-write would keep the initial memory in a file.
@@ -296,15 +302,15 @@ impl Plugin {
         // Language runtimes import many functions that are never called.
         linker.define_unknown_imports_as_traps(&module)?;
         let module = linker.instantiate_pre(&module)?;
-        let running = Some(Running::start(&engine, &module, host)?);
+        let running = Some(VmInstance::start(&engine, &module, host)?);
         Ok(Self { engine, module, running })
     }
 
-    fn running(&mut self) -> &mut Running {
+    fn running(&mut self) -> &mut VmInstance {
         self.running.as_mut().expect("one that fails is replaced at once")
     }
 
-    pub(crate) fn host(&mut self) -> &mut Host {
+    pub(crate) fn host(&mut self) -> &mut HostState {
         self.running().store.data_mut()
     }
 
@@ -322,8 +328,8 @@ impl Plugin {
 
     pub(crate) fn tick(&mut self) -> wasmtime::Result<()> {
         self.work(ROOT, |running| {
-            let Running { store, callbacks } = running;
-            Running::call(store, ROOT, &callbacks.tick, ROOT).map(|_| ())
+            let VmInstance { store, callbacks } = running;
+            VmInstance::call(store, ROOT, &callbacks.tick, ROOT).map(|_| ())
         })
     }
 
@@ -333,15 +339,19 @@ impl Plugin {
             // A failure of the instance clears the list.
             let Some(queue) = self.host().queued.pop_front() else { break };
             self.work(ROOT, |running| {
-                let Running { store, callbacks } = running;
-                Running::call(store, ROOT, &callbacks.queue_ready, (ROOT, queue)).map(|_| ())
+                let VmInstance { store, callbacks } = running;
+                VmInstance::call(store, ROOT, &callbacks.queue_ready, (ROOT, queue)).map(|_| ())
             })?;
         }
         Ok(())
     }
 
     /// Runs `work` for a context. If the plug-in fails, a new instance continues without that request.
-    fn work(&mut self, context: i32, work: impl FnOnce(&mut Running) -> wasmtime::Result<()>) -> wasmtime::Result<()> {
+    fn work(
+        &mut self,
+        context: i32,
+        work: impl FnOnce(&mut VmInstance) -> wasmtime::Result<()>,
+    ) -> wasmtime::Result<()> {
         let running = self.running();
         let done = work(running).map_err(|error| (context, error)).and_then(|()| running.pass_resumed());
         let Err(mut failed) = done else { return Ok(()) };
@@ -353,9 +363,9 @@ impl Plugin {
             }
             let running = self.running.take().expect("one that fails is replaced at once");
             let mut host = running.store.into_data();
-            host.link.send(Host::number(context), Out::Failed(reason(&error)));
+            host.link.send(HostState::number(context), Out::Failed(reason(&error)));
             host.reset(context);
-            let running = self.running.insert(Running::start(&self.engine, &self.module, host)?);
+            let running = self.running.insert(VmInstance::start(&self.engine, &self.module, host)?);
             match running.replay_all() {
                 Ok(()) => return Ok(()),
                 Err(next) => failed = next,

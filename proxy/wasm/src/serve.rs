@@ -9,9 +9,9 @@ use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::to_plugin::Message as In;
 use isthmus_wire::plugin::{Start, Started};
 
-use crate::host::Host;
-use crate::link::Link;
-use crate::plugin::{Plugin, reason};
+use crate::host::HostState;
+use crate::link::DataPlaneLink;
+use crate::plugin::{PluginVm, reason};
 use crate::sandbox::Sandbox;
 
 /// The shortest read timeout on the socket.
@@ -20,19 +20,19 @@ const SOON: Duration = Duration::from_millis(1);
 /// Serves the data plane on standard input until it closes the socket.
 pub(crate) fn serve() -> io::Result<()> {
     let socket = UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    let link = Link::new(socket.try_clone()?);
+    let link = DataPlaneLink::new(socket.try_clone()?);
     // Fails if standard input is not a socket.
     socket.peer_addr()?;
     let Err(error) = run(link, socket.try_clone()?) else { return Ok(()) };
     if error.downcast_ref::<io::Error>().is_some_and(|error| error.kind() == ErrorKind::UnexpectedEof) {
         return Ok(());
     }
-    let mut link = Link::new(socket);
+    let mut link = DataPlaneLink::new(socket);
     link.send(0, Out::Failed(reason(&error)));
     link.flush()
 }
 
-fn first(link: &mut Link, _: &Sandbox) -> wasmtime::Result<Start> {
+fn first(link: &mut DataPlaneLink, _: &Sandbox) -> wasmtime::Result<Start> {
     loop {
         match link.next()?.map(|message| message.message) {
             Some(Some(In::Start(start))) => return Ok(start),
@@ -42,7 +42,7 @@ fn first(link: &mut Link, _: &Sandbox) -> wasmtime::Result<Start> {
     }
 }
 
-fn run(mut link: Link, socket: UnixStream) -> wasmtime::Result<()> {
+fn run(mut link: DataPlaneLink, socket: UnixStream) -> wasmtime::Result<()> {
     let sandbox =
         Sandbox::enter(socket).map_err(|error| wasmtime::format_err!("cannot restrict its process: {error}"))?;
     let mut start = first(&mut link, &sandbox)?;
@@ -50,7 +50,7 @@ fn run(mut link: Link, socket: UnixStream) -> wasmtime::Result<()> {
         sandbox.limit_memory(start.memory_max)?;
     }
     let module = std::mem::take(&mut start.module);
-    let mut plugin = Plugin::start(&module, Host::new(link, start))?;
+    let mut plugin = PluginVm::start(&module, HostState::new(link, start))?;
     drop(module);
     plugin.host().link.send(0, Out::Started(Started { lacks_landlock: !sandbox.has_landlock }));
     let mut ticked = Instant::now();

@@ -6,16 +6,16 @@ use std::mem::take;
 use bytes::Bytes;
 use isthmus_wire::plugin::{Part, Passed};
 
-use crate::headers::Headers;
+use crate::headers::PluginHeaders;
 
 /// A request and its response.
 #[derive(Default)]
-pub(crate) struct Stream {
+pub(crate) struct GuestStream {
     pub(crate) request: Message,
     pub(crate) response: Message,
 }
 
-impl Stream {
+impl GuestStream {
     pub(crate) fn message(&mut self, is_response: bool) -> &mut Message {
         if is_response { &mut self.response } else { &mut self.request }
     }
@@ -23,7 +23,7 @@ impl Stream {
 
 /// The part of a message that is next to be forwarded.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(crate) enum Stage {
+pub(crate) enum MessageStage {
     /// Nothing has arrived yet.
     #[default]
     Awaited,
@@ -45,17 +45,17 @@ pub(crate) enum Due {
 /// A request or a response.
 #[derive(Default)]
 pub(crate) struct Message {
-    pub(crate) stage: Stage,
+    pub(crate) stage: MessageStage,
     /// The headers as received, before any changes.
     pub(crate) original: Bytes,
-    pub(crate) headers: Headers,
+    pub(crate) headers: PluginHeaders,
     /// The number of body bytes that have arrived but not been forwarded.
     pub(crate) held: usize,
     /// The local copy of the first `covered` of those bytes, including the plug-in's changes.
     pub(crate) content: Vec<u8>,
     pub(crate) covered: usize,
     pub(crate) is_written: bool,
-    pub(crate) trailers: Option<Headers>,
+    pub(crate) trailers: Option<PluginHeaders>,
     is_last: bool,
     parts: u32,
     /// Whether more of the body, or its end, has arrived since the last body callback.
@@ -71,11 +71,11 @@ impl Message {
     /// Adds a received part. Returns false if its headers or trailers are malformed.
     pub(crate) fn take(&mut self, part: Part) -> bool {
         if let Some(headers) = part.headers {
-            let Some(read) = Headers::read(&headers) else { return false };
-            (self.stage, self.original, self.headers) = (Stage::Headers, headers, read);
+            let Some(read) = PluginHeaders::read(&headers) else { return false };
+            (self.stage, self.original, self.headers) = (MessageStage::Headers, headers, read);
         }
         if let Some(trailers) = part.trailers {
-            let Some(read) = Headers::read(&trailers) else { return false };
+            let Some(read) = PluginHeaders::read(&trailers) else { return false };
             self.trailers = Some(read);
         }
         self.parts = self.parts.wrapping_add(1);
@@ -98,16 +98,16 @@ impl Message {
             self.is_paused = false;
             self.release_stage();
         }
-        let count = |headers: Option<&Headers>| headers.map_or(0, Headers::len);
+        let count = |headers: Option<&PluginHeaders>| headers.map_or(0, PluginHeaders::len);
         match self.stage {
-            Stage::Headers if !self.is_paused => {
+            MessageStage::Headers if !self.is_paused => {
                 Some(Due::Headers { count: self.headers.len(), is_end: self.is_bare() })
             }
             // A plug-in that has paused the body is still called for each new chunk.
-            Stage::Body if take(&mut self.has_unseen_body) => {
+            MessageStage::Body if take(&mut self.has_unseen_body) => {
                 Some(Due::Body { is_end: self.is_last && self.trailers.is_none() })
             }
-            Stage::Trailers if !self.is_paused => Some(Due::Trailers { count: count(self.trailers.as_ref()) }),
+            MessageStage::Trailers if !self.is_paused => Some(Due::Trailers { count: count(self.trailers.as_ref()) }),
             _ => None,
         }
     }
@@ -116,8 +116,8 @@ impl Message {
     pub(crate) fn answered(&mut self, pauses: bool) {
         self.is_paused = pauses && !take(&mut self.is_resumed);
         // The trailers callback runs even while the body is paused, and its result applies to both.
-        if self.is_paused && self.stage == Stage::Body && self.is_last && self.trailers.is_some() {
-            (self.stage, self.is_paused) = (Stage::Trailers, false);
+        if self.is_paused && self.stage == MessageStage::Body && self.is_last && self.trailers.is_some() {
+            (self.stage, self.is_paused) = (MessageStage::Trailers, false);
         } else if !self.is_paused {
             self.release_stage();
         }
@@ -125,14 +125,14 @@ impl Message {
 
     /// Resets the unforwarded parts for a new instance. Returns whether the headers were already forwarded.
     pub(crate) fn reset_for_replay(&mut self) -> bool {
-        if self.stage == Stage::Headers {
-            self.headers = Headers::read(&self.original).unwrap_or_default();
+        if self.stage == MessageStage::Headers {
+            self.headers = PluginHeaders::read(&self.original).unwrap_or_default();
         }
         self.content.clear();
         (self.covered, self.is_written) = (0, false);
         self.has_unseen_body |= self.is_paused;
         (self.is_paused, self.is_resumed) = (false, false);
-        !matches!(self.stage, Stage::Awaited | Stage::Headers)
+        !matches!(self.stage, MessageStage::Awaited | MessageStage::Headers)
     }
 
     /// Discards changes to headers that were already forwarded.
@@ -143,9 +143,9 @@ impl Message {
 
     /// Returns the parts released since the last call.
     pub(crate) fn passed(&mut self) -> Option<Passed> {
-        self.passed.wants_more = self.stage == Stage::Body && self.is_paused && !self.is_last;
+        self.passed.wants_more = self.stage == MessageStage::Body && self.is_paused && !self.is_last;
         let passed = Some(take(&mut self.passed)).filter(|passed| *passed != Passed::default())?;
-        Some(Passed { parts: self.parts, is_over: self.stage == Stage::Over, ..passed })
+        Some(Passed { parts: self.parts, is_over: self.stage == MessageStage::Over, ..passed })
     }
 
     fn is_bare(&self) -> bool {
@@ -154,25 +154,25 @@ impl Message {
 
     fn release_stage(&mut self) {
         match self.stage {
-            Stage::Headers => {
+            MessageStage::Headers => {
                 (self.passed.headers, self.passed.changes) = (true, self.headers.take_changes());
-                self.stage = if self.is_bare() { Stage::Over } else { Stage::Body };
+                self.stage = if self.is_bare() { MessageStage::Over } else { MessageStage::Body };
             }
-            Stage::Body => {
+            MessageStage::Body => {
                 self.release();
                 if self.is_last {
-                    self.stage = if self.trailers.is_some() { Stage::Trailers } else { Stage::Over };
+                    self.stage = if self.trailers.is_some() { MessageStage::Trailers } else { MessageStage::Over };
                 }
             }
-            Stage::Trailers => {
+            MessageStage::Trailers => {
                 if (self.length() > 0 || self.is_written) && !self.passed.body {
                     self.release();
                 }
-                let changes = self.trailers.as_mut().map(Headers::take_changes).unwrap_or_default();
+                let changes = self.trailers.as_mut().map(PluginHeaders::take_changes).unwrap_or_default();
                 (self.passed.trailers, self.passed.trailer_changes) = (true, changes);
-                self.stage = Stage::Over;
+                self.stage = MessageStage::Over;
             }
-            Stage::Awaited | Stage::Over => {}
+            MessageStage::Awaited | MessageStage::Over => {}
         }
     }
 
@@ -203,7 +203,7 @@ mod tests {
         message.answered(false);
         assert_eq!(message.due(), Some(Due::Body { is_end: true }));
         message.answered(false);
-        assert_eq!((message.due(), message.stage), (None, Stage::Over));
+        assert_eq!((message.due(), message.stage), (None, MessageStage::Over));
         let passed = message.passed().expect("all of it");
         assert!(passed.headers && passed.body && passed.replacement.is_none() && !passed.wants_more);
         assert_eq!((passed.length, passed.parts, passed.is_over), (3, 1, true));
@@ -225,7 +225,7 @@ mod tests {
         message.answered(true);
         assert_eq!((message.due(), message.passed()), (None, None));
         message.is_resumed = true;
-        assert_eq!((message.due(), message.stage), (None, Stage::Over));
+        assert_eq!((message.due(), message.stage), (None, MessageStage::Over));
         assert_eq!(message.passed().expect("the body").length, 5);
     }
 

@@ -10,7 +10,7 @@ use isthmus_settings::registry::Timing;
 use isthmus_tests::bench::{Quantity, Report, Samples};
 use tokio::net::TcpListener;
 
-use super::gateway::{Gateway, PATIENCE, Place};
+use super::gateway::{Gateway, JOIN_TIMEOUTS, Place};
 use super::world;
 
 const FLEETS: [usize; 3] = [10, 50, 200];
@@ -40,10 +40,15 @@ async fn of_size(report: &mut Report, count: usize) -> io::Result<()> {
         let (place, listener) = Place::new(&format!("cluster-{number}")).await;
         let token = gateways[0].mint(&place, Duration::from_secs(60)).await;
         let begun = Instant::now();
-        let member =
-            member::join(&place.name, &place.data(), &token, PATIENCE, &[isthmus_federation::route::Connect::tcp()])
-                .await
-                .map_err(io::Error::other)?;
+        let member = member::join(
+            &place.name,
+            &place.data(),
+            &token,
+            JOIN_TIMEOUTS,
+            &[isthmus_federation::route::Connect::tcp()],
+        )
+        .await
+        .map_err(io::Error::other)?;
         let gateway = Gateway::run_at(Timing::default(), member, listener).await;
         gateway.sees("every export", |registry| registry.exports().len() == EXPORTS).await;
         joins.push(begun.elapsed());

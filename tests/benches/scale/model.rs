@@ -10,7 +10,7 @@ use isthmus_model::health::Reach;
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::command::Command;
 use isthmus_model::service::Capacity;
-use isthmus_model::view::{Builder, Sources, View};
+use isthmus_model::view::{Builder, View, ViewSources};
 use isthmus_tests::bench::{Quantity, Report, Samples};
 use rustix::time::{ClockId, clock_gettime};
 use tokio::sync::watch;
@@ -134,12 +134,12 @@ fn set(number: usize, port: u16) -> Command {
 struct Gateway {
     registry: watch::Sender<Arc<Registry>>,
     view: watch::Sender<Arc<View>>,
-    sources: Sources,
+    sources: ViewSources,
     builder: Builder,
 }
 
 impl Gateway {
-    fn new(sources: Sources) -> Self {
+    fn new(sources: ViewSources) -> Self {
         let builder = Builder::new(sources.clone());
         let (registry, view) = (sources.registry.clone(), builder.view().clone());
         Self { registry: watch::Sender::new(registry), view: watch::Sender::new(view), sources, builder }

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::fixture::{self, ROOT};
-use isthmus_model::health::{Agreement, PeerHealth, PeerTable, Reach};
+use isthmus_model::health::{PeerHealth, PeerTable, Reach, ReplicaFreshness};
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::command::{Command, Entry};
+use isthmus_model::registry::command::{Command, RegistryEntry};
 use isthmus_model::registry::node::{Introduction, NodeId, Requests, SealingKey};
 use isthmus_model::registry::token::{Grant, Invitation, TokenId};
 use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Export, LocalService, ServicePort};
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_model::view::{Site, Sources};
+use isthmus_model::view::{Site, ViewSources};
 
 /// Clusters in the federation, with one gateway each.
 pub(crate) const CLUSTERS: usize = 200;
@@ -37,8 +37,8 @@ pub(crate) fn export(port: u16) -> Export {
 }
 
 /// An entry as the leader writes it into the log.
-pub(crate) fn entry(origin: usize, command: Command) -> Entry {
-    Entry::new(cluster(origin), UnixMillis(1_790_000_000_000), command)
+pub(crate) fn entry(origin: usize, command: Command) -> RegistryEntry {
+    RegistryEntry::new(cluster(origin), UnixMillis(1_790_000_000_000), command)
 }
 
 /// Returns a digest that is unique to gateway `number` and `which`.
@@ -93,7 +93,7 @@ pub(crate) fn registry(exports: usize) -> Registry {
 
 /// Returns the sources of the first cluster's gateway. Its own services have two instances each, and every other
 /// gateway has reported the capacity of its services.
-pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
+pub(crate) fn sources(registry: Registry, exports: usize) -> ViewSources {
     let mut catalog = LocalCatalog::default();
     let mut peers: BTreeMap<NodeId, PeerHealth> = BTreeMap::new();
     for number in 0..exports {
@@ -111,7 +111,7 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
     let introduction = introduction(0);
     let federation = "acme.mesh".parse().expect("valid");
     let site = Site { federation, cluster: introduction.cluster, locality: introduction.locality };
-    Sources {
+    ViewSources {
         site: Arc::new(site),
         registry: Arc::new(registry),
         catalog: Arc::new(catalog),
@@ -121,10 +121,10 @@ pub(crate) fn sources(registry: Registry, exports: usize) -> Sources {
         ingress: None,
         pod_networks: Arc::default(),
         has_flat_network: false,
-        compares_clusters: true,
+        has_brownout_failover: true,
         health_path: None,
         forwarders: Arc::default(),
-        agreement: Agreement::default(),
+        agreement: ReplicaFreshness::default(),
         targets: Default::default(),
     }
 }

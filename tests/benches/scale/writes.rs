@@ -15,7 +15,7 @@ use isthmus_tests::bench::{Quantity, Report, Samples};
 use tokio::task::JoinSet;
 
 use super::etcd::{self, Client, Etcd};
-use super::gateway::{Gateway, PATIENCE, Place};
+use super::gateway::{Gateway, JOIN_TIMEOUTS, Place};
 use super::world;
 
 const CLIENTS: [usize; 2] = [1, 64];
@@ -148,10 +148,15 @@ async fn three() -> io::Result<(Vec<Place>, Vec<Gateway>)> {
     for cluster in ["us-west", "eu-central"] {
         let (place, listener) = Place::new(cluster).await;
         let token = gateways[0].mint(&place, Duration::from_secs(60)).await;
-        let member =
-            member::join(&place.name, &place.data(), &token, PATIENCE, &[isthmus_federation::route::Connect::tcp()])
-                .await
-                .map_err(io::Error::other)?;
+        let member = member::join(
+            &place.name,
+            &place.data(),
+            &token,
+            JOIN_TIMEOUTS,
+            &[isthmus_federation::route::Connect::tcp()],
+        )
+        .await
+        .map_err(io::Error::other)?;
         gateways.push(Gateway::run_at(Timing::default(), member, listener).await);
         places.push(place);
     }

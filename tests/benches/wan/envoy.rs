@@ -59,6 +59,6 @@ impl Envoys {
     /// The route to a port of the application.
     pub(crate) fn route(pair: &Pair, port: u16) -> Route {
         let host = PAIRS[usize::from(port == Pair::TCP)].0;
-        Route { address: (pair.ip(0, host), port).into(), host: "envoy".to_owned(), connects: false }
+        Route { address: (pair.ip(0, host), port).into(), host: "envoy".to_owned(), uses_connect: false }
     }
 }

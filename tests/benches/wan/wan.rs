@@ -27,11 +27,11 @@ use tokio::task::{block_in_place, spawn_blocking};
 
 /// The time for TCP to reach the link's rate, and the duration of the measurement that follows.
 const WARM_UP: Duration = Duration::from_secs(5);
-const MEASURED: Duration = Duration::from_secs(10);
+const MEASURE_DURATION: Duration = Duration::from_secs(10);
 /// The interval of small requests.
-const INTERVAL: Duration = Duration::from_millis(50);
+const REQUEST_INTERVAL: Duration = Duration::from_millis(50);
 /// The time for the link's queues to drain.
-const PAUSE: Duration = Duration::from_secs(2);
+const DRAIN_TIME: Duration = Duration::from_secs(2);
 
 const FAST: Conditions = Conditions::millis(80).mbit(300);
 const FAR: Conditions = Conditions::millis(200).mbit(300);
@@ -108,7 +108,7 @@ async fn wan(mut pair: Pair) -> io::Result<Report> {
             if row.line.loss > 0.0 {
                 // Warm up with one download: a service gets a connection per stream only after it has had a long
                 // stream.
-                block_in_place(|| route.transfer(Transfer::Download, 1, PAUSE, || ()))?;
+                block_in_place(|| route.transfer(Transfer::Download, 1, DRAIN_TIME, || ()))?;
             }
             measured.push(measure(&pair, route, row).await?);
         }
@@ -121,7 +121,7 @@ async fn wan(mut pair: Pair) -> io::Result<Report> {
                 Err(error) => println!("  Envoy has no figure: {error}"),
             }
         }
-        judge(&mut report, row, &measured);
+        report_row(&mut report, row, &measured);
     }
     Ok(report)
 }
@@ -137,13 +137,14 @@ async fn measure(pair: &Pair, route: Route, row: &'static Row) -> io::Result<Mea
             Load::Tunnel => (Transfer::Download, 1),
             Load::Upload => (Transfer::Upload(&application), 1),
         };
-        std::thread::sleep(PAUSE);
+        std::thread::sleep(DRAIN_TIME);
         route.transfer(transfer, streams, WARM_UP, || {
             if row.p50_max.is_none() {
-                std::thread::sleep(MEASURED);
+                std::thread::sleep(MEASURE_DURATION);
                 return Duration::ZERO;
             }
-            let times = route.requests("GET", MEASURED.div_duration_f64(INTERVAL) as u32, INTERVAL);
+            let times =
+                route.requests("GET", MEASURE_DURATION.div_duration_f64(REQUEST_INTERVAL) as u32, REQUEST_INTERVAL);
             times.into_iter().map(|time| time.unwrap_or(Duration::MAX)).collect::<Samples>().percentile(50)
         })
     };
@@ -151,7 +152,7 @@ async fn measure(pair: &Pair, route: Route, row: &'static Row) -> io::Result<Mea
 }
 
 /// Prints a row of the table, and reports its ratios. `measured` is in the order of the columns.
-fn judge(report: &mut Report, row: &Row, measured: &[Measured]) {
+fn report_row(report: &mut Report, row: &Row, measured: &[Measured]) {
     let cells = |cell: fn(&Measured) -> String| measured.iter().map(cell).collect::<Vec<_>>().join(" | ");
     println!("| {} | {} |", row.name, cells(|(mbit, _)| format!("{mbit:.1} Mbit/s")));
     if row.p50_max.is_some() {

@@ -10,9 +10,9 @@ use isthmus_model::registry::command::Command;
 use isthmus_model::rules::traffic::TrafficPolicy;
 use isthmus_model::service::ServiceSettings;
 use isthmus_model::view::Extent;
-use isthmus_proxy::listeners::{BoundListener, Role};
+use isthmus_proxy::listeners::{BoundListener, ListenerRole};
 use isthmus_proxy::metrics::ServiceLabels;
-use isthmus_proxy::net::tcp::{Network as _, TcpStream};
+use isthmus_proxy::net::tcp::{TcpStream, VirtualNetwork as _};
 use isthmus_settings::sidecar::{INBOUND_PORT, OUTBOUND_PORT};
 use parking_lot::Mutex;
 use serde_json::json;
@@ -20,7 +20,7 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
-use super::WELL;
+use super::HEALTHY;
 use crate::simulation::applications::{Stream, read_head, set_incomplete};
 use crate::simulation::federation::{FIRST_CLIENT, Federation, GATEWAYS, Host};
 use crate::simulation::network::Network;
@@ -29,10 +29,10 @@ const SERVICE: &str = "shop/app";
 const PORT: u16 = 80;
 /// The time for the processes to discover each other, and the duration of traffic before the fault, for one caller and
 /// for many.
-const START: Duration = Duration::from_secs(2);
+const STARTUP_TIME: Duration = Duration::from_secs(2);
 const WARM_UP: [Duration; 2] = [Duration::from_secs(6), Duration::from_secs(15)];
-const IN_TIME: Duration = Duration::from_millis(500);
-const PATIENCE: Duration = Duration::from_secs(3);
+const GOOD_LATENCY_MAX: Duration = Duration::from_millis(500);
+const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Half of an upload's body. The client pauses between the two halves.
 static UPLOAD_PART: [u8; 70_000] = [0; 70_000];
 
@@ -56,14 +56,14 @@ pub(super) struct Side {
     pub(super) faulty: u8,
     pub(super) percent: usize,
     pub(super) fault: Fault,
-    pub(super) millis: u64,
+    pub(super) latency_ms: u64,
     /// The number of calls that one instance serves concurrently. Further calls queue.
     pub(super) slots: usize,
 }
 
 /// A kind of call that is always slow or always fails, in every cluster.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Odd {
+pub(super) enum AtypicalCall {
     LongPoll,
     SlowPath,
     FailingPath,
@@ -75,7 +75,7 @@ pub(super) enum Odd {
 pub(super) struct Scenario {
     pub(super) sides: [Side; 3],
     /// The fault's duration in seconds. `measured` is the measurement window, in seconds after the fault begins.
-    pub(super) lasts: u64,
+    pub(super) fault_secs: u64,
     pub(super) measured: Range<u64>,
     pub(super) callers: u8,
     /// The total calls per second of the near callers. `far_rate` is the rate of a caller in `c1` whose calls stay in
@@ -83,7 +83,7 @@ pub(super) struct Scenario {
     pub(super) rate: u32,
     pub(super) far_rate: u32,
     /// The kind of atypical call to mix in, and its percentage of all calls.
-    pub(super) odd: Option<(Odd, usize)>,
+    pub(super) atypical: Option<(AtypicalCall, usize)>,
     pub(super) is_tcp: bool,
     /// Whether the near callers use the ClusterIP.
     pub(super) is_local: bool,
@@ -99,7 +99,7 @@ pub(super) struct Results {
     pub(super) good: f64,
     /// The upper bound on `good` if the same calls had stayed in their clusters. Assumes a lasting fault of all
     /// instances.
-    pub(super) good_at_home: f64,
+    pub(super) good_without_failover: f64,
     /// The percentage of the calls that an application has read.
     pub(super) arrived: f64,
     /// The percentage of the near callers' calls that went to another cluster. `swing` is its range over two-second
@@ -112,7 +112,7 @@ pub(super) struct Results {
 struct Call {
     began: Instant,
     from: u8,
-    odd: Option<Odd>,
+    atypical: Option<AtypicalCall>,
     /// A random number below 100 for each cluster. The call hits the fault there if the number is below
     /// [`Side::percent`].
     draws: [usize; 3],
@@ -129,15 +129,15 @@ struct Run {
 
 impl Scenario {
     pub(super) fn new(sides: [Side; 3]) -> Self {
-        let (far_rate, odd, is_tcp, fails_over, settings, policy, evacuated) = Default::default();
+        let (far_rate, atypical, is_tcp, fails_over, settings, policy, evacuated) = Default::default();
         Self {
             sides,
-            lasts: 1_000,
+            fault_secs: 1_000,
             measured: 10..30,
             callers: 1,
             rate: 40,
             far_rate,
-            odd,
+            atypical,
             is_tcp,
             is_local: false,
             fails_over,
@@ -148,7 +148,7 @@ impl Scenario {
     }
 
     /// Measures from the start of the fault, so that trial calls to other clusters are included.
-    pub(super) fn all_the_time(self) -> Self {
+    pub(super) fn measured_from_start(self) -> Self {
         Self { measured: 0..10, ..self }
     }
 
@@ -172,17 +172,17 @@ impl Scenario {
 
     pub(super) async fn run(self, network: Network) -> Results {
         let (federation, fault_at) =
-            (Federation::new(network.clone()), Instant::now() + START + WARM_UP[usize::from(self.callers > 1)]);
+            (Federation::new(network.clone()), Instant::now() + STARTUP_TIME + WARM_UP[usize::from(self.callers > 1)]);
         let run = Arc::new(Run { scenario: self.clone(), network: network.clone(), fault_at, calls: Mutex::default() });
         let mut doomed = Vec::new();
         for (cluster, side) in (0..).zip(self.sides) {
             let (machines, is_meshed): (Vec<_>, _) =
-                ((0..side.instances).map(|n| Host(cluster, 21 + n)).collect(), network.below(2) == 0);
+                ((0..side.instances).map(|n| Host(cluster, 21 + n)).collect(), network.random_below(2) == 0);
             federation.catalogs[usize::from(cluster)]
                 .send_replace(Arc::new(self.catalog(cluster, &machines, is_meshed)));
             for (number, host) in (0..).zip(machines) {
                 let pid = network
-                    .start(host.ip(), |_| run.clone().serve(host, if number < side.faulty { side } else { WELL }));
+                    .start(host.ip(), |_| run.clone().serve(host, if number < side.faulty { side } else { HEALTHY }));
                 doomed.extend((side.fault == Fault::Dead).then_some(pid));
                 if is_meshed {
                     federation.launch_sidecar(host);
@@ -192,7 +192,7 @@ impl Scenario {
         federation.start(
             self.evacuated.map(|name| Command::Evacuate { cluster: name.parse().expect("valid"), percent: 100 }),
         );
-        let has_sidecars = self.callers > 1 || network.below(3) > 0;
+        let has_sidecars = self.callers > 1 || network.random_below(3) > 0;
         let near = (0..self.callers).map(|n| if has_sidecars { Host(0, FIRST_CLIENT + n) } else { GATEWAYS[0] });
         let near = near.map(|host| (host, self.rate / u32::from(self.callers)));
         for (host, rate) in near.chain([(Host(1, FIRST_CLIENT), self.far_rate)]).filter(|(_, rate)| *rate > 0) {
@@ -203,7 +203,7 @@ impl Scenario {
         }
         sleep_until(fault_at).await;
         doomed.into_iter().for_each(|pid| network.kill(pid));
-        sleep_until(run.after(self.measured.end) + PATIENCE).await;
+        sleep_until(run.after(self.measured.end) + CALL_TIMEOUT).await;
         let labels = ServiceLabels { service: SERVICE.into() };
         run.results(
             federation.running().planes.values().map(|one| one.metrics().ejections.get_or_create(&labels).get()).sum(),
@@ -228,13 +228,13 @@ impl Run {
             |seconds: &Range<u64>| percent(seconds, &|call| (call.from == 0).then_some(call.arrived_in > Some(0)));
         let is_good_at_home = |call: &Call| {
             let (side, draw) = (self.scenario.sides[usize::from(call.from)], call.draws[usize::from(call.from)]);
-            Some(draw >= side.percent && Duration::from_millis(side.millis) < IN_TIME)
+            Some(draw >= side.percent && Duration::from_millis(side.latency_ms) < GOOD_LATENCY_MAX)
         };
         let periods = measured.clone().step_by(2).map(|from| far(&(from..from + 2)));
         let swing = periods.clone().fold(0.0, f64::max) - periods.fold(100.0, f64::min);
         Results {
-            good: percent(measured, &|call| call.odd.is_none().then_some(call.is_good)),
-            good_at_home: percent(measured, &is_good_at_home),
+            good: percent(measured, &|call| call.atypical.is_none().then_some(call.is_good)),
+            good_without_failover: percent(measured, &is_good_at_home),
             arrived: percent(measured, &|call| Some(call.arrived_in.is_some())),
             far: far(measured),
             swing,
@@ -261,26 +261,31 @@ impl Run {
     ) -> io::Result<()> {
         loop {
             let number = read_head(&mut stream).await?.rsplit('/').next().and_then(|last| last.parse::<usize>().ok());
-            let (odd, draw) = {
+            let (atypical, draw) = {
                 let call = &mut self.calls.lock()[number.expect("a number")];
                 call.arrived_in = Some(host.0);
-                (call.odd, call.draws[usize::from(host.0)])
+                (call.atypical, call.draws[usize::from(host.0)])
             };
-            let side =
-                if (self.fault_at..self.after(self.scenario.lasts)).contains(&Instant::now()) { faulty } else { WELL };
-            let work = async |millis| {
+            let side = if (self.fault_at..self.after(self.scenario.fault_secs)).contains(&Instant::now()) {
+                faulty
+            } else {
+                HEALTHY
+            };
+            let work = async |latency_ms| {
                 let wait = Duration::from_millis(if side.fault == Fault::Shed { 100 } else { 1_000_000 });
                 let Ok(_slot) = timeout(wait, slots.acquire()).await else { return 503 };
-                sleep(Duration::from_millis(millis)).await;
+                sleep(Duration::from_millis(latency_ms)).await;
                 200
             };
-            let status = match odd {
-                Some(Odd::LongPoll) => work(self.network.below(4_000) as u64).await,
-                Some(Odd::SlowPath) => work(2_000).await,
-                Some(Odd::FailingPath) => 500,
-                Some(Odd::Invalid) => 400,
-                Some(Odd::Upload) => stream.read_exact(&mut vec![0; 2 * UPLOAD_PART.len()]).await.map(|_| 200)?,
-                None if draw >= side.percent => work(side.millis).await,
+            let status = match atypical {
+                Some(AtypicalCall::LongPoll) => work(self.network.random_below(4_000) as u64).await,
+                Some(AtypicalCall::SlowPath) => work(2_000).await,
+                Some(AtypicalCall::FailingPath) => 500,
+                Some(AtypicalCall::Invalid) => 400,
+                Some(AtypicalCall::Upload) => {
+                    stream.read_exact(&mut vec![0; 2 * UPLOAD_PART.len()]).await.map(|_| 200)?
+                }
+                None if draw >= side.percent => work(side.latency_ms).await,
                 None => {
                     set_incomplete(&stream, side.fault == Fault::Reset);
                     let Fault::Status(status) = side.fault else { return Ok(()) };
@@ -293,28 +298,32 @@ impl Run {
 
     /// Begins calls at a fixed rate, whether or not earlier ones have ended.
     async fn keep_calling(self: Arc<Self>, federation: Arc<Federation>, host: Host, rate: u32) {
-        sleep(START).await;
+        sleep(STARTUP_TIME).await;
         // This listener simulates the ClusterIP, to which a kernel would redirect.
-        let role = Role::Service { name: SERVICE.parse().expect("valid"), port: PORT, extent: Extent::Cluster };
+        let role = ListenerRole::Service { name: SERVICE.parse().expect("valid"), port: PORT, extent: Extent::Cluster };
         let local = BoundListener::bind(host.at(PORT), federation.running().planes[&host].clone(), role);
         tokio::spawn(local.expect("bound").serve(Default::default()));
-        let mut began = Instant::now() + Duration::from_millis(self.network.below(1_000) as u64) / rate;
+        let mut began = Instant::now() + Duration::from_millis(self.network.random_below(1_000) as u64) / rate;
         while began < self.after(self.scenario.measured.end) {
             sleep_until(began).await;
-            let odd = self.scenario.odd.filter(|(_, percent)| self.network.below(100) < *percent).map(|(odd, _)| odd);
+            let atypical = self
+                .scenario
+                .atypical
+                .filter(|(_, percent)| self.network.random_below(100) < *percent)
+                .map(|(atypical, _)| atypical);
             let (run, number) = (self.clone(), self.calls.lock().len());
-            let draws = [100; 3].map(|bound| self.network.below(bound));
-            self.calls.lock().push(Call { began, from: host.0, odd, draws, arrived_in: None, is_good: false });
+            let draws = [100; 3].map(|bound| self.network.random_below(bound));
+            self.calls.lock().push(Call { began, from: host.0, atypical, draws, arrived_in: None, is_good: false });
             tokio::spawn(async move {
-                let status = timeout(PATIENCE, run.call(host, number, odd)).await;
+                let status = timeout(CALL_TIMEOUT, run.call(host, number, atypical)).await;
                 run.calls.lock()[number].is_good =
-                    matches!(status, Ok(Ok(status)) if status == "200") && began.elapsed() < IN_TIME;
+                    matches!(status, Ok(Ok(status)) if status == "200") && began.elapsed() < GOOD_LATENCY_MAX;
             });
             began += Duration::from_secs(1) / rate;
         }
     }
 
-    async fn call(&self, host: Host, number: usize, odd: Option<Odd>) -> io::Result<String> {
+    async fn call(&self, host: Host, number: usize, atypical: Option<AtypicalCall>) -> io::Result<String> {
         let name = format!("app.shop.svc.clusterset.local:{PORT}");
         let port = if self.scenario.is_local || host.0 > 0 { PORT } else { OUTBOUND_PORT };
         let mut stream = BufReader::with_capacity(1_024, TcpStream::connect(host.at(port)).await?);
@@ -328,7 +337,7 @@ impl Run {
             }
         }
         // Uploads use the path of ordinary calls, so that only their size distinguishes them.
-        let (path, parts) = if odd == Some(Odd::Upload) { (None, 2) } else { (odd, 0) };
+        let (path, parts) = if atypical == Some(AtypicalCall::Upload) { (None, 2) } else { (atypical, 0) };
         let length = parts * UPLOAD_PART.len();
         stream
             .write_all(
@@ -338,7 +347,7 @@ impl Run {
             .await?;
         for _ in 0..parts {
             stream.write_all(&UPLOAD_PART).await?;
-            sleep(if Instant::now() < self.fault_at { Duration::ZERO } else { PATIENCE / 3 }).await;
+            sleep(if Instant::now() < self.fault_at { Duration::ZERO } else { CALL_TIMEOUT / 3 }).await;
         }
         read_head(&mut stream).await
     }

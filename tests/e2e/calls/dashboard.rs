@@ -47,7 +47,7 @@ async fn commands_work(cluster: &Cluster) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs chromedriver, Python packages, a full run"]
-async fn few_and_a_thousand_services_stay_readable() {
+async fn dashboard_graph_is_readable_with_few_and_with_1000_services() {
     let [east] = start(["us-east"]).await;
     // One application serves them all.
     let app = Workload::run(&east, "reviews", 20, Mesh::None, Offer::Exported).await;

@@ -33,7 +33,7 @@ async fn failing(cluster: &Cluster, [from, to, step]: [&str; 3]) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_cause_is_named_with_its_remedy() {
+async fn explain_names_the_failing_step_and_its_remedy() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let mut reviews = Workload::exported(&west, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;
@@ -82,7 +82,7 @@ async fn a_cause_is_named_with_its_remedy() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_load_balancer_without_gateways_is_not_blamed_on_certificates() {
+async fn explain_fails_at_gateway_step_if_load_balancer_has_no_backends() {
     let [east, mut west] = start(["us-east", "us-west"]).await;
     let _reviews = Workload::exported(&west, "reviews", 20).await;
     east.sees("reviews", "us-west", 1).await;
@@ -169,7 +169,7 @@ fn mistakes(service: &str) -> Vec<Mistake> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn the_verdict_is_that_of_a_real_call_with_and_without_sidecars() {
+async fn explain_verdict_matches_a_real_call_with_and_without_sidecars() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let client = Client::run(&east, "web", 30).await;
     for (mesh, account, number) in [(Mesh::Sidecar, "meshed", 20), (Mesh::None, "bare", 21)] {

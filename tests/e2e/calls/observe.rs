@@ -146,7 +146,7 @@ async fn collector(name: &str, place: &Cluster) -> Process {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages"]
-async fn a_lost_collector_costs_spans_and_no_request() {
+async fn collector_outage_drops_spans_but_fails_no_request() {
     let place = Cluster::new("collector", "");
     let mut collecting = collector("first", &place).await;
     let extra = format!("tracing: {{endpoint: \"{}:4317\", sample: 100%}}\n", place.host(9));
@@ -175,7 +175,7 @@ async fn a_lost_collector_costs_spans_and_no_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Python packages"]
-async fn a_trace_of_the_clients_has_spans_of_both_clusters() {
+async fn client_initiated_trace_has_spans_from_both_clusters() {
     let place = Cluster::new("collector", "");
     let address = place.host(9);
     for (protocol, port) in [("grpc", "4317"), ("http", "4318")] {

@@ -10,7 +10,7 @@ use crate::workload::{Client, HTTP, Workload, answers_from};
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn requests_are_shown_and_logged_for_a_while() {
+async fn tap_and_log_commands_show_requests_for_a_limited_time() {
     let [east] = start_with(["us-east"], "access_log: {tap_headers: [x-request-id]}\n").await;
     let reviews = Workload::exported(&east, "reviews", 20).await;
     let client = Client::run(&east, "productpage", 30).await;

@@ -166,7 +166,7 @@ fn kill_plugins(sidecar: &Process) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Rust for WebAssembly, a full run"]
-async fn a_new_version_takes_over_without_a_lost_request() {
+async fn plugin_upgrade_loses_no_request() {
     let plugins = compiled();
     let shop = open(plugins).await;
     let to = shop.client.outbound();

@@ -53,7 +53,7 @@ async fn mirror(address: SocketAddr) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Rust for WebAssembly"]
-async fn no_request_passes_a_plugin_as_bytes() {
+async fn request_disguised_as_opaque_tcp_cannot_bypass_a_plugin() {
     let plugins = compiled();
     let shop = open(plugins).await;
     mirror((shop.east.host(ECHO), TCP).into()).await;
@@ -89,7 +89,7 @@ async fn no_request_passes_a_plugin_as_bytes() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Rust for WebAssembly"]
-async fn a_plugin_forges_neither_a_length_nor_a_line_of_the_log() {
+async fn plugin_cannot_forge_content_length_or_log_lines() {
     let plugins = compiled();
     let shop = open(plugins).await;
     shop.plug("tested", "hostile", "").await;

@@ -78,7 +78,7 @@ async fn all_succeed(h2load: &Path, at: SocketAddr, requests: u32, args: &[&str]
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs h2load, nginx"]
-async fn no_request_fails_when_the_server_ends_its_connections_after_every_few() {
+async fn no_request_fails_when_server_closes_connections_every_20_requests() {
     let [h2load, nginx] = installed(["h2load", "nginx"]);
     let few = "keepalive_requests 20;";
     let start = |directory: &Path, address| nginx::start(&nginx, directory, address, few);

@@ -46,7 +46,7 @@ async fn a_grpc_server_may_be_behind_ports_named_http_and_grpc_web() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, python3"]
-async fn names_keep_their_spelling_and_an_http1_server_may_be_behind_any_name() {
+async fn header_case_is_preserved_and_http1_server_works_on_a_port_named_http2() {
     let ports = [Port::new("http", 9080), Port { name: "http2", number: 8080, at: 9080 }];
     let pair =
         Pair::run("soap", &ports, |directory, address| app(directory, "soap", (address, 9080).into(), &[])).await;
@@ -91,7 +91,7 @@ async fn tls_passes_a_port_named_http_and_hides_no_request() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3, squid"]
-async fn a_forward_proxy_gets_what_clients_send_for_others() {
+async fn forward_proxy_service_receives_requests_for_other_hosts() {
     let [squid] = installed(["squid"]);
     let pair = Pair::run("squid", &[Port::new("http", 8080)], |directory, address| {
         let config = format!(

@@ -12,7 +12,7 @@ use super::{Shop, app, certify_app, curl, object, until};
 use crate::federation::{host, port};
 use crate::workload::{HTTP, Mesh, Offer, TCP, manifests};
 
-fn beside((account, address, mesh): (&str, Ipv4Addr, Mesh), service: &str, name: &str, port: u16) -> String {
+fn extra_service((account, address, mesh): (&str, Ipv4Addr, Mesh), service: &str, name: &str, port: u16) -> String {
     let all = manifests(service, &[address], mesh, Offer::Exported);
     let all = all.replace(&format!("name: http, port: {HTTP}"), &format!("name: {name}, port: {port}"));
     format!("---\n{}", all.replace(&format!("service-account: {service}"), &format!("service-account: {account}")))
@@ -20,13 +20,13 @@ fn beside((account, address, mesh): (&str, Ipv4Addr, Mesh), service: &str, name:
 
 impl Shop {
     /// Returns the manifests of an exported Service for `port` on the instance of `echo`. `name` is the port's name.
-    fn beside_echo(&self, service: &str, name: &str, port: u16) -> String {
-        beside(("echo", self.echo, Mesh::Sidecar), service, name, port)
+    fn service_on_echo(&self, service: &str, name: &str, port: u16) -> String {
+        extra_service(("echo", self.echo, Mesh::Sidecar), service, name, port)
     }
 
     /// Like [`Self::service_on_echo`], for the instance of `other`, which has no sidecar.
-    fn beside_other(&self, service: &str, name: &str, port: u16) -> String {
-        beside(("other", self.east.host(21), Mesh::None), service, name, port)
+    fn service_on_other(&self, service: &str, name: &str, port: u16) -> String {
+        extra_service(("other", self.east.host(21), Mesh::None), service, name, port)
     }
 
     /// Returns the forward proxies of a workload in each cluster.
@@ -37,7 +37,7 @@ impl Shop {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn another_clusters_gateway_is_believed_only_if_it_is_listed() {
+async fn client_address_from_remote_gateway_is_used_only_for_trusted_clusters() {
     for (settings, [allowed, not_denied]) in [("", [" 403 "; 2]), ("trusted_clusters: [us-west]", [" 200 "; 2])] {
         let shop = Shop::open(settings).await;
         let (proxy, url) = (shop.west.at(port::EGRESS).to_string(), format!("http://{}:{HTTP}/", host("echo")));
@@ -80,10 +80,10 @@ async fn a_virtual_service_publishes_another_namespaces_service_only_with_a_gran
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn policies_of_a_service_hold_at_its_ports_and_those_of_a_waypoint_are_a_layer() {
+async fn service_policies_apply_per_port_and_waypoint_policies_apply_in_addition() {
     let shop = Shop::open("").await;
     let _admin = app(shop.east.directory(), "admin", (shop.echo, 9081).into(), &[]);
-    shop.east.write("admin.yaml", &shop.beside_echo("admin", "http", 9081));
+    shop.east.write("admin.yaml", &shop.service_on_echo("admin", "http", 9081));
     let (proxy, url) = (shop.near.outbound().to_string(), format!("http://{}:9081/", host("admin")));
     let of = |service: &str, rules: &str| {
         policy(
@@ -130,7 +130,7 @@ async fn connect_and_get(proxy: SocketAddr) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn connect_passes_only_to_forward_proxies_or_where_no_request_is_checked() {
+async fn connect_is_allowed_only_to_forward_proxies_or_ports_without_http_rules() {
     let shop = Shop::open("").await;
     let plain = manifests("echo", &[shop.echo], Mesh::Sidecar, Offer::Exported);
     let declared = plain.replacen("{name: http,", "{name: http, appProtocol: http,", 1);
@@ -165,12 +165,12 @@ async fn connect_passes_only_to_forward_proxies_or_where_no_request_is_checked()
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn no_tls_reaches_a_port_whose_app_protocol_is_http_by_any_service() {
+async fn tls_to_a_port_with_app_protocol_http_is_refused_through_every_service() {
     let shop = Shop::open("").await;
     certify_app(shop.east.directory(), "DNS:localhost").await;
     let _secure = app(shop.east.directory(), "secure", (shop.echo, 8443).into(), &["tls"]);
     let services = [("named", "http"), ("opaque", "tls"), ("undeclared", "web")];
-    let by_name: String = services.map(|(service, name)| shop.beside_echo(service, name, 8443)).concat();
+    let by_name: String = services.map(|(service, name)| shop.service_on_echo(service, name, 8443)).concat();
     let declared = by_name.replacen("{name: http,", "{name: http, appProtocol: http,", 1);
     for (objects, expected) in [(by_name, "secure over TLS"), (declared, "\nexit ")] {
         shop.apply(&objects);
@@ -183,12 +183,12 @@ async fn no_tls_reaches_a_port_whose_app_protocol_is_http_by_any_service() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn a_gateway_passes_no_tls_to_an_instance_without_a_sidecar_whose_app_protocol_is_http() {
+async fn gateway_refuses_tls_to_an_http_port_of_an_instance_without_sidecar() {
     let shop = Shop::open("").await;
     certify_app(shop.east.directory(), "DNS:localhost").await;
     let _secure = app(shop.east.directory(), "secure", (shop.east.host(21), 8443).into(), &["tls"]);
     let services = [("named", "http"), ("opaque", "tls"), ("undeclared", "web")];
-    let by_name: String = services.map(|(service, name)| shop.beside_other(service, name, 8443)).concat();
+    let by_name: String = services.map(|(service, name)| shop.service_on_other(service, name, 8443)).concat();
     let declared = by_name.replacen("{name: http,", "{name: http, appProtocol: http,", 1);
     for (objects, expected) in [(by_name, "secure over TLS"), (declared, "\nexit ")] {
         shop.apply(&objects);
@@ -205,10 +205,13 @@ async fn a_gateway_passes_no_tls_to_an_instance_without_a_sidecar_whose_app_prot
 async fn a_gateway_applies_the_token_rules_of_the_called_port_only() {
     let shop = Shop::open("").await;
     let _admin = app(shop.east.directory(), "admin", (shop.east.host(21), 9081).into(), &[]);
-    let both = shop.beside_other("both", "http", HTTP).replace(&format!("tcp, port: {TCP}"), "http-admin, port: 9081");
+    let both =
+        shop.service_on_other("both", "http", HTTP).replace(&format!("tcp, port: {TCP}"), "http-admin, port: 9081");
     let rules = "targetRefs: [{kind: Service, name: admin}], \
                  jwtRules: [{issuer: idp, jwksUri: 'http://other.shop.svc.cluster.local:9080/keys'}]";
-    shop.apply(&(both + &shop.beside_other("admin", "http", 9081) + &object("RequestAuthentication", "shop/a", rules)));
+    shop.apply(
+        &(both + &shop.service_on_other("admin", "http", 9081) + &object("RequestAuthentication", "shop/a", rules)),
+    );
     let proxy = shop.far.outbound().to_string();
     for (port, expected) in [(9081, " 401 "), (HTTP, " 200 ")] {
         let url = format!("http://{}:{port}/", host("both"));

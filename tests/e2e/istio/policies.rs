@@ -42,7 +42,7 @@ async fn admits(shop: &Shop, objects: &str, statuses: [u16; 4]) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn policies_apply_to_whom_they_name() {
+async fn authorization_policies_match_only_the_named_sources() {
     let shop =
         Shop::open("trustDomainAliases: [corp.example.com]\ningress_labels: [role=edge]\ningress_namespaces: [edge]")
             .await;
@@ -93,7 +93,7 @@ async fn policies_apply_to_whom_they_name() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn a_policy_that_cannot_be_read_closes_what_it_selects() {
+async fn invalid_policy_fails_closed_for_the_selected_workloads() {
     let shop = Shop::open("").await;
     shop.east.write("front.yaml", &front_door());
     let open =
@@ -128,7 +128,7 @@ async fn a_policy_that_cannot_be_read_closes_what_it_selects() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn keys_come_from_a_service_and_claims_choose_the_route() {
+async fn jwks_is_fetched_from_a_service_and_jwt_claims_select_the_route() {
     let shop = Shop::open("").await;
     run("openssl", &["genrsa", "-out", &shop.east.path("issuer.key").display().to_string()]).await.expect("installed");
     let issuer = format!("http://{}:{HTTP}/token", shop.east.host(21));
@@ -158,7 +158,7 @@ async fn keys_come_from_a_service_and_claims_choose_the_route() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Rust for WebAssembly, openssl, python3"]
-async fn a_program_is_pulled_with_the_login_of_a_secret() {
+async fn wasm_plugin_is_pulled_with_an_image_pull_secret() {
     let programs = compiled();
     let mut east = Cluster::new("us-east", "found: true");
     let (registry, echo) = (east.host(40), east.host(20));

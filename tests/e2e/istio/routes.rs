@@ -25,7 +25,7 @@ fn route(parent: &str, rule: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn the_fields_of_routes_are_followed() {
+async fn route_fields_are_applied_to_requests() {
     let shop = Shop::open("").await;
     let to_other = |condition: &str| rules("shop", &format!("match: [{{{condition}}}], {OTHER}"));
     let cookie = format!("Cookie: a={}; user=ann", "a".repeat(40_000));
@@ -95,7 +95,7 @@ async fn the_fields_of_routes_are_followed() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs curl, openssl, python3"]
-async fn at_a_gateway_catch_alls_go_last_and_private_rules_count() {
+async fn gateway_matches_catch_all_routes_last_and_applies_private_rules() {
     let shop = Shop::open("").await;
     let entering = |name: &str, rule: &str| {
         object("VirtualService", name, &format!("hosts: [www.example.com], gateways: [public], http: [{rule}]"))

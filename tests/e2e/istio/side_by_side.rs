@@ -207,7 +207,7 @@ async fn a_sidecar_waits_for_istiod_unless_istio_is_gone() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root, ip, iptables, curl, openssl, python3, envoy, Python packages"]
-async fn istio_calls_a_strict_workload_under_names_that_policies_see() {
+async fn istio_callers_reach_a_strict_workload_and_policies_match_their_identity() {
     let netns = Netns::new("istio").expect("a network namespace");
     let mut east = Cluster::new("us-east", "found: true").within(netns.name());
     let istio = Istio::start(&east, Some(&netns)).await;

@@ -3,7 +3,7 @@
 use isthmus_tests::harness::{wait_and_confirm, wait_until};
 
 use super::{Kubernetes, REVIEWS, Turn};
-use crate::guides::{Reader, blocks};
+use crate::guides::{GuideShell, blocks};
 use crate::interop::installed;
 
 /// The pages of the manual whose shell blocks are all executed.
@@ -40,7 +40,7 @@ metadata: {name: public, namespace: outside}
 spec: {gatewayClassName: isthmus, listeners: [{name: http, port: 80, protocol: HTTP}]}
 ";
 
-impl Reader {
+impl GuideShell {
     /// Empties both clusters, and adds them to the shell's kubeconfig under the context names that the pages use.
     async fn with_clusters(self, [east, west]: &[Kubernetes; 2], [east_name, west_name]: [&str; 2]) -> Self {
         west.prepare().await;
@@ -53,8 +53,8 @@ impl Reader {
     }
 
     /// Switches to the kubectl `context`, and runs the first pending block that contains `text`.
-    async fn follow(&mut self, context: &str, text: &str) -> String {
-        let block = self.block(text);
+    async fn run_in_context(&mut self, context: &str, text: &str) -> String {
+        let block = self.take_block(text);
         self.run(&format!("kubectl config use-context {context} > /dev/null\n{block}")).await
     }
 
@@ -67,11 +67,11 @@ impl Reader {
             cluster.kubectl(["-n", "kube-system", "rollout", "restart", "deployment/coredns"], "").await;
         }
         // Run these blocks in one shell, so that the port-forward stays open.
-        let mut script = self.block("isthmus sample").to_owned();
+        let mut script = self.take_block("isthmus sample").to_owned();
         if !script.contains("port-forward") {
-            script += self.block("port-forward");
+            script += self.take_block("port-forward");
         }
-        script += self.block("--replicas=0");
+        script += self.take_block("--replicas=0");
         let said = self.run(&script).await;
         let values = |key| said.lines().filter_map(move |line| line.trim().strip_prefix(key)?.split('"').nth(1));
         values("\"service\":")
@@ -81,7 +81,7 @@ impl Reader {
     }
 
     async fn run_block(&mut self, text: &str) {
-        let block = self.block(text);
+        let block = self.take_block(text);
         self.run(block).await;
     }
 }
@@ -90,12 +90,12 @@ impl Reader {
 #[ignore = "needs Kubernetes, two minutes: `just nightly` runs it"]
 async fn the_guide_for_kind_ends_with_a_call_that_fails_over() {
     let turn = Turn::unjoined().await;
-    let reader = Reader::new(&[include_str!("../../../docs/start/kind.md")], &[]);
+    let reader = GuideShell::new(&[include_str!("../../../docs/start/kind.md")], &[]);
     let mut reader = reader.with_clusters(turn.clusters, ["kind-east", "kind-west"]).await;
     let mut answers = reader.fail_over(turn.clusters).await;
     answers.sort();
     assert_eq!(answers, ["details east", "productpage east", "ratings east", "reviews west"]);
-    assert_eq!(reader.unread, [""; 0]);
+    assert_eq!(reader.pending_blocks, [""; 0]);
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -104,20 +104,21 @@ async fn the_commands_of_the_manual_work() {
     let turn = Turn::unjoined().await;
     let [helm] = installed(["helm"]);
     let clusters @ [east, west] = turn.clusters;
-    let mut reader = Reader::new(&PAGES, &[&helm]).with_clusters(clusters, ["us-east", "us-west"]).await;
+    let mut reader = GuideShell::new(&PAGES, &[&helm]).with_clusters(clusters, ["us-east", "us-west"]).await;
     let dns = west.dns().await;
     let app = REVIEWS.split("---").next().expect("a Deployment").replace("reviews", "own");
     std::fs::write(reader.directory.path().join("app.yaml"), app).expect("written");
     let chart = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart");
     reader.run(&format!("helm package {chart}; mkdir manifests; cp app.yaml manifests")).await;
-    reader.follow("us-east", "check --pre").await;
-    reader.follow("us-east", "check --pre").await;
+    reader.run_in_context("us-east", "check --pre").await;
+    reader.run_in_context("us-east", "check --pre").await;
     let mut answers = reader.fail_over(clusters).await;
     let (before, after) = answers.split_at_mut(4);
     after.sort();
     assert!(before.iter().all(|answer| answer.ends_with(" us-east")), "{before:?}");
     assert_eq!(after, ["details us-east", "productpage us-east", "ratings us-west", "reviews us-west"]);
-    let answer = reader.follow("us-east", "kind: ServiceExport").await + &reader.follow("us-east", "run test").await;
+    let answer = reader.run_in_context("us-east", "kind: ServiceExport").await
+        + &reader.run_in_context("us-east", "run test").await;
     assert!(answer.contains(r#""caller": "spiffe://us-west.acme.mesh/"#), "{answer}");
     for cluster in clusters {
         let annotations = async || cluster.get("kube-system", "configmap/coredns", ".metadata.annotations").await;
@@ -125,21 +126,21 @@ async fn the_commands_of_the_manual_work() {
     }
     let tasks = ["isthmus check --context", "check -f", "diagnose", "export-rule", "share=90", "failover=clusterset"];
     for text in tasks.into_iter().chain(["evacuate", "access_log.requests", "isthmus upgrade"]) {
-        reader.follow("us-east", text).await;
+        reader.run_in_context("us-east", text).await;
     }
     // Delete these deployments, to save the time of restarting them in later steps.
     reader.run("kubectl -n shop delete deployment productpage details ratings").await;
-    reader.follow("us-east", "problem list").await;
+    reader.run_in_context("us-east", "problem list").await;
     west.kubectl(["delete", "namespace", "shop"], "").await;
     for text in ["isthmus.dev/inject=enabled", "inject -f", "uninstall --context"] {
-        reader.follow("us-east", text).await;
+        reader.run_in_context("us-east", text).await;
     }
     west.kubectl(["wait", "--for=delete", "namespace/isthmus-system", "--timeout=5m"], "").await;
     with_helm(&mut reader, west).await;
     assert_eq!(west.dns().await, dns);
 
     east.prepare().await;
-    reader.follow("us-east", "helm show crds").await;
+    reader.run_in_context("us-east", "helm show crds").await;
     let found = "isthmus ca create --federation acme.mesh --out root
         isthmus install --context us-east --federation acme.mesh --cluster us-east --found --root offline --root-cert root/root.crt &
         until isthmus --context us-east csr list -o json 2> /dev/null | grep -q isthmus-0; do sleep 1; done
@@ -152,13 +153,13 @@ async fn the_commands_of_the_manual_work() {
             "{found}\nrm -f *.json; bash -e -c \"$(cat <<'END'\n{signing}\nEND\n)\" <<< yes || sleep 1\ndone; wait $!"
         ))
         .await;
-    assert_eq!(reader.unread, [""; 0]);
+    assert_eq!(reader.pending_blocks, [""; 0]);
     east.prepare().await;
 }
 
 /// Installs, changes and removes the chart.
-async fn with_helm(reader: &mut Reader, west: &Kubernetes) {
-    reader.follow("us-west", "helm install").await;
+async fn with_helm(reader: &mut GuideShell, west: &Kubernetes) {
+    reader.run_in_context("us-west", "helm install").await;
     reader.run("kubectl -n isthmus-system rollout status statefulset/isthmus --timeout=5m").await;
     west.apply(GATEWAY).await;
     let programmed = async || west.get("outside", "gateway/public", ".status.conditions[1].status").await;
@@ -174,8 +175,8 @@ async fn with_helm(reader: &mut Reader, west: &Kubernetes) {
         assert_eq!(reader.run(&ask("isthmus")).await.starts_with("yes"), is_given, "{right}");
         assert!(reader.run(&ask("default")).await.starts_with("no"), "{right}");
     }
-    reader.follow("us-west", "helm upgrade").await;
-    reader.follow("us-west", "helm uninstall").await;
+    reader.run_in_context("us-west", "helm upgrade").await;
+    reader.run_in_context("us-west", "helm uninstall").await;
     let left = "kubectl -n isthmus-system get -o name leases,secrets,services,jobs,pods,clusterproperties,gatewayclasses 2> /dev/null";
     wait_and_confirm("nothing to be left", async || reader.run(left).await, String::is_empty).await;
     assert_eq!(programmed().await, "Unknown");

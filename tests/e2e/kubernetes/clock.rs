@@ -9,7 +9,7 @@ use isthmus_tests::harness::wait_until;
 use serde_json::json;
 
 use super::{Clusters, Kubernetes, Scope};
-use crate::clock::{environment, library};
+use crate::clock::{environment, faketime_library};
 
 const SYSTEM: &str = "isthmus-system";
 const GATEWAYS: [&str; 2] = ["isthmus-0", "isthmus-1"];
@@ -73,9 +73,9 @@ impl Kubernetes {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, faketime, a full run"]
-async fn the_lease_stays_and_the_webhook_gets_a_certificate_when_clocks_jump() {
+async fn clock_jumps_keep_the_lease_holder_and_renew_the_webhook_certificate() {
     let Clusters { west, .. } = &Clusters::joined(Scope::Exclusive).await;
-    let library = library();
+    let library = faketime_library();
     let old = west.age_certificate().await;
     west.preload(&library).await;
     wait_until("the old certificate to serve", async || west.adds_sidecars().await).await;

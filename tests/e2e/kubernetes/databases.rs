@@ -38,7 +38,7 @@ impl Pod<'_> {
     }
 
     /// Reruns `script` until its output contains `words` exactly `times` times.
-    async fn says(self, script: &str, words: &str, times: usize) {
+    async fn wait_for_output(self, script: &str, words: &str, times: usize) {
         wait_until(&format!("{} in {}: {script}", self.2, self.0.context), async || {
             let said = self.run(script).await;
             println!("{script}: {said}");
@@ -59,22 +59,22 @@ impl Pod<'_> {
 }
 
 /// Waits until etcdctl 3.4 reaches all three etcd members from each of `members`, and a write succeeds.
-async fn etcd_is_whole(members: [Pod<'_>; 2]) {
+async fn wait_for_healthy_etcd(members: [Pod<'_>; 2]) {
     for member in members {
-        member.says("etcdctl endpoint status --cluster -w json", "\"Endpoint\"", 3).await;
+        member.wait_for_output("etcdctl endpoint status --cluster -w json", "\"Endpoint\"", 3).await;
     }
-    members[0].says("etcdctl put key $HOSTNAME", "OK", 1).await;
+    members[0].wait_for_output("etcdctl put key $HOSTNAME", "OK", 1).await;
 }
 
 /// Waits until all Valkey members know each other, and a write at the primary reaches the replicas.
-async fn valkey_is_whole(members: [Pod<'_>; 3], value: &str) {
+async fn wait_for_healthy_valkey(members: [Pod<'_>; 3], value: &str) {
     for member in members {
-        member.says("valkey-cli -p 26379 info sentinel", "slaves=2,sentinels=3", 1).await;
+        member.wait_for_output("valkey-cli -p 26379 info sentinel", "slaves=2,sentinels=3", 1).await;
     }
-    members[2].says(&format!("valkey-cli -h {VALKEY_PRIMARY} info replication"), "state=online", 2).await;
-    members[2].says(&format!("valkey-cli -h {VALKEY_PRIMARY} set key {value}"), "OK", 1).await;
+    members[2].wait_for_output(&format!("valkey-cli -h {VALKEY_PRIMARY} info replication"), "state=online", 2).await;
+    members[2].wait_for_output(&format!("valkey-cli -h {VALKEY_PRIMARY} set key {value}"), "OK", 1).await;
     for member in members {
-        member.says("valkey-cli get key", value, 1).await;
+        member.wait_for_output("valkey-cli get key", value, 1).await;
     }
 }
 
@@ -92,26 +92,26 @@ async fn postgres_outlives_the_gateways([primary, standby]: [Pod<'_>; 2]) {
     let bench = standby.run("cd /tmp; kill $(cat pid) && echo alive; touch end; cat bench").await;
     println!("{bench}");
     assert!(bench.contains("alive") && !bench.contains("abort"), "{bench}");
-    standby.says("psql -Atc 'select n from kept'", "7\n", 1).await;
+    standby.wait_for_output("psql -Atc 'select n from kept'", "7\n", 1).await;
     assert_eq!(primary.run(replication).await, sender, "the standby has kept its connection");
 }
 
 /// Promotes the standby, and asserts that a client blocked on the old primary loses its connection.
-async fn postgres_moves([primary, standby]: [Pod<'_>; 2], client: Pod<'_>) {
+async fn fail_over_postgres([primary, standby]: [Pod<'_>; 2], client: Pod<'_>) {
     standby.run("psql -h $PRIMARY -c 'select pg_sleep(900)' > /tmp/pooled 2>&1 &").await;
-    primary.says("psql -Atc 'select wait_event from pg_stat_activity'", "PgSleep", 1).await;
+    primary.wait_for_output("psql -Atc 'select wait_event from pg_stat_activity'", "PgSleep", 1).await;
     primary.0.kubectl(["-n", "mesh", "label", "--overwrite", "pod/postgres", "role=former"], "").await;
-    standby.says("cat /tmp/pooled", "connection to server was lost", 1).await;
+    standby.wait_for_output("cat /tmp/pooled", "connection to server was lost", 1).await;
     primary.delete().await;
-    standby.says("psql -Atc 'select pg_promote()'", "t\n", 1).await;
+    standby.wait_for_output("psql -Atc 'select pg_promote()'", "t\n", 1).await;
     standby.0.kubectl(["-n", "mesh", "label", "--overwrite", "pod/postgres", "role=primary"], "").await;
     let insert = "psql -U postgres -h postgres.mesh.svc.clusterset.local -c 'insert into kept values (8)'";
-    client.says(insert, "INSERT 0 1", 1).await;
+    client.wait_for_output(insert, "INSERT 0 1", 1).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, eight minutes: `just nightly` runs it"]
-async fn databases_span_two_clusters_and_outlive_pods_and_gateways() {
+async fn multi_cluster_databases_survive_pod_and_gateway_restarts() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     let Clusters { east, west, .. } = clusters;
     let sites = [(east, "us-east", "2", "primary", "enabled"), (west, "us-west", "1", "standby", "disabled")];
@@ -127,26 +127,26 @@ async fn databases_span_two_clusters_and_outlive_pods_and_gateways() {
     let etcd = [Pod(east, "mixed", "etcd-0"), Pod(west, "mixed", "etcd-0")];
     let valkey = [Pod(east, "mesh", "valkey-0"), Pod(east, "mesh", "valkey-1"), Pod(west, "mesh", "valkey-0")];
     let postgres = [east, west].map(|cluster| Pod(cluster, "mesh", "postgres"));
-    etcd_is_whole(etcd).await;
-    valkey_is_whole(valkey, "first").await;
-    postgres[0].says("psql -Atc 'select state from pg_stat_replication'", "streaming", 1).await;
+    wait_for_healthy_etcd(etcd).await;
+    wait_for_healthy_valkey(valkey, "first").await;
+    postgres[0].wait_for_output("psql -Atc 'select state from pg_stat_replication'", "streaming", 1).await;
     let caller = east.get("mesh", "pod/valkey-1", ".status.podIP").await;
-    valkey[1].says("valkey-cli -h $FIRST client info", &format!(" addr={caller}:"), 1).await;
+    valkey[1].wait_for_output("valkey-cli -h $FIRST client info", &format!(" addr={caller}:"), 1).await;
 
     postgres_outlives_the_gateways(postgres).await;
 
     let name = "etcd-0.us-west.etcd.mixed.svc.clusterset.local";
     let address = etcd[0].address_of(name).await;
     tokio::join!(etcd[1].delete(), valkey[2].delete());
-    etcd_is_whole(etcd).await;
+    wait_for_healthy_etcd(etcd).await;
     assert_eq!(etcd[0].address_of(name).await, address);
-    valkey[2].says("valkey-cli get key", "first", 1).await;
-    valkey[2].says("valkey-cli -p 26379 sentinel failover main", "OK", 1).await;
-    valkey[0].says("valkey-cli role", "slave", 1).await;
-    valkey[2].says(&format!("valkey-cli -h {VALKEY_PRIMARY} set key second"), "OK", 1).await;
-    valkey[0].says("valkey-cli get key", "second", 1).await;
+    valkey[2].wait_for_output("valkey-cli get key", "first", 1).await;
+    valkey[2].wait_for_output("valkey-cli -p 26379 sentinel failover main", "OK", 1).await;
+    valkey[0].wait_for_output("valkey-cli role", "slave", 1).await;
+    valkey[2].wait_for_output(&format!("valkey-cli -h {VALKEY_PRIMARY} set key second"), "OK", 1).await;
+    valkey[0].wait_for_output("valkey-cli get key", "second", 1).await;
 
-    postgres_moves(postgres, valkey[0]).await;
+    fail_over_postgres(postgres, valkey[0]).await;
 
     for cluster in [east, west] {
         cluster.kubectl(["delete", "namespace", "mixed", "--wait=false"], "").await;

@@ -5,7 +5,7 @@ use std::path::Path;
 use isthmus_tests::harness::wait_until;
 
 use super::{CALLS_TO_REACH_BOTH_GATEWAYS, Clusters, Scope};
-use crate::advice::paste;
+use crate::advice::run_printed_commands;
 
 const NAME: &str = "late.mesh.svc.clusterset.local";
 const MISTAKES: &str = "
@@ -29,22 +29,22 @@ spec: {action: DENY, rules: [{from: [{source: {notNamespaces: [mesh]}}], to: [{o
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn mistakes_are_explained_and_the_advice_mends_them() {
+async fn misconfigurations_are_diagnosed_and_suggested_commands_fix_them() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     let (exported, _) = clusters.with_reviews().await;
     let east = clusters.east;
     let pasted = async |printed: String| {
         assert!(printed.contains(&format!("--context {} ", east.context)), "{printed}");
-        assert!(paste(&printed, Path::new("."), &[("KUBECONFIG", &east.config)]).await > 0, "{printed}");
+        assert!(run_printed_commands(&printed, Path::new("."), &[("KUBECONFIG", &east.config)]).await > 0, "{printed}");
     };
     east.apply(MISTAKES).await;
     east.kubectl(["label", "namespace", "books", "isthmus.dev/inject=true"], "").await;
-    east.says(&["problem", "list"], r#"Namespace books: label isthmus.dev/inject: "true""#).await;
+    east.wait_for_cli_output(&["problem", "list"], r#"Namespace books: label isthmus.dev/inject: "true""#).await;
     east.kubectl(["label", "namespace", "books", "isthmus.dev/inject-"], "").await;
     for words in ["did you mean isthmus.dev/failover?", r#""on" is not supported"#, "there is no Service mesh/gone"] {
-        assert_eq!(east.says(&["problem", "list"], words).await.matches(words).count(), 1);
+        assert_eq!(east.wait_for_cli_output(&["problem", "list"], words).await.matches(words).count(), 1);
     }
-    east.says(&["check"], "HTTPRoute mesh/late: there is no Service mesh/gone").await;
+    east.wait_for_cli_output(&["check"], "HTTPRoute mesh/late: there is no Service mesh/gone").await;
 
     // Every replica of CoreDNS is asked before the export. curl exits with 6 if a name does not resolve.
     let unresolved = async |name: &str| {
@@ -55,8 +55,8 @@ async fn mistakes_are_explained_and_the_advice_mends_them() {
     };
     wait_until("the zone", async || unresolved(&exported).await == 0).await;
     assert_eq!(unresolved(NAME).await, CALLS_TO_REACH_BOTH_GATEWAYS);
-    pasted(east.says(&["explain", "books/client", NAME], "no cluster exports").await).await;
-    east.says(&["explain", "books/client", NAME], "DNS answers").await;
+    pasted(east.wait_for_cli_output(&["explain", "books/client", NAME], "no cluster exports").await).await;
+    east.wait_for_cli_output(&["explain", "books/client", NAME], "DNS answers").await;
     let exports = async || east.kubectl(["-n", "mesh", "get", "serviceexport", "late"], "").await;
     wait_until("the export's state", async || exports().await.contains("Exported")).await;
     assert_eq!(unresolved(NAME).await, 0);
@@ -72,12 +72,15 @@ async fn mistakes_are_explained_and_the_advice_mends_them() {
         ("mesh", local, "/own", "200", "✓ instance"),
         ("mesh", local, "/gone", "500", "✗ route"),
     ] {
-        east.says(&["explain", &format!("{namespace}/client"), host, "--request", &format!("GET {path}")], verdict)
-            .await;
+        east.wait_for_cli_output(
+            &["explain", &format!("{namespace}/client"), host, "--request", &format!("GET {path}")],
+            verdict,
+        )
+        .await;
         let curl = format!("curl -s -m 10 -o /dev/null -w '%{{http_code}}' {host}:9080{path} || true");
         wait_until(&curl, async || east.exec(namespace, "client", &curl).await == status).await;
     }
-    pasted(east.says(&["service", "show", "mesh/none"], "service list").await).await;
+    pasted(east.wait_for_cli_output(&["service", "show", "mesh/none"], "service list").await).await;
 
     east.kubectl(["-n", "mesh", "delete", "serviceexport", "late"], "").await;
     east.delete(MISTAKES).await;

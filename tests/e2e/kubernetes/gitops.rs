@@ -29,8 +29,8 @@ struct Files {
 impl Kubernetes {
     /// Deletes the cluster, and starts an empty one.
     async fn rebuilt(&self) -> Self {
-        self.machines(&["down"]).await;
-        let config = self.machines(&["up"]).await.lines().last().expect("a kubeconfig").to_owned();
+        self.run_machines_script(&["down"]).await;
+        let config = self.run_machines_script(&["up"]).await.lines().last().expect("a kubeconfig").to_owned();
         Self { config, context: self.context.clone() }
     }
 
@@ -48,11 +48,11 @@ impl Kubernetes {
 
     /// Once one gateway is ready, sets the node's address as the Service's load balancer address. Then waits for the
     /// second gateway.
-    async fn balance(&self) {
+    async fn assign_load_balancer(&self) {
         let is_ready = async || !self.get(SYSTEM, "statefulset/isthmus", ".status.readyReplicas").await.is_empty();
         wait_until("a ready gateway", is_ready).await;
         self.kubectl(["-n", SYSTEM, "wait", "--for=jsonpath={.status.phase}=Bound", "pvc", "--all"], "").await;
-        self.machines(&["stop", "kit"]).await;
+        self.run_machines_script(&["stop", "kit"]).await;
         let status =
             json!({ "status": { "loadBalancer": { "ingress": [{ "ip": self.address().await }] } } }).to_string();
         let patch = ["-n", SYSTEM, "patch", "service/isthmus-eastwest", "--subresource=status", "-p", &status];
@@ -62,10 +62,10 @@ impl Kubernetes {
             self.kubectl(patch, "").await.contains("no change")
         };
         wait_until("the address to stay", has_stayed).await;
-        self.has_all_gateways().await;
+        self.wait_for_gateway_rollout().await;
     }
 
-    async fn logs(&self, text: &str) {
+    async fn wait_for_log(&self, text: &str) {
         let has_said = async || {
             let log = self.command("kubectl", ["-n", SYSTEM, "logs", "isthmus-0"]).output().await.expect("it ran");
             String::from_utf8_lossy(&log.stdout).contains(text)
@@ -133,7 +133,7 @@ async fn two_clusters_federate_from_files_and_each_is_rebuilt() {
 
     west.apply_files(&west_files).await;
     east.apply_files(&east_files).await;
-    tokio::join!(east.balance(), west.balance());
+    tokio::join!(east.assign_load_balancer(), west.assign_load_balancer());
     call(&west, &east).await;
     let roots = east.roots().await;
     for (cluster, files) in [(&east, &east_files), (&west, &west_files)] {
@@ -145,16 +145,16 @@ async fn two_clusters_federate_from_files_and_each_is_rebuilt() {
 
     let west = west.rebuilt().await;
     west.apply_files(&west_files).await;
-    west.balance().await;
+    west.assign_load_balancer().await;
     call(&west, &east).await;
-    west.survives("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
+    west.wait_for_fault_tolerance("any one gateway, and us-west; if us-east is lost, take over in us-west").await;
 
     // The founder holds the majority of votes, so its loss requires a manual takeover.
     let east = east.rebuilt().await;
     east.apply_files(&east_files).await;
-    east.logs("isthmus registry takeover").await;
+    east.wait_for_log("isthmus registry takeover").await;
     west.isthmus(["registry", "takeover", "--yes"]).await;
-    east.balance().await;
+    east.assign_load_balancer().await;
     call(&east, &west).await;
     assert_eq!(east.roots().await, roots);
 }

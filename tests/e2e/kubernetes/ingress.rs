@@ -48,7 +48,7 @@ spec:
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, curl, openssl"]
-async fn a_gateway_has_an_address_where_requests_come_in() {
+async fn gateway_resource_gets_an_address_and_serves_ingress_requests() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let cluster = clusters.east;

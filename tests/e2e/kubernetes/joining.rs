@@ -64,7 +64,7 @@ pub(super) async fn install([east, west]: &[Kubernetes; 2]) {
     let own = tempfile::tempdir().expect("created");
     let directory = own.path().join("root");
     let directory = directory.to_str().expect("text");
-    let root = east.isthmus_alone(["ca", "root", "--federation", DOMAIN, "--out", directory, "-o", "json"]).await;
+    let root = east.isthmus_offline(["ca", "root", "--federation", DOMAIN, "--out", directory, "-o", "json"]).await;
     let root: Value = serde_json::from_str(&root).expect("JSON");
     let (certificate, key) = (format!("{directory}/root.crt"), format!("{directory}/root.key"));
     let found = ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found"];
@@ -135,7 +135,7 @@ async fn an_import_has_an_address_for_pods_without_a_sidecar() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn both_clusters_hear_of_a_disagreement_and_the_older_export_counts() {
+async fn export_conflict_is_reported_in_both_clusters_and_the_older_export_wins() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
@@ -192,7 +192,7 @@ async fn call_both_ways(east: &Kubernetes, west: &Kubernetes) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn a_cluster_leaves_nothing_behind_and_may_come_back_without_an_open_port() {
+async fn uninstall_cleans_up_and_the_cluster_can_rejoin_without_an_open_port() {
     let Clusters { east, west, dns, .. } = &Clusters::joined(Scope::Exclusive).await;
     // Delete the pods before uninstalling, because their sidecars need the gateways.
     west.kubectl(["-n", "pods", "delete", "pods", "--all"], "").await;

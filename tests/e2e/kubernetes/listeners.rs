@@ -72,7 +72,7 @@ async fn address(cluster: &Kubernetes, namespace: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, curl, openssl"]
-async fn two_teams_have_one_host_and_listeners_of_every_kind() {
+async fn gateways_of_two_namespaces_share_a_hostname_and_serve_all_listener_types() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     clusters.with_reviews().await;
     let (east, outside) = (clusters.east, Outside(tempfile::tempdir().expect("created")));

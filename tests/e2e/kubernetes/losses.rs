@@ -16,10 +16,10 @@ use crate::workload::service_export;
 const SYSTEM: &str = "isthmus-system";
 const REVIEWS: &str = "http://reviews.books.svc.clusterset.local:9080/";
 const DETAILS: &str = "http://details.books.svc.clusterset.local:8080/";
-const TWO_CLUSTERS: &str = "any one gateway, and us-west; if us-east is lost, take over in us-west";
+const TWO_CLUSTER_TOLERANCE: &str = "any one gateway, and us-west; if us-east is lost, take over in us-west";
 /// How long calls continue after a loss: longer than a load balancer takes to notice a dead node, and enough for a few
 /// hundred calls.
-const CALLS_FOR: Duration = Duration::from_secs(30);
+const LOAD_DURATION: Duration = Duration::from_secs(30);
 /// The number of calls that may fail after a gateway is removed from its Services, until kube-proxy catches up.
 const LATE_FAILURES_MAX: u64 = 3;
 
@@ -28,7 +28,7 @@ impl Kubernetes {
         self.get(SYSTEM, &format!("pod/{gateway}"), ".spec.nodeName").await
     }
 
-    pub(super) async fn survives(&self, line: &str) {
+    pub(super) async fn wait_for_fault_tolerance(&self, line: &str) {
         let says = async || {
             let status: Value = serde_json::from_str(&self.isthmus(["status", "-o", "json"]).await).expect("JSON");
             status["survives"].as_str().is_some_and(|survives| survives.starts_with(line))
@@ -36,7 +36,7 @@ impl Kubernetes {
         wait_until(line, says).await;
     }
 
-    async fn writes(&self) {
+    async fn assert_registry_writable(&self) {
         self.isthmus(["token", "create", "--workload", "books/client"]).await;
     }
 
@@ -49,7 +49,7 @@ impl Kubernetes {
     }
 
     /// Returns the command that `isthmus check` suggests for replacing a gateway.
-    async fn replacement(&self) -> String {
+    async fn replacement_command(&self) -> String {
         wait_for("a command that replaces the gateway", async || {
             let found = String::from_utf8(self.command(binary(), ["check"]).output().await.ok()?.stdout).ok()?;
             found.lines().find(|line| line.contains("delete pvc/")).map(str::to_owned)
@@ -68,7 +68,7 @@ async fn a_node_and_then_the_first_cluster_are_lost() {
         context: contexts.lines().nth(2).expect("a third cluster").to_owned(),
     };
     install(east, west).await;
-    separate_the_gateways(east, west).await;
+    partition_the_gateways(east, west).await;
     drain_a_voters_node(east, west).await;
     lose_a_cluster_beside_a_witness(east, west, &third).await;
     lose_a_node(east, west).await;
@@ -95,13 +95,13 @@ async fn install(east: &Kubernetes, west: &Kubernetes) {
     east.apply(&service_export("details").replace("shop", "books")).await;
     east.apply(&service_export("reviews").replace("shop", "books")).await;
     tokio::join!(east.call("books", DETAILS), west.call("books", DETAILS));
-    west.survives(TWO_CLUSTERS).await;
+    west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
     let status = east.kubectl(["-n", SYSTEM, "exec", "isthmus-0", "--", "isthmus", "status"], "").await;
-    assert!(status.contains(TWO_CLUSTERS), "{status}");
+    assert!(status.contains(TWO_CLUSTER_TOLERANCE), "{status}");
 }
 
 /// Partitions the two gateways of us-east. Both must stay ready, because neither can tell which one is cut off.
-async fn separate_the_gateways(east: &Kubernetes, west: &Kubernetes) {
+async fn partition_the_gateways(east: &Kubernetes, west: &Kubernetes) {
     let image = format!("--image={}", east.get(SYSTEM, "pod/isthmus-0", ".spec.containers[0].image").await);
     let node = east.node_of("isthmus-0").await;
     let nft = async |name: &str, rules: &str| {
@@ -131,30 +131,30 @@ async fn separate_the_gateways(east: &Kubernetes, west: &Kubernetes) {
     let (both, before) = (of_both(".status.podIP").await.join(", "), ready_since().await);
     let rule = format!("type filter hook prerouting priority -300; ip saddr {{ {both} }} ip daddr {{ {both} }} drop;");
     nft("cut", &format!("table ip cut {{ chain between {{ {rule} }}; }}")).await;
-    sleep(CALLS_FOR / 2).await;
+    sleep(LOAD_DURATION / 2).await;
     let have_answered =
         async || of_both(r#".status.conditions[?(@.type=="isthmus.dev/Present")].status"#).await == ["True"; 2];
     wait_until("both gateways to answer a roll call", have_answered).await;
     assert_eq!(ready_since().await, before);
     nft("heal", "delete table ip cut").await;
-    west.survives(TWO_CLUSTERS).await;
-    west.writes().await;
+    west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
+    west.assert_registry_writable().await;
 
     // Restore the default settings for the remaining scenarios.
     east.isthmus(["upgrade", "--set", "config.east_west=null"]).await;
-    east.has_all_gateways().await;
-    west.survives(TWO_CLUSTERS).await;
+    east.wait_for_gateway_rollout().await;
+    west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
 }
 
 async fn drain_a_voters_node(east: &Kubernetes, west: &Kubernetes) {
     let node = east.node_of("isthmus-0").await;
     tokio::join!(east.start_calls("books", DETAILS), west.start_calls("books", DETAILS));
     east.kubectl(["drain", &node, "--ignore-daemonsets"], "").await;
-    west.writes().await;
-    assert!(east.replacement().await.contains("data-isthmus-0"));
+    west.assert_registry_writable().await;
+    assert!(east.replacement_command().await.contains("data-isthmus-0"));
     east.kubectl(["uncordon", &node], "").await;
-    east.has_all_gateways().await;
-    west.survives(TWO_CLUSTERS).await;
+    east.wait_for_gateway_rollout().await;
+    west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
     assert_eq!([east.failed_calls().await, west.failed_calls().await], [[""; 0]; 2]);
 }
 
@@ -162,22 +162,23 @@ async fn drain_a_voters_node(east: &Kubernetes, west: &Kubernetes) {
 async fn lose_a_cluster_beside_a_witness(east: &Kubernetes, west: &Kubernetes, third: &Kubernetes) {
     let witness = ["--role", "witness", "--set", "replicas=1"];
     third.isthmus(["install", "--cluster", "witness", "--join-via", &east.context].into_iter().chain(witness)).await;
-    west.survives("any one gateway, and any one cluster").await;
+    west.wait_for_fault_tolerance("any one gateway, and any one cluster").await;
     assert!(!west.isthmus(["ca", "show"]).await.contains("witness"), "it does not get the key");
 
     let nodes = [east.node_of("isthmus-0").await, east.node_of("isthmus-1").await];
-    let switch = async |power| join_all(nodes.iter().map(async |node| east.machines(&[power, node]).await)).await;
+    let switch =
+        async |power| join_all(nodes.iter().map(async |node| east.run_machines_script(&[power, node]).await)).await;
     switch("off").await;
     let lost = Instant::now();
-    west.writes().await;
+    west.assert_registry_writable().await;
     println!("written beside the witness {:?} after the loss", lost.elapsed());
     switch("on").await;
     // Ask the gateways whether they are back: Kubernetes has not noticed the outage.
     let is_down = async || west.isthmus(["problem", "list"]).await.contains("answer");
     wait_until("both gateways to be back", async || !is_down().await).await;
-    east.has_all_gateways().await;
+    east.wait_for_gateway_rollout().await;
     third.isthmus(["uninstall", "--purge"]).await;
-    west.survives(TWO_CLUSTERS).await;
+    west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
 }
 
 /// Permanently powers off the node of the first gateway, which holds the Lease and is the CLI's first contact.
@@ -186,14 +187,14 @@ async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
     if !first_holds_lease().await {
         east.kubectl(["-n", SYSTEM, "delete", "pod/isthmus-1"], "").await;
         wait_until("the Lease to move", first_holds_lease).await;
-        east.has_all_gateways().await;
-        west.survives(TWO_CLUSTERS).await;
+        east.wait_for_gateway_rollout().await;
+        west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
     }
     let (node, address) = (east.node_of("isthmus-0").await, east.get(SYSTEM, "pod/isthmus-0", ".status.podIP").await);
     tokio::join!(east.call("books", DETAILS), west.call("books", DETAILS));
     let impatient = format!("-m 1 {DETAILS}");
     tokio::join!(east.start_calls("books", &impatient), west.start_calls("books", DETAILS));
-    east.machines(&["off", &node]).await;
+    east.run_machines_script(&["off", &node]).await;
     let lost = Instant::now();
     let is_noticed = async || east.get(SYSTEM, &format!("node/{node}"), ".spec.taints").await.contains("unreachable");
     let removed = async {
@@ -212,15 +213,15 @@ async fn lose_a_node(east: &Kubernetes, west: &Kubernetes) {
         let notice = format!("no answer from isthmus-0 on node {node}; asking isthmus-1");
         assert!(status.status.success() && String::from_utf8_lossy(&status.stderr).contains(&notice), "{status:?}");
     };
-    let (removed_after, ..) = tokio::join!(removed, asked, west.writes(), sleep(CALLS_FOR));
+    let (removed_after, ..) = tokio::join!(removed, asked, west.assert_registry_writable(), sleep(LOAD_DURATION));
     // Each failed call takes a second.
     assert!(east.failed_calls().await.len() as u64 <= removed_after.as_secs() + LATE_FAILURES_MAX);
     assert_eq!(west.failed_calls().await, [""; 0]);
 
     wait_until("Kubernetes to notice", is_noticed).await;
-    east.shell(&east.replacement().await, &[]).await;
-    east.has_all_gateways().await;
-    west.survives(TWO_CLUSTERS).await;
+    east.shell(&east.replacement_command().await, &[]).await;
+    east.wait_for_gateway_rollout().await;
+    west.wait_for_fault_tolerance(TWO_CLUSTER_TOLERANCE).await;
 }
 
 async fn delete_the_first_cluster(east: &Kubernetes, west: &Kubernetes, third: &Kubernetes) {
@@ -228,7 +229,7 @@ async fn delete_the_first_cluster(east: &Kubernetes, west: &Kubernetes, third: &
     west.wait_for_condition("Ready").await;
     west.start_calls("books", REVIEWS).await;
     let lost = Instant::now();
-    east.machines(&["down"]).await;
+    east.run_machines_script(&["down"]).await;
     wait_until("the advice", async || west.isthmus(["problem", "list"]).await.contains("registry takeover")).await;
     west.isthmus(["registry", "takeover", "--yes"]).await;
     west.kubectl(["-n", "books", "expose", "deployment/reviews", "--name=ratings", "--port=8080"], "").await;
@@ -240,6 +241,6 @@ async fn delete_the_first_cluster(east: &Kubernetes, west: &Kubernetes, third: &
     let is_imported = async || third.isthmus(["service", "list"]).await.contains("books/ratings");
     wait_until("the new cluster to have the new service", is_imported).await;
     println!("taken over, exported and admitted {:?} after the loss", lost.elapsed());
-    sleep(CALLS_FOR).await;
+    sleep(LOAD_DURATION).await;
     assert_eq!(west.failed_calls().await, [""; 0]);
 }

@@ -75,7 +75,7 @@ async fn calls_go_on_without_the_api_server() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, two minutes: `just nightly` runs it"]
-async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
+async fn cached_names_and_the_kubernetes_api_work_while_all_gateways_are_down() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     let (name, _) = clusters.with_reviews().await;
     let east = clusters.east;
@@ -104,7 +104,7 @@ async fn names_that_were_used_and_the_api_work_while_all_gateways_are_away() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, five minutes: `just nightly` runs it"]
-async fn gateways_that_are_scaled_away_leave_and_join_again_with_new_keys() {
+async fn scaled_down_gateways_are_removed_and_rejoin_with_new_keys() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     let (name, address) = clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
@@ -140,7 +140,7 @@ async fn gateways_that_are_scaled_away_leave_and_join_again_with_new_keys() {
     )
     .await;
     assert_eq!(scaled(2).await, kept);
-    east.has_all_gateways().await;
+    east.wait_for_gateway_rollout().await;
     east.isthmus(["token", "create", "--cluster", "us-east"]).await;
 }
 

@@ -66,7 +66,7 @@ fn admission() -> Value {
 
 impl Kubernetes {
     /// Returns which of the `remedies` a command prints.
-    async fn advises<const N: usize>(&self, command: &str, remedies: [&str; N]) -> [bool; N] {
+    async fn printed_remedies<const N: usize>(&self, command: &str, remedies: [&str; N]) -> [bool; N] {
         let output = self.command(binary(), command.split(' ')).output().await.expect("it ran");
         remedies.map(|remedy| String::from_utf8_lossy(&output.stdout).contains(remedy))
     }
@@ -79,14 +79,14 @@ async fn check_names_the_settings_that_a_platform_needs() {
     let (cluster, rules) = (clusters.east, admission().to_string());
     let remedies = ["inject.redirectBy=node", "inject.agentTolerations", "exempt isthmus-system"];
     cluster.apply(&rules).await;
-    wait_until("all remedies", async || cluster.advises("check --pre", remedies).await == [true; 3]).await;
-    assert_eq!(cluster.advises("check", ["namespace mesh forbids", remedies[2]]).await, [true; 2]);
+    wait_until("all remedies", async || cluster.printed_remedies("check --pre", remedies).await == [true; 3]).await;
+    assert_eq!(cluster.printed_remedies("check", ["namespace mesh forbids", remedies[2]]).await, [true; 2]);
     cluster.delete(&rules).await;
-    wait_until("no remedy", async || cluster.advises("check --pre", remedies).await == [false; 3]).await;
+    wait_until("no remedy", async || cluster.printed_remedies("check --pre", remedies).await == [false; 3]).await;
 
     for (version, expected) in [("v1.15.6", [true, true]), ("v1.17.2", [true, false]), ("v1.18.0", [false, false])] {
         cluster.apply(&CILIUM.replace("VERSION", version)).await;
-        let advised = cluster.advises("check --pre", ["standby_endpoints=false", "networkPolicy=false"]).await;
+        let advised = cluster.printed_remedies("check --pre", ["standby_endpoints=false", "networkPolicy=false"]).await;
         assert_eq!(advised, expected, "{version}");
     }
     cluster.delete(CILIUM).await;

@@ -300,7 +300,7 @@ async fn a_service_moves_to_other_pods_without_a_failed_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes, three minutes: `just nightly` runs it"]
-async fn gateways_restart_without_breaking_an_answer() {
+async fn gateway_restarts_abort_no_in_flight_response() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.run("slow", 2, "1", json!({})).await;
     let restart = async {

@@ -47,7 +47,7 @@ fn pod(name: &str, annotations: &Value) -> String {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn sidecars_fit_into_what_a_namespace_admits() {
+async fn injected_sidecars_satisfy_resource_quotas_and_limit_ranges() {
     let Clusters { east, .. } = &Clusters::joined(Scope::OwnNamespaces).await;
     east.apply(NAMESPACE).await;
     let is_counted = async || !east.get("limited", "resourcequota/all", ".status.hard").await.is_empty();

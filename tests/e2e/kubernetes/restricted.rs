@@ -75,17 +75,17 @@ spec:
 "#;
 
 impl Kubernetes {
-    async fn restricted(&self, args: &str) -> String {
+    async fn kubectl_restricted(&self, args: &str) -> String {
         self.kubectl(["-n", "restricted"].into_iter().chain(args.split(' ')), "").await
     }
 
-    async fn agents(&self, args: &str) -> String {
+    async fn kubectl_agents(&self, args: &str) -> String {
         self.kubectl(["-n", "isthmus-node"].into_iter().chain(args.split(' ')), "").await
     }
 
     /// Returns the number of client container starts that the server has logged. Fails if any call came in plaintext.
-    async fn starts(&self) -> usize {
-        let calls = self.restricted("logs server -c server").await;
+    async fn client_start_count(&self) -> usize {
+        let calls = self.kubectl_restricted("logs server -c server").await;
         assert!(!calls.contains("plaintext"), "{calls}");
         calls.lines().filter(|line| line.starts_with("mutual /client/")).collect::<BTreeSet<_>>().len()
     }
@@ -102,7 +102,7 @@ async fn no_container_runs_before_its_pod_is_redirected() {
         ["install", "--federation", DOMAIN, "--cluster", "us-east", "--found", "--set", "inject.redirectBy=node"];
     cluster.isthmus(install).await;
     cluster.apply(&WORKLOADS.replace("FIRST_NODE", first)).await;
-    cluster.restricted("wait --for=condition=ready pod/server --timeout=5m").await;
+    cluster.kubectl_restricted("wait --for=condition=ready pod/server --timeout=5m").await;
 
     // Without agents, pods wait, and both they and `check` say why.
     let select = |value| {
@@ -110,35 +110,37 @@ async fn no_container_runs_before_its_pod_is_redirected() {
             r#"patch daemonset isthmus-node -p {{"spec":{{"template":{{"spec":{{"nodeSelector":{{"none":{value}}}}}}}}}}}"#
         )
     };
-    cluster.agents(&select(r#""none""#)).await;
-    cluster.agents("wait --for=delete pods --all --timeout=5m").await;
-    cluster.restricted("scale deployment/clients --replicas=10").await;
+    cluster.kubectl_agents(&select(r#""none""#)).await;
+    cluster.kubectl_agents("wait --for=delete pods --all --timeout=5m").await;
+    cluster.kubectl_restricted("scale deployment/clients --replicas=10").await;
     let waiting = async || {
         let logs = ["-n", "restricted", "logs", "-l", "app=client", "-c", "isthmus-proxy"];
         let logs = cluster.command("kubectl", logs).output().await.expect("it ran").stdout;
         String::from_utf8_lossy(&logs).matches("waiting until the node's agent").count() >= 10
     };
     wait_until("the sidecars to wait", waiting).await;
-    assert_eq!(cluster.restricted("logs server -c server").await, "");
+    assert_eq!(cluster.kubectl_restricted("logs server -c server").await, "");
     let found = cluster.command(crate::federation::binary(), ["check"]).output().await.expect("it ran").stdout;
     assert!(String::from_utf8_lossy(&found).contains("0 of 0 node agents run"));
 
     // The other pods start while the agents are replaced again and again.
-    cluster.agents(&select("null")).await;
-    cluster.restricted(&format!("scale deployment/clients --replicas={CLIENTS}")).await;
+    cluster.kubectl_agents(&select("null")).await;
+    cluster.kubectl_restricted(&format!("scale deployment/clients --replicas={CLIENTS}")).await;
     for _ in 0..3 {
         sleep(Duration::from_secs(8)).await;
-        cluster.agents("delete pods --all --grace-period=1").await;
+        cluster.kubectl_agents("delete pods --all --grace-period=1").await;
     }
-    wait_until("all clients to call", async || cluster.starts().await == CLIENTS).await;
+    wait_until("all clients to call", async || cluster.client_start_count().await == CLIENTS).await;
 
     // After a reboot, each pod has a new network namespace, and the kubelet starts its containers again.
-    let there =
-        cluster.restricted(&format!("get pods -l app=client -o name --field-selector spec.nodeName={last}")).await;
+    let there = cluster
+        .kubectl_restricted(&format!("get pods -l app=client -o name --field-selector spec.nodeName={last}"))
+        .await;
     let again = there.lines().count();
     assert!(again >= 10, "{there}");
-    cluster.machines(&["off", last]).await;
-    cluster.machines(&["on", last]).await;
-    wait_until("that node's clients to call again", async || cluster.starts().await >= CLIENTS + again).await;
+    cluster.run_machines_script(&["off", last]).await;
+    cluster.run_machines_script(&["on", last]).await;
+    wait_until("that node's clients to call again", async || cluster.client_start_count().await >= CLIENTS + again)
+        .await;
     cluster.prepare().await;
 }

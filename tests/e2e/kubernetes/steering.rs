@@ -56,7 +56,7 @@ impl Kubernetes {
     }
 
     /// Waits until us-west answers this percentage of a client's connections.
-    async fn has_share(&self, namespace: &str, url: &str, percent: usize) {
+    async fn wait_for_share(&self, namespace: &str, url: &str, percent: usize) {
         let noise = if percent.is_multiple_of(100) { 0 } else { NOISE_PERCENT };
         let curl = format!("curl -s -m 10 -H 'Connection: close' -w '\\n%{{http_code}}\\n' '{url}[1-{CALLS}]' || true");
         wait_until(&format!("{percent} % of {url} from {namespace} in {}", self.context), async || {
@@ -69,7 +69,7 @@ impl Kubernetes {
     }
 
     /// Waits until a command prints these words, whether or not it succeeds.
-    pub(super) async fn says(&self, command: &[&str], words: &str) -> String {
+    pub(super) async fn wait_for_cli_output(&self, command: &[&str], words: &str) -> String {
         wait_for(words, async || {
             let output = self.command(binary(), command.iter().copied()).output().await.expect("it ran");
             String::from_utf8([output.stdout, output.stderr].concat()).ok().filter(|printed| printed.contains(words))
@@ -77,7 +77,7 @@ impl Kubernetes {
         .await
     }
 
-    async fn is_unready_because(&self, export: &str, reason: &str) {
+    async fn wait_for_unready_reason(&self, export: &str, reason: &str) {
         let path = ".status.conditions[?(@.type==\"Ready\")].reason";
         wait_until(reason, async || self.get("books", &format!("serviceexport/{export}"), path).await == reason).await;
     }
@@ -85,7 +85,7 @@ impl Kubernetes {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn shares_evacuations_and_plain_names_fail_no_call() {
+async fn share_changes_evacuation_and_local_name_failover_fail_no_call() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
@@ -99,7 +99,7 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
     let callers = [(east, "mesh", GLOBAL), (east, "books", PLAIN), (west, "books", GLOBAL)];
     for (cluster, namespace, url) in callers {
         cluster.kubectl(["-n", "books", "rollout", "status", "deployment/site"], "").await;
-        cluster.has_share(namespace, url, if cluster.context == west.context { 100 } else { 0 }).await;
+        cluster.wait_for_share(namespace, url, if cluster.context == west.context { 100 } else { 0 }).await;
         cluster.start_calls(namespace, url).await;
     }
 
@@ -108,20 +108,20 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
     east.annotate("serviceexport/site", &["isthmus.dev/share=60"]).await;
     west.annotate("serviceexport/site", &["isthmus.dev/share=40"]).await;
     for (cluster, namespace, url) in callers {
-        cluster.has_share(namespace, url, 40).await;
+        cluster.wait_for_share(namespace, url, 40).await;
     }
     wait_until("ready endpoints", async || west.gateways_as_endpoints().await == "true").await;
     east.annotate("serviceexport/site", &["isthmus.dev/share-", "isthmus.dev/priority=1"]).await;
     west.annotate("serviceexport/site", &["isthmus.dev/share-", "isthmus.dev/priority=2"]).await;
-    tokio::join!(west.has_share("books", GLOBAL, 0), east.has_share("books", PLAIN, 0));
+    tokio::join!(west.wait_for_share("books", GLOBAL, 0), east.wait_for_share("books", PLAIN, 0));
 
     east.isthmus(["cluster", "evacuate", "us-east", "--step", "50", "--interval", "1s"]).await;
-    tokio::join!(east.has_share("mesh", PLAIN, 100), west.has_share("books", GLOBAL, 100));
+    tokio::join!(east.wait_for_share("mesh", PLAIN, 100), west.wait_for_share("books", GLOBAL, 100));
     east.isthmus(["cluster", "evacuate", "us-east", "--undo"]).await;
 
     east.kubectl(["-n", "books", "scale", "deployment/site", "--replicas=0"], "").await;
     east.kubectl(["-n", "books", "wait", "--for=delete", "pod", "-l", "app=site", "--timeout=5m"], "").await;
-    east.has_share("books", PLAIN, 100).await;
+    east.wait_for_share("books", PLAIN, 100).await;
     east.isthmus(["explain", "books/client", "books/site", "--local"]).await;
     let described = async || east.kubectl(["-n", "books", "describe", "service/site"], "").await;
     wait_until("an Event", async || described().await.contains("calls from us-east went to us-west")).await;
@@ -150,7 +150,7 @@ async fn shares_evacuations_and_plain_names_fail_no_call() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn exports_are_made_by_label_and_explained() {
+async fn namespace_label_exports_services_and_export_problems_are_reported() {
     let clusters = Clusters::joined(Scope::Exclusive).await;
     clusters.with_reviews().await;
     let Clusters { east, west, .. } = clusters;
@@ -165,8 +165,8 @@ async fn exports_are_made_by_label_and_explained() {
     east.apply(&service("labeled", "db", "port: 80")).await;
     east.kubectl(["label", "namespace", "labeled", "isthmus.dev/export=all"], "").await;
     let advice = &format!("kubectl --context {} create namespace labeled", west.context);
-    west.says(&["service", "show", "labeled/db"], advice).await;
-    west.says(&["explain", "books/default", "labeled/db:80"], advice).await;
+    west.wait_for_cli_output(&["service", "show", "labeled/db"], advice).await;
+    west.wait_for_cli_output(&["explain", "books/default", "labeled/db:80"], advice).await;
     let proxied = "curl -s -x isthmus-egress.isthmus-system:15001 http://db.labeled.svc.clusterset.local/";
     assert!(west.exec("books", "client", proxied).await.contains("lacks its namespace"));
     east.kubectl(["delete", "namespace", "labeled", "--wait=false"], "").await;
@@ -177,8 +177,8 @@ async fn exports_are_made_by_label_and_explained() {
     tokio::join!(async { east.apply(&format!("{udp}---\n{}", web("tcp"))).await }, async {
         west.apply(&web("http")).await
     });
-    east.is_unready_because("udp", "NoTcpPorts").await;
-    east.says(&["problem", "list"], "port 8080 is TCP in us-east and HTTP in us-west").await;
+    east.wait_for_unready_reason("udp", "NoTcpPorts").await;
+    east.wait_for_cli_output(&["problem", "list"], "port 8080 is TCP in us-east and HTTP in us-west").await;
     east.delete(&format!("{udp}---\n{}", web("tcp"))).await;
     west.delete(&web("http")).await;
 
@@ -192,7 +192,7 @@ async fn exports_are_made_by_label_and_explained() {
     west.annotate("serviceexport/reviews", &["isthmus.dev/cluster-name-"]).await;
 
     west.isthmus(["cluster", "drain", "us-west"]).await;
-    west.is_unready_because("reviews", "Drained").await;
+    west.wait_for_unready_reason("reviews", "Drained").await;
     west.call("books", "http://reviews.books.svc.clusterset.local:9080/").await;
     west.isthmus(["cluster", "drain", "us-west", "--undo"]).await;
     west.wait_for_condition("Ready").await;

@@ -73,7 +73,7 @@ spec:
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn the_settings_of_a_gateway_are_those_that_teams_may_set_and_its_errors_stay_with_it() {
+async fn invalid_or_forbidden_gateway_parameters_fail_only_that_gateway() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     let east = clusters.east;
     let cases = [
@@ -99,7 +99,7 @@ async fn the_settings_of_a_gateway_are_those_that_teams_may_set_and_its_errors_s
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs Kubernetes"]
-async fn an_edit_of_an_older_gateway_takes_no_host() {
+async fn editing_an_older_gateway_cannot_claim_another_namespaces_host() {
     let clusters = Clusters::joined(Scope::CommonNamespaces).await;
     let east = clusters.east;
     let gateway = |namespace: &str, hosts: &str| {

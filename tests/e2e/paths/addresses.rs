@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 use isthmus_tests::harness::wait_until;
 use isthmus_tests::wan::RoutedWan;
 
-use super::{FROM_ROUTER, found, has_path, has_problem, join, listed, network, reconfigure};
+use super::{FROM_ROUTER, found, join, listed, network, reconfigure, wait_for_path, wait_for_problem};
 use crate::federation::{Cluster, text};
 use crate::load::Load;
 use crate::registry::mint;
@@ -20,7 +20,7 @@ fn forward(wan: &RoutedWan, public: &str, site: u8) {
 }
 
 /// Waits until the data planes of `cluster` reach the service `press` at exactly these hosts.
-async fn dials(cluster: &Cluster, hosts: &[&str]) {
+async fn wait_for_addresses(cluster: &Cluster, hosts: &[&str]) {
     let wanted: BTreeSet<String> = hosts.iter().map(|host| format!("{host}:15443")).collect();
     wait_until(&format!("{} to dial {hosts:?}", cluster.name), async || {
         let endpoints = cluster.admin("/v1/endpoints/shop/press?port=9080").await.unwrap_or_default();
@@ -44,18 +44,18 @@ async fn all_addresses_of_a_name_are_used_and_the_loss_of_a_zone_fails_no_reques
     let plant = join(Cluster::at_site("plant", &wan, 1, &format!("{NO_RELAYS}advertise: lb.test")), &east).await;
     let (_press, client) =
         tokio::join!(Workload::exported(&plant, "press", 20), Client::run_with(&east, "client", 30, FROM_ROUTER));
-    dials(&east, &zones[..2]).await;
+    wait_for_addresses(&east, &zones[..2]).await;
     answers_from(client.outbound(), "press", "plant").await;
 
     let load = Load::start(client.outbound(), "press", 100);
     let lose = |zone| wan.firewall(&format!("-A FORWARD -m conntrack --ctorigdst {zone} -j DROP"));
     lose(zones[0]);
-    dials(&east, &zones[1..2]).await;
+    wait_for_addresses(&east, &zones[1..2]).await;
     wan.set_hosts(0, "192.0.2.2 lb.test\n192.0.2.3 lb.test\n");
-    dials(&east, &zones[1..]).await;
+    wait_for_addresses(&east, &zones[1..]).await;
     lose(zones[1]);
-    dials(&east, &zones[2..]).await;
-    load.goes_on(100).await;
+    wait_for_addresses(&east, &zones[2..]).await;
+    load.wait_for_requests(100).await;
     assert_eq!(load.stop().await.failed, Vec::<String>::new());
 }
 
@@ -73,17 +73,17 @@ async fn each_caller_uses_the_first_advertised_address_that_works() {
     let (plant, far) = tokio::join!(join(plant, &east), join(Cluster::at_site("far", &wan, 2, NO_RELAYS), &east));
     let (_press, client) =
         tokio::join!(Workload::exported(&plant, "press", 20), Client::run_with(&east, "client", 30, FROM_ROUTER));
-    tokio::join!(dials(&east, &["10.78.1.1"]), dials(&far, &["192.0.2.1"]));
+    tokio::join!(wait_for_addresses(&east, &["10.78.1.1"]), wait_for_addresses(&far, &["192.0.2.1"]));
 
     wan.firewall(&format!("{private} site0"));
-    dials(&east, &[&format!("[{six}]")]).await;
+    wait_for_addresses(&east, &[&format!("[{six}]")]).await;
     answers_from(client.outbound(), "press", "plant").await;
     wan.heal();
-    tokio::join!(dials(&east, &["10.78.1.1"]), dials(&far, &["10.78.1.1"]));
+    tokio::join!(wait_for_addresses(&east, &["10.78.1.1"]), wait_for_addresses(&far, &["10.78.1.1"]));
 }
 
 /// Starts two clusters with these `advertise` settings, stops them, and restarts both at new IP addresses.
-async fn moved(wan: &RoutedWan, advertise: [&str; 2]) -> [Cluster; 2] {
+async fn readdressed_clusters(wan: &RoutedWan, advertise: [&str; 2]) -> [Cluster; 2] {
     let name = |host| {
         (0..2).for_each(|site| wan.set_hosts(site, &format!("10.78.0.{host} east.test\n10.78.1.{host} west.test\n")))
     };
@@ -102,7 +102,7 @@ async fn moved(wan: &RoutedWan, advertise: [&str; 2]) -> [Cluster; 2] {
 }
 
 async fn find_each_other([east, west]: &[Cluster; 2]) {
-    tokio::join!(has_path(east, "us-west", "direct"), has_path(west, "us-east", "direct"));
+    tokio::join!(wait_for_path(east, "us-west", "direct"), wait_for_path(west, "us-east", "direct"));
     wait_until("the new addresses to be recorded", async || {
         listed(east, "us-west").await["gateways"][0]["east_west"] == "10.78.1.2:15443"
             && listed(west, "us-east").await["gateways"][0]["east_west"] == "10.78.0.2:15443"
@@ -113,21 +113,24 @@ async fn find_each_other([east, west]: &[Cluster; 2]) {
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables"]
-async fn clusters_with_names_find_each_other_after_both_have_moved() {
+async fn clusters_advertising_dns_names_reconnect_after_both_change_address() {
     let wan = network(2);
-    find_each_other(&moved(&wan, ["advertise: east.test", "advertise: west.test"]).await).await;
+    find_each_other(&readdressed_clusters(&wan, ["advertise: east.test", "advertise: west.test"]).await).await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables"]
-async fn clusters_with_addresses_find_each_other_by_the_command_that_their_problem_names() {
+async fn set_address_reconnects_clusters_after_both_change_ip_address() {
     let wan = network(2);
-    let clusters = moved(&wan, ["", ""]).await;
+    let clusters = readdressed_clusters(&wan, ["", ""]).await;
     let west = &clusters[1];
-    has_problem(west, &["Tried: 10.78.0.1:15443 (Connection refused", "isthmus cluster set-address us-east ADDRESS"])
-        .await;
-    west.refuses(["cluster", "set-address", "us-east", "127.0.0.1"], "is no address at which").await;
-    west.refuses(["cluster", "set-address", "nowhere", "10.78.0.2"], "shows the members").await;
+    wait_for_problem(
+        west,
+        &["Tried: 10.78.0.1:15443 (Connection refused", "isthmus cluster set-address us-east ADDRESS"],
+    )
+    .await;
+    west.assert_cli_fails(["cluster", "set-address", "us-east", "127.0.0.1"], "is no address at which").await;
+    west.assert_cli_fails(["cluster", "set-address", "nowhere", "10.78.0.2"], "shows the members").await;
     assert_eq!(west.ask(["cluster", "set-address", "us-east", "10.78.0.2"]).await["gateway"], "gw-1");
     find_each_other(&clusters).await;
 }

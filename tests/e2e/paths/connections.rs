@@ -6,52 +6,54 @@ use std::process::Command;
 use isthmus_tests::harness::{Spawn, http, wait_for};
 use tokio::io::AsyncReadExt;
 
-use super::{FROM_ROUTER, found, has_path, join, network};
-use crate::databases::Conversation;
+use super::{FROM_ROUTER, found, join, network, wait_for_path};
+use crate::databases::EchoConnection;
 use crate::federation::{Cluster, binary, host};
 use crate::workload::{Client, Mesh, Offer, TCP, Workload, manifests};
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables"]
-async fn a_connection_outlives_its_relays() {
+async fn tcp_connection_survives_relay_restarts() {
     let wan = network(4);
     let east = found(&wan, "").await;
     let west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
-    [1, 2].into_iter().for_each(|site| wan.hide(site));
+    [1, 2].into_iter().for_each(|site| wan.put_behind_nat(site));
     let hidden = |name, site| join(Cluster::at_site(name, &wan, site, ""), &east);
     let (shop, plant) = tokio::join!(hidden("shop", 1), hidden("plant", 2));
     let (_press, client) =
         tokio::join!(Workload::exported(&plant, "press", 20), Client::run_with(&shop, "client", 30, FROM_ROUTER));
-    let mut conversation = Conversation::begin(client.outbound(), "press").await;
+    let mut conversation = EchoConnection::begin(client.outbound(), "press").await;
     let mut relays = [east, west];
     for relay in &mut relays {
         relay.restart().await;
-        assert!(conversation.goes_on().await, "after the restart of {}", relay.name);
+        assert!(conversation.is_alive().await, "after the restart of {}", relay.name);
     }
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables"]
-async fn a_connection_outlives_the_gateways_of_its_own_cluster() {
+async fn tcp_connection_survives_restarts_of_the_callers_gateways() {
     let wan = network(4);
     let settings = "east_west: {sidecars: gateway}";
     let first = found(&wan, settings).await;
     let second = Cluster::at_site("us-east", &wan, 3, &format!("gateway: gw-2\n{settings}"));
     let (second, plant) = tokio::join!(join(second, &first), join(Cluster::at_site("plant", &wan, 1, ""), &first));
     let (pods, gateways) = (Cluster::at_site("us-east", &wan, 2, ""), [&first, &second]);
-    let (_press, client) =
-        tokio::join!(Workload::exported(&plant, "press", 20), Client::apart(&pods, &gateways, "client", FROM_ROUTER));
-    has_path(&second, "plant", "direct").await;
-    let mut conversation = Conversation::begin(client.outbound(), "press").await;
+    let (_press, client) = tokio::join!(
+        Workload::exported(&plant, "press", 20),
+        Client::run_at_site(&pods, &gateways, "client", FROM_ROUTER)
+    );
+    wait_for_path(&second, "plant", "direct").await;
+    let mut conversation = EchoConnection::begin(client.outbound(), "press").await;
     let mut gateways = [first, second];
     for gateway in &mut gateways {
         gateway.restart().await;
-        assert!(conversation.goes_on().await);
+        assert!(conversation.is_alive().await);
     }
 }
 
 /// A server that replies with each client's source address, and crashes if that is a loopback address.
-const TELLS_ADDRESS: &str = "
+const ADDRESS_ECHO_SCRIPT: &str = "
 import socket, sys
 server = socket.create_server((sys.argv[1], int(sys.argv[2])))
 while True:
@@ -62,7 +64,7 @@ while True:
 
 /// For each private range, sends a datagram from a loopback address with the range's first octet as its TTL. Prints the
 /// source address that the receiver sees.
-const TRIES_RANGES: &str = "
+const SOURCE_REWRITE_SCRIPT: &str = "
 import socket, sys
 for first in 10, 100, 172, 192:
     own, other = (socket.socket(type=socket.SOCK_DGRAM) for _ in 'ab')
@@ -73,19 +75,19 @@ for first in 10, 100, 172, 192:
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, python3"]
-async fn a_server_sees_its_caller_or_the_gateway_and_never_localhost() {
+async fn server_sees_caller_or_gateway_as_source_address_and_never_loopback() {
     let wan = network(4);
     let east = found(&wan, "").await;
     let west = join(Cluster::at_site("us-west", &wan, 3, ""), &east).await;
     let [servers, clients] = [1, 2].map(|site| Cluster::at_site("us-east", &wan, site, ""));
     let (address, gateways, inside) = (servers.host(30), [&east], ["netns", "exec", wan.namespace(1)]);
     east.write("db.yaml", &manifests("db", &[address], Mesh::Sidecar, Offer::Exported));
-    let server = ["python3", "-c", TELLS_ADDRESS, &address.to_string(), &TCP.to_string()];
+    let server = ["python3", "-c", ADDRESS_ECHO_SCRIPT, &address.to_string(), &TCP.to_string()];
     let _server =
         Spawn::new("db", "ip".as_ref()).args(inside).args(server).start(servers.directory()).expect("it runs");
     let (_sidecar, near, far) = tokio::join!(
-        Client::apart(&servers, &gateways, "db", ""),
-        Client::apart(&clients, &gateways, "near", FROM_ROUTER),
+        Client::run_at_site(&servers, &gateways, "db", ""),
+        Client::run_at_site(&clients, &gateways, "near", FROM_ROUTER),
         Client::run_with(&west, "far", 30, FROM_ROUTER),
     );
     let run = |command: &[&str]| {
@@ -111,7 +113,7 @@ async fn a_server_sees_its_caller_or_the_gateway_and_never_localhost() {
     run(&[binary(), "proxy", "redirect", "--to", &east.vip_range(), "--uid", "0"]);
     is_seen_at(&near, 2).await;
     is_seen_at(&far, 0).await;
-    let sources = run(&["python3", "-c", TRIES_RANGES, &address.to_string()]);
+    let sources = run(&["python3", "-c", SOURCE_REWRITE_SCRIPT, &address.to_string()]);
     assert_eq!(sources, "10.168.2.3\n100.168.2.3\n172.168.2.3\n192.168.2.3\n");
     is_seen_at(&near, 2).await;
     run(&[binary(), "proxy", "redirect", "--undo"]);

@@ -9,7 +9,7 @@ use isthmus_tests::harness::{Process, Spawn, wait_until};
 use isthmus_tests::wan::RoutedWan;
 use tokio::net::TcpStream;
 
-use super::{Site, found, has_path, join, network, reconfigure};
+use super::{Site, found, join, network, reconfigure, wait_for_path};
 use crate::federation::Cluster;
 use crate::interop::installed;
 
@@ -65,9 +65,9 @@ async fn a_cluster_joins_and_calls_through_the_proxy_of_its_configuration() {
     reconfigure(&plant, "{attempt: 1s, deadline: 1s}", "{}");
     let plant = join(plant, &east).await;
     let (east, plant) = tokio::join!(Site::run(east, ["reviews", "ratings"]), Site::run(plant, ["press", "oven"]));
-    tokio::join!(east.calls(&plant), plant.calls(&east));
-    has_path(&plant.cluster, "us-east", "direct (proxy)").await;
-    has_path(&east.cluster, "plant", "direct (dial-back)").await;
+    tokio::join!(east.assert_can_call(&plant), plant.assert_can_call(&east));
+    wait_for_path(&plant.cluster, "us-east", "direct (proxy)").await;
+    wait_for_path(&east.cluster, "plant", "direct (dial-back)").await;
 }
 
 #[tokio::test]
@@ -86,7 +86,7 @@ async fn the_proxy_of_the_environment_is_used_only_while_a_direct_connection_fai
     plant.environment[1] = "NO_PROXY=a.example".to_owned();
     reconfigure(&plant, "{attempt: 1s, deadline: 1s}", "{}");
     let plant = join(plant, &east).await;
-    has_path(&plant, "us-east", "direct (proxy)").await;
+    wait_for_path(&plant, "us-east", "direct (proxy)").await;
     wan.heal();
-    has_path(&plant, "us-east", "direct").await;
+    wait_for_path(&plant, "us-east", "direct").await;
 }

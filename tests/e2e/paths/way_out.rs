@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use isthmus_tests::harness::{Spawn, wait_for};
 use isthmus_tests::wan::RoutedWan;
 
-use super::{FROM_ROUTER, found, has_path, join, network, reconfigure};
+use super::{FROM_ROUTER, found, join, network, reconfigure, wait_for_path};
 use crate::federation::{Cluster, DOMAIN, port};
 use crate::load::Load;
 use crate::workload::{Client, Workload, call};
@@ -20,7 +20,7 @@ async fn leads_to_press(wan: &RoutedWan, site: u8, address: SocketAddr, director
     openssl.stdout().contains("BEGIN CERTIFICATE")
 }
 
-async fn confined_sidecars_call(settings: &str) {
+async fn assert_egress_through_gateways(settings: &str) {
     let wan = network(5);
     wan.part(&[2], &[1]);
     let mut first = found(&wan, settings).await;
@@ -28,12 +28,14 @@ async fn confined_sidecars_call(settings: &str) {
     let (second, plant) = tokio::join!(join(second, &first), join(Cluster::at_site("plant", &wan, 1, ""), &first));
     let pods = Cluster::at_site("us-east", &wan, 2, "");
     let gateways = [&first, &second];
-    let (_press, client) =
-        tokio::join!(Workload::exported(&plant, "press", 20), Client::apart(&pods, &gateways, "client", FROM_ROUTER));
+    let (_press, client) = tokio::join!(
+        Workload::exported(&plant, "press", 20),
+        Client::run_at_site(&pods, &gateways, "client", FROM_ROUTER)
+    );
     for gateway in gateways {
         gateway.sees("press", "plant", 1).await;
     }
-    has_path(&first, "plant", "direct").await;
+    wait_for_path(&first, "plant", "direct").await;
     let story = wait_for("an answer", async || call(client.outbound(), "press").await.ok()).await;
     assert_eq!(story["caller"], format!("spiffe://us-east.{DOMAIN}/ns/shop/sa/client"), "TLS has passed unopened");
 
@@ -45,34 +47,34 @@ async fn confined_sidecars_call(settings: &str) {
     }
 
     let load = Load::start(client.outbound(), "press", 100);
-    load.goes_on(50).await;
+    load.wait_for_requests(50).await;
     first.crash().await;
-    load.goes_on(100).await;
+    load.wait_for_requests(100).await;
     assert_eq!(load.stop().await.failed, Vec::<String>::new());
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, openssl"]
-async fn sidecars_find_the_way_through_their_gateways_by_themselves() {
-    confined_sidecars_call("").await;
+async fn firewalled_sidecars_fall_back_to_egress_through_their_gateways() {
+    assert_egress_through_gateways("").await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, openssl"]
-async fn sidecars_are_given_only_their_gateways_if_a_setting_says_so() {
-    confined_sidecars_call("east_west: {sidecars: gateway}").await;
+async fn sidecars_egress_through_their_gateways_if_configured() {
+    assert_egress_through_gateways("east_west: {sidecars: gateway}").await;
 }
 
 #[tokio::test]
 #[ignore = "needs root, ip, iptables, openssl"]
-async fn a_gateway_without_an_address_of_its_own_is_a_way_out_for_other_machines() {
+async fn gateway_without_advertised_address_forwards_for_sidecars_on_other_hosts() {
     let wan = network(3);
     let east = found(&wan, "").await;
     let shop = Cluster::at_site("shop", &wan, 1, "advertise: []\neast_west: {sidecars: gateway}");
     reconfigure(&shop, "listen: {", "listen: {east_west: 0.0.0.0, control: 0.0.0.0, ");
     let (shop, pods) = (join(shop, &east).await, Cluster::at_site("shop", &wan, 2, ""));
     let (_press, client) = tokio::join!(Workload::exported(&east, "press", 20), async {
-        Client::apart(&pods, &[&shop], "client", FROM_ROUTER).await
+        Client::run_at_site(&pods, &[&shop], "client", FROM_ROUTER).await
     });
     wait_for("an answer", async || call(client.outbound(), "press").await.ok()).await;
 }

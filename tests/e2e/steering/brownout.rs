@@ -4,7 +4,7 @@
 use super::*;
 
 /// Returns how many of 100 calls the instance of the other cluster answers.
-async fn moved(call: &impl AsyncFn() -> std::io::Result<http::Response>) -> u32 {
+async fn failed_over_percent(call: &impl AsyncFn() -> std::io::Result<http::Response>) -> u32 {
     let mut moved = 0;
     for _ in 0..100 {
         moved += u32::from(call().await.expect("a response").status == 200);
@@ -21,7 +21,7 @@ impl Cluster {
         );
     }
 
-    async fn fails_beside(&self, other: &Self, one_of: u32) -> (Workload, Client) {
+    async fn start_brownout(&self, other: &Self, one_of: u32) -> (Workload, Client) {
         failing_app((self.host(20), HTTP).into(), one_of).await;
         self.export_failing("");
         let running = tokio::join!(other.run_reviews(""), Client::run(self, "productpage", 30));
@@ -36,9 +36,9 @@ async fn call_through(client: &Client) -> std::io::Result<http::Response> {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl"]
-async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
+async fn sidecar_and_ingress_calls_fail_over_in_a_brownout_and_cli_shows_why() {
     let [east, west] = with_ingresses("").await;
-    let (_far, client) = east.fails_beside(&west, 2).await;
+    let (_far, client) = east.start_brownout(&west, 2).await;
     let mut sibling = east.add_gateway("second").await;
     let show = async |at: &Cluster| at.ask(["service", "show", "shop/reviews", "--port", "9080"]).await;
     sibling.sees("reviews", west.name, 1).await;
@@ -54,7 +54,7 @@ async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
         text.contains("moved: 1 proxy sends") && text.contains("to us-west (0 % failed")
     };
     wait_until("the calls to leave, with a reason", async || {
-        moved(&inside).await.min(moved(&outside).await) >= 90
+        failed_over_percent(&inside).await.min(failed_over_percent(&outside).await) >= 90
             && is_shown(&east).await
             && is_shown(&sibling).await
             && is_explained().await
@@ -62,8 +62,12 @@ async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
     .await;
 
     east.export_failing("brownout_failover: false");
-    wait_and_confirm("the calls to stay", async || moved(&inside).await + moved(&outside).await, |moved| *moved == 0)
-        .await;
+    wait_and_confirm(
+        "the calls to stay",
+        async || failed_over_percent(&inside).await + failed_over_percent(&outside).await,
+        |moved| *moved == 0,
+    )
+    .await;
     assert!(
         !east.ask(["problems"]).await.to_string().to_lowercase().contains("annotations"),
         "one cluster may set it alone"
@@ -75,14 +79,14 @@ async fn calls_of_sidecars_and_the_ingress_leave_and_commands_say_why() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl"]
-async fn a_setting_keeps_the_calls_and_a_standby_gets_no_retries() {
+async fn calls_stay_local_without_brownout_failover_and_retries_skip_the_standby() {
     let [east, west] = with_ingresses("brownout_failover: false").await;
-    let (_far, client) = west.fails_beside(&east, 2).await;
+    let (_far, client) = west.start_brownout(&east, 2).await;
     let (inside, outside) = (async || call_through(&client).await, async || http::get(west.at(INGRESS[0]), "/").await);
-    assert_eq!((moved(&inside).await, moved(&outside).await), (0, 0));
+    assert_eq!((failed_over_percent(&inside).await, failed_over_percent(&outside).await), (0, 0));
 
-    east.state("isthmus.dev/priority: '2'");
-    west.follows("us-east priority 2").await;
+    east.annotate_export("isthmus.dev/priority: '2'");
+    west.wait_for_rule("us-east priority 2").await;
     west.write("route.yaml", &ROUTE.replace("[{backendRefs", "[{retry: {attempts: 2, codes: [500]}, backendRefs"));
     let twice = async || [outside().await, outside().await].map(|response| response.expect("a response").status);
     wait_until("the route to retry", async || !twice().await.contains(&500)).await;
@@ -91,9 +95,9 @@ async fn a_setting_keeps_the_calls_and_a_standby_gets_no_retries() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs a full run"]
-async fn thirty_rare_callers_learn_from_each_other() {
+async fn low_rate_callers_detect_a_brownout_from_shared_statistics() {
     let [east, west] = start(["us-east", "us-west"]).await;
-    let (_far, first) = east.fails_beside(&west, 4).await;
+    let (_far, first) = east.start_brownout(&west, 4).await;
     let mut clients = vec![first];
     for number in 31..60 {
         clients.push(Client::run(&east, format!("client-{number}").leak(), number).await);

@@ -24,7 +24,7 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time"]
-async fn a_failover_is_in_the_history_also_after_a_restart_without_a_quorum() {
+async fn failover_events_survive_a_restart_without_quorum() {
     let [mut east, mut west] = start(["us-east", "us-west"]).await;
     let (mut near, _far) = tokio::join!(east.run_reviews(""), west.run_reviews(""));
     let watch = east.spawn("watch", ["--admin", "unix:data/admin.sock", "event", "list", "--watch", "-n", "shop"]);
@@ -48,7 +48,7 @@ async fn a_failover_is_in_the_history_also_after_a_restart_without_a_quorum() {
     assert_eq!(east.ask(["event", "list", "-n", "other"]).await["events"], json!([]));
     assert!(!east.ask(["event", "list", "--since", "1ms"]).await.to_string().contains(FAILOVER));
 
-    west.state("isthmus.dev/share: '30'");
+    west.annotate_export("isthmus.dev/share: '30'");
     east.event("us-west set share 30 %", true).await;
     east.ask(["cluster", "evacuate", "us-west", "--percent", "20", "--interval", "1s"]).await;
     assert_eq!(west.event("us-west was 20 % evacuated", false).await["cause"], "a command in us-east");
@@ -69,7 +69,7 @@ async fn a_failover_is_in_the_history_also_after_a_restart_without_a_quorum() {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs more time, a full run"]
-async fn calls_that_leave_a_ready_and_failing_instance_are_a_failover() {
+async fn avoiding_a_ready_but_failing_instance_records_a_failover_event() {
     let [east, west] = start(["us-east", "us-west"]).await;
     failing_app((east.host(20), HTTP).into(), 1).await;
     let exported = manifests("reviews", &[east.host(20)], Mesh::None, Offer::Exported);

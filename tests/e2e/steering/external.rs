@@ -9,7 +9,7 @@ use super::*;
 const MANUAL: &str = include_str!("../../../docs/how-to/external-failover.md");
 const HOST: &str = "www.example.com";
 const DNS: u16 = 5353;
-const CLOSED: &str = "
+const DENY_ALL_POLICY: &str = "
 apiVersion: security.istio.io/v1
 kind: AuthorizationPolicy
 metadata: {name: closed, namespace: isthmus-system}
@@ -35,7 +35,7 @@ fn start_gdnsd(first: &Cluster, second: &Cluster) -> Process {
         .expect("started")
 }
 
-async fn answers_check(cluster: &Cluster, status: u16) {
+async fn wait_for_health_status(cluster: &Cluster, status: u16) {
     wait_until(&format!("{} to answer {status}", cluster.name), async || {
         let response = http::get_as(cluster.at(INGRESS[0]), HOST, HEALTH).await.expect("a response");
         response.status == status && response.body.is_empty()
@@ -45,12 +45,12 @@ async fn answers_check(cluster: &Cluster, status: u16) {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs gdnsd, openssl"]
-async fn external_clients_leave_an_evacuated_cluster_and_a_dead_one() {
+async fn external_dns_fails_over_from_an_evacuated_or_dead_cluster() {
     let [east, mut west] = with_ingresses("").await;
     // The health check passes as soon as any cluster has an instance.
-    answers_check(&west, 503).await;
+    wait_for_health_status(&west, 503).await;
     let mut far = east.run_reviews("").await;
-    tokio::join!(answers_check(&east, 200), answers_check(&west, 200));
+    tokio::join!(wait_for_health_status(&east, 200), wait_for_health_status(&west, 200));
     let _near = west.run_reviews("").await;
 
     let (_server, [first, second]) = (start_gdnsd(&west, &east), [&west, &east].map(|cluster| cluster.at(INGRESS[0])));
@@ -77,19 +77,19 @@ async fn external_clients_leave_an_evacuated_cluster_and_a_dead_one() {
     visit(second).await;
     println!("clients are back after {:?}", killed.elapsed());
     far.app.kill9().await.expect("it ran");
-    answers_check(&east, 503).await;
+    wait_for_health_status(&east, 503).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl"]
-async fn the_health_path_needs_no_permission_and_follows_a_drain() {
+async fn health_path_bypasses_authorization_and_returns_503_when_drained() {
     let [east, west] = with_ingresses("").await;
     let _instance = east.run_reviews("").await;
-    west.write("closed.yaml", CLOSED);
+    west.write("closed.yaml", DENY_ALL_POLICY);
     let is_closed =
         async || http::get(west.at(INGRESS[0]), &format!("{HEALTH}/more")).await.expect("a response").status == 403;
     wait_until("the policy to apply", is_closed).await;
-    answers_check(&west, 200).await;
+    wait_for_health_status(&west, 200).await;
     west.ask(["cluster", "drain", "us-west"]).await;
-    tokio::join!(answers_check(&west, 503), answers_check(&east, 200));
+    tokio::join!(wait_for_health_status(&west, 503), wait_for_health_status(&east, 200));
 }

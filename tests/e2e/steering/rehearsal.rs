@@ -4,7 +4,7 @@ use isthmus_tests::harness::{http, wait_for, wait_until};
 use serde_json::{Value, json};
 
 use super::{INGRESS, with_ingresses};
-use crate::advice::paste;
+use crate::advice::run_printed_commands;
 use crate::federation::{Cluster, host, port, start, text};
 use crate::workload::{Client, HTTP, Mesh, Offer, Workload, answers_from, manifests};
 
@@ -17,7 +17,7 @@ spec: {action: DENY, rules: [{to: [{operation: {paths: [/orders/*], ports: ['908
 
 impl Cluster {
     /// Waits until exactly these calls would fail without us-east, each as `caller cluster service step`.
-    async fn would_fail(&self, expected: &[&str]) -> Value {
+    async fn wait_for_failing_calls(&self, expected: &[&str]) -> Value {
         wait_for(&format!("{expected:?} to fail"), async || {
             let output = self.cli(["cluster", "test-failover", "us-east"]).await;
             let report: Value = serde_json::from_slice(&output.stdout).expect("JSON");
@@ -37,7 +37,7 @@ impl Cluster {
 
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs openssl"]
-async fn a_failover_that_would_fail_is_found_beforehand() {
+async fn failover_dry_run_reports_the_calls_that_would_fail() {
     let [east, mut west] = with_ingresses("").await;
     let (mut near, _far, client, _stand_in) = tokio::join!(
         east.run_reviews(""),
@@ -46,14 +46,14 @@ async fn a_failover_that_would_fail_is_found_beforehand() {
         Client::run(&west, "web", 30)
     );
     tokio::join!(east.sees("reviews", "us-west", 1), west.sees("reviews", "us-east", 1));
-    east.refuses(["cluster", "test-failover", "--strict"], "not complete").await;
-    east.refuses(["cluster", "test-failover", "us-esat"], "is no member").await;
+    east.assert_cli_fails(["cluster", "test-failover", "--strict"], "not complete").await;
+    east.assert_cli_fails(["cluster", "test-failover", "us-esat"], "is no member").await;
     let url = format!("http://{}:{HTTP}/orders/1?secret", host("reviews"));
     let order = async || http::get_via_proxy(client.outbound(), &url).await.expect("an answer").status;
     wait_until("a first call", async || order().await == 200).await;
     answers_from(east.at(port::EGRESS), "reviews", "us-east").await;
     http::get(east.at(INGRESS[0]), "/").await.expect("an answer");
-    let report = east.would_fail(&[]).await;
+    let report = east.wait_for_failing_calls(&[]).await;
     assert_eq!(
         report["trials"].as_array().map(Vec::len),
         Some(5),
@@ -62,7 +62,7 @@ async fn a_failover_that_would_fail_is_found_beforehand() {
     assert!(report["not_tried"] == json!([]) && !report.to_string().contains("secret"), "{report}");
 
     // Only an administrator may list another cluster's calls or request dry runs there.
-    assert!(text(&west.would_fail(&[]).await["not_tried"][0]).starts_with("the calls from us-east"));
+    assert!(text(&west.wait_for_failing_calls(&[]).await["not_tried"][0]).starts_with("the calls from us-east"));
     let foreign = report["trials"][0]["call"].to_string();
     let refused = http::request_unix(&west.path("data/admin.sock"), "POST", "/v1/explain", &foreign).await;
     assert_eq!(refused.expect("an answer").status, 502);
@@ -70,14 +70,14 @@ async fn a_failover_that_would_fail_is_found_beforehand() {
     // Real calls hit this policy only after a failover, but the dry run finds it beforehand.
     west.write("deny.yaml", DENY);
     let denied = ["shop/web us-east shop/reviews policy", "shop/web us-west shop/reviews policy"];
-    east.would_fail(&denied).await;
+    east.wait_for_failing_calls(&denied).await;
     assert_eq!(order().await, 200);
     near.app.kill9().await.expect("it ran");
     assert_eq!(order().await, 403);
     near.revive_app(&east).await;
-    east.state("isthmus.dev/share: '99'");
-    east.follows("us-east share 99").await;
-    east.would_fail(&denied).await;
+    east.annotate_export("isthmus.dev/share: '99'");
+    east.wait_for_rule("us-east share 99").await;
+    east.wait_for_failing_calls(&denied).await;
     west.remove("deny.yaml");
 
     // The workload's instance in us-west would lack a service that it calls by its local name.
@@ -87,17 +87,17 @@ async fn a_failover_that_would_fail_is_found_beforehand() {
         http::get_via_proxy(client.outbound(), &local).await.is_ok_and(|one| one.status == 200)
     })
     .await;
-    assert_eq!(east.would_fail(&["shop/web us-west shop/cache name"]).await["staying"], 1);
+    assert_eq!(east.wait_for_failing_calls(&["shop/web us-west shop/cache name"]).await["staying"], 1);
     east.remove("cache.yaml");
 
     west.crash().await;
     let blocked = ["isthmus-system/gateway", "isthmus-system/ingress", "shop/web"]
         .map(|from| format!("{from} us-east shop/reviews gateway"));
-    east.would_fail(&blocked.each_ref().map(String::as_str)).await;
+    east.wait_for_failing_calls(&blocked.each_ref().map(String::as_str)).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn the_status_names_the_services_that_a_loss_would_end_or_overload() {
+async fn status_lists_services_that_a_cluster_loss_would_take_down_or_overload() {
     let [east, west] = start(["us-east", "us-west"]).await;
     let hosts = [east.host(20), east.host(21), east.host(22), west.host(20)];
     let _listeners = hosts.map(|host| std::net::TcpListener::bind((host, HTTP)).expect("bound"));
@@ -107,6 +107,6 @@ async fn the_status_names_the_services_that_a_loss_would_end_or_overload() {
     let expected =
         "exports: not the loss of us-east: shop/db is ready only there; shop/reviews would carry 4.0 times its load\n";
     let status =
-        wait_for(expected, async || Some(west.printed("status").await).filter(|all| all.contains(expected))).await;
-    assert_eq!(paste(&status, west.directory(), &[]).await, 1);
+        wait_for(expected, async || Some(west.cli_output("status").await).filter(|all| all.contains(expected))).await;
+    assert_eq!(run_printed_commands(&status, west.directory(), &[]).await, 1);
 }

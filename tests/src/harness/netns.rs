@@ -10,9 +10,9 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use rustix::thread::{LinkNameSpaceType, move_into_link_name_space};
 
 /// The directory of named namespaces (ip-netns(8)).
-const NAMED: &str = "/run/netns";
+const NETNS_RUN_DIR: &str = "/run/netns";
 /// The directory of the files that replace those in `/etc` for a namespace.
-const OWN_FILES: &str = "/etc/netns";
+const NETNS_ETC_DIR: &str = "/etc/netns";
 
 /// A network namespace with its loopback up, deleted on drop.
 #[derive(Debug)]
@@ -51,7 +51,7 @@ impl Netns {
     /// # Errors
     /// When it cannot be written.
     pub fn set_hosts(&self, hosts: &str) -> io::Result<()> {
-        let directory = Path::new(OWN_FILES).join(&self.0);
+        let directory = Path::new(NETNS_ETC_DIR).join(&self.0);
         std::fs::create_dir_all(&directory)?;
         std::fs::write(directory.join("hosts"), hosts)
     }
@@ -62,7 +62,7 @@ impl Netns {
     /// # Errors
     /// When the process lacks the permission.
     pub fn enter(&self) -> io::Result<()> {
-        let namespace = File::open(Path::new(NAMED).join(&self.0))?;
+        let namespace = File::open(Path::new(NETNS_RUN_DIR).join(&self.0))?;
         Ok(move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))?)
     }
 
@@ -80,7 +80,7 @@ impl Drop for Netns {
     fn drop(&mut self) {
         // A failure only leaves a name behind; the next run uses another.
         let _ = run("ip", &["netns", "del", &self.0]);
-        let _ = std::fs::remove_dir_all(Path::new(OWN_FILES).join(&self.0));
+        let _ = std::fs::remove_dir_all(Path::new(NETNS_ETC_DIR).join(&self.0));
     }
 }
 

@@ -81,7 +81,7 @@ fn blocks_are_distinct_and_clear_of_the_demo() {
 
 #[tokio::test(start_paused = true)]
 #[should_panic(expected = "a denial did not last: 200")]
-async fn a_state_that_does_not_last_is_not_confirmed() {
+async fn wait_and_confirm_panics_if_the_state_reverts() {
     let mut statuses = [200, 403, 403, 403, 200].into_iter();
     wait_and_confirm("a denial", async || statuses.next().unwrap_or(403), |status| *status == 403).await;
 }

@@ -24,7 +24,7 @@ pub struct Conditions {
     /// The rate in Mbit/s, if it is limited.
     pub mbit: Option<u32>,
     /// The maximum queueing delay at the rate limit. Packets that would wait longer are dropped.
-    pub queue: Duration,
+    pub queue_delay_max: Duration,
     /// The share of packets that are lost at random.
     pub loss: f64,
     /// The path MTU. Larger packets are dropped without an ICMP error.
@@ -35,8 +35,8 @@ impl Conditions {
     /// Returns conditions with a round trip of `round_trip` milliseconds, and no rate limit or loss.
     #[must_use]
     pub const fn millis(round_trip: u64) -> Self {
-        let (round_trip, queue) = (Duration::from_millis(round_trip), Duration::from_millis(50));
-        Self { round_trip, mbit: None, queue, loss: 0.0, mtu: PACKET_MAX }
+        let (round_trip, queue_delay_max) = (Duration::from_millis(round_trip), Duration::from_millis(50));
+        Self { round_trip, mbit: None, queue_delay_max, loss: 0.0, mtu: PACKET_MAX }
     }
 
     /// Returns these conditions with a limited rate.
@@ -61,7 +61,7 @@ impl Line {
         });
         let (ends, conditions) = ([near?, far?], Arc::new(Mutex::new(Conditions::millis(0))));
         let watched = Arc::downgrade(&conditions);
-        std::thread::spawn(move || carry(&ends, &watched));
+        std::thread::spawn(move || forward_packets(&ends, &watched));
         Ok(Self(conditions))
     }
 
@@ -71,16 +71,16 @@ impl Line {
     }
 }
 
-fn carry([near, far]: &[Tun; 2], conditions: &Weak<Mutex<Conditions>>) {
+fn forward_packets([near, far]: &[Tun; 2], conditions: &Weak<Mutex<Conditions>>) {
     let mut directions = [(near, far, Packets::new(1)), (far, near, Packets::new(2))];
     let mut packet = [0; PACKET_MAX];
     while let Some(conditions) = conditions.upgrade().map(|now| *now.lock()) {
         for (from, to, packets) in &mut directions {
             let now = Instant::now();
             while let Ok(len) = from.recv(&mut packet) {
-                packets.enter(&packet[..len], &conditions, now);
+                packets.enqueue(&packet[..len], &conditions, now);
             }
-            while let Some(arrived) = packets.leave(now) {
+            while let Some(arrived) = packets.dequeue(now) {
                 // Fails while the interface is down, which loses the packet.
                 let _ = to.send(&arrived);
             }
@@ -92,32 +92,32 @@ fn carry([near, far]: &[Tun; 2], conditions: &Weak<Mutex<Conditions>>) {
 /// The packets of one direction.
 struct Packets {
     /// The packets in flight, each with its arrival time.
-    on_the_way: VecDeque<(Instant, Vec<u8>)>,
+    in_flight: VecDeque<(Instant, Vec<u8>)>,
     /// The time at which the queue is empty.
     free_at: Option<Instant>,
     /// The state of a linear congruential generator (Knuth's MMIX), so that runs lose the same packets by number.
-    chance: u64,
+    rng_state: u64,
 }
 
 impl Packets {
     fn new(seed: u64) -> Self {
-        Self { on_the_way: VecDeque::new(), free_at: None, chance: seed }
+        Self { in_flight: VecDeque::new(), free_at: None, rng_state: seed }
     }
 
-    fn enter(&mut self, packet: &[u8], conditions: &Conditions, now: Instant) {
-        self.chance = self.chance.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        let is_lost = (self.chance as f64) < conditions.loss * u64::MAX as f64;
+    fn enqueue(&mut self, packet: &[u8], conditions: &Conditions, now: Instant) {
+        self.rng_state = self.rng_state.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+        let is_lost = (self.rng_state as f64) < conditions.loss * u64::MAX as f64;
         let start = self.free_at.unwrap_or(now).max(now);
-        if is_lost || packet.len() > conditions.mtu || start - now > conditions.queue {
+        if is_lost || packet.len() > conditions.mtu || start - now > conditions.queue_delay_max {
             return;
         }
         let nanos = conditions.mbit.map_or(0, |mbit| packet.len() as u64 * 8_000 / u64::from(mbit));
         let sent = *self.free_at.insert(start + Duration::from_nanos(nanos));
-        self.on_the_way.push_back((sent + conditions.round_trip / 2, packet.to_vec()));
+        self.in_flight.push_back((sent + conditions.round_trip / 2, packet.to_vec()));
     }
 
-    fn leave(&mut self, now: Instant) -> Option<Vec<u8>> {
-        self.on_the_way.pop_front_if(|(due, _)| *due <= now).map(|(_, packet)| packet)
+    fn dequeue(&mut self, now: Instant) -> Option<Vec<u8>> {
+        self.in_flight.pop_front_if(|(due, _)| *due <= now).map(|(_, packet)| packet)
     }
 }
 
@@ -128,8 +128,8 @@ mod tests {
     /// Sends `count` packets of `len` bytes at once, and returns how many have arrived after `millis`.
     fn arrived(conditions: Conditions, count: usize, len: usize, millis: u64) -> usize {
         let (mut packets, start) = (Packets::new(1), Instant::now());
-        (0..count).for_each(|_| packets.enter(&vec![0; len], &conditions, start));
-        std::iter::from_fn(|| packets.leave(start + Duration::from_millis(millis))).count()
+        (0..count).for_each(|_| packets.enqueue(&vec![0; len], &conditions, start));
+        std::iter::from_fn(|| packets.dequeue(start + Duration::from_millis(millis))).count()
     }
 
     #[test]

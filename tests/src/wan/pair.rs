@@ -151,7 +151,7 @@ impl Pair {
                 SocketAddr::new(wait_for(&format!("{name} to have an address"), found).await, port)
             }
         };
-        Route { address, host: format!("{name}:{port}"), connects: way == Way::Sidecars && port == Self::TCP }
+        Route { address, host: format!("{name}:{port}"), uses_connect: way == Way::Sidecars && port == Self::TCP }
     }
 
     /// Runs a command against the gateway of `site`, and returns its output.

@@ -90,7 +90,7 @@ impl RoutedWan {
     }
 
     /// Drops every packet from the sites `from` to the sites `to`.
-    pub fn deafen(&self, from: &[u8], to: &[u8]) {
+    pub fn drop_packets(&self, from: &[u8], to: &[u8]) {
         for (from, to) in from.iter().flat_map(|from| to.iter().map(move |to| (from, to))) {
             let (from, to) = (interface(*from), interface(*to));
             self.firewall(&format!("-A FORWARD -i {from} -o {to} -j DROP"));
@@ -99,12 +99,12 @@ impl RoutedWan {
 
     /// Drops every packet between the sites `one` and the sites `other`.
     pub fn part(&self, one: &[u8], other: &[u8]) {
-        self.deafen(one, other);
-        self.deafen(other, one);
+        self.drop_packets(one, other);
+        self.drop_packets(other, one);
     }
 
     /// Puts a site behind NAT: its connections come from the router's address, and other sites cannot connect to it.
-    pub fn hide(&self, site: u8) {
+    pub fn put_behind_nat(&self, site: u8) {
         let (way, sources) = (interface(site), format!("{}/30", link_network(site)));
         self.firewall(&format!("-A FORWARD -o {way} -m conntrack --ctstate NEW,INVALID -j DROP"));
         self.firewall(&format!("-t nat -A POSTROUTING -s {sources} -j MASQUERADE"));

@@ -13,19 +13,19 @@ use std::time::{Duration, Instant};
 use parking_lot::Mutex;
 
 /// The declared length of an endless body.
-const ENDLESS: u64 = 1 << 40;
+const ENDLESS_BODY_LEN: u64 = 1 << 40;
 /// The bytes of one read or write.
 const CHUNK: usize = 128 * 1024;
 /// The time after which a request has failed.
-const ANSWER_WITHIN: Duration = Duration::from_secs(30);
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
 /// How often a blocked transfer checks whether it should stop.
-const LOOK_EVERY: Duration = Duration::from_millis(100);
+const STOP_CHECK_INTERVAL: Duration = Duration::from_millis(100);
 
 /// An HTTP/1.1 server. `GET /bulk` is endless, `POST /sink` reads without end, and other paths get an empty response.
 #[derive(Clone, Debug, Default)]
 pub struct Application {
     /// The bytes of all uploads.
-    sunk: Arc<AtomicU64>,
+    uploaded_bytes: Arc<AtomicU64>,
 }
 
 impl Application {
@@ -47,7 +47,7 @@ impl Application {
             match read_head(&mut stream)?.split(' ').nth(1) {
                 Some("/bulk") => {
                     let (head, chunk) =
-                        (format!("HTTP/1.1 200 OK\r\ncontent-length: {ENDLESS}\r\n\r\n"), vec![0; CHUNK]);
+                        (format!("HTTP/1.1 200 OK\r\ncontent-length: {ENDLESS_BODY_LEN}\r\n\r\n"), vec![0; CHUNK]);
                     stream.get_mut().write_all(head.as_bytes())?;
                     loop {
                         stream.get_mut().write_all(&chunk)?;
@@ -56,7 +56,7 @@ impl Application {
                 Some("/sink") => {
                     let mut chunk = vec![0; CHUNK];
                     while let len @ 1.. = stream.read(&mut chunk)? {
-                        self.sunk.fetch_add(len as u64, Ordering::Relaxed);
+                        self.uploaded_bytes.fetch_add(len as u64, Ordering::Relaxed);
                     }
                 }
                 _ => stream.get_mut().write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n")?,
@@ -92,7 +92,7 @@ pub struct Route {
     /// The authority of its requests.
     pub host: String,
     /// Whether the client begins each connection with a CONNECT.
-    pub connects: bool,
+    pub uses_connect: bool,
 }
 
 /// An endless transfer.
@@ -106,11 +106,11 @@ pub enum Transfer<'a> {
 
 impl Route {
     fn connect(&self) -> io::Result<BufReader<TcpStream>> {
-        let stream = TcpStream::connect_timeout(&self.address, ANSWER_WITHIN)?;
+        let stream = TcpStream::connect_timeout(&self.address, REQUEST_TIMEOUT)?;
         stream.set_nodelay(true)?;
-        stream.set_read_timeout(Some(ANSWER_WITHIN))?;
+        stream.set_read_timeout(Some(REQUEST_TIMEOUT))?;
         let mut stream = BufReader::new(stream);
-        if self.connects {
+        if self.uses_connect {
             self.send(&mut stream, &format!("CONNECT {}", self.host), "")?;
             read_ok(&mut stream)?;
         }
@@ -159,7 +159,8 @@ impl Route {
         meanwhile: impl FnOnce() -> T,
     ) -> io::Result<(f64, T)> {
         let (downloaded, over) = (AtomicU64::new(0), std::sync::OnceLock::new());
-        let arrived = if let Transfer::Upload(application) = transfer { &application.sunk } else { &downloaded };
+        let arrived =
+            if let Transfer::Upload(application) = transfer { &application.uploaded_bytes } else { &downloaded };
         let run = || {
             let (mut stream, mut chunk) = (self.begin(transfer)?, vec![0; CHUNK]);
             while over.get().is_none() {
@@ -196,10 +197,12 @@ impl Route {
         let mut stream = self.connect()?;
         match transfer {
             Transfer::Download => self.send(&mut stream, "GET /bulk", "").and_then(|()| read_ok(&mut stream)),
-            Transfer::Upload(_) => self.send(&mut stream, "POST /sink", &format!("content-length: {ENDLESS}\r\n")),
+            Transfer::Upload(_) => {
+                self.send(&mut stream, "POST /sink", &format!("content-length: {ENDLESS_BODY_LEN}\r\n"))
+            }
         }?;
-        stream.get_ref().set_read_timeout(Some(LOOK_EVERY))?;
-        stream.get_ref().set_write_timeout(Some(LOOK_EVERY))?;
+        stream.get_ref().set_read_timeout(Some(STOP_CHECK_INTERVAL))?;
+        stream.get_ref().set_write_timeout(Some(STOP_CHECK_INTERVAL))?;
         Ok(stream)
     }
 }

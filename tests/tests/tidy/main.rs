@@ -225,7 +225,7 @@ fn ignored_tests_say_what_they_need() {
 }
 
 #[test]
-fn no_path_of_a_build_machine_is_left() {
+fn files_contain_no_absolute_path_of_a_build_machine() {
     let mut paths: BTreeSet<String> = ["/home", "/Users", "/root"].map(|homes| format!("{homes}/")).into();
     // Skip a short checkout path such as `/src`, which would match unrelated text.
     paths.extend((root().components().count() > 2).then(|| format!("{}/", root().display())));
@@ -435,7 +435,7 @@ fn libraries(selection: &[&str]) -> BTreeSet<String> {
 }
 
 #[test]
-fn features_for_tests_reach_no_installed_program() {
+fn test_features_are_not_enabled_in_installed_binaries() {
     let with_test_features = |selection: &[&str]| {
         let is_for_tests = |line: &String| line.split([' ', ',']).any(|word| TEST_FEATURES.contains(&word));
         libraries(selection).into_iter().filter(is_for_tests).collect::<Vec<_>>()
@@ -446,7 +446,7 @@ fn features_for_tests_reach_no_installed_program() {
 }
 
 #[test]
-fn the_tests_reuse_the_libraries_of_the_demo() {
+fn tests_and_demo_build_dependencies_with_the_same_features() {
     // Exclude build scripts and proc macros, whose dependencies are compiled separately.
     let (in_demo, in_tests) =
         (["--edges", "normal,no-proc-macro"], ["--edges", "normal,dev,no-proc-macro", "--workspace"]);

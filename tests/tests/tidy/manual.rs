@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 use crate::{assert_none, files, is_test, read, root, short, sources, without_tests};
 
 /// The documentation links that earlier releases print, or have in their chart and examples.
-const SHIPPED: [&str; 9] = [
+const RELEASED_DOC_LINKS: [&str; 9] = [
     "docs/access.md#namespaces",
     "docs/backup.md",
     "docs/benchmarks.md",
@@ -37,7 +37,7 @@ fn anchor(heading: &str) -> String {
 }
 
 /// Whether the target of `link`, a path relative to the file `from` with an optional anchor, exists.
-fn leads_somewhere(from: &Path, link: &str) -> bool {
+fn link_resolves(from: &Path, link: &str) -> bool {
     let (file, wanted) = link.split_once('#').unwrap_or((link, ""));
     let target = if file.is_empty() { from.to_owned() } else { from.with_file_name(file) };
     let text = read(&target);
@@ -47,12 +47,12 @@ fn leads_somewhere(from: &Path, link: &str) -> bool {
 }
 
 #[test]
-fn links_lead_somewhere() {
+fn markdown_links_resolve() {
     let mut offenders = Vec::new();
     for page in pages() {
         let text = read(&page);
         let links = text.split("](").skip(1).filter_map(|rest| rest.split(')').next());
-        let broken = links.filter(|link| !link.contains("://") && !leads_somewhere(&page, link));
+        let broken = links.filter(|link| !link.contains("://") && !link_resolves(&page, link));
         offenders.extend(broken.map(|link| format!("{}: {link}", short(&page))));
     }
     assert_none(&offenders, "link to the page and heading that have this content");
@@ -81,14 +81,14 @@ fn documented_messages_exist() {
 }
 
 #[test]
-fn addresses_in_programs_and_their_files_lead_somewhere() {
-    let mut addresses: Vec<String> = SHIPPED.map(str::to_owned).into();
+fn doc_links_in_sources_and_earlier_releases_resolve() {
+    let mut addresses: Vec<String> = RELEASED_DOC_LINKS.map(str::to_owned).into();
     for file in files() {
         let text = read(&file);
         addresses.extend(words_from("docs/", "/.#-", &text).filter(|word| word.contains(".md")).map(str::to_owned));
     }
     assert!(addresses.len() > 100, "the addresses were found");
-    addresses.retain(|address| !leads_somewhere(&root().join("README.md"), address));
+    addresses.retain(|address| !link_resolves(&root().join("README.md"), address));
     assert_none(&addresses, "name the present page; a page that a release names stays, with a link to it");
 }
 
@@ -113,7 +113,7 @@ fn annotations_are_documented() {
 }
 
 #[test]
-fn files_of_a_release_have_this_version() {
+fn release_file_names_in_docs_have_the_current_version() {
     let version = env!("CARGO_PKG_VERSION");
     let is_other = |word: &&str| word.matches('.').count() > 1 && !word.contains(version);
     let offenders = pages().flat_map(|page| {

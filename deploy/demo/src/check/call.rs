@@ -7,13 +7,13 @@ use serde_json::Value;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 
 use crate::http;
-use crate::layout::{Service, authority};
+use crate::layout::{DemoService, authority};
 
 /// Calls `service` through the forward proxy at `proxy`.
 ///
 /// # Errors
 /// When the answer is not a success.
-pub(super) async fn through(proxy: SocketAddr, service: &Service) -> anyhow::Result<Value> {
+pub(super) async fn through(proxy: SocketAddr, service: &DemoService) -> anyhow::Result<Value> {
     let authority = authority(service);
     http::get(proxy, &authority, &format!("http://{authority}/")).await?.json()
 }
@@ -22,7 +22,7 @@ pub(super) async fn through(proxy: SocketAddr, service: &Service) -> anyhow::Res
 ///
 /// # Errors
 /// When the answer is not a success.
-pub(super) async fn directly(address: SocketAddr, service: &Service) -> anyhow::Result<Value> {
+pub(super) async fn directly(address: SocketAddr, service: &DemoService) -> anyhow::Result<Value> {
     http::get(address, &authority(service), "/").await?.json()
 }
 

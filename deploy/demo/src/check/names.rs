@@ -2,14 +2,14 @@
 
 use anyhow::ensure;
 
-use super::{Check, dns};
+use super::{CheckContext, dns};
 use crate::layout::{GREETER_PORT, service_name};
 
 /// A service that nobody exports.
 const UNEXPORTED: &str = "secrets";
 
 /// Queries the DNS server of every gateway.
-pub(super) async fn resolve(check: Check<'_>) -> anyhow::Result<String> {
+pub(super) async fn resolve(check: CheckContext<'_>) -> anyhow::Result<String> {
     let host = |service: &str| service_name(service).host();
     let mut addresses = Vec::new();
     for cluster in &check.layout.clusters {

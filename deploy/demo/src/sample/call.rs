@@ -26,14 +26,14 @@ const DEPTH_MAX: u32 = 8;
 
 /// A service that is called.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Call {
+pub struct CallTarget {
     /// The callee's key in the response's `calls`.
     pub name: String,
     /// The absolute `http` URL to request.
     pub url: Uri,
 }
 
-impl FromStr for Call {
+impl FromStr for CallTarget {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -63,7 +63,7 @@ fn depth(headers: &HeaderMap) -> u32 {
 }
 
 /// Makes a call on behalf of a request with these headers. A failure is returned as `{"error": …}`.
-pub(super) async fn make(call: &Call, proxy: Option<&str>, headers: &HeaderMap) -> Value {
+pub(super) async fn make(call: &CallTarget, proxy: Option<&str>, headers: &HeaderMap) -> Value {
     let depth = depth(headers);
     if depth >= DEPTH_MAX {
         return json!({ "error": format!("{DEPTH_MAX} calls deep: the services call each other in a circle") });

@@ -15,7 +15,7 @@ struct Running {
 }
 
 impl Running {
-    async fn start(service: &str, proxy: Option<String>, calls: Vec<Call>) -> Self {
+    async fn start(service: &str, proxy: Option<String>, calls: Vec<CallTarget>) -> Self {
         let any = SocketAddr::from(([127, 0, 0, 1], 0));
         let name = |text: &str| text.parse().expect("valid");
         let args = Args {
@@ -33,7 +33,7 @@ impl Running {
         Self { http, echo, task: tokio::spawn(app.serve(stop.clone())), stop }
     }
 
-    fn call(&self, name: &str) -> Call {
+    fn call(&self, name: &str) -> CallTarget {
         format!("{name}=http://{}/", self.http).parse().expect("valid")
     }
 
@@ -143,6 +143,6 @@ fn arguments_are_checked() {
         assert!(call::parse_proxy(bad).is_err(), "{bad}");
     }
     for bad in ["ratings", "=http://a/", "ratings=ratings", "ratings=https://a/"] {
-        assert!(bad.parse::<Call>().is_err(), "{bad}");
+        assert!(bad.parse::<CallTarget>().is_err(), "{bad}");
     }
 }

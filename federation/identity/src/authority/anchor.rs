@@ -9,7 +9,7 @@ use isthmus_model::value::digest::Digest;
 
 use super::INTERMEDIATE_LIFETIME;
 use super::root::made_for;
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::file;
 
@@ -41,7 +41,7 @@ impl RootCertificate {
             if let Some(other) = made_for(&parsed).filter(|made_for| made_for != federation) {
                 return Err(flawed(&format!("it was made for the federation {other}")));
             }
-            check_validity(Window::of(&parsed), now).map_err(|reason| flawed(&reason))?;
+            check_validity(ValidityPeriod::of(&parsed), now).map_err(|reason| flawed(&reason))?;
             certificate::key_digest(&parsed)
         };
         Ok(Self { der, key })
@@ -68,7 +68,7 @@ impl RootCertificate {
     }
 }
 
-fn check_validity(window: Window, now: SystemTime) -> Result<(), String> {
+fn check_validity(window: ValidityPeriod, now: SystemTime) -> Result<(), String> {
     if window.not_after < now {
         return Err("it has expired".to_owned());
     }

@@ -12,7 +12,7 @@ use rcgen::DnType;
 use rustls::pki_types::CertificateDer;
 
 use super::{dated, issuer, sign_leaf};
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::key::PrivateKey;
 
@@ -22,7 +22,7 @@ pub struct ClusterAuthority {
     key: PrivateKey,
     certificate: CertificateDer<'static>,
     trust_domain: TrustDomain,
-    window: Window,
+    window: ValidityPeriod,
 }
 
 impl ClusterAuthority {
@@ -35,10 +35,10 @@ impl ClusterAuthority {
         let certificate = CertificateDer::from(certificate);
         let (trust_domain, window) = {
             let parsed = certificate::parse(&certificate).map_err(flawed)?;
-            if !certificate::key_digest(&parsed).same_as(&key.digest()) {
+            if !certificate::key_digest(&parsed).constant_time_eq(&key.digest()) {
                 return Err(IdentityError::KeyMismatch);
             }
-            (certificate::signing_domain(&parsed).map_err(flawed)?, Window::of(&parsed))
+            (certificate::signing_domain(&parsed).map_err(flawed)?, ValidityPeriod::of(&parsed))
         };
         Ok(Self { key, certificate, trust_domain, window })
     }

@@ -5,7 +5,7 @@ use std::time::{Duration, SystemTime};
 
 use isthmus_model::name::spiffe::{Principal, SpiffeId};
 use isthmus_model::name::{FederationDomain, TrustDomain};
-use isthmus_model::registry::node::{Certificates, NodeId, Requests, SealingKey};
+use isthmus_model::registry::node::{NodeCertificates, NodeId, Requests, SealingKey};
 use isthmus_model::registry::takeover::{SignedTakeover, Takeover};
 use isthmus_model::registry::trust::{Custody, Envelope, Root, Succession};
 use isthmus_model::value::digest::Digest;
@@ -16,7 +16,7 @@ use x509_parser::certificate::X509Certificate;
 use zeroize::Zeroizing;
 
 use super::{CLOCK_CORRECTION_MAX, ROOT_LIFETIME, RootCertificate, dated, issuer, named};
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::file;
 use crate::key::PrivateKey;
@@ -32,7 +32,7 @@ pub struct RootAuthority {
     key: PrivateKey,
     certificate: CertificateDer<'static>,
     federation: FederationDomain,
-    window: Window,
+    window: ValidityPeriod,
 }
 
 impl RootAuthority {
@@ -62,10 +62,10 @@ impl RootAuthority {
         let window = {
             let parsed = certificate::parse(&certificate).map_err(flawed)?;
             certificate::check_root(&parsed).map_err(flawed)?;
-            if !certificate::key_digest(&parsed).same_as(&key.digest()) {
+            if !certificate::key_digest(&parsed).constant_time_eq(&key.digest()) {
                 return Err(IdentityError::KeyMismatch);
             }
-            Window::of(&parsed)
+            ValidityPeriod::of(&parsed)
         };
         Ok(Self { key, certificate, federation, window })
     }
@@ -194,7 +194,7 @@ impl RootAuthority {
         id: &SpiffeId,
         lifetime: Duration,
         now: SystemTime,
-    ) -> Result<Certificates, IdentityError> {
+    ) -> Result<NodeCertificates, IdentityError> {
         for (csr, named) in [(&requests.gateway, requests.gateway_key), (&requests.authority, requests.authority_key)] {
             if crate::csr_key_digest(&csr.0)? != named {
                 return Err(IdentityError::KeyMismatch);
@@ -202,11 +202,11 @@ impl RootAuthority {
         }
         let gateway = self.sign_gateway(&requests.gateway.0, id, lifetime, now)?;
         let intermediate = self.sign_cluster(&requests.authority.0, &id.trust_domain, lifetime, now)?;
-        let end = |der: &[u8]| certificate::parse(der).map(|parsed| Window::of(&parsed).not_after);
+        let end = |der: &[u8]| certificate::parse(der).map(|parsed| ValidityPeriod::of(&parsed).not_after);
         let unreadable = |_| IdentityError::Crypto("reading a certificate");
         let not_after = end(&gateway).and_then(|one| Ok(one.min(end(&intermediate)?))).map_err(unreadable)?;
         let (gateway, intermediate) = (gateway.into(), intermediate.into());
-        Ok(Certificates { gateway, intermediate, root: self.digest(), not_after: not_after.into() })
+        Ok(NodeCertificates { gateway, intermediate, root: self.digest(), not_after: not_after.into() })
     }
 
     /// Signs a gateway's own certificate for the key in `csr`.

@@ -11,7 +11,7 @@ use super::*;
 use crate::certificate;
 use crate::error::RequestError;
 use crate::file::{self, Secrecy};
-use crate::fixture::{Federation, HOUR, ders, federation_domain, id, trust_domain};
+use crate::fixture::{HOUR, TestFederation, ders, federation_domain, id, trust_domain};
 use crate::keyring::{GatewayCredentials, GatewayKeys, recover};
 use crate::request::{CSR_LEN_MAX, csr_key_digest};
 use crate::sealing::OpeningKey;
@@ -26,7 +26,7 @@ fn parse(der: &[u8]) -> X509Certificate<'_> {
 
 #[test]
 fn the_root_is_an_authority_over_authorities() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let root = parse(federation.root.certificate());
     assert_eq!(root.subject().to_string(), "O=acme.mesh, CN=acme.mesh root");
     let constraints = root.basic_constraints().expect("readable").expect("present").value;
@@ -34,14 +34,14 @@ fn the_root_is_an_authority_over_authorities() {
     assert_eq!(constraints.path_len_constraint, Some(1));
     assert!(root.key_usage().expect("readable").expect("present").value.key_cert_sign());
     assert_eq!(certificate::key_digest(&root), federation.root.digest());
-    let window = certificate::Window::of(&root);
+    let window = certificate::ValidityPeriod::of(&root);
     assert!(window.contains(federation.now + ROOT_LIFETIME - HOUR));
     assert!(!window.contains(federation.now + ROOT_LIFETIME + HOUR));
 }
 
 #[test]
 fn an_intermediate_is_bound_to_its_trust_domain() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     assert_eq!(*east.trust_domain(), trust_domain("us-east"));
     let certificate = parse(east.certificate());
@@ -58,7 +58,7 @@ fn an_intermediate_is_bound_to_its_trust_domain() {
 
 #[test]
 fn a_leaf_records_its_token_in_exactly_one_form() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (east, token) = (federation.cluster("us-east"), TokenId::from_random([0xab; 8]));
     let key = PrivateKey::generate().expect("generated");
     let csr = key.csr().expect("requested");
@@ -80,7 +80,7 @@ fn a_leaf_records_its_token_in_exactly_one_form() {
 
 #[test]
 fn a_leaf_is_an_svid_and_nothing_else() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     let key = PrivateKey::generate().expect("generated");
     let chain = east.sign(&key.csr().expect("requested"), &id(REVIEWS), None, HOUR, federation.now).expect("signed");
@@ -94,14 +94,14 @@ fn a_leaf_is_an_svid_and_nothing_else() {
     let extended = leaf.extended_key_usage().expect("readable").expect("present").value;
     assert!(extended.server_auth && extended.client_auth && !extended.any);
     assert_eq!(certificate::key_digest(&leaf), key.digest());
-    let window = certificate::Window::of(&leaf);
+    let window = certificate::ValidityPeriod::of(&leaf);
     let begun = federation.now.duration_since(window.not_before).expect("in the past");
     assert!(begun >= CLOCK_SKEW && begun < CLOCK_SKEW + Duration::from_secs(2), "{begun:?}");
 }
 
 #[test]
 fn serial_numbers_do_not_repeat() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     let csr = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     let serial = || {
@@ -115,13 +115,13 @@ fn serial_numbers_do_not_repeat() {
 
 #[test]
 fn no_certificate_outlives_its_issuer() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     let csr = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     let (_, end) = east.lifetime();
     for lifetime in [2 * INTERMEDIATE_LIFETIME, Duration::MAX] {
         let chain = east.sign(&csr, &id(REVIEWS), None, lifetime, federation.now).expect("signed");
-        assert_eq!(certificate::Window::of(&parse(&chain[0])).not_after, end);
+        assert_eq!(certificate::ValidityPeriod::of(&parse(&chain[0])).not_after, end);
     }
     for now in [end, end + HOUR, federation.now - HOUR] {
         let refused = east.sign(&csr, &id(REVIEWS), None, HOUR, now);
@@ -134,7 +134,7 @@ fn no_certificate_outlives_its_issuer() {
 
 #[test]
 fn authorities_sign_only_for_their_own() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let csr = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     let west = id("spiffe://us-west.acme.mesh/ns/shop/sa/reviews");
     let refused = federation.cluster("us-east").sign(&csr, &west, None, HOUR, federation.now);
@@ -146,7 +146,7 @@ fn authorities_sign_only_for_their_own() {
 
 #[test]
 fn the_root_signs_gateways_and_clusters_sign_workloads() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let csr = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     let gateway = id("spiffe://us-east.acme.mesh/gateway/gw-1");
     let refused = federation.cluster("us-east").sign(&csr, &gateway, None, HOUR, federation.now);
@@ -155,7 +155,7 @@ fn the_root_signs_gateways_and_clusters_sign_workloads() {
     assert!(matches!(refused, Err(IdentityError::NotToSign { .. })), "{refused:?}");
 }
 
-fn certified(federation: &Federation) -> GatewayCredentials {
+fn certified(federation: &TestFederation) -> GatewayCredentials {
     let keys = GatewayKeys::generate().expect("made");
     let requests = keys.requests().expect("requested");
     let gateway = id("spiffe://us-east.acme.mesh/gateway/gw-1");
@@ -165,7 +165,7 @@ fn certified(federation: &Federation) -> GatewayCredentials {
 
 #[test]
 fn a_root_survives_on_disk_and_keeps_its_key_private() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let dir = tempfile::tempdir().expect("a directory");
     let data = dir.path().join("data");
     federation.root.save(&data).expect("saved");
@@ -182,7 +182,7 @@ fn a_root_survives_on_disk_and_keeps_its_key_private() {
 #[test]
 fn a_sealed_root_opens_only_for_the_gateway_that_it_was_sealed_to() {
     use isthmus_model::registry::trust::{Custody, Envelopes, Root};
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (first, second) = (OpeningKey::generate().expect("made"), OpeningKey::generate().expect("made"));
     let envelope = federation.root.seal(1, &first.public()).expect("sealed");
     let root = |key, node, envelope| Root {
@@ -199,13 +199,13 @@ fn a_sealed_root_opens_only_for_the_gateway_that_it_was_sealed_to() {
     assert!(refused(&sealed, 1, &second), "another key");
     assert!(refused(&sealed, 2, &first), "no envelope");
     assert!(refused(&root(digest, 2, envelope.clone()), 2, &first), "moved to another node's place");
-    assert!(refused(&root(Federation::found().root.digest(), 1, envelope), 1, &first), "moved to another root");
+    assert!(refused(&root(TestFederation::found().root.digest(), 1, envelope), 1, &first), "moved to another root");
     assert!(!format!("{sealed:?} {opened:?}").contains("pkcs8"), "no key in Debug");
 }
 
 #[test]
 fn a_gateways_credentials_are_replaced_whole_and_a_crash_in_between_is_made_good() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let dir = tempfile::tempdir().expect("a directory");
     let (next, current) = (dir.path().join("identity.next"), dir.path().join("identity"));
     let (first, second) = (certified(&federation), certified(&federation));
@@ -240,7 +240,7 @@ fn asking_again_asks_for_the_same_keys() {
 
 #[test]
 fn certificates_for_other_keys_or_of_another_kind_are_refused() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let keys = GatewayKeys::generate().expect("made");
     let mut requests = keys.requests().expect("requested");
     let gateway = id("spiffe://us-east.acme.mesh/gateway/gw-1");
@@ -287,7 +287,7 @@ fn files_of_other_content_are_refused() {
 
 #[test]
 fn keys_and_certificates_must_belong_together() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     let other = || PrivateKey::generate().expect("generated");
     let refused = ClusterAuthority::new(other(), east.certificate().to_vec());
@@ -313,7 +313,7 @@ fn request(key: &KeyPair, change: impl FnOnce(&mut CertificateParams)) -> Vec<u8
 }
 
 fn refusal(csr: &[u8]) -> RequestError {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let refused = federation.cluster("us-east").sign(csr, &id(REVIEWS), None, HOUR, federation.now);
     let by_root = federation.root.sign_cluster(csr, &trust_domain("us-east"), INTERMEDIATE_LIFETIME, federation.now);
     match (refused, by_root) {
@@ -371,7 +371,7 @@ fn only_modern_elliptic_curves_are_signed() {
         let key = KeyPair::generate_for(refused).expect("generated");
         assert_eq!(refusal(&request(&key, |_| {})), RequestError::KeyType);
     }
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.cluster("us-east");
     for accepted in [&PKCS_ECDSA_P384_SHA384, &PKCS_ED25519] {
         let key = KeyPair::generate_for(accepted).expect("generated");
@@ -382,7 +382,7 @@ fn only_modern_elliptic_curves_are_signed() {
 
 #[test]
 fn a_subject_in_a_request_is_not_copied() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let key = KeyPair::generate().expect("generated");
     let csr = request(&key, |params| params.distinguished_name.push(DnType::CommonName, "root"));
     let chain = federation.cluster("us-east").sign(&csr, &id(REVIEWS), None, HOUR, federation.now).expect("signed");

@@ -11,7 +11,7 @@ use rustls::server::{ClientHello, ResolvesServerCert};
 use rustls::sign::CertifiedKey;
 
 use super::LiveIdentity;
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::IdentityError;
 use crate::key::PrivateKey;
 use crate::verify::TrustBundle;
@@ -19,7 +19,7 @@ use crate::verify::TrustBundle;
 #[derive(Clone)]
 pub(super) struct Credentials {
     pub(super) id: SpiffeId,
-    pub(super) window: Window,
+    pub(super) window: ValidityPeriod,
     /// The leaf, the intermediate if any, and the key, as a client presents them.
     pub(super) certified: Arc<CertifiedKey>,
     /// The private key, for [`ExportedSvid`](super::ExportedSvid): it cannot be read back from rustls's signer.
@@ -38,14 +38,14 @@ impl Credentials {
             certificate::parse(issuer).and_then(|issuer| certificate::signing_domain(&issuer)).map_err(flawed)?;
         }
         let leaf = certificate::parse(leaf).map_err(flawed)?;
-        if !certificate::key_digest(&leaf).same_as(&key.digest()) {
+        if !certificate::key_digest(&leaf).constant_time_eq(&key.digest()) {
             return Err(IdentityError::KeyMismatch);
         }
         let id = certificate::spiffe_id(&leaf).map_err(|error| flawed(&error.to_string()))?;
         if id.is_gateway() == intermediate.is_some() {
             return Err(flawed("a workload's comes with its intermediate, a gateway's without one"));
         }
-        let window = Window::of(&leaf);
+        let window = ValidityPeriod::of(&leaf);
         let signer = sign::any_ecdsa_type(&key.to_rustls()).map_err(|_| IdentityError::Key)?;
         let chain = chain.into_iter().map(CertificateDer::from).collect();
         Ok(Self { id, window, certified: Arc::new(CertifiedKey::new(chain, signer)), key: key.clone() })

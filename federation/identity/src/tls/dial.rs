@@ -30,29 +30,29 @@ pub const SOCKETS_MAX: usize = 10;
 /// attempts fail in 1 of 128 dials.
 const QUICK_SOCKETS_MAX: usize = 7;
 /// The number of quick attempts that a path gets even if other paths have used up [`QUICK_SOCKETS_MAX`].
-const QUICK_PER_WAY_MIN: usize = 3;
+const QUICK_SOCKETS_PER_PATH_MIN: usize = 3;
 /// The default and the minimum delay between two connection attempts (RFC 8305 §5).
-const NEXT_AFTER: Duration = Duration::from_millis(250);
-const NEXT_AFTER_MIN: Duration = Duration::from_millis(100);
+const ATTEMPT_DELAY: Duration = Duration::from_millis(250);
+const ATTEMPT_DELAY_MIN: Duration = Duration::from_millis(100);
 /// The timeout for opening a connection. It allows for three lost SYNs, and expires before the 10 s timeout of many
 /// clients, so that they receive the reason.
-pub const OPEN_WITHIN: Duration = Duration::from_secs(8);
+pub const DIAL_TIMEOUT: Duration = Duration::from_secs(8);
 /// The minimum delay before a relayed handshake is hedged. The TCP connect measures only the round trip to the relay,
 /// not the whole path.
-pub const RELAYED_PATIENCE_MIN: Duration = Duration::from_secs(1);
+pub const RELAYED_HEDGE_DELAY_MIN: Duration = Duration::from_secs(1);
 /// The timeout of a relayed dial, in round trips to the relay, capped at twice [`DIAL_TIMEOUT`]. A dial takes seven
 /// round trips if the peer is equally far from the relay and has to dial back.
-const RELAYED_ROUND_TRIPS: u32 = 10;
+const RELAYED_TIMEOUT_ROUND_TRIPS: u32 = 10;
 /// The minimum dial timeout for a peer that is reachable only through a relay. The path beyond a nearby relay may be
 /// slow: two links of 1.2 s with a dial-back take 8.4 s.
-const RELAYED_OPEN_WITHIN: Duration = Duration::from_millis(9_500);
+const RELAYED_DIAL_TIMEOUT_MIN: Duration = Duration::from_millis(9_500);
 /// The payload of a small segment, in bytes. With all headers it fits the least MTU of IPv6, 1,280 (RFC 8200 §5).
 pub const SMALL_SEGMENT: u32 = 1_200;
 /// The time after which a TCP connect is overdue: its SYN has been repeated once (RFC 6298 §2.1). Further attempts begin
 /// at this interval, unless the path is slower.
-const CONNECT_OVERDUE: Duration = Duration::from_secs(2);
+const CONNECT_HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The least interval between two warnings about small segments.
-const REPORT_EVERY: Duration = Duration::from_secs(600);
+const MTU_WARNING_INTERVAL: Duration = Duration::from_secs(600);
 
 /// The size of a connection's TCP segments, in both directions.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -65,31 +65,31 @@ pub enum Segments {
 
 /// One network path to a peer.
 #[derive(Clone, Debug)]
-pub struct Way<A> {
+pub struct DialCandidate<A> {
     /// The address to dial, which also identifies the path.
     pub address: A,
     /// Whether the address is a load balancer, so that a new connection may reach another machine.
-    pub is_balanced: bool,
+    pub is_load_balanced: bool,
     /// The minimum delay before a pending handshake is hedged with another attempt.
-    pub patience_min: Duration,
+    pub hedge_delay_min: Duration,
     /// Set for a fallback path: the delay before its first attempt while a direct path is being tried.
-    pub detour_after: Option<Duration>,
+    pub fallback_delay: Option<Duration>,
 }
 
-impl<A> Way<A> {
+impl<A> DialCandidate<A> {
     /// Creates a direct path.
-    pub fn new(address: A, is_balanced: bool) -> Self {
-        Self { address, is_balanced, patience_min: Duration::ZERO, detour_after: None }
+    pub fn new(address: A, is_load_balanced: bool) -> Self {
+        Self { address, is_load_balanced, hedge_delay_min: Duration::ZERO, fallback_delay: None }
     }
 }
 
 /// The duration of the first successful TCP connect on a direct path: one round trip. The caller can read it while the
 /// dial is running.
-pub type Progress = SetOnce<Duration>;
+pub type ConnectRtt = SetOnce<Duration>;
 
 /// The reason why a dial has failed.
 #[derive(Debug)]
-pub enum NotOpened {
+pub enum DialFailure {
     /// No connection was accepted.
     Connect(io::Error),
     /// The handshake failed.
@@ -98,79 +98,88 @@ pub enum NotOpened {
     TimedOut(&'static str),
 }
 
-impl From<NotOpened> for io::Error {
-    fn from(error: NotOpened) -> Self {
+impl From<DialFailure> for io::Error {
+    fn from(error: DialFailure) -> Self {
         match error {
-            NotOpened::Connect(error) | NotOpened::Handshake(error) => error,
-            NotOpened::TimedOut(text) => Self::new(io::ErrorKind::TimedOut, text),
+            DialFailure::Connect(error) | DialFailure::Handshake(error) => error,
+            DialFailure::TimedOut(text) => Self::new(io::ErrorKind::TimedOut, text),
         }
     }
 }
 
-enum Stage<C, H> {
+enum DialStage<C, H> {
     Connecting(Pin<Box<C>>),
     Handshake(Pin<Box<H>>),
     /// The attempt failed, or was cancelled (`None`) because another TCP connect on the same path finished first.
-    Ended(Option<NotOpened>),
+    Ended(Option<DialFailure>),
 }
 
-struct Attempt<A, C, H> {
-    way: Way<A>,
+struct DialAttempt<A, C, H> {
+    way: DialCandidate<A>,
     segments: Segments,
     began: Instant,
     connected_in: Option<Duration>,
-    stage: Stage<C, H>,
+    stage: DialStage<C, H>,
 }
 
-impl<A, C, H> Attempt<A, C, H> {
+impl<A, C, H> DialAttempt<A, C, H> {
     fn is_running(&self) -> bool {
-        !matches!(self.stage, Stage::Ended(_))
+        !matches!(self.stage, DialStage::Ended(_))
     }
 
     /// Whether the connect to a load balancer failed with "host unreachable". Another attempt may reach a live backend.
-    fn has_missed(&self) -> bool {
-        let Stage::Ended(Some(NotOpened::Connect(error))) = &self.stage else { return false };
-        self.way.is_balanced && error.kind() == io::ErrorKind::HostUnreachable
+    fn hit_dead_backend(&self) -> bool {
+        let DialStage::Ended(Some(DialFailure::Connect(error))) = &self.stage else { return false };
+        self.way.is_load_balanced && error.kind() == io::ErrorKind::HostUnreachable
     }
 }
 
 /// Returns the start time and segment size of the next attempt on a path, if any. `began` is the start of the dial.
-fn schedule<A: PartialEq, C, H>(way: &Way<A>, all: &[Attempt<A, C, H>], began: Instant) -> Option<(Instant, Segments)> {
+fn schedule<A: PartialEq, C, H>(
+    way: &DialCandidate<A>,
+    all: &[DialAttempt<A, C, H>],
+    began: Instant,
+) -> Option<(Instant, Segments)> {
     let own = || all.iter().filter(|attempt| attempt.way.address == way.address);
     let Some(last) = own().next_back() else {
-        let wait_for = |other: &Attempt<A, C, H>| match (way.detour_after, other.way.detour_after) {
+        let wait_for = |other: &DialAttempt<A, C, H>| match (way.fallback_delay, other.way.fallback_delay) {
             (Some(delay), None) => Some(began + delay),
-            _ => all.iter().find(|first| first.way.address == other.way.address).map(|first| first.began + NEXT_AFTER),
+            _ => {
+                all.iter().find(|first| first.way.address == other.way.address).map(|first| first.began + ATTEMPT_DELAY)
+            }
         };
         let at = all.iter().filter(|other| other.is_running()).filter_map(wait_for).max();
         return (all.len() < SOCKETS_MAX).then_some((at.unwrap_or(began), Segments::Full));
     };
-    let is_quick = way.is_balanced && (all.len() < QUICK_SOCKETS_MAX || own().count() < QUICK_PER_WAY_MIN);
+    let is_quick =
+        way.is_load_balanced && (all.len() < QUICK_SOCKETS_MAX || own().count() < QUICK_SOCKETS_PER_PATH_MIN);
     let pause = match own().count() {
-        _ if !is_quick => CONNECT_OVERDUE,
-        1 => NEXT_AFTER,
-        _ => NEXT_AFTER_MIN,
+        _ if !is_quick => CONNECT_HEDGE_DELAY,
+        1 => ATTEMPT_DELAY,
+        _ => ATTEMPT_DELAY_MIN,
     };
-    let connect_overdue =
-        (matches!(last.stage, Stage::Connecting(_)) || (is_quick && last.has_missed())).then(|| last.began + pause);
+    let connect_overdue = (matches!(last.stage, DialStage::Connecting(_)) || (is_quick && last.hit_dead_backend()))
+        .then(|| last.began + pause);
     let handshakes = own().filter_map(|attempt| Some((attempt.began, attempt.connected_in?)));
     let handshake_overdue = handshakes.zip(0..).last().map(|((began, took), before)| {
-        let patience = RoundTrip::of(took).patience().max(way.patience_min);
-        began + took + patience.saturating_mul(1 << before).min(CONNECT_OVERDUE.max(patience))
+        let patience = RoundTrip::from_sample(took).hedge_delay().max(way.hedge_delay_min);
+        began + took + patience.saturating_mul(1 << before).min(CONNECT_HEDGE_DELAY.max(patience))
     });
-    let is_open = connect_overdue.is_some() || own().any(Attempt::is_running);
-    let at =
-        connect_overdue.max(handshake_overdue).filter(|at| *at > last.began).unwrap_or(last.began + CONNECT_OVERDUE);
+    let is_open = connect_overdue.is_some() || own().any(DialAttempt::is_running);
+    let at = connect_overdue
+        .max(handshake_overdue)
+        .filter(|at| *at > last.began)
+        .unwrap_or(last.began + CONNECT_HEDGE_DELAY);
     is_open.then_some((at, if handshake_overdue.is_some() { Segments::Small } else { Segments::Full }))
 }
 
 /// Returns the attempt that is due first. Retries must leave one socket for each untried path.
 fn next_attempt<A: PartialEq, C, H>(
-    mut ways: Vec<Way<A>>,
-    all: &[Attempt<A, C, H>],
+    mut ways: Vec<DialCandidate<A>>,
+    all: &[DialAttempt<A, C, H>],
     began: Instant,
-) -> Option<((Instant, Segments), Way<A>)> {
-    let is_untried = |way: &Way<A>| all.iter().all(|attempt| attempt.way.address != way.address);
+) -> Option<((Instant, Segments), DialCandidate<A>)> {
+    let is_untried = |way: &DialCandidate<A>| all.iter().all(|attempt| attempt.way.address != way.address);
     if all.len() + ways.iter().filter(|way| is_untried(way)).count().max(1) >= SOCKETS_MAX {
         ways.retain(is_untried);
     }
@@ -178,13 +187,13 @@ fn next_attempt<A: PartialEq, C, H>(
 }
 
 /// Returns the dial's overall timeout, which relayed attempts may extend.
-fn time_for<A, C, H>(all: &[Attempt<A, C, H>]) -> Duration {
-    let relayed = all.iter().filter(|attempt| attempt.way.patience_min >= RELAYED_PATIENCE_MIN);
-    let time = |attempt: &Attempt<A, C, H>| {
-        let least = if attempt.way.detour_after.is_some() { OPEN_WITHIN } else { RELAYED_OPEN_WITHIN };
-        Some((attempt.connected_in? * RELAYED_ROUND_TRIPS).clamp(least, 2 * OPEN_WITHIN))
+fn overall_timeout<A, C, H>(all: &[DialAttempt<A, C, H>]) -> Duration {
+    let relayed = all.iter().filter(|attempt| attempt.way.hedge_delay_min >= RELAYED_HEDGE_DELAY_MIN);
+    let time = |attempt: &DialAttempt<A, C, H>| {
+        let least = if attempt.way.fallback_delay.is_some() { DIAL_TIMEOUT } else { RELAYED_DIAL_TIMEOUT_MIN };
+        Some((attempt.connected_in? * RELAYED_TIMEOUT_ROUND_TRIPS).clamp(least, 2 * DIAL_TIMEOUT))
     };
-    relayed.filter_map(time).max().unwrap_or(OPEN_WITHIN)
+    relayed.filter_map(time).max().unwrap_or(DIAL_TIMEOUT)
 }
 
 /// Returns the first connection whose handshake succeeds, with its address. `ways` returns the paths, best first, and
@@ -194,35 +203,35 @@ fn time_for<A, C, H>(all: &[Attempt<A, C, H>]) -> Duration {
 /// When all paths have failed, the error of the direct attempt that got furthest. Ties go to the latest attempt,
 /// because the server may have timed out earlier handshakes.
 pub async fn dial<A, S, T, C, H>(
-    ways: impl Fn() -> Vec<Way<A>>,
+    ways: impl Fn() -> Vec<DialCandidate<A>>,
     connect: impl Fn(A, Segments) -> C,
     handshake: impl Fn(S) -> H,
-    progress: &Progress,
-) -> Result<(T, A), NotOpened>
+    progress: &ConnectRtt,
+) -> Result<(T, A), DialFailure>
 where
     A: Clone + Display + PartialEq,
     C: Future<Output = io::Result<S>>,
     H: Future<Output = io::Result<T>>,
 {
-    let (began, mut attempts) = (Instant::now(), Vec::<Attempt<A, C, H>>::new());
-    while began.elapsed() < time_for(&attempts) {
-        let (now, deadline) = (Instant::now(), began + time_for(&attempts));
+    let (began, mut attempts) = (Instant::now(), Vec::<DialAttempt<A, C, H>>::new());
+    while began.elapsed() < overall_timeout(&attempts) {
+        let (now, deadline) = (Instant::now(), began + overall_timeout(&attempts));
         let look_at = match next_attempt(ways(), &attempts, began) {
             Some(((at, segments), way)) if at <= now => {
-                let stage = Stage::Connecting(Box::pin(connect(way.address.clone(), segments)));
-                attempts.push(Attempt { way, segments, began: now, connected_in: None, stage });
+                let stage = DialStage::Connecting(Box::pin(connect(way.address.clone(), segments)));
+                attempts.push(DialAttempt { way, segments, began: now, connected_in: None, stage });
                 continue;
             }
-            Some(((at, _), _)) => at.min(now + NEXT_AFTER),
-            None if attempts.iter().any(Attempt::is_running) => now + NEXT_AFTER,
+            Some(((at, _), _)) => at.min(now + ATTEMPT_DELAY),
+            None if attempts.iter().any(DialAttempt::is_running) => now + ATTEMPT_DELAY,
             None => return Err(best_error(attempts)),
         };
-        let advancing = poll_fn(|cx| advance(&mut attempts, cx, &handshake, progress));
+        let advancing = poll_fn(|cx| poll_attempts(&mut attempts, cx, &handshake, progress));
         if let Ok(Some(opened)) = timeout_at(look_at.min(deadline), advancing).await {
             return Ok(opened);
         }
     }
-    Err(NotOpened::TimedOut(match progress.get() {
+    Err(DialFailure::TimedOut(match progress.get() {
         None => "the TCP connect timed out; check the peer's address, routes and firewalls",
         Some(_) => {
             "the peer accepts TCP, but does not answer the handshake; its process is frozen, or the path drops large \
@@ -232,32 +241,32 @@ where
 }
 
 /// Polls the attempts until one changes its stage. Returns the connection if its handshake has succeeded.
-fn advance<
+fn poll_attempts<
     A: Clone + Display + PartialEq,
     S,
     T,
     C: Future<Output = io::Result<S>>,
     H: Future<Output = io::Result<T>>,
 >(
-    attempts: &mut [Attempt<A, C, H>],
+    attempts: &mut [DialAttempt<A, C, H>],
     cx: &mut Context<'_>,
     handshake: impl Fn(S) -> H,
-    progress: &Progress,
+    progress: &ConnectRtt,
 ) -> Poll<Option<(T, A)>> {
     for attempt in &mut *attempts {
         let address = attempt.way.address.clone();
         attempt.stage = match &mut attempt.stage {
-            Stage::Connecting(connecting) => match connecting.as_mut().poll(cx) {
+            DialStage::Connecting(connecting) => match connecting.as_mut().poll(cx) {
                 Poll::Ready(Ok(socket)) => {
                     let took = *attempt.connected_in.insert(attempt.began.elapsed());
                     // Only the first `set` succeeds, so later connect times are ignored.
-                    let _ = attempt.way.detour_after.is_none().then(|| progress.set(took));
-                    Stage::Handshake(Box::pin(handshake(socket)))
+                    let _ = attempt.way.fallback_delay.is_none().then(|| progress.set(took));
+                    DialStage::Handshake(Box::pin(handshake(socket)))
                 }
-                Poll::Ready(Err(error)) => Stage::Ended(Some(NotOpened::Connect(error))),
+                Poll::Ready(Err(error)) => DialStage::Ended(Some(DialFailure::Connect(error))),
                 Poll::Pending => continue,
             },
-            Stage::Handshake(running) => match running.as_mut().poll(cx) {
+            DialStage::Handshake(running) => match running.as_mut().poll(cx) {
                 Poll::Ready(Ok(opened)) => {
                     if attempt.segments == Segments::Small {
                         report_small_segments(&address);
@@ -265,31 +274,31 @@ fn advance<
                     return Poll::Ready(Some((opened, address)));
                 }
                 Poll::Ready(Err(error)) => {
-                    attempt.stage = Stage::Ended(Some(NotOpened::Handshake(error)));
+                    attempt.stage = DialStage::Ended(Some(DialFailure::Handshake(error)));
                     return Poll::Ready(None);
                 }
                 Poll::Pending => continue,
             },
-            Stage::Ended(_) => continue,
+            DialStage::Ended(_) => continue,
         };
-        if !attempt.has_missed() {
+        if !attempt.hit_dead_backend() {
             let needless = attempts
                 .iter_mut()
-                .filter(|other| other.way.address == address && matches!(other.stage, Stage::Connecting(_)));
-            needless.for_each(|other| other.stage = Stage::Ended(None));
+                .filter(|other| other.way.address == address && matches!(other.stage, DialStage::Connecting(_)));
+            needless.for_each(|other| other.stage = DialStage::Ended(None));
         }
         return Poll::Ready(None);
     }
     Poll::Pending
 }
 
-fn best_error<A, C, H>(mut attempts: Vec<Attempt<A, C, H>>) -> NotOpened {
-    attempts.sort_by_key(|attempt| (attempt.way.detour_after.is_none(), attempt.connected_in.is_some()));
+fn best_error<A, C, H>(mut attempts: Vec<DialAttempt<A, C, H>>) -> DialFailure {
+    attempts.sort_by_key(|attempt| (attempt.way.fallback_delay.is_none(), attempt.connected_in.is_some()));
     let last = attempts
         .into_iter()
         .rev()
-        .find_map(|attempt| if let Stage::Ended(error) = attempt.stage { error } else { None });
-    last.unwrap_or_else(|| NotOpened::Connect(io::Error::other("the peer has no address")))
+        .find_map(|attempt| if let DialStage::Ended(error) = attempt.stage { error } else { None });
+    last.unwrap_or_else(|| DialFailure::Connect(io::Error::other("the peer has no address")))
 }
 
 /// Like [`dial`], but only opens the TCP connection, without a handshake.
@@ -297,17 +306,17 @@ fn best_error<A, C, H>(mut attempts: Vec<Attempt<A, C, H>>) -> NotOpened {
 /// # Errors
 /// The same as for [`dial`].
 pub async fn dial_tcp<A: Clone + Display + PartialEq, S, C: Future<Output = io::Result<S>>>(
-    ways: Vec<Way<A>>,
+    ways: Vec<DialCandidate<A>>,
     connect: impl Fn(A) -> C,
 ) -> io::Result<S> {
     let (connect, handshake) = (|address, _| connect(address), |socket| std::future::ready(Ok(socket)));
-    Ok(dial(|| ways.clone(), connect, handshake, &Progress::new()).await?.0)
+    Ok(dial(|| ways.clone(), connect, handshake, &ConnectRtt::new()).await?.0)
 }
 
 fn report_small_segments(address: &dyn Display) {
     static REPORTED: Mutex<Option<Instant>> = Mutex::new(None);
     let mut reported = REPORTED.lock();
-    if reported.is_none_or(|at| at.elapsed() >= REPORT_EVERY) {
+    if reported.is_none_or(|at| at.elapsed() >= MTU_WARNING_INTERVAL) {
         *reported = Some(Instant::now());
         tracing::warn!(
             %address,
@@ -330,7 +339,7 @@ mod tests {
     /// A capital letter is a load balancer, `r` is a relay, and `x` and `y` are fallback paths; `z` is discovered after
     /// 6 s. An outcome is `connect/handshake` in milliseconds, where `-` never ends, `!` fails, and `?` is an
     /// unreachable host. The last outcome repeats. `s` marks small segments.
-    const TABLE: &str = "
+    const DIAL_CASES: &str = "
         a   | 800/800         | a0                                            | a
         a   | 1080/80         | a0                                            | a
         a   | -               | a0 a2000 a4000 a6000                          | timeout
@@ -354,7 +363,7 @@ mod tests {
         AX  | -               | A0 A250 A350 A450 X500 A550 A650 X750 X850    | timeout
         Axz | -               | A0 A250 A350 A450 x500 A550 A650 x2500 A2650 z6150 | timeout";
 
-    async fn meet(fate: &str, number: usize) -> io::Result<usize> {
+    async fn simulate_step(fate: &str, number: usize) -> io::Result<usize> {
         sleep(Duration::from_millis(fate.trim_end_matches(['!', '?']).parse().unwrap_or(1_000_000))).await;
         match fate.chars().last() {
             Some('!') => Err(io::Error::other(number.to_string())),
@@ -364,8 +373,8 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn attempts_follow_the_table() {
-        for row in TABLE.trim().lines() {
+    async fn dial_staggers_attempts_by_path_kind_and_outcome() {
+        for row in DIAL_CASES.trim().lines() {
             let [ways, fates, attempts, result] = row.split('|').map(str::trim).collect::<Vec<_>>()[..] else {
                 panic!("{row}")
             };
@@ -373,23 +382,24 @@ mod tests {
             let fate = |number: usize, step| {
                 fates.split(' ').take(number + 1).last().and_then(|fate| fate.split('/').nth(step)).expect("a fate")
             };
-            let way = |name: char| Way {
-                detour_after: (name.to_ascii_lowercase() >= 'x').then_some(2 * NEXT_AFTER),
-                patience_min: if name == 'r' { RELAYED_PATIENCE_MIN } else { Duration::ZERO },
-                ..Way::new(name, name.is_uppercase())
+            let way = |name: char| DialCandidate {
+                fallback_delay: (name.to_ascii_lowercase() >= 'x').then_some(2 * ATTEMPT_DELAY),
+                hedge_delay_min: if name == 'r' { RELAYED_HEDGE_DELAY_MIN } else { Duration::ZERO },
+                ..DialCandidate::new(name, name.is_uppercase())
             };
             let ways = || ways.chars().filter(|name| *name != 'z' || start.elapsed().as_secs() >= 6).map(way).collect();
             let connect = |name, segments| {
                 let (number, mark) = (begun.borrow().len(), if segments == Segments::Small { "s" } else { "" });
                 begun.borrow_mut().push(format!("{name}{}{mark}", start.elapsed().as_millis()));
-                meet(fate(number, 0), number)
+                simulate_step(fate(number, 0), number)
             };
-            let ended = match dial(ways, connect, |number| meet(fate(number, 1), number), &Progress::new()).await {
-                Ok((_, name)) => name.to_string(),
-                Err(NotOpened::Connect(error)) => format!("connect {error}"),
-                Err(NotOpened::Handshake(error)) => format!("handshake {error}"),
-                Err(NotOpened::TimedOut(_)) => "timeout".to_owned(),
-            };
+            let ended =
+                match dial(ways, connect, |number| simulate_step(fate(number, 1), number), &ConnectRtt::new()).await {
+                    Ok((_, name)) => name.to_string(),
+                    Err(DialFailure::Connect(error)) => format!("connect {error}"),
+                    Err(DialFailure::Handshake(error)) => format!("handshake {error}"),
+                    Err(DialFailure::TimedOut(_)) => "timeout".to_owned(),
+                };
             assert_eq!([begun.into_inner().join(" "), ended], [attempts, result], "{row}");
         }
     }

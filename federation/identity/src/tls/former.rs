@@ -11,7 +11,7 @@ use rustls::pki_types::CertificateDer;
 use std::time::SystemTime;
 
 use super::LiveIdentity;
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::VerifyError;
 use crate::verify::{PeerUsage, bounded, check_leaf};
 
@@ -20,7 +20,7 @@ use crate::verify::{PeerUsage, bounded, check_leaf};
 pub struct FormerIdentity {
     id: SpiffeId,
     issuer: Digest,
-    window: Window,
+    window: ValidityPeriod,
     voucher: Option<TokenId>,
 }
 
@@ -41,7 +41,7 @@ impl FormerIdentity {
         if !signed || domain != id.trust_domain || !matches!(id.principal, Principal::Workload(_)) {
             return Err(VerifyError::WrongIssuer);
         }
-        let (issuer, window) = (certificate::key_digest(&issuer), Window::of(&leaf));
+        let (issuer, window) = (certificate::key_digest(&issuer), ValidityPeriod::of(&leaf));
         Ok(Self { id, issuer, window, voucher: certificate::voucher(&leaf) })
     }
 

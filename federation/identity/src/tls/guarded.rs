@@ -12,14 +12,14 @@ use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 /// A stream that is aborted when a future completes.
-pub struct Guarded<S> {
+pub struct AbortableStream<S> {
     stream: S,
     /// The future that aborts the stream; `None` if there is none or it has completed.
     end: Option<Pin<Box<dyn Future<Output = ()> + Send>>>,
     ended: bool,
 }
 
-impl<S> Guarded<S> {
+impl<S> AbortableStream<S> {
     /// Wraps `stream` so that reads fail once `end` completes.
     pub fn new(stream: S, end: impl Future<Output = ()> + Send + 'static) -> Self {
         Self { stream, end: Some(Box::pin(end)), ended: false }
@@ -41,18 +41,18 @@ impl<S> Guarded<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for Guarded<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for AbortableStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         self.check(cx)?;
         Pin::new(&mut self.stream).poll_read(cx, buf)
     }
 }
 
-impl<S: AsyncWrite + Unpin> AsyncWrite for Guarded<S> {
+impl<S: AsyncWrite + Unpin> AsyncWrite for AbortableStream<S> {
     delegate_write!(stream);
 }
 
-impl<S> fmt::Debug for Guarded<S> {
+impl<S> fmt::Debug for AbortableStream<S> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Guarded").field("ended", &self.ended).finish_non_exhaustive()
     }

@@ -90,7 +90,7 @@ impl IngressTls {
             }
             Some(ClientAuthorities { verifier, .. }) => (verifier, None),
         };
-        let resolver = Resolver { certificates: certificates.clone(), has_default: options.has_default };
+        let resolver = CertificateResolver { certificates: certificates.clone(), has_default: options.has_default };
         let mut config = builder.with_client_cert_verifier(verifier).with_cert_resolver(Arc::new(resolver));
         config.alpn_protocols = protocols(if options.is_http { &[b"h2", b"http/1.1"] } else { &[] });
         Self { certificates, config: Arc::new(config), unchecked }
@@ -152,12 +152,12 @@ fn escaped(text: &str, is_plain: impl Fn(u8) -> bool) -> String {
 }
 
 #[derive(Debug)]
-struct Resolver {
+struct CertificateResolver {
     certificates: PublicCertificates,
     has_default: bool,
 }
 
-impl ResolvesServerCert for Resolver {
+impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let name = hello.server_name().unwrap_or_default().to_ascii_lowercase();
         self.certificates.choose(&name, hello.signature_schemes(), self.has_default)

@@ -16,9 +16,9 @@ use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, CommonState, RootCertStore, ServerConfig, version};
 use webpki::{EndEntityCert, KeyUsage};
 
-use super::verifier::JudgesServer;
+use super::verifier::ServerChainVerifier;
 use super::{PROVIDER, client_config};
-use crate::certificate::{self, Window};
+use crate::certificate::{self, ValidityPeriod};
 use crate::error::{IdentityError, VerifyError};
 use crate::file::encode_pem;
 use crate::key::PrivateKey;
@@ -28,16 +28,16 @@ use crate::key::PrivateKey;
 ///
 /// # Errors
 /// [`IdentityError::Crypto`] when signing fails.
-pub fn istio_request(key: &PrivateKey, name: Option<String>) -> Result<String, IdentityError> {
+pub fn istio_csr(key: &PrivateKey, name: Option<String>) -> Result<String, IdentityError> {
     let name = name.map(TryInto::try_into).transpose().map_err(|_| IdentityError::Crypto("encoding a name"))?;
-    let request = key.csr_with(name.map(SanType::URI).into_iter().collect())?;
+    let request = key.csr_with_sans(name.map(SanType::URI).into_iter().collect())?;
     Ok(encode_pem("CERTIFICATE REQUEST", &request).to_string())
 }
 
 /// A certificate from istiod, with its key and Istio's roots.
 pub struct IstioCredentials {
     own: Arc<SingleCertAndKey>,
-    window: Window,
+    window: ValidityPeriod,
     /// Istio's trust domain: that of the own certificate.
     domain: Arc<str>,
     roots: Arc<RootCertStore>,
@@ -56,12 +56,12 @@ impl IstioCredentials {
         let chain: Vec<_> = chain.iter().flat_map(read).collect();
         let leaf = chain.first().ok_or_else(|| flawed("it comes without a root"))?;
         let leaf = certificate::parse(leaf).map_err(flawed)?;
-        if !certificate::key_digest(&leaf).same_as(&key.digest()) {
+        if !certificate::key_digest(&leaf).constant_time_eq(&key.digest()) {
             return Err(IdentityError::KeyMismatch);
         }
         let uris = certificate::uris(&leaf).map_err(flawed)?;
         let domain = uris.first().and_then(|uri| uri.strip_prefix("spiffe://")?.split('/').next());
-        let (domain, window) = (domain.ok_or_else(|| flawed("it has no SPIFFE ID"))?.into(), Window::of(&leaf));
+        let (domain, window) = (domain.ok_or_else(|| flawed("it has no SPIFFE ID"))?.into(), ValidityPeriod::of(&leaf));
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(read(last));
         let roots = Arc::new(roots);
@@ -113,8 +113,8 @@ struct IstioServerVerifier {
     called: WorkloadName,
 }
 
-impl JudgesServer for IstioServerVerifier {
-    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
+impl ServerChainVerifier for IstioServerVerifier {
+    fn verify_chain(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
         // Istio's keys are RSA by default.
         let algorithms = PROVIDER.signature_verification_algorithms.all;
         EndEntityCert::try_from(leaf)

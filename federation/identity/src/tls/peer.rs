@@ -17,15 +17,15 @@ use crate::error::VerifyError;
 use crate::verify::{PeerUsage, TrustBundle, Verified};
 
 /// The peer of a connection, verified again whenever the roots or the denylist change.
-pub struct Peer {
+pub struct TlsPeer {
     chain: Vec<CertificateDer<'static>>,
     trust: watch::Receiver<Option<Arc<TrustBundle>>>,
     first: Verified,
-    judged: Mutex<Judged>,
+    judged: Mutex<CachedVerification>,
 }
 
 /// The last verification result, and the bundle that produced it.
-struct Judged {
+struct CachedVerification {
     by: Arc<TrustBundle>,
     verdict: Result<Verified, VerifyError>,
 }
@@ -34,13 +34,13 @@ impl LiveIdentity {
     /// Returns the peer of an established connection; `None` if it presented no certificate or fails verification under
     /// the current bundle.
     #[must_use]
-    pub fn peer(&self, tls: &CommonState) -> Option<Peer> {
+    pub fn peer(&self, tls: &CommonState) -> Option<TlsPeer> {
         let trust = self.trust_changes();
         let by = self.trust()?;
         let chain: Vec<_> = tls.peer_certificates()?.iter().map(|one| one.clone().into_owned()).collect();
         let first = judge(&by, &chain).ok()?;
-        let judged = Mutex::new(Judged { by, verdict: Ok(first.clone()) });
-        Some(Peer { chain, trust, first, judged })
+        let judged = Mutex::new(CachedVerification { by, verdict: Ok(first.clone()) });
+        Some(TlsPeer { chain, trust, first, judged })
     }
 }
 
@@ -52,7 +52,7 @@ fn judge(trust: &TrustBundle, chain: &[CertificateDer<'_>]) -> Result<Verified, 
     verify(PeerUsage::Client).or_else(|_| verify(PeerUsage::Server))
 }
 
-impl Peer {
+impl TlsPeer {
     /// The peer's SPIFFE ID, whether or not it is still trusted.
     #[must_use]
     pub fn id(&self) -> &SpiffeId {
@@ -75,7 +75,7 @@ impl Peer {
         let current = self.trust.borrow().clone().ok_or(VerifyError::NoTrust)?;
         let mut judged = self.judged.lock();
         if !Arc::ptr_eq(&judged.by, &current) {
-            *judged = Judged { verdict: judge(&current, &self.chain), by: current };
+            *judged = CachedVerification { verdict: judge(&current, &self.chain), by: current };
         }
         judged.verdict.clone()
     }
@@ -107,7 +107,7 @@ impl Peer {
     }
 }
 
-impl fmt::Debug for Peer {
+impl fmt::Debug for TlsPeer {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.debug_struct("Peer").field("id", &self.id().to_string()).finish_non_exhaustive()
     }

@@ -10,7 +10,7 @@ use rustls::ClientConfig;
 use rustls::pki_types::CertificateDer;
 
 use super::credentials::LiveCredentials;
-use super::verifier::{JudgesServer, check_expected, presented};
+use super::verifier::{ServerChainVerifier, check_expected, presented};
 use super::{Expected, LiveIdentity, client_config};
 use crate::error::VerifyError;
 use crate::verify::{CHAIN_LEN_MAX, PeerUsage, TrustBundle};
@@ -40,8 +40,8 @@ pub fn unverified_client_config(alpn: &[&[u8]]) -> Arc<ClientConfig> {
 
 struct AnyServer;
 
-impl JudgesServer for AnyServer {
-    fn judge(&self, _: &CertificateDer<'_>, _: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
+impl ServerChainVerifier for AnyServer {
+    fn verify_chain(&self, _: &CertificateDer<'_>, _: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
         Ok(())
     }
 }
@@ -52,14 +52,15 @@ struct PinnedServer {
     expected: Expected,
 }
 
-impl JudgesServer for PinnedServer {
-    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
+impl ServerChainVerifier for PinnedServer {
+    fn verify_chain(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
         let chain = presented(leaf, issuers);
         if chain.len() > CHAIN_LEN_MAX {
             return Err(VerifyError::ChainTooLong(chain.len()));
         }
         let pinned = chain.iter().find(|presented| {
-            certificate::parse(presented).is_ok_and(|parsed| certificate::key_digest(&parsed).same_as(&self.root))
+            certificate::parse(presented)
+                .is_ok_and(|parsed| certificate::key_digest(&parsed).constant_time_eq(&self.root))
         });
         let root = pinned.ok_or(VerifyError::RootMismatch)?;
         // Refuses a certificate that cannot be a root, such as an intermediate with the same key.

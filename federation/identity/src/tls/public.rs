@@ -40,7 +40,7 @@ struct ServerCertificate {
 }
 
 /// A certificate that is not in a file.
-pub struct Certificate<'a> {
+pub struct InlineCertificate<'a> {
     /// The certificate's name in error messages.
     pub name: PathBuf,
     /// The chain, PEM.
@@ -63,7 +63,7 @@ impl ServerCertificate {
 #[derive(Debug)]
 pub struct LoadedCertificates {
     /// The number of certificates in use.
-    pub shown: usize,
+    pub in_use: usize,
     /// The errors of unusable files. The last good version of each, if any, stays in use.
     pub failed: Vec<IdentityError>,
 }
@@ -100,8 +100,8 @@ impl PublicCertificates {
     }
 
     /// Replaces the certificates with the first [`Self::MAX`] of `all`.
-    pub fn show<'a>(&self, all: impl IntoIterator<Item = Certificate<'a>>) -> LoadedCertificates {
-        self.replace(all.into_iter().take(Self::MAX).map(|Certificate { name, chain, key }| {
+    pub fn set_certificates<'a>(&self, all: impl IntoIterator<Item = InlineCertificate<'a>>) -> LoadedCertificates {
+        self.replace(all.into_iter().take(Self::MAX).map(|InlineCertificate { name, chain, key }| {
             let read = parse(&name, chain, &name, key);
             (name, read)
         }))
@@ -124,7 +124,7 @@ impl PublicCertificates {
         }
         let count = shown.len();
         *self.0.write() = shown.into();
-        LoadedCertificates { shown: count, failed }
+        LoadedCertificates { in_use: count, failed }
     }
 
     /// Whether the certificate selected for the SNI `name` is also valid for `host`.
@@ -217,7 +217,7 @@ mod tests {
         assert!(certificates.read(directory.path()).expect_err("empty").to_string().contains("1 to 256 certificates"));
         write(directory.path(), "a", &["www.example.com", "example.com"]);
         write(directory.path(), "b", &["*.example.com"]);
-        assert_eq!(certificates.read(directory.path()).expect("read").shown, 2);
+        assert_eq!(certificates.read(directory.path()).expect("read").in_use, 2);
         let shown = |name: &str| {
             let chosen = certificates.choose(name, &[SignatureScheme::ECDSA_NISTP256_SHA256], false)?;
             certificates.all().iter().position(|shown| Arc::ptr_eq(&shown.key, &chosen))
@@ -254,10 +254,10 @@ mod tests {
         ] {
             spoil();
             write(directory.path(), "b", &[renewed]);
-            let LoadedCertificates { shown, failed } = certificates.read(directory.path()).expect("read");
+            let LoadedCertificates { in_use, failed } = certificates.read(directory.path()).expect("read");
             let error = failed.iter().map(ToString::to_string).collect::<String>();
             assert!(failed.len() == 1 && error.contains("a.key") && error.contains(expected), "{error}");
-            assert!(shown == 2 && certificates.covers("example.com", "example.com"), "the earlier one stays");
+            assert!(in_use == 2 && certificates.covers("example.com", "example.com"), "the earlier one stays");
             assert!(
                 certificates.covers(renewed, renewed) && !certificates.covers("old.example.org", "old.example.org")
             );
@@ -265,9 +265,9 @@ mod tests {
         write_key(directory.path(), "a", &own);
         write_key(directory.path(), "c", &own);
         fs::write(directory.path().join("c.crt"), "nonsense").expect("written");
-        let LoadedCertificates { shown, failed } = certificates.read(directory.path()).expect("read");
+        let LoadedCertificates { in_use, failed } = certificates.read(directory.path()).expect("read");
         let error = failed.iter().map(ToString::to_string).collect::<String>();
-        assert!(shown == 2 && error.contains("c.crt") && error.contains("a chain of PEM certificates"), "{error}");
+        assert!(in_use == 2 && error.contains("c.crt") && error.contains("a chain of PEM certificates"), "{error}");
         // A removed certificate is not served.
         fs::remove_file(directory.path().join("a.crt")).expect("removed");
         certificates.read(directory.path()).expect("read");

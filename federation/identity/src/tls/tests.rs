@@ -7,7 +7,7 @@ use rustls::{ClientConnection, NamedGroup, ServerConnection};
 
 use super::*;
 use crate::error::VerifyError;
-use crate::fixture::{Federation, HOUR, federation_domain, id};
+use crate::fixture::{HOUR, TestFederation, federation_domain, id};
 use isthmus_model::value::digest::Digest;
 
 const EAST: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
@@ -74,7 +74,7 @@ fn verdict(error: Option<&rustls::Error>) -> VerifyError {
 
 #[test]
 fn two_members_of_a_federation_know_each_other() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (east, west) = (federation.live(EAST), federation.live(WEST));
     let server = east.server_config(ClientAuth::Required, H2);
     let client = west.client_config(only(EAST), H2);
@@ -90,7 +90,7 @@ fn two_members_of_a_federation_know_each_other() {
 
 #[test]
 fn a_peer_of_another_root_is_refused_by_either_side() {
-    let (ours, theirs) = (Federation::found(), Federation::found());
+    let (ours, theirs) = (TestFederation::found(), TestFederation::found());
     let (east, stranger) = (ours.live(EAST), theirs.live(WEST));
     let unknown = VerifyError::UnknownRoot(federation_domain());
 
@@ -107,7 +107,7 @@ fn a_peer_of_another_root_is_refused_by_either_side() {
 
 #[test]
 fn a_member_that_was_not_called_is_refused() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (east, west) = (federation.live(EAST), federation.live(WEST));
     let client = west.client_config(only("spiffe://us-east.acme.mesh/ns/shop/sa/ratings"), H2);
     let failed = handshake(client, east.server_config(ClientAuth::Required, H2)).expect_err("refused");
@@ -116,7 +116,7 @@ fn a_member_that_was_not_called_is_refused() {
 
 #[test]
 fn a_client_without_a_certificate_passes_only_where_that_is_allowed() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.live(EAST);
     let newcomer = LiveIdentity::new();
     newcomer.set_trust(federation.bundle());
@@ -132,7 +132,7 @@ fn a_client_without_a_certificate_passes_only_where_that_is_allowed() {
 
 #[test]
 fn an_invalid_client_certificate_passes_only_where_former_identities_are_allowed() {
-    let (federation, later) = (Federation::found(), Federation::found());
+    let (federation, later) = (TestFederation::found(), TestFederation::found());
     let (former, gateway) = (federation.live(EAST), later.live(WEST));
     // The client trusts the server, so that only the server can refuse.
     former.set_trust(later.bundle());
@@ -152,7 +152,7 @@ fn an_invalid_client_certificate_passes_only_where_former_identities_are_allowed
 
 #[test]
 fn a_client_that_knows_only_the_previous_root_can_request_it() {
-    let (former, present) = (Federation::found(), Federation::found());
+    let (former, present) = (TestFederation::found(), TestFederation::found());
     let (client, gateway) = (former.live(EAST), present.live("spiffe://us-east.acme.mesh/gateway/gw-1"));
     let (key, chain) = former.credentials(&id("spiffe://us-east.acme.mesh/gateway/gw-1"));
     let file = tempfile::NamedTempFile::new().expect("a file");
@@ -173,7 +173,7 @@ fn a_client_that_knows_only_the_previous_root_can_request_it() {
 
 #[test]
 fn without_credentials_or_roots_nothing_works_and_the_error_says_so() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (east, empty) = (federation.live(EAST), LiveIdentity::new());
     assert_eq!((empty.id(), empty.lifetime(), empty.trust().is_none()), (None, None, true));
 
@@ -185,7 +185,7 @@ fn without_credentials_or_roots_nothing_works_and_the_error_says_so() {
 
 #[test]
 fn credentials_and_roots_are_swapped_under_living_configurations() {
-    let (old, new) = (Federation::found(), Federation::found());
+    let (old, new) = (TestFederation::found(), TestFederation::found());
     let (east, west) = (old.live(EAST), old.live(WEST));
     let server = east.server_config(ClientAuth::Required, H2);
     let client = west.client_config(anyone(), H2);
@@ -213,7 +213,7 @@ fn credentials_and_roots_are_swapped_under_living_configurations() {
 
 #[test]
 fn sessions_are_not_resumed() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (east, west) = (federation.live(EAST), federation.live(WEST));
     let (server, client) = (east.server_config(ClientAuth::Required, H2), west.client_config(anyone(), H2));
     for _ in 0..2 {
@@ -224,7 +224,7 @@ fn sessions_are_not_resumed() {
 
 #[test]
 fn credentials_that_do_not_fit_leave_the_old_ones_in_place() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let east = federation.live(EAST);
     let other = PrivateKey::generate().expect("generated");
     let reviews = id("spiffe://us-west.acme.mesh/ns/shop/sa/reviews");
@@ -243,7 +243,7 @@ fn credentials_that_do_not_fit_leave_the_old_ones_in_place() {
 
 #[test]
 fn a_newcomer_recognises_the_root_of_its_token() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let west = federation.live(WEST);
     let server = west.server_config(ClientAuth::Optional, H2);
     let pinned = |root, expected| pinned_client_config(root, federation_domain(), expected, None, H2);
@@ -260,7 +260,7 @@ fn a_newcomer_recognises_the_root_of_its_token() {
 
 #[test]
 fn first_contact_with_another_federation_of_the_same_root_is_refused() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let server = federation.live(WEST).server_config(ClientAuth::Optional, H2);
     let elsewhere = "other.mesh".parse().expect("valid");
     let client = pinned_client_config(federation.root.digest(), elsewhere, anyone(), None, H2);
@@ -270,7 +270,7 @@ fn first_contact_with_another_federation_of_the_same_root_is_refused() {
 
 #[test]
 fn only_a_root_can_be_pinned() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let west = federation.live(WEST);
     let certified = west.state().server.clone().expect("credentials");
     assert_eq!(certified.cert.len(), 2, "servers show their root");
@@ -284,7 +284,7 @@ fn only_a_root_can_be_pinned() {
 
 #[test]
 fn first_contact_shows_credentials_when_there_are_some() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (east, west) = (federation.live(EAST), federation.live(WEST));
     let client = pinned_client_config(federation.root.digest(), federation_domain(), only(WEST), Some(&east), H2);
     let (_, server) = handshake(client, west.server_config(ClientAuth::Required, H2)).expect("genuine");
@@ -304,7 +304,7 @@ fn the_verdict_is_found_through_layers_of_wrapping() {
     assert_eq!(VerifyError::find_in(&rustls::Error::DecryptError), None);
 }
 
-fn renew(live: &LiveIdentity, federation: &Federation, identity: &str) {
+fn renew(live: &LiveIdentity, federation: &TestFederation, identity: &str) {
     let (key, chain) = federation.credentials(&id(identity));
     live.set_credentials(chain, key).expect("credentials");
 }
@@ -312,7 +312,7 @@ fn renew(live: &LiveIdentity, federation: &Federation, identity: &str) {
 #[test]
 fn an_exported_svid_is_the_current_certificate_with_the_key_that_signs_for_it() {
     assert!(LiveIdentity::new().export_svid().is_none(), "nothing to export yet");
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let (live, now) = (federation.live(EAST), std::time::SystemTime::now());
     let exported = live.export_svid().expect("credentials");
     assert_eq!(exported.id(), &id(EAST));

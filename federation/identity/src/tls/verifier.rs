@@ -73,20 +73,20 @@ pub(super) struct LiveServerVerifier {
     pub(super) expected: Expected,
 }
 
-impl JudgesServer for LiveServerVerifier {
-    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
+impl ServerChainVerifier for LiveServerVerifier {
+    fn verify_chain(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError> {
         let verified = verify(&self.identity, leaf, issuers, PeerUsage::Server)?;
         check_expected(&verified, &self.expected)
     }
 }
 
 /// Verification of a server's chain: against the current roots or, at first contact, against a token's root digest.
-pub(super) trait JudgesServer: Send + Sync {
-    fn judge(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError>;
+pub(super) trait ServerChainVerifier: Send + Sync {
+    fn verify_chain(&self, leaf: &CertificateDer<'_>, issuers: &[CertificateDer<'_>]) -> Result<(), VerifyError>;
 }
 
 /// Adapts a `JudgesServer` to rustls's `ServerCertVerifier`.
-pub(super) struct ServerVerifier(pub(super) Arc<dyn JudgesServer>);
+pub(super) struct ServerVerifier(pub(super) Arc<dyn ServerChainVerifier>);
 
 impl fmt::Debug for ServerVerifier {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
@@ -103,7 +103,7 @@ impl ServerCertVerifier for ServerVerifier {
         _ocsp_response: &[u8],
         _now: UnixTime,
     ) -> Result<ServerCertVerified, rustls::Error> {
-        self.0.judge(end_entity, intermediates)?;
+        self.0.verify_chain(end_entity, intermediates)?;
         Ok(ServerCertVerified::assertion())
     }
 

@@ -37,7 +37,7 @@ fn the_longest_token_fits_its_bound() {
 }
 
 #[test]
-fn a_token_with_names_has_its_own_version_and_as_many_as_fit() {
+fn token_with_host_names_uses_version_2_and_drops_excess_contacts() {
     let federation = format!("{}.{}", "a".repeat(27), "b".repeat(28)).parse().expect("valid");
     let cluster: ClusterName = "c".repeat(63).parse().expect("valid");
     let contacts = vec![format!("{}.example:443", "d".repeat(58)).parse().expect("valid"); CONTACTS_MAX];
@@ -49,7 +49,7 @@ fn a_token_with_names_has_its_own_version_and_as_many_as_fit() {
 }
 
 #[test]
-fn each_failure_says_what_it_is() {
+fn each_kind_of_invalid_token_has_its_own_parse_error() {
     let text = sample().to_string();
     assert_eq!("hello".parse::<BearerToken>(), Err(TokenParseError::NotAToken));
     assert_eq!("".parse::<BearerToken>(), Err(TokenParseError::NotAToken));
@@ -96,7 +96,7 @@ fn secrets_compare_and_hash_by_content() {
 }
 
 #[test]
-fn a_token_whose_version_became_the_other_known_one_is_damaged() {
+fn token_with_swapped_version_byte_is_rejected_as_damaged() {
     let named = token(vec!["gateway.example.com:15443".parse().expect("valid")]);
     for (token, other) in [(sample(), VERSION_WITH_NAMES), (named, VERSION)] {
         assert_eq!(with_payload(other, &token.encode_fields()).parse::<BearerToken>(), Err(TokenParseError::Damaged));

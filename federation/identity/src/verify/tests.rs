@@ -17,7 +17,7 @@ use rcgen::{
 };
 
 use super::*;
-use crate::fixture::{Federation, HOUR, ders, federation_domain, id};
+use crate::fixture::{HOUR, TestFederation, ders, federation_domain, id};
 use crate::key::PrivateKey;
 
 const REVIEWS: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
@@ -103,7 +103,7 @@ fn the_forger_makes_good_certificates_too() {
     assert_eq!(*forger.verdict(&leaf(&[REVIEWS], forger.now)).expect("genuine").id(), id(REVIEWS));
 }
 
-fn svid(federation: &Federation) -> Vec<Vec<u8>> {
+fn svid(federation: &TestFederation) -> Vec<Vec<u8>> {
     let csr = PrivateKey::generate().and_then(|key| key.csr()).expect("requested");
     federation.cluster("us-east").sign(&csr, &id(REVIEWS), None, HOUR, federation.now).expect("signed")
 }

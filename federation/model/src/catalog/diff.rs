@@ -6,27 +6,27 @@ use std::sync::Arc;
 use super::LocalCatalog;
 use crate::name::ServiceName;
 use crate::registry::command::Command;
-use crate::registry::exports::{Exported, Offered};
+use crate::registry::exports::{ClusterExports, RegisteredExport};
 use crate::value::map::key;
 
 impl LocalCatalog {
     /// The commands that turn `agreed`, the registry's record of this cluster's exports, into what the
     /// catalog says now. Empty when they agree. Order: withdrawals, then sets, each by name.
     #[must_use]
-    pub fn diff(&self, agreed: &Offered) -> Vec<Command> {
+    pub fn diff(&self, agreed: &ClusterExports) -> Vec<Command> {
         self.diff_of(self.services.keys().chain(agreed.keys()).collect(), agreed)
     }
 
     /// Like [`diff`](Self::diff), given an earlier `catalog` and `record` that matched. Only services that changed
     /// since then are compared.
     #[must_use]
-    pub fn diff_since(&self, catalog: &Self, record: &Offered, agreed: &Offered) -> Vec<Command> {
+    pub fn diff_since(&self, catalog: &Self, record: &ClusterExports, agreed: &ClusterExports) -> Vec<Command> {
         let services = catalog.services.diff(&self.services).map(key);
         let traffic = catalog.traffic.diff(&self.traffic).map(key);
         self.diff_of(services.chain(traffic).chain(record.diff(agreed).map(key)).collect(), agreed)
     }
 
-    fn diff_of(&self, names: BTreeSet<&ServiceName>, agreed: &Offered) -> Vec<Command> {
+    fn diff_of(&self, names: BTreeSet<&ServiceName>, agreed: &ClusterExports) -> Vec<Command> {
         let mut commands: Vec<Command> =
             names.into_iter().filter_map(|name| self.command_for(name, agreed.get(name))).collect();
         commands.sort_by_key(|command| matches!(command, Command::SetExport { .. }));
@@ -34,7 +34,7 @@ impl LocalCatalog {
     }
 
     /// The command that makes the record of one service match the catalog, if they differ.
-    fn command_for(&self, name: &ServiceName, known: Option<&Arc<Exported>>) -> Option<Command> {
+    fn command_for(&self, name: &ServiceName, known: Option<&Arc<RegisteredExport>>) -> Option<Command> {
         let service = name.clone();
         let Some(mut export) = self.export_of(name) else {
             return known.map(|_| Command::WithdrawExport { service });
@@ -87,8 +87,8 @@ mod tests {
         LocalCatalog { services, ..LocalCatalog::default() }
     }
 
-    fn agreed(commands: &[Command]) -> Offered {
-        let exported = |export: &Export| Arc::new(Exported { export: export.clone(), since: UnixMillis(1) });
+    fn exports_set_by(commands: &[Command]) -> ClusterExports {
+        let exported = |export: &Export| Arc::new(RegisteredExport { export: export.clone(), since: UnixMillis(1) });
         let sets = commands.iter().filter_map(|command| match command {
             Command::SetExport { service, export } => Some((service.clone(), exported(export))),
             _ => None,
@@ -97,17 +97,17 @@ mod tests {
     }
 
     #[test]
-    fn a_diff_reaches_agreement_and_then_is_empty() {
-        let commands = catalog(true).diff(&Offered::new());
+    fn diff_is_empty_after_its_commands_are_applied() {
+        let commands = catalog(true).diff(&ClusterExports::new());
         assert_eq!(commands.len(), 1);
-        let agreed = agreed(&commands);
+        let agreed = exports_set_by(&commands);
         assert!(catalog(true).diff(&agreed).is_empty());
         assert!(matches!(catalog(false).diff(&agreed)[..], [Command::WithdrawExport { .. }]));
     }
 
     #[test]
     fn losing_the_last_endpoint_keeps_the_known_identities() {
-        let agreed = agreed(&catalog(true).diff(&Offered::new()));
+        let agreed = exports_set_by(&catalog(true).diff(&ClusterExports::new()));
         let mut empty = catalog(true);
         let name = "shop/reviews".parse().expect("valid");
         empty.services.get_mut::<ServiceName>(&name).expect("there").endpoints = Arc::from([]);
@@ -119,7 +119,7 @@ mod tests {
         prop::collection::btree_map(0..40_u8, (any::<bool>(), any::<bool>(), 80..82_u16), 0..40)
     }
 
-    fn with(mut catalog: LocalCatalog, services: BTreeMap<u8, (bool, bool, u16)>) -> LocalCatalog {
+    fn with_services(mut catalog: LocalCatalog, services: BTreeMap<u8, (bool, bool, u16)>) -> LocalCatalog {
         let some = self::catalog(true).services.values().next().expect("one").clone();
         for (number, (exported, runs, port)) in services {
             let endpoints = if runs { some.endpoints.clone() } else { Arc::from([]) };
@@ -130,8 +130,8 @@ mod tests {
         catalog
     }
 
-    fn record(mut record: Offered, commands: &[Command]) -> Offered {
-        record.extend(agreed(commands));
+    fn record(mut record: ClusterExports, commands: &[Command]) -> ClusterExports {
+        record.extend(exports_set_by(commands));
         for command in commands {
             if let Command::WithdrawExport { service } = command {
                 record.remove(service);
@@ -142,17 +142,17 @@ mod tests {
 
     proptest! {
         #[test]
-        fn from_where_both_agreed_the_difference_is_the_same(
+        fn incremental_diff_equals_full_diff(
             before in any_services(),
             now in any_services(),
             others in any_services(),
         ) {
-            let before = with(LocalCatalog::default(), before);
-            let known = record(Offered::new(), &before.diff(&Offered::new()));
+            let before = with_services(LocalCatalog::default(), before);
+            let known = record(ClusterExports::new(), &before.diff(&ClusterExports::new()));
             prop_assert!(before.diff(&known).is_empty());
             // The record may have been changed too, by another gateway that sees other manifests.
-            let agreed = record(known.clone(), &with(before.clone(), others).diff(&known));
-            let now = with(before.clone(), now);
+            let agreed = record(known.clone(), &with_services(before.clone(), others).diff(&known));
+            let now = with_services(before.clone(), now);
             let commands = now.diff_since(&before, &known, &agreed);
             prop_assert_eq!(&commands, &now.diff(&agreed));
             prop_assert!(now.diff(&record(agreed, &commands)).is_empty());

@@ -10,13 +10,13 @@
 use std::net::IpAddr;
 
 use crate::name::spiffe::SpiffeId;
-use crate::rules::authorization::{Caller, Client, Identity, has_ingress_account};
+use crate::rules::authorization::{Caller, CallerIdentity, ClientAddress, has_ingress_account};
 use crate::service::ClusterTrust;
 use crate::view::View;
 
 /// The certificate that the peer of a connection presented.
 #[derive(Clone, Copy, Debug)]
-pub enum Credential<'a> {
+pub enum PeerCredential<'a> {
     /// No certificate.
     None,
     /// A certificate issued by the federation.
@@ -27,7 +27,7 @@ pub enum Credential<'a> {
 
 /// Information that a proxying caller forwards about the original client.
 #[derive(Clone, Copy, Debug, Default)]
-pub struct Statement<'a> {
+pub struct ForwardedClient<'a> {
     /// The client's address.
     pub client: Option<IpAddr>,
     /// The Gateway objects of the request's route, if the request arrived through the ingress.
@@ -38,38 +38,38 @@ pub struct Statement<'a> {
 #[must_use]
 pub fn identify<'a>(
     view: &'a View,
-    credential: Credential<'a>,
+    credential: PeerCredential<'a>,
     address: Option<IpAddr>,
-    statement: Statement<'a>,
+    forwarded: ForwardedClient<'a>,
 ) -> Caller<'a> {
-    let (Credential::Federation(id) | Credential::Istio(id)) = credential else {
-        let client = statement.client.or(address).map_or(Client::Hidden, Client::At);
+    let (PeerCredential::Federation(id) | PeerCredential::Istio(id)) = credential else {
+        let client = forwarded.client.or(address).map_or(ClientAddress::Hidden, ClientAddress::At);
         return Caller { address, client, ..Caller::default() };
     };
     let (cluster, trusted) = (&id.trust_domain.cluster, &view.forwarders);
-    let (is_own, trust) = (*cluster == view.site.cluster, view.trust_in(cluster));
-    let (identity, is_believed) = match id.as_workload() {
+    let (is_local, trust) = (*cluster == view.site.cluster, view.trust_in(cluster));
+    let (identity, is_trusted_forwarder) = match id.as_workload() {
         Some(workload) => {
-            let is_ingress = matches!(credential, Credential::Istio(_)) && has_ingress_account(workload);
-            (Identity::Workload(id), is_ingress && trusted.namespaces.contains(&workload.namespace))
+            let is_ingress = matches!(credential, PeerCredential::Istio(_)) && has_ingress_account(workload);
+            (CallerIdentity::Workload(id), is_ingress && trusted.namespaces.contains(&workload.namespace))
         }
         None => {
-            let ingress = statement.ingress.map(|objects| Identity::Ingress { gateway: id, objects, is_own });
+            let ingress = forwarded.ingress.map(|objects| CallerIdentity::Ingress { gateway: id, objects, is_local });
             (
-                ingress.unwrap_or(Identity::Gateway(id)),
-                is_own || (trust == ClusterTrust::Trusted && trusted.clusters.contains(cluster)),
+                ingress.unwrap_or(CallerIdentity::Gateway(id)),
+                is_local || (trust == ClusterTrust::Trusted && trusted.clusters.contains(cluster)),
             )
         }
     };
     // Ignore the source address of a connection from another cluster: it is a gateway's address.
-    let address = address.filter(|_| is_own);
-    let client = match (identity, statement.client) {
-        (Identity::Workload(_), None) => address.map_or(Client::Hidden, Client::At),
-        (_, Some(client)) if is_believed => Client::At(client),
+    let address = address.filter(|_| is_local);
+    let client = match (identity, forwarded.client) {
+        (CallerIdentity::Workload(_), None) => address.map_or(ClientAddress::Hidden, ClientAddress::At),
+        (_, Some(client)) if is_trusted_forwarder => ClientAddress::At(client),
         // A gateway always acts for some client, even if it forwards no client address.
-        _ => Client::Unverified,
+        _ => ClientAddress::Unverified,
     };
-    Caller { identity, trust, region: view.region_of(cluster), address, client, is_believed }
+    Caller { identity, trust, region: view.region_of(cluster), address, client, is_trusted_forwarder }
 }
 
 #[cfg(test)]

@@ -11,8 +11,8 @@ mod tally;
 use std::collections::BTreeMap;
 
 use shift::Shift;
-pub use tally::{Outcome, Tally};
-use tally::{TOLERATED_COST, UsualLatency, Window};
+pub use tally::{CallOutcome, Tally};
+use tally::{LatencyBaselines, TOLERATED_COST, TallyWindow};
 
 use crate::name::{ClusterName, Label, ServiceName};
 
@@ -23,17 +23,17 @@ pub type Group = Option<ClusterName>;
 const WARM_UP_CALLS: f64 = 10.0;
 const WARM_UP_SECS: f64 = 5.0;
 /// The time constant with which the baselines adapt to a lasting change.
-const USUAL_AFTER_SECS: f64 = 300.0;
+const BASELINE_ADAPTATION_SECS: f64 = 300.0;
 /// A bad call confirms a fault if it ends this long after the group became suspect. The delay filters out a crash or a
 /// pause, which ends many calls at once.
-const LASTING_SECS: f64 = 0.5;
+const FAULT_CONFIRMATION_SECS: f64 = 0.5;
 /// The time after a caller's last bad call for which it exchanges results with other callers.
-const EXCHANGES_FOR_SECS: f64 = 300.0;
+const RESULT_EXCHANGE_SECS: f64 = 300.0;
 /// The target sample size per exchange of results. A caller with fewer calls makes up the difference with other
 /// callers' results.
-const POOLED_CALLS: f64 = 40.0;
+const POOLED_SAMPLE_SIZE: f64 = 40.0;
 /// The maximum number of groups in one report. Few callers use more at once.
-pub const REPORTED_MAX: usize = 16;
+pub const REPORTED_GROUPS_MAX: usize = 16;
 /// A group or a service is considered in use for this long after its last call.
 const IN_USE_SECS: f64 = 10.0;
 /// The usual age of other callers' results.
@@ -41,18 +41,18 @@ const POOLED_AGE_SECS: f64 = 1.0;
 
 /// A call that has ended.
 #[derive(Clone, Copy, Debug)]
-pub struct Sample {
+pub struct CallSample {
     /// The call's latency class. Calls of one class have similar latency.
     pub kind: u8,
     /// The time at which the call was sent.
     pub began: f64,
     /// The call's result.
-    pub outcome: Outcome,
+    pub outcome: CallOutcome,
 }
 
 /// Traffic that is currently moved from one cluster to another, with the recent results of both clusters.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Moved {
+pub struct MovedTraffic {
     /// The group that the calls were planned for, and its results.
     pub from: (Group, Tally),
     /// The group that receives the calls instead, and its results.
@@ -62,26 +62,26 @@ pub struct Moved {
 }
 
 /// The service, subset and port of a comparison.
-pub type Subject = (ServiceName, Option<Label>, u16);
+pub type ComparisonKey = (ServiceName, Option<Label>, u16);
 
 /// A caller's report to its gateway. The gateway replies with a `Report` that holds other callers' results.
 #[derive(Clone, Debug, PartialEq)]
-pub struct Report {
+pub struct ComparisonReport {
     /// The service, subset and port that the report covers.
-    pub subject: Subject,
+    pub subject: ComparisonKey,
     /// The results since the last report, of at most [`REPORTED_GROUPS_MAX`] groups.
     pub results: Vec<(Group, Tally)>,
     /// The traffic that is currently moved: at most [`REPORTED_GROUPS_MAX`] entries.
-    pub moved: Vec<Moved>,
+    pub moved: Vec<MovedTraffic>,
 }
 
 /// The results of one group.
 #[derive(Debug, Default)]
-struct Record {
+struct GroupStats {
     first_at: f64,
-    recent: Window<100, 2_000>,
+    recent: TallyWindow<100, 2_000>,
     /// The mean cost of late responses while no calls are being shifted.
-    usual_lateness: f64,
+    baseline_lateness: f64,
     suspect_since: Option<f64>,
     /// The last time that this group was chosen for a call, excluding trial calls.
     chosen_at: Option<f64>,
@@ -92,11 +92,11 @@ struct Record {
     unreported: Tally,
 }
 
-impl Record {
+impl GroupStats {
     /// Whether this caller itself has recently had bad calls to the group. Other callers' results are used only then,
     /// so that one client's bad requests cannot move other clients' traffic.
-    fn is_troubled(&self, now: f64) -> bool {
-        self.own_history.count_ones() >= 2 && now < self.own_bad_at + EXCHANGES_FOR_SECS
+    fn has_own_bad_calls(&self, now: f64) -> bool {
+        self.own_history.count_ones() >= 2 && now < self.own_bad_at + RESULT_EXCHANGE_SECS
     }
 
     /// Adds the results of calls that started at `began`. Returns whether they confirm that the suspect group is
@@ -106,21 +106,22 @@ impl Record {
         let recent = self.recent.tally;
         if !is_shifting {
             let is_new = recent.calls <= WARM_UP_CALLS || now < self.first_at + WARM_UP_SECS;
-            let weight = if is_new { 1.0 } else { elapsed.min(1.0) / USUAL_AFTER_SECS };
-            self.usual_lateness += weight * (recent.lateness() - self.usual_lateness);
+            let weight = if is_new { 1.0 } else { elapsed.min(1.0) / BASELINE_ADAPTATION_SECS };
+            self.baseline_lateness += weight * (recent.lateness() - self.baseline_lateness);
         }
-        let is_suspect = recent.exceeds(TOLERATED_COST + 1.5 * self.usual_lateness)
+        let is_suspect = recent.exceeds(TOLERATED_COST + 1.5 * self.baseline_lateness)
             || recent.only_failures().exceeds(TOLERATED_COST);
         self.suspect_since = is_suspect.then(|| self.suspect_since.unwrap_or(now));
-        results.cost > 0.0 && self.suspect_since.is_some_and(|since| began > since || now >= since + LASTING_SECS)
+        results.cost > 0.0
+            && self.suspect_since.is_some_and(|since| began > since || now >= since + FAULT_CONFIRMATION_SECS)
     }
 }
 
 /// One caller's comparison of the clusters behind one port of a service.
 #[derive(Debug, Default)]
 pub struct Comparison {
-    usual: UsualLatency,
-    records: BTreeMap<Group, Record>,
+    usual: LatencyBaselines,
+    records: BTreeMap<Group, GroupStats>,
     /// The groups that may get moved calls, nearest first.
     receivers: Vec<Group>,
     shifts: Vec<Shift>,
@@ -146,7 +147,7 @@ impl Comparison {
             self.record_of(&group, now).chosen_at = Some(now);
             // Each shift takes its share of the calls that the earlier ones leave.
             let mut own = self.shifts.iter_mut().filter(|shift| shift.from == group);
-            let Some(shift) = own.find_map(|shift| shift.takes(random).then_some(shift)) else { break };
+            let Some(shift) = own.find_map(|shift| shift.takes_next_call(random).then_some(shift)) else { break };
             group.clone_from(&shift.to);
             if !shift.is_moving() {
                 break;
@@ -156,10 +157,10 @@ impl Comparison {
     }
 
     /// Records one of this caller's calls.
-    pub fn record(&mut self, group: &Group, Sample { kind, began, outcome }: Sample, now: f64) {
+    pub fn record(&mut self, group: &Group, CallSample { kind, began, outcome }: CallSample, now: f64) {
         self.called_at = now;
         let results = Tally::of(outcome, self.usual.limit(kind));
-        if let Outcome::Answered(Some(took)) = outcome {
+        if let CallOutcome::Answered(Some(took)) = outcome {
             self.usual.learn(kind, took, !self.is_shifting(), now);
         }
         // Do not report the calls that trigger an exchange of results: they are a biased sample.
@@ -176,8 +177,8 @@ impl Comparison {
         self.add(group, &results, began, now);
     }
 
-    fn record_of(&mut self, group: &Group, now: f64) -> &mut Record {
-        self.records.entry(group.clone()).or_insert_with(|| Record { first_at: now, ..Record::default() })
+    fn record_of(&mut self, group: &Group, now: f64) -> &mut GroupStats {
+        self.records.entry(group.clone()).or_insert_with(|| GroupStats { first_at: now, ..GroupStats::default() })
     }
 
     fn add(&mut self, group: &Group, results: &Tally, began: f64, now: f64) {
@@ -207,7 +208,7 @@ impl Comparison {
             else {
                 return self.shifts.push(Shift::new(suspect.clone(), receiver.clone(), now));
             };
-            if known.try_again(recent, now) {
+            if known.restart_trial_if_due(recent, now) {
                 return;
             }
         }
@@ -218,29 +219,29 @@ impl Comparison {
     }
 
     fn is_exchanging(&self, now: f64) -> bool {
-        self.records.values().any(|record| record.is_troubled(now))
+        self.records.values().any(|record| record.has_own_bad_calls(now))
     }
 
     /// Whether there is anything to [report](Self::take_report). False while all groups are healthy.
     #[must_use]
-    pub fn has_news(&self, now: f64) -> bool {
+    pub fn should_report(&self, now: f64) -> bool {
         now < self.called_at + IN_USE_SECS && (self.is_exchanging(now) || self.is_shifting())
     }
 
     /// Returns the next report.
-    pub fn take_report(&mut self, subject: Subject) -> Report {
+    pub fn take_report(&mut self, subject: ComparisonKey) -> ComparisonReport {
         let all = self.records.iter_mut().filter(|(_, record)| record.unreported.total() > 0.0);
         let mut results: Vec<_> =
             all.map(|(group, record)| (group.clone(), std::mem::take(&mut record.unreported))).collect();
-        results.truncate(REPORTED_MAX);
+        results.truncate(REPORTED_GROUPS_MAX);
         self.reported_calls = results.iter().map(|(_, results)| results.total()).sum();
-        Report { subject, results, moved: self.moved() }
+        ComparisonReport { subject, results, moved: self.moved_traffic() }
     }
 
     /// Adds the results that other callers have had since the last exchange.
     pub fn add_pooled(&mut self, pooled: &[(Group, Tally)], now: f64) {
         let calls: f64 = pooled.iter().map(|(_, results)| results.total()).sum();
-        let weight = ((POOLED_CALLS - self.reported_calls) / calls.max(1.0)).min(1.0);
+        let weight = ((POOLED_SAMPLE_SIZE - self.reported_calls) / calls.max(1.0)).min(1.0);
         if weight > 0.0 && self.is_exchanging(now) {
             for (group, results) in pooled {
                 if self.records.contains_key(group) || self.receivers.contains(group) {
@@ -251,15 +252,15 @@ impl Comparison {
     }
 
     /// Lists the calls that are moved, without trials.
-    fn moved(&self) -> Vec<Moved> {
+    fn moved_traffic(&self) -> Vec<MovedTraffic> {
         let mut left: BTreeMap<&Group, f64> = BTreeMap::new();
         let moved = self.shifts.iter().filter_map(|shift| {
-            let (moved, left) = (shift.moved()?, left.entry(&shift.from).or_insert(1.0));
+            let (moved, left) = (shift.moved_traffic()?, left.entry(&shift.from).or_insert(1.0));
             let share = moved.share * *left;
             *left -= share;
-            Some(Moved { share, ..moved })
+            Some(MovedTraffic { share, ..moved })
         });
-        moved.take(REPORTED_MAX).collect()
+        moved.take(REPORTED_GROUPS_MAX).collect()
     }
 }
 

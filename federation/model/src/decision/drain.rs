@@ -29,7 +29,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn instances_go_one_after_the_other_and_the_offers_last() {
+    fn advertised_instances_ramp_down_to_zero_before_drain_ends() {
         let at = |millis: u64| advertised_instances(10, UnixMillis(1_000), UnixMillis(1_000 + millis));
         assert_eq!((at(0), at(1), at(10_000), at(19_999), at(20_000), at(90_000)), (10, 10, 5, 1, 0, 0));
         assert_eq!(advertised_instances(10, UnixMillis(1_000), UnixMillis(0)), 10, "a clock that runs behind");

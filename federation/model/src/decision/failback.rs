@@ -11,13 +11,13 @@ use crate::rules::traffic::Warmup;
 
 /// The shares of a plan, and the time for which the held-back levels have been healthy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Shares {
+pub struct FailbackShares {
     levels: Vec<(Proximity, u32)>,
     /// `None` when nothing is held back.
     healthy_for: Option<Duration>,
 }
 
-impl Shares {
+impl FailbackShares {
     /// Returns the share of requests that go no farther than `proximity`.
     fn share_within(&self, proximity: Proximity) -> u32 {
         self.levels.iter().filter(|(level, _)| *level <= proximity).map(|(_, share)| *share).sum()
@@ -32,7 +32,12 @@ impl Shares {
 
 /// Limits how much traffic fails back to the nearer levels of `plan`, and returns the resulting shares. During a
 /// failback, `elapsed` is the time since `before` was computed; otherwise it is the time since the recovery.
-pub fn hold_back(plan: &mut LocalityPlan, before: &Shares, elapsed: Duration, warmup: &Warmup) -> Shares {
+pub fn limit_failback(
+    plan: &mut LocalityPlan,
+    before: &FailbackShares,
+    elapsed: Duration,
+    warmup: &Warmup,
+) -> FailbackShares {
     let healthy_for = before.healthy_for.unwrap_or_default() + elapsed;
     let gain = if before.levels.is_empty() { WHOLE } else { allowed_gain(healthy_for, elapsed, warmup) };
     let (mut wanted, mut assigned) = (0, 0);
@@ -50,7 +55,7 @@ pub fn hold_back(plan: &mut LocalityPlan, before: &Shares, elapsed: Duration, wa
         assigned = within;
     }
     let levels: Vec<_> = plan.levels.iter().map(|level| (level.proximity, level.share)).collect();
-    Shares { levels, healthy_for: held.then_some(if lost { Duration::ZERO } else { healthy_for }) }
+    FailbackShares { levels, healthy_for: held.then_some(if lost { Duration::ZERO } else { healthy_for }) }
 }
 
 /// Returns the share that a nearer level may gain during the last `elapsed`.
@@ -84,11 +89,11 @@ mod tests {
 
     /// Returns the share of the nearest level after each step.
     fn walk(steps: &[(&[(Proximity, u32)], u64)]) -> Vec<u32> {
-        let mut shares = Shares::default();
+        let mut shares = FailbackShares::default();
         let mut seen = Vec::new();
         for (wanted, millis) in steps {
             let mut plan = plan(wanted);
-            shares = hold_back(&mut plan, &shares, Duration::from_millis(*millis), &Warmup::default());
+            shares = limit_failback(&mut plan, &shares, Duration::from_millis(*millis), &Warmup::default());
             assert_eq!(plan.levels.iter().map(|level| level.share).sum::<u32>(), WHOLE, "{plan:?}");
             seen.push(plan.levels.iter().find(|level| level.proximity == NEAR).map_or(0, |level| level.share));
         }
@@ -112,13 +117,13 @@ mod tests {
     }
 
     #[test]
-    fn the_time_since_the_recovery_counts_without_requests() {
+    fn failback_progresses_while_there_are_no_requests() {
         assert_eq!(walk(&[(WELL, 0), (GONE, 1), (WELL, 7_000)]), [WHOLE, 0, 500]);
         assert_eq!(walk(&[(WELL, 0), (GONE, 1), (WELL, 12_000)]), [WHOLE, 0, WHOLE]);
     }
 
     #[test]
-    fn a_relapse_starts_over() {
+    fn new_failure_restarts_failback_delay_and_ramp() {
         let steps = [(WELL, 0), (GONE, 1), (WELL, 0), (WELL, 5_000), (GONE, 1), (WELL, 0), (WELL, 1_900), (WELL, 600)];
         assert_eq!(walk(&steps), [WHOLE, 0, 0, 300, 0, 0, 0, 50]);
         let spilling: &[(Proximity, u32)] = &[(NEAR, 400), (FAR, 600)];
@@ -134,23 +139,23 @@ mod tests {
     #[test]
     fn no_more_is_held_back_than_can_be_carried_meanwhile() {
         let mut gone = plan(GONE);
-        let shares = hold_back(&mut gone, &Shares::default(), Duration::ZERO, &Warmup::default());
+        let shares = limit_failback(&mut gone, &FailbackShares::default(), Duration::ZERO, &Warmup::default());
         let mut weak = plan(WELL);
         weak.levels[1].able = 28;
-        hold_back(&mut weak, &shares, Duration::from_millis(1), &Warmup::default());
+        limit_failback(&mut weak, &shares, Duration::from_millis(1), &Warmup::default());
         assert_eq!(weak.levels.iter().map(|level| level.share).collect::<Vec<_>>(), [972, 28]);
     }
 
     #[test]
     fn a_plan_that_is_settled_stays() {
         let mut settled = plan(WELL);
-        let shares = hold_back(&mut settled, &Shares::default(), Duration::ZERO, &Warmup::default());
+        let shares = limit_failback(&mut settled, &FailbackShares::default(), Duration::ZERO, &Warmup::default());
         assert!(!shares.are_moving());
         let mut lost = plan(GONE);
-        let shares = hold_back(&mut lost, &shares, Duration::from_secs(9), &Warmup::default());
+        let shares = limit_failback(&mut lost, &shares, Duration::from_secs(9), &Warmup::default());
         assert!(!shares.are_moving(), "nothing is held back");
         let mut back = plan(WELL);
-        let shares = hold_back(&mut back, &shares, Duration::from_secs(9), &Warmup::default());
+        let shares = limit_failback(&mut back, &shares, Duration::from_secs(9), &Warmup::default());
         assert!(shares.are_moving());
     }
 }

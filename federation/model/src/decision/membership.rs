@@ -12,7 +12,7 @@ use crate::view::{Service, View};
 
 /// The reason why a peer is denied.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denial {
+pub enum MembershipDenial {
     /// The peer's cluster left, or never was a member.
     #[error("cluster {0} is not a member of the federation")]
     NotMember(ClusterName),
@@ -32,39 +32,39 @@ pub enum Denial {
 /// address on which the application listens.
 ///
 /// # Errors
-/// The [`Denial`].
+/// The [`MembershipDenial`].
 pub fn may_call_at(
     view: &View,
     peer: &SpiffeId,
     service: &ServiceName,
     port: u16,
     own_address: IpAddr,
-) -> Result<SocketAddr, Denial> {
+) -> Result<SocketAddr, MembershipDenial> {
     let found = may_call(view, peer, service)?;
     let mut here = found.endpoints.iter().filter(|endpoint| endpoint.address == own_address).peekable();
     if here.peek().is_none() {
-        return Err(Denial::NotHere(service.clone()));
+        return Err(MembershipDenial::NotHere(service.clone()));
     }
     let app_port = here.find_map(|endpoint| endpoint.ports.get(&port));
-    let app_port = app_port.ok_or_else(|| Denial::NoSuchPort(service.clone(), port))?;
+    let app_port = app_port.ok_or_else(|| MembershipDenial::NoSuchPort(service.clone(), port))?;
     Ok(SocketAddr::new(own_address, *app_port))
 }
 
 /// Decides whether `peer` may call `service` in this cluster at all.
 ///
 /// # Errors
-/// The [`Denial`].
-pub fn may_call<'a>(view: &'a View, peer: &SpiffeId, service: &ServiceName) -> Result<&'a Service, Denial> {
+/// The [`MembershipDenial`].
+pub fn may_call<'a>(view: &'a View, peer: &SpiffeId, service: &ServiceName) -> Result<&'a Service, MembershipDenial> {
     let peer_cluster = &peer.trust_domain.cluster;
     if peer.trust_domain.federation != view.site.federation || !view.is_member(peer_cluster) {
-        return Err(Denial::NotMember(peer_cluster.clone()));
+        return Err(MembershipDenial::NotMember(peer_cluster.clone()));
     }
     let foreign = *peer_cluster != view.site.cluster;
     let is_open = |found: &Service| {
         found.exported_here && ExportTo::admits(found.export_to.as_deref(), peer_cluster, view.trust_in(peer_cluster))
     };
     let found = view.services.get(service).filter(|found| !foreign || is_open(found));
-    found.map(|found| &**found).ok_or_else(|| Denial::NotExported(service.clone()))
+    found.map(|found| &**found).ok_or_else(|| MembershipDenial::NotExported(service.clone()))
 }
 
 /// The local services (at least one) that target `port` of the workload at `address`, and their protocol. If they

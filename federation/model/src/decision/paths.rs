@@ -2,16 +2,16 @@
 //!
 //! | preference | path | condition |
 //! | --- | --- | --- |
-//! | 1 | [`Path::Dial`] | An address answers, directly or through the HTTP proxy. The lowest rank wins. |
-//! | 2 | [`Path::DialBack`] | The gateway has attached itself to this one. |
-//! | 3 | [`Path::Relay`] | It has attached itself to a gateway that this one dials. The shortest round trip wins. |
+//! | 1 | [`GatewayPath::Dial`] | An address answers, directly or through the HTTP proxy. The lowest rank wins. |
+//! | 2 | [`GatewayPath::DialBack`] | The gateway has attached itself to this one. |
+//! | 3 | [`GatewayPath::Relay`] | It has attached itself to a gateway that this one dials. The shortest round trip wins. |
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::time::Duration;
 
-use crate::health::{DialTargets, Heard, Links, PeerHealth, PeerTable, Reach, Watch};
+use crate::health::{DialTargets, PeerHealth, PeerReachability, PeerTable, Reach, ReachabilityReport, WatchTerms};
 use crate::name::ClusterName;
 use crate::name::host::HostPort;
 use crate::registry::node::{Contact, NodeId};
@@ -19,11 +19,11 @@ use crate::registry::node::{Contact, NodeId};
 /// The most peers that a gateway attaches itself to. Each attachment costs a few idle connections on both sides.
 pub(super) const ATTACHMENTS_MAX: usize = 16;
 /// The most paths across which the sessions to one gateway are spread.
-const PREFERRED_MAX: usize = 8;
+const PREFERRED_PATHS_MAX: usize = 8;
 /// The most standby paths to one gateway, and the most fallback addresses that a data plane gets.
-pub const STANDBY_MAX: usize = 4;
+pub const STANDBY_PATHS_MAX: usize = 4;
 /// A round-trip time is similar to another if it is longer by at most 25 % plus this margin.
-const SIMILAR_WITHIN: Duration = Duration::from_millis(10);
+const ROUND_TRIP_MARGIN: Duration = Duration::from_millis(10);
 
 /// A connection to a gateway's east-west port.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
@@ -45,7 +45,7 @@ impl fmt::Display for Hop {
 
 /// A path to a gateway.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Path {
+pub enum GatewayPath {
     /// A connection to the gateway.
     Dial(Hop),
     /// A connection that the target gateway has opened to the local gateway.
@@ -54,7 +54,7 @@ pub enum Path {
     Relay(NodeId, Hop),
 }
 
-impl Path {
+impl GatewayPath {
     /// Returns the address that a sidecar dials to use this path, or `None` if only a gateway can use it.
     #[must_use]
     pub fn address(&self) -> Option<SocketAddr> {
@@ -77,7 +77,7 @@ impl Path {
 
 /// The latest result of a probe.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub enum Verdict {
+pub enum ProbeStatus {
     /// The first answer is not overdue yet.
     #[default]
     Pending,
@@ -95,32 +95,32 @@ pub struct Probe {
     /// The hop's preference, lowest first. All addresses of one host name have the same rank.
     pub rank: usize,
     /// The result.
-    pub verdict: Verdict,
+    pub verdict: ProbeStatus,
 }
 
 /// The paths to one gateway.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Paths {
     /// The best paths. Sessions to the gateway are spread across them.
-    pub preferred: Vec<Path>,
+    pub preferred: Vec<GatewayPath>,
     /// The next best paths, kept as fallbacks.
-    pub standby: Vec<Path>,
+    pub standby: Vec<GatewayPath>,
 }
 
 impl Paths {
     /// Adds an unprobed direct `address` to these relayed paths. The address is preferred if it `is_likely` to work.
     #[must_use]
-    pub fn assuming(self, address: SocketAddr, is_likely: bool) -> Self {
-        let (Self { preferred, standby }, direct) = (self, vec![Path::Dial(Hop::Direct(address))]);
+    pub fn with_unprobed_address(self, address: SocketAddr, is_likely: bool) -> Self {
+        let (Self { preferred, standby }, direct) = (self, vec![GatewayPath::Dial(Hop::Direct(address))]);
         let (preferred, next) =
             if is_likely || preferred.is_empty() { (direct, preferred) } else { (preferred, direct) };
-        Self { preferred, standby: next.into_iter().chain(standby).take(STANDBY_MAX).collect() }
+        Self { preferred, standby: next.into_iter().chain(standby).take(STANDBY_PATHS_MAX).collect() }
     }
 
     /// The hop by which the gateway itself is dialed, if there is one.
     #[must_use]
     pub fn hop(&self) -> Option<&Hop> {
-        self.preferred.iter().find_map(|path| if let Path::Dial(hop) = path { Some(hop) } else { None })
+        self.preferred.iter().find_map(|path| if let GatewayPath::Dial(hop) = path { Some(hop) } else { None })
     }
 }
 
@@ -137,7 +137,7 @@ pub enum SidecarPath {
 }
 
 /// A gateway's knowledge of the network.
-pub struct Observations<'a> {
+pub struct PathObservations<'a> {
     /// The gateway's id.
     pub own: NodeId,
     /// The gateway's cluster.
@@ -160,10 +160,10 @@ fn is_similar(round_trip: Duration, to: Duration) -> bool {
 }
 
 fn longest_similar(round_trip: Duration) -> Duration {
-    round_trip + round_trip / 4 + SIMILAR_WITHIN
+    round_trip + round_trip / 4 + ROUND_TRIP_MARGIN
 }
 
-impl Observations<'_> {
+impl PathObservations<'_> {
     fn is_up(&self, id: NodeId) -> bool {
         self.peers.get(&id).is_some_and(|peer| peer.reach == Reach::Up)
     }
@@ -173,19 +173,24 @@ impl Observations<'_> {
     }
 
     /// Returns a gateway's last reachability report, even if the gateway is down.
-    fn last_links(&self, id: NodeId) -> Option<&Links> {
+    fn last_links(&self, id: NodeId) -> Option<&ReachabilityReport> {
         self.peers.get(&id)?.links.as_deref()
     }
 
     /// The reports of the gateways that are up.
-    fn live_links(&self) -> impl Iterator<Item = (NodeId, &Links)> {
-        let up = self.probes.keys().filter_map(|id| self.peers.get_key_value(id)).filter(|(_, peer)| peer.is_heard());
+    fn live_links(&self) -> impl Iterator<Item = (NodeId, &ReachabilityReport)> {
+        let up = self
+            .probes
+            .keys()
+            .filter_map(|id| self.peers.get_key_value(id))
+            .filter(|(_, peer)| peer.has_health_stream());
         up.filter_map(|(id, peer)| Some((*id, peer.links.as_deref()?)))
     }
 
     /// Returns the best-ranked hops to a gateway among those whose probe succeeded.
     fn hops(&self, id: NodeId) -> impl Iterator<Item = &Hop> {
-        let answering = self.probes.get(&id).into_iter().flatten().filter(|probe| probe.verdict == Verdict::Answers);
+        let answering =
+            self.probes.get(&id).into_iter().flatten().filter(|probe| probe.verdict == ProbeStatus::Answers);
         let best = answering.clone().map(|probe| probe.rank).min();
         answering.filter(move |probe| Some(probe.rank) == best).map(|probe| &probe.hop)
     }
@@ -193,107 +198,125 @@ impl Observations<'_> {
     /// Returns the paths to every other gateway. `last` is the previous result.
     #[must_use]
     pub fn choose<'l>(&self, last: impl Fn(NodeId) -> Option<&'l Paths>) -> BTreeMap<NodeId, Paths> {
-        let relays: Vec<_> =
-            self.live_links().filter(|(_, links)| links.heard.values().any(|heard| heard.attached.is_some())).collect();
+        let relays: Vec<_> = self
+            .live_links()
+            .filter(|(_, links)| links.connected.values().any(|heard| heard.relay_round_trip.is_some()))
+            .collect();
         self.members.keys().map(|id| (*id, self.paths_to(*id, &relays, last(*id)))).collect()
     }
 
-    fn paths_to(&self, id: NodeId, relays: &[(NodeId, &Links)], last: Option<&Paths>) -> Paths {
-        let dialed: Vec<Path> = self.hops(id).cloned().map(Path::Dial).take(PREFERRED_MAX).collect();
+    fn paths_to(&self, id: NodeId, relays: &[(NodeId, &ReachabilityReport)], last: Option<&Paths>) -> Paths {
+        let dialed: Vec<GatewayPath> =
+            self.hops(id).cloned().map(GatewayPath::Dial).take(PREFERRED_PATHS_MAX).collect();
         if !dialed.is_empty() {
             return Paths { preferred: dialed, standby: Vec::new() };
         }
-        let mut relayed: Vec<(Duration, Path)> = Vec::new();
+        let mut relayed: Vec<(Duration, GatewayPath)> = Vec::new();
         for (relay, links) in relays {
-            let Some(beyond) = links.attached(id) else { continue };
+            let Some(beyond) = links.relay_round_trip(id) else { continue };
             let round_trip = self.round_trip(*relay) + beyond;
-            relayed.extend(self.hops(*relay).map(|hop| (round_trip, Path::Relay(*relay, hop.clone()))));
+            relayed.extend(self.hops(*relay).map(|hop| (round_trip, GatewayPath::Relay(*relay, hop.clone()))));
         }
-        let is_avoided = |path: &Path| path.relay(self.own).is_some_and(|relay| self.avoided.contains(&(id, relay)));
+        let is_avoided =
+            |path: &GatewayPath| path.relay(self.own).is_some_and(|relay| self.avoided.contains(&(id, relay)));
         let mut is_attached = self.attached.contains(&id);
-        if (is_attached && !is_avoided(&Path::DialBack)) || relayed.iter().any(|(_, path)| !is_avoided(path)) {
+        if (is_attached && !is_avoided(&GatewayPath::DialBack)) || relayed.iter().any(|(_, path)| !is_avoided(path)) {
             relayed.retain(|(_, path)| !is_avoided(path));
-            is_attached &= !is_avoided(&Path::DialBack);
+            is_attached &= !is_avoided(&GatewayPath::DialBack);
         }
         // A path in use gets twice the margin, so that noise in the measurements moves no sessions.
         let nearest = relayed.iter().map(|(round_trip, _)| *round_trip).min().unwrap_or_default();
-        let is_used = |path: &Path| last.is_some_and(|last| last.preferred.contains(path));
+        let is_used = |path: &GatewayPath| last.is_some_and(|last| last.preferred.contains(path));
         let (near, far): (Vec<_>, Vec<_>) = relayed.into_iter().partition(|(round_trip, path)| {
             !is_attached && is_similar(*round_trip, if is_used(path) { longest_similar(nearest) } else { nearest })
         });
-        let near = is_attached.then_some(Path::DialBack).into_iter().chain(near.into_iter().map(|(_, path)| path));
-        let standby = far.into_iter().map(|(_, path)| path).take(STANDBY_MAX).collect();
-        Paths { preferred: near.take(PREFERRED_MAX).collect(), standby }
+        let near =
+            is_attached.then_some(GatewayPath::DialBack).into_iter().chain(near.into_iter().map(|(_, path)| path));
+        let standby = far.into_iter().map(|(_, path)| path).take(STANDBY_PATHS_MAX).collect();
+        Paths { preferred: near.take(PREFERRED_PATHS_MAX).collect(), standby }
     }
 
     /// Returns this gateway's reachability report. Round-trip times keep their value from `last` unless they differ
     /// significantly, so that reports rarely change.
     #[must_use]
-    pub fn links(&self, relays: bool, is_client: impl Fn(NodeId) -> bool, last: &Links) -> Links {
+    pub fn links(
+        &self,
+        is_relay: bool,
+        is_client: impl Fn(NodeId) -> bool,
+        last: &ReachabilityReport,
+    ) -> ReachabilityReport {
         let round_trip = |id: NodeId| {
             let now = self.round_trip(id);
-            last.attached(id).filter(|last| is_similar(now, *last) && is_similar(*last, now)).unwrap_or(now)
+            last.relay_round_trip(id).filter(|last| is_similar(now, *last) && is_similar(*last, now)).unwrap_or(now)
         };
         // Unchanged entries share memory with `last`, so that each stream can diff the two reports cheaply.
-        let mut heard = last.heard.clone();
-        for id in last.heard.keys().chain(self.probes.keys()).copied() {
-            let next = self.peers.get(&id).filter(|peer| peer.is_heard()).map(|peer| Heard {
-                attached: (relays && self.attached.contains(&id)).then(|| round_trip(id)),
+        let mut connected = last.connected.clone();
+        for id in last.connected.keys().chain(self.probes.keys()).copied() {
+            let next = self.peers.get(&id).filter(|peer| peer.has_health_stream()).map(|peer| PeerReachability {
+                relay_round_trip: (is_relay && self.attached.contains(&id)).then(|| round_trip(id)),
                 is_dialed: self.hops(id).next().is_some(),
-                is_client: is_client(id),
+                is_hub_client: is_client(id),
                 is_outdated: peer.is_outdated(),
                 summary: peer.summary.clone().filter(|_| is_client(id)),
             });
             match next {
-                _ if heard.get(&id) == next.as_ref() => {}
-                Some(next) => drop(heard.insert(id, next)),
-                None => drop(heard.remove(&id)),
+                _ if connected.get(&id) == next.as_ref() => {}
+                Some(next) => drop(connected.insert(id, next)),
+                None => drop(connected.remove(&id)),
             }
         }
-        let undialed = self.probes.keys().copied().filter(|id| self.is_undialed(*id)).collect();
-        Links { relays, heard, undialed, absent: self.members.keys().copied().filter(|id| !self.is_up(*id)).collect() }
+        let undialable = self.probes.keys().copied().filter(|id| self.all_probes_failed(*id)).collect();
+        ReachabilityReport {
+            is_relay,
+            connected,
+            undialable,
+            absent: self.members.keys().copied().filter(|id| !self.is_up(*id)).collect(),
+        }
     }
 
     /// Whether a gateway is probed, and answers at none of its addresses.
     #[must_use]
-    pub fn is_undialed(&self, id: NodeId) -> bool {
+    pub fn all_probes_failed(&self, id: NodeId) -> bool {
         self.probes
             .get(&id)
-            .is_some_and(|probes| probes.iter().all(|probe| matches!(probe.verdict, Verdict::Failed(_))))
+            .is_some_and(|probes| probes.iter().all(|probe| matches!(probe.verdict, ProbeStatus::Failed(_))))
     }
 
     /// Whether a live gateway of another cluster cannot dial this gateway: the peer reports so, or is connected only to
     /// other gateways. While this gateway `is_attached`, reports of peers that are down also apply, so that a peer's
     /// restart changes nothing.
     #[must_use]
-    pub fn is_missed(&self, is_attached: bool) -> bool {
-        let witnesses = self.witnesses();
-        self.probed_elsewhere().any(|id| {
-            let says_so = self.last_links(*id).is_some_and(|links| links.undialed.contains(&self.own));
+    pub fn needs_dial_back(&self, is_attached: bool) -> bool {
+        let witnesses = self.reporters();
+        self.probed_remote_gateways().any(|id| {
+            let says_so = self.last_links(*id).is_some_and(|links| links.undialable.contains(&self.own));
             match self.is_up(*id) {
                 true => says_so,
-                false => (says_so && is_attached) || (self.is_undialed(*id) && witnesses.contains_key(id)),
+                false => (says_so && is_attached) || (self.all_probes_failed(*id) && witnesses.contains_key(id)),
             }
         })
     }
 
-    fn probed_elsewhere(&self) -> impl Iterator<Item = &NodeId> {
+    fn probed_remote_gateways(&self) -> impl Iterator<Item = &NodeId> {
         self.probes.keys().filter(|id| self.members.get(id).is_some_and(|member| member.cluster != *self.cluster))
     }
 
     /// Returns the gateways that are attached to a relay which this gateway can dial.
     #[must_use]
-    pub fn relayed(&self) -> BTreeSet<NodeId> {
+    pub fn reachable_via_relay(&self) -> BTreeSet<NodeId> {
         let dialed = self.live_links().filter(|(relay, _)| self.hops(*relay).next().is_some());
-        dialed.flat_map(|(_, links)| &links.heard).filter_map(|(id, heard)| heard.attached.map(|_| *id)).collect()
+        dialed
+            .flat_map(|(_, links)| &links.connected)
+            .filter_map(|(id, heard)| heard.relay_round_trip.map(|_| *id))
+            .collect()
     }
 
     /// Maps each gateway that a peer reports as connected to the oldest peer that reports it.
     #[must_use]
-    pub fn witnesses(&self) -> BTreeMap<NodeId, NodeId> {
+    pub fn reporters(&self) -> BTreeMap<NodeId, NodeId> {
         let mut all = BTreeMap::new();
         for (witness, links) in self.live_links() {
-            for id in links.heard.keys() {
+            for id in links.connected.keys() {
                 all.entry(*id).or_insert(witness);
             }
         }
@@ -308,27 +331,27 @@ impl Observations<'_> {
     #[must_use]
     pub fn attachments<'p>(
         &self,
-        is_missed: bool,
-        watched: &BTreeMap<NodeId, Watch>,
+        needs_dial_back: bool,
+        watched: &BTreeMap<NodeId, WatchTerms>,
         paths: impl Fn(NodeId) -> Option<&'p Paths>,
     ) -> BTreeSet<NodeId> {
         let is_hub = |id: &NodeId| watched.get(id).is_some_and(|watch| watch.is_hub);
-        let is_mutual = |id: &NodeId| self.last_links(*id).is_some_and(|links| links.heard.contains_key(&self.own));
+        let is_mutual = |id: &NodeId| self.last_links(*id).is_some_and(|links| links.connected.contains_key(&self.own));
         let dials_this = |id: &NodeId| {
-            self.last_links(*id).and_then(|links| links.heard.get(&self.own)).is_some_and(|own| own.is_dialed)
+            self.last_links(*id).and_then(|links| links.connected.get(&self.own)).is_some_and(|own| own.is_dialed)
         };
         let has_strangers = self
             .members
             .keys()
             .any(|id| !is_hub(id) && !dials_this(id) && !self.peers.get(id).is_some_and(PeerHealth::is_outdated));
         let is_useful = |id: &NodeId| match self.last_links(*id) {
-            Some(links) if is_missed => (links.relays && is_hub(id)) || links.undialed.contains(&self.own),
-            Some(links) => has_strangers && links.relays && is_hub(id) && is_mutual(id),
+            Some(links) if needs_dial_back => (links.is_relay && is_hub(id)) || links.undialable.contains(&self.own),
+            Some(links) => has_strangers && links.is_relay && is_hub(id) && is_mutual(id),
             // Version 0.2.0 reports no links.
-            None => is_missed && is_hub(id) && !self.is_up(*id),
+            None => needs_dial_back && is_hub(id) && !self.is_up(*id),
         };
         let dialed =
-            self.probed_elsewhere().copied().filter(|id| paths(*id).is_some_and(|paths| paths.hop().is_some()));
+            self.probed_remote_gateways().copied().filter(|id| paths(*id).is_some_and(|paths| paths.hop().is_some()));
         let (hubs, others): (Vec<_>, Vec<_>) = dialed.filter(is_useful).partition(is_hub);
         hubs.into_iter().chain(others).take(ATTACHMENTS_MAX).collect()
     }
@@ -347,9 +370,12 @@ impl Observations<'_> {
             self.is_up(sibling) && self.last_links(sibling).is_some_and(|links| !links.absent.contains(&id))
         };
         let own = controls.iter().filter(|(gateway, _)| *gateway == self.own || hears(*gateway));
-        let own = distinct(own.map(|(_, control)| *control), STANDBY_MAX);
-        let by_itself = |paths: &[Path]| {
-            distinct(paths.iter().filter_map(Path::address).filter(|_| sidecars != SidecarPath::Gateway), PREFERRED_MAX)
+        let own = distinct(own.map(|(_, control)| *control), STANDBY_PATHS_MAX);
+        let by_itself = |paths: &[GatewayPath]| {
+            distinct(
+                paths.iter().filter_map(GatewayPath::address).filter(|_| sidecars != SidecarPath::Gateway),
+                PREFERRED_PATHS_MAX,
+            )
         };
         let (addresses, standby) = (by_itself(&paths.preferred), by_itself(&paths.standby));
         if addresses.is_empty() {
@@ -357,16 +383,16 @@ impl Observations<'_> {
             return DialTargets { addresses, fallbacks, is_indirect: true };
         }
         let own = own.into_iter().filter(|_| sidecars == SidecarPath::Auto);
-        let standby = standby.into_iter().filter(|address| !addresses.contains(address)).take(STANDBY_MAX / 2);
-        let fallbacks = distinct(standby.chain(own), STANDBY_MAX);
+        let standby = standby.into_iter().filter(|address| !addresses.contains(address)).take(STANDBY_PATHS_MAX / 2);
+        let fallbacks = distinct(standby.chain(own), STANDBY_PATHS_MAX);
         DialTargets { addresses, fallbacks, is_indirect: paths.hop().is_none() }
     }
 }
 
 /// Returns the first `limit` distinct addresses.
-fn distinct(addresses: impl Iterator<Item = SocketAddr>, most: usize) -> Vec<SocketAddr> {
+fn distinct(addresses: impl Iterator<Item = SocketAddr>, limit: usize) -> Vec<SocketAddr> {
     let mut seen = BTreeSet::new();
-    addresses.filter(|address| seen.insert(*address)).take(most).collect()
+    addresses.filter(|address| seen.insert(*address)).take(limit).collect()
 }
 
 #[cfg(test)]

@@ -24,7 +24,7 @@ use crate::registry::node::NodeId;
 use crate::rules::traffic::LocalityShare;
 use crate::service::selection::Selection;
 use crate::service::{Endpoint, Preference};
-use crate::view::{Gateway, RemoteBackend, Service};
+use crate::view::{GatewayEndpoint, RemoteBackend, Service};
 
 /// Envoy's overprovisioning factor, in per mille: a level keeps all traffic until less than 1/1.4 of it is healthy, and
 /// then traffic spills to the next.
@@ -145,7 +145,7 @@ impl Upstream {
     pub fn for_client(&self, hash: u64) -> Option<Self> {
         let Self::Remote { backend, node, east_west, selection, instances } = self else { return None };
         let selection = selection.for_clients(Selection::group_of(hash))?;
-        let keeps_clients = self.gateway()?.keeps_clients;
+        let keeps_clients = self.gateway()?.supports_affinity;
         let (backend, node, east_west, instances) = (backend.clone(), *node, *east_west, *instances);
         keeps_clients.then_some(Self::Remote { backend, node, east_west, selection, instances })
     }
@@ -158,7 +158,7 @@ impl Upstream {
 
     /// Returns the gateway of a destination in another cluster.
     #[must_use]
-    pub fn gateway(&self) -> Option<&Gateway> {
+    pub fn gateway(&self) -> Option<&GatewayEndpoint> {
         let Self::Remote { backend, node, .. } = self else { return None };
         backend.cluster.gateways.get(node)
     }
@@ -228,7 +228,7 @@ impl LocalityPlan {
 /// cannot take goes to the other localities, and ejections apply as long as any destination is left. The same holds for
 /// shares set by the service's steering.
 pub fn plan(service: &Service, port: u16, here: Option<&str>, usable: impl Fn(&UpstreamKey) -> bool) -> LocalityPlan {
-    let plan = plan_by(service, port, &candidates(service, port, here, Probes::Count, &usable), &usable);
+    let plan = plan_for_candidates(service, port, &candidates(service, port, here, Probes::Count, &usable), &usable);
     if plan.levels.is_empty() {
         distribute(service, port, &candidates(service, port, here, Probes::Ignored, &|_| true), &|_| true).0
     } else {
@@ -239,7 +239,9 @@ pub fn plan(service: &Service, port: u16, here: Option<&str>, usable: impl Fn(&U
 /// Whether calls to `port` have an instance that is ready, answers probes, and is not behind gateways that are down.
 #[must_use]
 pub fn has_healthy_instance(service: &Service, port: u16) -> bool {
-    !plan_by(service, port, &candidates(service, port, None, Probes::Count, &|_| true), |_| true).levels.is_empty()
+    !plan_for_candidates(service, port, &candidates(service, port, None, Probes::Count, &|_| true), |_| true)
+        .levels
+        .is_empty()
 }
 
 /// Whether operators have configured the shares of clusters or localities. Gradual failback does not apply to such
@@ -249,10 +251,10 @@ pub fn has_fixed_shares(service: &Service, port: u16) -> bool {
     service.steering().is_some() || service.locality_shares(port).len() > 1
 }
 
-fn plan_by(
+fn plan_for_candidates(
     service: &Service,
     port: u16,
-    candidates: &[Candidate],
+    candidates: &[PlanCandidate],
     usable: impl Fn(&UpstreamKey) -> bool,
 ) -> LocalityPlan {
     let usable: Vec<bool> = candidates.iter().map(|candidate| usable(&candidate.destination.key(port))).collect();
@@ -274,27 +276,28 @@ fn plan_by(
 fn distribute(
     service: &Service,
     port: u16,
-    candidates: &[Candidate],
+    candidates: &[PlanCandidate],
     healthy: &dyn Fn(usize) -> bool,
 ) -> (LocalityPlan, bool) {
     let divided: Vec<u32> = service.locality_shares(port).iter().map(|share| share.permille).collect();
-    let (pool, shares) = (Pool { candidates, healthy }, if divided.is_empty() { &[WHOLE][..] } else { &divided });
+    let (pool, shares) =
+        (CandidatePool { candidates, healthy }, if divided.is_empty() { &[WHOLE][..] } else { &divided });
     let (levels, is_short) = match service.steering() {
         None => pool.divide(shares, |candidate| Some(candidate.share)),
-        Some(steering) => (steered::levels(&pool, steering, shares, follows_claims(service, port)), true),
+        Some(steering) => (steered::levels(&pool, steering, shares, uses_export_steering(service, port)), true),
     };
     (LocalityPlan { levels }, is_short)
 }
 
 /// Whether the shares and priorities of exports apply. A DestinationRule of the caller that names localities wins.
 #[must_use]
-pub fn follows_claims(service: &Service, port: u16) -> bool {
+pub fn uses_export_steering(service: &Service, port: u16) -> bool {
     let policy = service.traffic_policy(port);
     policy.shares.is_empty() && policy.next_region.is_none()
 }
 
 /// Returns the levels in which less than [`PANIC_PERMILLE`] of the ready capacity is not ejected.
-fn panic_levels(candidates: &[Candidate], usable: &[bool]) -> Vec<Proximity> {
+fn panic_levels(candidates: &[PlanCandidate], usable: &[bool]) -> Vec<Proximity> {
     let reachable = || candidates.iter().zip(usable).filter(|(candidate, _)| candidate.reachable);
     let ready = |of: Proximity, only_usable: bool| -> u64 {
         let members = reachable().filter(|(candidate, usable)| candidate.proximity == of && (**usable || !only_usable));
@@ -303,7 +306,7 @@ fn panic_levels(candidates: &[Candidate], usable: &[bool]) -> Vec<Proximity> {
     Proximity::ALL.into_iter().filter(|of| 1_000 * ready(*of, true) < PANIC_PERMILLE * ready(*of, false)).collect()
 }
 
-struct Candidate {
+struct PlanCandidate {
     /// The index of the locality share that the candidate belongs to.
     share: usize,
     proximity: Proximity,
@@ -330,7 +333,7 @@ fn candidates(
     here: Option<&str>,
     probes: Probes,
     usable: &dyn Fn(&UpstreamKey) -> bool,
-) -> Vec<Candidate> {
+) -> Vec<PlanCandidate> {
     // Only a cluster that exports a service contributes instances to it (KEP-1645), the local cluster included. A
     // service that no cluster exports is still available within its own cluster.
     let is_offered = service.exported_here || !service.federated;
@@ -345,7 +348,7 @@ fn candidates(
         Some(locality) => LocalityShare::of(shares, locality),
     };
     let local = local.filter_map(|endpoint| {
-        Some(Candidate {
+        Some(PlanCandidate {
             share: share_of(None)?,
             proximity: if here.is_some() && endpoint.place.as_deref() == here {
                 Proximity::SamePlace
@@ -355,13 +358,14 @@ fn candidates(
             destination: Upstream::Local(endpoint.clone()),
             reachable: true,
             total: INSTANCE,
-            ready: INSTANCE * u64::from(if probes == Probes::Count { endpoint.answers(port) } else { endpoint.ready }),
+            ready: INSTANCE
+                * u64::from(if probes == Probes::Count { endpoint.is_healthy_on(port) } else { endpoint.ready }),
         })
     });
     let remote = service.remotes.iter().filter(|backend| backend.ports.contains(&port));
     let remote = remote.filter_map(|backend| Some((share_of(Some(&backend.cluster.locality))?, backend)));
     let remote = remote.flat_map(|(share, backend)| remote::remote_candidates(service, port, share, backend, usable));
-    let mut all: Vec<Candidate> = local.chain(remote).collect();
+    let mut all: Vec<PlanCandidate> = local.chain(remote).collect();
     if here.is_some() && service.preference == Preference::OnlyNode {
         all.retain(|candidate| candidate.proximity == Proximity::SamePlace);
     }
@@ -369,21 +373,21 @@ fn candidates(
 }
 
 /// The candidates of one plan, and their health by index.
-struct Pool<'a> {
-    candidates: &'a [Candidate],
+struct CandidatePool<'a> {
+    candidates: &'a [PlanCandidate],
     healthy: &'a dyn Fn(usize) -> bool,
 }
 
-impl Pool<'_> {
+impl CandidatePool<'_> {
     /// The candidates that can take requests.
-    fn serving(&self) -> impl Iterator<Item = &Candidate> {
+    fn serving(&self) -> impl Iterator<Item = &PlanCandidate> {
         let all = self.candidates.iter().enumerate();
         all.filter(|(index, candidate)| candidate.ready > 0 && (self.healthy)(*index)).map(|(_, candidate)| candidate)
     }
 
     /// Distributes each of the `shares` among the candidates for which `share_of` returns its index, and scales the result
     /// to [`WHOLE`]. Also returns whether any share exceeded their capacity.
-    fn divide(&self, shares: &[u32], share_of: impl Fn(&Candidate) -> Option<usize>) -> (Vec<Priority>, bool) {
+    fn divide(&self, shares: &[u32], share_of: impl Fn(&PlanCandidate) -> Option<usize>) -> (Vec<Priority>, bool) {
         let (mut levels, mut is_short) = (Vec::new(), false);
         for (share, whole) in shares.iter().enumerate().filter(|(_, whole)| **whole > 0) {
             is_short |= self.fill_levels(&mut levels, *whole, |candidate| share_of(candidate) == Some(share)) > 0;
@@ -394,11 +398,11 @@ impl Pool<'_> {
 
     /// Distributes the share `whole` over the levels of the selected candidates, nearest first: each level takes as
     /// much of the remainder as its health allows. Returns the unassigned share.
-    fn fill_levels(&self, levels: &mut Vec<Priority>, whole: u32, is_meant: impl Fn(&Candidate) -> bool) -> u32 {
+    fn fill_levels(&self, levels: &mut Vec<Priority>, whole: u32, is_selected: impl Fn(&PlanCandidate) -> bool) -> u32 {
         let mut unassigned = whole;
         for proximity in Proximity::ALL {
-            let is_member = |candidate: &&Candidate| candidate.proximity == proximity && is_meant(candidate);
-            let chosen: Vec<&Candidate> = self.serving().filter(is_member).collect();
+            let is_member = |candidate: &&PlanCandidate| candidate.proximity == proximity && is_selected(candidate);
+            let chosen: Vec<&PlanCandidate> = self.serving().filter(is_member).collect();
             if chosen.is_empty() {
                 continue;
             }

@@ -67,14 +67,14 @@ impl QuotaShare {
 /// A max-min fair division of a limit. If the limit suffices, each consumer gets its demand. Otherwise, each gets at
 /// least the smaller of its demand and an equal share.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Division {
+pub struct FairShare {
     /// The cap on the demand that is granted to one consumer.
     level: u64,
     /// Each consumer's share of the unclaimed capacity, on top of its demand.
     extra: u64,
 }
 
-impl Division {
+impl FairShare {
     /// Divides `all` among consumers with the demands `wanted`.
     #[must_use]
     pub fn of(all: u64, mut wanted: Vec<u64>) -> Self {
@@ -105,9 +105,9 @@ pub fn data_plane_share(quota: Quota, own: u64) -> u64 {
 /// Divides the limit among gateways with the given demands, the local gateway first. Returns the division of the local
 /// gateway's allocation among its data planes.
 #[must_use]
-pub fn divide_limit(quota: Quota, gateways: Vec<u64>, planes: Vec<u64>) -> Division {
+pub fn divide_limit(quota: Quota, gateways: Vec<u64>, planes: Vec<u64>) -> FairShare {
     let own = gateways.first().copied().unwrap_or(0);
-    Division::of(Division::of(quota.rate(), gateways).share_for(own), planes)
+    FairShare::of(FairShare::of(quota.rate(), gateways).share_for(own), planes)
 }
 
 /// A data plane's counter for one limit. Times are in milliseconds since the Unix epoch.
@@ -254,7 +254,7 @@ mod tests {
             all in 0..10_000_u64,
             wanted in prop::collection::vec(0..5_000_u64, 1..8),
         ) {
-            let division = Division::of(all, wanted.clone());
+            let division = FairShare::of(all, wanted.clone());
             let equal = all / wanted.len() as u64;
             let shares: Vec<u64> = wanted.iter().map(|wants| division.share_for(*wants)).collect();
             prop_assert!(shares.iter().sum::<u64>() <= all);
@@ -306,7 +306,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_in_a_long_period_counts_for_all_data_planes() {
+    fn long_period_quota_is_shared_across_data_planes() {
         let quota = Quota { requests: 1_000, period: 60_000 };
         let passed = run(quota, 60, |at, second| if (second / 10) % 2 == at as u64 { 100 } else { 0 }, 2);
         // The second one learns after its first second that nothing is left.
@@ -324,7 +324,7 @@ mod tests {
     }
 
     #[test]
-    fn a_refusal_has_the_time_until_the_next_admission() {
+    fn request_over_quota_returns_time_until_next_period() {
         let mut count = Count::new(Quota { requests: 1, period: 1_000 }, 0, 5_200);
         assert_eq!(
             (count.try_admit(5_200), count.try_admit(5_300), count.try_admit(6_000)),
@@ -336,7 +336,7 @@ mod tests {
     }
 
     #[test]
-    fn a_limit_without_requests_is_forgotten() {
+    fn idle_rate_limit_counter_expires() {
         let mut count = Count::new(Quota { requests: 5, period: 1_000 }, 0, 0);
         assert_eq!(count.try_admit(1), Ok(()));
         let wanted = count.usage_report(2).map(|usage| usage.wanted);
@@ -349,7 +349,7 @@ mod tests {
     }
 
     #[test]
-    fn usage_counts_once_after_a_reattachment() {
+    fn usage_is_not_double_counted_after_reattaching_to_a_gateway() {
         let mut count = Count::new(Quota { requests: 1_000, period: 86_400_000 }, 0, 0);
         (0..600).for_each(|_| assert_eq!(count.try_admit(1), Ok(())));
         assert_eq!(count.usage_report(1_000).map(|usage| usage.used), Some(600));

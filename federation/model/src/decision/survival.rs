@@ -8,10 +8,10 @@ use crate::registry::Registry;
 use crate::registry::node::NodeId;
 
 /// The most clusters that the description lists by name.
-const NAMED_MAX: usize = 3;
+const LISTED_CLUSTERS_MAX: usize = 3;
 
 /// The registry's voters, and the gateways that are up.
-pub struct Survival<'a> {
+pub struct FaultTolerance<'a> {
     /// The registry, which lists the members.
     pub registry: &'a Registry,
     /// The voters.
@@ -20,8 +20,8 @@ pub struct Survival<'a> {
     pub up: BTreeSet<NodeId>,
 }
 
-impl Survival<'_> {
-    fn is_of(&self, node: &NodeId, cluster: &ClusterName) -> bool {
+impl FaultTolerance<'_> {
+    fn is_in_cluster(&self, node: &NodeId, cluster: &ClusterName) -> bool {
         self.registry.nodes().get(node).is_some_and(|node| node.cluster == *cluster)
     }
 
@@ -30,11 +30,11 @@ impl Survival<'_> {
     }
 
     /// Returns the clusters that could take over the registry: keepers with a reachable gateway.
-    pub fn takers(&self) -> impl Iterator<Item = &ClusterName> {
+    pub fn takeover_candidates(&self) -> impl Iterator<Item = &ClusterName> {
         self.registry
             .keeper_clusters()
             .into_iter()
-            .filter(|cluster| self.up.iter().any(|node| self.is_of(node, cluster)))
+            .filter(|cluster| self.up.iter().any(|node| self.is_in_cluster(node, cluster)))
     }
 
     /// Describes the tolerated failures in one line, such as "any one gateway, and us-west; if us-east is lost, take
@@ -44,12 +44,12 @@ impl Survival<'_> {
         if !self.has_quorum_without(|_| false) {
             return "nothing: most voters do not answer".to_owned();
         }
-        let remedy = |lost: &ClusterName| match self.takers().find(|taker| *taker != lost) {
+        let remedy = |lost: &ClusterName| match self.takeover_candidates().find(|taker| *taker != lost) {
             Some(taker) => format!("if {lost} is lost, take over in {taker}"),
             None => format!("if {lost} is lost, only a backup helps"),
         };
         let is_spare = |cluster: &&ClusterName| {
-            self.has_quorum_without(|voter| self.is_of(voter, cluster))
+            self.has_quorum_without(|voter| self.is_in_cluster(voter, cluster))
                 && !self.registry.keeper_clusters().into_iter().eq([*cluster])
         };
         let (spare, needed): (Vec<_>, Vec<_>) = self.registry.clusters().into_iter().partition(is_spare);
@@ -60,7 +60,7 @@ impl Survival<'_> {
         let gateways = if is_any_spare { "any one gateway" } else { "only gateways without a vote" };
         let clusters = match spare.len() {
             0 => String::new(),
-            1..=NAMED_MAX => {
+            1..=LISTED_CLUSTERS_MAX => {
                 format!(", and {}", spare.iter().map(|name| name.as_str()).collect::<Vec<_>>().join(" or "))
             }
             count => format!(", and any of {count} clusters"),

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use crate::name::locality::Locality;
 use crate::name::{ClusterName, Label};
-use crate::registry::node::{Node, NodeId};
+use crate::registry::node::{NodeId, NodeRecord};
 
 /// The default maximum number of voters. Five survive two losses; more only make every commit wait for more of the WAN.
 pub const VOTERS_DEFAULT: usize = 5;
@@ -30,7 +30,7 @@ pub struct VoterLimits {
 
 /// A member as the leader sees it.
 #[derive(Clone, Debug)]
-pub struct Candidate {
+pub struct VoterCandidate {
     /// The gateway's cluster.
     pub cluster: ClusterName,
     /// The gateway's locality.
@@ -43,15 +43,15 @@ pub struct Candidate {
     /// is a replacement.
     pub eligible: bool,
     /// The round-trip time from the leader to the gateway; the maximum duration if unknown.
-    pub distance: Duration,
+    pub round_trip: Duration,
 }
 
-impl Candidate {
+impl VoterCandidate {
     /// Returns an eligible candidate with a round-trip time of zero.
     #[must_use]
-    pub fn from_node(node: &Node, is_voter: bool) -> Self {
+    pub fn from_node(node: &NodeRecord, is_voter: bool) -> Self {
         let (cluster, locality) = (node.cluster.clone(), node.locality.clone());
-        Self { cluster, locality, is_administrator: false, is_voter, eligible: true, distance: Duration::ZERO }
+        Self { cluster, locality, is_administrator: false, is_voter, eligible: true, round_trip: Duration::ZERO }
     }
 }
 
@@ -59,7 +59,7 @@ impl Candidate {
 ///
 /// The result is empty only when no candidate is eligible or already a voter.
 #[must_use]
-pub fn next_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits) -> BTreeSet<NodeId> {
+pub fn next_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, limits: VoterLimits) -> BTreeSet<NodeId> {
     let wanted = best_voters(candidates, limits);
     let current: BTreeSet<NodeId> = candidates.iter().filter(|(_, one)| one.is_voter).map(|(id, _)| *id).collect();
     if wanted.len() != current.len() || current.is_empty() {
@@ -84,7 +84,7 @@ pub fn next_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits
 fn resized_voters(
     wanted: &BTreeSet<NodeId>,
     current: &BTreeSet<NodeId>,
-    candidates: &BTreeMap<NodeId, Candidate>,
+    candidates: &BTreeMap<NodeId, VoterCandidate>,
 ) -> BTreeSet<NodeId> {
     if wanted.len() > current.len() && !current.is_empty() {
         let mut next = current.clone();
@@ -101,14 +101,17 @@ fn resized_voters(
     wanted.clone()
 }
 
-fn clusters_of<'a>(ids: &BTreeSet<NodeId>, candidates: &'a BTreeMap<NodeId, Candidate>) -> BTreeSet<&'a ClusterName> {
+fn clusters_of<'a>(
+    ids: &BTreeSet<NodeId>,
+    candidates: &'a BTreeMap<NodeId, VoterCandidate>,
+) -> BTreeSet<&'a ClusterName> {
     ids.iter().filter_map(|id| candidates.get(id)).map(|one| &one.cluster).collect()
 }
 
 /// The best set of voters.
-fn best_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits) -> BTreeSet<NodeId> {
+fn best_voters(candidates: &BTreeMap<NodeId, VoterCandidate>, limits: VoterLimits) -> BTreeSet<NodeId> {
     // Ineligible learners are excluded. An unresponsive voter stays a candidate in case there is no replacement.
-    let mut waiting: Vec<(&NodeId, &Candidate)> =
+    let mut waiting: Vec<(&NodeId, &VoterCandidate)> =
         candidates.iter().filter(|(_, one)| one.eligible || one.is_voter).collect();
     let clusters: BTreeSet<&ClusterName> = waiting.iter().map(|(_, one)| &one.cluster).collect();
     let with_siblings = if limits.allows_siblings { waiting.len().min(VOTERS_MIN) } else { 0 };
@@ -133,7 +136,7 @@ fn best_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits) ->
                     siblings > 0 && !one.is_administrator,
                     !one.is_voter,
                     spread,
-                    one.distance,
+                    one.round_trip,
                     **id,
                 )
             });
@@ -145,8 +148,8 @@ fn best_voters(candidates: &BTreeMap<NodeId, Candidate>, limits: VoterLimits) ->
 }
 
 /// Whether more than half of `voters` satisfy `predicate`.
-pub fn is_majority(voters: &BTreeSet<NodeId>, counts: impl Fn(&NodeId) -> bool) -> bool {
-    voters.iter().filter(|voter| counts(voter)).count() > voters.len() / 2
+pub fn is_majority(voters: &BTreeSet<NodeId>, predicate: impl Fn(&NodeId) -> bool) -> bool {
+    voters.iter().filter(|voter| predicate(voter)).count() > voters.len() / 2
 }
 
 fn largest_odd(count: usize) -> usize {
@@ -174,11 +177,11 @@ impl<'a> VoterSet<'a> {
         self.zones.get(locality).copied().unwrap_or(0)
     }
 
-    fn add_voter(&mut self, id: NodeId, one: &'a Candidate) {
+    fn add_voter(&mut self, id: NodeId, candidate: &'a VoterCandidate) {
         self.members.insert(id);
-        *self.clusters.entry(&one.cluster).or_default() += 1;
-        *self.regions.entry(&one.locality.region).or_default() += 1;
-        *self.zones.entry(&one.locality).or_default() += 1;
+        *self.clusters.entry(&candidate.cluster).or_default() += 1;
+        *self.regions.entry(&candidate.locality.region).or_default() += 1;
+        *self.zones.entry(&candidate.locality).or_default() += 1;
     }
 }
 
@@ -188,23 +191,23 @@ mod tests {
 
     use super::*;
 
-    fn candidate(cluster: u8, locality: &str, is_voter: bool, eligible: bool) -> Candidate {
-        Candidate {
+    fn candidate(cluster: u8, locality: &str, is_voter: bool, eligible: bool) -> VoterCandidate {
+        VoterCandidate {
             cluster: format!("c{cluster}").parse().expect("a cluster name"),
             locality: locality.parse().expect("a locality"),
             is_administrator: false,
             is_voter,
             eligible,
-            distance: Duration::ZERO,
+            round_trip: Duration::ZERO,
         }
     }
 
-    fn one_each(voters_max: usize) -> VoterLimits {
+    fn one_voter_per_cluster(voters_max: usize) -> VoterLimits {
         VoterLimits { voters_max, allows_siblings: false }
     }
 
-    fn plan_of(candidates: &[(NodeId, Candidate)]) -> Vec<NodeId> {
-        next_voters(&candidates.iter().cloned().collect(), one_each(VOTERS_DEFAULT)).into_iter().collect()
+    fn plan_of(candidates: &[(NodeId, VoterCandidate)]) -> Vec<NodeId> {
+        next_voters(&candidates.iter().cloned().collect(), one_voter_per_cluster(VOTERS_DEFAULT)).into_iter().collect()
     }
 
     #[test]
@@ -224,12 +227,12 @@ mod tests {
         assert_eq!(plan_of(&[sits.clone(), same(2, 2), zone.clone(), region]), [1, 3, 4]);
         assert_eq!(plan_of(&[sits.clone(), same(2, 2), same(5, 5), zone.clone()]), [1, 2, 3]);
         let (mut far, near) = (same(2, 2), same(5, 5));
-        far.1.distance = Duration::from_millis(90);
+        far.1.round_trip = Duration::from_millis(90);
         assert_eq!(plan_of(&[sits, far, near, zone]), [1, 3, 5]);
     }
 
     #[test]
-    fn a_voter_that_does_not_answer_is_replaced_if_there_is_another() {
+    fn unresponsive_voter_is_replaced_if_a_candidate_is_eligible() {
         let voters = |eligible| {
             vec![
                 (1, candidate(1, "r1", true, true)),
@@ -238,50 +241,59 @@ mod tests {
             ]
         };
         assert_eq!(plan_of(&voters(false)), [1, 2, 3], "there is no replacement");
-        let with = |eligible, other: Candidate| [voters(eligible), vec![(4, other)]].concat();
+        let with = |eligible, other: VoterCandidate| [voters(eligible), vec![(4, other)]].concat();
         assert_eq!(plan_of(&with(true, candidate(4, "r4", false, true))), [1, 2, 3]);
         assert_eq!(plan_of(&with(false, candidate(4, "r4", false, true))), [1, 3, 4]);
-        assert_eq!(plan_of(&with(false, candidate(4, "r4", false, false))), [1, 2, 3], "the replacement is not eligible");
+        assert_eq!(
+            plan_of(&with(false, candidate(4, "r4", false, false))),
+            [1, 2, 3],
+            "the replacement is not eligible"
+        );
         assert_eq!(plan_of(&with(false, candidate(2, "r2", false, true))), [1, 3, 4], "its cluster's other gateway");
         assert_eq!(plan_of(&with(false, candidate(1, "r1", false, true))), [1, 2, 3], "at most one voter per cluster");
     }
 
     #[test]
     fn the_configured_maximum_limits_the_voters() {
-        let candidates: BTreeMap<NodeId, Candidate> =
+        let candidates: BTreeMap<NodeId, VoterCandidate> =
             (1..9_u8).map(|id| (u64::from(id), candidate(id, "r1", id == 1, true))).collect();
         for (voters_max, voters) in [(1, 1), (2, 1), (3, 3), (5, 5), (7, 7), (8, 7)] {
-            assert_eq!(next_voters(&candidates, one_each(voters_max)).len(), voters, "{voters_max}");
+            assert_eq!(next_voters(&candidates, one_voter_per_cluster(voters_max)).len(), voters, "{voters_max}");
         }
     }
 
-    fn any_candidates() -> impl Strategy<Value = BTreeMap<NodeId, Candidate>> {
+    fn any_candidates() -> impl Strategy<Value = BTreeMap<NodeId, VoterCandidate>> {
         let one = (0..12_u8, 0..4_u8, 0..3_u8, prop::bool::weighted(0.2), prop::bool::weighted(0.8), 0..4_u64);
         prop::collection::btree_map(1..40_u64, one, 1..30).prop_map(|members| {
             let mut taken = BTreeSet::new();
             let candidate = |(id, (cluster, region, zone, is_voter, eligible, far)): (NodeId, _)| {
                 let one =
                     candidate(cluster, &format!("r{region}/z{zone}"), is_voter && taken.insert(cluster), eligible);
-                (id, Candidate { distance: Duration::from_millis(far), ..one })
+                (id, VoterCandidate { round_trip: Duration::from_millis(far), ..one })
             };
             members.into_iter().map(candidate).collect()
         })
     }
 
-    fn voters_of(candidates: &BTreeMap<NodeId, Candidate>) -> BTreeSet<NodeId> {
+    fn voters_of(candidates: &BTreeMap<NodeId, VoterCandidate>) -> BTreeSet<NodeId> {
         candidates.iter().filter(|(_, one)| one.is_voter).map(|(id, _)| *id).collect()
     }
 
-    fn with_voters(candidates: &BTreeMap<NodeId, Candidate>, voters: &BTreeSet<NodeId>) -> BTreeMap<NodeId, Candidate> {
-        let mark = |(id, one): (&NodeId, &Candidate)| (*id, Candidate { is_voter: voters.contains(id), ..one.clone() });
+    fn with_voters(
+        candidates: &BTreeMap<NodeId, VoterCandidate>,
+        voters: &BTreeSet<NodeId>,
+    ) -> BTreeMap<NodeId, VoterCandidate> {
+        let mark = |(id, one): (&NodeId, &VoterCandidate)| {
+            (*id, VoterCandidate { is_voter: voters.contains(id), ..one.clone() })
+        };
         candidates.iter().map(mark).collect()
     }
 
     proptest! {
         #[test]
-        fn every_step_is_an_odd_council_of_distinct_clusters(candidates in any_candidates(), voters_max in 1..9_usize) {
+        fn next_voter_set_has_odd_size_and_distinct_clusters(candidates in any_candidates(), voters_max in 1..9_usize) {
             let eligible = candidates.values().any(|one| one.eligible || one.is_voter);
-            let voters = next_voters(&candidates, one_each(voters_max));
+            let voters = next_voters(&candidates, one_voter_per_cluster(voters_max));
             prop_assert_eq!(voters.is_empty(), !eligible);
             prop_assert!(voters.is_empty() || voters.len() % 2 == 1);
             prop_assert!(voters.len() <= voters_max);
@@ -297,7 +309,7 @@ mod tests {
             let mut steps = 0;
             loop {
                 let before = voters_of(&current);
-                let after = next_voters(&current, one_each(voters_max));
+                let after = next_voters(&current, one_voter_per_cluster(voters_max));
                 if after == before || after.is_empty() {
                     break;
                 }

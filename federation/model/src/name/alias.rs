@@ -85,7 +85,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_cluster_has_a_host_name_and_an_alias_that_never_changes() {
+    fn per_cluster_host_name_round_trips_and_alias_hash_is_stable() {
         let (service, cluster): (ServiceName, ClusterName) =
             ("shop/reviews".parse().expect("valid"), "us-west".parse().expect("valid"));
         assert_eq!(service.host_in(&cluster), "reviews.shop.us-west.cluster.clusterset.local");

@@ -105,7 +105,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn hosts_are_read_with_and_without_a_port() {
+    fn host_parses_with_explicit_or_default_port() {
         for (text, read) in [
             ("10.0.0.5", "10.0.0.5:15443"),
             ("2001:db8::1", "[2001:db8::1]:15443"),
@@ -119,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn numbers_and_text_that_could_leave_a_request_line_are_no_names() {
+    fn numeric_or_malformed_host_names_are_rejected() {
         for text in ["", "2852039166", "0xa9fe.0xa9fe", "10.0.0", "a b", "a\r\nb:1", "a..b", "a:0", "a:b", "http://a"] {
             assert_eq!(HostPort::with_default_port(text, 1), Err(HostPortError(text.to_owned())));
         }

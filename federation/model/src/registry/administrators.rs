@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::outcome::{Outcome, Refusal};
 use super::token::ClusterRole;
 use super::{Federation, Registry};
@@ -21,7 +21,11 @@ impl Registry {
     }
 
     /// Checks that `origin` is an administrator and that all `clusters` are members.
-    pub(super) fn check_named(&self, origin: &ClusterName, clusters: &BTreeSet<ClusterName>) -> Result<(), Refusal> {
+    pub(super) fn check_administrator_and_members(
+        &self,
+        origin: &ClusterName,
+        clusters: &BTreeSet<ClusterName>,
+    ) -> Result<(), Refusal> {
         self.check_administrator(origin)?;
         let unknown = clusters.iter().find(|cluster| !self.is_member(cluster));
         unknown.map_or(Ok(()), |cluster| Err(Refusal::ClusterUnknown { cluster: cluster.clone() }))
@@ -69,6 +73,6 @@ impl Registry {
         } else {
             administrators.remove(cluster);
         }
-        self.record(at, origin, Event::AdministratorSet { cluster: cluster.clone(), administrator });
+        self.record(at, origin, AuditEvent::AdministratorSet { cluster: cluster.clone(), administrator });
     }
 }

@@ -11,10 +11,10 @@ use crate::name::host::HostPort;
 use crate::name::locality::Locality;
 use crate::value::time::UnixMillis;
 
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::credential::REDEMPTIONS_MAX;
-use super::node::{ADVERTISED_MAX, Certificates, Contact, ISSUED_MAX, Node, NodeId, Pending, Requests};
-use super::token::{Admitted, ClusterRole, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenId};
+use super::node::{ADVERTISED_MAX, Contact, ISSUED_MAX, NodeCertificates, NodeId, NodeRecord, PendingCsrs, Requests};
+use super::token::{ClusterRole, Grant, Invitation, Redemption, TOKEN_USES_MAX, Token, TokenAdmission, TokenId};
 use super::{NODES_MAX, Registry, TOKEN_RECORD_KEPT, TOKENS_MAX, TOKENS_PER_CLUSTER_MAX, limit_reached, retain};
 use crate::value::digest::Digest;
 
@@ -79,7 +79,7 @@ impl Registry {
         }
         self.check_grantor(&token.minted_by, &token.grant, None)?;
         retain(&mut self.tokens, retained);
-        let event = Event::TokenMinted { token: id.clone(), gateway: token.minted_at_gateway.clone() };
+        let event = AuditEvent::TokenMinted { token: id.clone(), gateway: token.minted_at_gateway.clone() };
         self.record(at, &token.minted_by.clone(), event);
         self.tokens.insert(id.clone(), token);
         Ok(Outcome::Changed)
@@ -106,7 +106,7 @@ impl Registry {
             }
             // Also record the revocation for the token's cluster, so that it survives a takeover by a replica that
             // missed it.
-            clusters.extend(token.lasts_for().cloned());
+            clusters.extend(token.cluster_if_durable().cloned());
             changed = token.revoked_at.is_none();
             token.revoked_at.get_or_insert(at);
         }
@@ -116,7 +116,7 @@ impl Registry {
         if !changed {
             return Ok(Outcome::Unchanged);
         }
-        self.record(at, origin, Event::TokenRevoked { token: id.clone() });
+        self.record(at, origin, AuditEvent::TokenRevoked { token: id.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -130,7 +130,7 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         let token = self.token(id)?;
-        if let Admitted::Again(Redemption { node, .. }) = token.check_join(secret_hash, newcomer, from, at)? {
+        if let TokenAdmission::Again(Redemption { node, .. }) = token.check_join(secret_hash, newcomer, from, at)? {
             // The gateway may have been replaced since its first redemption.
             let is_current = self.nodes.contains_key(&node);
             return if is_current { Ok(Outcome::Admitted { node }) } else { Err(Refusal::TokenUsed) };
@@ -156,7 +156,7 @@ impl Registry {
             self.check_denied_by_itself(&newcomer.cluster)?;
         }
         if let Some(credential) = credential {
-            self.renew_cluster(origin, credential, at)?;
+            self.reset_cluster(origin, credential, at)?;
         } else if let Grant::Join(invitation) = token.grant.clone() {
             if invitation.cluster.is_none() && self.is_reserved(&newcomer.cluster) {
                 return Err(Refusal::NameDeclared { cluster: newcomer.cluster.clone() });
@@ -174,7 +174,7 @@ impl Registry {
             token.redemptions.push(Redemption { key: newcomer.requests.gateway_key, node, from, at });
         }
         let (cluster, gateway) = (newcomer.cluster.clone(), newcomer.gateway.clone());
-        self.record(at, origin, Event::TokenRedeemed { token: id.clone(), cluster, gateway, node, from });
+        self.record(at, origin, AuditEvent::TokenRedeemed { token: id.clone(), cluster, gateway, node, from });
         Ok(Outcome::Admitted { node })
     }
 
@@ -192,7 +192,7 @@ impl Registry {
                 (self.has_admitted(token, &cluster) && !self.is_administrator(&cluster), self.eventual_role(&cluster));
             return if is_own { Ok(()) } else { Err(Refusal::TokenWrongRole { cluster, present }) };
         }
-        let invites = |other: &Token| other.minted_by != cluster && other.is_of(&cluster) && other.is_open(self.now);
+        let invites = |other: &Token| other.minted_by != cluster && other.is_of(&cluster) && other.is_usable(self.now);
         let is_taken = self.departed.get(&cluster).is_some_and(|gone| gone.at > token.minted_at)
             || self.export_rules.values().any(|exporters| exporters.contains(&cluster))
             || self.tokens.values().any(invites)
@@ -214,9 +214,9 @@ impl Registry {
     ) -> Result<Outcome, Refusal> {
         self.check_addresses(&east_west, advertised)?;
         control.iter().try_for_each(|control| self.check_address(control))?;
-        let locality = self.bound_locality(origin, locality);
+        let locality = self.effective_locality(origin, locality);
         let record = self.own_node(origin, id)?;
-        let updated = Node { east_west, advertised: advertised.to_vec(), control, locality, ..record.clone() };
+        let updated = NodeRecord { east_west, advertised: advertised.to_vec(), control, locality, ..record.clone() };
         let former = std::mem::replace(record, updated);
         Ok(if former == *record { Outcome::Unchanged } else { Outcome::Changed })
     }
@@ -260,7 +260,7 @@ impl Registry {
 
     /// Checks that the requested keys are neither denied nor used by another gateway: a key identifies one gateway
     /// permanently.
-    fn check_keys(&self, requests: &Requests, own: impl Fn(&Node) -> bool) -> Result<(), Refusal> {
+    fn check_keys(&self, requests: &Requests, own: impl Fn(&NodeRecord) -> bool) -> Result<(), Refusal> {
         let asked = [requests.gateway_key, requests.authority_key];
         if asked.iter().any(|key| self.denied.contains_key(key) || self.retiring.contains_key(key)) {
             return Err(Refusal::KeyDenied);
@@ -277,12 +277,12 @@ impl Registry {
     /// certificates that it signed stay valid.
     pub(super) fn admit_gateway(&mut self, newcomer: &Introduction, at: UnixMillis) -> NodeId {
         self.next_node += 1;
-        self.insert_gateway(self.next_node, Node::from_introduction(newcomer, at), at);
+        self.insert_gateway(self.next_node, NodeRecord::from_introduction(newcomer, at), at);
         self.next_node
     }
 
     /// Records a gateway under `new_id`, replacing any gateway of the same name.
-    pub(super) fn insert_gateway(&mut self, new_id: NodeId, mut admitted: Node, at: UnixMillis) {
+    pub(super) fn insert_gateway(&mut self, new_id: NodeId, mut admitted: NodeRecord, at: UnixMillis) {
         let keys: Vec<Digest> = admitted.keys().collect();
         let replaced: Vec<NodeId> =
             self.nodes.iter().filter(|(_, node)| node.has_name_of(&admitted)).map(|(id, _)| *id).collect();
@@ -294,7 +294,7 @@ impl Registry {
             }
             admitted.inherited = node.inherited_keys(at);
         }
-        admitted.locality = self.bound_locality(&admitted.cluster, &admitted.locality);
+        admitted.locality = self.effective_locality(&admitted.cluster, &admitted.locality);
         self.nodes.insert(new_id, admitted);
     }
 
@@ -324,8 +324,8 @@ impl Registry {
         }
         self.check_keys(requests, |node| std::ptr::eq(node, &self.nodes[&id]))?;
         let node = self.nodes.get_mut(&id).ok_or(Refusal::NodeUnknown { node: id })?;
-        let superseded = node.pending.replace(Pending { requests: requests.clone(), since: at });
-        if let Some(Pending { requests: Requests { gateway_key, authority_key, .. }, .. }) = superseded {
+        let superseded = node.pending.replace(PendingCsrs { requests: requests.clone(), since: at });
+        if let Some(PendingCsrs { requests: Requests { gateway_key, authority_key, .. }, .. }) = superseded {
             // These keys may have been signed meanwhile, in a response that arrives too late to be recorded.
             for key in [gateway_key, authority_key] {
                 self.deny_key(key, origin, at.saturating_add(PENDING_DENIED), at);
@@ -339,7 +339,7 @@ impl Registry {
         origin: &ClusterName,
         id: NodeId,
         authority_key: &Digest,
-        certificates: &Certificates,
+        certificates: &NodeCertificates,
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         let root = self.trust().ok_or(Refusal::NotFounded)?.issuer().key;
@@ -363,7 +363,7 @@ impl Registry {
         }
         let cluster = node.cluster.clone();
         node.record_certificates(pending, certificates.clone(), at);
-        self.record(at, origin, Event::Certified { node: id, cluster, authority_key: *authority_key, root });
+        self.record(at, origin, AuditEvent::Certified { node: id, cluster, authority_key: *authority_key, root });
         Ok(Outcome::Changed)
     }
 }

@@ -10,7 +10,7 @@ use super::command::ExportScope;
 use super::node::NodeId;
 use super::terms::TermsChange;
 use super::token::{ClusterRole, TokenId};
-use super::trust::Phase;
+use super::trust::RotationPhase;
 use crate::name::{ClusterName, Label};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
@@ -21,7 +21,7 @@ pub const RECORDS_MAX: usize = 1_000;
 /// An event that an operator may want to review later.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(tag = "event", rename_all = "snake_case")]
-pub enum Event {
+pub enum AuditEvent {
     /// The federation was founded.
     Founded,
     /// The registry was restored from a backup.
@@ -119,7 +119,7 @@ pub enum Event {
     /// A phase of a rotation was completed.
     RotationAdvanced {
         /// The completed phase.
-        from: Phase,
+        from: RotationPhase,
     },
     /// A rotation was aborted.
     RotationAborted,
@@ -191,24 +191,24 @@ pub enum Event {
 
 /// An event with its author.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Record {
+pub struct AuditRecord {
     /// The time of the event.
     pub at: UnixMillis,
     /// The cluster whose gateway proposed the command.
     pub origin: ClusterName,
     /// The event.
     #[serde(flatten)]
-    pub event: Event,
+    pub event: AuditEvent,
 }
 
-impl Record {
+impl AuditRecord {
     /// The cluster that caused the record. Other clusters propose redemptions and certificates on its behalf.
     fn caused_by(&self) -> &ClusterName {
         match &self.event {
-            Event::TokenRedeemed { cluster, .. }
-            | Event::Returned { cluster, .. }
-            | Event::Readmitted { cluster, .. }
-            | Event::Certified { cluster, .. } => cluster,
+            AuditEvent::TokenRedeemed { cluster, .. }
+            | AuditEvent::Returned { cluster, .. }
+            | AuditEvent::Readmitted { cluster, .. }
+            | AuditEvent::Certified { cluster, .. } => cluster,
             _ => &self.origin,
         }
     }
@@ -216,7 +216,7 @@ impl Record {
 
 /// Evicts the oldest record of the cluster that caused the most, if the log is full. A cluster that floods the log
 /// therefore evicts its own records, and at most those of another cluster that exceed half of the log.
-pub(super) fn make_room(records: &mut Vector<Record>) {
+pub(super) fn make_room(records: &mut Vector<AuditRecord>) {
     if records.len() < RECORDS_MAX {
         return;
     }

@@ -11,11 +11,11 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use super::declaration::Declaration;
-use super::node::{Certificates, Introduction, Issued, Node, NodeId, Requests};
+use super::node::{Introduction, Issued, NodeCertificates, NodeId, NodeRecord, Requests};
 use super::readmission::Readmission;
-use super::terms::{Terms, TermsChange};
+use super::terms::{MembershipTerms, TermsChange};
 use super::token::{ClusterRole, Grant, TokenId};
-use super::trust::{Envelopes, Phase, Root, Succession};
+use super::trust::{Envelopes, Root, RotationPhase, Succession};
 use super::vip::VipNumber;
 use crate::name::host::HostPort;
 use crate::name::locality::Locality;
@@ -27,7 +27,7 @@ use crate::value::time::UnixMillis;
 
 /// A command with its authenticated author and the time at which the leader accepted it.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Entry {
+pub struct RegistryEntry {
     /// The cluster whose gateway proposed the command. The leader sets it from the proposer's certificate. A cluster's
     /// own records can be changed only by entries with that cluster as the origin.
     pub origin: ClusterName,
@@ -40,7 +40,7 @@ pub struct Entry {
     pub signature: Option<Signature>,
 }
 
-impl Entry {
+impl RegistryEntry {
     /// An entry without a signature.
     #[must_use]
     pub fn new(origin: ClusterName, at: UnixMillis, command: Command) -> Self {
@@ -74,7 +74,7 @@ pub enum Command {
         /// The first gateway.
         founder: Introduction,
         /// The certificates that the root signed for the first gateway.
-        certificates: Certificates,
+        certificates: NodeCertificates,
         /// Whether clusters have roles, and commands are signed, from the start. Since protocol 5.
         #[serde(default, skip_serializing_if = "std::ops::Not::not")]
         with_roles: bool,
@@ -124,7 +124,7 @@ pub enum Command {
         /// The authority key of the requests, which distinguishes a late answer to superseded requests.
         authority_key: Digest,
         /// The signed certificates.
-        certificates: Certificates,
+        certificates: NodeCertificates,
     },
     /// Seals a root's key to a new set of gateways: the current keepers.
     Reseal {
@@ -160,7 +160,7 @@ pub enum Command {
     /// Carries changes over from a registry that this one has replaced.
     Merge {
         /// The changes, which are applied in order.
-        changes: Vec<Carried>,
+        changes: Vec<CarriedChange>,
     },
     /// Starts a root rotation.
     StartRotation {
@@ -174,14 +174,14 @@ pub enum Command {
         /// The digest of the new root's key.
         root: Digest,
         /// The phase.
-        phase: Phase,
+        phase: RotationPhase,
     },
     /// Advances the rotation once all gateways have completed a phase.
     AdvanceRotation {
         /// The digest of the new root's key.
         root: Digest,
         /// The phase to end.
-        from: Phase,
+        from: RotationPhase,
     },
     /// Aborts a rotation whose new root has not signed anything yet.
     AbortRotation,
@@ -191,7 +191,7 @@ pub enum Command {
         node: NodeId,
         /// Its new east-west address.
         east_west: SocketAddr,
-        /// As in [`Node::advertised`]. Since protocol 5.
+        /// As in [`NodeRecord::advertised`]. Since protocol 5.
         #[serde(default, skip_serializing_if = "Vec::is_empty")]
         advertised: Vec<HostPort>,
         /// The new address of its control port, if its cluster's sidecars can reach it.
@@ -299,15 +299,15 @@ pub enum Command {
 impl Command {
     /// Whether this is the final merge command for a gateway that rejoins after a takeover.
     #[must_use]
-    pub fn ends_return(&self) -> bool {
-        matches!(self, Self::Merge { changes } if matches!(changes.last(), Some(Carried::Return { .. })))
+    pub fn completes_rejoin(&self) -> bool {
+        matches!(self, Self::Merge { changes } if matches!(changes.last(), Some(CarriedChange::Return { .. })))
     }
 }
 
 /// A change that is carried over from a registry which a takeover has replaced.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Carried {
+pub enum CarriedChange {
     /// A cluster was fenced, for this reason.
     Fence(ClusterName, String),
     /// A cluster left.
@@ -317,7 +317,7 @@ pub enum Carried {
     /// A cluster was demoted to this role.
     Demotion(ClusterName, ClusterRole),
     /// A cluster has these terms. Since protocol 6.
-    Terms(ClusterName, Terms),
+    Terms(ClusterName, MembershipTerms),
     /// Only these clusters may export. An empty set allows none.
     Exporters(ExportScope, BTreeSet<ClusterName>),
     /// A cluster's workload token or credential was revoked.
@@ -325,7 +325,7 @@ pub enum Carried {
     /// A cluster's key is denied. Its last certificate expires at this time.
     Denial(ClusterName, Digest, UnixMillis),
     /// A gateway joined, with its cluster's role.
-    Gateway(NodeId, Box<Node>, ClusterRole),
+    Gateway(NodeId, Box<NodeRecord>, ClusterRole),
     /// A gateway was removed. Since protocol 6.
     Removal(NodeId),
     /// A gateway renewed its certificates.

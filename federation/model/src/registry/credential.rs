@@ -11,17 +11,17 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::outcome::Refusal;
-use super::terms::Terms;
-use super::token::{ClusterRole, Grant, Invitation, Lasting, Token, TokenId};
+use super::terms::MembershipTerms;
+use super::token::{ClusterRole, CredentialTerms, Grant, Invitation, Token, TokenId};
 use super::{Registry, limit_reached};
 use crate::name::{ClusterName, Label};
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
 
 /// The expiry of a credential while it is declared: the end of the year 9999.
-pub const NEVER: UnixMillis = UnixMillis(253_402_300_799_000);
+pub const NEVER_EXPIRES: UnixMillis = UnixMillis(253_402_300_799_000);
 /// Maximum number of credential records. Used and revoked credentials are never deleted.
 const RECORDS_MAX: usize = 2_000;
 /// Maximum number of redemptions on record for one credential.
@@ -82,16 +82,16 @@ pub struct Credential {
     /// The role that the cluster gets.
     pub role: ClusterRole,
     /// Whether the cluster becomes an administrator, and how long it must be unreachable before it can be replaced.
-    pub terms: Lasting,
+    pub terms: CredentialTerms,
 }
 
 impl Token {
     /// Caps a credential's role at `role_max`, and removes its administrator right unless `administrator` is true.
-    fn restrict(&mut self, most: ClusterRole, administrator: bool) {
+    fn restrict(&mut self, role_max: ClusterRole, administrator: bool) {
         let Grant::Join(Invitation { role: Some(role), lasting: Some(terms), .. }) = &mut self.grant else { return };
         terms.administrator &= administrator;
-        if role.includes(most) {
-            *role = most;
+        if role.includes(role_max) {
+            *role = role_max;
         }
     }
 }
@@ -106,7 +106,7 @@ impl Registry {
         at: UnixMillis,
     ) -> Result<bool, Refusal> {
         let is_declared = |id: &TokenId| credentials.iter().any(|credential| credential.fingerprint.id == *id);
-        let dropped = self.tokens.iter().filter(|(id, token)| token.is_open_credential() && !is_declared(id));
+        let dropped = self.tokens.iter().filter(|(id, token)| token.is_active_credential() && !is_declared(id));
         let mut changes: Vec<(TokenId, Token)> =
             dropped.map(|(id, token)| (id.clone(), Token { expires_at: at, ..token.clone() })).collect();
         for credential @ Credential { cluster, fingerprint: Fingerprint { id, secret_hash, root }, role, terms } in
@@ -120,7 +120,7 @@ impl Registry {
                 minted_at_gateway: gateway.clone(),
                 root: *root,
                 minted_at: at,
-                expires_at: NEVER,
+                expires_at: NEVER_EXPIRES,
                 revoked_at: None,
                 redemptions: Vec::new(),
             };
@@ -141,7 +141,7 @@ impl Registry {
                 }
                 token.redemptions.clone_from(&known.redemptions);
             }
-            self.record(at, origin, Event::TokenMinted { token: id.clone(), gateway: gateway.clone() });
+            self.record(at, origin, AuditEvent::TokenMinted { token: id.clone(), gateway: gateway.clone() });
             changes.push((id.clone(), token));
         }
         let has_changed = !changes.is_empty();
@@ -154,10 +154,10 @@ impl Registry {
 
     /// Resets a cluster that redeems its credential: removes its former gateways, denies all their keys, and gives the
     /// cluster exactly the credential's rights.
-    pub(super) fn renew_cluster(
+    pub(super) fn reset_cluster(
         &mut self,
         origin: &ClusterName,
-        (cluster, role, terms): (&ClusterName, ClusterRole, Lasting),
+        (cluster, role, terms): (&ClusterName, ClusterRole, CredentialTerms),
         at: UnixMillis,
     ) -> Result<(), Refusal> {
         self.check_denied_by_itself(cluster)?;
@@ -178,7 +178,7 @@ impl Registry {
         self.remove_gateways(cluster, at);
         self.revoke_joins(at, |token| token.credential().is_none() && token.is_of(cluster));
         self.assign_role(cluster, role);
-        self.record_terms(cluster, Terms { is_named: true, ..self.terms_of(cluster) });
+        self.record_terms(cluster, MembershipTerms { is_named: true, ..self.terms_of(cluster) });
         if self.is_administrator(cluster) != administrator {
             self.record_administrator(origin, cluster, administrator, at);
         }
@@ -209,7 +209,7 @@ impl Registry {
     }
 
     /// The role and terms of the credential with which `cluster` was last admitted, unless it has departed since.
-    pub(super) fn admitting_credential(&self, cluster: &ClusterName) -> Option<(ClusterRole, Lasting)> {
+    pub(super) fn admitting_credential(&self, cluster: &ClusterName) -> Option<(ClusterRole, CredentialTerms)> {
         let used = self.tokens.values().filter_map(|token| {
             let (_, role, terms) = token.credential().filter(|(admitted, ..)| *admitted == cluster)?;
             Some((token.redemptions.last()?, role, terms))

@@ -10,7 +10,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::Registry;
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::command::ExportScope;
 use super::credential::Credential;
 use super::outcome::{Outcome, Refusal};
@@ -18,7 +18,7 @@ use super::token::ClusterRole;
 use crate::name::{ClusterName, Label};
 use crate::value::time::UnixMillis;
 
-pub use history::History;
+pub use history::DeclarationHistory;
 
 /// The desired state of the registry. Each list is exhaustive; a list that is `None` is managed by commands instead.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -44,7 +44,7 @@ pub enum Right {
 
 /// The reason why a declaration does not give a member a right.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Withheld {
+pub enum WithholdReason {
     /// The cluster has joined again after a fence.
     #[error("it was fenced")]
     Fenced,
@@ -74,7 +74,7 @@ impl Registry {
     /// Returns why a declaration cannot grant `right` to `cluster`; `None` if it can, or if the cluster already has the
     /// right.
     #[must_use]
-    pub fn withheld(&self, cluster: &ClusterName, right: Right) -> Option<Withheld> {
+    pub fn withhold_reason(&self, cluster: &ClusterName, right: Right) -> Option<WithholdReason> {
         let (is_keeper, is_administrator) =
             (self.role_of(cluster) == ClusterRole::Keeper, self.is_administrator(cluster));
         let includes = |is_keeper, is_administrator| if right == Right::Keeper { is_keeper } else { is_administrator };
@@ -82,13 +82,13 @@ impl Registry {
             return None;
         }
         if self.is_untrusted(cluster) {
-            return Some(Withheld::Untrusted);
+            return Some(WithholdReason::Untrusted);
         }
         if self.was_fenced(cluster) {
-            return Some(Withheld::Fenced);
+            return Some(WithholdReason::Fenced);
         }
         let (role, terms) = self.admitting_credential(cluster)?;
-        (!includes(role == ClusterRole::Keeper, terms.administrator)).then_some(Withheld::Credential)
+        (!includes(role == ClusterRole::Keeper, terms.administrator)).then_some(WithholdReason::Credential)
     }
 
     /// Whether the declaration grants rights to this name and no member has it yet. A joining cluster may not choose
@@ -112,9 +112,9 @@ impl Registry {
         self.check_administrator(origin)?;
         let (mut next, mut has_changed) = (self.clone(), self.declaration() != Some(declaration));
         if has_changed {
-            next.begin_roles();
+            next.enable_roles();
             next.federation_mut().ok_or(Refusal::NotFounded)?.declaration = Some(declaration.clone());
-            next.record(at, origin, Event::Declared);
+            next.record(at, origin, AuditEvent::Declared);
         }
         let Declaration { credentials, export_rules, keepers, administrators } = declaration;
         if let Some(named) = administrators {
@@ -127,7 +127,7 @@ impl Registry {
             has_changed |= next.replace_export_rules(origin, rules, at);
         }
         if let Some(named) = keepers {
-            let eligible = next.eligible(named, Right::Keeper);
+            let eligible = next.eligible_members(named, Right::Keeper);
             if named.is_empty() || !eligible.is_empty() {
                 has_changed |= next.set_keepers(origin, &eligible, at)? == Outcome::Changed;
             }
@@ -137,15 +137,16 @@ impl Registry {
     }
 
     /// The members among `named` that have `right`, or can get it.
-    fn eligible(&self, named: &BTreeSet<ClusterName>, right: Right) -> BTreeSet<ClusterName> {
-        let is_eligible = |cluster: &&ClusterName| self.is_member(cluster) && self.withheld(cluster, right).is_none();
+    fn eligible_members(&self, named: &BTreeSet<ClusterName>, right: Right) -> BTreeSet<ClusterName> {
+        let is_eligible =
+            |cluster: &&ClusterName| self.is_member(cluster) && self.withhold_reason(cluster, right).is_none();
         named.iter().filter(is_eligible).cloned().collect()
     }
 
     /// Sets the administrators to the eligible `named` clusters, and returns whether they changed. `origin` always
     /// stays an administrator, because all listed clusters may be lost after a takeover.
     fn declare_administrators(&mut self, origin: &ClusterName, named: &BTreeSet<ClusterName>, at: UnixMillis) -> bool {
-        let mut wanted = self.eligible(named, Right::Administrator);
+        let mut wanted = self.eligible_members(named, Right::Administrator);
         wanted.insert(origin.clone());
         let present = self.federation().map(|federation| federation.administrators.clone()).unwrap_or_default();
         for cluster in wanted.symmetric_difference(&present) {

@@ -11,8 +11,8 @@ use crate::name::ClusterName;
 use crate::value::time::UnixMillis;
 
 use super::admission::PENDING_DENIED;
-use super::audit::Event;
-use super::node::{Node, NodeId};
+use super::audit::AuditEvent;
+use super::node::{NodeId, NodeRecord};
 use super::token::{Grant, Token, TokenId};
 use super::trust::{Custody, Root, Trust};
 use super::{Registry, limit_reached, retain};
@@ -62,7 +62,7 @@ pub struct Departure {
     /// The time of the departure.
     pub at: UnixMillis,
     /// The cluster's gateways, kept in case the fence is lifted.
-    pub nodes: BTreeMap<NodeId, Node>,
+    pub nodes: BTreeMap<NodeId, NodeRecord>,
 }
 
 impl Departure {
@@ -105,7 +105,7 @@ impl Registry {
             return Ok(Outcome::Unchanged);
         }
         self.remove_cluster(origin, cluster, DepartureKind::Left, at)?;
-        self.record(at, origin, Event::Left { cluster: cluster.clone() });
+        self.record(at, origin, AuditEvent::Left { cluster: cluster.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -135,7 +135,7 @@ impl Registry {
             self.record_departure(cluster, Departure { manner, by: origin.clone(), at, nodes: BTreeMap::new() });
         }
         self.revoke_credentials(cluster, at);
-        self.record(at, origin, Event::Fenced { cluster: cluster.clone(), why: why.to_owned() });
+        self.record(at, origin, AuditEvent::Fenced { cluster: cluster.clone(), why: why.to_owned() });
         Ok(Outcome::Changed)
     }
 
@@ -153,12 +153,12 @@ impl Registry {
             return Err(Refusal::MissedRotation { cluster: cluster.clone() });
         }
         if let Some(gone) = self.departed.remove(cluster) {
-            for key in gone.nodes.values().flat_map(Node::keys) {
+            for key in gone.nodes.values().flat_map(NodeRecord::keys) {
                 self.denied.remove(&key);
             }
             self.nodes.extend(gone.nodes);
         }
-        self.record(at, origin, Event::Unfenced { cluster: cluster.clone() });
+        self.record(at, origin, AuditEvent::Unfenced { cluster: cluster.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -180,7 +180,7 @@ impl Registry {
     /// they would count towards the registry's quorum although no gateway could connect to them.
     fn missed_rotation(&self, gone: &Departure) -> bool {
         let signs = self.trust().map(|trust| trust.issuer().key);
-        gone.nodes.values().filter_map(Node::latest).any(|issued| Some(issued.certificates.root) != signs)
+        gone.nodes.values().filter_map(NodeRecord::latest).any(|issued| Some(issued.certificates.root) != signs)
     }
 
     /// Removes a cluster with its gateways, exports, roles and join tokens, and denies its keys.
@@ -246,10 +246,10 @@ impl Registry {
     }
 
     /// Removes a cluster's gateways, and denies all their keys.
-    pub(super) fn remove_gateways(&mut self, cluster: &ClusterName, at: UnixMillis) -> BTreeMap<NodeId, Node> {
+    pub(super) fn remove_gateways(&mut self, cluster: &ClusterName, at: UnixMillis) -> BTreeMap<NodeId, NodeRecord> {
         let ids: Vec<NodeId> =
             self.nodes.iter().filter(|(_, node)| node.cluster == *cluster).map(|(id, _)| *id).collect();
-        let nodes: BTreeMap<NodeId, Node> =
+        let nodes: BTreeMap<NodeId, NodeRecord> =
             ids.into_iter().filter_map(|id| Some((id, self.remove_node(id)?))).collect();
         for node in nodes.values() {
             self.deny_keys(node, at);
@@ -258,7 +258,7 @@ impl Registry {
         nodes
     }
 
-    pub(super) fn remove_node(&mut self, id: NodeId) -> Option<Node> {
+    pub(super) fn remove_node(&mut self, id: NodeId) -> Option<NodeRecord> {
         if let Some(federation) = self.federation_mut() {
             federation.trust.forget_gateway(id);
         }
@@ -266,7 +266,7 @@ impl Registry {
     }
 
     /// Denies every key of a gateway until its certificates expire.
-    fn deny_keys(&mut self, node: &Node, at: UnixMillis) {
+    fn deny_keys(&mut self, node: &NodeRecord, at: UnixMillis) {
         for issued in &node.issued {
             for key in [issued.gateway_key, issued.authority_key] {
                 self.deny_key(key, &node.cluster, issued.certificates.not_after, at);

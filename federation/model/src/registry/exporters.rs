@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use imbl::OrdMap;
 
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::command::ExportScope;
 use super::outcome::{Outcome, Refusal};
 use super::token::ClusterRole;
@@ -63,7 +63,7 @@ impl Registry {
         clusters: &BTreeSet<ClusterName>,
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
-        self.check_named(origin, clusters)?;
+        self.check_administrator_and_members(origin, clusters)?;
         let known = self.export_rules.get(scope);
         if known.map_or(clusters.is_empty(), |known| known == clusters) {
             return Ok(Outcome::Unchanged);
@@ -77,7 +77,7 @@ impl Registry {
             self.export_rules.insert(scope.clone(), clusters.clone());
         }
         self.enforce_rule(scope);
-        self.record(at, origin, Event::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
+        self.record(at, origin, AuditEvent::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -95,7 +95,7 @@ impl Registry {
         for scope in &changed {
             self.enforce_rule(scope);
             let clusters = rules.get(*scope).cloned().unwrap_or_default();
-            self.record(at, origin, Event::ExportersSet { scope: (*scope).clone(), clusters });
+            self.record(at, origin, AuditEvent::ExportersSet { scope: (*scope).clone(), clusters });
         }
         !changed.is_empty()
     }

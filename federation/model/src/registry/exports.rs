@@ -21,7 +21,7 @@ use super::{EXPORTS_PER_CLUSTER_MAX, Registry, limit_reached};
 
 /// An export with the time it began; the oldest export of a service decides conflicts (KEP-1645).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Exported {
+pub struct RegisteredExport {
     /// The export.
     pub export: Export,
     /// The time at which the cluster first exported the service.
@@ -29,30 +29,30 @@ pub struct Exported {
 }
 
 /// The recorded exports of one cluster.
-pub type Offered = OrdMap<ServiceName, Arc<Exported>>;
+pub type ClusterExports = OrdMap<ServiceName, Arc<RegisteredExport>>;
 
 /// All exports of one service, by cluster. Never empty in a registry.
 ///
 /// A sorted list, not a map: most services have one export or a few, and a map would allocate a whole node for each
 /// service.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Offers(Arc<[(ClusterName, Arc<Exported>)]>);
+pub struct ExportsByCluster(Arc<[(ClusterName, Arc<RegisteredExport>)]>);
 
-impl Offers {
+impl ExportsByCluster {
     /// The export of `cluster`.
     #[must_use]
-    pub fn get(&self, cluster: &ClusterName) -> Option<&Arc<Exported>> {
+    pub fn get(&self, cluster: &ClusterName) -> Option<&Arc<RegisteredExport>> {
         let at = self.0.binary_search_by(|(known, _)| known.cmp(cluster)).ok()?;
         self.0.get(at).map(|(_, offer)| offer)
     }
 
     /// All exports with their clusters, sorted by cluster.
-    pub fn iter(&self) -> impl Iterator<Item = (&ClusterName, &Arc<Exported>)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&ClusterName, &Arc<RegisteredExport>)> {
         self.0.iter().map(|(cluster, offer)| (cluster, offer))
     }
 
     /// All exports.
-    pub fn values(&self) -> impl Iterator<Item = &Arc<Exported>> {
+    pub fn values(&self) -> impl Iterator<Item = &Arc<RegisteredExport>> {
         self.0.iter().map(|(_, offer)| offer)
     }
 
@@ -70,7 +70,7 @@ impl Offers {
 
     /// All exports, oldest first. The oldest wins where clusters disagree (KEP-1645).
     #[must_use]
-    pub fn oldest_first(&self) -> Vec<(&ClusterName, &Arc<Exported>)> {
+    pub fn oldest_first(&self) -> Vec<(&ClusterName, &Arc<RegisteredExport>)> {
         let mut offers: Vec<_> = self.iter().collect();
         offers.sort_by_key(|(cluster, offer)| (offer.since, *cluster));
         offers
@@ -78,20 +78,24 @@ impl Offers {
 
     /// The oldest export.
     #[must_use]
-    pub fn oldest(&self) -> Option<&Arc<Exported>> {
+    pub fn oldest(&self) -> Option<&Arc<RegisteredExport>> {
         self.iter().min_by_key(|(cluster, offer)| (offer.since, *cluster)).map(|(_, offer)| offer)
     }
 
     /// Returns a copy in which the export of `cluster` is added or replaced.
     #[must_use]
-    pub fn with_export(&self, cluster: &ClusterName, offer: Arc<Exported>) -> Self {
+    pub fn with_export(&self, cluster: &ClusterName, offer: Arc<RegisteredExport>) -> Self {
         let before = self.0.iter().take_while(|(known, _)| known < cluster).cloned();
         let after = self.0.iter().skip_while(|(known, _)| known <= cluster).cloned();
         Self(before.chain([(cluster.clone(), offer)]).chain(after).collect())
     }
 
     /// The clusters whose export `caller` may not call.
-    fn closed_to<'a>(&'a self, caller: &'a ClusterName, trust: ClusterTrust) -> impl Iterator<Item = &'a ClusterName> {
+    fn exporters_denying<'a>(
+        &'a self,
+        caller: &'a ClusterName,
+        trust: ClusterTrust,
+    ) -> impl Iterator<Item = &'a ClusterName> {
         let closed = self.iter().filter(move |(cluster, offer)| {
             *cluster != caller && !ExportTo::admits(offer.export.export_to(), caller, trust)
         });
@@ -103,7 +107,7 @@ impl Offers {
     }
 }
 
-impl Serialize for Offers {
+impl Serialize for ExportsByCluster {
     fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
         serializer.collect_map(self.iter())
     }
@@ -112,18 +116,18 @@ impl Serialize for Offers {
 /// All exports. Serialized as service → cluster → export.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct Exports {
-    by_service: OrdMap<ServiceName, Offers>,
-    by_cluster: OrdMap<ClusterName, Offered>,
+    by_service: OrdMap<ServiceName, ExportsByCluster>,
+    by_cluster: OrdMap<ClusterName, ClusterExports>,
     /// The sum of [`Export::size`] over each cluster's exports.
     sizes: OrdMap<ClusterName, usize>,
-    /// The number of exports that [steer](Export::steers).
+    /// The number of exports that [steer](Export::needs_protocol_5).
     steering: usize,
 }
 
 impl Exports {
     /// The exports of a service; `None` if no cluster exports it.
     #[must_use]
-    pub fn get(&self, service: &ServiceName) -> Option<&Offers> {
+    pub fn get(&self, service: &ServiceName) -> Option<&ExportsByCluster> {
         self.by_service.get(service)
     }
 
@@ -134,7 +138,7 @@ impl Exports {
     }
 
     /// Every service with its exports, sorted by name.
-    pub fn iter(&self) -> impl Iterator<Item = (&ServiceName, &Offers)> {
+    pub fn iter(&self) -> impl Iterator<Item = (&ServiceName, &ExportsByCluster)> {
         self.by_service.iter()
     }
 
@@ -152,7 +156,7 @@ impl Exports {
 
     /// The exports of `cluster`.
     #[must_use]
-    pub fn of_cluster(&self, cluster: &ClusterName) -> Option<&Offered> {
+    pub fn of_cluster(&self, cluster: &ClusterName) -> Option<&ClusterExports> {
         self.by_cluster.get(cluster)
     }
 
@@ -170,7 +174,7 @@ impl Exports {
 
     /// Whether any export has a setting that needs protocol 5.
     #[must_use]
-    pub fn any_steers(&self) -> bool {
+    pub fn uses_steering(&self) -> bool {
         self.steering > 0
     }
 
@@ -180,7 +184,7 @@ impl Exports {
     }
 
     /// Adds or replaces the export of a cluster.
-    pub fn insert(&mut self, cluster: &ClusterName, service: &ServiceName, offer: Exported) {
+    pub fn insert(&mut self, cluster: &ClusterName, service: &ServiceName, offer: RegisteredExport) {
         let offer = Arc::new(offer);
         // Reuse the stored names, so that all entries share one allocation however often a name was parsed.
         let cluster = self.by_cluster.get_key_value(cluster).map_or(cluster, |(known, _)| known).clone();
@@ -188,9 +192,9 @@ impl Exports {
         let offers = self.by_service.get(&service).cloned().unwrap_or_default().with_export(&cluster, offer.clone());
         self.by_service.insert(service.clone(), offers);
         let size = offer.export.size();
-        self.steering += usize::from(offer.export.steers());
+        self.steering += usize::from(offer.export.needs_protocol_5());
         let before = self.by_cluster.entry(cluster.clone()).or_default().insert(service, offer);
-        self.steering -= usize::from(before.as_ref().is_some_and(|before| before.export.steers()));
+        self.steering -= usize::from(before.as_ref().is_some_and(|before| before.export.needs_protocol_5()));
         let sum = self.sizes.entry(cluster).or_default();
         *sum = *sum + size - before.map_or(0, |before| before.export.size());
     }
@@ -207,7 +211,7 @@ impl Exports {
         }
         if let Some(offered) = self.by_cluster.get_mut(cluster) {
             let removed = offered.remove(service);
-            self.steering -= usize::from(removed.as_ref().is_some_and(|offer| offer.export.steers()));
+            self.steering -= usize::from(removed.as_ref().is_some_and(|offer| offer.export.needs_protocol_5()));
             let size = removed.map_or(0, |offer| offer.export.size());
             if let Some(sum) = self.sizes.get_mut(cluster) {
                 *sum -= size;
@@ -222,8 +226,8 @@ impl Exports {
 }
 
 impl Index<&ServiceName> for Exports {
-    type Output = Offers;
-    fn index(&self, service: &ServiceName) -> &Offers {
+    type Output = ExportsByCluster;
+    fn index(&self, service: &ServiceName) -> &ExportsByCluster {
         &self.by_service[service]
     }
 }
@@ -236,7 +240,8 @@ impl Serialize for Exports {
 
 impl<'de> Deserialize<'de> for Exports {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
-        let written: BTreeMap<ServiceName, BTreeMap<ClusterName, Exported>> = Deserialize::deserialize(deserializer)?;
+        let written: BTreeMap<ServiceName, BTreeMap<ClusterName, RegisteredExport>> =
+            Deserialize::deserialize(deserializer)?;
         let mut exports = Self::default();
         for (service, offers) in written {
             for (cluster, offer) in offers {
@@ -250,10 +255,10 @@ impl<'de> Deserialize<'de> for Exports {
 impl Registry {
     /// The exports of a service that `caller` may call; `None` if there is none.
     #[must_use]
-    pub fn offers_to(&self, caller: &ClusterName, service: &ServiceName) -> Option<Offers> {
+    pub fn offers_to(&self, caller: &ClusterName, service: &ServiceName) -> Option<ExportsByCluster> {
         let all = self.exports.get(service)?;
         let open = all
-            .closed_to(caller, self.trust_in(caller))
+            .exporters_denying(caller, self.trust_in(caller))
             .fold(all.clone(), |open, cluster| open.without_cluster(cluster));
         Some(open).filter(|open| !open.is_empty())
     }
@@ -263,7 +268,7 @@ impl Registry {
     pub fn exports_to(&self, caller: &ClusterName) -> Exports {
         let (mut open, trust) = (self.exports.clone(), self.trust_in(caller));
         for (service, offers) in self.exports.iter() {
-            for cluster in offers.closed_to(caller, trust) {
+            for cluster in offers.exporters_denying(caller, trust) {
                 open.remove(cluster, service);
             }
         }
@@ -280,7 +285,7 @@ impl Registry {
         callers: &BTreeSet<&ClusterName>,
     ) -> Vec<&ClusterName> {
         let Some(offers) = self.exports.get(service) else { return Vec::new() };
-        let admits = |(exporter, offer): (&ClusterName, &Exported), caller: &ClusterName| {
+        let admits = |(exporter, offer): (&ClusterName, &RegisteredExport), caller: &ClusterName| {
             exporter == caller || ExportTo::admits(offer.export.export_to(), caller, self.trust_in(caller))
         };
         let Some(own) = offers.get(cluster) else { return Vec::new() };
@@ -328,7 +333,7 @@ impl Registry {
             None => at,
         };
         self.retire_aliases(origin, service);
-        self.exports.insert(origin, service, Exported { export: export.clone(), since });
+        self.exports.insert(origin, service, RegisteredExport { export: export.clone(), since });
         self.assign_address(origin, service);
         export.aliases(service, origin).for_each(|alias| self.assign_address(origin, &alias));
         Ok(Outcome::Changed)
@@ -356,7 +361,7 @@ impl Registry {
             None => return Outcome::Unchanged,
             // Withdrawing an export that is named like an alias must not retire the alias's address. Earlier versions
             // have no aliases.
-            Some(0) if service.is_alias() && self.exports.any_steers() => {}
+            Some(0) if service.is_alias() && self.exports.uses_steering() => {}
             Some(0) => self.vips.retire(service),
             Some(_) => {}
         }

@@ -3,9 +3,11 @@
 
 use std::collections::BTreeSet;
 
-use super::exports::Offers;
+use super::exports::ExportsByCluster;
 use crate::name::{ClusterName, Label};
-use crate::service::{AppProtocol, Export, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, Transport};
+use crate::service::{
+    AppProtocol, Export, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, TransportProtocol,
+};
 
 /// The service that other clusters see.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -21,9 +23,9 @@ pub struct ImportedService {
 impl ImportedService {
     /// Merges the exports into one service.
     #[must_use]
-    pub fn from_exports(offers: &Offers) -> Self {
+    pub fn from_exports(offers: &ExportsByCluster) -> Self {
         let mut imported = Self::default();
-        let (mut names, mut numbers) = (BTreeSet::<Label>::new(), BTreeSet::<(Option<Transport>, u16)>::new());
+        let (mut names, mut numbers) = (BTreeSet::<Label>::new(), BTreeSet::<(Option<TransportProtocol>, u16)>::new());
         for (index, (_, offer)) in offers.oldest_first().into_iter().enumerate() {
             let export = &offer.export;
             if index == 0 {
@@ -50,7 +52,7 @@ impl ImportedService {
 
 /// A property on which the exports of different clusters can conflict.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Subject {
+pub enum ConflictKind {
     /// The ports.
     Ports,
     /// Whether the service is headless.
@@ -69,7 +71,7 @@ pub enum Subject {
     Annotations,
 }
 
-impl Subject {
+impl ConflictKind {
     const ALL: [Self; 8] = [
         Self::Ports,
         Self::Headless,
@@ -109,26 +111,26 @@ impl Subject {
 
 /// Returns each conflicting property with the clusters that differ from the oldest export. Empty if all agree.
 #[must_use]
-pub fn conflicts(offers: &Offers) -> Vec<(Subject, Vec<&ClusterName>)> {
+pub fn conflicts(offers: &ExportsByCluster) -> Vec<(ConflictKind, Vec<&ClusterName>)> {
     let offers = offers.oldest_first();
     let Some(((_, oldest), others)) = offers.split_first() else { return Vec::new() };
-    let differing = |subject: Subject| {
+    let differing = |subject: ConflictKind| {
         let others = others.iter().filter(|(_, other)| subject.differs_between(&oldest.export, &other.export));
         let clusters: Vec<&ClusterName> = others.map(|(cluster, _)| *cluster).collect();
         (!clusters.is_empty()).then_some((subject, clusters))
     };
-    Subject::ALL.into_iter().filter_map(differing).collect()
+    ConflictKind::ALL.into_iter().filter_map(differing).collect()
 }
 
 /// Describes the conflicts between exports: the reasons for a condition, and a message with the clusters that differ.
 #[must_use]
-pub fn describe_conflicts(offers: &Offers) -> Option<(String, String)> {
+pub fn describe_conflicts(offers: &ExportsByCluster) -> Option<(String, String)> {
     let conflicts = conflicts(offers);
     let (oldest, _) = *offers.oldest_first().first()?;
-    let reasons: Vec<&str> = conflicts.iter().map(|(subject, _)| named(*subject).0).collect();
+    let reasons: Vec<&str> = conflicts.iter().map(|(subject, _)| reason_and_field(*subject).0).collect();
     let messages = conflicts.iter().map(|(subject, clusters)| {
         let names = clusters.iter().take(5).map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        format!("{} of {} of {} clusters ({names})", named(*subject).1, clusters.len(), offers.len())
+        format!("{} of {} of {} clusters ({names})", reason_and_field(*subject).1, clusters.len(), offers.len())
     });
     let messages = messages.collect::<Vec<_>>().join("; ");
     (!reasons.is_empty())
@@ -136,22 +138,22 @@ pub fn describe_conflicts(offers: &Offers) -> Option<(String, String)> {
 }
 
 /// Returns a conflict's condition reason, and the name of the conflicting field in Kubernetes.
-fn named(subject: Subject) -> (&'static str, &'static str) {
+fn reason_and_field(subject: ConflictKind) -> (&'static str, &'static str) {
     match subject {
-        Subject::Ports => ("PortConflict", "ports"),
-        Subject::Headless => ("TypeConflict", "type"),
-        Subject::Affinity => ("SessionAffinityConflict", "sessionAffinity"),
-        Subject::AffinityTime => ("SessionAffinityConfigConflict", "sessionAffinityConfig"),
-        Subject::TrafficPolicy => ("InternalTrafficPolicyConflict", "internalTrafficPolicy"),
-        Subject::TrafficDistribution => ("TrafficDistributionConflict", "trafficDistribution"),
-        Subject::Labels => ("LabelsConflict", "exportedLabels"),
-        Subject::Annotations => ("AnnotationsConflict", "exportedAnnotations"),
+        ConflictKind::Ports => ("PortConflict", "ports"),
+        ConflictKind::Headless => ("TypeConflict", "type"),
+        ConflictKind::Affinity => ("SessionAffinityConflict", "sessionAffinity"),
+        ConflictKind::AffinityTime => ("SessionAffinityConfigConflict", "sessionAffinityConfig"),
+        ConflictKind::TrafficPolicy => ("InternalTrafficPolicyConflict", "internalTrafficPolicy"),
+        ConflictKind::TrafficDistribution => ("TrafficDistributionConflict", "trafficDistribution"),
+        ConflictKind::Labels => ("LabelsConflict", "exportedLabels"),
+        ConflictKind::Annotations => ("AnnotationsConflict", "exportedAnnotations"),
     }
 }
 
 /// Describes the ports that one cluster exports for HTTP and another for TCP, if there are any.
 #[must_use]
-pub fn describe_contested_ports(offers: &Offers) -> Option<String> {
+pub fn describe_protocol_conflict(offers: &ExportsByCluster) -> Option<String> {
     let ports =
         || offers.iter().flat_map(|(cluster, offer)| offer.export.ports.iter().map(move |port| (cluster, port)));
     let (opaque, port, http) =

@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::audit::Event;
-use super::node::{Node, NodeId};
+use super::audit::AuditEvent;
+use super::node::{NodeId, NodeRecord};
 use super::outcome::{Outcome, Refusal};
 use super::token::ClusterRole;
 use super::trust::{Custody, ENVELOPES_MAX, Envelopes, Trust};
@@ -44,7 +44,7 @@ impl Registry {
         clusters: &BTreeSet<ClusterName>,
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
-        self.check_named(origin, clusters)?;
+        self.check_administrator_and_members(origin, clusters)?;
         clusters.iter().try_for_each(|cluster| self.check_trusted(cluster))?;
         let trust = &mut self.federation_mut().ok_or(Refusal::NotFounded)?.trust;
         let keepers = Some(clusters.clone()).filter(|clusters| !clusters.is_empty());
@@ -57,7 +57,7 @@ impl Registry {
         if self.keeper_clusters().is_empty() {
             named.iter().for_each(|cluster| self.record_role(cluster, Some(ClusterRole::Keeper)));
         }
-        self.record(at, origin, Event::KeepersSet { clusters: clusters.clone() });
+        self.record(at, origin, AuditEvent::KeepersSet { clusters: clusters.clone() });
         Ok(Outcome::Changed)
     }
 
@@ -69,7 +69,7 @@ impl Registry {
         envelopes: &Envelopes,
     ) -> Result<(), Refusal> {
         let trust = self.trust().ok_or(Refusal::NotFounded)?;
-        let keeps = |(id, node): (&NodeId, &Node)| node.cluster == *origin && trust.is_keeper(root, *id);
+        let keeps = |(id, node): (&NodeId, &NodeRecord)| node.cluster == *origin && trust.is_keeper(root, *id);
         if !self.members().any(keeps) {
             return Err(Refusal::NotKeeper { origin: origin.clone() });
         }

@@ -2,7 +2,7 @@
 
 use imbl::OrdMap;
 
-use super::audit::{Event, RECORDS_MAX, Record};
+use super::audit::{AuditEvent, AuditRecord, RECORDS_MAX};
 use super::command::Command;
 use super::outcome::{Outcome, Refusal};
 use super::token::ClusterRole;
@@ -33,10 +33,10 @@ impl Registry {
 
     /// Returns each cluster's latest drain record and latest evacuation record, each with the command that ends the
     /// operation.
-    fn maintenance_records(&self) -> Vec<(Command, &Record)> {
-        let mut latest: Vec<(Command, &Record)> = Vec::new();
+    fn maintenance_records(&self) -> Vec<(Command, &AuditRecord)> {
+        let mut latest: Vec<(Command, &AuditRecord)> = Vec::new();
         for record in self.audit.iter().rev() {
-            let end = ending(&record.event).filter(|end| latest.iter().all(|(known, _)| known != end));
+            let end = end_command(&record.event).filter(|end| latest.iter().all(|(known, _)| known != end));
             latest.extend(end.map(|end| (end, record)));
         }
         latest
@@ -44,7 +44,7 @@ impl Registry {
 
     /// The records of drains and evacuations that have ended, for the registry that replaces this one.
     #[must_use]
-    pub fn ended_maintenance(&self) -> Vec<&Record> {
+    pub fn ended_maintenance(&self) -> Vec<&AuditRecord> {
         self.maintenance_records()
             .into_iter()
             .map(|(_, record)| record)
@@ -56,18 +56,18 @@ impl Registry {
     /// `reporter`, show a later end. Starts are not carried over: they could move traffic away from the only surviving
     /// clusters.
     #[must_use]
-    pub fn ended_elsewhere(&self, reporter: &ClusterName, theirs: &[Record]) -> Vec<Command> {
+    pub fn maintenance_to_end(&self, reporter: &ClusterName, theirs: &[AuditRecord]) -> Vec<Command> {
         let is_believed = |command: &Command| {
             matches!(command, Command::Drain { cluster, .. } | Command::Evacuate { cluster, .. } if cluster == reporter)
                 || self.is_administrator(reporter)
                 || self.role_of(reporter) == ClusterRole::Keeper
         };
-        let has_ended = |(end, ours): &(Command, &Record)| {
+        let has_ended = |(end, ours): &(Command, &AuditRecord)| {
             !is_end(&ours.event)
                 && theirs
                     .iter()
                     .take(RECORDS_MAX)
-                    .any(|one| one.at > ours.at && ending(&one.event).as_ref() == Some(end))
+                    .any(|one| one.at > ours.at && end_command(&one.event).as_ref() == Some(end))
         };
         self.maintenance_records().into_iter().filter(has_ended).map(|(end, _)| end).filter(is_believed).collect()
     }
@@ -89,7 +89,7 @@ impl Registry {
         } else {
             self.draining.remove(cluster);
         }
-        self.record(at, origin, Event::Drained { cluster: cluster.clone(), draining });
+        self.record(at, origin, AuditEvent::Drained { cluster: cluster.clone(), draining });
         Ok(Outcome::Changed)
     }
 
@@ -113,20 +113,20 @@ impl Registry {
         } else {
             self.evacuated.remove(cluster);
         }
-        self.record(at, origin, Event::Evacuated { cluster: cluster.clone(), percent });
+        self.record(at, origin, AuditEvent::Evacuated { cluster: cluster.clone(), percent });
         Ok(Outcome::Changed)
     }
 }
 
 /// The command that ends the drain or evacuation that `event` is about.
-fn ending(event: &Event) -> Option<Command> {
+fn end_command(event: &AuditEvent) -> Option<Command> {
     match event {
-        Event::Drained { cluster, .. } => Some(Command::Drain { cluster: cluster.clone(), draining: false }),
-        Event::Evacuated { cluster, .. } => Some(Command::Evacuate { cluster: cluster.clone(), percent: 0 }),
+        AuditEvent::Drained { cluster, .. } => Some(Command::Drain { cluster: cluster.clone(), draining: false }),
+        AuditEvent::Evacuated { cluster, .. } => Some(Command::Evacuate { cluster: cluster.clone(), percent: 0 }),
         _ => None,
     }
 }
 
-fn is_end(event: &Event) -> bool {
-    matches!(event, Event::Drained { draining: false, .. } | Event::Evacuated { percent: 0, .. })
+fn is_end(event: &AuditEvent) -> bool {
+    matches!(event, AuditEvent::Drained { draining: false, .. } | AuditEvent::Evacuated { percent: 0, .. })
 }

@@ -1,22 +1,22 @@
 //! Preserves the revocations and restrictions of a replaced registry when its gateways rejoin after a takeover.
 //!
-//! Logs are never mixed. A returning gateway sends a [`Report`], `plan` compares it with the new registry, and the
+//! Logs are never mixed. A returning gateway sends a [`MergeReport`], `plan` compares it with the new registry, and the
 //! differences are committed as commands of the cluster that took over.
 
 mod plan;
 
 use std::collections::{BTreeMap, BTreeSet};
 
-pub use plan::{Conflict, Consent};
+pub use plan::{MergeConflict, RejoinMode};
 use serde::{Deserialize, Serialize};
 
 use super::admission::PENDING_DENIED;
-use super::audit::Event;
-use super::command::Carried;
+use super::audit::AuditEvent;
+use super::command::CarriedChange;
 use super::departure::{Denied, DepartureKind};
-use super::node::{Node, NodeId};
+use super::node::{NodeId, NodeRecord};
 use super::outcome::{Outcome, Refusal};
-use super::removal::GRACE_OF_LOST;
+use super::removal::LOST_GATEWAY_GRACE;
 use super::restoration::Lineage;
 use super::takeover::Rights;
 use super::token::TokenId;
@@ -28,7 +28,7 @@ use crate::value::time::UnixMillis;
 
 /// The state of a replaced registry that must survive a takeover. It omits exports, which each cluster publishes again.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Report {
+pub struct MergeReport {
     /// The registry's lineage, followed by the lineages that it replaced, latest first.
     ancestry: Vec<Option<Lineage>>,
     restored_at: UnixMillis,
@@ -38,7 +38,7 @@ pub struct Report {
     roots: BTreeSet<Digest>,
     rights: Rights,
     departed: BTreeMap<ClusterName, DepartureKind>,
-    nodes: BTreeMap<NodeId, Node>,
+    nodes: BTreeMap<NodeId, NodeRecord>,
     /// The token with which each gateway joined, while it is on record.
     joined_with: BTreeMap<NodeId, TokenId>,
     denied: BTreeMap<Digest, Denied>,
@@ -50,7 +50,7 @@ impl Registry {
     /// Builds the report that a gateway sends before it discards this registry. `committed` is the last revision known
     /// to be committed.
     #[must_use]
-    pub fn report(&self, committed: u64) -> Report {
+    pub fn report(&self, committed: u64) -> MergeReport {
         let replaced = self.forks().iter().rev().map(|fork| fork.signed.takeover.replaces);
         let redeemed =
             self.tokens.iter().flat_map(|(id, token)| token.redemptions.iter().map(|used| (used.node, id.clone())));
@@ -60,7 +60,7 @@ impl Registry {
             .iter()
             .filter(|(_, one)| one.is_removed)
             .map(|(key, one)| (*key, Denied { cluster: one.cluster.clone(), until }));
-        Report {
+        MergeReport {
             ancestry: [self.lineage().copied()].into_iter().chain(replaced).collect(),
             restored_at: self.epoch().restored_at,
             revision: self.revision,
@@ -89,65 +89,74 @@ impl Registry {
     pub(super) fn merge(
         &mut self,
         origin: &ClusterName,
-        changes: &[Carried],
+        changes: &[CarriedChange],
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
         if self.forks().is_empty() || !self.keeper_clusters().contains(origin) {
             return Err(Refusal::NotKeeper { origin: origin.clone() });
         }
         let mut merged = self.clone();
-        changes.iter().try_for_each(|change| merged.carry(origin, change, at))?;
+        changes.iter().try_for_each(|change| merged.apply_carried_change(origin, change, at))?;
         *self = merged;
         Ok(Outcome::Changed)
     }
 
-    fn carry(&mut self, origin: &ClusterName, change: &Carried, at: UnixMillis) -> Result<(), Refusal> {
-        if !matches!(change, Carried::Return { .. }) {
+    fn apply_carried_change(
+        &mut self,
+        origin: &ClusterName,
+        change: &CarriedChange,
+        at: UnixMillis,
+    ) -> Result<(), Refusal> {
+        if !matches!(change, CarriedChange::Return { .. }) {
             self.check_administrator(origin)?;
         }
         match change {
-            Carried::Fence(cluster, why) => _ = self.fence_cluster(origin, cluster, why, at)?,
-            Carried::Leave(cluster) => _ = self.leave_federation(origin, cluster, at)?,
-            Carried::Dismissal(cluster) => _ = self.set_administrator(origin, cluster, false, at)?,
-            Carried::Demotion(cluster, role) => _ = self.set_role(origin, cluster, *role, at)?,
-            Carried::Terms(cluster, terms) => {
-                self.begin_terms();
+            CarriedChange::Fence(cluster, why) => _ = self.fence_cluster(origin, cluster, why, at)?,
+            CarriedChange::Leave(cluster) => _ = self.leave_federation(origin, cluster, at)?,
+            CarriedChange::Dismissal(cluster) => _ = self.set_administrator(origin, cluster, false, at)?,
+            CarriedChange::Demotion(cluster, role) => _ = self.set_role(origin, cluster, *role, at)?,
+            CarriedChange::Terms(cluster, terms) => {
+                self.enable_terms();
                 self.record_terms(cluster, terms.clone());
             }
-            Carried::Exporters(scope, clusters) => {
+            CarriedChange::Exporters(scope, clusters) => {
                 self.export_rules.insert(scope.clone(), clusters.clone());
                 self.enforce_rule(scope);
-                self.record(at, origin, Event::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
+                self.record(at, origin, AuditEvent::ExportersSet { scope: scope.clone(), clusters: clusters.clone() });
             }
-            Carried::Revocation(cluster, id) => {
+            CarriedChange::Revocation(cluster, id) => {
                 if let Some(token) = self.tokens.get_mut(id)
-                    && token.lasts_for() == Some(cluster)
+                    && token.cluster_if_durable() == Some(cluster)
                 {
                     token.revoked_at.get_or_insert(at);
                 }
                 self.withdraw_voucher(cluster, id, at);
             }
-            Carried::Denial(cluster, key, not_after) => self.deny_key(*key, cluster, *not_after, at),
-            Carried::Gateway(id, ..) if self.nodes.contains_key(id) => {}
-            Carried::Gateway(..) if self.nodes.len() >= NODES_MAX => return Err(limit_reached("gateways", NODES_MAX)),
-            Carried::Gateway(id, node, role) => {
+            CarriedChange::Denial(cluster, key, not_after) => self.deny_key(*key, cluster, *not_after, at),
+            CarriedChange::Gateway(id, ..) if self.nodes.contains_key(id) => {}
+            CarriedChange::Gateway(..) if self.nodes.len() >= NODES_MAX => {
+                return Err(limit_reached("gateways", NODES_MAX));
+            }
+            CarriedChange::Gateway(id, node, role) => {
                 if !self.is_member(&node.cluster) {
                     self.record_role(&node.cluster, Some(*role));
                 }
-                self.insert_gateway(*id, Node::clone(node), at);
+                self.insert_gateway(*id, NodeRecord::clone(node), at);
             }
             // Ignore a refusal: even if the gateway cannot be removed, its keys are still denied.
-            Carried::Removal(id) => _ = self.remove_single_gateways(origin, &BTreeSet::from([*id]), GRACE_OF_LOST, at),
-            Carried::Renewal(id, issued) => {
+            CarriedChange::Removal(id) => {
+                _ = self.remove_single_gateways(origin, &BTreeSet::from([*id]), LOST_GATEWAY_GRACE, at)
+            }
+            CarriedChange::Renewal(id, issued) => {
                 let node = self.nodes.get_mut(id).ok_or(Refusal::NodeUnknown { node: *id })?;
                 if !node.issued.contains(issued) {
                     node.pending.take_if(|pending| pending.requests.gateway_key == issued.gateway_key);
                     node.push_issued(issued.clone(), at);
                 }
             }
-            Carried::Address(service, number) => self.vips.adopt(service, *number),
-            Carried::Return { node, merged, is_later } => {
-                let Node { cluster, gateway, .. } =
+            CarriedChange::Address(service, number) => self.vips.adopt(service, *number),
+            CarriedChange::Return { node, merged, is_later } => {
+                let NodeRecord { cluster, gateway, .. } =
                     self.nodes.get(node).ok_or(Refusal::NodeUnknown { node: *node })?.clone();
                 let federation = self.federation_mut().ok_or(Refusal::NotFounded)?;
                 if let Some((lineage, revision)) = merged
@@ -159,7 +168,7 @@ impl Registry {
                 if *is_later {
                     federation.restored_at = Some(at);
                 }
-                self.record(at, origin, Event::Returned { cluster, gateway });
+                self.record(at, origin, AuditEvent::Returned { cluster, gateway });
             }
         }
         Ok(())

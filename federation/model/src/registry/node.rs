@@ -30,7 +30,7 @@ pub struct Contact {
     pub cluster: ClusterName,
     /// The gateway's name within the cluster.
     pub gateway: Label,
-    /// As in [`Node::east_west`].
+    /// As in [`NodeRecord::east_west`].
     pub east_west: SocketAddr,
     /// The host names and addresses to try, in order. Empty if the gateway advertises no address.
     pub hosts: Vec<HostPort>,
@@ -85,7 +85,7 @@ pub struct Introduction {
 
 /// Certificate requests that the root has not signed yet.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Pending {
+pub struct PendingCsrs {
     /// The requests.
     pub requests: Requests,
     /// The time of the requests.
@@ -94,7 +94,7 @@ pub struct Pending {
 
 /// The certificates that a root signed for a gateway.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Certificates {
+pub struct NodeCertificates {
     /// The gateway's own certificate, DER.
     pub gateway: Blob,
     /// Its cluster's intermediate, DER.
@@ -113,7 +113,7 @@ pub struct Issued {
     /// As in [`Requests::authority_key`].
     pub authority_key: Digest,
     /// The certificates.
-    pub certificates: Certificates,
+    pub certificates: NodeCertificates,
     /// The time at which the registry recorded them.
     pub at: UnixMillis,
 }
@@ -129,7 +129,7 @@ pub struct Inherited {
 
 /// A gateway that belongs to the federation.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Node {
+pub struct NodeRecord {
     /// Its cluster.
     pub cluster: ClusterName,
     /// Its name within the cluster, as in its SPIFFE ID.
@@ -149,14 +149,14 @@ pub struct Node {
     /// The time of its admission.
     pub joined_at: UnixMillis,
     /// The certificate requests that are not signed yet.
-    pub pending: Option<Pending>,
+    pub pending: Option<PendingCsrs>,
     /// The certificates issued to it, oldest first.
     pub issued: Vec<Issued>,
     /// The authority keys of its predecessors of the same name.
     pub inherited: Vec<Inherited>,
 }
 
-impl Node {
+impl NodeRecord {
     pub(crate) fn from_introduction(newcomer: &Introduction, at: UnixMillis) -> Self {
         Self {
             cluster: newcomer.cluster.clone(),
@@ -167,7 +167,7 @@ impl Node {
             control: None,
             sealing_key: newcomer.sealing_key,
             joined_at: at,
-            pending: Some(Pending { requests: newcomer.requests.clone(), since: at }),
+            pending: Some(PendingCsrs { requests: newcomer.requests.clone(), since: at }),
             issued: Vec::new(),
             inherited: Vec::new(),
         }
@@ -249,7 +249,7 @@ impl Node {
     }
 
     /// Records the certificates that answer the pending requests.
-    pub(crate) fn record_certificates(&mut self, pending: Pending, certificates: Certificates, at: UnixMillis) {
+    pub(crate) fn record_certificates(&mut self, pending: PendingCsrs, certificates: NodeCertificates, at: UnixMillis) {
         let Requests { gateway_key, authority_key, .. } = pending.requests;
         self.push_issued(Issued { gateway_key, authority_key, certificates, at }, at);
     }

@@ -6,10 +6,10 @@
 use serde::{Deserialize, Serialize};
 
 use super::Registry;
-use super::audit::Event;
-use super::node::{Node, NodeId, Requests};
+use super::audit::AuditEvent;
+use super::node::{NodeId, NodeRecord, Requests};
 use super::outcome::{Outcome, Refusal};
-use super::removal::{GRACE_MAX, Retiring};
+use super::removal::{GRACE_MAX, RetiringKey};
 use crate::name::ClusterName;
 use crate::value::blob::Blob;
 use crate::value::digest::Digest;
@@ -33,7 +33,7 @@ pub struct Readmission {
 impl Registry {
     /// The reason why the `key` of a gateway is denied, if it is.
     #[must_use]
-    pub fn expulsion(&self, node: NodeId, key: &Digest) -> Option<Refusal> {
+    pub fn denial_reason(&self, node: NodeId, key: &Digest) -> Option<Refusal> {
         let cluster = self.denied.get(key)?.cluster.clone();
         Some(match self.is_member(&cluster) {
             true => Refusal::NodeUnknown { node },
@@ -47,9 +47,9 @@ impl Registry {
     /// # Errors
     /// If the gateway is not a member, or did not sign with its newest key. Checking the deny list is not enough,
     /// because it drops expired keys.
-    pub fn check_readmission(&self, request: &Readmission) -> Result<Option<&Node>, Refusal> {
+    pub fn check_readmission(&self, request: &Readmission) -> Result<Option<&NodeRecord>, Refusal> {
         let Readmission { node: id, requests, key, .. } = request;
-        self.expulsion(*id, key).map_or(Ok(()), Err)?;
+        self.denial_reason(*id, key).map_or(Ok(()), Err)?;
         let node = self.nodes.get(id).ok_or(Refusal::NodeUnknown { node: *id })?;
         if node.has_requested(requests) {
             return Ok(None);
@@ -67,7 +67,7 @@ impl Registry {
         request: &Readmission,
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
-        let Some(Node { cluster, gateway, issued, .. }) = self.check_readmission(request)?.cloned() else {
+        let Some(NodeRecord { cluster, gateway, issued, .. }) = self.check_readmission(request)?.cloned() else {
             return Ok(Outcome::Unchanged);
         };
         self.request_certificates(&cluster, request.node, &request.requests, at)?;
@@ -75,9 +75,9 @@ impl Registry {
         // record, but the cluster's sidecars need them for their own readmission.
         let expired =
             issued.iter().filter(|issued| issued.certificates.not_after <= at).map(|issued| issued.authority_key);
-        let retiring = Retiring { cluster: cluster.clone(), due: at.saturating_add(GRACE_MAX), is_removed: false };
+        let retiring = RetiringKey { cluster: cluster.clone(), due: at.saturating_add(GRACE_MAX), is_removed: false };
         self.retiring.extend(expired.map(|key| (key, retiring.clone())));
-        self.record(at, origin, Event::Readmitted { cluster, gateway });
+        self.record(at, origin, AuditEvent::Readmitted { cluster, gateway });
         Ok(Outcome::Changed)
     }
 }

@@ -9,7 +9,7 @@ use std::time::Duration;
 use serde::{Deserialize, Serialize};
 
 use super::admission::PENDING_DENIED;
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::node::NodeId;
 use super::outcome::{Outcome, Refusal};
 use super::trust::{Custody, Root};
@@ -22,11 +22,11 @@ use crate::value::time::UnixMillis;
 pub(super) const GRACE_MAX: Duration = Duration::from_secs(30 * 24 * 3600);
 /// The grace period for a lost gateway. Its sidecars need half of this time to find another gateway and get new
 /// certificates.
-pub const GRACE_OF_LOST: Duration = Duration::from_secs(30);
+pub const LOST_GATEWAY_GRACE: Duration = Duration::from_secs(30);
 
 /// An intermediate CA's key that no gateway holds any more, and that is denied after a grace period.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Retiring {
+pub(super) struct RetiringKey {
     pub(super) cluster: ClusterName,
     /// The end of the grace period.
     pub(super) due: UnixMillis,
@@ -50,7 +50,7 @@ impl Registry {
 
     /// Whether the gateways `ids` are the only holders of some root's key.
     #[must_use]
-    pub fn loses_key_without(&self, ids: &BTreeSet<NodeId>) -> bool {
+    pub fn are_last_key_holders(&self, ids: &BTreeSet<NodeId>) -> bool {
         let is_lost = |root: &Root| match &root.custody {
             Custody::Sealed { envelopes } => {
                 !envelopes.0.is_empty() && envelopes.0.keys().all(|holder| ids.contains(holder))
@@ -71,7 +71,7 @@ impl Registry {
             if !self.members().any(|(id, other)| other.cluster == cluster && !ids.contains(id)) {
                 return Err(Refusal::LastGateway { cluster });
             }
-            if self.loses_key_without(ids) {
+            if self.are_last_key_holders(ids) {
                 return Err(Refusal::LastKeeper { cluster });
             }
         }
@@ -99,13 +99,13 @@ impl Registry {
             for key in node.keys().filter(|key| !signers.contains(key)) {
                 self.deny_key(key, &node.cluster, at.saturating_add(PENDING_DENIED), at);
             }
-            let retiring = Retiring {
+            let retiring = RetiringKey {
                 cluster: node.cluster.clone(),
                 due: at.saturating_add(grace.min(GRACE_MAX)),
                 is_removed: true,
             };
             self.retiring.extend(signers.into_iter().map(|key| (key, retiring.clone())));
-            self.record(at, origin, Event::GatewayRemoved { cluster: node.cluster, gateway: node.gateway });
+            self.record(at, origin, AuditEvent::GatewayRemoved { cluster: node.cluster, gateway: node.gateway });
             outcome = Outcome::Changed;
         }
         Ok(outcome)
@@ -113,9 +113,9 @@ impl Registry {
 
     /// Denies the keys whose grace period is over, and all retiring keys of a cluster that has `departed`.
     pub(super) fn deny_retired(&mut self, departed: Option<&ClusterName>, at: UnixMillis) -> Outcome {
-        let is_due = |key: &Retiring| key.due <= at || Some(&key.cluster) == departed;
+        let is_due = |key: &RetiringKey| key.due <= at || Some(&key.cluster) == departed;
         let before = self.retiring.clone();
-        for (key, Retiring { cluster, .. }) in before.iter().filter(|(_, key)| is_due(key)) {
+        for (key, RetiringKey { cluster, .. }) in before.iter().filter(|(_, key)| is_due(key)) {
             self.deny_key(*key, cluster, at.saturating_add(PENDING_DENIED), at);
         }
         retain(&mut self.retiring, |key| !is_due(key));

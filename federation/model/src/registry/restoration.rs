@@ -6,8 +6,8 @@
 
 use std::collections::BTreeMap;
 
-use super::audit::Event;
-use super::node::{Certificates, Introduction, Node, NodeId, Pending};
+use super::audit::AuditEvent;
+use super::node::{Introduction, NodeCertificates, NodeId, NodeRecord, PendingCsrs};
 use super::outcome::Refusal;
 use super::trust::{Custody, Envelope, Envelopes, Root};
 use super::{NODES_MAX, Registry};
@@ -29,7 +29,7 @@ pub enum Survivor {
         /// Its keys and addresses.
         introduction: Box<Introduction>,
         /// The certificates that the root signed for it.
-        certificates: Certificates,
+        certificates: NodeCertificates,
     },
 }
 
@@ -61,8 +61,8 @@ impl Registry {
 
     /// The certified gateway of that name.
     #[must_use]
-    pub fn member(&self, cluster: &ClusterName, gateway: &Label) -> Option<(NodeId, &Node)> {
-        let named = |(_, node): &(&NodeId, &Node)| node.cluster == *cluster && node.gateway == *gateway;
+    pub fn member(&self, cluster: &ClusterName, gateway: &Label) -> Option<(NodeId, &NodeRecord)> {
+        let named = |(_, node): &(&NodeId, &NodeRecord)| node.cluster == *cluster && node.gateway == *gateway;
         self.members().find(named).map(|(id, node)| (*id, node))
     }
 
@@ -85,7 +85,7 @@ impl Registry {
                 let id = self.admit_gateway(introduction, at);
                 if let Some(node) = self.nodes.get_mut(&id) {
                     node.pending = None;
-                    let answered = Pending { requests: introduction.requests.clone(), since: at };
+                    let answered = PendingCsrs { requests: introduction.requests.clone(), since: at };
                     node.record_certificates(answered, certificates.clone(), at);
                 }
                 id
@@ -104,7 +104,7 @@ impl Registry {
                 federation.trust.reseal(&root.key, &envelopes)?;
             }
         }
-        self.record(at, &cluster, Event::Restored { node: id, taken_at: restoration.taken_at });
+        self.record(at, &cluster, AuditEvent::Restored { node: id, taken_at: restoration.taken_at });
         // Gateways certified after the backup have keys that it does not contain. They renew their certificates first.
         self.signatures = None;
         Ok((self, id))
@@ -130,14 +130,14 @@ mod tests {
     use super::*;
     use crate::fixture::{self, FOUNDER, ROOT};
     use crate::registry::Epoch;
-    use crate::registry::command::{Command, Entry};
+    use crate::registry::command::{Command, RegistryEntry};
     use crate::registry::token::{Grant, TokenId};
 
     const MINTED: UnixMillis = UnixMillis(1);
     const NOW: UnixMillis = UnixMillis(100);
 
     fn apply(registry: &mut Registry, command: Command) {
-        let entry = Entry::new("us-east".parse().expect("valid"), MINTED, command);
+        let entry = RegistryEntry::new("us-east".parse().expect("valid"), MINTED, command);
         registry.apply(&entry).expect("a legal command");
     }
 

@@ -6,8 +6,8 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use super::audit::Event;
-use super::node::Node;
+use super::audit::AuditEvent;
+use super::node::NodeRecord;
 use super::outcome::{Outcome, Refusal};
 use super::token::{ClusterRole, Grant, Invitation};
 use super::trust::{Custody, Trust};
@@ -20,7 +20,7 @@ use crate::value::time::UnixMillis;
 const KEEPERS_DEFAULT: usize = 3;
 /// How long a new cluster that has not been dialed yet reserves its keeper slot. Load balancers take minutes to become
 /// ready.
-const DIALED_WITHIN: Duration = Duration::from_secs(600);
+const KEEPER_RESERVATION_TTL: Duration = Duration::from_secs(600);
 
 /// The role of each member, and of each fenced cluster.
 pub type Roles = BTreeMap<ClusterName, ClusterRole>;
@@ -100,12 +100,13 @@ impl Registry {
     /// count towards [`KEEPERS_DEFAULT`].
     #[must_use]
     pub fn default_role(&self, invitation: &Invitation, now: UnixMillis) -> ClusterRole {
-        let invited = self.tokens.values().filter(|token| token.is_open(now)).filter_map(|token| match &token.grant {
-            Grant::Join(open) if open.role == Some(ClusterRole::Keeper) => Some(open),
-            _ => None,
-        });
-        let keeps = |node: &&Node| {
-            let is_new = node.joined_at.saturating_add(DIALED_WITHIN) > now;
+        let invited =
+            self.tokens.values().filter(|token| token.is_usable(now)).filter_map(|token| match &token.grant {
+                Grant::Join(open) if open.role == Some(ClusterRole::Keeper) => Some(open),
+                _ => None,
+            });
+        let keeps = |node: &&NodeRecord| {
+            let is_new = node.joined_at.saturating_add(KEEPER_RESERVATION_TTL) > now;
             ClusterRole::Keeper == if is_new { self.eventual_role(&node.cluster) } else { self.role_of(&node.cluster) }
         };
         let mut named: BTreeSet<_> = self.nodes.values().filter(keeps).map(|node| &node.cluster).collect();
@@ -121,7 +122,7 @@ impl Registry {
     }
 
     /// Records each cluster's effective role, if this upgraded registry has no recorded roles yet.
-    pub(super) fn begin_roles(&mut self) {
+    pub(super) fn enable_roles(&mut self) {
         if self.roles().is_none() {
             let fenced = self.departed.values().flat_map(|gone| gone.nodes.values());
             let all = self.nodes.values().chain(fenced);
@@ -182,7 +183,7 @@ impl Registry {
         }
         let role = if self.keeper_clusters().len() < KEEPERS_DEFAULT { promised } else { promised.without_key() };
         self.record_role(cluster, Some(role));
-        self.record(at, origin, Event::RoleSet { cluster: cluster.clone(), role: self.role_of(cluster) });
+        self.record(at, origin, AuditEvent::RoleSet { cluster: cluster.clone(), role: self.role_of(cluster) });
         Ok(Outcome::Changed)
     }
 
@@ -193,7 +194,7 @@ impl Registry {
         role: ClusterRole,
         at: UnixMillis,
     ) -> Result<Outcome, Refusal> {
-        self.check_named(origin, &BTreeSet::from([cluster.clone()]))?;
+        self.check_administrator_and_members(origin, &BTreeSet::from([cluster.clone()]))?;
         let recorded = self.roles().and_then(|roles| roles.get(cluster));
         if recorded == Some(&role) && self.role_of(cluster) == role && self.promised_role(cluster).is_none() {
             return Ok(Outcome::Unchanged);
@@ -204,7 +205,7 @@ impl Registry {
         if role == ClusterRole::Untrusted {
             self.set_administrator(origin, cluster, false, at)?;
         }
-        self.begin_roles();
+        self.enable_roles();
         self.assign_role(cluster, role);
         self.restrict_credentials(cluster, role, true);
         if role == ClusterRole::Keeper
@@ -212,7 +213,7 @@ impl Registry {
         {
             federation.trust.add_keeper(cluster);
         }
-        self.record(at, origin, Event::RoleSet { cluster: cluster.clone(), role });
+        self.record(at, origin, AuditEvent::RoleSet { cluster: cluster.clone(), role });
         Ok(Outcome::Changed)
     }
 

@@ -3,11 +3,11 @@
 use std::collections::BTreeSet;
 
 use super::Registry;
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::command::Command;
-use super::node::{Node, NodeId};
+use super::node::{NodeId, NodeRecord};
 use super::outcome::{Outcome, Refusal};
-use super::trust::{Phase, Succession};
+use super::trust::{RotationPhase, Succession};
 use crate::name::ClusterName;
 use crate::value::digest::Digest;
 use crate::value::time::UnixMillis;
@@ -21,9 +21,9 @@ impl Registry {
         else {
             return Vec::new();
         };
-        let reissued = |node: &Node| node.latest().is_some_and(|issued| issued.certificates.root == root.key);
-        let done = |id: &NodeId, node: &Node| {
-            (rotation.done.contains(id) && (rotation.phase < Phase::Reissue || reissued(node)))
+        let reissued = |node: &NodeRecord| node.latest().is_some_and(|issued| issued.certificates.root == root.key);
+        let done = |id: &NodeId, node: &NodeRecord| {
+            (rotation.done.contains(id) && (rotation.phase < RotationPhase::Reissue || reissued(node)))
                 || (rotation.skipped.contains(id) && !self.role_of(&node.cluster).may_vote())
         };
         self.members().filter(|(id, node)| !done(id, node)).map(|(id, _)| *id).collect()
@@ -47,21 +47,21 @@ impl Registry {
             self.check_envelopes(&root.custody)?;
         }
         let missing = self.rotation_waits_for();
-        let has_signed = self.has_signed_since_its_rotation();
+        let has_signed = self.has_new_root_signed();
         let trust = &mut self.federation_mut().ok_or(Refusal::NotFounded)?.trust;
         let (changed, event) = match command {
             Command::Reseal { root, envelopes } => {
                 let keepers = envelopes.0.keys().copied().collect();
-                (trust.reseal(root, envelopes)?, Some(Event::Resealed { root: *root, keepers }))
+                (trust.reseal(root, envelopes)?, Some(AuditEvent::Resealed { root: *root, keepers }))
             }
             Command::StartRotation { root } => {
-                (trust.start(root, at)?, Some(Event::RotationStarted { root: root.key }))
+                (trust.start(root, at)?, Some(AuditEvent::RotationStarted { root: root.key }))
             }
             Command::Acknowledge { node, root, phase } => (trust.acknowledge_phase(*node, root, *phase), None),
             Command::AdvanceRotation { root, from } => {
-                (trust.advance_rotation(root, *from, missing, at)?, Some(Event::RotationAdvanced { from: *from }))
+                (trust.advance_rotation(root, *from, missing, at)?, Some(AuditEvent::RotationAdvanced { from: *from }))
             }
-            _ => (trust.abort_rotation(has_signed)?, Some(Event::RotationAborted)),
+            _ => (trust.abort_rotation(has_signed)?, Some(AuditEvent::RotationAborted)),
         };
         if !changed {
             return Ok(Outcome::Unchanged);
@@ -88,15 +88,15 @@ impl Registry {
             guest.map(|node| node.cluster.clone()).ok_or(Refusal::RotationWaits { nodes: vec![*id] })
         };
         let clusters = ids.iter().map(cluster_of).collect::<Result<_, _>>()?;
-        if !self.federation_mut().ok_or(Refusal::NotFounded)?.trust.skip(root, ids, succession)? {
+        if !self.federation_mut().ok_or(Refusal::NotFounded)?.trust.skip_gateways(root, ids, succession)? {
             return Ok(Outcome::Unchanged);
         }
-        self.record(at, origin, Event::GuestsSkipped { clusters });
+        self.record(at, origin, AuditEvent::GuestsSkipped { clusters });
         Ok(Outcome::Changed)
     }
 
     /// Whether the new root has signed any certificate during the current rotation.
-    fn has_signed_since_its_rotation(&self) -> bool {
+    fn has_new_root_signed(&self) -> bool {
         let Some((rotation, root)) = self.trust().and_then(|trust| Some((trust.rotation()?, trust.roots().last()?)))
         else {
             return false;

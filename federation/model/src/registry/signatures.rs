@@ -5,8 +5,8 @@
 use imbl::OrdMap;
 use serde::{Deserialize, Serialize};
 
-use super::audit::Event;
-use super::command::Entry;
+use super::audit::AuditEvent;
+use super::command::RegistryEntry;
 use super::node::NodeId;
 use super::outcome::{Outcome, Refusal};
 use super::{NODES_MAX, Registry};
@@ -15,13 +15,13 @@ use crate::value::time::UnixMillis;
 
 /// The accepted signature numbers of one gateway, as a replay window: concurrent writes may arrive in any order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub(super) struct Accepted {
+pub(super) struct ReplayWindow {
     highest: u64,
     /// A bitmap of the 64 numbers below `highest`; bit 0 is `highest - 1`. Older numbers are refused.
     earlier: u64,
 }
 
-impl Accepted {
+impl ReplayWindow {
     /// Returns the window with `number` added, or `None` if that number was already accepted or is too old.
     fn with_number(self, number: u64) -> Option<Self> {
         let Self { highest, earlier } = self;
@@ -52,7 +52,7 @@ impl Registry {
             return Outcome::Unchanged;
         }
         self.signatures = Some(OrdMap::new());
-        self.record(at, origin, Event::SignaturesRequired);
+        self.record(at, origin, AuditEvent::SignaturesRequired);
         Outcome::Changed
     }
 
@@ -60,12 +60,12 @@ impl Registry {
     ///
     /// # Errors
     /// [`Refusal::NotSigned`].
-    pub fn expects_signature(&self, entry: &Entry) -> Result<(), Refusal> {
+    pub fn expects_signature(&self, entry: &RegistryEntry) -> Result<(), Refusal> {
         self.check_signature(entry).map(drop)
     }
 
     /// Checks an entry's signature number, and returns the replay window to store once the entry is applied.
-    pub(super) fn check_signature(&self, entry: &Entry) -> Result<Option<(NodeId, Accepted)>, Refusal> {
+    pub(super) fn check_signature(&self, entry: &RegistryEntry) -> Result<Option<(NodeId, ReplayWindow)>, Refusal> {
         let Some(accepted) = &self.signatures else { return Ok(None) };
         // A non-member's entry is refused later, unless it repeats the cluster's `Leave`.
         if !self.is_member(&entry.origin) {
@@ -80,7 +80,7 @@ impl Registry {
         noted.map(Some).ok_or_else(|| Refusal::NotSigned { origin: entry.origin.clone() })
     }
 
-    pub(super) fn note_signature(&mut self, node: NodeId, accepted: Accepted) {
+    pub(super) fn note_signature(&mut self, node: NodeId, accepted: ReplayWindow) {
         let Some(all) = &mut self.signatures else { return };
         // Prune only when full, so that an unfenced cluster still has its replay windows.
         if all.len() >= NODES_MAX && !all.contains_key(&node) {
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn a_number_is_accepted_once_and_in_any_order() {
-        let mut accepted = Accepted::default();
+        let mut accepted = ReplayWindow::default();
         let mut take = |number| accepted.with_number(number).map(|next| accepted = next).is_some();
         for (number, is_accepted) in [
             (1, true),

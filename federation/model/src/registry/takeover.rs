@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use serde::{Deserialize, Serialize};
 
 use super::Registry;
-use super::audit::Event;
+use super::audit::AuditEvent;
 use super::exporters::ExportRules;
 use super::node::NodeId;
 use super::outcome::Refusal;
@@ -84,7 +84,7 @@ pub struct Fork {
 
 /// The reason why a gateway does not accept a takeover automatically.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Objection {
+pub enum TakeoverRejection {
     /// The other registry does not descend from this one.
     #[error("the registries have diverged: both sides were taken over or restored")]
     Diverged,
@@ -139,13 +139,13 @@ impl Registry {
         // time.
         let (at, revision) = (now.max(UnixMillis(self.now.0 + 1)), signed.takeover.revision);
         let fork = Fork { signed, rights: self.rights(), last_node: self.next_node, merged: revision };
-        self.begin_roles();
+        self.enable_roles();
         self.begin_lineage(lineage, at)?;
         let federation = self.federation_mut().ok_or(Refusal::NotFounded)?;
         federation.administrators.insert(cluster.clone());
         federation.forks.drain(..federation.forks.len().saturating_sub(FORKS_MAX - 1));
         federation.forks.push(fork);
-        self.record(at, &cluster, Event::TakenOver { node, revision });
+        self.record(at, &cluster, AuditEvent::TakenOver { node, revision });
         Ok(self)
     }
 
@@ -154,7 +154,7 @@ impl Registry {
     ///
     /// # Errors
     /// The [`TakeoverRejection`].
-    pub fn yields_to<'a>(&self, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, Objection> {
+    pub fn check_takeovers<'a>(&self, takeovers: &'a [Takeover]) -> Result<&'a ClusterName, TakeoverRejection> {
         self.follow_chain(takeovers, None)
     }
 
@@ -163,11 +163,11 @@ impl Registry {
     ///
     /// # Errors
     /// The [`TakeoverRejection`].
-    pub fn yields_after_absence<'a>(
+    pub fn check_takeovers_after_absence<'a>(
         &self,
         takeovers: &'a [Takeover],
         successors: &[Digest],
-    ) -> Result<&'a ClusterName, Objection> {
+    ) -> Result<&'a ClusterName, TakeoverRejection> {
         self.follow_chain(takeovers, Some(successors))
     }
 
@@ -175,12 +175,12 @@ impl Registry {
         &self,
         takeovers: &'a [Takeover],
         successors: Option<&[Digest]>,
-    ) -> Result<&'a ClusterName, Objection> {
-        let federation = self.federation().ok_or(Objection::Diverged)?;
+    ) -> Result<&'a ClusterName, TakeoverRejection> {
+        let federation = self.federation().ok_or(TakeoverRejection::Diverged)?;
         let (mut lineage, mut taker) = (federation.lineage, None);
         for takeover in takeovers.iter().skip_while(|takeover| takeover.replaces != federation.lineage) {
             if takeover.replaces != lineage {
-                return Err(Objection::Diverged);
+                return Err(TakeoverRejection::Diverged);
             }
             let missed = successors.filter(|_| taker.is_some() || takeover.revision > self.revision);
             let is_next = federation.trust.roots().last().is_some_and(|next| next.key == takeover.root);
@@ -188,15 +188,15 @@ impl Registry {
             if !(takeover.root == federation.trust.issuer().key || is_later_root)
                 || takeover.federation != federation.domain
             {
-                return Err(Objection::OtherRoot);
+                return Err(TakeoverRejection::OtherRoot);
             }
             let may_be_promoted =
                 missed.is_some() && !self.was_fenced(&takeover.cluster) && !self.is_untrusted(&takeover.cluster);
             if !self.keeper_clusters().contains(&takeover.cluster) && !may_be_promoted {
-                return Err(Objection::NotKeeper(takeover.cluster.clone()));
+                return Err(TakeoverRejection::NotKeeper(takeover.cluster.clone()));
             }
             (lineage, taker) = (Some(takeover.lineage), Some(&takeover.cluster));
         }
-        taker.ok_or(Objection::Diverged)
+        taker.ok_or(TakeoverRejection::Diverged)
     }
 }

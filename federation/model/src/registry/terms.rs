@@ -8,8 +8,8 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 
 use super::Registry;
-use super::audit::Event;
-use super::command::{Carried, Command};
+use super::audit::AuditEvent;
+use super::command::{CarriedChange, Command};
 use super::outcome::{Outcome, Refusal};
 use super::token::ClusterRole::Untrusted;
 use super::token::{Grant, Invitation, Token};
@@ -19,7 +19,7 @@ use crate::value::time::UnixMillis;
 
 /// The membership settings of one cluster, other than its role.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Terms {
+pub struct MembershipTerms {
     /// The region of the cluster's gateways, which overrides their configuration.
     pub region: Option<Label>,
     /// Whether the cluster may be switched off without an alert.
@@ -29,7 +29,7 @@ pub struct Terms {
 }
 
 /// The terms of each member, and of each cluster that can come back without a token.
-pub type TermsByCluster = BTreeMap<ClusterName, Terms>;
+pub type TermsByCluster = BTreeMap<ClusterName, MembershipTerms>;
 
 /// An administrator's change of a cluster's terms.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -61,10 +61,10 @@ impl Command {
             Self::Merge { changes } => changes.iter().any(|change| {
                 matches!(
                     change,
-                    Carried::Terms(..)
-                        | Carried::Removal(_)
-                        | Carried::Demotion(_, Untrusted)
-                        | Carried::Gateway(.., Untrusted)
+                    CarriedChange::Terms(..)
+                        | CarriedChange::Removal(_)
+                        | CarriedChange::Demotion(_, Untrusted)
+                        | CarriedChange::Gateway(.., Untrusted)
                 )
             }),
             Self::SetExport { export, .. } => export.export_to().is_some(),
@@ -75,9 +75,9 @@ impl Command {
 
 impl Invitation {
     /// Returns the terms of a new cluster that joins with this invitation.
-    pub(super) fn terms(&self) -> Terms {
+    pub(super) fn terms(&self) -> MembershipTerms {
         let region = self.region.clone().filter(|_| self.binds_region);
-        Terms { region, may_be_off: self.may_be_off, is_named: self.cluster.is_some() }
+        MembershipTerms { region, may_be_off: self.may_be_off, is_named: self.cluster.is_some() }
     }
 }
 
@@ -90,27 +90,27 @@ impl Registry {
 
     /// The terms of a cluster.
     #[must_use]
-    pub fn terms_of(&self, cluster: &ClusterName) -> Terms {
+    pub fn terms_of(&self, cluster: &ClusterName) -> MembershipTerms {
         self.terms().and_then(|all| all.get(cluster)).cloned().unwrap_or_default()
     }
 
     /// Returns the locality to record for a gateway of `cluster`: `stated`, with the region from the cluster's terms if
     /// they set a region.
     #[must_use]
-    pub fn bound_locality(&self, cluster: &ClusterName, stated: &Locality) -> Locality {
+    pub fn effective_locality(&self, cluster: &ClusterName, stated: &Locality) -> Locality {
         Locality { region: self.terms_of(cluster).region.unwrap_or_else(|| stated.region.clone()), ..stated.clone() }
     }
 
     /// Initializes the members' terms from the join tokens that are still on record, unless the registry already has
     /// terms.
-    pub(super) fn begin_terms(&mut self) {
+    pub(super) fn enable_terms(&mut self) {
         if self.terms().is_some() {
             return;
         }
         let of = |cluster: &ClusterName| {
             let admitted = |token: &&Token| token.minted_by != *cluster && self.has_admitted(token, cluster);
             let names: Vec<bool> = self.tokens.values().filter(admitted).map(|token| token.is_of(cluster)).collect();
-            Terms { is_named: !names.is_empty() && !names.contains(&false), ..Terms::default() }
+            MembershipTerms { is_named: !names.is_empty() && !names.contains(&false), ..MembershipTerms::default() }
         };
         let all = self.nodes.values().map(|node| (node.cluster.clone(), of(&node.cluster))).collect();
         if let Some(federation) = self.federation_mut() {
@@ -119,11 +119,11 @@ impl Registry {
     }
 
     /// Records the terms of a cluster, if the registry has terms, and moves its gateways into their region.
-    pub(super) fn record_terms(&mut self, cluster: &ClusterName, terms: Terms) {
+    pub(super) fn record_terms(&mut self, cluster: &ClusterName, terms: MembershipTerms) {
         let Some(all) = self.federation_mut().and_then(|federation| federation.terms.as_mut()) else { return };
         all.insert(cluster.clone(), terms);
         for (id, mut node) in self.nodes.clone().into_iter().filter(|(_, node)| node.cluster == *cluster) {
-            node.locality = self.bound_locality(cluster, &node.locality);
+            node.locality = self.effective_locality(cluster, &node.locality);
             self.nodes.insert(id, node);
         }
     }
@@ -150,16 +150,16 @@ impl Registry {
     ) -> Result<Outcome, Refusal> {
         self.check_administrator(origin)?;
         self.check_member_cluster(cluster)?;
-        let changed = |terms: Terms| match change.clone() {
-            TermsChange::Region(region) => Terms { region, ..terms },
-            TermsChange::MayBeOff(may_be_off) => Terms { may_be_off, ..terms },
+        let changed = |terms: MembershipTerms| match change.clone() {
+            TermsChange::Region(region) => MembershipTerms { region, ..terms },
+            TermsChange::MayBeOff(may_be_off) => MembershipTerms { may_be_off, ..terms },
         };
         if changed(self.terms_of(cluster)) == self.terms_of(cluster) {
             return Ok(Outcome::Unchanged);
         }
-        self.begin_terms();
+        self.enable_terms();
         self.record_terms(cluster, changed(self.terms_of(cluster)));
-        self.record(at, origin, Event::TermsSet { cluster: cluster.clone(), change: change.clone() });
+        self.record(at, origin, AuditEvent::TermsSet { cluster: cluster.clone(), change: change.clone() });
         Ok(Outcome::Changed)
     }
 }

@@ -14,8 +14,8 @@ mod rules;
 mod takeovers;
 mod tokens;
 
-use super::exports::Exported;
-use super::trust::Phase;
+use super::exports::RegisteredExport;
+use super::trust::RotationPhase;
 use super::*;
 use crate::fixture::{self, FOUNDER, ROOT, issue, join, requests};
 use crate::name::{Label, ServiceName};
@@ -97,12 +97,12 @@ fn set(name: &str, export: Export) -> Command {
 }
 
 /// The export of a service by `us-east`.
-fn offer(fed: &Federated, name: &str) -> Arc<Exported> {
+fn offer(fed: &Federated, name: &str) -> Arc<RegisteredExport> {
     fed.registry.exports()[&service(name)].get(&cluster("us-east")).expect("on offer").clone()
 }
 
-fn entry(origin: &str, at: u64, command: Command) -> Entry {
-    Entry::new(cluster(origin), UnixMillis(at), command)
+fn entry(origin: &str, at: u64, command: Command) -> RegistryEntry {
+    RegistryEntry::new(cluster(origin), UnixMillis(at), command)
 }
 
 /// A registry and the clock of its leader.
@@ -146,7 +146,7 @@ impl Federated {
             key: Blob::default(),
             bytes: Blob::default(),
         });
-        self.registry.apply(&Entry { signature, ..entry(origin, self.now, command) })
+        self.registry.apply(&RegistryEntry { signature, ..entry(origin, self.now, command) })
     }
 
     #[track_caller]
@@ -218,7 +218,7 @@ fn commands_of_a_non_member_are_refused() {
 }
 
 #[test]
-fn a_repeated_redemption_returns_the_id_of_the_gateway_with_that_key() {
+fn repeated_token_redemption_with_same_key_returns_same_node_id() {
     let mut fed = Federated::of_two();
     fed.changes("us-west", mint(2, join("us-west")));
     fed.changes("us-east", mint(3, join("eu-central")));
@@ -388,7 +388,8 @@ fn a_cluster_at_its_limit_of_exports_still_changes_and_withdraws_them() {
 fn a_full_federation_still_takes_a_gateway_back() {
     let mut fed = Federated::new();
     for id in 2..=NODES_MAX as NodeId {
-        let node = Node { gateway: gateway(&format!("gw-{id}")), issued: Vec::new(), ..fed.registry.nodes[&1].clone() };
+        let node =
+            NodeRecord { gateway: gateway(&format!("gw-{id}")), issued: Vec::new(), ..fed.registry.nodes[&1].clone() };
         fed.registry.nodes.insert(id, node);
     }
     fed.registry.next_node = NODES_MAX as NodeId;
@@ -468,9 +469,9 @@ fn the_audit_log_has_origins_and_events_and_is_bounded() {
     let events: Vec<_> =
         fed.registry.audit().iter().map(|record| (record.origin.as_str(), record.event.clone())).collect();
     let (token, cluster, gateway) = (token_id(1), cluster("us-west"), gateway("gw-1"));
-    assert_eq!(events[1], ("us-east", Event::TokenMinted { token: token.clone(), gateway: gateway.clone() }));
-    assert_eq!(events[2].1, Event::TokenRedeemed { token, cluster, gateway, node: 2, from: None });
-    assert!(matches!(events[3].1, Event::Certified { node: 2, .. }));
+    assert_eq!(events[1], ("us-east", AuditEvent::TokenMinted { token: token.clone(), gateway: gateway.clone() }));
+    assert_eq!(events[2].1, AuditEvent::TokenRedeemed { token, cluster, gateway, node: 2, from: None });
+    assert!(matches!(events[3].1, AuditEvent::Certified { node: 2, .. }));
     for number in 0..audit::RECORDS_MAX {
         fed.changes(
             "us-east",

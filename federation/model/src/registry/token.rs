@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
-use super::credential::NEVER;
+use super::credential::NEVER_EXPIRES;
 use super::node::{Introduction, NodeId};
 use super::outcome::Refusal;
 use crate::name::spiffe::WorkloadName;
@@ -118,7 +118,7 @@ impl std::str::FromStr for ClusterRole {
 
 /// The terms that make a join token a [credential](super::credential).
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Lasting {
+pub struct CredentialTerms {
     /// Whether the cluster administers the federation.
     pub administrator: bool,
     /// The seconds for which all former gateways of the cluster must have been unreachable before the credential is
@@ -148,7 +148,7 @@ pub struct Invitation {
     pub replaces: bool,
     /// Set if the token is a credential, which has no limit on its uses. Since protocol 5.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub lasting: Option<Lasting>,
+    pub lasting: Option<CredentialTerms>,
     /// Whether a new cluster is pinned to `region` after it joins. Since protocol 6.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub binds_region: bool,
@@ -243,7 +243,7 @@ pub struct Token {
 
 /// The result of presenting a valid join token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Admitted {
+pub enum TokenAdmission {
     /// The gateway may join.
     New,
     /// The gateway already joined with this redemption, and retries because the response was lost.
@@ -262,18 +262,18 @@ impl Token {
         newcomer: &Introduction,
         from: Option<IpAddr>,
         now: UnixMillis,
-    ) -> Result<Admitted, Refusal> {
+    ) -> Result<TokenAdmission, Refusal> {
         self.check_secret(secret_hash)?;
         let Grant::Join(invitation) = &self.grant else { return Err(Refusal::TokenWrongKind) };
         invitation.check_newcomer(newcomer, from)?;
         if let Some(earlier) = self.redemptions.iter().find(|earlier| earlier.key == newcomer.requests.gateway_key) {
-            return Ok(Admitted::Again(earlier.clone()));
+            return Ok(TokenAdmission::Again(earlier.clone()));
         }
         if self.is_used_up() {
             return Err(Refusal::TokenUsed);
         }
         self.check_open(now)?;
-        Ok(Admitted::New)
+        Ok(TokenAdmission::New)
     }
 
     /// The workload that this token vouches for in `cluster` at `now`.
@@ -305,19 +305,19 @@ impl Token {
     }
 
     /// Whether the token can still be used at `now`.
-    pub(super) fn is_open(&self, now: UnixMillis) -> bool {
+    pub(super) fn is_usable(&self, now: UnixMillis) -> bool {
         self.check_open(now).is_ok() && !self.is_used_up()
     }
 
     /// The cluster, its role and the further terms, if this is a credential.
     #[must_use]
-    pub fn credential(&self) -> Option<(&ClusterName, ClusterRole, Lasting)> {
+    pub fn credential(&self) -> Option<(&ClusterName, ClusterRole, CredentialTerms)> {
         let Grant::Join(Invitation { cluster, role, lasting, .. }) = &self.grant else { return None };
         Some((cluster.as_ref()?, (*role)?, (*lasting)?))
     }
 
     /// Returns the token's cluster if the token survives a takeover, as workload tokens and credentials do.
-    pub(super) fn lasts_for(&self) -> Option<&ClusterName> {
+    pub(super) fn cluster_if_durable(&self) -> Option<&ClusterName> {
         match &self.grant {
             Grant::Workload { cluster, .. } => Some(cluster),
             Grant::Join(_) => self.credential().map(|(cluster, ..)| cluster),
@@ -326,8 +326,8 @@ impl Token {
 
     /// Whether this is a credential that is declared, and not revoked.
     #[must_use]
-    pub fn is_open_credential(&self) -> bool {
-        self.credential().is_some() && self.revoked_at.is_none() && self.expires_at == NEVER
+    pub fn is_active_credential(&self) -> bool {
+        self.credential().is_some() && self.revoked_at.is_none() && self.expires_at == NEVER_EXPIRES
     }
 
     /// Whether `cluster` minted the token, or is invited by name.
@@ -345,7 +345,7 @@ impl Token {
     }
 
     fn check_secret(&self, secret_hash: &Digest) -> Result<(), Refusal> {
-        if self.secret_hash.same_as(secret_hash) { Ok(()) } else { Err(Refusal::TokenSecretMismatch) }
+        if self.secret_hash.constant_time_eq(secret_hash) { Ok(()) } else { Err(Refusal::TokenSecretMismatch) }
     }
 
     fn check_open(&self, now: UnixMillis) -> Result<(), Refusal> {
@@ -377,7 +377,7 @@ mod tests {
         assert_eq!(Digest::try_from(digest.to_string()), Ok(digest));
         assert!(Digest::try_from("ab".to_owned()).is_err());
         assert!(Digest::try_from("é".repeat(32)).is_err());
-        assert!(digest.same_as(&Digest([0xab; 32])));
-        assert!(!digest.same_as(&Digest([0; 32])));
+        assert!(digest.constant_time_eq(&Digest([0xab; 32])));
+        assert!(!digest.constant_time_eq(&Digest([0; 32])));
     }
 }

@@ -74,7 +74,7 @@ pub struct Root {
 /// The phase of a root rotation.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-pub enum Phase {
+pub enum RotationPhase {
     /// The new root is distributed; the old one still signs.
     Distribute,
     /// The new root signs; everything signed by the old one is replaced.
@@ -85,7 +85,7 @@ pub enum Phase {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Rotation {
     /// The current phase.
-    pub phase: Phase,
+    pub phase: RotationPhase,
     /// The time at which the rotation started.
     pub started_at: UnixMillis,
     /// The gateways that have completed the phase, together with their sidecars.
@@ -145,7 +145,7 @@ impl Trust {
     /// The root that signs.
     #[must_use]
     pub fn issuer(&self) -> &Root {
-        let newest = self.rotation.as_ref().is_some_and(|rotation| rotation.phase == Phase::Reissue);
+        let newest = self.rotation.as_ref().is_some_and(|rotation| rotation.phase == RotationPhase::Reissue);
         let issuer = if newest { self.roots.last() } else { self.roots.first() };
         issuer.expect("there is a root from the founding on")
     }
@@ -214,7 +214,7 @@ impl Trust {
         }
         self.roots.push(root.clone());
         self.rotation = Some(Rotation {
-            phase: Phase::Distribute,
+            phase: RotationPhase::Distribute,
             started_at: at,
             done: BTreeSet::new(),
             skipped: BTreeSet::new(),
@@ -223,7 +223,7 @@ impl Trust {
     }
 
     /// Records that a gateway has completed `phase`.
-    pub(super) fn acknowledge_phase(&mut self, node: NodeId, root: &Digest, phase: Phase) -> bool {
+    pub(super) fn acknowledge_phase(&mut self, node: NodeId, root: &Digest, phase: RotationPhase) -> bool {
         let newest = self.roots.last().is_some_and(|last| last.key == *root);
         match &mut self.rotation {
             Some(rotation) if newest && rotation.phase == phase => {
@@ -241,7 +241,7 @@ impl Trust {
 
     /// Lets the rotation to `root` proceed without `nodes`, and returns whether anything changed. The `Distribute`
     /// phase requires a succession, because the gateways do not know the new root yet.
-    pub(super) fn skip(
+    pub(super) fn skip_gateways(
         &mut self,
         root: &Digest,
         nodes: &BTreeSet<NodeId>,
@@ -253,7 +253,7 @@ impl Trust {
         if nodes.is_subset(&rotation.skipped) {
             return Ok(false);
         }
-        if rotation.phase == Phase::Distribute && self.successions.last().filter(is_for_newest).is_none() {
+        if rotation.phase == RotationPhase::Distribute && self.successions.last().filter(is_for_newest).is_none() {
             let succession = succession.filter(is_for_newest).ok_or(Refusal::RotationUnderWay)?;
             self.successions.drain(..self.successions.len().saturating_sub(SUCCESSIONS_MAX - 1));
             self.successions.push(succession.clone());
@@ -267,7 +267,7 @@ impl Trust {
     pub(super) fn advance_rotation(
         &mut self,
         root: &Digest,
-        from: Phase,
+        from: RotationPhase,
         missing: Vec<NodeId>,
         at: UnixMillis,
     ) -> Result<bool, Refusal> {
@@ -286,8 +286,8 @@ impl Trust {
             return Err(Refusal::RotationWaits { nodes: missing });
         }
         match from {
-            Phase::Distribute => (rotation.phase, rotation.done) = (Phase::Reissue, BTreeSet::new()),
-            Phase::Reissue => {
+            RotationPhase::Distribute => (rotation.phase, rotation.done) = (RotationPhase::Reissue, BTreeSet::new()),
+            RotationPhase::Reissue => {
                 let retired = self.roots.drain(..self.roots.len() - 1).map(|root| (root.key, at));
                 self.retired.extend(retired);
                 self.rotation = None;

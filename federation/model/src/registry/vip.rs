@@ -45,14 +45,14 @@ impl VipNumber {
 
 /// The assignment of numbers to services.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
-#[serde(from = "Written", into = "Written")]
+#[serde(from = "StoredVipTable", into = "StoredVipTable")]
 pub struct VipTable {
     assigned: OrdMap<ServiceName, VipNumber>,
     retired: Retired,
     /// Numbers that were released or skipped. Together with the assigned ones, they form a range without gaps.
     free: OrdSet<VipNumber>,
     /// The numbers that each cluster's exports have taken since quotas were enabled.
-    held: OrdMap<ClusterName, Held>,
+    held: OrdMap<ClusterName, ClusterVips>,
 }
 
 /// The sizes of address ranges, from a /24 up. A cluster may take three quarters of each, so that addresses remain for
@@ -61,13 +61,13 @@ const RANGES: [u32; 8] = [1 << 8, 1 << 9, 1 << 10, 1 << 11, 1 << 12, 1 << 13, 1 
 
 /// The numbers that one cluster's exports have taken.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-struct Held {
+struct ClusterVips {
     numbers: OrdSet<VipNumber>,
     /// The count of these numbers in each of the [`RANGES`].
     counts: [u32; RANGES.len()],
 }
 
-impl Held {
+impl ClusterVips {
     /// The lowest number that the cluster's quotas allow.
     fn lowest_number(&self) -> u32 {
         let full = RANGES.iter().zip(&self.counts).filter(|(range, count)| **count >= **range / 4 * 3);
@@ -89,7 +89,7 @@ impl Held {
     }
 }
 
-impl FromIterator<VipNumber> for Held {
+impl FromIterator<VipNumber> for ClusterVips {
     fn from_iter<I: IntoIterator<Item = VipNumber>>(numbers: I) -> Self {
         let mut held = Self::default();
         numbers.into_iter().for_each(|number| held.insert(number));
@@ -130,7 +130,7 @@ impl Retired {
 
 /// The serialized form of a table.
 #[derive(Serialize, Deserialize)]
-struct Written {
+struct StoredVipTable {
     assigned: OrdMap<ServiceName, VipNumber>,
     /// Withdrawn services, the longest withdrawn first.
     retired: Vec<ServiceName>,
@@ -142,8 +142,8 @@ struct Written {
     held: BTreeMap<ClusterName, Vec<VipNumber>>,
 }
 
-impl From<Written> for VipTable {
-    fn from(written: Written) -> Self {
+impl From<StoredVipTable> for VipTable {
+    fn from(written: StoredVipTable) -> Self {
         let mut retired = Retired::default();
         for service in &written.retired {
             retired.push(service);
@@ -153,7 +153,7 @@ impl From<Written> for VipTable {
     }
 }
 
-impl From<VipTable> for Written {
+impl From<VipTable> for StoredVipTable {
     fn from(table: VipTable) -> Self {
         Self {
             assigned: table.assigned,
@@ -198,7 +198,7 @@ impl VipTable {
 
     /// Like [`assign`](Self::assign), within the quota of `cluster`.
     pub fn assign_to(&mut self, cluster: &ClusterName, service: &ServiceName) {
-        let least = self.held.get(cluster).map_or(1, Held::lowest_number);
+        let least = self.held.get(cluster).map_or(1, ClusterVips::lowest_number);
         if let Some(number) = self.assign_from(least, service) {
             self.held.entry(cluster.clone()).or_default().insert(number);
         }

@@ -6,7 +6,7 @@
 
 use std::time::Duration;
 
-use super::node::Node;
+use super::node::NodeRecord;
 use super::token::TokenId;
 use super::{Registry, retain};
 use crate::name::ClusterName;
@@ -31,7 +31,7 @@ impl Registry {
     #[must_use]
     pub fn has_signed_for(&self, cluster: &ClusterName, key: &Digest) -> bool {
         let own = self.nodes.values().filter(|node| node.cluster == *cluster);
-        own.flat_map(Node::authority_keys).any(|known| known == *key)
+        own.flat_map(NodeRecord::authority_keys).any(|known| known == *key)
             || self.retiring.get(key).is_some_and(|retiring| retiring.cluster == *cluster)
     }
 

@@ -105,13 +105,13 @@ pub enum PublicKey {
 
 /// The claims of a valid token.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Token {
-    claims: Claim,
+pub struct VerifiedJwt {
+    claims: JwtClaim,
     principal: Option<String>,
 }
 
-impl From<Claim> for Token {
-    fn from(claims: Claim) -> Self {
+impl From<JwtClaim> for VerifiedJwt {
+    fn from(claims: JwtClaim) -> Self {
         let text = |name: &str| match claims.texts(&[name.to_owned()]) {
             [text] if !text.is_empty() => Some(text.clone()),
             _ => None,
@@ -121,7 +121,7 @@ impl From<Claim> for Token {
     }
 }
 
-impl Token {
+impl VerifiedJwt {
     /// Returns the request principal: `issuer/subject`.
     #[must_use]
     pub fn principal(&self) -> Option<&str> {
@@ -137,14 +137,14 @@ impl Token {
 
 /// A claim of a token: strings, or nested claims by name. Numbers and booleans are stored as strings.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub enum Claim {
+pub enum JwtClaim {
     /// One string or a list of strings.
     Texts(Vec<String>),
     /// Nested claims.
     Members(BTreeMap<String, Self>),
 }
 
-impl Claim {
+impl JwtClaim {
     fn texts(&self, path: &[String]) -> &[String] {
         match (self, path) {
             (Self::Texts(texts), []) => texts,
@@ -154,7 +154,7 @@ impl Claim {
     }
 }
 
-impl<'de> Deserialize<'de> for Claim {
+impl<'de> Deserialize<'de> for JwtClaim {
     fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Self, D::Error> {
         deserializer.deserialize_any(AnyClaim)
     }
@@ -163,59 +163,59 @@ impl<'de> Deserialize<'de> for Claim {
 struct AnyClaim;
 
 impl AnyClaim {
-    fn text<E>(text: impl ToString) -> Result<Claim, E> {
-        Ok(Claim::Texts(vec![text.to_string()]))
+    fn text<E>(text: impl ToString) -> Result<JwtClaim, E> {
+        Ok(JwtClaim::Texts(vec![text.to_string()]))
     }
 }
 
 impl<'de> Visitor<'de> for AnyClaim {
-    type Value = Claim;
+    type Value = JwtClaim;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a claim")
     }
 
-    fn visit_bool<E>(self, value: bool) -> Result<Claim, E> {
+    fn visit_bool<E>(self, value: bool) -> Result<JwtClaim, E> {
         Self::text(value)
     }
 
-    fn visit_i64<E>(self, value: i64) -> Result<Claim, E> {
+    fn visit_i64<E>(self, value: i64) -> Result<JwtClaim, E> {
         Self::text(value)
     }
 
-    fn visit_u64<E>(self, value: u64) -> Result<Claim, E> {
+    fn visit_u64<E>(self, value: u64) -> Result<JwtClaim, E> {
         Self::text(value)
     }
 
-    fn visit_f64<E>(self, value: f64) -> Result<Claim, E> {
+    fn visit_f64<E>(self, value: f64) -> Result<JwtClaim, E> {
         Self::text(value)
     }
 
-    fn visit_str<E>(self, value: &str) -> Result<Claim, E> {
+    fn visit_str<E>(self, value: &str) -> Result<JwtClaim, E> {
         Self::text(value)
     }
 
-    fn visit_unit<E>(self) -> Result<Claim, E> {
-        Ok(Claim::Texts(Vec::new()))
+    fn visit_unit<E>(self) -> Result<JwtClaim, E> {
+        Ok(JwtClaim::Texts(Vec::new()))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<Claim, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut items: A) -> Result<JwtClaim, A::Error> {
         let mut texts = Vec::new();
         // Objects in a list are skipped: policies compare only strings.
-        while let Some(item) = items.next_element::<Claim>()? {
-            if let Claim::Texts(item) = item {
+        while let Some(item) = items.next_element::<JwtClaim>()? {
+            if let JwtClaim::Texts(item) = item {
                 texts.extend(item);
             }
         }
-        Ok(Claim::Texts(texts))
+        Ok(JwtClaim::Texts(texts))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<Claim, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut entries: A) -> Result<JwtClaim, A::Error> {
         let mut members = BTreeMap::new();
-        while let Some((name, claim)) = entries.next_entry::<String, Claim>()? {
+        while let Some((name, claim)) = entries.next_entry::<String, JwtClaim>()? {
             members.insert(name, claim);
         }
-        Ok(Claim::Members(members))
+        Ok(JwtClaim::Members(members))
     }
 }
 
@@ -223,8 +223,8 @@ impl<'de> Visitor<'de> for AnyClaim {
 mod tests {
     use super::*;
 
-    fn token(text: &str) -> Token {
-        serde_json::from_str::<Claim>(text).expect("claims").into()
+    fn token(text: &str) -> VerifiedJwt {
+        serde_json::from_str::<JwtClaim>(text).expect("claims").into()
     }
 
     #[test]

@@ -31,8 +31,8 @@ use crate::rules::http::authorizer::ExternalAuthorizer;
 use crate::rules::pattern::Pattern;
 use crate::rules::selector::Selector;
 
-pub use caller::{Caller, Client, Identity, has_ingress_account};
-pub use judge::{AccessRequest, AppliedPolicy, Audited, Denial, HttpRequest, MTLS, Permitted, evaluate_policies};
+pub use caller::{Caller, CallerIdentity, ClientAddress, has_ingress_account};
+pub use judge::{AccessRequest, AppliedPolicy, Audited, AuthzDenial, HttpRequest, MTLS, Permitted, evaluate_policies};
 
 /// The first version of the rule format that supports `AUDIT` policies.
 const AUDIT_FORM: u32 = 4;
@@ -53,7 +53,7 @@ pub struct AuthorizationPolicy {
 /// The action for requests that match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Action {
+pub enum AuthzAction {
     /// Allows them, and denies requests that no `ALLOW` policy matches.
     Allow,
     /// Denies them, even if another policy allows them.
@@ -68,7 +68,7 @@ pub enum Action {
     DryDeny,
 }
 
-impl Action {
+impl AuthzAction {
     /// Returns the first version of the rule format that has the action, if it only logs. Older sidecars can do without
     /// such a policy, because it protects nothing.
     #[must_use]
@@ -91,28 +91,28 @@ impl Action {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct AccessRules {
     /// The action for requests that match any rule.
-    pub action: Action,
+    pub action: AuthzAction,
     /// The rules.
-    pub rules: Vec<Rule>,
+    pub rules: Vec<AuthzRule>,
 }
 
 /// The conditions under which a request matches.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rule {
+pub struct AuthzRule {
     /// The caller must match one of these. Empty means any caller.
-    pub from: Vec<Source>,
+    pub from: Vec<AuthzSource>,
     /// The operation must match one of these. Empty means any operation.
-    pub to: Vec<Operation>,
+    pub to: Vec<AuthzOperation>,
     /// Additional conditions, all of which must be met.
     #[serde(default)]
-    pub when: Vec<Condition>,
+    pub when: Vec<AuthzCondition>,
 }
 
 /// Conditions on the caller, all of which must match. A caller without an identity matches no `ALLOW` rule with a
 /// condition on its identity, and every `DENY` rule that has only exclusions. Gateways forward the requests of such
-/// callers and are treated like them, unless a value names the gateway or its ingress ([`Identity`]).
+/// callers and are treated like them, unless a value names the gateway or its ingress ([`CallerIdentity`]).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Source {
+pub struct AuthzSource {
     /// The caller's SPIFFE ID.
     pub principals: ValueMatch<Pattern>,
     /// The namespace of the calling workload. A gateway has none.
@@ -132,7 +132,7 @@ pub struct Source {
 
 /// Conditions on the target of a call, all of which must match.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Operation {
+pub struct AuthzOperation {
     /// The service by which the workload is called.
     pub services: ValueMatch<ServiceName>,
     /// The port on which the application listens.
@@ -148,20 +148,20 @@ pub struct Operation {
 
 /// An additional condition of a rule (`when`).
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Condition {
+pub enum AuthzCondition {
     /// A condition on the caller.
-    Source(Source),
+    Source(AuthzSource),
     /// A condition on the target of the call.
-    Operation(Operation),
+    Operation(AuthzOperation),
     /// A property of the request.
-    Text(Property, ValueMatch<Pattern>),
+    Text(AuthzAttribute, ValueMatch<Pattern>),
     /// The address of the destination workload.
     Destination(ValueMatch<IpNet>),
 }
 
 /// A property of a request whose value is text.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Property {
+pub enum AuthzAttribute {
     /// A header, by its lower-case name.
     Header(String),
     /// The server name of the TLS handshake.
@@ -206,8 +206,8 @@ impl<T> ValueMatch<T> {
         self.any_of.is_empty() && self.none_of.is_empty()
     }
 
-    fn matches(&self, is: impl Fn(&T) -> bool) -> bool {
-        (self.any_of.is_empty() || self.any_of.iter().any(&is)) && !self.none_of.iter().any(&is)
+    fn matches(&self, is_match: impl Fn(&T) -> bool) -> bool {
+        (self.any_of.is_empty() || self.any_of.iter().any(&is_match)) && !self.none_of.iter().any(&is_match)
     }
 
     fn values(&self) -> impl Iterator<Item = &T> {
@@ -222,31 +222,31 @@ impl<T> ValueMatch<T> {
 /// A policy that is too large.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("it has {0} rules, sources, operations and values; {SIZE_MAX} together are possible: split it")]
-pub struct TooLarge(pub usize);
+pub struct PolicyTooLarge(pub usize);
 
 impl AccessRules {
     /// Checks the policy's size against [`SIZE_MAX`].
     ///
     /// # Errors
-    /// [`TooLarge`].
-    pub fn check_size(&self) -> Result<(), TooLarge> {
-        let size = self.rules.iter().map(Rule::size).sum();
-        if size <= SIZE_MAX { Ok(()) } else { Err(TooLarge(size)) }
+    /// [`PolicyTooLarge`].
+    pub fn check_size(&self) -> Result<(), PolicyTooLarge> {
+        let size = self.rules.iter().map(AuthzRule::size).sum();
+        if size <= SIZE_MAX { Ok(()) } else { Err(PolicyTooLarge(size)) }
     }
 
     /// Whether any rule has a condition on the path.
     #[must_use]
     pub fn is_about_paths(&self) -> bool {
-        self.rules.iter().flat_map(Rule::operations).any(|operation| !operation.paths.is_any())
+        self.rules.iter().flat_map(AuthzRule::operations).any(|operation| !operation.paths.is_any())
     }
 
     /// Whether the policy may decide differently about two requests of one connection.
     #[must_use]
-    pub fn is_about_requests(&self) -> bool {
+    pub fn needs_per_request_check(&self) -> bool {
         match self.action {
-            Action::Allow | Action::Deny => self.rules.iter().any(Rule::is_about_requests),
-            Action::Custom(_) => true,
-            Action::Audit | Action::DryAllow | Action::DryDeny => false,
+            AuthzAction::Allow | AuthzAction::Deny => self.rules.iter().any(AuthzRule::needs_per_request_check),
+            AuthzAction::Custom(_) => true,
+            AuthzAction::Audit | AuthzAction::DryAllow | AuthzAction::DryDeny => false,
         }
     }
 
@@ -256,34 +256,36 @@ impl AccessRules {
         if self.action.logs_since().is_some() {
             return 1;
         }
-        let is_first =
-            matches!(self.action, Action::Allow | Action::Deny) && self.rules.iter().all(Rule::is_of_first_form);
+        let is_first = matches!(self.action, AuthzAction::Allow | AuthzAction::Deny)
+            && self.rules.iter().all(AuthzRule::is_of_first_form);
         if is_first { 1 } else { 3 }
     }
 }
 
-impl Rule {
+impl AuthzRule {
     fn size(&self) -> usize {
-        let when = self.when.iter().map(Condition::size).sum::<usize>();
-        1 + self.from.iter().map(Source::size).sum::<usize>()
-            + self.to.iter().map(Operation::size).sum::<usize>()
+        let when = self.when.iter().map(AuthzCondition::size).sum::<usize>();
+        1 + self.from.iter().map(AuthzSource::size).sum::<usize>()
+            + self.to.iter().map(AuthzOperation::size).sum::<usize>()
             + when
     }
 
-    fn operations(&self) -> impl Iterator<Item = &Operation> {
+    fn operations(&self) -> impl Iterator<Item = &AuthzOperation> {
         let further = self.when.iter().filter_map(|condition| match condition {
-            Condition::Operation(operation) => Some(operation),
+            AuthzCondition::Operation(operation) => Some(operation),
             _ => None,
         });
         self.to.iter().chain(further)
     }
 
-    fn is_about_requests(&self) -> bool {
-        let has_token = |source: &Source| !source.token_principals.is_any();
-        let is_of_request = |condition: &Condition| match condition {
-            Condition::Source(source) => has_token(source),
-            Condition::Text(property, _) => matches!(property, Property::Header(_) | Property::Claim(_)),
-            Condition::Operation(_) | Condition::Destination(_) => false,
+    fn needs_per_request_check(&self) -> bool {
+        let has_token = |source: &AuthzSource| !source.token_principals.is_any();
+        let is_of_request = |condition: &AuthzCondition| match condition {
+            AuthzCondition::Source(source) => has_token(source),
+            AuthzCondition::Text(property, _) => {
+                matches!(property, AuthzAttribute::Header(_) | AuthzAttribute::Claim(_))
+            }
+            AuthzCondition::Operation(_) | AuthzCondition::Destination(_) => false,
         };
         self.operations().any(|one| !(one.methods.is_any() && one.paths.is_any() && one.hosts.is_any()))
             || self.from.iter().any(has_token)
@@ -292,18 +294,19 @@ impl Rule {
 
     /// Whether version 1 of the rule format can express the rule.
     fn is_of_first_form(&self) -> bool {
-        let is_first_source = |source: &Source| {
+        let is_first_source = |source: &AuthzSource| {
             source.addresses.is_any() && source.client_addresses.is_any() && source.token_principals.is_any()
         };
         let has_template =
             |paths: &ValueMatch<Pattern>| paths.values().any(|path| matches!(path, Pattern::Template(_)));
-        let is_first_operation = |operation: &Operation| operation.hosts.is_any() && !has_template(&operation.paths);
+        let is_first_operation =
+            |operation: &AuthzOperation| operation.hosts.is_any() && !has_template(&operation.paths);
         self.when.is_empty() && self.from.iter().all(is_first_source) && self.to.iter().all(is_first_operation)
     }
 }
 
-impl Source {
-    fn is_about_identity(&self) -> bool {
+impl AuthzSource {
+    fn has_identity_condition(&self) -> bool {
         !(self.principals.is_any() && self.namespaces.is_any() && self.clusters.is_any())
     }
 
@@ -314,14 +317,14 @@ impl Source {
     }
 }
 
-impl Operation {
+impl AuthzOperation {
     fn size(&self) -> usize {
         let Self { services, ports, methods, paths, hosts } = self;
         1 + services.size() + ports.size() + methods.size() + paths.size() + hosts.size()
     }
 }
 
-impl Condition {
+impl AuthzCondition {
     fn size(&self) -> usize {
         match self {
             Self::Source(source) => source.size(),

@@ -26,11 +26,11 @@ pub const ENTRIES_MAX: usize = 4_000;
 
 /// All external hosts that a client may call. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct ExternalHosts(Arc<[Arc<Layer>]>);
+pub struct ExternalHosts(Arc<[Arc<HostLayer>]>);
 
 /// Entries of equal precedence. The first layer that lists a host and port wins.
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Layer {
+struct HostLayer {
     entries: Vec<Arc<ExternalHost>>,
     exact: HashMap<String, Vec<Arc<ExternalHost>>>,
     below: HashMap<String, Vec<Arc<ExternalHost>>>,
@@ -40,12 +40,12 @@ struct Layer {
     ports: BTreeSet<u16>,
 }
 
-/// Maximum number of layers for one client: see [`Rank`].
+/// Maximum number of layers for one client: see [`HostPrecedence`].
 pub const LAYERS_MAX: usize = 5;
 
 /// The origin of an entry, in order of precedence.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
+enum HostPrecedence {
     /// The client's own namespace.
     Own,
     /// A root namespace.
@@ -66,42 +66,48 @@ pub enum Permission {
 }
 
 /// The external hosts of a cluster, by client namespace. Namespaces without entries of their own are absent.
-pub type ByNamespace = BTreeMap<Label, ExternalHosts>;
+pub type HostsByNamespace = BTreeMap<Label, ExternalHosts>;
 
 /// Returns the hosts that all clients may call, and the hosts for each namespace that has entries of its own.
 #[must_use]
-pub fn by_client(entries: &OrdMap<NamespacedName, Arc<ExternalHost>>) -> (ExternalHosts, ByNamespace) {
-    let mut layers: BTreeMap<(Option<&Label>, Rank), Vec<Arc<ExternalHost>>> = BTreeMap::new();
+pub fn by_client(entries: &OrdMap<NamespacedName, Arc<ExternalHost>>) -> (ExternalHosts, HostsByNamespace) {
+    let mut layers: BTreeMap<(Option<&Label>, HostPrecedence), Vec<Arc<ExternalHost>>> = BTreeMap::new();
     for (NamespacedName { namespace: own, .. }, entry) in entries {
-        let rank = if is_root(own) { Rank::Root } else { Rank::Trusted };
+        let rank = if is_root(own) { HostPrecedence::Root } else { HostPrecedence::Trusted };
         let mut add =
             |entry: &Arc<ExternalHost>, client, rank| layers.entry((client, rank)).or_default().push(entry.clone());
         let Some(clients) = &entry.clients else {
             add(entry, None, rank);
-            add(entry, Some(own), Rank::Own);
+            add(entry, Some(own), HostPrecedence::Own);
             continue;
         };
         // The layer's key already names the client namespace.
         let placed = Arc::new(ExternalHost { clients: None, ..ExternalHost::clone(entry) });
         for client in clients.iter() {
-            add(&placed, Some(client), if client == own { Rank::Own } else { rank });
+            add(&placed, Some(client), if client == own { HostPrecedence::Own } else { rank });
         }
     }
-    let layer = |entries: Vec<_>| Arc::new(entries.into_iter().collect::<Layer>());
+    let layer = |entries: Vec<_>| Arc::new(entries.into_iter().collect::<HostLayer>());
     let layers: BTreeMap<_, _> = layers.into_iter().map(|(place, entries)| (place, layer(entries))).collect();
     let of_all = |rank| layers.get(&(None, rank));
     let of_client = |client: &Label| {
         let own = |rank| layers.get(&(Some(client), rank));
-        let ranked = [own(Rank::Own), own(Rank::Root), of_all(Rank::Root), own(Rank::Trusted), of_all(Rank::Trusted)];
+        let ranked = [
+            own(HostPrecedence::Own),
+            own(HostPrecedence::Root),
+            of_all(HostPrecedence::Root),
+            own(HostPrecedence::Trusted),
+            of_all(HostPrecedence::Trusted),
+        ];
         ExternalHosts(ranked.into_iter().flatten().cloned().collect())
     };
-    let for_all = [of_all(Rank::Root), of_all(Rank::Trusted)];
+    let for_all = [of_all(HostPrecedence::Root), of_all(HostPrecedence::Trusted)];
     let clients = layers.keys().filter_map(|(client, _)| *client);
     let by_namespace = clients.map(|client| (client.clone(), of_client(client))).collect();
     (ExternalHosts(for_all.into_iter().flatten().cloned().collect()), by_namespace)
 }
 
-impl FromIterator<Arc<ExternalHost>> for Layer {
+impl FromIterator<Arc<ExternalHost>> for HostLayer {
     fn from_iter<I: IntoIterator<Item = Arc<ExternalHost>>>(entries: I) -> Self {
         let mut all = Self::default();
         for entry in entries {
@@ -190,7 +196,7 @@ impl ExternalHosts {
     /// Returns the entries for a name, by layer. `None` if no layer has the name.
     fn listed<'a>(
         &'a self,
-        find: impl Fn(&'a Layer) -> Option<&'a Vec<Arc<ExternalHost>>>,
+        find: impl Fn(&'a HostLayer) -> Option<&'a Vec<Arc<ExternalHost>>>,
     ) -> Option<Vec<&'a Vec<Arc<ExternalHost>>>> {
         let listed: Vec<_> = self.0.iter().filter_map(|layer| find(layer)).collect();
         (!listed.is_empty()).then_some(listed)

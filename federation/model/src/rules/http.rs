@@ -2,7 +2,7 @@
 //!
 //! The terms and the order of precedence are the Gateway API's (`HTTPRoute`, `gateway.networking.k8s.io/v1`). A route
 //! is valid by construction: code that reads one from a manifest or a message checks it with [`valid`]. If several
-//! rules match, the most specific wins, whichever file it comes from; [`Routes`] and [`ServiceRoutes`] keep them in
+//! rules match, the most specific wins, whichever file it comes from; [`RouteTable`] and [`ServiceRoutes`] keep them in
 //! that order.
 //!
 //! A route applies to ingress requests at a gateway, to requests from the local cluster's clients to a service (Gateway
@@ -31,19 +31,19 @@ use crate::name::{Label, NamespacedName, ServiceName};
 use crate::rules::text::TextMatch;
 
 use authorizer::ExternalAuthorizer;
-pub use backend::{Backend, BackendHeaders, CALLED_PORT};
-pub use callers::Callers;
+pub use backend::{BackendHeaders, CALLED_PORT, RouteBackend};
+pub use callers::CallerSelector;
 pub use host::{HostError, HostPattern};
 pub use limit::{LIMITS_MAX, RateLimit};
 pub use path::{PathMatch, PathRewrite};
 pub use processor::{PROCESSORS_MAX, Processed, Processor};
 pub use redirect::{Redirect, RedirectPort};
 pub use service::{
-    ByNamespace, ByService, MATCHES_PER_SERVICE_MAX, PortRoutes, ServiceRoute, ServiceRoutes, TEXT_PER_SERVICE_MAX,
-    TooLarge, changed_routes,
+    ByService, MATCHES_PER_SERVICE_MAX, PortRoutes, RoutesByNamespace, RoutesTooLarge, ServiceRoute, ServiceRoutes,
+    TEXT_PER_SERVICE_MAX, changed_routes,
 };
-pub(crate) use table::Attached;
-pub use table::{Matched, Request, Routes};
+pub(crate) use table::AttachedRoute;
+pub use table::{MatchedRule, RoutableRequest, RouteTable};
 
 /// Maximum number of parents of one route, as in the Gateway API.
 pub const PARENTS_MAX: usize = 32;
@@ -82,7 +82,7 @@ pub struct HttpRoute {
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub external_hosts: Vec<HostPattern>,
     /// The rules for requests.
-    pub rules: Arc<[Rule]>,
+    pub rules: Arc<[RouteRule]>,
     /// The creation time in seconds since the Unix epoch; `i64::MAX` if unknown. Between equal matches, the older route
     /// has precedence.
     pub created: i64,
@@ -96,7 +96,7 @@ pub struct HttpRoute {
     pub in_order: bool,
     /// The rules for ingress requests, if they differ from `rules`.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub ingress_rules: Option<Arc<[Rule]>>,
+    pub ingress_rules: Option<Arc<[RouteRule]>>,
     /// Whether the route is a VirtualService that lists gateways, even if they do not exist.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub names_gateways: bool,
@@ -119,7 +119,7 @@ pub struct ConnectionRule {
     /// The TLS server names (SNI) to match; empty means any connection.
     pub hosts: Vec<HostPattern>,
     /// The single rule that selects the backends.
-    pub rules: Arc<[Rule]>,
+    pub rules: Arc<[RouteRule]>,
 }
 
 /// The gateway or service that a route attaches to.
@@ -178,7 +178,7 @@ impl Scheme {
 
 impl HttpRoute {
     /// Returns all rules, including the ingress and connection rules.
-    pub fn all_rules(&self) -> impl Iterator<Item = &Rule> {
+    pub fn all_rules(&self) -> impl Iterator<Item = &RouteRule> {
         let connections = self.connections.iter().flat_map(|one| one.rules.iter());
         self.rules.iter().chain(self.ingress_rules.iter().flat_map(|rules| rules.iter())).chain(connections)
     }
@@ -194,7 +194,7 @@ impl HttpRoute {
 
 /// A routing rule: its matches, and the handling of requests that match.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Rule {
+pub struct RouteRule {
     /// The rule applies if any of these matches.
     pub matches: Vec<Match>,
     /// Changes to request headers.
@@ -206,7 +206,7 @@ pub struct Rule {
     /// The host rewrite.
     pub host: Option<String>,
     /// The action: forward, redirect or respond.
-    pub action: Action,
+    pub action: RouteAction,
     /// The timeout until the response has ended. `None` means no timeout.
     pub timeout: Option<Duration>,
     /// The timeout of each attempt, until its response begins.
@@ -216,10 +216,10 @@ pub struct Rule {
     /// The CORS policy. `None` leaves CORS to the application.
     pub cors: Option<Arc<Cors>>,
     /// Services that get copies of requests (`RequestMirror`). The weight is the share of copied requests, out of [`WEIGHT_MAX`].
-    pub mirrors: Vec<Backend>,
+    pub mirrors: Vec<RouteBackend>,
     /// Fault injection.
     #[serde(default)]
-    pub fault: Option<Arc<Fault>>,
+    pub fault: Option<Arc<FaultInjection>>,
     /// The rate limits.
     #[serde(default)]
     pub limits: Arc<[RateLimit]>,
@@ -238,10 +238,10 @@ fn is_empty(processors: &Arc<[Processor]>) -> bool {
     processors.is_empty()
 }
 
-impl Rule {
+impl RouteRule {
     /// Creates a rule with only matches and an action.
     #[must_use]
-    pub fn new(matches: Vec<Match>, action: Action) -> Self {
+    pub fn new(matches: Vec<Match>, action: RouteAction) -> Self {
         Self {
             matches,
             request_headers: HeaderChange::default(),
@@ -263,27 +263,27 @@ impl Rule {
     }
 
     /// Returns the backends, including mirrors.
-    pub fn backends(&self) -> impl Iterator<Item = &Backend> + Clone {
+    pub fn backends(&self) -> impl Iterator<Item = &RouteBackend> + Clone {
         let forwarded = match &self.action {
-            Action::Forward(backends) => backends.as_slice(),
-            Action::Redirect(_) | Action::Respond(_) => &[],
+            RouteAction::Forward(backends) => backends.as_slice(),
+            RouteAction::Redirect(_) | RouteAction::Respond(_) => &[],
         };
         forwarded.iter().chain(&self.mirrors)
     }
 
     /// Like [`backends`](Self::backends), but mutable.
-    pub fn backends_mut(&mut self) -> impl Iterator<Item = &mut Backend> {
+    pub fn backends_mut(&mut self) -> impl Iterator<Item = &mut RouteBackend> {
         let forwarded = match &mut self.action {
-            Action::Forward(backends) => backends.as_mut_slice(),
-            Action::Redirect(_) | Action::Respond(_) => &mut [],
+            RouteAction::Forward(backends) => backends.as_mut_slice(),
+            RouteAction::Redirect(_) | RouteAction::Respond(_) => &mut [],
         };
         forwarded.iter_mut().chain(&mut self.mirrors)
     }
 
     /// Picks a backend by weight, using `random`. `None` if all weights are zero, or the rule does not forward.
     #[must_use]
-    pub fn pick_backend(&self, random: u64) -> Option<&Backend> {
-        let Action::Forward(backends) = &self.action else { return None };
+    pub fn pick_backend(&self, random: u64) -> Option<&RouteBackend> {
+        let RouteAction::Forward(backends) = &self.action else { return None };
         let total: u64 = backends.iter().map(|backend| u64::from(backend.weight)).sum();
         let mut left = random.checked_rem(total)?;
         backends.iter().find(|backend| match left.checked_sub(u64::from(backend.weight)) {
@@ -298,7 +298,7 @@ impl Rule {
 
 /// Injected faults, for testing how clients handle them. Shares are out of [`WEIGHT_MAX`].
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Fault {
+pub struct FaultInjection {
     /// The delay before forwarding, and the share of requests that are delayed.
     pub delay: Option<(Duration, u32)>,
     /// The status returned instead of forwarding, and the share of requests that are aborted.
@@ -339,9 +339,9 @@ pub struct Cors {
 
 /// The action of a rule.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub enum Action {
+pub enum RouteAction {
     /// Forwards to one of these backends, by weight; to none if all weights are zero.
-    Forward(Vec<Backend>),
+    Forward(Vec<RouteBackend>),
     /// Redirects the client.
     Redirect(Redirect),
     /// Responds directly.
@@ -365,19 +365,19 @@ pub struct Match {
     /// The method.
     pub method: Option<String>,
     /// Required headers, by lower-case name, including `:method`, `:scheme`, `:path` and [`CLAIMS`].
-    pub headers: Vec<Condition>,
+    pub headers: Vec<NameValueMatch>,
     /// Required query parameters.
-    pub query: Vec<Condition>,
+    pub query: Vec<NameValueMatch>,
     /// Headers that must not match.
     #[serde(default)]
-    pub without: Vec<Condition>,
+    pub without: Vec<NameValueMatch>,
     /// The port that was called.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub port: Option<u16>,
     /// The calling workloads that the match applies to; `None` for all. A sidecar gets only the matches for its
     /// workload, with this field cleared.
     #[serde(default, skip_serializing_if = "Option::is_none")]
-    pub callers: Option<Arc<Callers>>,
+    pub callers: Option<Arc<CallerSelector>>,
 }
 
 impl Default for Match {
@@ -390,7 +390,7 @@ impl Default for Match {
 
 /// A header or query parameter name, and its required value.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Condition {
+pub struct NameValueMatch {
     /// The name.
     pub name: String,
     /// The value.
@@ -399,7 +399,7 @@ pub struct Condition {
 
 /// A header to write.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Field {
+pub struct HeaderField {
     /// Its name.
     pub name: String,
     /// Its value.
@@ -410,9 +410,9 @@ pub struct Field {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct HeaderChange {
     /// Headers that replace existing values.
-    pub set: Vec<Field>,
+    pub set: Vec<HeaderField>,
     /// Headers that are appended to existing values.
-    pub add: Vec<Field>,
+    pub add: Vec<HeaderField>,
     /// Headers to remove, before any is written.
     pub remove: Vec<String>,
     /// Whether the values contain [`variables`].

@@ -25,7 +25,7 @@ pub struct IngressGateway {
     /// The gateway of a ListenerSet.
     pub parent: Option<NamespacedName>,
     /// The reason why none of its listeners is served.
-    pub refused: Option<Refusal>,
+    pub refused: Option<StatusReason>,
     /// The settings of the gateway's dedicated Service. `None` if it uses only the shared address.
     pub infrastructure: Option<Infrastructure>,
     /// The health check path, at which listeners report whether this cluster should receive a host's traffic. `Err`
@@ -113,14 +113,14 @@ impl ListenerProtocol {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClientValidation {
     /// The objects with the authorities' certificates. Without a usable one, no client is admitted.
-    pub authorities: Vec<Authority>,
+    pub authorities: Vec<CaBundleRef>,
     /// The clients that are admitted.
     pub mode: ClientMode,
 }
 
 /// An object with the certificates of authorities.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Authority {
+pub enum CaBundleRef {
     /// A ConfigMap.
     ConfigMap(NamespacedName),
     /// A Secret.
@@ -130,7 +130,7 @@ pub enum Authority {
     BesideSecret(NamespacedName),
 }
 
-impl Authority {
+impl CaBundleRef {
     /// Returns the object's name.
     #[must_use]
     pub fn name(&self) -> &NamespacedName {
@@ -158,9 +158,9 @@ pub struct IngressListener {
     /// Its port.
     pub port: u16,
     /// Its protocol, or the reason why the listener is not served.
-    pub protocol: Result<ListenerProtocol, Refusal>,
+    pub protocol: Result<ListenerProtocol, StatusReason>,
     /// The reason why one of its references cannot be resolved.
-    pub unresolved: Option<Refusal>,
+    pub unresolved: Option<StatusReason>,
     /// The hosts that it serves; `None` for all.
     pub host: Option<HostPattern>,
     /// The kinds of routes that it accepts.
@@ -188,7 +188,7 @@ pub struct IngressListener {
 impl IngressListener {
     /// Returns a listener for all hosts and namespaces, without routes and certificates.
     #[must_use]
-    pub fn new(name: String, port: u16, protocol: Result<ListenerProtocol, Refusal>) -> Self {
+    pub fn new(name: String, port: u16, protocol: Result<ListenerProtocol, StatusReason>) -> Self {
         Self {
             name,
             port,
@@ -216,12 +216,12 @@ impl IngressListener {
     /// `None` if it is not served.
     #[must_use]
     pub fn claim(&self, namespace: &Label) -> Option<String> {
-        Some(format!("{}{}/{:?}", self.claim_to_host(namespace), self.port, self.protocol.as_ref().ok()?))
+        Some(format!("{}{}/{:?}", self.claim_prefix(namespace), self.port, self.protocol.as_ref().ok()?))
     }
 
     /// Returns the prefix that the listener's claim shares with claims to the same host on other ports.
     #[must_use]
-    pub fn claim_to_host(&self, namespace: &Label) -> String {
+    pub fn claim_prefix(&self, namespace: &Label) -> String {
         match (&self.host, &self.protocol) {
             (_, Ok(ListenerProtocol::Tcp)) => format!("{namespace}/:{}/", self.port),
             (Some(host), _) => format!("{namespace}/{host}/"),
@@ -243,14 +243,14 @@ impl IngressListener {
 
 /// The reason why something is not used, as reported in an object's status.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Refusal {
+pub struct StatusReason {
     /// The machine-readable reason, one word.
     pub reason: String,
     /// The human-readable message.
     pub message: String,
 }
 
-impl Refusal {
+impl StatusReason {
     /// A refusal with this reason.
     #[must_use]
     pub fn new(reason: &str, message: String) -> Self {
@@ -258,7 +258,7 @@ impl Refusal {
     }
 }
 
-impl fmt::Display for Refusal {
+impl fmt::Display for StatusReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(&self.message)
     }

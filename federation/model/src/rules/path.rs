@@ -92,7 +92,7 @@ pub fn after_segments<'a>(prefix: &str, written: &'a str) -> &'a str {
 /// Strips the canonical prefix `start` from the raw path `written`, in which the client may have percent-encoded
 /// characters or repeated slashes. Returns the rest.
 #[must_use]
-pub fn after_characters<'a>(start: &str, written: &'a str) -> &'a str {
+pub fn strip_canonical_prefix<'a>(start: &str, written: &'a str) -> &'a str {
     let mut rest = written;
     let mut wanted = start.chars().peekable();
     while let Some(character) = wanted.next() {

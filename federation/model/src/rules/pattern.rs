@@ -228,7 +228,9 @@ impl Pattern {
                 let (path, start_read) = (normalization.normalize(path), normalization.normalize(start));
                 let rest = path.strip_prefix(start_read.as_slice());
                 // A segment whose parameters were stripped must match as a whole segment.
-                rest.is_some_and(|rest| !normalization.cuts_end_of(start) || matches!(rest, [] | [b'/', ..]))
+                rest.is_some_and(|rest| {
+                    !normalization.strips_trailing_parameters(start) || matches!(rest, [] | [b'/', ..])
+                })
             }
             Self::Suffix(end) => {
                 let end = normalization.normalize(end);

@@ -50,7 +50,7 @@ pub struct Plugin {
     /// The WebAssembly module.
     pub module: Module,
     /// The phase of request processing in which the plug-in runs.
-    pub phase: Phase,
+    pub phase: PluginPhase,
     /// The order within a phase: higher priorities run first.
     pub priority: i32,
     /// `pluginConfig` as JSON, which the plug-in reads when it starts.
@@ -60,7 +60,7 @@ pub struct Plugin {
     /// Whether requests bypass the plug-in when it fails.
     pub fails_open: bool,
     /// The requests that the plug-in sees. Empty means all.
-    pub traffic: Vec<PortSelector>,
+    pub traffic: Vec<PluginSelector>,
 }
 
 /// A WebAssembly module.
@@ -74,7 +74,7 @@ pub struct Module {
 
 /// The phases of request processing in which plug-ins run, in order.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub enum Phase {
+pub enum PluginPhase {
     /// Before tokens are checked.
     Authentication,
     /// Before authorization policies are evaluated.
@@ -88,7 +88,7 @@ pub enum Phase {
 
 /// Selects some of a workload's requests.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct PortSelector {
+pub struct PluginSelector {
     /// Whether outbound requests are selected.
     pub sent: bool,
     /// Whether inbound requests are selected.
@@ -101,7 +101,7 @@ impl Plugin {
     /// Whether the plug-in sees the workload's outbound (`is_sent`) or inbound requests on `port`.
     #[must_use]
     pub fn sees(&self, is_sent: bool, port: u16) -> bool {
-        let is_meant = |traffic: &PortSelector| {
+        let is_meant = |traffic: &PluginSelector| {
             (if is_sent { traffic.sent } else { traffic.received })
                 && (traffic.ports.is_empty() || traffic.ports.contains(&port))
         };
@@ -110,7 +110,7 @@ impl Plugin {
 
     /// Returns the sort key that determines the order in which plug-ins run.
     #[must_use]
-    pub fn rank<'a>(&self, name: &'a NamespacedName) -> (Phase, Reverse<i32>, &'a NamespacedName) {
+    pub fn rank<'a>(&self, name: &'a NamespacedName) -> (PluginPhase, Reverse<i32>, &'a NamespacedName) {
         (self.phase, Reverse(self.priority), name)
     }
 }
@@ -121,10 +121,10 @@ mod tests {
 
     #[test]
     fn a_plugin_sees_what_one_of_its_selectors_names() {
-        let traffic = |sent, received, ports: &[u16]| PortSelector { sent, received, ports: ports.to_vec() };
+        let traffic = |sent, received, ports: &[u16]| PluginSelector { sent, received, ports: ports.to_vec() };
         let mut plugin = Plugin {
             module: Module { url: String::new(), digest: None },
-            phase: Phase::Last,
+            phase: PluginPhase::Last,
             priority: 0,
             configuration: String::new(),
             environment: Vec::new(),

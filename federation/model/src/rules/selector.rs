@@ -39,7 +39,7 @@ pub enum Selector {
 impl Selector {
     /// Wraps the selector in [`Self::Waypoint`], or returns it unchanged if `waypoint` is `None`.
     #[must_use]
-    pub fn behind(self, waypoint: Option<WorkloadName>) -> Self {
+    pub fn with_waypoint(self, waypoint: Option<WorkloadName>) -> Self {
         match waypoint {
             Some(waypoint) => Self::Waypoint(waypoint, Box::new(self)),
             None => self,

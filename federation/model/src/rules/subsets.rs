@@ -30,7 +30,7 @@ pub struct Subset {
 
 /// The result of the DestinationRules that a client follows for a service.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Destination {
+pub struct DestinationPolicy {
     /// The traffic policy.
     pub traffic: Arc<TrafficPolicy>,
     /// The subsets.

@@ -18,8 +18,8 @@ use serde::{Deserialize, Serialize};
 use crate::name::NamespacedName;
 use crate::rules::selector::Selector;
 
-pub use calls::{DURATION_BOUNDS, DURATION_BUCKETS, Edge, PASSTHROUGH, Tally};
-pub use expression::{EXPRESSION_LEN_MAX, Expression, ExpressionError, Property};
+pub use calls::{CallCounts, DURATION_BOUNDS, DURATION_BUCKETS, Edge, PASSTHROUGH};
+pub use expression::{EXPRESSION_LEN_MAX, Expression, ExpressionError, RequestAttribute};
 pub use metrics::{METRICS, MetricRule, REMOVED_LABELS_MAX};
 pub use tracing::{Collector, SHARE_MAX, SpanRules, TAGS_MAX, Tag, Tracing};
 
@@ -118,7 +118,7 @@ impl<'de> Deserialize<'de> for LogFilter {
 /// The format of access log lines.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum LogFormat {
+pub enum AccessLogFormat {
     /// A JSON object with Istio's keys.
     #[default]
     Json,
@@ -126,7 +126,7 @@ pub enum LogFormat {
     Text,
 }
 
-impl FromStr for LogFormat {
+impl FromStr for AccessLogFormat {
     type Err = &'static str;
 
     fn from_str(text: &str) -> Result<Self, &'static str> {
@@ -140,11 +140,11 @@ impl FromStr for LogFormat {
 
 /// The telemetry settings of one data plane.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Settings {
+pub struct TelemetrySettings {
     /// The filter for each side.
     pub logged: PerSide<LogFilter>,
     /// The format of the lines.
-    pub format: LogFormat,
+    pub format: AccessLogFormat,
     /// Whether logged paths include the query. Queries often contain tokens.
     pub with_query: bool,
     /// The tracing settings. `None` disables tracing.
@@ -153,7 +153,7 @@ pub struct Settings {
     pub measured: PerSide<Vec<MetricRule>>,
 }
 
-impl Settings {
+impl TelemetrySettings {
     /// Returns these settings overridden by `objects`, all of which must apply to the workload.
     #[must_use]
     pub fn with<'a>(&self, objects: impl IntoIterator<Item = (&'a NamespacedName, &'a Telemetry)>) -> Self {
@@ -235,7 +235,7 @@ mod tests {
         ];
         let names = names.map(name);
         let logged = |count: usize| {
-            let settings = Settings::default().with(names.iter().zip(&objects).take(count));
+            let settings = TelemetrySettings::default().with(names.iter().zip(&objects).take(count));
             [settings.logged.client.to_string(), settings.logged.server.to_string()]
         };
         assert_eq!(logged(0), ["errors", "errors"]);
@@ -248,10 +248,10 @@ mod tests {
             ..about(Selector::All, "all")
         };
         let objects_about_metrics = [measured(Some(true)), measured(None)];
-        let settings = Settings::default().with(names.iter().zip(&objects_about_metrics));
+        let settings = TelemetrySettings::default().with(names.iter().zip(&objects_about_metrics));
         assert_eq!(settings.measured, PerSide { client: vec![rule(Some(true))], server: Vec::new() });
         let for_all = [(&names[0], &objects[0]), (&names[3], &objects[3])];
-        let settings = Settings::default().with(for_all);
+        let settings = TelemetrySettings::default().with(for_all);
         assert_eq!((settings.logged.client, settings.logged.server), (LogFilter::Errors, LogFilter::All));
     }
 }

@@ -35,13 +35,13 @@ pub fn is_exported(clients: Option<&[Label]>, client: Option<&Label>) -> bool {
     clients.is_none_or(|clients| client.is_some_and(|client| clients.contains(client)))
 }
 
-/// Maximum number of entries in a [`Trusted`] list.
-pub const TRUSTED_MAX: usize = 256;
+/// Maximum number of entries in a [`TrustedSet`] list.
+pub const TRUSTED_NAMES_MAX: usize = 256;
 
 /// The namespaces or clusters that an operator trusts.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
 #[serde(into = "Vec<String>", bound = "T: Clone + ToString")]
-pub enum Trusted<T> {
+pub enum TrustedSet<T> {
     /// Every name is trusted.
     All,
     /// Only the listed names are trusted.
@@ -50,7 +50,7 @@ pub enum Trusted<T> {
 
 /// Namespaces whose objects may affect other namespaces' traffic: all ingress requests, and calls to external hosts.
 /// Root namespaces are always trusted.
-pub type TrustedNamespaces = Trusted<Label>;
+pub type TrustedNamespaces = TrustedSet<Label>;
 
 /// The callers that are trusted to report a request's original client, in addition to the local cluster's gateways.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
@@ -58,19 +58,19 @@ pub struct TrustedForwarders {
     /// The namespaces in which Istio's ingress is a trusted forwarder.
     pub namespaces: TrustedNamespaces,
     /// The clusters whose gateways are trusted forwarders.
-    pub clusters: Trusted<ClusterName>,
+    pub clusters: TrustedSet<ClusterName>,
 }
 
 /// The list entry that matches every name.
-const ALL: &str = "*";
+const WILDCARD: &str = "*";
 
-impl<T: FromStr> Trusted<T> {
+impl<T: FromStr> TrustedSet<T> {
     /// Parses a list entry. Returns `None` for the wildcard `*`.
     ///
     /// # Errors
     /// If it is neither `*` nor a name.
     pub fn read_entry(text: &str) -> Result<Option<T>, T::Err> {
-        (text != ALL).then(|| text.parse()).transpose()
+        (text != WILDCARD).then(|| text.parse()).transpose()
     }
 }
 
@@ -85,7 +85,7 @@ impl TrustedNamespaces {
     }
 }
 
-impl Trusted<ClusterName> {
+impl TrustedSet<ClusterName> {
     /// Whether a cluster is trusted.
     #[must_use]
     pub fn contains(&self, cluster: &ClusterName) -> bool {
@@ -96,23 +96,23 @@ impl Trusted<ClusterName> {
     }
 }
 
-impl<T> Default for Trusted<T> {
+impl<T> Default for TrustedSet<T> {
     fn default() -> Self {
         Self::Listed(BTreeSet::new())
     }
 }
 
-impl<T: Ord> FromIterator<Option<T>> for Trusted<T> {
+impl<T: Ord> FromIterator<Option<T>> for TrustedSet<T> {
     fn from_iter<I: IntoIterator<Item = Option<T>>>(entries: I) -> Self {
         entries.into_iter().collect::<Option<_>>().map_or(Self::All, Self::Listed)
     }
 }
 
-impl<T: ToString> From<Trusted<T>> for Vec<String> {
-    fn from(trusted: Trusted<T>) -> Self {
+impl<T: ToString> From<TrustedSet<T>> for Vec<String> {
+    fn from(trusted: TrustedSet<T>) -> Self {
         match trusted {
-            Trusted::All => vec![ALL.to_owned()],
-            Trusted::Listed(listed) => listed.iter().map(ToString::to_string).collect(),
+            TrustedSet::All => vec![WILDCARD.to_owned()],
+            TrustedSet::Listed(listed) => listed.iter().map(ToString::to_string).collect(),
         }
     }
 }
@@ -167,16 +167,16 @@ impl SharedLimit {
 #[derive(Clone, Copy, Debug)]
 pub struct ElasticLimit {
     /// The limit for one user.
-    pub each: usize,
+    pub per_user_max: usize,
     /// The limit for all users together.
-    pub all: usize,
+    pub total_max: usize,
 }
 
 impl ElasticLimit {
     /// Whether a user that holds `own` of the `total` resources in use may acquire another.
     #[must_use]
     pub fn has_room(&self, own: usize, total: usize) -> bool {
-        let [own, total, each, all] = [own, total, self.each, self.all].map(|count| count as u64);
+        let [own, total, each, all] = [own, total, self.per_user_max, self.total_max].map(|count| count as u64);
         own * (all - each) < each * all.saturating_sub(total)
     }
 }
@@ -221,8 +221,8 @@ mod tests {
     }
 
     #[test]
-    fn each_flood_leaves_room_for_the_next_user() {
-        let (limit, mut total) = (ElasticLimit { each: 1_000, all: 1_250 }, 0);
+    fn elastic_limit_leaves_capacity_after_each_greedy_user() {
+        let (limit, mut total) = (ElasticLimit { per_user_max: 1_000, total_max: 1_250 }, 0);
         let floods = [(); 4].map(|()| {
             let taken = (0..).take_while(|own| limit.has_room(*own, total + own)).count();
             total += taken;

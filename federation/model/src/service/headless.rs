@@ -43,7 +43,7 @@ impl NamedInstance {
 }
 
 /// The instances of a headless service in one cluster.
-pub type Instances = Arc<[NamedInstance]>;
+pub type NamedInstances = Arc<[NamedInstance]>;
 
 /// The name of an instance in DNS: `db-0.us-east.db.shop.svc.clusterset.local`.
 #[derive(Clone, Debug, PartialEq, Eq)]

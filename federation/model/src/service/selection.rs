@@ -93,7 +93,7 @@ pub struct SidecarGroup {
 }
 
 /// The sidecars of a service in one cluster, by variant.
-pub type Sidecars = Arc<[SidecarGroup]>;
+pub type SidecarGroups = Arc<[SidecarGroup]>;
 
 /// The instances that a session is addressed to.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -130,11 +130,11 @@ const PREFIX: &str = "is--";
 /// The wildcard for the variant and for the client group.
 const ALL: &str = "all";
 /// The label prefix before the id of a preferred sidecar.
-const ONE: &str = "one-";
+const SIDECAR_PREFIX: &str = "one-";
 /// The label prefix before the id of a required sidecar, for which there is no fallback.
-const SAME: &str = "same-";
+const EXACT_SIDECAR_PREFIX: &str = "same-";
 /// The label suffix that selects only instances without a sidecar.
-const PLAIN: &str = "-plain";
+const PLAIN_SUFFIX: &str = "-plain";
 
 impl Selection {
     /// All instances.
@@ -187,24 +187,26 @@ impl Selection {
             Self::Instance(hostname) => return Some(hostname.clone()),
             Self::Any { variant: None, clients: None } => return None,
             Self::Any { variant, clients } => members(*variant, *clients),
-            Self::Sidecar { id: SidecarId(id), variant } => format!("{ONE}{id:x}-{}", variant_text(*variant)),
-            Self::Exactly(SidecarId(id)) => format!("{SAME}{id:x}"),
-            Self::Plain { variant, clients } => format!("{}{PLAIN}", members(*variant, *clients)),
+            Self::Sidecar { id: SidecarId(id), variant } => {
+                format!("{SIDECAR_PREFIX}{id:x}-{}", variant_text(*variant))
+            }
+            Self::Exactly(SidecarId(id)) => format!("{EXACT_SIDECAR_PREFIX}{id:x}"),
+            Self::Plain { variant, clients } => format!("{}{PLAIN_SUFFIX}", members(*variant, *clients)),
         };
         format!("{PREFIX}{text}").parse().ok()
     }
 
     /// Reads the text of [`label`](Self::label) after its prefix.
     fn read(text: &str) -> Option<Self> {
-        if let Some(id) = text.strip_prefix(SAME) {
+        if let Some(id) = text.strip_prefix(EXACT_SIDECAR_PREFIX) {
             return Some(Self::Exactly(SidecarId(u64::from_str_radix(id, 16).ok()?)));
         }
-        if let Some(text) = text.strip_prefix(ONE) {
+        if let Some(text) = text.strip_prefix(SIDECAR_PREFIX) {
             let (id, variant) = text.split_once('-')?;
             let id = SidecarId(u64::from_str_radix(id, 16).ok()?);
             return Some(Self::Sidecar { id, variant: read_variant(variant)? });
         }
-        let (members, is_plain) = match text.strip_suffix(PLAIN) {
+        let (members, is_plain) = match text.strip_suffix(PLAIN_SUFFIX) {
             Some(members) => (members, true),
             None => (text, false),
         };

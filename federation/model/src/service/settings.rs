@@ -43,7 +43,7 @@ pub struct ServiceSettings {
     pub annotations: BTreeMap<String, String>,
     /// The traffic share or priority that the export requests. Since protocol 5.
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub claim: Option<Claim>,
+    pub claim: Option<TrafficClaim>,
     /// Whether the export has a per-cluster name and virtual address. Since protocol 5.
     #[serde(skip_serializing_if = "Not::not")]
     pub has_cluster_name: bool,
@@ -59,15 +59,15 @@ pub struct ServiceSettings {
 /// The share or priority that an export requests for the service's traffic from all clusters.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
-pub enum Claim {
-    /// A share in per mille, up to [`Claim::SHARE_MAX`].
+pub enum TrafficClaim {
+    /// A share in per mille, up to [`TrafficClaim::SHARE_MAX`].
     Share(u16),
     /// A failover priority: the export gets all calls while no export with a lower number has an instance. Exports
     /// without a priority rank between 1 and 2.
     Priority(u8),
 }
 
-impl Claim {
+impl TrafficClaim {
     /// A share of 100 %, in per mille.
     pub const SHARE_MAX: u16 = 1_000;
 
@@ -82,7 +82,7 @@ impl Claim {
     }
 }
 
-impl fmt::Display for Claim {
+impl fmt::Display for TrafficClaim {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Share(permille) => write!(f, "share {} %", f64::from(*permille) / 10.0),
@@ -107,14 +107,14 @@ pub enum Preference {
 
 /// The zone and node of a workload, as far as they are known.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Place {
+pub struct Topology {
     /// Its zone.
     pub zone: Option<Box<str>>,
     /// Its node.
     pub node: Option<Box<str>>,
 }
 
-impl Place {
+impl Topology {
     /// The zone or the node, depending on `preference`.
     #[must_use]
     pub fn by(&self, preference: Preference) -> Option<&str> {
@@ -134,13 +134,13 @@ pub struct OtherPort {
     /// Its number.
     pub port: u16,
     /// Its protocol.
-    pub transport: Transport,
+    pub transport: TransportProtocol,
 }
 
 /// A transport protocol other than TCP.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "UPPERCASE")]
-pub enum Transport {
+pub enum TransportProtocol {
     /// UDP.
     Udp,
     /// SCTP.
@@ -154,7 +154,7 @@ impl ServiceSettings {
 
     /// Whether the annotation [`Self::BROWNOUT_FAILOVER`] is `false`.
     #[must_use]
-    pub fn forbids_comparison(&self) -> bool {
+    pub fn disables_brownout_failover(&self) -> bool {
         self.annotations.get(Self::BROWNOUT_FAILOVER).is_some_and(|value| value == "false")
     }
 
@@ -168,7 +168,7 @@ impl ServiceSettings {
 
     /// Whether any setting requires protocol version 5.
     #[must_use]
-    pub fn steers(&self) -> bool {
+    pub fn needs_protocol_5(&self) -> bool {
         self.claim.is_some() || self.has_cluster_name || !self.instances.is_empty()
     }
 
@@ -190,9 +190,9 @@ impl ServiceSettings {
     pub fn check_limits(&self) -> Result<(), (&'static str, usize)> {
         let exported = || self.labels.iter().chain(&self.annotations);
         let distribution = self.traffic_distribution.as_ref().map_or(0, String::len);
-        let share = if let Some(Claim::Share(permille)) = self.claim { permille } else { 0 };
+        let share = if let Some(TrafficClaim::Share(permille)) = self.claim { permille } else { 0 };
         for (count, limit, what) in [
-            (share.into(), Claim::SHARE_MAX.into(), "per mille in a share"),
+            (share.into(), TrafficClaim::SHARE_MAX.into(), "per mille in a share"),
             (exported().count(), EXPORTED_LABELS_MAX, "exported labels and annotations of one service"),
             (
                 exported().map(|(key, value)| key.len() + value.len()).sum(),

@@ -14,7 +14,7 @@ pub struct Digest(pub [u8; 32]);
 impl Digest {
     /// Compares two digests in constant time.
     #[must_use]
-    pub fn same_as(&self, other: &Self) -> bool {
+    pub fn constant_time_eq(&self, other: &Self) -> bool {
         let differing = self.0.iter().zip(&other.0).fold(0_u8, |acc, (a, b)| acc | (a ^ b));
         std::hint::black_box(differing) == 0
     }

@@ -8,17 +8,17 @@ use imbl::OrdMap;
 use ipnet::IpNet;
 
 use super::{
-    ConsumerTraffic, Coverage, Gateway, Members, NamedCluster, RemoteBackend, RemoteCluster, RemoteVariant, Service,
-    Site, Steering, View,
+    ConsumerTraffic, Coverage, GatewayEndpoint, Members, NamedCluster, RemoteBackend, RemoteCluster, RemoteVariant,
+    Service, Site, Steering, View,
 };
 use crate::catalog::{Imports, LocalCatalog};
-use crate::health::{Agreement, DialTargets, LocalHealth, PeerHealth, PeerTable, Reach};
+use crate::health::{DialTargets, LocalHealth, PeerHealth, PeerTable, Reach, ReplicaFreshness};
 use crate::name::{ClusterName, ServiceName};
 use crate::registry::Registry;
-use crate::registry::exports::{Exported, Offers};
+use crate::registry::exports::{ExportsByCluster, RegisteredExport};
 use crate::registry::node::NodeId;
 use crate::rules::external;
-use crate::rules::http::{ByService, Routes};
+use crate::rules::http::{ByService, RouteTable};
 use crate::rules::subsets::{Subset, Subsets};
 use crate::rules::tenancy::TrustedForwarders;
 use crate::rules::traffic::TrafficPolicy;
@@ -27,11 +27,11 @@ use crate::service::selection::{Variant, VariantId, Variants};
 use crate::service::{Capacity, Endpoint, LocalService, PORTS_PER_SERVICE_MAX, ServicePort};
 
 /// The offset between the ids of one gateway's addresses in [`RemoteCluster::gateways`]. It exceeds every node id.
-const ADDRESS_STRIDE: NodeId = 1 << 48;
+const ADDRESS_ID_STRIDE: NodeId = 1 << 48;
 
 /// The inputs from which a gateway builds its view. Cloning them is cheap.
 #[derive(Clone, Debug)]
-pub struct Sources {
+pub struct ViewSources {
     /// The gateway's federation, cluster and locality.
     pub site: Arc<Site>,
     /// The replicated state.
@@ -55,14 +55,14 @@ pub struct Sources {
     /// Whether all instances of other clusters keep their real addresses.
     pub has_flat_network: bool,
     /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
-    pub compares_clusters: bool,
+    pub has_brownout_failover: bool,
     /// The callers that are trusted to report a request's original client.
     pub forwarders: Arc<TrustedForwarders>,
     /// The registry's leader, and the staleness of the replicated state.
-    pub agreement: Agreement,
+    pub agreement: ReplicaFreshness,
 }
 
-impl Sources {
+impl ViewSources {
     /// Builds the whole view. A [`Builder`](super::Builder) derives the same view from the previous one.
     #[must_use]
     pub fn build(&self, generation: u64) -> View {
@@ -111,10 +111,10 @@ impl Sources {
         self.registry.evacuated().get(&self.site.cluster) == Some(&100)
     }
 
-    pub(super) fn ingress_routes(&self) -> Routes {
+    pub(super) fn ingress_routes(&self) -> RouteTable {
         let gateway = self.ingress.as_deref();
         gateway
-            .map(|gateway| Routes::for_gateway(&self.catalog.routes, gateway, self.health_path.as_ref()))
+            .map(|gateway| RouteTable::for_gateway(&self.catalog.routes, gateway, self.health_path.as_ref()))
             .unwrap_or_default()
     }
 
@@ -140,15 +140,23 @@ impl Sources {
             let recorded = || DialTargets { addresses: vec![node.east_west], ..DialTargets::default() };
             let DialTargets { addresses, fallbacks, is_indirect } =
                 self.targets.get(id).cloned().unwrap_or_else(recorded);
-            let (reach, keeps_clients, knows_sidecars) = self
+            let (reach, supports_affinity, can_select_sidecar) = self
                 .peers
                 .get(id)
                 .map(|peer| (peer.reach, peer.keeps_clients, peer.knows_sidecars))
                 .unwrap_or_default();
             for (number, east_west) in (0..).zip(addresses) {
                 let (name, fallbacks) = (node.gateway.clone(), fallbacks.clone());
-                let gateway = Gateway { name, east_west, is_indirect, fallbacks, reach, keeps_clients, knows_sidecars };
-                cluster.gateways.insert(id + number * ADDRESS_STRIDE, gateway);
+                let gateway = GatewayEndpoint {
+                    name,
+                    east_west,
+                    is_indirect,
+                    fallbacks,
+                    reach,
+                    supports_affinity,
+                    can_select_sidecar,
+                };
+                cluster.gateways.insert(id + number * ADDRESS_ID_STRIDE, gateway);
             }
         }
         clusters
@@ -161,7 +169,7 @@ impl Sources {
         clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
         routes: &ByService,
     ) -> Option<Service> {
-        let (offers, local) = (self.offers(name), self.catalog.services.get(name));
+        let (offers, local) = (self.callable_exports(name), self.catalog.services.get(name));
         let offers = offers.as_ref();
         if local.is_none() && (offers.is_none() || self.is_unimported(name)) {
             return None;
@@ -173,20 +181,21 @@ impl Sources {
             _ => self.address_of(name),
         };
         let vip = offers.filter(|_| !name.is_alias()).and_then(|_| address(name));
-        let named = offers.into_iter().flat_map(Offers::iter).filter(|(_, offer)| offer.export.has_cluster_name());
+        let named =
+            offers.into_iter().flat_map(ExportsByCluster::iter).filter(|(_, offer)| offer.export.has_cluster_name());
         let named = named.map(|(cluster, _)| {
             NamedCluster::new(name, cluster.clone(), *cluster == self.site.cluster, address(&name.alias(Some(cluster))))
         });
         let named_clusters = named.collect();
         let mut remotes: Vec<RemoteBackend> = offers
             .into_iter()
-            .flat_map(Offers::iter)
+            .flat_map(ExportsByCluster::iter)
             .filter_map(|(cluster, offer)| Some(self.remote_backend(name, clusters.get(cluster)?, offer)))
             .collect();
         remotes.sort_by(|a, b| (a.cluster.proximity, &a.cluster.name).cmp(&(b.cluster.proximity, &b.cluster.name)));
         let settings = match local {
             Some(local) => local.settings.as_ref(),
-            None => offers.and_then(Offers::oldest).and_then(|oldest| oldest.export.settings.as_ref()),
+            None => offers.and_then(ExportsByCluster::oldest).and_then(|oldest| oldest.export.settings.as_ref()),
         };
         let own_ports = local.map(|local| self.catalog.ports_of(name, local)).unwrap_or_default();
         let ports = match offers {
@@ -195,10 +204,11 @@ impl Sources {
         };
         let fails_over = local.is_some_and(|local| local.fails_over);
         let exported =
-            offers.into_iter().flat_map(Offers::iter).filter_map(|(_, offer)| offer.export.settings.as_ref());
+            offers.into_iter().flat_map(ExportsByCluster::iter).filter_map(|(_, offer)| offer.export.settings.as_ref());
         let service = Service {
             vip,
-            compares_clusters: self.compares_clusters && !exported.chain(settings).any(|one| one.forbids_comparison()),
+            has_brownout_failover: self.has_brownout_failover
+                && !exported.chain(settings).any(|one| one.disables_brownout_failover()),
             named_clusters,
             contested_ports: offers.map(|offers| contested_ports(offers, &ports)).unwrap_or_default(),
             steering: offers.and_then(|offers| self.steering(name, offers, fails_over)),
@@ -214,8 +224,8 @@ impl Sources {
             consumer_routes: routes.by_namespace(name, &ports).into(),
             ports,
             headless,
-            aliased: aliased.unwrap_or_default(),
-            keeps_clients: settings.is_some_and(|settings| settings.affinity_secs.is_some()),
+            aliased_instances: aliased.unwrap_or_default(),
+            has_session_affinity: settings.is_some_and(|settings| settings.affinity_secs.is_some()),
             preference: local.and_then(|local| local.settings.as_ref()).map(|own| own.preference()).unwrap_or_default(),
             fails_over,
             is_terminating: fails_over && local.is_some_and(|local| local.is_terminating),
@@ -235,7 +245,7 @@ impl Sources {
 
     /// Returns the exports of a service that the local cluster may call, including its own export if a drain has
     /// withdrawn that from the registry.
-    fn offers(&self, name: &ServiceName) -> Option<Offers> {
+    fn callable_exports(&self, name: &ServiceName) -> Option<ExportsByCluster> {
         let (offers, own) = (self.registry.offers_to(&self.site.cluster, name), &self.site.cluster);
         match self.catalog.drained_export(own, &self.registry, name) {
             Some(drained) => Some(offers.unwrap_or_default().with_export(own, Arc::new(drained))),
@@ -251,10 +261,10 @@ impl Sources {
             && !self.catalog.services.contains_key(name)
     }
 
-    fn steering(&self, name: &ServiceName, offers: &Offers, fails_over: bool) -> Option<Arc<Steering>> {
+    fn steering(&self, name: &ServiceName, offers: &ExportsByCluster, fails_over: bool) -> Option<Arc<Steering>> {
         let steering = Steering::of(&self.registry, name, offers, &self.site.cluster)?;
         let siblings = || self.registry.members().filter(|(_, node)| node.cluster == self.site.cluster).count();
-        Some(Arc::new(Steering { gateways: if fails_over { siblings() } else { 0 }, ..steering }))
+        Some(Arc::new(Steering { gateway_count: if fails_over { siblings() } else { 0 }, ..steering }))
     }
 
     /// Adds the subsets, and the policies of client namespaces.
@@ -309,7 +319,12 @@ impl Sources {
         reported.max_by_key(ready).cloned().unwrap_or_default()
     }
 
-    fn remote_backend(&self, name: &ServiceName, cluster: &Arc<RemoteCluster>, offer: &Exported) -> RemoteBackend {
+    fn remote_backend(
+        &self,
+        name: &ServiceName,
+        cluster: &Arc<RemoteCluster>,
+        offer: &RegisteredExport,
+    ) -> RemoteBackend {
         // All gateways of a cluster report on the same instances, so the highest ready count wins.
         let capacity_at = |peer: &PeerHealth| peer.services.get(name).copied().unwrap_or_default();
         let peer = self.health_reports(cluster).max_by_key(|peer| capacity_at(peer).ready);
@@ -318,7 +333,7 @@ impl Sources {
             cluster: cluster.clone(),
             ports: offer.export.ports.iter().map(|port| port.port).collect(),
             identities: offer.export.identities.clone(),
-            terminated: offer.export.terminated,
+            gateway_terminates_tls: offer.export.terminated,
             capacity: peer.map_or(Capacity { ready: 1, total: 1 }, capacity_at),
             variant: None,
             sidecars,
@@ -329,11 +344,14 @@ impl Sources {
     /// health check has all its ports marked. Only one address of a dual-stack pod gets traffic, preferably one that
     /// passes its probes.
     fn probed_endpoints(&self, name: &ServiceName, local: &LocalService) -> Arc<[Endpoint]> {
-        let has_failed =
-            |endpoint: &Endpoint, port: &u16| self.health.silent.contains(&SocketAddr::new(endpoint.address, *port));
+        let has_failed = |endpoint: &Endpoint, port: &u16| {
+            self.health.unresponsive.contains(&SocketAddr::new(endpoint.address, *port))
+        };
         let passed = self.health.passed.as_ref().filter(|_| local.health.is_some());
         let is_healthy = |endpoint: &Endpoint| {
-            passed.is_none_or(|passed| local.check_of(name, endpoint).is_some_and(|check| passed.contains_key(&check)))
+            passed.is_none_or(|passed| {
+                local.health_check_key(name, endpoint).is_some_and(|check| passed.contains_key(&check))
+            })
         };
         let silent = |endpoint: &Endpoint| -> BTreeSet<u16> {
             let is_gone =
@@ -373,7 +391,7 @@ impl Sources {
 /// The union, by number, of the ports of all exports and of the local service, so that local calls do not depend on
 /// other clusters' exports. The oldest export decides a port's name and protocol. A local port keeps its own protocol,
 /// however, because the protection of local instances depends on it.
-fn merge_ports(offers: &Offers, own: &[ServicePort]) -> Vec<ServicePort> {
+fn merge_ports(offers: &ExportsByCluster, own: &[ServicePort]) -> Vec<ServicePort> {
     let find_own = |port: &ServicePort| own.iter().find(|own| own.port == port.port);
     let mut ports: BTreeMap<u16, &ServicePort> = BTreeMap::new();
     for port in offers.oldest_first().into_iter().flat_map(|(_, offer)| &offer.export.ports) {
@@ -390,7 +408,7 @@ fn merge_ports(offers: &Offers, own: &[ServicePort]) -> Vec<ServicePort> {
 }
 
 /// Returns the ports that are TCP or undeclared in the merged `ports`, but that some cluster exports as HTTP.
-fn contested_ports(offers: &Offers, ports: &[ServicePort]) -> Vec<u16> {
+fn contested_ports(offers: &ExportsByCluster, ports: &[ServicePort]) -> Vec<u16> {
     let exported = || offers.values().flat_map(|offer| &offer.export.ports);
     let opaque = ports.iter().filter(|port| !port.protocol.is_http()).map(|port| port.port);
     opaque.filter(|port| exported().any(|other| other.port == *port && other.protocol.is_http())).collect()

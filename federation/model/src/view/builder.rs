@@ -13,10 +13,10 @@ use std::sync::Arc;
 use imbl::OrdMap;
 use imbl::ordmap::DiffItem;
 
-use super::{RemoteCluster, Service, Sources, View, names_at};
+use super::{RemoteCluster, Service, View, ViewSources, names_at};
 use crate::health::PeerHealth;
 use crate::name::{ClusterName, Label, ServiceName};
-use crate::registry::exports::Offered;
+use crate::registry::exports::ClusterExports;
 use crate::rules::external;
 use crate::rules::http::{ByService, HttpRoute, changed_routes};
 use crate::value::map::key;
@@ -24,7 +24,7 @@ use crate::value::map::key;
 /// Builds views one after the other, for one site and one range of virtual addresses.
 #[derive(Debug)]
 pub struct Builder {
-    sources: Sources,
+    sources: ViewSources,
     /// The routes of the sources' catalog.
     routes: ByService,
     view: Arc<View>,
@@ -33,7 +33,7 @@ pub struct Builder {
 impl Builder {
     /// Builds the first view from scratch.
     #[must_use]
-    pub fn new(sources: Sources) -> Self {
+    pub fn new(sources: ViewSources) -> Self {
         let routes = ByService::from_catalog(&sources.catalog.routes);
         let view = Arc::new(sources.build_with(1, &routes));
         Self { sources, routes, view }
@@ -46,9 +46,10 @@ impl Builder {
     }
 
     /// Returns the view of `sources`, or `None` if it equals the last one.
-    pub fn next(&mut self, sources: Sources) -> Option<Arc<View>> {
+    pub fn next(&mut self, sources: ViewSources) -> Option<Arc<View>> {
         self.routes.apply_changes(&self.sources.catalog.routes, &sources.catalog.routes);
-        let next = Change { before: &self.sources, now: &sources, routes: &self.routes, view: &self.view }.next();
+        let next =
+            SourcesChange { before: &self.sources, now: &sources, routes: &self.routes, view: &self.view }.next();
         self.sources = sources;
         self.view = Arc::new(next?);
         Some(self.view.clone())
@@ -56,9 +57,9 @@ impl Builder {
 }
 
 /// The change from one state of the sources to the next.
-struct Change<'a> {
-    before: &'a Sources,
-    now: &'a Sources,
+struct SourcesChange<'a> {
+    before: &'a ViewSources,
+    now: &'a ViewSources,
     /// The current routes.
     routes: &'a ByService,
     /// The previous view.
@@ -68,7 +69,7 @@ struct Change<'a> {
 /// The services that a change may touch.
 type Touched<'a> = BTreeSet<&'a ServiceName>;
 
-impl<'a> Change<'a> {
+impl<'a> SourcesChange<'a> {
     fn next(&self) -> Option<View> {
         let (registry, site) = (&self.now.registry, &self.now.site);
         let mut next = View {
@@ -203,7 +204,8 @@ impl<'a> Change<'a> {
                 (None, None) => {}
                 _ => touched.extend(now.catalog.services.keys()),
             }
-            let addresses = before.health.silent.symmetric_difference(&now.health.silent).map(std::net::SocketAddr::ip);
+            let addresses =
+                before.health.unresponsive.symmetric_difference(&now.health.unresponsive).map(std::net::SocketAddr::ip);
             let addresses: BTreeSet<IpAddr> = addresses.collect();
             touched.extend(addresses.into_iter().flat_map(|address| names_at(&self.view.local_instances, address)));
         }
@@ -212,8 +214,8 @@ impl<'a> Change<'a> {
         self.touched_by_peers(&mut touched);
         // A service embeds its remote clusters, so rebuild the services of each changed cluster.
         for cluster in self.view.clusters.diff(clusters).map(key) {
-            touched.extend(before.registry.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
-            touched.extend(now.registry.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
+            touched.extend(before.registry.exports().of_cluster(cluster).into_iter().flat_map(ClusterExports::keys));
+            touched.extend(now.registry.exports().of_cluster(cluster).into_iter().flat_map(ClusterExports::keys));
         }
         touched
     }
@@ -223,7 +225,7 @@ impl<'a> Change<'a> {
     fn touched_by_aliases(&self, touched: &mut Touched<'a>) {
         if touched.iter().any(|name| name.is_alias()) {
             let named = self.view.services.iter().filter(|(_, service)| !service.named_clusters.is_empty());
-            touched.extend(named.map(|(name, _)| name).chain(self.view.aliasing.keys()));
+            touched.extend(named.map(|(name, _)| name).chain(self.view.aliased_services.keys()));
         }
     }
 
@@ -231,7 +233,7 @@ impl<'a> Change<'a> {
     fn touched_by_steering(&self, touched: &mut Touched<'a>) {
         let (before, now, own) = (&*self.before.registry, &*self.now.registry, &self.now.site.cluster);
         for cluster in before.evacuated().diff(now.evacuated()).map(key) {
-            touched.extend(now.exports().of_cluster(cluster).into_iter().flat_map(Offered::keys));
+            touched.extend(now.exports().of_cluster(cluster).into_iter().flat_map(ClusterExports::keys));
         }
         if before.trust_in(own) != now.trust_in(own) {
             touched.extend(now.exports().iter().map(|(name, _)| name).chain(self.now.catalog.services.keys()));
@@ -239,7 +241,7 @@ impl<'a> Change<'a> {
         // Drains and export rules affect only the local cluster's exports.
         if before.draining_since(own) != now.draining_since(own) || !before.export_rules().ptr_eq(now.export_rules()) {
             touched.extend(self.now.catalog.services.iter().filter(|(_, local)| local.exported).map(|(name, _)| name));
-            touched.extend(now.exports().of_cluster(own).into_iter().flat_map(Offered::keys));
+            touched.extend(now.exports().of_cluster(own).into_iter().flat_map(ClusterExports::keys));
         }
         if !self.same_nodes() {
             touched

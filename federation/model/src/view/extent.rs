@@ -28,39 +28,39 @@ pub enum Extent {
 /// A cache for a restricted copy of a service. The copy is built once, because a balancer identifies a service by
 /// pointer. Cloning yields an empty cache, because the cloned service may be modified.
 #[derive(Debug, Default)]
-pub struct Derived(OnceLock<Arc<Service>>);
+pub struct DerivedService(OnceLock<Arc<Service>>);
 
-impl Derived {
+impl DerivedService {
     fn get_or_build(&self, build: impl FnOnce() -> Service) -> Arc<Service> {
         self.0.get_or_init(|| Arc::new(build())).clone()
     }
 }
 
-impl Clone for Derived {
+impl Clone for DerivedService {
     fn clone(&self) -> Self {
         Self::default()
     }
 }
 
-impl PartialEq for Derived {
+impl PartialEq for DerivedService {
     fn eq(&self, _: &Self) -> bool {
         true
     }
 }
 
-impl Eq for Derived {}
+impl Eq for DerivedService {}
 
 /// The ClusterIPs of a service, with a cached copy of the service restricted to the local cluster.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
 pub struct ClusterIps {
     /// The addresses.
     pub addresses: Arc<[IpAddr]>,
-    own: Derived,
+    local_service: DerivedService,
 }
 
 impl From<Arc<[IpAddr]>> for ClusterIps {
     fn from(addresses: Arc<[IpAddr]>) -> Self {
-        Self { addresses, own: Derived::default() }
+        Self { addresses, local_service: DerivedService::default() }
     }
 }
 
@@ -70,18 +70,18 @@ pub struct NamedCluster {
     /// The cluster.
     pub cluster: ClusterName,
     /// Whether it is the local cluster.
-    pub is_own: bool,
+    pub is_local: bool,
     /// The virtual address of the per-cluster name in the local cluster.
     pub vip: Option<IpAddr>,
     id: AliasId,
-    service: Derived,
+    service: DerivedService,
 }
 
 impl NamedCluster {
     /// Creates the entry for `cluster`'s export of `service`.
     #[must_use]
-    pub fn new(service: &ServiceName, cluster: ClusterName, is_own: bool, vip: Option<IpAddr>) -> Self {
-        Self { id: AliasId::of(service, Some(&cluster)), cluster, is_own, vip, service: Derived::default() }
+    pub fn new(service: &ServiceName, cluster: ClusterName, is_local: bool, vip: Option<IpAddr>) -> Self {
+        Self { id: AliasId::of(service, Some(&cluster)), cluster, is_local, vip, service: DerivedService::default() }
     }
 
     /// Returns the [`Extent`] of calls to the per-cluster name: only this cluster's instances.
@@ -130,8 +130,8 @@ impl Service {
 
     /// Whether calls to the service's ClusterIPs may currently go to other clusters.
     #[must_use]
-    pub fn leaves_cluster(&self) -> bool {
-        self.has_failed_over() || (self.fails_over && self.steering().is_some_and(Steering::moves_own_calls))
+    pub fn calls_may_leave_cluster(&self) -> bool {
+        self.has_failed_over() || (self.fails_over && self.steering().is_some_and(Steering::diverts_local_calls))
     }
 
     /// Returns the service including the remote clusters that brownout failover may use.
@@ -145,8 +145,8 @@ impl Service {
     pub fn for_extent(self: &Arc<Self>, extent: Extent) -> Arc<Self> {
         match extent {
             Extent::Instance(address) => Arc::new(self.for_instance(address)),
-            Extent::Cluster if self.spans_clusters() && !self.leaves_cluster() => {
-                self.cluster_ips.own.get_or_build(|| Self {
+            Extent::Cluster if self.spans_clusters() && !self.calls_may_leave_cluster() => {
+                self.cluster_ips.local_service.get_or_build(|| Self {
                     remotes: Vec::new(),
                     federated: false,
                     alternatives: self.fails_over.then(|| Arc::new(Self { exported_here: true, ..Self::clone(self) })),
@@ -165,7 +165,7 @@ impl Service {
     /// Returns the service restricted to one cluster, or without instances if the per-cluster name no longer exists.
     /// Routes are dropped, because their backends refer to all clusters.
     fn for_exporter(&self, extent: Extent, named: Option<&NamedCluster>) -> Self {
-        let is_own = named.is_some_and(|named| named.is_own);
+        let is_own = named.is_some_and(|named| named.is_local);
         let is_meant = |remote: &&RemoteBackend| named.is_some_and(|named| named.cluster == remote.cluster.name);
         Self {
             alias: Some(extent),
@@ -179,14 +179,14 @@ impl Service {
 
     /// The service restricted to the instances in `cluster`, for a dry run by a caller in `own`.
     #[must_use]
-    pub fn only_in(&self, cluster: &ClusterName, own: &ClusterName) -> Self {
+    pub fn only_in_cluster(&self, cluster: &ClusterName, own: &ClusterName) -> Self {
         let named = NamedCluster::new(&self.name, cluster.clone(), cluster == own, None);
-        Self { compares_clusters: false, alternatives: None, ..self.for_exporter(named.extent(), Some(&named)) }
+        Self { has_brownout_failover: false, alternatives: None, ..self.for_exporter(named.extent(), Some(&named)) }
     }
 
     /// The service as callers in `own` would see it if `lost` had no instances.
     #[must_use]
-    pub fn without(&self, lost: &ClusterName, own: &ClusterName) -> Self {
+    pub fn without_cluster(&self, lost: &ClusterName, own: &ClusterName) -> Self {
         let mut rest = if lost == own {
             Self { endpoints: Arc::from([]), ..self.with_alternatives().clone() }
         } else {
@@ -201,12 +201,12 @@ impl Service {
     /// are dropped, because they do not apply to those connections either.
     fn for_diverted(&self) -> Self {
         let pods = self.endpoints.iter().filter(|own| own.accepts_traffic() && !self.is_terminating).count();
-        let steering = self.steering.as_ref().filter(|_| self.leaves_cluster());
+        let steering = self.steering.as_ref().filter(|_| self.calls_may_leave_cluster());
         Self {
             alias: Some(Extent::Diverted),
             // Calls to a cluster-local name prefer the local instances, exported or not.
             exported_here: true,
-            steering: steering.map(|steering| Arc::new(steering.beside_pods(pods))),
+            steering: steering.map(|steering| Arc::new(steering.with_bypassing_pods(pods))),
             routes: ServiceRoutes::default(),
             ..self.clone()
         }
@@ -229,7 +229,7 @@ impl Service {
             self.remotes.iter().filter(|remote| elsewhere.is_some_and(|(cluster, _)| *cluster == remote.cluster.name));
         Self {
             instance: Some(address),
-            compares_clusters: false,
+            has_brownout_failover: false,
             alternatives: None,
             remotes: remotes
                 .map(|remote| RemoteBackend { capacity: Capacity { ready: 1, total: 1 }, ..remote.clone() })

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use crate::catalog::LocalCatalog;
 use crate::name::NamespacedName;
-use crate::rules::http::{Attached, HostPattern, HttpRoute, Parent, Routes, Scheme};
+use crate::rules::http::{AttachedRoute, HostPattern, HttpRoute, Parent, RouteTable, Scheme};
 use crate::rules::ingress::{ClientValidation, IngressListener, ListenerProtocol};
 use crate::rules::{RouteKind, RouteName};
 
@@ -45,7 +45,7 @@ pub struct FilterChain {
     /// The settings of its TLS.
     pub tls: Arc<ChainTls>,
     /// Its routes.
-    pub routes: Routes,
+    pub routes: RouteTable,
 }
 
 /// The settings with which a chain terminates TLS.
@@ -152,8 +152,8 @@ fn merge_listeners(name: String, served: &[Served<'_>]) -> FilterChain {
                 ListenerProtocol::Tls => (Vec::new(), true, true),
                 ListenerProtocol::Tcp => (Vec::new(), false, true),
             };
-            Attached { name, route, schemes, has_names, has_streams, ports, health_path: *health_path }
+            AttachedRoute { name, route, schemes, has_names, has_streams, ports, health_path: *health_path }
         })
     });
-    FilterChain { name: name.into(), protocol, tls: Arc::new(tls), routes: Routes::build(attached.collect()) }
+    FilterChain { name: name.into(), protocol, tls: Arc::new(tls), routes: RouteTable::build(attached.collect()) }
 }

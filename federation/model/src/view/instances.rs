@@ -10,9 +10,9 @@ use std::sync::Arc;
 
 use imbl::OrdMap;
 
-use super::{InstancesByCluster, RemoteCluster, Sources};
+use super::{InstancesByCluster, RemoteCluster, ViewSources};
 use crate::name::{ClusterName, Label, ServiceName};
-use crate::registry::exports::Offers;
+use crate::registry::exports::ExportsByCluster;
 use crate::rules::external::is_metadata_service;
 use crate::service::headless::{EXPORTED_INSTANCES_MAX, NamedInstance};
 use crate::service::{Endpoint, Export, LocalService};
@@ -30,18 +30,18 @@ pub struct AliasedInstance {
     pub vip: Option<IpAddr>,
 }
 
-impl Sources {
+impl ViewSources {
     /// Returns a headless service's instances by cluster, and the aliased instances among them. `None` if the service
     /// is not headless.
     pub(super) fn headless_instances(
         &self,
         name: &ServiceName,
-        offers: Option<&Offers>,
+        offers: Option<&ExportsByCluster>,
         clusters: &OrdMap<ClusterName, Arc<RemoteCluster>>,
         local: Option<&LocalService>,
         endpoints: &[Endpoint],
     ) -> Option<(InstancesByCluster, Arc<[AliasedInstance]>)> {
-        let is_headless = match offers.and_then(Offers::oldest) {
+        let is_headless = match offers.and_then(ExportsByCluster::oldest) {
             Some(oldest) => oldest.export.is_headless(),
             None => local.is_some_and(LocalService::is_headless),
         };
@@ -52,7 +52,7 @@ impl Sources {
         let mut all: InstancesByCluster =
             own.map(|local| (self.site.cluster.clone(), local.instances(endpoints))).into_iter().collect();
         let mut aliased = Vec::new();
-        for (cluster, offer) in offers.into_iter().flat_map(Offers::iter) {
+        for (cluster, offer) in offers.into_iter().flat_map(ExportsByCluster::iter) {
             let Some(remote) = clusters.get(cluster) else { continue };
             let keeps_address = |one: &NamedInstance| one.addressable || !self.has_alias(&offer.export, &one.hostname);
             let (mut known, others): (Vec<_>, Vec<_>) =
@@ -77,7 +77,7 @@ impl Sources {
         // no such names: Kubernetes omits these pods.
         let is_named = || match export.instances().count() {
             EXPORTED_INSTANCES_MAX.. => export.instances().any(|named| named == hostname),
-            _ => export.instances().any(|named| is_address(named) || !is_address(hostname)),
+            _ => export.instances().any(|named| is_dashed_address(named) || !is_dashed_address(hostname)),
         };
         !self.has_flat_network && (self.catalog.imports.is_some() || (self.vip_range.is_some() && is_named()))
     }
@@ -104,6 +104,6 @@ impl Sources {
 }
 
 /// Whether a host name is an IP address written with dashes, such as `10-0-0-1`.
-fn is_address(name: &Label) -> bool {
+fn is_dashed_address(name: &Label) -> bool {
     [".", ":"].into_iter().any(|separator| name.as_str().replace('-', separator).parse::<IpAddr>().is_ok())
 }

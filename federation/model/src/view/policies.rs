@@ -35,7 +35,7 @@ impl View {
             let selecting = policy.selects.iter().filter(|selector| self.selects_port(selector, target, port));
             let waypoint = selecting.map(|selector| selector.split_waypoint().0).max()?;
             let waypoint = waypoint.map(|account| SpiffeId::workload(self.site.trust_domain(), account.clone()));
-            Some(AppliedPolicy { name, says: &policy.says, waypoint })
+            Some(AppliedPolicy { name, access_rules: &policy.says, waypoint })
         })
     }
 
@@ -62,7 +62,9 @@ impl View {
             }
         }
         let scopes = scopes.into_iter().filter(|(_, ports)| ports.as_ref().is_none_or(|ports| !ports.is_empty()));
-        scopes.map(|(waypoint, ports)| ports.map_or(Selector::All, Selector::Ports).behind(waypoint.cloned())).collect()
+        scopes
+            .map(|(waypoint, ports)| ports.map_or(Selector::All, Selector::Ports).with_waypoint(waypoint.cloned()))
+            .collect()
     }
 
     /// The `Telemetry` objects that apply at `target`.

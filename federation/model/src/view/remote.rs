@@ -9,12 +9,12 @@ use crate::name::locality::{Locality, Proximity};
 use crate::name::spiffe::{Principal, SpiffeId, WorkloadName};
 use crate::name::{ClusterName, Label};
 use crate::registry::node::NodeId;
-use crate::service::selection::{SidecarId, Sidecars, VariantId};
+use crate::service::selection::{SidecarGroups, SidecarId, VariantId};
 use crate::service::{Capacity, ClusterTrust};
 
 /// A gateway of another cluster, at one address.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Gateway {
+pub struct GatewayEndpoint {
     /// Its name, as in its SPIFFE ID.
     pub name: Label,
     /// The gateway's east-west address, or the address of a relay that forwards sessions to it.
@@ -26,9 +26,9 @@ pub struct Gateway {
     /// Whether the local cluster's gateway can reach it.
     pub reach: Reach,
     /// Whether it supports session affinity: it sends the sessions of a group of clients to one instance.
-    pub keeps_clients: bool,
+    pub supports_affinity: bool,
     /// Whether it forwards a session to the specific sidecar that the TLS server name selects.
-    pub knows_sidecars: bool,
+    pub can_select_sidecar: bool,
 }
 
 /// Another member of the federation.
@@ -44,22 +44,22 @@ pub struct RemoteCluster {
     pub trust: ClusterTrust,
     /// Its gateways, by id. Further addresses of a gateway have ids of their own, so that sidecars of version 0.2.0 use
     /// them too.
-    pub gateways: BTreeMap<NodeId, Gateway>,
+    pub gateways: BTreeMap<NodeId, GatewayEndpoint>,
 }
 
 impl RemoteCluster {
     /// The gateways at `east_west` that are not down.
-    pub fn up_at(&self, east_west: SocketAddr) -> impl Iterator<Item = &Gateway> {
+    pub fn live_gateways_at(&self, east_west: SocketAddr) -> impl Iterator<Item = &GatewayEndpoint> {
         self.gateways.values().filter(move |gateway| gateway.east_west == east_west && gateway.reach != Reach::Down)
     }
 
     /// Whether a session through `east_west` can select a specific sidecar. All gateways at the address must support
     /// this, unless they are down, because a load balancer may choose any of them.
     #[must_use]
-    pub fn knows_sidecars_at(&self, east_west: SocketAddr) -> bool {
+    pub fn can_select_sidecar_at(&self, east_west: SocketAddr) -> bool {
         let there = || self.gateways.values().filter(|gateway| gateway.east_west == east_west);
-        there().any(|gateway| gateway.knows_sidecars)
-            && there().all(|gateway| gateway.knows_sidecars || gateway.reach == Reach::Down)
+        there().any(|gateway| gateway.can_select_sidecar)
+            && there().all(|gateway| gateway.can_select_sidecar || gateway.reach == Reach::Down)
     }
 }
 
@@ -73,28 +73,28 @@ pub struct RemoteBackend {
     /// The workload identities that may serve the service in that cluster.
     pub identities: BTreeSet<WorkloadName>,
     /// Whether the cluster's gateways may terminate TLS for the service, presenting their own identity.
-    pub terminated: bool,
+    pub gateway_terminates_tls: bool,
     /// The numbers of ready and total instances; both are 1 until the cluster's gateway has reported.
     pub capacity: Capacity,
     /// The selected variant; `None` for all instances.
     pub variant: Option<VariantId>,
     /// The sidecars of all variants, as far as they are known.
-    pub sidecars: Sidecars,
+    pub sidecars: SidecarGroups,
 }
 
 impl RemoteBackend {
     /// Whether a server with identity `id` may serve this backend (secure naming).
     #[must_use]
-    pub fn may_answer(&self, id: &SpiffeId) -> bool {
+    pub fn accepts_server_identity(&self, id: &SpiffeId) -> bool {
         id.trust_domain.cluster == self.cluster.name
             && match &id.principal {
                 Principal::Workload(workload) => self.identities.contains(workload),
-                Principal::Gateway(_) => self.terminated,
+                Principal::Gateway(_) => self.gateway_terminates_tls,
             }
     }
 
     /// The sidecars of the selected variant.
-    pub fn own_sidecars(&self) -> impl Iterator<Item = SidecarId> + '_ {
+    pub fn variant_sidecars(&self) -> impl Iterator<Item = SidecarId> + '_ {
         let is_meant = |variant: Option<VariantId>| self.variant.is_none() || variant == self.variant;
         let groups = self.sidecars.iter().filter(move |group| is_meant(group.variant));
         groups.flat_map(|group| group.ids.iter().copied())

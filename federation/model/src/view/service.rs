@@ -4,21 +4,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use super::extent::Derived;
+use super::extent::DerivedService;
 use super::{AliasedInstance, ClusterIps, Extent, NamedCluster, RemoteBackend, Steering};
 use crate::name::{ClusterName, Label, ServiceName};
-use crate::rules::http::{ByNamespace, ServiceRoutes};
+use crate::rules::http::{RoutesByNamespace, ServiceRoutes};
 use crate::rules::tenancy::OTHER_CLIENTS;
 use crate::rules::traffic::{LocalityShare, TrafficPolicy};
-use crate::service::headless::{Instances, NamedInstance};
+use crate::service::headless::{NamedInstance, NamedInstances};
 use crate::service::selection::{
-    Labels, SIDECARS_PER_SERVICE_MAX, Selection, SidecarGroup, SidecarId, Sidecars, VARIANTS_PER_SERVICE_MAX, Variant,
-    VariantId, Variants,
+    Labels, SIDECARS_PER_SERVICE_MAX, Selection, SidecarGroup, SidecarGroups, SidecarId, VARIANTS_PER_SERVICE_MAX,
+    Variant, VariantId, Variants,
 };
 use crate::service::{AppProtocol, Capacity, Endpoint, ExportTo, Preference, ServicePort, TunnelRules};
 
 /// The instances of a headless service.
-pub type InstancesByCluster = BTreeMap<ClusterName, Instances>;
+pub type InstancesByCluster = BTreeMap<ClusterName, NamedInstances>;
 
 /// The instances of a subset.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -95,15 +95,15 @@ pub struct Service {
     /// The routes for requests from the local cluster's clients. Without any, requests go to the service itself.
     pub routes: ServiceRoutes,
     /// The routes for clients in namespaces that have routes of their own for this service.
-    pub consumer_routes: Arc<ByNamespace>,
+    pub consumer_routes: Arc<RoutesByNamespace>,
     /// The policy and subsets for clients in namespaces that follow other DestinationRules than the rest.
     pub consumer_traffic: Arc<BTreeMap<Label, ConsumerTraffic>>,
     /// The ready instances, if the service is headless.
     pub headless: Option<InstancesByCluster>,
     /// The instances of other clusters that get a virtual address here. Set only on gateways.
-    pub aliased: Arc<[AliasedInstance]>,
+    pub aliased_instances: Arc<[AliasedInstance]>,
     /// Whether a client stays with an instance (session affinity).
-    pub keeps_clients: bool,
+    pub has_session_affinity: bool,
     /// The local instances that local clients prefer.
     pub preference: Preference,
     /// Whether calls for the local instances go to other clusters while none of these is ready.
@@ -111,14 +111,14 @@ pub struct Service {
     /// Whether failover is enabled and the last ready local instances are terminating.
     pub is_terminating: bool,
     /// Whether brownout failover is enabled: calls may move from a reachable but degraded cluster to a healthier one.
-    pub compares_clusters: bool,
+    pub has_brownout_failover: bool,
     /// The unrestricted service, if this copy has only the local instances and failover is enabled. Only brownout
     /// failover uses it.
     pub alternatives: Option<Arc<Self>>,
     /// The shares, priorities and evacuations of the exporting clusters, if there are any.
     pub steering: Option<Arc<Steering>>,
     /// The cached copy of the service for [`Extent::Diverted`].
-    pub diverted: Derived,
+    pub diverted: DerivedService,
     /// The rules for opaque TCP connections and CONNECT tunnels to local instances; `None` for the defaults.
     pub tunnels: Option<Arc<TunnelRules>>,
     /// Set if this is a subset of a service.
@@ -151,15 +151,15 @@ impl Service {
             consumer_routes: Arc::default(),
             consumer_traffic: Arc::default(),
             headless: None,
-            aliased: Arc::default(),
-            keeps_clients: false,
+            aliased_instances: Arc::default(),
+            has_session_affinity: false,
             preference: Preference::None,
             fails_over: false,
             is_terminating: false,
-            compares_clusters: true,
+            has_brownout_failover: true,
             alternatives: None,
             steering: None,
-            diverted: Derived::default(),
+            diverted: DerivedService::default(),
             tunnels: None,
             subset: None,
             subsets: Arc::default(),
@@ -178,10 +178,10 @@ impl Service {
                 contested_ports: self.contested_ports.clone(),
                 steering: self.steering.clone(),
                 is_terminating: self.is_terminating,
-                compares_clusters: self.compares_clusters,
+                has_brownout_failover: self.has_brownout_failover,
                 remotes: self.remotes.iter().flat_map(|remote| members.backends_in(remote)).collect(),
                 traffic: members.traffic.clone(),
-                keeps_clients: self.keeps_clients,
+                has_session_affinity: self.has_session_affinity,
                 preference: self.preference,
                 // A version that the local cluster does not run must be served by another cluster.
                 fails_over: self.fails_over || (self.exported_here && endpoints.is_empty()),
@@ -242,12 +242,12 @@ impl Service {
     }
 
     /// The capacity of the local instances that match `is_selected`.
-    pub(super) fn own_capacity(&self, is_selected: impl Fn(&Endpoint) -> bool) -> Capacity {
+    pub(super) fn local_capacity(&self, is_selected: impl Fn(&Endpoint) -> bool) -> Capacity {
         let count = |fits: &dyn Fn(&Endpoint) -> bool| {
             let endpoints = self.endpoints.iter().filter(|endpoint| is_selected(endpoint) && fits(endpoint));
             u32::try_from(endpoints.count()).unwrap_or(u32::MAX)
         };
-        Capacity { ready: count(&|one| one.answers_any()), total: count(&|one| !one.secondary) }
+        Capacity { ready: count(&|one| one.has_healthy_port()), total: count(&|one| !one.secondary) }
     }
 
     /// The variants of the local instances.
@@ -256,26 +256,26 @@ impl Service {
             self.endpoints.iter().filter_map(|endpoint| endpoint.labels.as_ref()).collect();
         let variant = |labels: &Arc<Labels>| Variant {
             labels: Labels::clone(labels),
-            capacity: self.own_capacity(|endpoint| endpoint.labels.as_ref() == Some(labels)),
+            capacity: self.local_capacity(|endpoint| endpoint.labels.as_ref() == Some(labels)),
         };
         labels.into_iter().take(VARIANTS_PER_SERVICE_MAX).map(variant).collect()
     }
 
     /// The sidecars of the healthy local instances, grouped by the `known` variants. Empty if there are too many to
     /// list.
-    pub(super) fn own_sidecars(&self, known: &Variants) -> Sidecars {
+    pub(super) fn own_sidecars(&self, known: &Variants) -> SidecarGroups {
         let variant_of = |endpoint: &Endpoint| {
             let labels = endpoint.labels.as_deref()?;
             known.iter().any(|variant| variant.labels == *labels).then(|| VariantId::of(labels))
         };
         let mut groups: BTreeMap<Option<VariantId>, BTreeSet<SidecarId>> = BTreeMap::new();
-        for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.answers_any()) {
+        for endpoint in self.endpoints.iter().filter(|endpoint| endpoint.has_healthy_port()) {
             let Some(port) = endpoint.sidecar_port else { continue };
             let id = SidecarId::of(SocketAddr::new(endpoint.address, port));
             groups.entry(variant_of(endpoint)).or_default().insert(id);
         }
         if groups.values().map(BTreeSet::len).sum::<usize>() > SIDECARS_PER_SERVICE_MAX {
-            return Sidecars::default();
+            return SidecarGroups::default();
         }
         groups.into_iter().map(|(variant, ids)| SidecarGroup { variant, ids: ids.into_iter().collect() }).collect()
     }
@@ -292,9 +292,9 @@ impl Service {
         };
         let is_meant = |endpoint: &&Endpoint| match selection {
             Selection::Instance(_) => Some(endpoint.address) == named,
-            Selection::Any { variant, .. } => endpoint.is_of(*variant),
-            Selection::Plain { variant, .. } => endpoint.sidecar_port.is_none() && endpoint.is_of(*variant),
-            Selection::Sidecar { id, variant } => has_id(endpoint, id) && endpoint.is_of(*variant),
+            Selection::Any { variant, .. } => endpoint.matches_variant(*variant),
+            Selection::Plain { variant, .. } => endpoint.sidecar_port.is_none() && endpoint.matches_variant(*variant),
+            Selection::Sidecar { id, variant } => has_id(endpoint, id) && endpoint.matches_variant(*variant),
             Selection::Exactly(id) => has_id(endpoint, id),
         };
         Self { endpoints: self.endpoints.iter().filter(is_meant).cloned().collect(), ..self.clone() }
@@ -303,7 +303,7 @@ impl Service {
     /// Whether the instance at `address` in the local `cluster` no longer matches `selection`: its labels differ, or
     /// the selected host name has moved. Readiness is ignored.
     #[must_use]
-    pub fn contradicts(&self, cluster: &ClusterName, selection: &Selection, address: IpAddr) -> bool {
+    pub fn violates_selection(&self, cluster: &ClusterName, selection: &Selection, address: IpAddr) -> bool {
         match selection {
             Selection::Instance(hostname) => {
                 let own = || {
@@ -314,7 +314,7 @@ impl Service {
                 own().any(|(has_name, is_there)| has_name != is_there) && !own().any(|both| both == (true, true))
             }
             Selection::Any { variant, .. } | Selection::Plain { variant, .. } | Selection::Sidecar { variant, .. } => {
-                self.endpoints_at(address).first().is_some_and(|endpoint| !endpoint.is_of(*variant))
+                self.endpoints_at(address).first().is_some_and(|endpoint| !endpoint.matches_variant(*variant))
             }
             Selection::Exactly(_) => false,
         }
@@ -409,31 +409,31 @@ impl Service {
     /// or to one instance.
     #[must_use]
     pub fn locality_shares(&self, port: u16) -> &[LocalityShare] {
-        if self.is_divided() { &self.traffic_policy(port).shares } else { &[] }
+        if self.is_split_across_clusters() { &self.traffic_policy(port).shares } else { &[] }
     }
 
     /// Returns the clusters' shares, priorities and evacuations. `None` for calls to one cluster, or to one instance.
     #[must_use]
     pub fn steering(&self) -> Option<&Steering> {
-        self.steering.as_deref().filter(|_| self.is_divided())
+        self.steering.as_deref().filter(|_| self.is_split_across_clusters())
     }
 
-    fn is_divided(&self) -> bool {
+    fn is_split_across_clusters(&self) -> bool {
         self.instance.is_none() && self.spans_clusters() && !matches!(self.alias, Some(Extent::Exporter(_)))
     }
 
     /// Returns the port `number` as the caller's data plane handles it. If clusters disagree on whether it carries
     /// HTTP, the protocol is detected per connection, because both TCP and HTTP ports accept HTTP requests.
     #[must_use]
-    pub fn called_port(&self, number: u16) -> Option<ServicePort> {
+    pub fn port_for_caller(&self, number: u16) -> Option<ServicePort> {
         let port = self.port(number)?;
-        let protocol = if self.is_contested(number) { AppProtocol::Detect } else { port.protocol };
+        let protocol = if self.has_protocol_conflict(number) { AppProtocol::Detect } else { port.protocol };
         Some(ServicePort { protocol, ..port.clone() })
     }
 
     /// Whether `port` is not HTTP here, but a call may reach a cluster that accepts only HTTP on it.
     #[must_use]
-    pub fn is_contested(&self, port: u16) -> bool {
+    pub fn has_protocol_conflict(&self, port: u16) -> bool {
         self.contested_ports.contains(&port) && !self.remotes.is_empty()
     }
 

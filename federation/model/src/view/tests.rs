@@ -15,7 +15,7 @@ use crate::health::Reach;
 use crate::health::{LocalHealth, PeerHealth, PeerTable};
 use crate::name::locality::Proximity;
 use crate::registry::Registry;
-use crate::registry::command::{Command, Entry};
+use crate::registry::command::{Command, RegistryEntry};
 use crate::registry::node::Introduction;
 use crate::registry::node::NodeId;
 use crate::registry::outcome::Outcome;
@@ -37,7 +37,7 @@ struct World {
     peers: PeerTable,
     health: LocalHealth,
     vip_range: Option<IpNet>,
-    agreement: Agreement,
+    agreement: ReplicaFreshness,
     clock: u64,
 }
 
@@ -96,7 +96,7 @@ impl World {
             peers: PeerTable::new(),
             health: LocalHealth::default(),
             vip_range: Some("127.11.0.0/16".parse().expect("a range")),
-            agreement: Agreement::default(),
+            agreement: ReplicaFreshness::default(),
             clock: 0,
         };
         let federation = world.site.federation.clone();
@@ -106,7 +106,7 @@ impl World {
 
     fn apply(&mut self, origin: &str, command: Command) -> Outcome {
         self.clock += 1;
-        let entry = Entry::new(cluster(origin), UnixMillis(self.clock), command);
+        let entry = RegistryEntry::new(cluster(origin), UnixMillis(self.clock), command);
         self.registry.apply(&entry).expect("a legal command")
     }
 
@@ -151,8 +151,8 @@ impl World {
         peer.services.insert(service(name), Capacity { ready, total });
     }
 
-    fn sources(&self) -> Sources {
-        Sources {
+    fn sources(&self) -> ViewSources {
+        ViewSources {
             site: self.site.clone(),
             registry: Arc::new(self.registry.clone()),
             catalog: Arc::new(self.catalog.clone()),
@@ -162,7 +162,7 @@ impl World {
             ingress: Some("public".into()),
             pod_networks: Arc::new([("127.0.11.0/24".parse().expect("a network"), cluster("us-west"))]),
             has_flat_network: false,
-            compares_clusters: true,
+            has_brownout_failover: true,
             health_path: None,
             forwarders: Arc::default(),
             agreement: self.agreement.clone(),
@@ -329,7 +329,7 @@ fn federated_says_that_the_name_exists_and_exported_here_that_others_may_call_he
 }
 
 #[test]
-fn capacity_is_one_until_peers_report_it() {
+fn remote_capacity_defaults_to_one_instance_until_a_health_report() {
     let mut world = World::new();
     let first = world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     let second = world.join(introduction("us-west", "gw-2", "us-west-2", 3));
@@ -383,11 +383,11 @@ fn probes_say_which_ports_of_an_endpoint_answer() {
     let unchanged = service_of(&world.build(), "shop/reviews");
     assert!(Arc::ptr_eq(&unchanged.endpoints, &world.catalog.services[&service("shop/reviews")].endpoints));
 
-    world.health.silent.insert(([127, 0, 11, 21], 15006).into());
-    world.health.silent.insert(([127, 0, 11, 22], 8080).into());
-    world.health.silent.insert(([127, 0, 11, 23], 9080).into());
+    world.health.unresponsive.insert(([127, 0, 11, 21], 15006).into());
+    world.health.unresponsive.insert(([127, 0, 11, 22], 8080).into());
+    world.health.unresponsive.insert(([127, 0, 11, 23], 9080).into());
     let reviews = service_of(&world.build(), "shop/reviews");
-    let answers: Vec<bool> = reviews.endpoints.iter().map(|endpoint| endpoint.answers(9080)).collect();
+    let answers: Vec<bool> = reviews.endpoints.iter().map(|endpoint| endpoint.is_healthy_on(9080)).collect();
     assert_eq!(answers, [false, false, true], "9080 is the service's port, nobody listens there");
     assert!(reviews.endpoints.iter().all(|endpoint| endpoint.ready), "a probe is a hint");
 }
@@ -402,7 +402,7 @@ fn an_instance_is_healthy_only_in_the_services_whose_check_it_has_passed() {
         local.health =
             Some(Arc::new(HealthCheck { path: Some(path.to_owned()), port: None, every, healthy: 2, unhealthy: 3 }));
         local.tunnels = Some(Arc::new(TunnelRules { closes_connections, ..TunnelRules::default() }));
-        [21, 22].map(|host| (local.check_of(&service(name), &endpoint(host)).expect("a check"), ()))
+        [21, 22].map(|host| (local.health_check_key(&service(name), &endpoint(host)).expect("a check"), ()))
     };
     let [primary, _] = check(&mut world, "shop/db", "/primary", true);
     let [_, replica] = check(&mut world, "shop/db-read", "/replica", false);
@@ -410,7 +410,7 @@ fn an_instance_is_healthy_only_in_the_services_whose_check_it_has_passed() {
     let mut states = |world: &World| {
         builder.next(world.sources());
         let state = |one: &Endpoint| {
-            if one.answers(9080) {
+            if one.is_healthy_on(9080) {
                 "healthy"
             } else if one.ready {
                 "last resort"
@@ -430,7 +430,7 @@ fn an_instance_is_healthy_only_in_the_services_whose_check_it_has_passed() {
 }
 
 #[test]
-fn a_dual_stack_pod_is_one_instance_at_the_address_that_answers() {
+fn dual_stack_pod_is_one_instance_at_the_address_that_passes_probes() {
     let mut world = World::new();
     world.runs("shop/reviews", true, &[endpoint(21), endpoint(22), endpoint(23)]);
     let address = |last: u8| IpAddr::from([127, 0, 11, last]);
@@ -442,7 +442,7 @@ fn a_dual_stack_pod_is_one_instance_at_the_address_that_answers() {
         endpoints.iter().filter(|endpoint| !endpoint.secondary).map(|endpoint| endpoint.address).collect()
     };
     assert_eq!(addresses(&world), [address(21), address(23)]);
-    world.health.silent.insert((address(21), 8080).into());
+    world.health.unresponsive.insert((address(21), 8080).into());
     assert_eq!(addresses(&world), [address(22), address(23)]);
 }
 
@@ -452,7 +452,7 @@ fn only_named_identities_of_that_cluster_may_answer() {
     world.join(introduction("us-west", "gw-1", "us-west-2", 2));
     world.export("us-west", "shop/reviews", http());
     let may = |world: &World, id: &str| {
-        service_of(&world.build(), "shop/reviews").remotes[0].may_answer(&id.parse().expect("an identity"))
+        service_of(&world.build(), "shop/reviews").remotes[0].accepts_server_identity(&id.parse().expect("an identity"))
     };
     assert!(may(&world, "spiffe://us-west.acme.mesh/ns/shop/sa/reviews"));
     assert!(!may(&world, "spiffe://us-west.acme.mesh/ns/shop/sa/ratings"));

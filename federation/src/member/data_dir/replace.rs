@@ -11,11 +11,11 @@ use isthmus_model::value::time::UnixMillis;
 
 use super::{DataDir, DataDirError};
 
-const NEXT: &str = "membership.next";
-const REPLACED: &str = "membership.old";
+const NEXT_MEMBERSHIP_DIR: &str = "membership.next";
+const OLD_MEMBERSHIP_DIR: &str = "membership.old";
 
 /// Treats `NotFound` as success, and adds `path` to any other error.
-fn unless_missing(path: &Path, result: std::io::Result<()>) -> Result<(), DataDirError> {
+fn ignore_not_found(path: &Path, result: std::io::Result<()>) -> Result<(), DataDirError> {
     match result {
         Err(source) if source.kind() != ErrorKind::NotFound => {
             Err(DataDirError::Io { path: path.display().to_string(), source })
@@ -29,7 +29,7 @@ impl DataDir {
     ///
     /// # Errors
     /// [`DataDirError::Io`].
-    pub fn put_membership_aside(&self, now: UnixMillis) -> Result<(), DataDirError> {
+    pub fn archive_membership(&self, now: UnixMillis) -> Result<(), DataDirError> {
         self.move_membership(&self.path.join(format!("lost-{}", now.0)))
     }
 
@@ -38,7 +38,7 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError::Io`].
     pub fn next_membership(&self) -> Result<Self, DataDirError> {
-        Self::open(&self.path.join(NEXT))
+        Self::open(&self.path.join(NEXT_MEMBERSHIP_DIR))
     }
 
     /// Installs the staged membership, if its join is complete. Only the most recently replaced membership is kept.
@@ -46,16 +46,16 @@ impl DataDir {
     /// # Errors
     /// [`DataDirError::Io`].
     pub fn adopt_next_membership(&self) -> Result<(), DataDirError> {
-        let (next, replaced) = (Self { path: self.path.join(NEXT) }, self.path.join(REPLACED));
+        let (next, replaced) = (Self { path: self.path.join(NEXT_MEMBERSHIP_DIR) }, self.path.join(OLD_MEMBERSHIP_DIR));
         if !next.node_file().exists() {
             return Ok(());
         }
         if self.node_file().exists() {
-            unless_missing(&replaced, fs::remove_dir_all(&replaced))?;
+            ignore_not_found(&replaced, fs::remove_dir_all(&replaced))?;
             self.move_membership(&replaced)?;
         }
         next.move_membership(&self.path)?;
-        unless_missing(&next.path, fs::remove_dir_all(&next.path))
+        ignore_not_found(&next.path, fs::remove_dir_all(&next.path))
     }
 
     fn move_membership(&self, to: &Path) -> Result<(), DataDirError> {
@@ -69,8 +69,8 @@ impl DataDir {
             self.protocols_path(),
             self.node_file(),
         ] {
-            unless_missing(&path, fs::rename(&path, to.join(path.file_name().unwrap_or_default())))?;
+            ignore_not_found(&path, fs::rename(&path, to.join(path.file_name().unwrap_or_default())))?;
         }
-        unless_missing(to, fs::File::open(to).and_then(|directory| directory.sync_all()))
+        ignore_not_found(to, fs::File::open(to).and_then(|directory| directory.sync_all()))
     }
 }

@@ -20,7 +20,7 @@ use crate::raft::leadership::{Leadership, confirms_claim};
 use crate::raft::message;
 use crate::raft::types::LogId;
 use crate::rpc::caller::{self, GatewayCaller};
-use crate::rpc::peer::{Peer, check_sender};
+use crate::rpc::peer::{RaftPeer, check_sender};
 
 /// Whether `willing` contains a majority of each voter set. During joint consensus there are two sets.
 fn is_quorum(willing: &BTreeSet<NodeId>, configs: &[BTreeSet<NodeId>]) -> bool {
@@ -57,14 +57,14 @@ impl Election {
         let members = self.raft.metrics().borrow().membership_config.clone();
         let others = voters.iter().filter(|voter| **voter != own);
         let peers = others.filter_map(|voter| Some((*voter, members.membership().get_node(voter)?.clone())));
-        let peers: Vec<(NodeId, Peer)> = peers.collect();
+        let peers: Vec<(NodeId, RaftPeer)> = peers.collect();
         peers
             .into_iter()
             .map(|(voter, peer)| async move { (voter, self.request_pre_vote(own, voter, &peer, last).await) })
             .collect()
     }
 
-    pub(super) fn candidacy(&self, own: NodeId, last: Option<LogId>) -> Candidacy {
+    pub(super) fn pre_vote_request(&self, own: NodeId, last: Option<LogId>) -> Candidacy {
         let (term, leader, index) = message::position(last);
         Candidacy {
             node: own,
@@ -76,13 +76,20 @@ impl Election {
         }
     }
 
-    async fn request_pre_vote(&self, own: NodeId, voter: NodeId, peer: &Peer, last: Option<LogId>) -> Option<Opinion> {
+    async fn request_pre_vote(
+        &self,
+        own: NodeId,
+        voter: NodeId,
+        peer: &RaftPeer,
+        last: Option<LogId>,
+    ) -> Option<Opinion> {
         let address = peer.0.as_ref()?;
         let mut client = ElectionClient::new(self.dialer.channel(address));
         let asked = Instant::now();
-        let answer = timeout(self.pace.timing().heartbeat, client.canvass(Request::new(self.candidacy(own, last))))
-            .await
-            .ok()?;
+        let answer =
+            timeout(self.pace.timing().heartbeat, client.canvass(Request::new(self.pre_vote_request(own, last))))
+                .await
+                .ok()?;
         match answer {
             Ok(opinion) => {
                 let opinion = opinion.into_inner();
@@ -90,7 +97,7 @@ impl Election {
                 self.dialer.link(address).record(asked.elapsed());
                 self.clocks.record_sample(voter, opinion.clock_ms, Some(asked.elapsed()));
                 if let Some(micros) = opinion.distance_us {
-                    self.note_distance(voter, Duration::from_micros(micros));
+                    self.record_distance(voter, Duration::from_micros(micros));
                 }
                 Some(opinion)
             }
@@ -107,7 +114,7 @@ impl Election {
         while answers.next().await.is_some() {}
     }
 
-    fn note_distance(&self, voter: NodeId, distance: Duration) {
+    fn record_distance(&self, voter: NodeId, distance: Duration) {
         let mut distances = self.shared.distances.lock();
         distances.retain(|_, (_, at)| at.elapsed() <= DISTANCE_FRESH);
         if distances.len() < NODES_MAX {

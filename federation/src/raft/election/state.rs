@@ -15,14 +15,14 @@ use tokio::time::Instant;
 use crate::raft::clocks::Clocks;
 use crate::raft::config::heartbeat_interval;
 use crate::raft::lineage::LineageCheck;
-use crate::raft::network::Network;
-use crate::raft::pace::Pace;
+use crate::raft::network::RaftClientFactory;
+use crate::raft::pace::AdaptiveTiming;
 use crate::raft::status::QuorumAck;
 use crate::raft::store::LogStore;
 use crate::raft::types::{LogId, Raft};
 use crate::raft::writer::{Suspension, Writer};
 use crate::rpc::dial::Dialer;
-use crate::rpc::peer::Peer;
+use crate::rpc::peer::RaftPeer;
 
 /// The tick of the election loop: a small fraction of any timeout.
 pub(super) const LOOK_INTERVAL: Duration = Duration::from_millis(50);
@@ -40,42 +40,42 @@ pub(crate) struct Election {
     pub(super) quorum: QuorumAck,
     pub(super) writer: Writer,
     /// While the suspension is active, the leader sends no entries.
-    rest: Suspension,
-    pub(super) pace: Pace,
+    suspension: Suspension,
+    pub(super) pace: AdaptiveTiming,
     pub(super) shared: Arc<ElectionState>,
 }
 
 pub(super) struct ElectionState {
     /// When this replica last received a leader's message or granted a vote.
-    heard: Mutex<Instant>,
+    last_contact: Mutex<Instant>,
     /// The distance that each voter reported: its median round trip to the others.
     pub(super) distances: Mutex<BTreeMap<NodeId, (Duration, Instant)>>,
     pub(super) handing_over: AtomicBool,
 }
 
-pub(super) fn voters(metrics: &RaftMetrics<NodeId, Peer>) -> BTreeSet<NodeId> {
+pub(super) fn voters(metrics: &RaftMetrics<NodeId, RaftPeer>) -> BTreeSet<NodeId> {
     metrics.membership_config.membership().voter_ids().collect()
 }
 
 impl Election {
     /// Elections use the same connections and checks as the replica's `network`.
-    pub(crate) fn new(raft: Raft, writer: Writer, network: Network) -> Self {
-        let Network { log, dialer, lineage, clocks, quorum, rest, pace, .. } = network;
+    pub(crate) fn new(raft: Raft, writer: Writer, network: RaftClientFactory) -> Self {
+        let RaftClientFactory { log, dialer, lineage, clocks, quorum, rest: suspension, pace, .. } = network;
         let shared = ElectionState {
-            heard: Mutex::new(Instant::now()),
+            last_contact: Mutex::new(Instant::now()),
             distances: Mutex::default(),
             handing_over: AtomicBool::default(),
         };
-        Self { raft, log, dialer, lineage, clocks, quorum, writer, rest, pace, shared: Arc::new(shared) }
+        Self { raft, log, dialer, lineage, clocks, quorum, writer, suspension, pace, shared: Arc::new(shared) }
     }
 
     /// Resets the election timer, after a leader's message or a granted vote.
     pub(crate) fn record_contact(&self) {
-        *self.shared.heard.lock() = Instant::now();
+        *self.shared.last_contact.lock() = Instant::now();
     }
 
     pub(super) fn last_heard(&self) -> Instant {
-        *self.shared.heard.lock()
+        *self.shared.last_contact.lock()
     }
 
     /// Whether this replica has been without a leader for long enough to vote for another.
@@ -93,7 +93,7 @@ impl Election {
         if sends_heartbeats && self.shared.handing_over.load(Ordering::Relaxed) {
             return;
         }
-        self.rest.set_suspended(!sends_heartbeats);
+        self.suspension.set_suspended(!sends_heartbeats);
         self.writer.close(!sends_heartbeats);
     }
 
@@ -102,7 +102,7 @@ impl Election {
         loop {
             tokio::time::sleep(heartbeat_interval(self.pace.configured())).await;
             let leads = self.raft.metrics().borrow().state.is_leader();
-            if leads && !self.rest.is_set() {
+            if leads && !self.suspension.is_set() {
                 // Fails only when the replica has stopped, which its status reports.
                 let _ = self.raft.trigger().heartbeat().await;
             }
@@ -112,7 +112,7 @@ impl Election {
     /// Returns the median round-trip time to each other voter; `None` for a voter without samples.
     pub(super) fn round_trips(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Vec<Option<Duration>> {
         let members = self.raft.metrics().borrow().membership_config.clone();
-        let usual = |voter| self.dialer.link(members.membership().get_node(voter)?.0.as_ref()?).round_trip().usual();
+        let usual = |voter| self.dialer.link(members.membership().get_node(voter)?.0.as_ref()?).round_trip().median();
         voters.iter().filter(|voter| **voter != own).map(usual).collect()
     }
 

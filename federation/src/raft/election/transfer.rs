@@ -19,7 +19,7 @@ use crate::raft::config::leader_lease;
 const GAIN_MIN: Duration = Duration::from_millis(10);
 
 /// The voters that could lead at once, each with its reported median round trip to the others.
-type Candidates = BTreeMap<NodeId, Option<Duration>>;
+type TransferCandidates = BTreeMap<NodeId, Option<Duration>>;
 
 /// The reason that leadership was not transferred.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
@@ -56,12 +56,12 @@ impl Drop for HandingOver<'_> {
 }
 
 impl Election {
-    fn transfer_candidates(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> Candidates {
+    fn transfer_candidates(&self, own: NodeId, voters: &BTreeSet<NodeId>) -> TransferCandidates {
         let metrics = self.raft.metrics().borrow().clone();
         let distances = self.shared.distances.lock();
         let in_step = |voter: &NodeId| {
             let matched = metrics.replication.as_ref()?.get(voter)?.as_ref()?;
-            let lately = self.clocks.last_heard(*voter)? <= self.pace.timing().election_min;
+            let lately = self.clocks.since_last_contact(*voter)? <= self.pace.timing().election_min;
             (lately && Some(matched.index) >= metrics.last_log_index).then_some(*voter)
         };
         let others = voters.iter().filter(|voter| **voter != own).filter_map(in_step);
@@ -92,7 +92,10 @@ impl Election {
 
     /// Stops accepting writes, waits for a successor that has all entries, suspends heartbeats until the leader lease
     /// expires, and asks the successor to start an election.
-    async fn hand_over_to(&self, choose: impl Fn(&Candidates) -> Option<NodeId>) -> Result<NodeId, NotHandedOver> {
+    async fn hand_over_to(
+        &self,
+        choose: impl Fn(&TransferCandidates) -> Option<NodeId>,
+    ) -> Result<NodeId, NotHandedOver> {
         let metrics = self.raft.metrics().borrow().clone();
         if !metrics.state.is_leader() {
             return Err(NotHandedOver::DoesNotLead);
@@ -123,7 +126,7 @@ impl Election {
         let members = self.raft.metrics().borrow().membership_config.clone();
         let peer = members.membership().get_node(&successor).and_then(|peer| peer.0.clone());
         let peer = peer.ok_or(NotHandedOver::NoSuccessor)?;
-        let candidacy = self.candidacy(own, self.last_entry().await);
+        let candidacy = self.pre_vote_request(own, self.last_entry().await);
         let mut client = ElectionClient::new(self.dialer.channel(&peer));
         client.stand(Request::new(candidacy)).await.map_err(|status: Status| {
             tracing::debug!(successor, %status, "the successor does not stand");
@@ -157,7 +160,7 @@ mod tests {
     }
 
     #[test]
-    fn a_leader_yields_only_to_a_much_nearer_voter() {
+    fn leadership_moves_only_to_a_voter_with_much_lower_latency() {
         for (own, others, expected) in [
             (ms(100), vec![(2, Some(ms(40))), (3, Some(ms(30)))], Some(3)),
             (ms(100), vec![(2, Some(ms(70)))], None),

@@ -18,21 +18,21 @@ pub(super) enum Refused {
     #[error("a snapshot of {0} bytes exceeds the limit of {SNAPSHOT_LEN_MAX} bytes")]
     TooLong(u64),
     #[error("the chunk ends beyond the snapshot's announced length of {0} bytes")]
-    Beyond(u64),
+    ChunkPastEnd(u64),
 }
 
 impl From<Refused> for Status {
     fn from(refused: Refused) -> Self {
         match refused {
             Refused::TooLong(_) => Self::resource_exhausted(refused.to_string()),
-            Refused::Beyond(_) => Self::invalid_argument(refused.to_string()),
+            Refused::ChunkPastEnd(_) => Self::invalid_argument(refused.to_string()),
         }
     }
 }
 
 /// The result of receiving a chunk.
 #[derive(Debug)]
-pub(super) enum Taken {
+pub(super) enum ChunkOutcome {
     /// The offset at which the sender should continue.
     Next(u64),
     /// The snapshot is complete.
@@ -96,15 +96,15 @@ impl Receiving {
         offset: u64,
         data: &[u8],
         now: Instant,
-    ) -> Result<Taken, Refused> {
+    ) -> Result<ChunkOutcome, Refused> {
         if head.len > SNAPSHOT_LEN_MAX {
             return Err(Refused::TooLong(head.len));
         }
         if offset.saturating_add(data.len() as u64) > head.len {
-            return Err(Refused::Beyond(head.len));
+            return Err(Refused::ChunkPastEnd(head.len));
         }
         if self.installed == Some(head.sha256) {
-            return Ok(Taken::Installed);
+            return Ok(ChunkOutcome::Installed);
         }
         let known = self.partial.take().filter(|known| known.digest == head.sha256 && known.len == head.len);
         let mut partial = known.unwrap_or_else(|| Partial::begin(head, now));
@@ -114,10 +114,10 @@ impl Receiving {
         }
         let have = partial.bytes.len() as u64;
         if have == partial.len {
-            return Ok(Taken::Whole(Unchecked { bytes: partial.bytes, announced: partial.digest }));
+            return Ok(ChunkOutcome::Whole(Unchecked { bytes: partial.bytes, announced: partial.digest }));
         }
         self.partial = Some(partial);
-        Ok(Taken::Next(have))
+        Ok(ChunkOutcome::Next(have))
     }
 
     /// Records that the snapshot is installed, because a sender that missed the response may ask again.
@@ -152,13 +152,13 @@ mod tests {
         (0..len).map(|place| (place % 251) as u8 ^ seed).collect()
     }
 
-    fn take(receiving: &mut Receiving, head: &Head, offset: u64, data: &[u8]) -> Result<Taken, Refused> {
+    fn take(receiving: &mut Receiving, head: &Head, offset: u64, data: &[u8]) -> Result<ChunkOutcome, Refused> {
         receiving.accept_chunk(head, offset, data, Instant::now())
     }
 
     fn next(receiving: &mut Receiving, head: &Head, offset: u64, data: &[u8]) -> u64 {
         match take(receiving, head, offset, data) {
-            Ok(Taken::Next(next)) => next,
+            Ok(ChunkOutcome::Next(next)) => next,
             other => panic!("{other:?}"),
         }
     }
@@ -181,9 +181,9 @@ mod tests {
             let fate = lost(exchanges);
             let answer = (fate != Some(false)).then(|| take(receiving, &head, piece.start, data).expect("taken"));
             match (answer, fate) {
-                (Some(Taken::Whole(whole)), _) => return (whole.verify_digest().ok(), sent),
-                (Some(Taken::Next(next)), None) => transfer.go_on(next).expect("goes on"),
-                (Some(Taken::Installed), _) => return (None, sent),
+                (Some(ChunkOutcome::Whole(whole)), _) => return (whole.verify_digest().ok(), sent),
+                (Some(ChunkOutcome::Next(next)), None) => transfer.go_on(next).expect("goes on"),
+                (Some(ChunkOutcome::Installed), _) => return (None, sent),
                 _ if transfer.record_failure().is_err() => transfer = Transfer::new(head.len),
                 _ => {}
             }
@@ -214,7 +214,7 @@ mod tests {
             let piece = transfer.next_range();
             pieces += 1;
             let taken = take(&mut receiving, &head, piece.start, &snapshot[piece.start as usize..piece.end as usize]);
-            if let Ok(Taken::Whole(whole)) = taken {
+            if let Ok(ChunkOutcome::Whole(whole)) = taken {
                 break whole;
             }
         };
@@ -231,7 +231,7 @@ mod tests {
         assert_eq!(next(&mut receiving, &head, 0, &snapshot[..30]), 30, "the answer was lost");
         assert_eq!(next(&mut receiving, &head, 20, &snapshot[20..60]), 30, "an overlap");
         let whole = take(&mut receiving, &head, 30, &snapshot[30..]);
-        assert!(matches!(whole, Ok(Taken::Whole(whole)) if *whole.bytes == snapshot));
+        assert!(matches!(whole, Ok(ChunkOutcome::Whole(whole)) if *whole.bytes == snapshot));
     }
 
     #[test]
@@ -240,13 +240,13 @@ mod tests {
         let head = head(&snapshot);
         let mut damaged = snapshot.clone();
         damaged[40] ^= 1;
-        let Ok(Taken::Whole(whole)) = take(&mut receiving, &head, 0, &damaged) else { panic!("not whole") };
+        let Ok(ChunkOutcome::Whole(whole)) = take(&mut receiving, &head, 0, &damaged) else { panic!("not whole") };
         assert_eq!(whole.verify_digest().expect_err("damaged"), sha256(&damaged));
         assert_eq!(next(&mut receiving, &head, 0, &[]), 0);
-        let Ok(Taken::Whole(whole)) = take(&mut receiving, &head, 0, &snapshot) else { panic!("not whole") };
+        let Ok(ChunkOutcome::Whole(whole)) = take(&mut receiving, &head, 0, &snapshot) else { panic!("not whole") };
         let encoded = whole.verify_digest().expect("good");
         receiving.mark_installed(encoded.digest);
-        assert!(matches!(take(&mut receiving, &head, 50, &snapshot[50..]), Ok(Taken::Installed)));
+        assert!(matches!(take(&mut receiving, &head, 50, &snapshot[50..]), Ok(ChunkOutcome::Installed)));
     }
 
     #[test]
@@ -263,7 +263,7 @@ mod tests {
     }
 
     #[test]
-    fn announced_lengths_are_bounded_and_allocate_nothing() {
+    fn announced_snapshot_length_is_limited_and_not_preallocated() {
         let mut receiving = Receiving::default();
         let huge = Head { len: SNAPSHOT_LEN_MAX, ..head(b"") };
         assert_eq!(next(&mut receiving, &huge, 0, &[1; 1_000]), 1_000);
@@ -272,9 +272,9 @@ mod tests {
         let longer = Head { len: SNAPSHOT_LEN_MAX + 1, ..huge.clone() };
         assert!(matches!(take(&mut receiving, &longer, 0, &[]), Err(Refused::TooLong(_))));
         for offset in [SNAPSHOT_LEN_MAX, u64::MAX] {
-            assert!(matches!(take(&mut receiving, &huge, offset, &[1]), Err(Refused::Beyond(_))));
+            assert!(matches!(take(&mut receiving, &huge, offset, &[1]), Err(Refused::ChunkPastEnd(_))));
         }
         let short = Head { len: 10, ..huge };
-        assert!(matches!(take(&mut receiving, &short, 0, &[1; 11]), Err(Refused::Beyond(10))));
+        assert!(matches!(take(&mut receiving, &short, 0, &[1; 11]), Err(Refused::ChunkPastEnd(10))));
     }
 }

@@ -9,9 +9,9 @@ use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::time::Instant;
 use tonic::Status;
 
-use super::agreed::Agreement;
-use super::partial::{Receiving, Taken, Unchecked};
-use crate::raft::message::{Answer, Head, Position};
+use super::partial::{ChunkOutcome, Receiving, Unchecked};
+use super::verification::SnapshotVerifier;
+use crate::raft::message::{ChunkResponse, Head, WireLogId};
 use crate::raft::store::{Digests, Disk};
 use crate::raft::types::{Encoded, Raft, RegistryRaft};
 use crate::rpc::caller::GatewayCaller;
@@ -25,24 +25,24 @@ pub(crate) struct Receiver {
     raft: Raft,
     disk: Disk,
     digests: Digests,
-    agreement: Agreement,
-    state: Arc<Mutex<State>>,
+    agreement: SnapshotVerifier,
+    state: Arc<Mutex<ReceiverState>>,
 }
 
 #[derive(Default)]
-struct State {
+struct ReceiverState {
     receiving: Receiving,
     /// Whether the task that expires a partial snapshot is running.
     watched: bool,
 }
 
 impl Receiver {
-    pub(crate) fn new(raft: Raft, disk: Disk, digests: Digests, agreement: Agreement) -> Self {
+    pub(crate) fn new(raft: Raft, disk: Disk, digests: Digests, agreement: SnapshotVerifier) -> Self {
         Self { raft, disk, digests, agreement, state: Arc::default() }
     }
 
     /// The digest of the local snapshot whose last entry is at `position`.
-    pub(crate) fn digest_at(&self, position: Position) -> Option<Digest> {
+    pub(crate) fn digest_at(&self, position: WireLogId) -> Option<Digest> {
         self.digests.digest_at(position)
     }
 
@@ -56,24 +56,24 @@ impl Receiver {
         head: Head,
         offset: u64,
         data: &[u8],
-    ) -> Result<Answer, Status> {
+    ) -> Result<ChunkResponse, Status> {
         let stopped = |error| Status::unavailable(format!("the replica stopped: {error}"));
         let own = self.raft.with_raft_state(|state| *state.vote_ref()).await.map_err(stopped)?;
         if head.vote.partial_cmp(&own).is_none_or(std::cmp::Ordering::is_lt) {
-            return Ok(Answer::Settled(own));
+            return Ok(ChunkResponse::Settled(own));
         }
         self.agreement.verify_with_witnesses(&self.raft, caller, &head).await?;
         // Chunks wait here while a snapshot is being installed. Their sender retries.
         let mut state = self.state.clone().lock_owned().await;
         match state.receiving.accept_chunk(&head, offset, data, Instant::now())? {
-            Taken::Next(next) => {
+            ChunkOutcome::Next(next) => {
                 if !std::mem::replace(&mut state.watched, true) {
                     tokio::spawn(forget_when_idle(Arc::downgrade(&self.state)));
                 }
-                Ok(Answer::Next(next))
+                Ok(ChunkResponse::Next(next))
             }
-            Taken::Installed => Ok(Answer::Settled(head.vote)),
-            Taken::Whole(whole) => {
+            ChunkOutcome::Installed => Ok(ChunkResponse::Settled(head.vote)),
+            ChunkOutcome::Whole(whole) => {
                 // A separate task, because the RPC may be cancelled first. The sender then asks again.
                 let installing =
                     tokio::spawn(install_snapshot(self.raft.clone(), self.disk.clone(), state, head, whole));
@@ -86,10 +86,10 @@ impl Receiver {
 async fn install_snapshot(
     raft: Raft,
     disk: Disk,
-    mut state: OwnedMutexGuard<State>,
+    mut state: OwnedMutexGuard<ReceiverState>,
     head: Head,
     whole: Unchecked,
-) -> Result<Answer, Status> {
+) -> Result<ChunkResponse, Status> {
     let (digest, len) = (head.sha256, head.len);
     let snapshot = match disk.run(move || open(&head, whole).map(|encoded| (head, encoded))).await {
         Ok(Ok((head, encoded))) => (head.vote, Snapshot { meta: head.meta, snapshot: Box::new(encoded) }),
@@ -106,7 +106,7 @@ async fn install_snapshot(
         state.receiving.mark_installed(digest);
         tracing::info!(%digest, len, "installed a snapshot of the registry");
     }
-    Ok(Answer::Settled(installed.vote))
+    Ok(ChunkResponse::Settled(installed.vote))
 }
 
 /// Verifies and parses a snapshot before the Raft library gets it, because an unreadable one is fatal there.
@@ -126,7 +126,7 @@ fn open(head: &Head, whole: Unchecked) -> Result<Encoded, Status> {
 }
 
 /// Drops the partial snapshot once it has been idle for [`PART_KEPT`]. Ends when there is none.
-async fn forget_when_idle(state: std::sync::Weak<Mutex<State>>) {
+async fn forget_when_idle(state: std::sync::Weak<Mutex<ReceiverState>>) {
     let mut wait = PART_KEPT;
     loop {
         tokio::time::sleep(wait).await;
@@ -156,13 +156,13 @@ mod tests {
 
     #[tokio::test(start_paused = true)]
     async fn a_part_is_dropped_once_nothing_has_come_for_long() {
-        let state = Arc::<Mutex<State>>::default();
+        let state = Arc::<Mutex<ReceiverState>>::default();
         let bytes = [7; 100];
         let head = Head { vote: Vote::new(1, 1), meta: SnapshotMeta::default(), len: 100, sha256: sha256(&bytes) };
         let take = async |offset: usize, end: usize| {
             let mut state = state.lock().await;
             let taken = state.receiving.accept_chunk(&head, offset as u64, &bytes[offset..end], Instant::now());
-            matches!(taken, Ok(Taken::Next(next)) if next == end as u64)
+            matches!(taken, Ok(ChunkOutcome::Next(next)) if next == end as u64)
         };
         assert!(take(0, 10).await);
         state.lock().await.watched = true;

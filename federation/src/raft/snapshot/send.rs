@@ -21,9 +21,9 @@ const TRANSFERS_MAX: usize = 4;
 
 /// The reason that a transfer is abandoned.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub(crate) enum GivenUp {
+pub(crate) enum TransferAborted {
     #[error("the receiver asks to resume at byte {next}, but the snapshot has {len} bytes")]
-    Beyond { next: u64, len: u64 },
+    OffsetPastEnd { next: u64, len: u64 },
     #[error("the receiver stopped accepting the snapshot at byte {offset}: see its log")]
     Stuck { offset: u64 },
 }
@@ -53,9 +53,9 @@ impl Transfer {
     }
 
     /// Records that the receiver expects offset `next`.
-    pub(crate) fn go_on(&mut self, next: u64) -> Result<(), GivenUp> {
+    pub(crate) fn go_on(&mut self, next: u64) -> Result<(), TransferAborted> {
         if next > self.len {
-            return Err(GivenUp::Beyond { next, len: self.len });
+            return Err(TransferAborted::OffsetPastEnd { next, len: self.len });
         }
         let asked = self.next.replace(next).is_none();
         if next > self.furthest {
@@ -67,26 +67,26 @@ impl Transfer {
     }
 
     /// Records a missing or unusable response. The next message probes for the offset.
-    pub(crate) fn record_failure(&mut self) -> Result<(), GivenUp> {
+    pub(crate) fn record_failure(&mut self) -> Result<(), TransferAborted> {
         self.next = None;
         self.set_back()
     }
 
-    fn set_back(&mut self) -> Result<(), GivenUp> {
+    fn set_back(&mut self) -> Result<(), TransferAborted> {
         self.setbacks += 1;
-        if self.setbacks > SETBACKS_MAX { Err(GivenUp::Stuck { offset: self.furthest }) } else { Ok(()) }
+        if self.setbacks > SETBACKS_MAX { Err(TransferAborted::Stuck { offset: self.furthest }) } else { Ok(()) }
     }
 }
 
 /// Paces chunks: a token bucket whose depth is the size of the last chunk.
 #[derive(Debug)]
-struct Pace {
+struct ChunkPacer {
     rate: NonZeroU64,
     /// The time at which the last chunk is fully sent, at this rate.
     free_at: Option<Instant>,
 }
 
-impl Pace {
+impl ChunkPacer {
     /// Reserves `bytes`, and returns the time at which they may be sent.
     fn reserve(&mut self, bytes: usize, now: Instant) -> Instant {
         let start = self.free_at.map_or(now, |free| free.max(now));
@@ -98,14 +98,14 @@ impl Pace {
 
 /// The rate and concurrency limits of one gateway's transfers. Clones share them.
 #[derive(Clone)]
-pub(crate) struct Sending {
-    pace: Arc<Mutex<Pace>>,
+pub(crate) struct TransferLimits {
+    pace: Arc<Mutex<ChunkPacer>>,
     places: Arc<Semaphore>,
 }
 
-impl Sending {
+impl TransferLimits {
     pub(crate) fn new(rate: NonZeroU64) -> Self {
-        let pace = Pace { rate, free_at: None };
+        let pace = ChunkPacer { rate, free_at: None };
         Self { pace: Arc::new(Mutex::new(pace)), places: Arc::new(Semaphore::new(TRANSFERS_MAX)) }
     }
 
@@ -148,12 +148,12 @@ mod tests {
         transfer.go_on(0).expect("it forgot all");
         assert_eq!(transfer.next_range().start, 0);
         let stuck = (0..100).find_map(|_| transfer.go_on(0).err());
-        assert_eq!(stuck, Some(GivenUp::Stuck { offset: 100_000 }));
+        assert_eq!(stuck, Some(TransferAborted::Stuck { offset: 100_000 }));
         let broken = (0..100).find_map(|_| Transfer::new(1).record_failure().err());
         assert_eq!(broken, None, "one failure of each");
         let mut transfer = Transfer::new(5);
         assert_eq!((0..).find_map(|tries| transfer.record_failure().err().map(|_| tries)), Some(SETBACKS_MAX));
-        assert_eq!(Transfer::new(5).go_on(6), Err(GivenUp::Beyond { next: 6, len: 5 }));
+        assert_eq!(Transfer::new(5).go_on(6), Err(TransferAborted::OffsetPastEnd { next: 6, len: 5 }));
     }
 
     fn rate(rate: u64) -> NonZeroU64 {
@@ -164,7 +164,7 @@ mod tests {
     fn pieces_follow_each_other_at_the_rate_and_a_pause_saves_nothing_up() {
         let start = Instant::now();
         let after = |millis| start + Duration::from_millis(millis);
-        let mut pace = Pace { rate: rate(1_000), free_at: None };
+        let mut pace = ChunkPacer { rate: rate(1_000), free_at: None };
         assert_eq!(pace.reserve(500, start), start, "the first at once");
         assert_eq!(pace.reserve(500, start), after(500));
         assert_eq!(pace.reserve(0, after(100)), after(1_000), "a question waits its turn too");
@@ -176,17 +176,17 @@ mod tests {
     #[test]
     fn the_smallest_rate_and_the_longest_piece_do_not_overflow() {
         let now = Instant::now();
-        let mut pace = Pace { rate: rate(1), free_at: None };
+        let mut pace = ChunkPacer { rate: rate(1), free_at: None };
         pace.reserve(1 << 30, now);
         assert_eq!(pace.reserve(1, now), now + Duration::from_secs(1 << 30));
-        let mut pace = Pace { rate: NonZeroU64::MAX, free_at: None };
+        let mut pace = ChunkPacer { rate: NonZeroU64::MAX, free_at: None };
         pace.reserve(1 << 30, now);
         assert_eq!(pace.reserve(1, now), now);
     }
 
     #[tokio::test(start_paused = true)]
     async fn all_transfers_together_keep_to_the_rate() {
-        let sending = Sending::new(rate(1_000));
+        let sending = TransferLimits::new(rate(1_000));
         let started = Instant::now();
         let transfers = (0..3).map(|_| {
             let sending = sending.clone();

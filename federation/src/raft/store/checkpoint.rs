@@ -11,12 +11,12 @@ use openraft::SnapshotMeta;
 use redb::{ReadableDatabase, TableDefinition};
 use tokio::sync::watch;
 
-use super::file::{Failure, File};
+use super::file::{File, StoreFileError};
 use super::log::read_range;
 use super::snapshot::last_covered;
 use crate::raft::codec;
 use crate::raft::protocol::LATEST;
-use crate::raft::types::{Image, LogId, StoredMembership};
+use crate::raft::types::{LogId, SnapshotImage, StoredMembership};
 
 /// Stores the checkpoint under the protocol version of its writer. That version has understood all entries that the
 /// checkpoint covers.
@@ -31,11 +31,11 @@ pub(super) struct AppliedState {
 }
 
 impl AppliedState {
-    pub(super) fn to_image(&self) -> Image {
+    pub(super) fn to_image(&self) -> SnapshotImage {
         let snapshot_id =
             self.last.map_or_else(|| "empty".to_owned(), |last| format!("{}-{}", last.leader_id, last.index));
         let meta = SnapshotMeta { last_log_id: self.last, last_membership: (*self.membership).clone(), snapshot_id };
-        Image { meta, registry: self.registry.clone() }
+        SnapshotImage { meta, registry: self.registry.clone() }
     }
 }
 
@@ -43,7 +43,7 @@ impl AppliedState {
 pub(crate) struct Checkpoint {
     pub(super) file: File,
     pub(super) applied: watch::Receiver<AppliedState>,
-    pub(super) due: watch::Receiver<Image>,
+    pub(super) next_snapshot: watch::Receiver<SnapshotImage>,
 }
 
 impl Checkpoint {
@@ -51,8 +51,8 @@ impl Checkpoint {
         // Read `applied` first: the state machine schedules a snapshot before it publishes the snapshot's last entry as
         // applied.
         let (file, image) = (self.file.clone(), self.applied.borrow().to_image());
-        let due = self.due.borrow().meta.last_log_id;
-        let write = move || -> Result<(), Failure> {
+        let due = self.next_snapshot.borrow().meta.last_log_id;
+        let write = move || -> Result<(), StoreFileError> {
             // Skip the checkpoint while a snapshot is pending: only a log replay can recreate the state for that
             // snapshot.
             let snapshot = last_covered(&file)?;
@@ -73,9 +73,9 @@ impl Checkpoint {
 }
 
 /// Returns the checkpoint, if it is later than the `snapshot` and the log has its last entry.
-pub(super) fn read(file: &File, snapshot: Option<LogId>) -> Option<Image> {
+pub(super) fn read(file: &File, snapshot: Option<LogId>) -> Option<SnapshotImage> {
     let table = file.database.begin_read().ok()?.open_table(CHECKPOINT).ok()?;
-    let image: Image = codec::read(table.get(LATEST).ok()??.value()).ok()?;
+    let image: SnapshotImage = codec::read(table.get(LATEST).ok()??.value()).ok()?;
     let last = image.meta.last_log_id.filter(|last| Some(*last) > snapshot)?;
     (read_range(file, last.index..=last.index).ok()?.first()?.log_id == last).then_some(image)
 }

@@ -24,7 +24,7 @@ fn place(index: u64) -> LogId {
 }
 
 fn members() -> LogEntry {
-    let membership = Membership::new(vec![[1].into()], BTreeMap::from([(1, Peer::default())]));
+    let membership = Membership::new(vec![[1].into()], BTreeMap::from([(1, RaftPeer::default())]));
     LogEntry { log_id: place(0), payload: EntryPayload::Membership(membership) }
 }
 
@@ -33,7 +33,7 @@ fn blank(index: u64) -> LogEntry {
 }
 
 #[derive(Clone, Copy, Debug)]
-enum Operation {
+enum StoreOperation {
     Vote,
     Append,
     Commit,
@@ -44,7 +44,7 @@ enum Operation {
     Install,
 }
 
-impl Operation {
+impl StoreOperation {
     async fn run(
         self,
         log: &mut LogStore,
@@ -101,12 +101,12 @@ async fn start(path: &Path) -> (Option<u64>, Arc<Registry>) {
 async fn a_crash_after_any_sync_loses_nothing_acknowledged() {
     let later = later().await;
     for operation in [
-        Operation::Vote,
-        Operation::Append,
-        Operation::Commit,
-        Operation::Truncate,
-        Operation::Compact,
-        Operation::Install,
+        StoreOperation::Vote,
+        StoreOperation::Append,
+        StoreOperation::Commit,
+        StoreOperation::Truncate,
+        StoreOperation::Compact,
+        StoreOperation::Install,
     ] {
         let mut ended = 0;
         for syncs in 1..SYNCS_MAX {

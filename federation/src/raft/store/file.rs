@@ -29,7 +29,7 @@ pub(super) struct File {
 
 impl File {
     /// Reads a singleton.
-    pub(super) fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, Failure> {
+    pub(super) fn get<T: DeserializeOwned>(&self, name: &str) -> Result<Option<T>, StoreFileError> {
         let transaction = self.database.begin_read().map_err(redb::Error::from)?;
         let meta = transaction.open_table(META).map_err(redb::Error::from)?;
         let value = meta.get(name).map_err(redb::Error::from)?;
@@ -48,7 +48,7 @@ impl File {
     }
 
     /// Writes a singleton.
-    pub(super) fn put<T: Serialize>(&self, name: &str, value: &T) -> Result<(), Failure> {
+    pub(super) fn put<T: Serialize>(&self, name: &str, value: &T) -> Result<(), StoreFileError> {
         let bytes = serde_json::to_vec(value)?;
         self.write(|transaction| {
             let mut meta = transaction.open_table(META)?;
@@ -61,7 +61,7 @@ impl File {
     pub(super) fn write(
         &self,
         change: impl FnOnce(&WriteTransaction) -> Result<(), redb::Error>,
-    ) -> Result<(), Failure> {
+    ) -> Result<(), StoreFileError> {
         let transaction = self.database.begin_write().map_err(redb::Error::from)?;
         change(&transaction)?;
         transaction.commit().map_err(redb::Error::from)?;
@@ -71,7 +71,7 @@ impl File {
 
 /// An error in one read or write.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum Failure {
+pub(super) enum StoreFileError {
     #[error("{0}")]
     Disk(#[from] redb::Error),
     #[error("a record of the registry's file is not what this version writes: {0}")]
@@ -82,7 +82,7 @@ pub(super) enum Failure {
     Snapshot,
 }
 
-impl Failure {
+impl StoreFileError {
     pub(super) fn into_storage_error(self, subject: ErrorSubject<u64>, verb: ErrorVerb) -> StorageError {
         StorageError::IO { source: StorageIOError::new(subject, verb, openraft::AnyError::new(&self)) }
     }
@@ -93,7 +93,7 @@ pub(super) async fn off_thread<T: Send + 'static>(
     disk: &Disk,
     subject: ErrorSubject<u64>,
     verb: ErrorVerb,
-    work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+    work: impl FnOnce() -> Result<T, StoreFileError> + Send + 'static,
 ) -> Result<T, StorageError> {
     match disk.run(work).await {
         Ok(result) => result.map_err(|failure| failure.into_storage_error(subject, verb)),

@@ -15,7 +15,7 @@ use redb::{ReadableDatabase, ReadableTable, WriteTransaction};
 use tokio::sync::OnceCell;
 use tokio::time::sleep;
 
-use super::file::{Failure, File, ID, LOG, META, off_thread};
+use super::file::{File, ID, LOG, META, StoreFileError, off_thread};
 use super::snapshot;
 use crate::raft::codec;
 use crate::raft::types::{LogEntry, LogId, RegistryRaft, StorageError};
@@ -28,21 +28,21 @@ const PURGED: &str = "purged";
 const BATCH_LEN_MAX: usize = 256 << 10;
 
 /// The maximum number of cached batches, and how long a batch with more than one entry stays cached.
-const CACHED_MAX: usize = 32;
-const CACHED_FOR: Duration = Duration::from_secs(2);
+const CACHED_BATCHES_MAX: usize = 32;
+const BATCH_CACHE_TTL: Duration = Duration::from_secs(2);
 
 /// The maximum number of entries in a retried batch. The Raft library rereads the batch for each attempt to send it to
 /// an unreachable replica.
-const REPEATED_MAX: u64 = 4;
+const RETRY_ENTRIES_MAX: u64 = 4;
 
-type Batch = OnceCell<Vec<LogEntry>>;
+type CachedEntries = OnceCell<Vec<LogEntry>>;
 
 /// The log, the vote and the commit mark of one replica.
 #[derive(Clone)]
 pub struct LogStore {
     file: File,
     /// Recently read batches, by index range. A leader reads the same batches for each learner.
-    batches: Arc<Mutex<HashMap<Range<u64>, Weak<Batch>>>>,
+    batches: Arc<Mutex<HashMap<Range<u64>, Weak<CachedEntries>>>>,
     /// The first index of the last batch read, to detect retries. Each replication task has its own clone of the store.
     last_start: Option<u64>,
 }
@@ -53,18 +53,18 @@ impl LogStore {
     }
 
     /// Returns the cell that all readers of `range` share.
-    fn cached(&self, range: Range<u64>) -> Arc<Batch> {
+    fn cached_batch(&self, range: Range<u64>) -> Arc<CachedEntries> {
         let mut batches = self.batches.lock();
         batches.retain(|_, batch| batch.strong_count() > 0);
         if let Some(batch) = batches.get(&range).and_then(Weak::upgrade) {
             return batch;
         }
         let batch = Arc::default();
-        if batches.len() < CACHED_MAX {
+        if batches.len() < CACHED_BATCHES_MAX {
             batches.insert(range.clone(), Arc::downgrade(&batch));
             if range.start + 1 < range.end {
                 let kept = Arc::clone(&batch);
-                tokio::spawn(sleep(CACHED_FOR).map(|()| drop(kept)));
+                tokio::spawn(sleep(BATCH_CACHE_TTL).map(|()| drop(kept)));
             }
         }
         batch
@@ -91,7 +91,7 @@ impl LogStore {
 }
 
 /// The last purged entry. Rows up to it may still be on disk, and are ignored.
-fn last_purged(file: &File) -> Result<Option<LogId>, Failure> {
+fn last_purged(file: &File) -> Result<Option<LogId>, StoreFileError> {
     file.get(PURGED)
 }
 
@@ -107,7 +107,7 @@ pub(super) fn drop_purged(transaction: &WriteTransaction, snapshot: Option<LogId
 
 /// Reverts a purge whose snapshot was not completely written when the process ended. The commit mark moves back to the last entry
 /// that is left; the leader sends the rest again.
-pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> Result<(), Failure> {
+pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> Result<(), StoreFileError> {
     if last_purged(file)?.index() <= snapshot.index() {
         return Ok(());
     }
@@ -130,7 +130,7 @@ pub(super) fn revert_unfinished_purge(file: &File, snapshot: Option<LogId>) -> R
     })
 }
 
-pub(super) fn read_range(file: &File, range: impl RangeBounds<u64>) -> Result<Vec<LogEntry>, Failure> {
+pub(super) fn read_range(file: &File, range: impl RangeBounds<u64>) -> Result<Vec<LogEntry>, StoreFileError> {
     let purged = last_purged(file)?.index();
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
@@ -145,7 +145,7 @@ pub(super) fn read_range(file: &File, range: impl RangeBounds<u64>) -> Result<Ve
 }
 
 /// Reads the first entries of `range` that fit into one message; at least one, if there is any.
-fn read_batch(file: &File, range: Range<u64>) -> Result<Vec<LogEntry>, Failure> {
+fn read_batch(file: &File, range: Range<u64>) -> Result<Vec<LogEntry>, StoreFileError> {
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
     let (mut entries, mut len) = (Vec::new(), 0);
@@ -161,20 +161,20 @@ fn read_batch(file: &File, range: Range<u64>) -> Result<Vec<LogEntry>, Failure> 
 }
 
 /// The last entry that is known to be committed.
-pub(super) fn last_committed(file: &File) -> Result<Option<LogId>, Failure> {
+pub(super) fn last_committed(file: &File) -> Result<Option<LogId>, StoreFileError> {
     let committed: Option<Option<LogId>> = file.get(COMMITTED)?;
     Ok(committed.flatten())
 }
 
 /// The indexes of the first and the last row.
-fn index_range(file: &File) -> Result<Option<(u64, u64)>, Failure> {
+fn index_range(file: &File) -> Result<Option<(u64, u64)>, StoreFileError> {
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
     let (first, last) = (log.first().map_err(redb::Error::from)?, log.last().map_err(redb::Error::from)?);
     Ok(first.zip(last).map(|((first, _), (last, _))| (first.value(), last.value())))
 }
 
-fn last_row(file: &File) -> Result<Option<LogId>, Failure> {
+fn last_row(file: &File) -> Result<Option<LogId>, StoreFileError> {
     let transaction = file.database.begin_read().map_err(redb::Error::from)?;
     let log = transaction.open_table(LOG).map_err(redb::Error::from)?;
     let last = log.last().map_err(redb::Error::from)?;
@@ -192,11 +192,11 @@ impl RaftLogReader<RegistryRaft> for LogStore {
     }
 
     async fn limited_get_log_entries(&mut self, start: u64, end: u64) -> Result<Vec<LogEntry>, StorageError> {
-        let end = if self.last_start.replace(start) == Some(start) { end.min(start + REPEATED_MAX) } else { end };
+        let end = if self.last_start.replace(start) == Some(start) { end.min(start + RETRY_ENTRIES_MAX) } else { end };
         let file = self.file.clone();
         let read =
             off_thread(&self.file.disk, ErrorSubject::Logs, ErrorVerb::Read, move || read_batch(&file, start..end));
-        self.cached(start..end).get_or_try_init(|| read).await.cloned()
+        self.cached_batch(start..end).get_or_try_init(|| read).await.cloned()
     }
 }
 
@@ -250,7 +250,7 @@ impl RaftLogStorage<RegistryRaft> for LogStore {
             let rows: Vec<(u64, Vec<u8>)> = entries
                 .iter()
                 .map(|entry| Ok((entry.log_id.index, serde_json::to_vec(entry)?)))
-                .collect::<Result<_, Failure>>()?;
+                .collect::<Result<_, StoreFileError>>()?;
             file.write(|transaction| {
                 let mut log = transaction.open_table(LOG)?;
                 for (index, bytes) in &rows {

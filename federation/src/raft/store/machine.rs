@@ -10,11 +10,13 @@ use openraft::{EntryPayload, ErrorSubject, ErrorVerb, OptionalSend, RaftSnapshot
 use tokio::sync::watch;
 
 use super::checkpoint::{self, AppliedState, Checkpoint};
-use super::file::{Failure, File, off_thread};
-use super::snapshot::{Digests, SnapshotFile, Stored};
+use super::file::{File, StoreFileError, off_thread};
+use super::snapshot::{Digests, SnapshotFile, StoredSnapshot};
 use crate::raft::signature;
-use crate::raft::types::{Applied, Encoded, Image, LogEntry, LogId, RegistryRaft, StorageError, StoredMembership};
-use crate::rpc::peer::Peer;
+use crate::raft::types::{
+    Applied, Encoded, LogEntry, LogId, RegistryRaft, SnapshotImage, StorageError, StoredMembership,
+};
+use crate::rpc::peer::RaftPeer;
 
 /// The committed registry in memory, published to its watchers.
 pub struct StateMachine {
@@ -26,12 +28,12 @@ pub struct StateMachine {
     /// Entries between two snapshots.
     interval: NonZeroU64,
     /// The state of the next snapshot.
-    due: watch::Sender<Image>,
+    due: watch::Sender<SnapshotImage>,
 }
 
 impl StateMachine {
     /// Starts from the checkpoint or the last snapshot, or empty. The log after it is replayed by the Raft library.
-    pub(super) fn load(file: File) -> Result<Self, Failure> {
+    pub(super) fn load(file: File) -> Result<Self, StoreFileError> {
         let snapshots = SnapshotFile::new(file.clone());
         let image = snapshots.read_image()?;
         let mut machine = Self {
@@ -40,20 +42,24 @@ impl StateMachine {
             registry: watch::Sender::new(Arc::default()),
             mirror: watch::Sender::default(),
             interval: NonZeroU64::MIN,
-            due: watch::Sender::new(Image { meta: SnapshotMeta::default(), registry: Arc::default() }),
+            due: watch::Sender::new(SnapshotImage { meta: SnapshotMeta::default(), registry: Arc::default() }),
         };
         if let Some(image) = image {
             machine.install_image(image);
         }
-        if let Some(image) = checkpoint::read(&file, machine.last()) {
-            machine.adopt(image);
+        if let Some(image) = checkpoint::read(&file, machine.last_applied()) {
+            machine.set_applied_state(image);
         }
         Ok(machine)
     }
 
     /// Returns the writer of this state machine's checkpoint.
     pub(crate) fn checkpoint(&self) -> Checkpoint {
-        Checkpoint { file: self.snapshots.file.clone(), applied: self.applied.subscribe(), due: self.due() }
+        Checkpoint {
+            file: self.snapshots.file.clone(),
+            applied: self.applied.subscribe(),
+            next_snapshot: self.watch_next_snapshot(),
+        }
     }
 
     /// Watches the registry. Every published state is committed.
@@ -90,7 +96,7 @@ impl StateMachine {
     }
 
     /// Watches the state from which the next snapshot is to be built.
-    pub(crate) fn due(&self) -> watch::Receiver<Image> {
+    pub(crate) fn watch_next_snapshot(&self) -> watch::Receiver<SnapshotImage> {
         self.due.subscribe()
     }
 
@@ -122,7 +128,7 @@ impl StateMachine {
                         .entries()
                         .iter()
                         .zip(&results)
-                        .any(|(entry, result)| result.is_ok() && entry.command.ends_return());
+                        .any(|(entry, result)| result.is_ok() && entry.command.completes_rejoin());
                     Applied::Each(results)
                 }
             });
@@ -145,7 +151,7 @@ impl StateMachine {
     }
 
     /// The last applied entry.
-    pub(super) fn last(&self) -> Option<LogId> {
+    pub(super) fn last_applied(&self) -> Option<LogId> {
         self.applied.borrow().last
     }
 
@@ -154,12 +160,12 @@ impl StateMachine {
         self.applied.borrow().membership.voter_ids().collect()
     }
 
-    fn install_image(&mut self, image: Image) {
+    fn install_image(&mut self, image: SnapshotImage) {
         self.due.send_replace(image.clone());
-        self.adopt(image);
+        self.set_applied_state(image);
     }
 
-    fn adopt(&mut self, Image { meta, registry }: Image) {
+    fn set_applied_state(&mut self, SnapshotImage { meta, registry }: SnapshotImage) {
         self.applied.send_replace(AppliedState {
             last: meta.last_log_id,
             membership: Arc::new(meta.last_membership),
@@ -173,10 +179,10 @@ impl StateMachine {
 /// Builds a snapshot of the last state for which one is due. The state is shared, not copied.
 pub struct SnapshotBuilder {
     snapshots: SnapshotFile,
-    image: Image,
+    image: SnapshotImage,
 }
 
-fn as_snapshot((meta, encoded): Stored) -> Snapshot<RegistryRaft> {
+fn as_snapshot((meta, encoded): StoredSnapshot) -> Snapshot<RegistryRaft> {
     Snapshot { meta, snapshot: Box::new(encoded) }
 }
 
@@ -220,7 +226,7 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
     /// Writes a leader's snapshot to disk, and then adopts its state.
     async fn install_snapshot(
         &mut self,
-        meta: &SnapshotMeta<u64, Peer>,
+        meta: &SnapshotMeta<u64, RaftPeer>,
         snapshot: Box<Encoded>,
     ) -> Result<(), StorageError> {
         let read = move || {
@@ -233,7 +239,7 @@ impl RaftStateMachine<RegistryRaft> for StateMachine {
         let (subject, verb) = (ErrorSubject::Snapshot(None), ErrorVerb::Write);
         let (registry, snapshot) = off_thread(self.snapshots.disk(), subject, verb, read).await?;
         self.snapshots.write(meta.clone(), *snapshot).await?;
-        self.install_image(Image { meta: meta.clone(), registry });
+        self.install_image(SnapshotImage { meta: meta.clone(), registry });
         Ok(())
     }
 

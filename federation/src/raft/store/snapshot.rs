@@ -15,15 +15,15 @@ use parking_lot::Mutex;
 use redb::{ReadTransaction, ReadableDatabase, TableDefinition, WriteTransaction};
 use serde::{Deserialize, Serialize};
 
-use super::file::{Disk, Failure, File, META, off_thread};
+use super::file::{Disk, File, META, StoreFileError, off_thread};
 use super::log::drop_purged;
-use crate::raft::message::{Position, position};
-use crate::raft::types::{Encoded, Image, LogId, StorageError};
-use crate::rpc::peer::Peer;
+use crate::raft::message::{WireLogId, position};
+use crate::raft::types::{Encoded, LogId, SnapshotImage, StorageError};
+use crate::rpc::peer::RaftPeer;
 
 /// (generation, chunk index) → bytes.
 pub(super) const PIECES: TableDefinition<'_, (u64, u64), &[u8]> = TableDefinition::new("snapshot");
-/// The key of the singleton [`Record`], which names the active generation.
+/// The key of the singleton [`SnapshotRecord`], which names the active generation.
 const SNAPSHOT: &str = "snapshot";
 /// Bytes of a chunk: a few milliseconds on a slow disk.
 const PIECE_LEN: usize = 1 << 20;
@@ -35,23 +35,23 @@ const TURN: Duration = Duration::from_millis(1);
 
 /// The active snapshot. Chunks of other generations are left over from a crash.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-struct Record {
+struct SnapshotRecord {
     generation: u64,
     len: u64,
     sha256: Digest,
-    meta: SnapshotMeta<NodeId, Peer>,
+    meta: SnapshotMeta<NodeId, RaftPeer>,
 }
 
 /// A snapshot with its metadata.
-pub(super) type Stored = (SnapshotMeta<NodeId, Peer>, Encoded);
+pub(super) type StoredSnapshot = (SnapshotMeta<NodeId, RaftPeer>, Encoded);
 
 /// Digests of the last snapshots. Clones share them.
 #[derive(Clone, Default)]
-pub(crate) struct Digests(Arc<Mutex<VecDeque<(Position, Digest)>>>);
+pub(crate) struct Digests(Arc<Mutex<VecDeque<(WireLogId, Digest)>>>);
 
 impl Digests {
     /// The digest of the snapshot whose last entry is at `position`.
-    pub(crate) fn digest_at(&self, position: Position) -> Option<Digest> {
+    pub(crate) fn digest_at(&self, position: WireLogId) -> Option<Digest> {
         let known = self.0.lock();
         known.iter().find(|(last, _)| *last == position).map(|(_, digest)| *digest)
     }
@@ -83,7 +83,7 @@ struct SnapshotCache {
 /// A snapshot in the course of being written, one transaction per step.
 pub(super) struct Writing {
     file: File,
-    meta: SnapshotMeta<NodeId, Peer>,
+    meta: SnapshotMeta<NodeId, RaftPeer>,
     encoded: Encoded,
     generation: u64,
     place: u64,
@@ -93,10 +93,10 @@ impl Writing {
     /// Starts writing. `None` if a later snapshot is stored already: one may be built while a leader's is installed.
     pub(super) fn begin(
         file: File,
-        meta: SnapshotMeta<NodeId, Peer>,
+        meta: SnapshotMeta<NodeId, RaftPeer>,
         encoded: Encoded,
-    ) -> Result<Option<Self>, Failure> {
-        let known: Option<Record> = file.get(SNAPSHOT)?;
+    ) -> Result<Option<Self>, StoreFileError> {
+        let known: Option<SnapshotRecord> = file.get(SNAPSHOT)?;
         if known.as_ref().is_some_and(|known| known.meta.last_log_id > meta.last_log_id) {
             return Ok(None);
         }
@@ -106,7 +106,7 @@ impl Writing {
     }
 
     /// Writes the next chunk, or activates the snapshot after the last one. Returns whether it is complete.
-    pub(super) fn write_next_chunk(&mut self) -> Result<bool, Failure> {
+    pub(super) fn write_next_chunk(&mut self) -> Result<bool, StoreFileError> {
         let Self { file, meta, encoded, generation, place } = self;
         let start = usize::try_from(*place).unwrap_or(usize::MAX).saturating_mul(PIECE_LEN);
         if let Some(rest) = encoded.bytes.get(start..).filter(|rest| !rest.is_empty()) {
@@ -119,7 +119,7 @@ impl Writing {
             return Ok(false);
         }
         let (generation, len, sha256) = (*generation, encoded.bytes.len() as u64, encoded.digest);
-        let record = serde_json::to_vec(&Record { generation, len, sha256, meta: meta.clone() })?;
+        let record = serde_json::to_vec(&SnapshotRecord { generation, len, sha256, meta: meta.clone() })?;
         file.write(|transaction| {
             transaction.open_table(META)?.insert(SNAPSHOT, record.as_slice())?;
             drop_purged(transaction, meta.last_log_id)?;
@@ -130,8 +130,8 @@ impl Writing {
 }
 
 /// The last log entry that the stored snapshot covers.
-pub(super) fn last_covered(file: &File) -> Result<Option<LogId>, Failure> {
-    Ok(file.get::<Record>(SNAPSHOT)?.and_then(|record| record.meta.last_log_id))
+pub(super) fn last_covered(file: &File) -> Result<Option<LogId>, StoreFileError> {
+    Ok(file.get::<SnapshotRecord>(SNAPSHOT)?.and_then(|record| record.meta.last_log_id))
 }
 
 impl SnapshotFile {
@@ -145,7 +145,11 @@ impl SnapshotFile {
     }
 
     /// Writes a snapshot. Other transactions can run between its chunks.
-    pub(super) async fn write(&self, meta: SnapshotMeta<NodeId, Peer>, encoded: Encoded) -> Result<(), StorageError> {
+    pub(super) async fn write(
+        &self,
+        meta: SnapshotMeta<NodeId, RaftPeer>,
+        encoded: Encoded,
+    ) -> Result<(), StorageError> {
         let _alone = self.writing.lock().await;
         let (file, known) = (self.file.clone(), (encoded.digest, Arc::downgrade(&encoded.bytes)));
         let last = meta.last_log_id;
@@ -168,18 +172,18 @@ impl SnapshotFile {
 
     async fn run_blocking<T: Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, Failure> + Send + 'static,
+        work: impl FnOnce() -> Result<T, StoreFileError> + Send + 'static,
     ) -> Result<T, StorageError> {
         off_thread(self.disk(), ErrorSubject::Snapshot(None), ErrorVerb::Write, work).await
     }
 
     /// Reads the last snapshot.
-    pub(super) fn read(&self) -> Result<Option<Stored>, Failure> {
+    pub(super) fn read(&self) -> Result<Option<StoredSnapshot>, StoreFileError> {
         // In one transaction, because a new snapshot may replace it at any time.
         let transaction = self.file.database.begin_read().map_err(redb::Error::from)?;
         let meta = transaction.open_table(META).map_err(redb::Error::from)?;
         let Some(record) = meta.get(SNAPSHOT).map_err(redb::Error::from)? else { return Ok(None) };
-        let record: Record = serde_json::from_slice(record.value())?;
+        let record: SnapshotRecord = serde_json::from_slice(record.value())?;
         let held = {
             let shared = self.shared.lock();
             shared.bytes.upgrade().filter(|_| shared.digest == Some(record.sha256))
@@ -189,22 +193,22 @@ impl SnapshotFile {
         }
         let encoded = Encoded::new(read_chunks(&transaction, record.generation)?);
         if encoded.digest != record.sha256 || encoded.bytes.len() as u64 != record.len {
-            return Err(Failure::Snapshot);
+            return Err(StoreFileError::Snapshot);
         }
         *self.shared.lock() = SnapshotCache { digest: Some(record.sha256), bytes: Arc::downgrade(&encoded.bytes) };
         Ok(Some((record.meta, encoded)))
     }
 
     /// Reads and decodes the last snapshot, which this version must fully understand.
-    pub(super) fn read_image(&self) -> Result<Option<Image>, Failure> {
+    pub(super) fn read_image(&self) -> Result<Option<SnapshotImage>, StoreFileError> {
         let Some((meta, encoded)) = self.read()? else { return Ok(None) };
         self.digests.record_digest(meta.last_log_id, encoded.digest);
         let image = encoded.read()?;
-        Ok(Some(Image { meta, ..image }))
+        Ok(Some(SnapshotImage { meta, ..image }))
     }
 }
 
-fn read_chunks(transaction: &ReadTransaction, generation: u64) -> Result<Vec<u8>, Failure> {
+fn read_chunks(transaction: &ReadTransaction, generation: u64) -> Result<Vec<u8>, StoreFileError> {
     let pieces = transaction.open_table(PIECES).map_err(redb::Error::from)?;
     let mut bytes = Vec::new();
     for row in pieces.range((generation, 0)..=(generation, u64::MAX)).map_err(redb::Error::from)? {

@@ -4,7 +4,7 @@ use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use isthmus_model::fixture;
-use isthmus_model::registry::command::Entry;
+use isthmus_model::registry::command::RegistryEntry;
 use isthmus_model::value::time::UnixMillis;
 use openraft::storage::{RaftLogStorage, RaftLogStorageExt, RaftStateMachine};
 use openraft::testing::{StoreBuilder, Suite};
@@ -45,7 +45,7 @@ fn the_registrys_file_is_its_owners_alone() {
 pub(super) fn founding(index: u64) -> LogEntry {
     let founder = fixture::introduction("us-east", "gw-1", "us-east-1", 1);
     let command = fixture::found("acme.mesh".parse().expect("valid"), founder);
-    let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
+    let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
     LogEntry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload: EntryPayload::Normal(entry.into()) }
 }
 
@@ -68,7 +68,7 @@ async fn a_snapshot_survives_a_restart() {
 }
 
 #[tokio::test]
-async fn a_checkpoint_spares_the_replay_unless_a_snapshot_needs_it() {
+async fn restart_resumes_from_checkpoint_unless_a_snapshot_is_pending() {
     for (interval, resumed) in [(100, Some(1)), (1, None)] {
         let dir = tempfile::tempdir().expect("a temporary directory");
         let path = dir.path().join("registry.redb");
@@ -80,15 +80,15 @@ async fn a_checkpoint_spares_the_replay_unless_a_snapshot_needs_it() {
         drop((log, machine));
         let (_, machine) = open(&path, &Disk::Real).expect("opens again");
         assert_eq!(
-            (machine.last().map(|last| last.index), machine.watch().borrow().federation().is_some()),
+            (machine.last_applied().map(|last| last.index), machine.watch().borrow().federation().is_some()),
             (resumed, resumed.is_some())
         );
-        assert_eq!(machine.due().borrow().meta.last_log_id, None, "it is no snapshot");
+        assert_eq!(machine.watch_next_snapshot().borrow().meta.last_log_id, None, "it is no snapshot");
     }
 }
 
 #[tokio::test]
-async fn a_batch_is_short_while_the_replica_does_not_advance() {
+async fn log_batch_is_shortened_when_reread_from_the_same_index() {
     let (_dir, mut log, _) = FreshStore.build().await.expect("opens");
     let blank =
         |index| LogEntry { log_id: LogId::new(CommittedLeaderId::new(1, 1), index), payload: EntryPayload::Blank };
@@ -100,7 +100,7 @@ async fn a_batch_is_short_while_the_replica_does_not_advance() {
 }
 
 #[tokio::test]
-async fn a_cached_batch_does_not_outlive_its_entries() {
+async fn log_truncation_invalidates_cached_batches() {
     let (_dir, mut log, _) = FreshStore.build().await.expect("opens");
     for term in [1, 2] {
         let entries = [1, 2].map(|index| LogEntry {
@@ -274,7 +274,7 @@ async fn a_batch_of_entries_fits_a_message_and_is_never_empty() {
                     cluster: "us-west".parse().expect("valid"),
                     why: if index == 5 { why.repeat(10) } else { why.clone() },
                 };
-                let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
+                let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
                 let log_id = LogId::new(CommittedLeaderId::new(1, 1), index);
                 let entry = LogEntry { log_id, payload: EntryPayload::Normal(entry.into()) };
                 table.insert(index, serde_json::to_vec(&entry).expect("serializable").as_slice())?;

@@ -9,7 +9,7 @@ use isthmus_model::value::map::DiffItem;
 use isthmus_model::value::time::UnixMillis;
 use prost::Message;
 
-use super::{Offered, advance, stream};
+use super::{ExportedHealth, apply_peer_update, stream};
 use crate::peer::{self, HealthUpdate};
 
 /// The maximum size of a summary, in bytes: enough for a few hundred services. Every change resends the whole summary,
@@ -17,7 +17,7 @@ use crate::peer::{self, HealthUpdate};
 pub const SUMMARY_BYTES_MAX: usize = 16 << 10;
 
 /// The domain separation prefix of summary signatures. No other message that a gateway's key signs begins with it.
-const CONTEXT: &[u8] = b"isthmus health summary\0";
+const SIGNATURE_CONTEXT: &[u8] = b"isthmus health summary\0";
 
 /// The number of steps to which a cluster's share of calls is quantized. The summary is renewed at once when the share
 /// reaches another step.
@@ -25,7 +25,7 @@ const SHARE_STEPS: u64 = 4;
 
 /// A summary whose signature is valid.
 #[derive(Debug, PartialEq, Eq)]
-pub struct Summary {
+pub struct VerifiedSummary {
     /// The gateway's state. `heard_at` is the time of the signature.
     pub health: PeerHealth,
     /// The time at which the summary expires.
@@ -33,11 +33,11 @@ pub struct Summary {
 }
 
 fn signed_bytes(update: &[u8], expires_at: u64) -> Vec<u8> {
-    [CONTEXT, &expires_at.to_be_bytes(), update].concat()
+    [SIGNATURE_CONTEXT, &expires_at.to_be_bytes(), update].concat()
 }
 
 /// Encodes a summary, unless it is too large. `sign` signs with the private part of `key`.
-pub fn seal(
+pub fn encode_signed(
     update: &HealthUpdate,
     UnixMillis(expires_at): UnixMillis,
     key: Vec<u8>,
@@ -50,13 +50,16 @@ pub fn seal(
 }
 
 /// Decodes a summary. Returns `None` unless `verify` accepts its public key, signed bytes and signature.
-pub fn open(signed: &SignedSummary, is_genuine: impl FnOnce(&[u8], &[u8], &[u8]) -> bool) -> Option<Summary> {
+pub fn decode_verified(
+    signed: &SignedSummary,
+    verify: impl FnOnce(&[u8], &[u8], &[u8]) -> bool,
+) -> Option<VerifiedSummary> {
     let peer::SignedSummary { update, expires_at, key, signature } = Message::decode(&**signed).ok()?;
-    is_genuine(&key, &signed_bytes(&update, expires_at), &signature).then_some(())?;
+    verify(&key, &signed_bytes(&update, expires_at), &signature).then_some(())?;
     let (update, empty) =
         (stream::decode(&update).ok()?, PeerHealth { summary: Some(signed.clone()), ..PeerHealth::default() });
-    Some(Summary {
-        health: advance(empty, &update, UnixMillis(update.clock)).ok()?,
+    Some(VerifiedSummary {
+        health: apply_peer_update(empty, &update, UnixMillis(update.clock)).ok()?,
         expires_at: UnixMillis(expires_at),
     })
 }
@@ -64,21 +67,21 @@ pub fn open(signed: &SignedSummary, is_genuine: impl FnOnce(&[u8], &[u8], &[u8])
 /// Applies an update's summary `field` to the `known` summary. An absent field keeps the summary; an empty or oversized
 /// field clears it.
 #[must_use]
-pub fn after(known: Option<&SignedSummary>, field: Option<&[u8]>) -> Option<SignedSummary> {
+pub fn apply_field(known: Option<&SignedSummary>, field: Option<&[u8]>) -> Option<SignedSummary> {
     field.map_or_else(|| known.cloned(), |bytes| (1..=SUMMARY_BYTES_MAX).contains(&bytes.len()).then(|| bytes.into()))
 }
 
 /// Returns the update field that replaces the summary `from` with `to`: `None` if they are equal, and empty if `to` is
 /// `None`.
 #[must_use]
-pub fn change(from: Option<&SignedSummary>, to: Option<&SignedSummary>) -> Option<Vec<u8>> {
+pub fn diff_field(from: Option<&SignedSummary>, to: Option<&SignedSummary>) -> Option<Vec<u8>> {
     (from != to).then(|| to.map(|bytes| bytes.to_vec()).unwrap_or_default())
 }
 
 /// Whether a caller that still knows `old` would choose the wrong cluster, or get a wrong answer from DNS. Within the
 /// cluster, the gateway corrects an outdated choice.
 #[must_use]
-pub fn misleads(old: &Offered, new: &Offered) -> bool {
+pub fn is_urgent_change(old: &ExportedHealth, new: &ExportedHealth) -> bool {
     let share = |of: &Capacity| {
         let steps =
             SHARE_STEPS * OVERPROVISIONING_PERMILLE * u64::from(of.ready) / (1_000 * u64::from(of.total.max(1)));
@@ -105,29 +108,30 @@ mod tests {
     use super::*;
     use crate::health::whole;
 
-    fn offered((ready, total): (u32, u32)) -> Offered {
-        Offered {
+    fn offered((ready, total): (u32, u32)) -> ExportedHealth {
+        ExportedHealth {
             services: OrdMap::unit("shop/till".parse().expect("valid"), Capacity { ready, total }),
-            ..Offered::default()
+            ..ExportedHealth::default()
         }
     }
 
     #[test]
-    fn only_a_change_of_the_share_that_a_cluster_takes_is_urgent() {
+    fn capacity_change_is_urgent_only_if_it_changes_the_clusters_traffic_share() {
         for (old, new, is_urgent) in
             [((2, 2), (9, 10), false), ((0, 1), (0, 2), false), ((1, 99), (0, 99), true), ((7, 10), (8, 10), true)]
         {
-            assert_eq!(misleads(&offered(old), &offered(new)), is_urgent, "{old:?} to {new:?}");
+            assert_eq!(is_urgent_change(&offered(old), &offered(new)), is_urgent, "{old:?} to {new:?}");
         }
-        assert!(misleads(&Offered::default(), &offered((1, 1))));
+        assert!(is_urgent_change(&ExportedHealth::default(), &offered((1, 1))));
     }
 
     #[test]
     fn the_signature_covers_the_report_and_its_expiry() {
-        let sealed =
-            seal(&whole(&offered((1, 2))), UnixMillis(7), Vec::new(), |text| Some(text.to_vec())).expect("small");
-        let read =
-            |signed: &peer::SignedSummary| open(&signed.encode_to_vec().into(), |_, text, signature| text == signature);
+        let sealed = encode_signed(&whole(&offered((1, 2))), UnixMillis(7), Vec::new(), |text| Some(text.to_vec()))
+            .expect("small");
+        let read = |signed: &peer::SignedSummary| {
+            decode_verified(&signed.encode_to_vec().into(), |_, text, signature| text == signature)
+        };
         let genuine = peer::SignedSummary::decode(&*sealed).expect("valid");
         assert_eq!(read(&genuine).map(|summary| summary.health.services), Some(offered((1, 2)).services));
         assert_eq!(read(&peer::SignedSummary { expires_at: 8, ..genuine.clone() }), None);

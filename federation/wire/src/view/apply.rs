@@ -8,14 +8,14 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::{Coverage, RemoteBackend, Service, Site, View};
 
-use super::decode::{self, Clusters};
+use super::decode::{self, RemoteClusters};
 use super::{QUESTIONS_PER_STREAM_MAX, SERVICES_PER_VIEW_MAX};
 use super::{authentication, authorization, external, plugins};
 use crate::control;
 use crate::error::WireError;
 use crate::field;
 
-type Services = OrdMap<ServiceName, Arc<Service>>;
+type ServicesByName = OrdMap<ServiceName, Arc<Service>>;
 
 /// Returns the view after `update`. The proximity of clusters is computed from the view's own site.
 ///
@@ -96,7 +96,7 @@ fn decode_or_keep<M, T: Clone>(
 }
 
 /// Links the backends of all services to `clusters`; services whose clusters are as before stay untouched.
-fn link(services: &mut Services, clusters: &Clusters) -> Result<(), WireError> {
+fn link(services: &mut ServicesByName, clusters: &RemoteClusters) -> Result<(), WireError> {
     for service in services.clone().values() {
         let linked = |remote: &RemoteBackend| {
             clusters.get(&remote.cluster.name).is_some_and(|cluster| Arc::ptr_eq(cluster, &remote.cluster))
@@ -118,7 +118,7 @@ fn link(services: &mut Services, clusters: &Clusters) -> Result<(), WireError> {
 }
 
 /// Builds the index of services by virtual address. Fails if two services share an address.
-fn vips(services: &Services) -> Result<OrdMap<IpAddr, ServiceName>, WireError> {
+fn vips(services: &ServicesByName) -> Result<OrdMap<IpAddr, ServiceName>, WireError> {
     let mut vips = OrdMap::new();
     for service in services.values() {
         for address in service.addresses() {

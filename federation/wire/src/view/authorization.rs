@@ -9,7 +9,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use isthmus_model::name::{NameError, NamespacedName, ServiceName};
 use isthmus_model::rules::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Condition, Operation, Property, Rule, SIZE_MAX, Source, ValueMatch,
+    AccessRules, AuthorizationPolicy, AuthzAction, AuthzAttribute, AuthzCondition, AuthzOperation, AuthzRule,
+    AuthzSource, SIZE_MAX, ValueMatch,
 };
 use isthmus_model::rules::http::authorizer::{
     BODY_MAX, BodyCheck, CheckProtocol, ExternalAuthorizer, HEADERS_MAX, HttpCheck, TIMEOUT_MAX,
@@ -17,7 +18,7 @@ use isthmus_model::rules::http::authorizer::{
 use isthmus_model::rules::http::valid;
 use isthmus_model::rules::pattern::{PATTERN_BYTES_MAX, Pattern, PatternError};
 use isthmus_model::rules::selector::Selector;
-use isthmus_model::rules::tenancy::{TRUSTED_MAX, Trusted, TrustedForwarders};
+use isthmus_model::rules::tenancy::{TRUSTED_NAMES_MAX, TrustedForwarders, TrustedSet};
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::view::View;
 
@@ -35,7 +36,7 @@ pub(super) type Authorizations = OrdMap<NamespacedName, AuthorizationPolicy>;
 /// workload's own endpoints, so it admits no peer. A sidecar that accepts plaintext clients continues to accept them.
 #[must_use]
 pub fn is_sidecar_too_old(full: &View, asked: &Asked) -> bool {
-    about(full, asked).any(|(_, policy)| policy.says.form() > asked.rules_form)
+    applicable_policies(full, asked).any(|(_, policy)| policy.says.form() > asked.rules_form)
         || asked.rules_form < authentication::FORM && !authentication::for_sidecar(full, asked).is_empty()
         || asked.rules_form < plugins::FORM && plugins::any_fails_closed(full, asked)
 }
@@ -47,10 +48,11 @@ const TEMPLATES_FORM: u32 = 6;
 /// other clusters, beside a pattern for the own one.
 fn without_templates(says: &AccessRules) -> Arc<AccessRules> {
     let mut says = says.clone();
-    for Rule { from, when, .. } in &mut says.rules {
-        let further =
-            when.iter_mut().filter_map(|one| if let Condition::Source(source) = one { Some(source) } else { None });
-        for Source { principals, .. } in from.iter_mut().chain(further) {
+    for AuthzRule { from, when, .. } in &mut says.rules {
+        let further = when
+            .iter_mut()
+            .filter_map(|one| if let AuthzCondition::Source(source) = one { Some(source) } else { None });
+        for AuthzSource { principals, .. } in from.iter_mut().chain(further) {
             for patterns in [&mut principals.any_of, &mut principals.none_of] {
                 patterns.retain(|pattern| !matches!(pattern, Pattern::Template(_)));
             }
@@ -66,19 +68,22 @@ pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Authorizations {
         _ => policy,
     };
     let mut policies: Authorizations =
-        about(full, asked).map(|(name, policy)| (name.clone(), adapted(policy))).collect();
-    policies.extend(export_to::as_policies(full, asked));
+        applicable_policies(full, asked).map(|(name, policy)| (name.clone(), adapted(policy))).collect();
+    policies.extend(export_to::legacy_deny_policies(full, asked));
     if policies.len() > AUTHORIZATIONS_MAX {
         // Send one deny-all policy instead: the sidecar would refuse the oversized message, and so miss later deny
         // policies.
-        let says = Arc::new(AccessRules { action: Action::Deny, rules: vec![Rule::default()] });
+        let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: vec![AuthzRule::default()] });
         let deny_all = AuthorizationPolicy { selects: vec![Selector::All], says };
         policies = policies.keys().next().cloned().zip(Some(deny_all)).into_iter().collect();
     }
     policies
 }
 
-fn about<'a>(full: &'a View, asked: &'a Asked) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
+fn applicable_policies<'a>(
+    full: &'a View,
+    asked: &'a Asked,
+) -> impl Iterator<Item = (&'a NamespacedName, AuthorizationPolicy)> {
     let is_known = |says: &AccessRules| says.action.logs_since().is_none_or(|form| asked.rules_form >= form);
     full.authorizations.iter().filter_map(move |(name, AuthorizationPolicy { selects, says })| {
         let selects = asked.selectors(full, selects);
@@ -92,14 +97,14 @@ pub(super) fn encode(authorizations: &Authorizations) -> control::Authorizations
 
 fn policy_of(name: &NamespacedName, policy: &AuthorizationPolicy) -> control::Authorization {
     let (action, authorizer) = match &policy.says.action {
-        Action::Allow => (control::Action::Allow, None),
-        Action::Deny => (control::Action::Deny, None),
-        Action::Custom(authorizer) => (control::Action::Custom, Some(authorizer_of(authorizer))),
-        Action::Audit => (control::Action::Audit, None),
-        Action::DryAllow => (control::Action::DryAllow, None),
-        Action::DryDeny => (control::Action::DryDeny, None),
+        AuthzAction::Allow => (control::Action::Allow, None),
+        AuthzAction::Deny => (control::Action::Deny, None),
+        AuthzAction::Custom(authorizer) => (control::Action::Custom, Some(authorizer_of(authorizer))),
+        AuthzAction::Audit => (control::Action::Audit, None),
+        AuthzAction::DryAllow => (control::Action::DryAllow, None),
+        AuthzAction::DryDeny => (control::Action::DryDeny, None),
     };
-    let rule = |rule: &Rule| control::Rule {
+    let rule = |rule: &AuthzRule| control::Rule {
         from: rule.from.iter().map(source_of).collect(),
         to: rule.to.iter().map(operation_of).collect(),
         when: rule.when.iter().map(condition_of).collect(),
@@ -142,17 +147,19 @@ pub(super) fn authorizer_of(authorizer: &ExternalAuthorizer) -> control::Externa
     }
 }
 
-fn condition_of(condition: &Condition) -> control::AccessCondition {
+fn condition_of(condition: &AuthzCondition) -> control::AccessCondition {
     let (about, values) = match condition {
-        Condition::Source(source) => (About::Source(source_of(source)), None),
-        Condition::Operation(operation) => (About::Operation(operation_of(operation)), None),
-        Condition::Destination(networks) => (About::Property(control::Property::Destination.into()), texts(networks)),
-        Condition::Text(property, wanted) => {
+        AuthzCondition::Source(source) => (About::Source(source_of(source)), None),
+        AuthzCondition::Operation(operation) => (About::Operation(operation_of(operation)), None),
+        AuthzCondition::Destination(networks) => {
+            (About::Property(control::Property::Destination.into()), texts(networks))
+        }
+        AuthzCondition::Text(property, wanted) => {
             let about = match property {
-                Property::Header(name) => About::Header(name.clone()),
-                Property::Claim(path) => About::Claim(control::Claim { path: path.clone() }),
-                Property::ServerName => About::Property(control::Property::ServerName.into()),
-                Property::Region => About::Property(control::Property::Region.into()),
+                AuthzAttribute::Header(name) => About::Header(name.clone()),
+                AuthzAttribute::Claim(path) => About::Claim(control::Claim { path: path.clone() }),
+                AuthzAttribute::ServerName => About::Property(control::Property::ServerName.into()),
+                AuthzAttribute::Region => About::Property(control::Property::Region.into()),
             };
             (about, texts(wanted))
         }
@@ -160,7 +167,7 @@ fn condition_of(condition: &Condition) -> control::AccessCondition {
     control::AccessCondition { about: Some(about), values }
 }
 
-fn source_of(source: &Source) -> control::Source {
+fn source_of(source: &AuthzSource) -> control::Source {
     let principals = |are_templates: bool| {
         let of_kind = |all: &[Pattern]| {
             all.iter().filter(|one| matches!(one, Pattern::Template(_)) == are_templates).cloned().collect()
@@ -178,7 +185,7 @@ fn source_of(source: &Source) -> control::Source {
     }
 }
 
-fn operation_of(operation: &Operation) -> control::Operation {
+fn operation_of(operation: &AuthzOperation) -> control::Operation {
     control::Operation {
         services: texts(&operation.services),
         ports: operation.ports.any_of.iter().map(|port| u32::from(*port)).collect(),
@@ -216,14 +223,18 @@ pub(super) fn encode_forwarders(forwarders: &TrustedForwarders) -> control::Forw
 }
 
 pub(super) fn decode_forwarders(message: &control::Forwarders) -> Result<Arc<TrustedForwarders>, WireError> {
-    let namespaces = trusted("forwarders.namespaces", &message.namespaces)?;
-    Ok(Arc::new(TrustedForwarders { namespaces, clusters: trusted("forwarders.clusters", &message.clusters)? }))
+    let namespaces = decode_trusted("forwarders.namespaces", &message.namespaces)?;
+    Ok(Arc::new(TrustedForwarders { namespaces, clusters: decode_trusted("forwarders.clusters", &message.clusters)? }))
 }
 
-fn trusted<T: Ord + FromStr<Err = NameError>>(field: &'static str, texts: &[String]) -> Result<Trusted<T>, WireError> {
-    field::count(field, texts.len(), TRUSTED_MAX)?;
-    let entry =
-        |text| Trusted::<T>::read_entry(field::text(field, text)?).map_err(|source| WireError::Name { field, source });
+fn decode_trusted<T: Ord + FromStr<Err = NameError>>(
+    field: &'static str,
+    texts: &[String],
+) -> Result<TrustedSet<T>, WireError> {
+    field::count(field, texts.len(), TRUSTED_NAMES_MAX)?;
+    let entry = |text| {
+        TrustedSet::<T>::read_entry(field::text(field, text)?).map_err(|source| WireError::Name { field, source })
+    };
     texts.iter().map(String::as_str).map(entry).collect()
 }
 
@@ -238,22 +249,22 @@ pub(super) fn name(field: &'static str, namespace: &str, name: &str) -> Result<N
 
 fn ruleset(record: &control::Authorization) -> Result<AccessRules, WireError> {
     let action = match control::Action::try_from(record.action) {
-        Ok(control::Action::Allow) => Action::Allow,
-        Ok(control::Action::Deny) => Action::Deny,
+        Ok(control::Action::Allow) => AuthzAction::Allow,
+        Ok(control::Action::Deny) => AuthzAction::Deny,
         Ok(control::Action::Custom) => {
             let missing = WireError::Missing { field: "authorizations.authorizer" };
-            Action::Custom(Arc::new(authorizer(record.authorizer.as_ref().ok_or(missing)?)?))
+            AuthzAction::Custom(Arc::new(authorizer(record.authorizer.as_ref().ok_or(missing)?)?))
         }
-        Ok(control::Action::Audit) => Action::Audit,
-        Ok(control::Action::DryAllow) => Action::DryAllow,
-        Ok(control::Action::DryDeny) => Action::DryDeny,
+        Ok(control::Action::Audit) => AuthzAction::Audit,
+        Ok(control::Action::DryAllow) => AuthzAction::DryAllow,
+        Ok(control::Action::DryDeny) => AuthzAction::DryDeny,
         Ok(control::Action::Unknown) | Err(_) => {
             let (value, limit) = (record.action.into(), i32::from(control::Action::DryDeny).into());
             return Err(WireError::OutOfRange { field: "authorizations.action", value, limit });
         }
     };
     let says = AccessRules { action, rules: record.rules.iter().map(rule).collect::<Result<_, _>>()? };
-    let too_large = |too_large: isthmus_model::rules::authorization::TooLarge| WireError::TooMany {
+    let too_large = |too_large: isthmus_model::rules::authorization::PolicyTooLarge| WireError::TooMany {
         field: "authorizations.rules",
         count: too_large.0,
         limit: SIZE_MAX,
@@ -303,21 +314,21 @@ pub(super) fn authorizer(record: &control::ExternalAuthorizer) -> Result<Externa
     })
 }
 
-fn rule(record: &control::Rule) -> Result<Rule, WireError> {
-    Ok(Rule {
+fn rule(record: &control::Rule) -> Result<AuthzRule, WireError> {
+    Ok(AuthzRule {
         from: record.from.iter().map(source).collect::<Result<_, _>>()?,
         to: record.to.iter().map(operation).collect::<Result<_, _>>()?,
         when: record.when.iter().map(condition).collect::<Result<_, _>>()?,
     })
 }
 
-fn source(record: &control::Source) -> Result<Source, WireError> {
+fn source(record: &control::Source) -> Result<AuthzSource, WireError> {
     let networks = |choice: Option<&control::Choice>| self::choice("authorizations.addresses", choice, network);
     let read = |principals: Option<_>| choice("authorizations.principals", principals, of(Pattern::of_principals));
     let (mut principals, templates) = (read(record.principals.as_ref())?, read(record.principal_templates.as_ref())?);
     principals.any_of.extend(templates.any_of);
     principals.none_of.extend(templates.none_of);
-    Ok(Source {
+    Ok(AuthzSource {
         principals,
         namespaces: choice("authorizations.namespaces", record.namespaces.as_ref(), of(Pattern::of_labels))?,
         clusters: choice("authorizations.clusters", record.clusters.as_ref(), of(Pattern::of_labels))?,
@@ -331,9 +342,9 @@ fn source(record: &control::Source) -> Result<Source, WireError> {
     })
 }
 
-fn operation(record: &control::Operation) -> Result<Operation, WireError> {
+fn operation(record: &control::Operation) -> Result<AuthzOperation, WireError> {
     let port = |port: &u32| field::port("authorizations.ports", *port);
-    Ok(Operation {
+    Ok(AuthzOperation {
         services: choice("authorizations.services", record.services.as_ref(), field::name::<ServiceName>)?,
         ports: ValueMatch {
             any_of: record.ports.iter().map(port).collect::<Result<_, _>>()?,
@@ -345,19 +356,19 @@ fn operation(record: &control::Operation) -> Result<Operation, WireError> {
     })
 }
 
-fn condition(record: &control::AccessCondition) -> Result<Condition, WireError> {
+fn condition(record: &control::AccessCondition) -> Result<AuthzCondition, WireError> {
     const WHEN: &str = "authorizations.when";
     let texts = || choice(WHEN, record.values.as_ref(), of(Pattern::of_texts));
     let property = match record.about.as_ref().ok_or(WireError::Missing { field: WHEN })? {
-        About::Source(record) => return Ok(Condition::Source(source(record)?)),
-        About::Operation(record) => return Ok(Condition::Operation(operation(record)?)),
-        About::Header(name) => Property::Header(checked(WHEN, valid::header(name))?),
-        About::Claim(claim) => Property::Claim(authentication::claim(WHEN, &claim.path)?),
+        About::Source(record) => return Ok(AuthzCondition::Source(source(record)?)),
+        About::Operation(record) => return Ok(AuthzCondition::Operation(operation(record)?)),
+        About::Header(name) => AuthzAttribute::Header(checked(WHEN, valid::header(name))?),
+        About::Claim(claim) => AuthzAttribute::Claim(authentication::claim(WHEN, &claim.path)?),
         About::Property(property) => match control::Property::try_from(*property) {
-            Ok(control::Property::ServerName) => Property::ServerName,
-            Ok(control::Property::Region) => Property::Region,
+            Ok(control::Property::ServerName) => AuthzAttribute::ServerName,
+            Ok(control::Property::Region) => AuthzAttribute::Region,
             Ok(control::Property::Destination) => {
-                return Ok(Condition::Destination(choice(WHEN, record.values.as_ref(), network)?));
+                return Ok(AuthzCondition::Destination(choice(WHEN, record.values.as_ref(), network)?));
             }
             Ok(control::Property::Unknown) | Err(_) => {
                 let (value, limit) = ((*property).into(), i32::from(control::Property::Destination).into());
@@ -365,7 +376,7 @@ fn condition(record: &control::AccessCondition) -> Result<Condition, WireError> 
             }
         },
     };
-    Ok(Condition::Text(property, texts()?))
+    Ok(AuthzCondition::Text(property, texts()?))
 }
 
 pub(super) fn network(field: &'static str, text: &str) -> Result<IpNet, WireError> {

@@ -5,8 +5,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use isthmus_model::decision::paths::STANDBY_MAX;
-use isthmus_model::health::{Agreement, Reach};
+use isthmus_model::decision::paths::STANDBY_PATHS_MAX;
+use isthmus_model::health::{Reach, ReplicaFreshness};
 use isthmus_model::name::locality::Locality;
 use isthmus_model::name::{ClusterName, Label, ServiceName};
 use isthmus_model::registry::departure::DENIED_MAX;
@@ -21,7 +21,7 @@ use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{
-    Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site,
+    GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, RemoteVariant, Service, Site,
 };
 
 use super::{CLUSTER_IPS_MAX, ROOT_BYTES_MAX, ROOTS_MAX, SERVICES_PER_VIEW_MAX, export_to, routes, steering, traffic};
@@ -29,12 +29,12 @@ use crate::error::WireError;
 use crate::{control, field, instances, sidecars};
 
 /// The other member clusters by name, as in a view.
-pub(super) type Clusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
+pub(super) type RemoteClusters = OrdMap<ClusterName, Arc<RemoteCluster>>;
 
 /// Roots and denied keys, with the registry version that they come from.
-pub(super) type Trust = (Arc<[Vec<u8>]>, Arc<BTreeSet<Digest>>, Epoch);
+pub(super) type DecodedTrust = (Arc<[Vec<u8>]>, Arc<BTreeSet<Digest>>, Epoch);
 
-pub(super) fn roots(roots: &control::Roots) -> Result<Trust, WireError> {
+pub(super) fn roots(roots: &control::Roots) -> Result<DecodedTrust, WireError> {
     field::count("roots.der", roots.der.len(), ROOTS_MAX)?;
     for root in &roots.der {
         if root.len() > ROOT_BYTES_MAX {
@@ -59,8 +59,8 @@ pub(super) fn unimported(record: &control::Unimported) -> Result<OrdMap<ServiceN
     record.services.iter().map(|name| Ok((field::name::<ServiceName>("unimported", name)?, ()))).collect()
 }
 
-pub(super) fn agreement(agreement: &control::Agreement) -> Result<Agreement, WireError> {
-    Ok(Agreement {
+pub(super) fn agreement(agreement: &control::Agreement) -> Result<ReplicaFreshness, WireError> {
+    Ok(ReplicaFreshness {
         leader: optional(&agreement.leader, |leader| field::name("agreement.leader", leader))?,
         stale_since: (agreement.stale_since != 0).then_some(UnixMillis(agreement.stale_since)),
     })
@@ -68,9 +68,13 @@ pub(super) fn agreement(agreement: &control::Agreement) -> Result<Agreement, Wir
 
 /// Decodes the full list of clusters. Unchanged clusters keep their `Arc` from `known`, so that their services need not
 /// be linked again.
-pub(super) fn clusters(message: &control::Clusters, site: &Site, known: &Clusters) -> Result<Clusters, WireError> {
+pub(super) fn clusters(
+    message: &control::Clusters,
+    site: &Site,
+    known: &RemoteClusters,
+) -> Result<RemoteClusters, WireError> {
     field::count("clusters", message.clusters.len(), NODES_MAX)?;
-    let mut clusters = Clusters::new();
+    let mut clusters = RemoteClusters::new();
     for record in &message.clusters {
         let read = cluster(record, site)?;
         let shared = known.get(&read.name).filter(|known| ***known == read).cloned();
@@ -100,29 +104,29 @@ fn cluster(record: &control::Cluster, site: &Site) -> Result<RemoteCluster, Wire
     Ok(RemoteCluster { name, trust, proximity: site.locality.proximity(&locality), locality, gateways })
 }
 
-fn gateway(record: &control::Gateway) -> Result<Gateway, WireError> {
+fn gateway(record: &control::Gateway) -> Result<GatewayEndpoint, WireError> {
     let reach = match control::Reach::try_from(record.reach) {
         Ok(control::Reach::Unknown) => Reach::Unknown,
         Ok(control::Reach::Up) => Reach::Up,
         Ok(control::Reach::Down) => Reach::Down,
         Err(_) => return Err(unknown("clusters.gateways.reach", record.reach, control::Reach::Down.into())),
     };
-    field::count("clusters.gateways.fallbacks", record.fallbacks.len(), STANDBY_MAX)?;
+    field::count("clusters.gateways.fallbacks", record.fallbacks.len(), STANDBY_PATHS_MAX)?;
     let fallbacks =
         record.fallbacks.iter().map(|address| field::socket_address("clusters.gateways.fallbacks", address));
-    Ok(Gateway {
+    Ok(GatewayEndpoint {
         is_indirect: record.is_indirect,
         fallbacks: fallbacks.collect::<Result<_, _>>()?,
         name: field::name("clusters.gateways.name", &record.name)?,
         east_west: field::socket_address("clusters.gateways.east_west", &record.east_west)?,
         reach,
-        keeps_clients: record.keeps_clients,
-        knows_sidecars: record.knows_sidecars,
+        supports_affinity: record.keeps_clients,
+        can_select_sidecar: record.knows_sidecars,
     })
 }
 
 /// Reads a service and links its backends to `clusters`.
-pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<Service, WireError> {
+pub(super) fn service(record: &control::Service, clusters: &RemoteClusters) -> Result<Service, WireError> {
     let name: ServiceName = field::name("services.name", &record.name)?;
     field::count("services.ports", record.ports.len(), PORTS_PER_SERVICE_MAX)?;
     field::count("services.endpoints", record.endpoints.len(), ENDPOINTS_PER_SERVICE_MAX)?;
@@ -153,7 +157,7 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
         routes: routes::decode(&record.routes)?,
         cluster_ips: cluster_ips.into(),
         headless: record.headless.as_ref().map(headless).transpose()?,
-        keeps_clients: record.keeps_clients,
+        has_session_affinity: record.keeps_clients,
         preference: match control::Preference::try_from(record.preference) {
             // An unknown preference from a later release is safe to ignore.
             Ok(control::Preference::None) | Err(_) => Preference::None,
@@ -164,10 +168,10 @@ pub(super) fn service(record: &control::Service, clusters: &Clusters) -> Result<
         fails_over: record.fails_over,
         is_terminating: record.is_terminating,
         is_private: record.is_private,
-        compares_clusters: record.compares_clusters,
+        has_brownout_failover: record.compares_clusters,
         contested_ports: contested.collect::<Result<_, _>>()?,
         steering: record.steering.as_ref().map(steering::decode).transpose()?,
-        named_clusters: steering::decode_named(&name, &record.named_clusters)?,
+        named_clusters: steering::decode_named_clusters(&name, &record.named_clusters)?,
         tunnels: tunnels(record)?,
         ..Service::new(name)
     };
@@ -255,7 +259,11 @@ fn endpoint(record: &control::Endpoint) -> Result<Endpoint, WireError> {
     })
 }
 
-fn remote(service: &ServiceName, record: &control::Remote, clusters: &Clusters) -> Result<RemoteBackend, WireError> {
+fn remote(
+    service: &ServiceName,
+    record: &control::Remote,
+    clusters: &RemoteClusters,
+) -> Result<RemoteBackend, WireError> {
     field::count("services.remotes.ports", record.ports.len(), PORTS_PER_SERVICE_MAX)?;
     field::count("services.remotes.identities", record.identities.len(), IDENTITIES_PER_EXPORT_MAX)?;
     let name: ClusterName = field::name("services.remotes.cluster", &record.cluster)?;
@@ -268,7 +276,7 @@ fn remote(service: &ServiceName, record: &control::Remote, clusters: &Clusters) 
         cluster: cluster.clone(),
         ports: ports.collect::<Result<_, _>>()?,
         identities: identities.collect::<Result<_, _>>()?,
-        terminated: record.terminated,
+        gateway_terminates_tls: record.terminated,
         capacity: Capacity { ready: record.ready, total: record.total },
         variant: None,
         sidecars: sidecars::decode(&record.sidecars)?,

@@ -243,14 +243,15 @@ fn same(a: &Service, b: &Service) -> bool {
     let same_backend = |(a, b): (&RemoteBackend, &RemoteBackend)| {
         a.cluster.name == b.cluster.name
             && a.capacity == b.capacity
-            && a.terminated == b.terminated
+            && a.gateway_terminates_tls == b.gateway_terminates_tls
             && a.ports == b.ports
             && a.identities == b.identities
             && a.sidecars == b.sidecars
     };
     (a.vip, a.federated, a.exported_here, a.is_private) == (b.vip, b.federated, b.exported_here, b.is_private)
-        && (a.keeps_clients, a.preference, a.fails_over) == (b.keeps_clients, b.preference, b.fails_over)
-        && (&a.ports, &a.contested_ports, a.compares_clusters) == (&b.ports, &b.contested_ports, b.compares_clusters)
+        && (a.has_session_affinity, a.preference, a.fails_over) == (b.has_session_affinity, b.preference, b.fails_over)
+        && (&a.ports, &a.contested_ports, a.has_brownout_failover)
+            == (&b.ports, &b.contested_ports, b.has_brownout_failover)
         && (&a.steering, &a.named_clusters, a.is_terminating) == (&b.steering, &b.named_clusters, b.is_terminating)
         && (&a.tunnels, &a.export_to) == (&b.tunnels, &b.export_to)
         && (Arc::ptr_eq(&a.traffic, &b.traffic) || a.traffic == b.traffic)

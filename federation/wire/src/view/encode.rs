@@ -2,18 +2,18 @@
 
 use std::net::SocketAddr;
 
-use isthmus_model::health::{Agreement, Reach};
+use isthmus_model::health::{Reach, ReplicaFreshness};
 use isthmus_model::name::Label;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::service::selection::VariantId;
 use isthmus_model::service::{AppProtocol, ClusterTrust, Endpoint, Preference, ServicePort};
-use isthmus_model::view::{Gateway, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
+use isthmus_model::view::{GatewayEndpoint, InstancesByCluster, Members, RemoteBackend, RemoteCluster, Service, View};
 
-use super::decode::Clusters;
+use super::decode::RemoteClusters;
 use super::{export_to, routes, steering, traffic};
 use crate::{control, instances, sidecars};
 
-pub(super) fn clusters(clusters: &Clusters) -> control::Clusters {
+pub(super) fn clusters(clusters: &RemoteClusters) -> control::Clusters {
     control::Clusters { clusters: clusters.values().map(|record| cluster(record)).collect() }
 }
 
@@ -27,7 +27,7 @@ fn cluster(cluster: &RemoteCluster) -> control::Cluster {
     }
 }
 
-fn gateway(node: &NodeId, gateway: &Gateway) -> control::Gateway {
+fn gateway(node: &NodeId, gateway: &GatewayEndpoint) -> control::Gateway {
     let reach = match gateway.reach {
         Reach::Unknown => control::Reach::Unknown,
         Reach::Up => control::Reach::Up,
@@ -40,8 +40,8 @@ fn gateway(node: &NodeId, gateway: &Gateway) -> control::Gateway {
         is_indirect: gateway.is_indirect,
         fallbacks: gateway.fallbacks.iter().map(ToString::to_string).collect(),
         reach: reach.into(),
-        keeps_clients: gateway.keeps_clients,
-        knows_sidecars: gateway.knows_sidecars,
+        keeps_clients: gateway.supports_affinity,
+        knows_sidecars: gateway.can_select_sidecar,
     }
 }
 
@@ -58,7 +58,7 @@ pub(super) fn control_ports(ports: &[SocketAddr]) -> control::ControlPorts {
     control::ControlPorts { addresses: ports.iter().map(ToString::to_string).collect() }
 }
 
-pub(super) fn agreement(agreement: &Agreement) -> control::Agreement {
+pub(super) fn agreement(agreement: &ReplicaFreshness) -> control::Agreement {
     control::Agreement {
         leader: agreement.leader.as_ref().map(ToString::to_string).unwrap_or_default(),
         // Zero means "not stale", so the Unix epoch itself is sent as 1 ms.
@@ -80,7 +80,7 @@ pub(super) fn service(service: &Service) -> control::Service {
         routes: routes::encode(&service.routes),
         cluster_ips: service.cluster_ips.addresses.iter().map(ToString::to_string).collect(),
         headless: service.headless.as_ref().map(headless),
-        keeps_clients: service.keeps_clients,
+        keeps_clients: service.has_session_affinity,
         preference: match service.preference {
             Preference::None => control::Preference::None,
             Preference::Zone => control::Preference::Zone,
@@ -92,11 +92,11 @@ pub(super) fn service(service: &Service) -> control::Service {
         is_terminating: service.is_terminating,
         contested_ports: service.contested_ports.iter().copied().map(u32::from).collect(),
         steering: service.steering.as_deref().map(steering::encode),
-        named_clusters: service.named_clusters.iter().map(steering::encode_named).collect(),
+        named_clusters: service.named_clusters.iter().map(steering::encode_named_cluster).collect(),
         http_only: service.tunnels.iter().flat_map(|tunnels| &tunnels.http_only).copied().map(u32::from).collect(),
         is_forward_proxy: service.is_forward_proxy(),
         is_private: service.is_private,
-        compares_clusters: service.compares_clusters,
+        compares_clusters: service.has_brownout_failover,
         closes_connections: service.closes_connections(),
         subsets: service.known_subsets().iter().map(|(name, members)| subset(name, members)).collect(),
     }
@@ -161,7 +161,7 @@ fn remote(remote: &RemoteBackend) -> control::Remote {
         cluster: remote.cluster.name.to_string(),
         ports: remote.ports.iter().map(|port| u32::from(*port)).collect(),
         identities: remote.identities.iter().map(ToString::to_string).collect(),
-        terminated: remote.terminated,
+        terminated: remote.gateway_terminates_tls,
         ready: remote.capacity.ready,
         total: remote.capacity.total,
         sidecars: sidecars::encode(&remote.sidecars),

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Operation, Rule, Source, ValueMatch,
+    AccessRules, AuthorizationPolicy, AuthzAction, AuthzOperation, AuthzRule, AuthzSource, ValueMatch,
 };
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::rules::selector::Selector;
@@ -32,24 +32,24 @@ pub(super) fn decode(record: &control::ExportTo) -> Result<Arc<ExportTo>, WireEr
 
 /// Returns deny policies that enforce `export-to` in an older sidecar. They also deny all untrusted clusters, which
 /// that sidecar's other policies would admit.
-pub(super) fn as_policies<'a>(
+pub(super) fn legacy_deny_policies<'a>(
     full: &'a View,
     asked: &'a Asked,
 ) -> impl Iterator<Item = (NamespacedName, AuthorizationPolicy)> + 'a {
     let own = asked.own_addresses().filter(|_| asked.rules_form < FORM).flat_map(|address| full.services_at(address));
-    own.filter(|service| service.exported_here).filter_map(|service| denial(full, service))
+    own.filter(|service| service.exported_here).filter_map(|service| deny_policy(full, service))
 }
 
-fn denial(full: &View, service: &Service) -> Option<(NamespacedName, AuthorizationPolicy)> {
+fn deny_policy(full: &View, service: &Service) -> Option<(NamespacedName, AuthorizationPolicy)> {
     let may_call = |other: &RemoteCluster| {
         other.trust == ClusterTrust::Trusted && ExportTo::admits(service.export_to.as_deref(), &other.name, other.trust)
     };
     let refused =
         full.clusters.values().filter(|other| !may_call(other)).map(|other| Pattern::Exact(other.name.to_string()));
     let clusters = Some(ValueMatch::any_of(refused)).filter(|clusters| !clusters.is_any())?;
-    let rule = Rule {
-        from: vec![Source { clusters, ..Source::default() }],
-        to: vec![Operation { services: ValueMatch::any_of([service.name.clone()]), ..Operation::default() }],
+    let rule = AuthzRule {
+        from: vec![AuthzSource { clusters, ..AuthzSource::default() }],
+        to: vec![AuthzOperation { services: ValueMatch::any_of([service.name.clone()]), ..AuthzOperation::default() }],
         when: Vec::new(),
     };
     // The slash prevents a collision with the name of a real object. Denied callers see this name.
@@ -57,6 +57,6 @@ fn denial(full: &View, service: &Service) -> Option<(NamespacedName, Authorizati
         namespace: service.name.namespace.clone(),
         name: format!("export-to-for-old-sidecars/{}", service.name.name),
     };
-    let says = Arc::new(AccessRules { action: Action::Deny, rules: vec![rule] });
+    let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: vec![rule] });
     Some((name, AuthorizationPolicy { selects: vec![Selector::All], says }))
 }

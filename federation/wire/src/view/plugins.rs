@@ -4,8 +4,8 @@ use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::plugin::{
-    CONFIGURATION_LEN_MAX, Module, PLUGINS_MAX, Phase, Plugin, PortSelector, TEXT_LEN_MAX, TRAFFIC_MAX, VARIABLES_MAX,
-    WasmPlugin,
+    CONFIGURATION_LEN_MAX, Module, PLUGINS_MAX, Plugin, PluginPhase, PluginSelector, TEXT_LEN_MAX, TRAFFIC_MAX,
+    VARIABLES_MAX, WasmPlugin,
 };
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::value::digest::Digest;
@@ -22,7 +22,7 @@ use crate::field;
 pub const FORM: u32 = 5;
 
 /// Plug-ins by name.
-pub(super) type Plugins = OrdMap<NamespacedName, WasmPlugin>;
+pub(super) type PluginsByName = OrdMap<NamespacedName, WasmPlugin>;
 
 fn about<'a>(full: &'a View, asked: &'a Asked) -> Vec<(&'a NamespacedName, &'a Arc<Plugin>)> {
     let mut plugins: Vec<_> = asked.targets().flat_map(|own| full.plugins_for(own)).collect();
@@ -37,27 +37,27 @@ pub(super) fn any_fails_closed(full: &View, asked: &Asked) -> bool {
 }
 
 /// The plug-ins that a sidecar runs. Those past the limit are left out, which the gateway reports.
-pub(super) fn for_sidecar(full: &View, asked: &Asked) -> Plugins {
+pub(super) fn for_sidecar(full: &View, asked: &Asked) -> PluginsByName {
     if asked.rules_form < FORM {
-        return Plugins::new();
+        return PluginsByName::new();
     }
     let object =
         |plugin: &Arc<Plugin>| WasmPlugin { selects: vec![Selector::All], plugin: plugin.clone(), pull_secret: None };
     about(full, asked).into_iter().take(PLUGINS_MAX).map(|(name, plugin)| (name.clone(), object(plugin))).collect()
 }
 
-pub(super) fn encode(plugins: &Plugins) -> control::Plugins {
+pub(super) fn encode(plugins: &PluginsByName) -> control::Plugins {
     control::Plugins { plugins: plugins.iter().map(|(name, object)| plugin_of(name, &object.plugin)).collect() }
 }
 
 fn plugin_of(name: &NamespacedName, plugin: &Plugin) -> control::Plugin {
     let phase = match plugin.phase {
-        Phase::Authentication => control::Phase::Authentication,
-        Phase::Authorization => control::Phase::Authorization,
-        Phase::Stats => control::Phase::Stats,
-        Phase::Last => control::Phase::Last,
+        PluginPhase::Authentication => control::Phase::Authentication,
+        PluginPhase::Authorization => control::Phase::Authorization,
+        PluginPhase::Stats => control::Phase::Stats,
+        PluginPhase::Last => control::Phase::Last,
     };
-    let traffic = |traffic: &PortSelector| control::PluginTraffic {
+    let traffic = |traffic: &PluginSelector| control::PluginTraffic {
         sent: traffic.sent,
         received: traffic.received,
         ports: traffic.ports.iter().copied().map(u32::from).collect(),
@@ -77,9 +77,9 @@ fn plugin_of(name: &NamespacedName, plugin: &Plugin) -> control::Plugin {
     }
 }
 
-pub(super) fn decode(message: &control::Plugins) -> Result<Plugins, WireError> {
+pub(super) fn decode(message: &control::Plugins) -> Result<PluginsByName, WireError> {
     field::count("plugins", message.plugins.len(), PLUGINS_MAX)?;
-    let mut plugins = Plugins::new();
+    let mut plugins = PluginsByName::new();
     for record in &message.plugins {
         let object = WasmPlugin { selects: vec![Selector::All], plugin: Arc::new(plugin(record)?), pull_secret: None };
         if plugins.insert(name("plugins.name", &record.namespace, &record.name)?, object).is_some() {
@@ -104,10 +104,10 @@ fn plugin(record: &control::Plugin) -> Result<Plugin, WireError> {
         }
     };
     let phase = match control::Phase::try_from(record.phase) {
-        Ok(control::Phase::Authentication) => Phase::Authentication,
-        Ok(control::Phase::Authorization) => Phase::Authorization,
-        Ok(control::Phase::Stats) => Phase::Stats,
-        Ok(control::Phase::Last) => Phase::Last,
+        Ok(control::Phase::Authentication) => PluginPhase::Authentication,
+        Ok(control::Phase::Authorization) => PluginPhase::Authorization,
+        Ok(control::Phase::Stats) => PluginPhase::Stats,
+        Ok(control::Phase::Last) => PluginPhase::Last,
         Err(_) => {
             let (value, limit) = (record.phase.into(), i32::from(control::Phase::Stats).into());
             return Err(WireError::OutOfRange { field: "plugins.phase", value, limit });
@@ -129,9 +129,9 @@ fn text(field: &'static str, text: &str) -> Result<String, WireError> {
     bounded(field, text, TEXT_LEN_MAX).map(str::to_owned)
 }
 
-fn traffic(record: &control::PluginTraffic) -> Result<PortSelector, WireError> {
+fn traffic(record: &control::PluginTraffic) -> Result<PluginSelector, WireError> {
     const PORTS: &str = "plugins.traffic.ports";
     field::count(PORTS, record.ports.len(), TRAFFIC_MAX)?;
     let ports = record.ports.iter().map(|port| field::port(PORTS, *port)).collect::<Result<_, _>>()?;
-    Ok(PortSelector { sent: record.sent, received: record.received, ports })
+    Ok(PluginSelector { sent: record.sent, received: record.received, ports })
 }

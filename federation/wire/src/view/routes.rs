@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use isthmus_model::rules::http::valid::{self, Invalid};
 use isthmus_model::rules::http::{
-    Action, BACKENDS_MAX, Backend, BackendHeaders, CHANGES_MAX, CONDITIONS_MAX, Condition, Cors, DirectResponse, Fault,
-    Field, HOSTNAMES_MAX, HeaderChange, HostError, HostPattern, LIMITS_MAX, LIST_MAX, MATCHES_MAX,
-    MATCHES_PER_SERVICE_MAX, Match, PARENTS_MAX, PROCESSORS_MAX, PathMatch, PathRewrite, RateLimit, Retry, Rule,
-    ServiceRoute, ServiceRoutes, VIRTUAL_RULES_MAX,
+    BACKENDS_MAX, BackendHeaders, CHANGES_MAX, CONDITIONS_MAX, Cors, DirectResponse, FaultInjection, HOSTNAMES_MAX,
+    HeaderChange, HeaderField, HostError, HostPattern, LIMITS_MAX, LIST_MAX, MATCHES_MAX, MATCHES_PER_SERVICE_MAX,
+    Match, NameValueMatch, PARENTS_MAX, PROCESSORS_MAX, PathMatch, PathRewrite, RateLimit, Retry, RouteAction,
+    RouteBackend, RouteRule, ServiceRoute, ServiceRoutes, VIRTUAL_RULES_MAX,
 };
 use isthmus_model::rules::text::{TextMatch, escape};
 
@@ -32,7 +32,7 @@ pub(super) fn encode(routes: &ServiceRoutes) -> Vec<control::HttpRoute> {
     routes.routes().iter().map(route).collect()
 }
 
-fn rule_of(rule: &Rule) -> control::HttpRule {
+fn rule_of(rule: &RouteRule) -> control::HttpRule {
     let timeout = rule.timeout.map_or(0, millis);
     control::HttpRule {
         matches: rule.matches.iter().map(match_of).collect(),
@@ -40,11 +40,11 @@ fn rule_of(rule: &Rule) -> control::HttpRule {
         response_headers: change_of(&rule.response_headers),
         rewrite: rule.rewrite.as_ref().map(rewrite_of),
         action: Some(match &rule.action {
-            Action::Forward(backends) => http_rule::Action::Forward(control::HttpBackends {
+            RouteAction::Forward(backends) => http_rule::Action::Forward(control::HttpBackends {
                 backends: backends.iter().map(backend_of).collect(),
             }),
-            Action::Redirect(redirect) => http_rule::Action::Redirect(redirect::encode(redirect)),
-            Action::Respond(DirectResponse { status, body }) => {
+            RouteAction::Redirect(redirect) => http_rule::Action::Redirect(redirect::encode(redirect)),
+            RouteAction::Respond(DirectResponse { status, body }) => {
                 http_rule::Action::Respond(control::HttpResponse { status: (*status).into(), body: body.clone() })
             }
         }),
@@ -66,7 +66,7 @@ fn rule_of(rule: &Rule) -> control::HttpRule {
             max_age: cors.max_age,
         }),
         mirrors: rule.mirrors.iter().map(backend_of).collect(),
-        fault: rule.fault.as_deref().map(|Fault { delay, abort }| {
+        fault: rule.fault.as_deref().map(|FaultInjection { delay, abort }| {
             let ((delay, delayed), (status, aborted)) = (delay.unwrap_or_default(), abort.unwrap_or_default());
             control::HttpFault { delay: millis(delay), delayed, status: status.into(), aborted }
         }),
@@ -124,12 +124,12 @@ fn match_of(condition: &Match) -> control::HttpMatch {
     }
 }
 
-fn condition_of(Condition { name, value }: &Condition) -> control::HttpCondition {
+fn condition_of(NameValueMatch { name, value }: &NameValueMatch) -> control::HttpCondition {
     let is_regex = matches!(value, TextMatch::Regex(_));
     control::HttpCondition { name: name.clone(), value: value.text().to_owned(), is_regex }
 }
 
-pub(super) fn field_of(field: &Field) -> control::HttpField {
+pub(super) fn field_of(field: &HeaderField) -> control::HttpField {
     control::HttpField { name: field.name.clone(), value: field.value.clone() }
 }
 
@@ -155,7 +155,7 @@ fn rewrite_of(rewrite: &PathRewrite) -> control::PathRewrite {
     }
 }
 
-fn backend_of(backend: &Backend) -> control::HttpBackend {
+fn backend_of(backend: &RouteBackend) -> control::HttpBackend {
     let headers = backend.headers.as_deref();
     control::HttpBackend {
         service: backend.service.to_string(),
@@ -180,7 +180,7 @@ fn route(record: &control::HttpRoute) -> Result<ServiceRoute, WireError> {
     field::count("services.routes.rules", record.rules.len(), VIRTUAL_RULES_MAX)?;
     let ports = record.ports.iter().map(|port| valid_port("services.routes.ports", *port));
     let ports: BTreeSet<u16> = ports.collect::<Result<_, _>>()?;
-    let rules: Arc<[Rule]> = record.rules.iter().map(rule).collect::<Result<_, _>>()?;
+    let rules: Arc<[RouteRule]> = record.rules.iter().map(rule).collect::<Result<_, _>>()?;
     field::count("services.routes.server_names", record.server_names.len(), HOSTNAMES_MAX)?;
     let server_names = record.server_names.iter().map(|name| host("services.routes.server_names", name));
     let server_names: Arc<[HostPattern]> = server_names.collect::<Result<_, _>>()?;
@@ -203,7 +203,7 @@ pub(super) fn checked<T>(field: &'static str, value: Result<T, Invalid>) -> Resu
     value.map_err(|source| WireError::Route { field, source })
 }
 
-fn rule(record: &control::HttpRule) -> Result<Rule, WireError> {
+fn rule(record: &control::HttpRule) -> Result<RouteRule, WireError> {
     if record.matches.is_empty() {
         return Err(WireError::Missing { field: "services.routes.rules.matches" });
     }
@@ -216,13 +216,13 @@ fn rule(record: &control::HttpRule) -> Result<Rule, WireError> {
     }
     let action = match &record.action {
         Some(http_rule::Action::Forward(to)) => {
-            Action::Forward(backends("services.routes.rules.backends", &to.backends)?)
+            RouteAction::Forward(backends("services.routes.rules.backends", &to.backends)?)
         }
-        Some(http_rule::Action::Redirect(to)) => Action::Redirect(redirect::decode(to)?),
-        Some(http_rule::Action::Respond(response)) => Action::Respond(respond(response)?),
+        Some(http_rule::Action::Redirect(to)) => RouteAction::Redirect(redirect::decode(to)?),
+        Some(http_rule::Action::Respond(response)) => RouteAction::Respond(respond(response)?),
         None => return Err(WireError::Missing { field: "services.routes.rules.action" }),
     };
-    Ok(Rule {
+    Ok(RouteRule {
         matches: record.matches.iter().map(condition).collect::<Result<_, _>>()?,
         request_headers: change("services.routes.rules.request_headers", record.request_headers.as_ref())?,
         response_headers: change("services.routes.rules.response_headers", record.response_headers.as_ref())?,
@@ -277,7 +277,7 @@ fn respond(record: &control::HttpResponse) -> Result<DirectResponse, WireError> 
     Ok(DirectResponse { status, body: record.body.clone() })
 }
 
-fn fault(record: &control::HttpFault) -> Result<Fault, WireError> {
+fn fault(record: &control::HttpFault) -> Result<FaultInjection, WireError> {
     const FAULT: &str = "services.routes.rules.fault";
     for share in [record.delayed, record.aborted] {
         checked(FAULT, valid::weight(share))?;
@@ -287,7 +287,7 @@ fn fault(record: &control::HttpFault) -> Result<Fault, WireError> {
     if status != 0 {
         checked(FAULT, valid::response(status))?;
     }
-    Ok(Fault { delay, abort: (status != 0).then_some((status, record.aborted)) })
+    Ok(FaultInjection { delay, abort: (status != 0).then_some((status, record.aborted)) })
 }
 
 /// Decodes a timeout in milliseconds; `None` for 0.
@@ -387,19 +387,19 @@ fn conditions(
     field: &'static str,
     records: &[control::HttpCondition],
     name: impl Fn(&str) -> Result<String, Invalid>,
-) -> Result<Vec<Condition>, WireError> {
+) -> Result<Vec<NameValueMatch>, WireError> {
     field::count(field, records.len(), CONDITIONS_MAX)?;
     let read = records.iter().map(|record| {
         let value = text_match(field, &record.value, record.is_regex)?;
-        Ok(Condition { name: checked(field, name(&record.name))?, value })
+        Ok(NameValueMatch { name: checked(field, name(&record.name))?, value })
     });
     read.collect()
 }
 
-pub(super) fn fields(field: &'static str, records: &[control::HttpField]) -> Result<Vec<Field>, WireError> {
+pub(super) fn fields(field: &'static str, records: &[control::HttpField]) -> Result<Vec<HeaderField>, WireError> {
     let read = records.iter().map(|record| {
         checked(field, valid::value(&record.value))?;
-        Ok(Field { name: checked(field, valid::writable(&record.name))?, value: record.value.clone() })
+        Ok(HeaderField { name: checked(field, valid::writable(&record.name))?, value: record.value.clone() })
     });
     read.collect()
 }
@@ -427,14 +427,14 @@ fn rewrite(field: &'static str, record: &control::PathRewrite) -> Result<PathRew
     }
 }
 
-fn backends(field: &'static str, records: &[control::HttpBackend]) -> Result<Vec<Backend>, WireError> {
+fn backends(field: &'static str, records: &[control::HttpBackend]) -> Result<Vec<RouteBackend>, WireError> {
     field::count(field, records.len(), BACKENDS_MAX)?;
     records.iter().map(backend).collect()
 }
 
-fn backend(record: &control::HttpBackend) -> Result<Backend, WireError> {
+fn backend(record: &control::HttpBackend) -> Result<RouteBackend, WireError> {
     checked("services.routes.rules.backends.weight", valid::weight(record.weight))?;
-    Ok(Backend {
+    Ok(RouteBackend {
         service: field::name("services.routes.rules.backends.service", &record.service)?,
         external: match record.external.as_str() {
             "" => None,

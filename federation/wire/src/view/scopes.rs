@@ -23,7 +23,7 @@ pub(super) fn decode(scopes: &[Scope]) -> Result<Vec<Selector>, WireError> {
     let selector = |Scope { ports, waypoint }: &Scope| {
         let listed = ports.iter().map(|port| field::port("scopes.ports", *port)).collect::<Result<_, _>>()?;
         let waypoint = (!waypoint.is_empty()).then(|| field::name("scopes.waypoint", waypoint)).transpose()?;
-        Ok(if ports.is_empty() { Selector::All } else { Selector::Ports(listed) }.behind(waypoint))
+        Ok(if ports.is_empty() { Selector::All } else { Selector::Ports(listed) }.with_waypoint(waypoint))
     };
     if scopes.is_empty() { Ok(vec![Selector::All]) } else { scopes.iter().map(selector).collect() }
 }

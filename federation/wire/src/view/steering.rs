@@ -5,8 +5,8 @@ use std::sync::Arc;
 use isthmus_model::decision::plan::WHOLE;
 use isthmus_model::name::ServiceName;
 use isthmus_model::registry::NODES_MAX;
-use isthmus_model::service::Claim;
-use isthmus_model::view::{NamedCluster, Standing, Steering};
+use isthmus_model::service::TrafficClaim;
+use isthmus_model::view::{ClusterSteering, NamedCluster, Steering};
 
 use super::decode::optional;
 use crate::control::{self, standing};
@@ -14,43 +14,46 @@ use crate::error::WireError;
 use crate::field;
 
 pub(super) fn encode(steering: &Steering) -> control::Steering {
-    let standing = |Standing { claim, evacuated }: Standing| {
+    let standing = |ClusterSteering { claim, evacuated_permille }: ClusterSteering| {
         let claim = claim.map(|claim| match claim {
-            Claim::Share(permille) => standing::Claim::Share(permille.into()),
-            Claim::Priority(priority) => standing::Claim::Priority(priority.into()),
+            TrafficClaim::Share(permille) => standing::Claim::Share(permille.into()),
+            TrafficClaim::Priority(priority) => standing::Claim::Priority(priority.into()),
         });
-        control::Standing { claim, evacuated }
+        control::Standing { claim, evacuated: evacuated_permille }
     };
     let others = steering.others.iter().map(|(cluster, other)| (cluster.to_string(), standing(*other)));
-    control::Steering { own: steering.own.map(standing), others: others.collect(), keeps_own: steering.keeps_own }
+    control::Steering { own: steering.own.map(standing), others: others.collect(), keeps_own: steering.prefers_local }
 }
 
 pub(super) fn decode(record: &control::Steering) -> Result<Arc<Steering>, WireError> {
     const OTHERS: &str = "services.steering.others";
     field::count(OTHERS, record.others.len(), NODES_MAX)?;
-    let others = record.others.iter().map(|(cluster, other)| Ok((field::name(OTHERS, cluster)?, standing(other)?)));
+    let others =
+        record.others.iter().map(|(cluster, other)| Ok((field::name(OTHERS, cluster)?, decode_standing(other)?)));
     Ok(Arc::new(Steering {
-        own: record.own.as_ref().map(standing).transpose()?,
+        own: record.own.as_ref().map(decode_standing).transpose()?,
         others: others.collect::<Result<_, WireError>>()?,
-        keeps_own: record.keeps_own,
+        prefers_local: record.keeps_own,
         ..Steering::default()
     }))
 }
 
-fn standing(record: &control::Standing) -> Result<Standing, WireError> {
+fn decode_standing(record: &control::Standing) -> Result<ClusterSteering, WireError> {
     let claim = record.claim.map(|claim| match claim {
         standing::Claim::Share(permille) => {
-            at_most("services.steering.share", permille, Claim::SHARE_MAX).map(Claim::Share)
+            decode_bounded("services.steering.share", permille, TrafficClaim::SHARE_MAX).map(TrafficClaim::Share)
         }
-        standing::Claim::Priority(rank) => at_most("services.steering.priority", rank, u8::MAX).map(Claim::Priority),
+        standing::Claim::Priority(rank) => {
+            decode_bounded("services.steering.priority", rank, u8::MAX).map(TrafficClaim::Priority)
+        }
     });
-    Ok(Standing {
+    Ok(ClusterSteering {
         claim: claim.transpose()?,
-        evacuated: at_most("services.steering.evacuated", record.evacuated, WHOLE)?,
+        evacuated_permille: decode_bounded("services.steering.evacuated", record.evacuated, WHOLE)?,
     })
 }
 
-fn at_most<T: TryFrom<u32> + Into<i64> + Copy + Ord>(
+fn decode_bounded<T: TryFrom<u32> + Into<i64> + Copy + Ord>(
     field: &'static str,
     value: u32,
     limit: T,
@@ -59,12 +62,12 @@ fn at_most<T: TryFrom<u32> + Into<i64> + Copy + Ord>(
     within.ok_or(WireError::OutOfRange { field, value: value.into(), limit: limit.into() })
 }
 
-pub(super) fn encode_named(named: &NamedCluster) -> control::NamedCluster {
+pub(super) fn encode_named_cluster(named: &NamedCluster) -> control::NamedCluster {
     let vip = named.vip.map(|vip| vip.to_string()).unwrap_or_default();
-    control::NamedCluster { cluster: named.cluster.to_string(), is_own: named.is_own, vip }
+    control::NamedCluster { cluster: named.cluster.to_string(), is_own: named.is_local, vip }
 }
 
-pub(super) fn decode_named(
+pub(super) fn decode_named_clusters(
     service: &ServiceName,
     all: &[control::NamedCluster],
 ) -> Result<Vec<NamedCluster>, WireError> {

@@ -10,7 +10,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use isthmus_model::health::{Agreement, Reach};
+use isthmus_model::health::{Reach, ReplicaFreshness};
 use isthmus_model::name::ClusterName;
 use isthmus_model::registry::Epoch;
 use isthmus_model::rules::FORM;
@@ -18,13 +18,13 @@ use isthmus_model::rules::http::ServiceRoutes;
 use isthmus_model::rules::traffic::{Affinity, LocalityShare, TrafficPolicy};
 use isthmus_model::service::headless::NamedInstance;
 use isthmus_model::service::selection::{SidecarGroup, SidecarId, VariantId};
-use isthmus_model::service::{AppProtocol, Capacity, Claim, Endpoint, Preference, ServicePort};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Preference, ServicePort, TrafficClaim};
 use isthmus_model::value::digest::Digest;
 use isthmus_model::value::map::OrdMap;
 use isthmus_model::value::time::UnixMillis;
 use isthmus_model::view::{
-    Coverage, Gateway, InstancesByCluster, Members, NamedCluster, PolicyTarget, RemoteBackend, RemoteCluster,
-    RemoteVariant, Service, Site, Standing, Steering, View,
+    ClusterSteering, Coverage, GatewayEndpoint, InstancesByCluster, Members, NamedCluster, PolicyTarget, RemoteBackend,
+    RemoteCluster, RemoteVariant, Service, Site, Steering, View,
 };
 use proptest::collection::{btree_map, btree_set, hash_set, vec};
 use proptest::prelude::*;
@@ -62,18 +62,18 @@ fn vip(number: u8, shift: u8) -> IpAddr {
 
 fn clusters() -> impl Strategy<Value = Clusters> {
     let reach = prop_oneof![Just(Reach::Unknown), Just(Reach::Up), Just(Reach::Down)];
-    let gateway = (1..3_u16, reach).prop_map(|(port, reach)| Gateway {
+    let gateway = (1..3_u16, reach).prop_map(|(port, reach)| GatewayEndpoint {
         name: "gw".parse().expect("valid"),
         east_west: SocketAddr::from(([127, 0, 0, 1], port)),
         reach,
-        keeps_clients: reach == Reach::Up,
-        knows_sidecars: reach == Reach::Down,
+        supports_affinity: reach == Reach::Up,
+        can_select_sidecar: reach == Reach::Down,
         fallbacks: Vec::new(),
         is_indirect: false,
     });
     let locality = prop::sample::select(vec!["r0/a", "r0/b", "r0", "r1/a"]);
     btree_map(0..4_u8, (locality, btree_map(1..4_u64, gateway, 0..3)), 0..4).prop_map(|clusters| {
-        let cluster = |(number, (locality, gateways)): (u8, (&str, BTreeMap<u64, Gateway>))| {
+        let cluster = |(number, (locality, gateways)): (u8, (&str, BTreeMap<u64, GatewayEndpoint>))| {
             let name: ClusterName = format!("c{number}").parse().expect("valid");
             let locality = locality.parse().expect("valid");
             let proximity = site().locality.proximity(&locality);
@@ -178,7 +178,7 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
     (vec(port, 0..3), any::<(bool, bool, bool)>(), vec(endpoint(), 0..3), remotes, treated).prop_map(
         |(
             ports,
-            (federated, exported_here, keeps_clients),
+            (federated, exported_here, has_session_affinity),
             endpoints,
             remotes,
             (traffic, routes, headless, subsets),
@@ -195,8 +195,8 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
                 traffic,
                 routes,
                 headless,
-                keeps_clients,
-                preference: if keeps_clients { Preference::OnlyNode } else { Preference::Zone },
+                has_session_affinity,
+                preference: if has_session_affinity { Preference::OnlyNode } else { Preference::Zone },
                 ..Service::new(name)
             };
             (service.with_subsets(&subsets), remotes)
@@ -205,14 +205,17 @@ fn offer() -> impl Strategy<Value = (Service, BTreeMap<u8, (bool, u32)>)> {
 }
 
 /// Fills in `steering`, `named_clusters` and `contested_ports` from the randomly generated fields of `service`.
-fn steer(service: &mut Service, shift: u8) {
-    let steered = || service.remotes.iter().filter(|remote| remote.terminated);
+fn add_steering(service: &mut Service, shift: u8) {
+    let steered = || service.remotes.iter().filter(|remote| remote.gateway_terminates_tls);
     let standing = |remote: &RemoteBackend| {
-        let claim = if shift == 0 { Claim::Share(125) } else { Claim::Priority(2) };
-        (remote.cluster.name.clone(), Standing { claim: Some(claim), evacuated: 500 * remote.capacity.ready })
+        let claim = if shift == 0 { TrafficClaim::Share(125) } else { TrafficClaim::Priority(2) };
+        (
+            remote.cluster.name.clone(),
+            ClusterSteering { claim: Some(claim), evacuated_permille: 500 * remote.capacity.ready },
+        )
     };
-    let (own, others) = (service.exported_here.then(Standing::default), steered().map(standing).collect());
-    let steering = Steering { own, others, keeps_own: service.keeps_clients, ..Steering::default() };
+    let (own, others) = (service.exported_here.then(ClusterSteering::default), steered().map(standing).collect());
+    let steering = Steering { own, others, prefers_local: service.has_session_affinity, ..Steering::default() };
     service.named_clusters =
         steered().map(|remote| NamedCluster::new(&service.name, remote.cluster.name.clone(), false, None)).collect();
     service.is_private = !service.exported_here && !service.endpoints.is_empty();
@@ -235,7 +238,7 @@ fn link(
             cluster,
             ports: std::vec![80],
             identities,
-            terminated: *terminated,
+            gateway_terminates_tls: *terminated,
             capacity,
             variant: None,
             sidecars: Arc::new([SidecarGroup { variant: None, ids: vec![SidecarId((*ready).into())] }]),
@@ -245,10 +248,10 @@ fn link(
     service.remotes.sort_by(|a, b| (a.cluster.proximity, &a.cluster.name).cmp(&(b.cluster.proximity, &b.cluster.name)));
     service.name = service_name(number);
     service.vip = service.vip.map(|_| vip(number, shift));
-    steer(&mut service, shift);
+    add_steering(&mut service, shift);
     let variant = |remote: &RemoteBackend| RemoteVariant {
         cluster: remote.cluster.name.clone(),
-        variant: remote.terminated.then_some(VariantId(7)),
+        variant: remote.gateway_terminates_tls.then_some(VariantId(7)),
         capacity: remote.capacity,
     };
     let mut subsets = service.known_subsets();
@@ -261,8 +264,8 @@ fn link(
 /// A gateway's view, with every index and link as [`isthmus_model::view::Sources::build`] makes them.
 fn full() -> impl Strategy<Value = View> {
     let agreement = prop_oneof![
-        Just(Agreement::default()),
-        (1..3_u64).prop_map(|at| Agreement { leader: Some(site().cluster), stale_since: Some(UnixMillis(at)) })
+        Just(ReplicaFreshness::default()),
+        (1..3_u64).prop_map(|at| ReplicaFreshness { leader: Some(site().cluster), stale_since: Some(UnixMillis(at)) })
     ];
     let services = btree_map(0..8_u8, offer(), 0..8);
     let trust = (vec(vec(any::<u8>(), 0..3), 0..2), vec(0..3_u8, 0..3));
@@ -373,12 +376,12 @@ proptest! {
 
 fn one_cluster(reach: Reach) -> Clusters {
     let (name, east_west) = ("gw".parse().expect("valid"), ([127, 0, 0, 1], 15443).into());
-    let gateway = Gateway {
+    let gateway = GatewayEndpoint {
         name,
         east_west,
         reach,
-        keeps_clients: false,
-        knows_sidecars: false,
+        supports_affinity: false,
+        can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
     };

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use isthmus_cli::client::{AdminAddress, AdminClient};
 use isthmus_config::GatewayConfig;
-use isthmus_gateway::admin::{AdminServer, BindError};
+use isthmus_gateway::admin::{AdminBindError, AdminServer};
 use isthmus_gateway::state::fixture::World;
 use isthmus_gateway::telemetry::Exposition;
 use isthmus_identity::BearerToken;
@@ -73,7 +73,7 @@ async fn the_socket_is_the_owners_alone_and_one_gateways_alone() {
     let left: Vec<_> = std::fs::read_dir(&served.config.data_dir).expect("there").collect();
     assert_eq!(left.len(), 1, "{left:?}");
     let second = AdminServer::bind(&served.config).await.expect_err("it is taken");
-    assert!(matches!(second, BindError::SocketTaken(_)), "{second}");
+    assert!(matches!(second, AdminBindError::SocketTaken(_)), "{second}");
     served.stop().await;
 }
 

@@ -41,7 +41,7 @@ fn commands() -> Vec<String> {
 }
 
 #[test]
-fn former_spellings_work_and_are_in_no_help_or_completion() {
+fn legacy_command_names_work_but_are_hidden_from_help_and_completions() {
     for (former, present) in [
         ("clusters", "cluster list"),
         ("audit", "audit list"),
@@ -75,7 +75,7 @@ fn former_spellings_work_and_are_in_no_help_or_completion() {
 }
 
 #[test]
-fn examples_keep_their_lines_in_a_narrow_terminal() {
+fn help_examples_are_not_wrapped_in_a_narrow_terminal() {
     for command in commands().into_iter().chain([String::new()]) {
         let [narrow, wide] = ["40", "100"].map(|columns| {
             let mut help = Command::new(env!("CARGO_BIN_EXE_isthmus"));
@@ -257,7 +257,7 @@ fn the_documented_configuration_is_good_and_prints_as_a_good_one() {
 }
 
 #[test]
-fn a_check_of_files_accepts_principals_of_any_federation() {
+fn manifest_check_accepts_principals_of_any_federation() {
     let page = include_str!("../../../../docs/how-to/access-policies.md");
     let policies = page.split("```yaml\n").nth(1).and_then(|rest| rest.split("```").next()).expect("an example");
     let directory = tempfile::tempdir().expect("a directory");
@@ -268,7 +268,7 @@ fn a_check_of_files_accepts_principals_of_any_federation() {
 }
 
 #[test]
-fn a_check_of_files_accepts_loopback_addresses_on_request() {
+fn manifest_check_accepts_loopback_addresses_only_with_allow_loopback() {
     let file = tempfile::NamedTempFile::with_suffix(".yaml").expect("a file");
     std::fs::write(&file, "{service: shop/reviews, port: 9080, instances: [127.0.0.21]}").expect("written");
     let check = |flag| isthmus(&format!("check --strict -f {}{flag}", file.path().display()));

@@ -11,7 +11,7 @@ use isthmus_api::ca::{
 use isthmus_config::duration;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::trust::{Envelopes, Phase};
+use isthmus_model::registry::trust::{Envelopes, RotationPhase};
 use isthmus_model::value::digest::Digest;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -88,7 +88,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         &Asker { client: asker.client.at_keeper().await?, output: asker.output, namespace: asker.namespace.clone() };
     let request = RotationRequest { next: next_root(asker, &args.next).await? };
     let started: RotationStarted = {
-        let mut patience = Patience::new(args.wait);
+        let mut patience = RetryDeadline::new(args.wait);
         loop {
             match asker.client.post("/v1/ca/rotation", &request).await {
                 Err(error @ CliError::Unavailable(_)) => patience.endure(error).await?,
@@ -98,7 +98,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     };
     let began = if started.changed { "began a rotation" } else { "going on with the rotation" };
     notify(format_args!("isthmus: {began} to the root {}", short(&started.root)));
-    let answer = Walk { asker, args, root: started.root, reported: None }.finish().await?;
+    let answer = RotationDriver { asker, args, root: started.root, reported: None }.finish().await?;
     asker.print(answer, finished)
 }
 
@@ -133,11 +133,11 @@ fn read<T: DeserializeOwned>(answer: Value) -> Result<T, CliError> {
 }
 
 /// The retry deadline for a registry that accepts no writes, during an election or without a quorum.
-struct Patience {
+struct RetryDeadline {
     until: Instant,
 }
 
-impl Patience {
+impl RetryDeadline {
     fn new(patience: Duration) -> Self {
         Self { until: Instant::now() + patience }
     }
@@ -155,7 +155,7 @@ impl Patience {
 
 /// The next action, given the state of the rotation.
 #[derive(Debug, PartialEq, Eq)]
-enum Next {
+enum RotateAction {
     Done,
     /// All clusters are done, except those that may be fenced or skipped.
     Advance,
@@ -168,28 +168,28 @@ enum Next {
     GivenUp,
 }
 
-fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patience: Duration) -> Next {
+fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patience: Duration) -> RotateAction {
     let Some(rotation) = ca.rotation.as_ref().filter(|rotation| rotation.root == *root) else {
         return match ca.roots.iter().any(|known| known.key == *root) {
-            true => Next::Done,
+            true => RotateAction::Done,
             // This gateway's replica may not have applied the rotation's start yet.
-            false if waited < DOWN_PATIENCE => Next::Wait,
-            false => Next::GivenUp,
+            false if waited < DOWN_PATIENCE => RotateAction::Wait,
+            false => RotateAction::GivenUp,
         };
     };
     let missing: Vec<_> = rotation.waits_for().collect();
     if missing.is_empty() {
-        return Next::Advance;
+        return RotateAction::Advance;
     }
     let unsigned =
         missing.iter().filter(|cluster| cluster.unsigned && !cluster.skippable).map(|cluster| cluster.name.clone());
     let unsigned: Vec<_> = unsigned.collect();
     if !unsigned.is_empty() {
-        return if waited < patience { Next::Wait } else { Next::Unsigned(unsigned) };
+        return if waited < patience { RotateAction::Wait } else { RotateAction::Unsigned(unsigned) };
     }
     let all_down = missing.iter().all(|cluster| cluster.reach == Reach::Down || cluster.skippable);
     if waited < if all_down { patience.min(DOWN_PATIENCE) } else { patience } {
-        return Next::Wait;
+        return RotateAction::Wait;
     }
     let blocking: Vec<_> = missing
         .iter()
@@ -197,11 +197,11 @@ fn next(ca: &Ca, root: &Digest, fence: &[ClusterName], waited: Duration, patienc
         .map(|cluster| cluster.name.clone())
         .filter(|name| !fence.contains(name))
         .collect();
-    if blocking.is_empty() { Next::Advance } else { Next::Blocked(blocking) }
+    if blocking.is_empty() { RotateAction::Advance } else { RotateAction::Blocked(blocking) }
 }
 
 /// Drives a rotation from its current phase to its end.
-struct Walk<'a> {
+struct RotationDriver<'a> {
     asker: &'a Asker,
     args: Args,
     root: Digest,
@@ -209,7 +209,7 @@ struct Walk<'a> {
     reported: Option<(String, Instant)>,
 }
 
-impl Walk<'_> {
+impl RotationDriver<'_> {
     async fn finish(mut self) -> Result<Value, CliError> {
         // Each step forward resets the timeout.
         let mut standing = None;
@@ -225,12 +225,12 @@ impl Walk<'_> {
                 self.report_progress(rotation);
             }
             match next(&ca, &self.root, &self.args.fence, since.elapsed(), self.args.wait) {
-                Next::Done => return Ok(answer),
-                Next::Advance => self.advance(&ca, Patience { until: since + self.args.wait }).await?,
-                Next::Wait => {}
-                Next::Blocked(clusters) => return Err(blocked(&clusters)),
-                Next::Unsigned(clusters) => return Err(unsigned(&clusters)),
-                Next::GivenUp => {
+                RotateAction::Done => return Ok(answer),
+                RotateAction::Advance => self.advance(&ca, RetryDeadline { until: since + self.args.wait }).await?,
+                RotateAction::Wait => {}
+                RotateAction::Blocked(clusters) => return Err(blocked(&clusters)),
+                RotateAction::Unsigned(clusters) => return Err(unsigned(&clusters)),
+                RotateAction::GivenUp => {
                     return Err(CliError::Failed(
                         "the rotation was given up meanwhile (`isthmus ca rotate --undo`)".to_owned(),
                     ));
@@ -240,7 +240,7 @@ impl Walk<'_> {
         }
     }
 
-    async fn advance(&self, ca: &Ca, mut patience: Patience) -> Result<(), CliError> {
+    async fn advance(&self, ca: &Ca, mut patience: RetryDeadline) -> Result<(), CliError> {
         let Some(Rotation { phase: from, .. }) = ca.rotation else { return Ok(()) };
         let request = Advance { root: self.root, from, fence: self.args.fence.clone() };
         match self.asker.client.post("/v1/ca/rotation/advance", &request).await {
@@ -257,8 +257,12 @@ impl Walk<'_> {
                 }
                 if changed {
                     notify(match from {
-                        Phase::Distribute => "isthmus: every cluster trusts the new root, which signs from now on",
-                        Phase::Reissue => "isthmus: everything is signed by the new root; the old one is retired",
+                        RotationPhase::Distribute => {
+                            "isthmus: every cluster trusts the new root, which signs from now on"
+                        }
+                        RotationPhase::Reissue => {
+                            "isthmus: everything is signed by the new root; the old one is retired"
+                        }
                     });
                 }
                 Ok(())
@@ -341,20 +345,24 @@ mod tests {
     fn missing_clusters_are_waited_for_and_then_block_or_are_fenced() {
         let (root, west) = (Digest([0x22; 32]), vec!["us-west".parse().expect("valid")]);
         let next = |ca: &Ca, fence: &[ClusterName], waited| super::next(ca, &root, fence, waited, PATIENCE);
-        assert_eq!(next(&standing((true, "up")), &[], Duration::ZERO), Next::Advance);
+        assert_eq!(next(&standing((true, "up")), &[], Duration::ZERO), RotateAction::Advance);
         for reach in ["up", "down"] {
             let ca = standing((false, reach));
-            assert_eq!(next(&ca, &west, Duration::ZERO), Next::Wait, "{reach}: it gets its chance, fence or not");
-            assert_eq!(next(&ca, &[], PATIENCE), Next::Blocked(west.clone()), "{reach}");
-            assert_eq!(next(&ca, &west, PATIENCE), Next::Advance, "{reach}");
+            assert_eq!(
+                next(&ca, &west, Duration::ZERO),
+                RotateAction::Wait,
+                "{reach}: it gets its chance, fence or not"
+            );
+            assert_eq!(next(&ca, &[], PATIENCE), RotateAction::Blocked(west.clone()), "{reach}");
+            assert_eq!(next(&ca, &west, PATIENCE), RotateAction::Advance, "{reach}");
         }
-        assert_eq!(next(&standing((false, "up")), &[], DOWN_PATIENCE), Next::Wait);
-        assert_eq!(next(&standing((false, "down")), &[], DOWN_PATIENCE), Next::Blocked(west.clone()));
+        assert_eq!(next(&standing((false, "up")), &[], DOWN_PATIENCE), RotateAction::Wait);
+        assert_eq!(next(&standing((false, "down")), &[], DOWN_PATIENCE), RotateAction::Blocked(west.clone()));
         // A cluster that waits for the operator's signature is not fenced.
         let mut ca = standing((false, "up"));
         ca.rotation.as_mut().expect("under way").clusters[1].unsigned = true;
-        assert_eq!(next(&ca, &west, DOWN_PATIENCE), Next::Wait);
-        assert_eq!(next(&ca, &west, PATIENCE), Next::Unsigned(west.clone()));
+        assert_eq!(next(&ca, &west, DOWN_PATIENCE), RotateAction::Wait);
+        assert_eq!(next(&ca, &west, PATIENCE), RotateAction::Unsigned(west.clone()));
         let text = blocked(&west).to_string();
         assert!(text.contains("waits for us-west") && text.contains("--fence us-west"), "{text}");
     }
@@ -364,9 +372,9 @@ mod tests {
         let mut ca = standing((true, "up"));
         ca.rotation = None;
         let root = Digest([0x22; 32]);
-        assert_eq!(next(&ca, &root, &[], Duration::ZERO, PATIENCE), Next::Done);
+        assert_eq!(next(&ca, &root, &[], Duration::ZERO, PATIENCE), RotateAction::Done);
         ca.roots.pop();
-        assert_eq!(next(&ca, &root, &[], Duration::ZERO, PATIENCE), Next::Wait, "not heard of yet");
-        assert_eq!(next(&ca, &root, &[], DOWN_PATIENCE, PATIENCE), Next::GivenUp);
+        assert_eq!(next(&ca, &root, &[], Duration::ZERO, PATIENCE), RotateAction::Wait, "not heard of yet");
+        assert_eq!(next(&ca, &root, &[], DOWN_PATIENCE, PATIENCE), RotateAction::GivenUp);
     }
 }

@@ -6,7 +6,7 @@ use isthmus_api::ca::{Ca, Custody, Rotation};
 use isthmus_api::{Member, time};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::trust::Phase;
+use isthmus_model::registry::trust::RotationPhase;
 use isthmus_model::value::digest::Digest;
 
 use crate::table::Table;
@@ -61,10 +61,10 @@ fn keeper(member: &Member) -> String {
     }
 }
 
-pub(super) fn phase(phase: Phase) -> &'static str {
+pub(super) fn phase(phase: RotationPhase) -> &'static str {
     match phase {
-        Phase::Distribute => "distribute",
-        Phase::Reissue => "reissue",
+        RotationPhase::Distribute => "distribute",
+        RotationPhase::Reissue => "reissue",
     }
 }
 

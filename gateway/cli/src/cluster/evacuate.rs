@@ -28,14 +28,14 @@ Examples:
   isthmus cluster evacuate us-west --undo";
 
 /// The interval at which errors are read.
-const LOOK_INTERVAL: Duration = Duration::from_secs(1);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The seconds over which a report's rates are averaged.
-const REPORTED_SECONDS: f64 = 10.0;
+const REPORT_WINDOW_SECS: f64 = 10.0;
 /// The time after a step until traffic reports contain no earlier calls: the 10 s window plus the reporting delays of
 /// sidecars and gateways.
-const REPORTS_SETTLE: Duration = Duration::from_secs(18);
+const REPORT_SETTLE_TIME: Duration = Duration::from_secs(18);
 /// The minimum number of failed calls for a rollback. It is below the five failures after which an instance is ejected.
-const FAILED_MIN: f64 = 2.5;
+const ROLLBACK_FAILURES_MIN: f64 = 2.5;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -72,26 +72,26 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     if args.dry_run {
         return Ok(());
     }
-    let before = Errors::read(asker, &plan).await?;
+    let before = ErrorRates::read(asker, &plan).await?;
     notify(format_args!("before: {}", before.summary(cluster)));
     let (mut percent, mut changed_at) = (plan.evacuated_percent, Instant::now());
     while percent != args.percent {
         percent = args.percent.clamp(percent.saturating_sub(args.step), percent + args.step);
         ask(asker, cluster, &MembershipChange::Evacuate { percent }).await?;
         changed_at = Instant::now();
-        if let Err(reason) = watch(asker, args, &plan, &before, percent).await {
+        if let Err(reason) = watch_errors(asker, args, &plan, &before, percent).await {
             let percent = plan.evacuated_percent;
             let returned = match ask(asker, cluster, &MembershipChange::Evacuate { percent }).await {
                 Ok(_) => format!("{cluster} is back at {percent} % evacuated"),
-                Err(error) => format!(
-                    "run `isthmus cluster evacuate {cluster} --undo`, because the rollback failed: {error}"
-                ),
+                Err(error) => {
+                    format!("run `isthmus cluster evacuate {cluster} --undo`, because the rollback failed: {error}")
+                }
             };
             return Err(CliError::Failed(format!("{reason}; {returned}")));
         }
     }
     let state = match percent {
-        100 => remaining(asker, &plan, changed_at).await,
+        100 => describe_remaining_calls(asker, &plan, changed_at).await,
         _ => format!("is {percent} % evacuated."),
     };
     notify(format_args!("{cluster} {state}\nTo undo: isthmus cluster evacuate {cluster} --undo"));
@@ -101,12 +101,12 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
 /// Returns a message on whether a fully evacuated cluster still gets calls. First waits until traffic reports cover
 /// only the time since the last step: the 10 s window of an earlier report can end before that step, so even an empty
 /// report proves nothing.
-async fn remaining(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) -> String {
-    if let Some(wait) = REPORTS_SETTLE.checked_sub(changed_at.elapsed()) {
+async fn describe_remaining_calls(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) -> String {
+    if let Some(wait) = REPORT_SETTLE_TIME.checked_sub(changed_at.elapsed()) {
         notify(format_args!("waiting {:.0} s for reports of the remaining calls ...", wait.as_secs_f64().ceil()));
         sleep(wait).await;
     }
-    match traffic(asker).await.map(|report| (arrivals(&report, plan), report.silent_gateways.join(", "))) {
+    match traffic(asker).await.map(|report| (remaining_calls_table(&report, plan), report.silent_gateways.join(", "))) {
         Err(error) => format!("is set to 100 % evacuated, but its traffic report cannot be read: {error}"),
         Ok((Some(arrivals), _)) => format!("is set to 100 % evacuated, but {arrivals}"),
         Ok((None, silent)) if silent.is_empty() => {
@@ -118,7 +118,7 @@ async fn remaining(asker: &Asker, plan: &EvacuationPlan, changed_at: Instant) ->
 
 /// Returns a table of the calls that the cluster's exports still serve, by caller, or `None` if there are no such
 /// calls.
-fn arrivals(report: &TrafficReport, plan: &EvacuationPlan) -> Option<String> {
+fn remaining_calls_table(report: &TrafficReport, plan: &EvacuationPlan) -> Option<String> {
     let exports: BTreeMap<_, _> =
         plan.services.iter().map(|one| (one.service.to_string(), one.ready_elsewhere > 0)).collect();
     let (mut all, mut rows) = (Sum::default(), BTreeMap::<_, Sum>::new());
@@ -150,11 +150,17 @@ async fn traffic(asker: &Asker) -> Result<TrafficReport, CliError> {
 }
 
 /// Watches error rates for one interval. Returns the reason for a rollback as the error.
-async fn watch(asker: &Asker, args: &Args, plan: &EvacuationPlan, before: &Errors, percent: u8) -> Result<(), String> {
+async fn watch_errors(
+    asker: &Asker,
+    args: &Args,
+    plan: &EvacuationPlan,
+    before: &ErrorRates,
+    percent: u8,
+) -> Result<(), String> {
     let began = Instant::now();
     loop {
-        sleep(LOOK_INTERVAL.min(args.interval)).await;
-        let now = Errors::read(asker, plan).await;
+        sleep(POLL_INTERVAL.min(args.interval)).await;
+        let now = ErrorRates::read(asker, plan).await;
         if let Some(reason) =
             now.as_ref().ok().and_then(|now| now.rise_since(before, f64::from(args.max_error_rise) / 100.0))
         {
@@ -172,7 +178,7 @@ async fn watch(asker: &Asker, args: &Args, plan: &EvacuationPlan, before: &Error
 fn describe(plan: &EvacuationPlan, percent: u8) -> String {
     let (mut table, mut noted) = (Table::new(&["SERVICE", "READY HERE", "ELSEWHERE", "EFFECT"]), 0);
     for one @ EvacuatedService { service, ready, ready_elsewhere } in &plan.services {
-        let effect = match one.overload(percent) {
+        let effect = match one.overload_factor(percent) {
             Some(load) => format!("too few instances: each gets {load:.1} times its calls"),
             None if *ready_elsewhere == 0 => "stays: it exists nowhere else".to_owned(),
             None => continue,
@@ -191,22 +197,25 @@ fn describe(plan: &EvacuationPlan, percent: u8) -> String {
 
 /// Recent call and failure rates of the services that have ready instances in other clusters.
 #[derive(Default)]
-struct Errors {
+struct ErrorRates {
     /// By service: the totals of all calls, and of the calls not served by the evacuated cluster.
     services: BTreeMap<String, [Sum; 2]>,
     all: [Sum; 2],
-    silent_gateways: Vec<String>,
+    unreachable_gateways: Vec<String>,
 }
 
-impl Errors {
+impl ErrorRates {
     async fn read(asker: &Asker, plan: &EvacuationPlan) -> Result<Self, CliError> {
-        Ok(Self::of(traffic(asker).await?, plan))
+        Ok(Self::from_report(traffic(asker).await?, plan))
     }
 
-    fn of(TrafficReport { calls, silent_gateways, .. }: TrafficReport, plan: &EvacuationPlan) -> Self {
+    fn from_report(
+        TrafficReport { calls, silent_gateways: unreachable_gateways, .. }: TrafficReport,
+        plan: &EvacuationPlan,
+    ) -> Self {
         let movable = plan.services.iter().filter(|service| service.ready_elsewhere > 0);
         let services = movable.map(|one| (one.service.to_string(), Default::default())).collect();
-        let mut errors = Self { services, silent_gateways, ..Self::default() };
+        let mut errors = Self { services, unreachable_gateways, ..Self::default() };
         for row @ Calls { service, cluster, .. } in &calls {
             let Some(sums) = service.as_ref().and_then(|service| errors.services.get_mut(service)) else { continue };
             let counted = if cluster.as_deref() == Some(plan.cluster.as_str()) { 1 } else { 2 };
@@ -218,7 +227,8 @@ impl Errors {
     fn summary(&self, cluster: &ClusterName) -> String {
         let [all, elsewhere] = &self.all;
         let here = 100.0 * (all.per_second - elsewhere.per_second) / all.per_second.max(f64::MIN_POSITIVE);
-        let silent = self.silent_gateways.iter().map(|gateway| format!("; no report from {gateway}")).collect::<String>();
+        let silent =
+            self.unreachable_gateways.iter().map(|gateway| format!("; no report from {gateway}")).collect::<String>();
         format!("{} calls/s, {here:.0} % of them to {cluster}; errors: {}{silent}", all.rate(), all.errors())
     }
 
@@ -229,9 +239,9 @@ impl Errors {
         self.services.iter().find_map(|(service, [_, elsewhere])| {
             let usual = before.services.get(service)?.iter().map(Sum::failures).fold(0.0, f64::max);
             let (calls, failed) =
-                (elsewhere.per_second * REPORTED_SECONDS, elsewhere.failed_per_second * REPORTED_SECONDS);
+                (elsewhere.per_second * REPORT_WINDOW_SECS, elsewhere.failed_per_second * REPORT_WINDOW_SECS);
             let by_chance = 3.0 * (calls * usual * (1.0 - usual)).max(0.0).sqrt();
-            let has_risen = failed > FAILED_MIN.max(calls * (usual + allowed) + by_chance);
+            let has_risen = failed > ROLLBACK_FAILURES_MIN.max(calls * (usual + allowed) + by_chance);
             has_risen.then(|| {
                 format!(
                     "{} of the calls of {service} fail in other clusters, and {:.1} % did before",
@@ -258,7 +268,7 @@ mod tests {
     }
 
     #[test]
-    fn the_plan_names_services_that_stay_or_lack_instances() {
+    fn evacuation_plan_lists_services_with_no_or_too_few_instances_elsewhere() {
         let text = describe(&plan(), 100);
         assert!(text.starts_with("1 of the 3 services") && !text.contains("reviews"), "{text}");
         assert!(text.contains("it exists nowhere else") && text.contains("each gets 4.0 times"), "{text}");
@@ -266,7 +276,7 @@ mod tests {
     }
 
     #[test]
-    fn only_errors_that_the_move_causes_are_a_rise() {
+    fn error_rise_is_reported_only_for_significant_failures_of_moved_calls() {
         let errors = |rows: &[(&str, &str, f64, f64)]| {
             let row = |(service, cluster, per_second, failed_per_second): &(&str, &str, f64, f64)| Calls {
                 service: Some((*service).to_owned()),
@@ -275,7 +285,10 @@ mod tests {
                 failed_per_second: *failed_per_second,
                 ..Calls::default()
             };
-            Errors::of(TrafficReport { calls: rows.iter().map(row).collect(), ..TrafficReport::default() }, &plan())
+            ErrorRates::from_report(
+                TrafficReport { calls: rows.iter().map(row).collect(), ..TrafficReport::default() },
+                &plan(),
+            )
         };
         let before = errors(&[("shop/reviews", "us-west", 100.0, 0.0), ("shop/ratings", "us-west", 10.0, 2.0)]);
         for (rows, has_risen) in [

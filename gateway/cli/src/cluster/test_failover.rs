@@ -11,7 +11,7 @@ use isthmus_model::name::ClusterName;
 use serde::{Deserialize, Serialize};
 use serde_json::json;
 
-use crate::advice::{TARGET, Target};
+use crate::advice::{CliTarget, TARGET};
 use crate::client::unreadable;
 use crate::table::printable;
 use crate::{Asker, CliError, notify};
@@ -25,9 +25,9 @@ Examples:
   isthmus cluster test-failover us-east -n shop --strict";
 
 /// The maximum number of callers that are tested concurrently. A sidecar makes one dry run at a time.
-const CALLERS_AT_ONCE: usize = 8;
+const CONCURRENT_CALLERS_MAX: usize = 8;
 /// The maximum number of other clusters from which a workload's call is tested.
-const STAND_INS_MAX: usize = 3;
+const OTHER_CLUSTERS_MAX: usize = 3;
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -39,7 +39,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Default, Serialize, Deserialize)]
-struct Report {
+struct FailoverReport {
     trials: Vec<Trial>,
     /// The calls that could not be tried, each with the reason.
     not_tried: BTreeSet<String>,
@@ -68,7 +68,7 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
     let mut by_caller: BTreeMap<_, Vec<_>> = BTreeMap::new();
     examples.calls.iter().for_each(|call| by_caller.entry(&call.from).or_default().push(call));
     let trying = by_caller.values().map(|calls| try_caller(asker, args, calls, &examples));
-    let (mut parts, mut report) = (stream::iter(trying).buffered(CALLERS_AT_ONCE), Report::default());
+    let (mut parts, mut report) = (stream::iter(trying).buffered(CONCURRENT_CALLERS_MAX), FailoverReport::default());
     while let Some(part) = parts.next().await.transpose()? {
         report.trials.extend(part.trials);
         report.not_tried.extend(part.not_tried);
@@ -91,8 +91,8 @@ async fn try_caller(
     args: &Args,
     calls: &[&ExplainRequest],
     examples: &CallExamples,
-) -> Result<Report, CliError> {
-    let (mut report, mut planned) = (Report::default(), BTreeMap::new());
+) -> Result<FailoverReport, CliError> {
+    let (mut report, mut planned) = (FailoverReport::default(), BTreeMap::new());
     for &call in calls {
         let Some(today) = explain(asker, call, &mut report).await? else { continue };
         // Skip a call whose dry run is refused even with all clusters up: it lacks a token or header, or is denied on
@@ -118,7 +118,7 @@ async fn try_caller(
             today.clusters.into_iter().chain(args.cluster.clone().or(call.cluster.clone()).filter(|_| is_unserved));
         let moved = serving.map(|lost| ExplainRequest { without: Some(lost), ..call.clone() });
         let wanted = moved
-            .chain(stand_ins(call, examples))
+            .chain(calls_from_other_clusters(call, examples))
             .filter(|trial| args.cluster.is_none() || trial.without == args.cluster);
         planned.extend(wanted.map(|trial| ((trial.without.clone(), summary(&trial)), trial)));
     }
@@ -134,7 +134,7 @@ async fn try_caller(
 
 /// Returns copies of `call` that originate in other clusters with the same workload, or with an ingress for the same
 /// service.
-fn stand_ins(call: &ExplainRequest, examples: &CallExamples) -> Vec<ExplainRequest> {
+fn calls_from_other_clusters(call: &ExplainRequest, examples: &CallExamples) -> Vec<ExplainRequest> {
     let (clusters, entry) = match call.entry.clone() {
         // The other cluster's route chooses its own subsets.
         Some(EntryPoint::Ingress { gateways, .. }) => {
@@ -149,12 +149,16 @@ fn stand_ins(call: &ExplainRequest, examples: &CallExamples) -> Vec<ExplainReque
         entry: entry.clone(),
         ..call.clone()
     };
-    others.take(STAND_INS_MAX).map(there).collect()
+    others.take(OTHER_CLUSTERS_MAX).map(there).collect()
 }
 
 /// Makes a dry run of `call`. If the caller's cluster cannot be queried, records the reason in `report` and returns
 /// `None`.
-async fn explain(asker: &Asker, call: &ExplainRequest, report: &mut Report) -> Result<Option<Explanation>, CliError> {
+async fn explain(
+    asker: &Asker,
+    call: &ExplainRequest,
+    report: &mut FailoverReport,
+) -> Result<Option<Explanation>, CliError> {
     match asker.client.post_slow("/v1/explain", call).await {
         Err(CliError::Failed(reason)) => {
             report.not_tried.insert(format!("{}: {reason}", summary(call)));
@@ -179,7 +183,7 @@ fn summary(ExplainRequest { from, to, port, method, path, local, cluster, entry,
 }
 
 /// Lists the calls that would fail, by lost cluster. `own` is the cluster that the command asks.
-fn describe(Report { trials, not_tried, staying }: &Report, own: &ClusterName) -> String {
+fn describe(FailoverReport { trials, not_tried, staying }: &FailoverReport, own: &ClusterName) -> String {
     let mut lines = Vec::new();
     for lost in BTreeSet::from_iter(trials.iter().filter_map(|trial| trial.call.without.as_ref())) {
         let of_loss = || trials.iter().filter(|trial| trial.call.without.as_ref() == Some(lost));
@@ -191,9 +195,11 @@ fn describe(Report { trials, not_tried, staying }: &Report, own: &ClusterName) -
             let other = call
                 .cluster
                 .as_ref()
-                .filter(|cluster| *cluster != own && matches!(TARGET.get(), Some(Target::Context(_))));
-            let remedy = other
-                .map_or_else(|| remedy.clone(), |other| Target::Context(format!("{CONTEXT_OF}{other}")).add_to(remedy));
+                .filter(|cluster| *cluster != own && matches!(TARGET.get(), Some(CliTarget::Context(_))));
+            let remedy = other.map_or_else(
+                || remedy.clone(),
+                |other| CliTarget::Context(format!("{CONTEXT_OF}{other}")).add_to(remedy),
+            );
             lines.extend([
                 format!("✗ {}", summary(call)),
                 format!("    {}: {}", step.name, step.text),

@@ -12,7 +12,7 @@ use kube::{Api, Client, ResourceExt};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::settings::Settings;
+use super::settings::ValueOverrides;
 use super::{changes, chart, failed};
 use crate::table::printable;
 use crate::{CliError, notify};
@@ -29,7 +29,7 @@ const RELEASE_LABEL: &str = "multicluster.x-k8s.io/release-version";
 
 /// The identity of an object.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
-pub(super) struct Reference {
+pub(super) struct ObjectRef {
     group: String,
     version: String,
     kind: String,
@@ -86,8 +86,8 @@ impl Applier {
     }
 
     /// Returns the operator's stored settings.
-    pub(super) async fn settings(&self) -> Result<Settings, CliError> {
-        self.entry(SETTINGS).await?.map_or_else(|| Settings::load(&[]), |json| Settings::former(&json))
+    pub(super) async fn settings(&self) -> Result<ValueOverrides, CliError> {
+        self.entry(SETTINGS).await?.map_or_else(|| ValueOverrides::load(&[]), |json| ValueOverrides::former(&json))
     }
 
     /// The last release whose gateways became ready.
@@ -129,7 +129,7 @@ impl Applier {
     }
 
     /// The objects that the last installation wrote.
-    async fn installed(&self) -> Result<BTreeSet<Reference>, CliError> {
+    async fn installed(&self) -> Result<BTreeSet<ObjectRef>, CliError> {
         let list = self.entry(OBJECTS).await?;
         Ok(list.and_then(|list| serde_json::from_str(&list).ok()).unwrap_or_default())
     }
@@ -141,7 +141,7 @@ impl Applier {
     }
 
     /// Applies one object, and prints the changes.
-    pub(super) async fn apply(&mut self, object: Value) -> Result<Reference, CliError> {
+    pub(super) async fn apply(&mut self, object: Value) -> Result<ObjectRef, CliError> {
         let (reference, before, after) = self.write(object).await?;
         let what = format!("{} {}", reference.kind, reference.name);
         match before {
@@ -158,7 +158,7 @@ impl Applier {
     }
 
     /// Writes one object. Returns its state before and after.
-    async fn write(&mut self, object: Value) -> Result<(Reference, Option<Value>, Value), CliError> {
+    async fn write(&mut self, object: Value) -> Result<(ObjectRef, Option<Value>, Value), CliError> {
         let object = read(object)?;
         let reference = reference(&object);
         let (api, name) = (self.api(&reference).await?, &reference.name);
@@ -169,8 +169,8 @@ impl Applier {
         Ok((reference, before.map(content), content(applied)))
     }
 
-    async fn delete(&mut self, gone: &Reference) -> Result<(), CliError> {
-        let Reference { kind, name, .. } = gone;
+    async fn delete(&mut self, gone: &ObjectRef) -> Result<(), CliError> {
+        let ObjectRef { kind, name, .. } = gone;
         let to_error = |error| failed(format_args!("cannot delete {kind} {name}"), &error);
         let deleted = self.api(gone).await?.delete_opt(name, &DeleteParams::default()).await.map_err(to_error)?;
         if deleted.is_some() {
@@ -179,7 +179,7 @@ impl Applier {
         Ok(())
     }
 
-    async fn api(&mut self, object: &Reference) -> Result<Api<DynamicObject>, CliError> {
+    async fn api(&mut self, object: &ObjectRef) -> Result<Api<DynamicObject>, CliError> {
         let gvk = &GroupVersionKind::gvk(&object.group, &object.version, &object.kind);
         let key = (gvk.api_version(), gvk.kind.clone());
         if !self.kinds.contains_key(&key) {
@@ -211,10 +211,10 @@ fn read(object: Value) -> Result<DynamicObject, CliError> {
         .map_err(|error| CliError::Failed(format!("the chart has an invalid object: {error}")))
 }
 
-fn reference(object: &DynamicObject) -> Reference {
+fn reference(object: &DynamicObject) -> ObjectRef {
     let types = object.types.clone().unwrap_or_default();
     let (group, version) = types.api_version.split_once('/').unwrap_or(("", &types.api_version));
-    Reference {
+    ObjectRef {
         group: group.to_owned(),
         version: version.to_owned(),
         kind: types.kind.clone(),

@@ -178,7 +178,7 @@ mod tests {
     }
 
     #[test]
-    fn the_chart_has_the_version_of_the_programs() {
+    fn chart_version_and_image_tag_match_the_crate_version() {
         let about = include_str!("../../../../deploy/chart/Chart.yaml");
         assert!(about.contains(&format!("\nversion: {VERSION}\nappVersion: {VERSION}\n")), "{about}");
         assert!(VALUES.contains(&format!("\nimage: isthmus:{VERSION}\n")));
@@ -193,7 +193,7 @@ mod tests {
     }
 
     #[test]
-    fn nothing_is_in_kube_system_unless_the_gateways_configure_its_dns() {
+    fn chart_renders_kube_system_objects_only_if_dns_configure_is_enabled() {
         let mut values: Value = serde_saphyr::from_str(VALUES).expect("YAML");
         let has_role = |values: &Value| render(values).expect("known").contains("namespace: kube-system");
         assert!(has_role(&values));

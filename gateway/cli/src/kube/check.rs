@@ -20,19 +20,19 @@ use isthmus_api::{NameLookup, Status};
 use isthmus_config::kube::{ClusterDns, INJECT_LABEL, MANAGER, NAMESPACE, NODE_AGENT, WEBHOOK, ZONE};
 use isthmus_model::decision::voters::VOTERS_MIN;
 use isthmus_settings::sidecar::INBOUND_PORT;
-use isthmus_sources::{Problem, ReadOptions, SIDECAR_LABEL, Severity};
+use isthmus_sources::{Problem, ProblemSeverity, ReadOptions, SIDECAR_LABEL};
 use k8s_openapi::api::admissionregistration::v1::MutatingWebhookConfiguration;
 use k8s_openapi::api::apps::v1::StatefulSet;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod};
 use kube::api::{DynamicObject, ListParams, PostParams};
 use kube::{Api, Client, ResourceExt, discovery};
-use platform::Platform;
+use platform::KubePlatform;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
 use super::{causes, client, current_context, progress};
-use crate::advice::pasteable;
+use crate::advice::with_target_flags;
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::{CliError, Output, notify, print, problem};
 
@@ -71,19 +71,19 @@ pub(crate) struct Args {
 
 /// A fault or a warning.
 #[derive(Debug, Serialize)]
-struct Finding {
-    severity: Severity,
+struct CheckFinding {
+    severity: ProblemSeverity,
     what: String,
     /// The command or action that fixes it.
     remedy: String,
 }
 
-fn broken(what: impl Into<String>, remedy: impl Into<String>) -> Finding {
-    Finding { severity: Severity::Error, what: what.into(), remedy: remedy.into() }
+fn broken(what: impl Into<String>, remedy: impl Into<String>) -> CheckFinding {
+    CheckFinding { severity: ProblemSeverity::Error, what: what.into(), remedy: remedy.into() }
 }
 
-fn warning(what: impl Into<String>, remedy: impl Into<String>) -> Finding {
-    Finding { severity: Severity::Warning, ..broken(what, remedy) }
+fn warning(what: impl Into<String>, remedy: impl Into<String>) -> CheckFinding {
+    CheckFinding { severity: ProblemSeverity::Warning, ..broken(what, remedy) }
 }
 
 pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Result<(), CliError> {
@@ -100,8 +100,9 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
             };
             let checked = isthmus_sources::check(path, &options);
             let checked = checked.map_err(|error| CliError::Failed(format!("{}: {error}", path.display())))?;
-            let finding = |problem: &Problem| Finding { severity: problem.severity, ..broken(problem.to_string(), "") };
-            let mut findings: Vec<Finding> = checked.problems.iter().map(finding).collect();
+            let finding =
+                |problem: &Problem| CheckFinding { severity: problem.severity, ..broken(problem.to_string(), "") };
+            let mut findings: Vec<CheckFinding> = checked.problems.iter().map(finding).collect();
             if context.is_some() {
                 let client = client(context).await.map_err(CliError::Failed)?;
                 findings.extend(definitions::missing(&client, &checked.kinds).await?);
@@ -115,7 +116,7 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
         None if args.pre => {
             let client = client(context).await.map_err(CliError::Failed)?;
             let findings = preflight(&client).await?;
-            platform = Platform::of(&client).await;
+            platform = KubePlatform::detect(&client).await;
             findings
         }
         None => Installation::of(context).await?.check().await?,
@@ -132,25 +133,25 @@ pub(crate) async fn run(context: Option<&str>, output: Output, args: Args) -> Re
             print(&format!("{:#}\n", json!({ "findings": findings, "not_checked": foreign, "platform": platform })))?
         }
         Output::Table if findings.is_empty() => print("ok\n")?,
-        Output::Table => print(&pasteable(&findings.iter().map(line).collect::<String>()))?,
+        Output::Table => print(&with_target_flags(&findings.iter().map(line).collect::<String>()))?,
     }
     let count = |severity| findings.iter().filter(|finding| finding.severity == severity).count();
-    match (count(Severity::Error), count(Severity::Warning)) {
+    match (count(ProblemSeverity::Error), count(ProblemSeverity::Warning)) {
         (0, 0) => Ok(()),
         (0, _) if !args.strict => Ok(()),
         (errors, warnings) => Err(CliError::Failed(format!("{errors} errors, {warnings} warnings"))),
     }
 }
 
-async fn preflight(client: &Client) -> Result<Vec<Finding>, CliError> {
+async fn preflight(client: &Client) -> Result<Vec<CheckFinding>, CliError> {
     preflight::check(client).await.map_err(|error| super::failed("cannot inspect the cluster", &error))
 }
 
 /// Checks whether a cluster is fit for an installation. Prints the findings, and fails if one is an error.
 pub(super) async fn before_installation(client: &Client) -> Result<(), CliError> {
     let mut findings = preflight(client).await?;
-    findings.extend(Platform::of(client).await.and_then(|platform| platform.hint()));
-    let broken = findings.iter().any(|finding| finding.severity == Severity::Error);
+    findings.extend(KubePlatform::detect(client).await.and_then(|platform| platform.hint()));
+    let broken = findings.iter().any(|finding| finding.severity == ProblemSeverity::Error);
     let text: String = findings.iter().map(line).collect();
     if broken {
         return Err(CliError::Failed(format!("Isthmus cannot be installed in this cluster:\n{}", text.trim_end())));
@@ -161,8 +162,8 @@ pub(super) async fn before_installation(client: &Client) -> Result<(), CliError>
     Ok(())
 }
 
-fn line(Finding { severity, what, remedy }: &Finding) -> String {
-    let severity = if *severity == Severity::Error { "error" } else { "warning" };
+fn line(CheckFinding { severity, what, remedy }: &CheckFinding) -> String {
+    let severity = if *severity == ProblemSeverity::Error { "error" } else { "warning" };
     let remedy = if remedy.is_empty() { String::new() } else { format!("\n  {remedy}") };
     format!("{severity}: {what}{remedy}\n")
 }
@@ -185,7 +186,7 @@ impl Installation {
         Ok(Self { client, context, gateway, release })
     }
 
-    async fn check(&self) -> Result<Vec<Finding>, CliError> {
+    async fn check(&self) -> Result<Vec<CheckFinding>, CliError> {
         let sets: Api<StatefulSet> = Api::namespaced(self.client.clone(), NAMESPACE);
         let set = sets.get_opt(progress::GATEWAYS).await;
         let Some(set) = set.map_err(|error| super::failed("cannot read the installation", &error))? else {
@@ -204,12 +205,12 @@ impl Installation {
         findings.extend(self.names().await);
         findings.extend(certificates::of_listeners(&self.client, SystemTime::now()).await);
         findings.extend(self.webhook().await);
-        if let Some(missing) = self.node_agents().await {
+        if let Some(missing) = self.check_node_agents().await {
             findings.push(missing);
-            findings.extend(admission::tolerations(&self.client, NODE_AGENT).await);
+            findings.extend(admission::check_tolerations(&self.client, NODE_AGENT).await);
         }
         findings.extend(cilium::check(&self.client, &self.install()).await);
-        findings.extend(admission::selectors(&self.client, NAMESPACE).await);
+        findings.extend(admission::check_duplicate_selectors(&self.client, NAMESPACE).await);
         findings.extend(other_importer(&self.client).await);
 
         findings.extend(self.pods(&image).await.map_err(|error| super::failed("cannot list pods", &error))?);
@@ -221,7 +222,7 @@ impl Installation {
     }
 
     /// Checks the federation's status as a gateway reports it.
-    async fn federation(&self) -> Result<Vec<Finding>, CliError> {
+    async fn federation(&self) -> Result<Vec<CheckFinding>, CliError> {
         let status: Status = match self.ask("/v1/status").await {
             Ok(status) => status,
             Err(error) => return Ok(vec![broken(error.to_string(), "")]),
@@ -231,8 +232,10 @@ impl Installation {
             (Ok(ca), Ok(requests)) => certificates::of_federation(&ca, &requests, SystemTime::now(), ask),
             (Err(error), _) | (_, Err(error)) => vec![broken(error.to_string(), ask("registry show"))],
         };
-        findings
-            .extend(problems::listed(&problem::all(&self.gateway, Some(&self.context)).await?, &ask("problem list")));
+        findings.extend(problems::to_findings(
+            &problem::fetch_all(&self.gateway, Some(&self.context)).await?,
+            &ask("problem list"),
+        ));
         let voting: BTreeSet<_> = status.registry.voters.iter().map(|voter| &voter.cluster).collect();
         if voting.len() < VOTERS_MIN {
             let what =
@@ -250,7 +253,7 @@ impl Installation {
     }
 
     /// Has a gateway look up a name of the federation, as any pod would.
-    async fn names(&self) -> Option<Finding> {
+    async fn names(&self) -> Option<CheckFinding> {
         let lookup: NameLookup = self.ask("/v1/names").await.ok()?;
         let what = format!("pods cannot look up names of other clusters' services: {}", lookup.failure?);
         let config: Value = self.ask("/v1/config").await.unwrap_or_default();
@@ -282,7 +285,7 @@ impl Installation {
     }
 
     /// Tests the webhook with a dry-run creation of a pod.
-    async fn webhook(&self) -> Option<Finding> {
+    async fn webhook(&self) -> Option<CheckFinding> {
         let webhooks: Api<MutatingWebhookConfiguration> = Api::all(self.client.clone());
         if let Ok(None) = webhooks.get_opt(WEBHOOK).await {
             return Some(broken("new pods get no sidecar: the webhook is not installed", self.install()));
@@ -314,7 +317,7 @@ async fn installed_config(client: &Client) -> Option<Value> {
 }
 
 /// Detects another controller of the Multi-Cluster Services API.
-async fn other_importer(client: &Client) -> Option<Finding> {
+async fn other_importer(client: &Client) -> Option<CheckFinding> {
     let group = discovery::group(client, MCS_GROUP).await.ok()?;
     let (resource, _) = group.recommended_kind("ServiceImport")?;
     let imports: Api<DynamicObject> = Api::all_with(client.clone(), &resource);

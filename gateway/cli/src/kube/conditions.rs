@@ -13,7 +13,7 @@ use crate::kube::statuses;
 const FINDINGS_MAX: usize = 10;
 
 /// Adds a problem for each failing condition that the gateway has not listed. Skips kinds that the user may not list.
-pub(crate) async fn add_unmet(client: &Client, problems: &mut Vec<Problem>) {
+pub(crate) async fn add_failing_conditions(client: &Client, problems: &mut Vec<Problem>) {
     for (kind, _, all) in statuses::objects(client).await {
         let found = all.iter().flat_map(|object| {
             let name = format!("{}/{}", object.namespace().unwrap_or_default(), object.name_any());

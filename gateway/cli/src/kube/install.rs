@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
 use super::apply::{Applier, Release};
-use super::settings::Settings;
+use super::settings::ValueOverrides;
 use super::{chart, check, check_owner, client, current_context, failed, progress};
 use crate::client::{AdminAddress, AdminClient, unreadable};
 use crate::root_source::RootArgs;
@@ -52,9 +52,9 @@ const KIALI_MARK: &str = "inject.kialiMark";
 const TOKEN_TTL: Duration = Duration::from_secs(3600);
 /// The timeout for reading the installed settings from the current context, in a dry run that also works without a
 /// cluster.
-const LOOK_WITHIN: Duration = Duration::from_secs(3);
+const SETTINGS_READ_TIMEOUT: Duration = Duration::from_secs(3);
 /// The retry interval for requests to a gateway that is not ready.
-const ASK_INTERVAL: Duration = Duration::from_secs(1);
+const RETRY_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
@@ -106,7 +106,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
         check_owner(&client, chart::helm_upgrade).await?;
     }
     let mut applier = Applier::new(client.clone());
-    let mut settings = with_installed(given, &applier).await?;
+    let mut settings = with_installed_settings(given, &applier).await?;
     let federation = complete(&mut settings, via.as_ref(), &client).await?;
     args.check_root(&federation)?;
     // Start the timeout only after the logins, which may be interactive.
@@ -179,7 +179,7 @@ impl Args {
 
 /// Merges `given` over the installed settings. Prints a notice if this keeps the image of another release, which an
 /// operator who upgrades may not expect.
-async fn with_installed(given: Settings, applier: &Applier) -> Result<Settings, CliError> {
+async fn with_installed_settings(given: ValueOverrides, applier: &Applier) -> Result<ValueOverrides, CliError> {
     let keeps_image = given.get("image").is_none();
     let settings = applier.settings().await?.with(given);
     if let Some(image) = settings.image_of_other_release().filter(|_| keeps_image) {
@@ -190,23 +190,23 @@ async fn with_installed(given: Settings, applier: &Applier) -> Result<Settings, 
 }
 
 /// Whether the current context's cluster answers, and has the installation that `given` describes.
-async fn is_installed_here(given: &Settings) -> bool {
+async fn is_installed_here(given: &ValueOverrides) -> bool {
     let Ok(client) = client(None).await else { return false };
     let stored = async { Applier::new(client).settings().await.ok() };
-    let stored = tokio::time::timeout(LOOK_WITHIN, stored).await.ok().flatten();
+    let stored = tokio::time::timeout(SETTINGS_READ_TIMEOUT, stored).await.ok().flatten();
     stored.is_some_and(|stored| ["federation", "cluster"].iter().all(|name| stored.config(name) == given.config(name)))
 }
 
 /// Fills in unset values: the federation, whose domain is returned, and the cluster's locality.
 async fn complete(
-    settings: &mut Settings,
+    settings: &mut ValueOverrides,
     via: Option<&AdminClient>,
     client: &Client,
 ) -> Result<FederationDomain, CliError> {
     if let Some(via) = via
         && settings.config("federation").is_none()
     {
-        let status: Status = ask(via, "/v1/status").await?;
+        let status: Status = get_json(via, "/v1/status").await?;
         settings.set("config.federation", status.federation.to_string().into());
     }
     for name in ["cluster", "federation"] {
@@ -246,8 +246,8 @@ async fn put_into_effect(
     ))
 }
 
-fn settings(args: &Args) -> Result<Settings, CliError> {
-    let mut settings = Settings::load(&args.values)?;
+fn settings(args: &Args) -> Result<ValueOverrides, CliError> {
+    let mut settings = ValueOverrides::load(&args.values)?;
     let named = [
         ("config.federation", args.federation.as_ref().map(ToString::to_string)),
         ("config.cluster", args.cluster.as_ref().map(ToString::to_string)),
@@ -273,7 +273,7 @@ fn rendered(values: &Value, with_definitions: bool) -> Result<String, CliError> 
     Ok(if with_definitions { format!("{}---\n{objects}", chart::CRDS) } else { objects })
 }
 
-pub(super) async fn ask<T: serde::de::DeserializeOwned>(gateway: &AdminClient, path: &str) -> Result<T, CliError> {
+pub(super) async fn get_json<T: serde::de::DeserializeOwned>(gateway: &AdminClient, path: &str) -> Result<T, CliError> {
     serde_json::from_value(gateway.get(path).await?).map_err(|error| unreadable(&error))
 }
 
@@ -330,7 +330,7 @@ async fn create_token(
     deadline: Instant,
 ) -> Result<String, CliError> {
     let cluster = cluster.parse().map_err(|error| CliError::Failed(format!("config.cluster: {error}")))?;
-    let grant = Grant::Join(Invitation { role, ..Invitation::of_cluster(cluster) });
+    let grant = Grant::Join(Invitation { role, ..Invitation::for_cluster(cluster) });
     let request = TokenRequest { grant, ttl_seconds: TOKEN_TTL.as_secs() };
     loop {
         match via.post("/v1/tokens", &request).await {
@@ -339,7 +339,7 @@ async fn create_token(
                 notify(describe_role(&created));
                 return Ok(created.token);
             }
-            Err(CliError::Unavailable(_)) if Instant::now() < deadline => sleep(ASK_INTERVAL).await,
+            Err(CliError::Unavailable(_)) if Instant::now() < deadline => sleep(RETRY_INTERVAL).await,
             Err(error) => return Err(error),
         }
     }
@@ -350,7 +350,7 @@ async fn show_members(context: Option<&str>, own: &str, deadline: Instant) -> Re
     let Some(context) = context.map(str::to_owned).or_else(current_context) else { return Ok(()) };
     let gateway = AdminClient::new(AdminAddress::Context(context, None));
     loop {
-        let members = ask::<Clusters>(&gateway, "/v1/clusters").await;
+        let members = get_json::<Clusters>(&gateway, "/v1/clusters").await;
         match members {
             Ok(members) if members.clusters.iter().any(|cluster| cluster.name.as_str() == own) => {
                 return print(&cluster::list::table(&members));
@@ -362,7 +362,7 @@ async fn show_members(context: Option<&str>, own: &str, deadline: Instant) -> Re
                 return Ok(());
             }
             Ok(_) | Err(CliError::Unreachable { .. } | CliError::Unavailable(_)) if Instant::now() < deadline => {
-                sleep(ASK_INTERVAL).await;
+                sleep(RETRY_INTERVAL).await;
             }
             Ok(_) => {
                 return Err(CliError::Failed("the gateways run, but the federation does not list them yet".to_owned()));

@@ -1,6 +1,6 @@
 //! `isthmus migrate plan`: what changes when a cluster moves from Istio or Linkerd.
 //!
-//! `inventory` reads the cluster, and a [`Survey`] has a gateway's parsers judge its objects. The other modules are pure.
+//! `inventory` reads the cluster, and a [`ClusterSurvey`] has a gateway's parsers judge its objects. The other modules are pure.
 
 mod inventory;
 mod linkerd;
@@ -11,9 +11,9 @@ mod workload;
 
 use clap::Subcommand;
 use inventory::Inventory;
-use isthmus_sources::Survey;
-use mesh_config::Translation;
-use plan::Plan;
+use isthmus_sources::ClusterSurvey;
+use mesh_config::MeshConfigTranslation;
+use plan::MigrationPlan;
 use serde_json::json;
 
 use super::{client, current_context};
@@ -44,13 +44,13 @@ pub(crate) async fn run(asker: &Asker, context: Option<&str>) -> Result<(), CliE
     let client = client(context).await.map_err(CliError::Failed)?;
     let context = context.map(str::to_owned).or_else(current_context).unwrap_or_default();
     let inventory = Inventory::read(&client).await?;
-    let translation = Translation::new(&inventory.mesh_config, inventory.installed.as_ref())?;
-    let survey = Survey::of(client, translation.options.clone()).await.map_err(CliError::Failed)?;
+    let translation = MeshConfigTranslation::new(&inventory.mesh_config, inventory.installed.as_ref())?;
+    let survey = ClusterSurvey::of(client, translation.options.clone()).await.map_err(CliError::Failed)?;
     let only = asker.namespace.0.as_ref().map(ToString::to_string);
     if let Some(only) = only.as_ref().filter(|only| !inventory.namespaces.contains_key(*only)) {
         return Err(CliError::Failed(format!("{context} has no namespace {only}")));
     }
-    let plan = Plan::new(&context, &inventory, &translation, &survey, only.as_deref());
+    let plan = MigrationPlan::new(&context, &inventory, &translation, &survey, only.as_deref());
     print(&match asker.output {
         Output::Table => plan.to_string(),
         Output::Json => format!("{:#}\n", json!(plan)),

@@ -98,11 +98,11 @@ async fn state(pods: &Api<Pod>, pod: &Pod) -> String {
     }
     let last = LogParams { tail_lines: Some(1), previous: waiting.is_some(), ..LogParams::default() };
     let line = pods.logs(&pod.name_any(), &last).await.unwrap_or_default();
-    complaint(line.trim()).map_or_else(|| "starting".to_owned(), |text| printable(&text))
+    problem_in_log_line(line.trim()).map_or_else(|| "starting".to_owned(), |text| printable(&text))
 }
 
 /// Returns the message of a log line with its cause, if it is a warning or an error, or says what the gateway waits for.
-fn complaint(line: &str) -> Option<String> {
+fn problem_in_log_line(line: &str) -> Option<String> {
     if let Some(fatal) = line.strip_prefix("isthmus: ") {
         return Some(fatal.to_owned());
     }
@@ -127,7 +127,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_the_complaint_of_a_log_line_is_shown() {
+    fn log_line_is_shown_only_for_warnings_errors_and_waiting_messages() {
         for (line, shown) in [
             ("2026-01-01T00:00:00Z  INFO isthmus_gateway::app: serving cluster=a", None),
             ("2026-01-01T00:00:00Z  INFO a::b: waiting for an address node=1", Some("waiting for an address")),
@@ -139,7 +139,7 @@ mod tests {
             ("gateway.yaml:3: wrong", Some("gateway.yaml:3: wrong")),
             ("", None),
         ] {
-            assert_eq!(complaint(line).as_deref(), shown);
+            assert_eq!(problem_in_log_line(line).as_deref(), shown);
         }
     }
 }

@@ -8,7 +8,7 @@ use k8s_openapi::api::apps::v1::StatefulSet;
 use kube::Api;
 use serde_json::json;
 
-use super::install::ask;
+use super::install::get_json;
 use super::{chart, client, failed, progress};
 use crate::{Asker, CliError, print};
 
@@ -21,20 +21,20 @@ Examples:
   # Two of the services, without asking a cluster
   isthmus sample reviews ratings --cluster us-west > bookshop.yaml";
 
-const SHOP: &str = "\
+const NAMESPACE_MANIFEST: &str = "\
 apiVersion: v1
 kind: Namespace
 metadata:
   name: shop
   labels: {isthmus.dev/inject: enabled}
 ";
-const SERVICE: &str = include_str!("sample.yaml");
+const SERVICE_TEMPLATE: &str = include_str!("sample.yaml");
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// The services; by default all
     #[arg(value_name = "SERVICE")]
-    services: Vec<Service>,
+    services: Vec<SampleService>,
     /// The cluster's name in the responses; by default that of --context, or `local`
     #[arg(long, value_name = "NAME")]
     cluster: Option<ClusterName>,
@@ -44,14 +44,14 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
-enum Service {
+enum SampleService {
     Productpage,
     Reviews,
     Details,
     Ratings,
 }
 
-impl Service {
+impl SampleService {
     /// Returns the service's name, and those of the services that it calls.
     fn names(self) -> (&'static str, &'static [&'static str]) {
         match self {
@@ -69,7 +69,7 @@ impl Service {
         let args: Vec<String> = ["sample-app".to_owned()].into_iter().chain(own).chain(calls).collect();
         // Quote values as JSON, which is valid YAML, so that any text stays one value. Substitute the image last, so
         // that placeholders in its text are not expanded.
-        let text = SERVICE.replace("${NAME}", name).replace("${ARGS}", &json!(args).to_string());
+        let text = SERVICE_TEMPLATE.replace("${NAME}", name).replace("${ARGS}", &json!(args).to_string());
         text.replace("${IMAGE}", &json!(image).to_string())
     }
 }
@@ -82,13 +82,13 @@ pub(crate) async fn run(asker: &Asker, context: Option<&str>, args: Args) -> Res
     };
     let cluster = match (args.cluster, context) {
         (Some(cluster), _) => cluster.to_string(),
-        (None, Some(_)) => ask::<Status>(&asker.client, "/v1/status").await?.cluster.to_string(),
+        (None, Some(_)) => get_json::<Status>(&asker.client, "/v1/status").await?.cluster.to_string(),
         (None, None) => "local".to_owned(),
     };
-    let is_wanted = |service: &&Service| args.services.is_empty() || args.services.contains(service);
-    let services = Service::value_variants().iter().filter(is_wanted);
+    let is_wanted = |service: &&SampleService| args.services.is_empty() || args.services.contains(service);
+    let services = SampleService::value_variants().iter().filter(is_wanted);
     let documents: Vec<String> = services.map(|service| service.manifests(&cluster, &image)).collect();
-    print(&format!("{SHOP}---\n{}", documents.join("---\n")))
+    print(&format!("{NAMESPACE_MANIFEST}---\n{}", documents.join("---\n")))
 }
 
 async fn installed_image(context: &str) -> Result<String, CliError> {
@@ -106,9 +106,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn any_image_stays_one_value() {
+    fn image_with_yaml_syntax_is_escaped_in_the_manifest() {
         let image = "a: b\n# ${NAME} \"c\"";
-        let text = Service::Reviews.manifests("us-west", image);
+        let text = SampleService::Reviews.manifests("us-west", image);
         let objects: Vec<Value> = text.split("---\n").map(|text| serde_saphyr::from_str(text).expect("YAML")).collect();
         let container = &objects[1]["spec"]["template"]["spec"]["containers"][0];
         assert_eq!(container["image"], image);

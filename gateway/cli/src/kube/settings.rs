@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 
-use isthmus_config::{GatewayConfig, OutboundPolicy, RedirectBy};
+use isthmus_config::{GatewayConfig, PodOutboundPolicy, RedirectBy};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -21,14 +21,14 @@ const PROXY_CREDENTIALS: &str = "/etc/isthmus-proxy/credentials";
 /// All values of the chart. `values.schema.json` describes the same for Helm.
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct Values {
+struct ChartValues {
     /// The gateways' configuration, which [`GatewayConfig::parse`] validates.
     config: Map<String, Value>,
     image: String,
     image_pull_policy: PullPolicy,
-    image_pull_secrets: Vec<PullSecret>,
+    image_pull_secrets: Vec<PullSecretRef>,
     replicas: u8,
-    east_west: EastWest,
+    east_west: EastWestValues,
     storage: Storage,
     inject: Inject,
     webhook: Webhook,
@@ -60,13 +60,13 @@ enum PullPolicy {
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct PullSecret {
+struct PullSecretRef {
     name: String,
 }
 
 #[derive(Debug, Deserialize, Serialize)]
 #[serde(deny_unknown_fields, rename_all = "camelCase")]
-struct EastWest {
+struct EastWestValues {
     without_service: bool,
     r#type: ServiceType,
     port: NonZeroU16,
@@ -91,7 +91,7 @@ struct Inject {
     agent_tolerations: Vec<Map<String, Value>>,
     without_merged_metrics: bool,
     istio_label: bool,
-    outbound_policy: OutboundPolicy,
+    outbound_policy: PodOutboundPolicy,
     kiali_mark: bool,
 }
 
@@ -111,9 +111,9 @@ struct Storage {
 
 /// The operator's values, which override the defaults.
 #[derive(Default)]
-pub(super) struct Settings(Value);
+pub(super) struct ValueOverrides(Value);
 
-impl Settings {
+impl ValueOverrides {
     /// Reads and merges `files`; later files take precedence.
     pub(super) fn load(files: &[PathBuf]) -> Result<Self, CliError> {
         let mut settings = Self(Value::Object(Map::new()));
@@ -190,7 +190,7 @@ impl Settings {
         let mut values: Value = serde_saphyr::from_str(chart::VALUES).map_err(|error| bad("values.yaml", &error))?;
         values["image"] = chart::image().into();
         merge(&mut values, self.0);
-        let values: Values = serde_json::from_value(values).map_err(|error| bad("values", &error))?;
+        let values: ChartValues = serde_json::from_value(values).map_err(|error| bad("values", &error))?;
         let config = Value::Object(values.config.clone()).to_string();
         let problems = GatewayConfig::parse(&config, Path::new("/")).err().unwrap_or_default();
         if !problems.is_empty() {
@@ -239,8 +239,8 @@ fn prune(values: &mut Value) {
 mod tests {
     use super::*;
 
-    fn settings(assignments: &[&str]) -> Settings {
-        let mut settings = Settings::load(&[]).expect("the defaults");
+    fn settings(assignments: &[&str]) -> ValueOverrides {
+        let mut settings = ValueOverrides::load(&[]).expect("the defaults");
         let defaults = ["config.federation=acme.mesh", "config.cluster=us-east", "config.locality=us-east-1"];
         for assignment in defaults.iter().chain(assignments) {
             settings.assign(assignment).expect("an assignment");
@@ -251,18 +251,18 @@ mod tests {
     #[test]
     fn an_earlier_setting_stays_until_it_is_given_again() {
         let former = settings(&["replicas=3", "eastWest.type=NodePort", "image=other"]).to_json();
-        let mut next = Settings::load(&[]).expect("nothing");
+        let mut next = ValueOverrides::load(&[]).expect("nothing");
         next.assign("eastWest.type=null").expect("an assignment");
         next.assign("image=null").expect("an assignment");
         next.assign("eastWest.annotations.example\\.com/kind=nlb").expect("an assignment");
-        let values = Settings::former(&former).expect("JSON").with(next).checked().expect("valid");
+        let values = ValueOverrides::former(&former).expect("JSON").with(next).checked().expect("valid");
         assert_eq!((&values["replicas"], &values["eastWest"]["type"]), (&3.into(), &"LoadBalancer".into()));
         assert_eq!(values["image"], chart::image());
         assert_eq!(values["eastWest"]["annotations"]["example.com/kind"], "nlb");
     }
 
     #[test]
-    fn an_image_of_another_release_is_noticed() {
+    fn image_of_another_release_is_detected_by_its_version_tag() {
         let own = format!("registry.example/isthmus:{}", chart::VERSION);
         for (image, is_other) in [
             ("registry.example:5000/isthmus:0.2.0", true),

@@ -25,30 +25,30 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use super::{causes, client};
-use crate::client::{Connection, handshake};
+use crate::client::{AdminConnection, handshake};
 use crate::{CliError, notify};
 
 /// The command in the gateways' image.
 const RELAY: [&str; 4] = ["/usr/local/bin/isthmus", "admin-relay", "--config", "/etc/isthmus/gateway.yaml"];
 /// The delay before the next pod is tried in parallel. Kubernetes reports a pod as ready for a while after its node
 /// lost power.
-const NEXT_AFTER: Duration = Duration::from_secs(2);
+const HEDGE_DELAY: Duration = Duration::from_secs(2);
 /// The total timeout for connecting to any pod. It is below the admin client's timeout, so that the error can name the
 /// unresponsive nodes.
-const OPEN_WITHIN: Duration = Duration::from_secs(9);
+const CONNECT_TIMEOUT: Duration = Duration::from_secs(9);
 /// The size of the read-ahead buffer for a response.
 const BUFFER_BYTES: usize = 64 << 10;
 
 /// The bytes to and from an admin socket.
-struct Tunnel {
+struct AdminTunnel {
     stream: Join<ReadHalf<SimplexStream>, WriteHalf<SimplexStream>>,
     /// The relay process, which ends with the tunnel.
     _relay: AttachedProcess,
 }
 
 /// Connects to the gateway in a pod of the cluster of `context`, or to any that is ready.
-pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Connection> {
-    let deadline = Instant::now() + OPEN_WITHIN;
+pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<AdminConnection> {
+    let deadline = Instant::now() + CONNECT_TIMEOUT;
     let client = client(Some(context)).await.map_err(io::Error::other)?;
     let pods: Api<Pod> = Api::namespaced(client, NAMESPACE);
     let list = pods.list(&ListParams::default().labels(GATEWAY_PODS)).await.map_err(to_error)?;
@@ -62,7 +62,7 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Connect
     for (turn, pod) in (0..).zip(&ready) {
         let (pods, name) = (pods.clone(), pod.name_any());
         attempts.spawn(async move {
-            sleep(NEXT_AFTER * turn).await;
+            sleep(HEDGE_DELAY * turn).await;
             connect(&pods, &name).await.map(|connection| (turn as usize, connection))
         });
     }
@@ -73,7 +73,7 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Connect
                 if turn > 0 {
                     notify(format_args!(
                         "isthmus: no answer from {}; asking {}",
-                        places(&ready[..turn]),
+                        describe_pods(&ready[..turn]),
                         ready[turn].name_any()
                     ));
                 }
@@ -83,11 +83,11 @@ pub(crate) async fn open(context: &str, pod: Option<&str>) -> io::Result<Connect
             Err(error) => cause = format!(": {error}"),
         }
     }
-    Err(io::Error::new(io::ErrorKind::HostUnreachable, format!("no answer from {}{cause}", places(&ready))))
+    Err(io::Error::new(io::ErrorKind::HostUnreachable, format!("no answer from {}{cause}", describe_pods(&ready))))
 }
 
 /// The pods' names with their nodes.
-fn places(pods: &[&Pod]) -> String {
+fn describe_pods(pods: &[&Pod]) -> String {
     let node = |pod: &Pod| pod.spec.as_ref().and_then(|spec| spec.node_name.clone()).unwrap_or_default();
     pods.iter().map(|pod| format!("{} on node {}", pod.name_any(), node(pod))).collect::<Vec<_>>().join(", ")
 }
@@ -105,7 +105,7 @@ fn to_error(error: kube::Error) -> io::Error {
 
 /// Returns a connection over which the gateway has answered once. The API server accepts the WebSocket before it dials
 /// the node (KEP-4006), so a tunnel also opens to a node without power.
-async fn connect(pods: &Api<Pod>, name: &str) -> io::Result<Connection> {
+async fn connect(pods: &Api<Pod>, name: &str) -> io::Result<AdminConnection> {
     let mut connection = handshake(start_relay(pods, name).await?).await?;
     let probe = Request::head("/v1/snapshot").header(header::HOST, "localhost").body(Full::default());
     connection.send_request(probe.map_err(io::Error::other)?).await.map_err(io::Error::other)?;
@@ -113,7 +113,7 @@ async fn connect(pods: &Api<Pod>, name: &str) -> io::Result<Connection> {
     Ok(connection)
 }
 
-async fn start_relay(pods: &Api<Pod>, name: &str) -> io::Result<Tunnel> {
+async fn start_relay(pods: &Api<Pod>, name: &str) -> io::Result<AdminTunnel> {
     let buffer = Some(BUFFER_BYTES);
     let streams = AttachParams { stdin: true, stderr: false, ..AttachParams::default() };
     let streams = AttachParams { max_stdin_buf_size: buffer, max_stdout_buf_size: buffer, ..streams };
@@ -121,7 +121,7 @@ async fn start_relay(pods: &Api<Pod>, name: &str) -> io::Result<Tunnel> {
     let (Some(output), Some(input)) = (relay.stdout(), relay.stdin()) else {
         return Err(io::ErrorKind::BrokenPipe.into());
     };
-    Ok(Tunnel { stream: join(output, input), _relay: relay })
+    Ok(AdminTunnel { stream: join(output, input), _relay: relay })
 }
 
 pub(super) fn is_ready(pod: &Pod) -> bool {
@@ -137,7 +137,7 @@ pub(crate) async fn relay(config: &Path) -> Result<(), CliError> {
     Ok(())
 }
 
-impl AsyncRead for Tunnel {
+impl AsyncRead for AdminTunnel {
     fn poll_read(
         mut self: Pin<&mut Self>,
         context: &mut Context<'_>,
@@ -147,6 +147,6 @@ impl AsyncRead for Tunnel {
     }
 }
 
-impl AsyncWrite for Tunnel {
+impl AsyncWrite for AdminTunnel {
     delegate_write!(stream: poll_write, poll_flush, poll_shutdown);
 }

@@ -60,7 +60,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliError> {
     let client = client(context).await.map_err(CliError::Failed)?;
     if args.written {
-        return take_back(&client, args.keep_dns).await;
+        return revert_gateway_changes(&client, args.keep_dns).await;
     }
     check_owner(&client, |release| format!("helm uninstall {release}")).await?;
     check_sidecars(&client, args.force).await?;
@@ -89,7 +89,7 @@ pub(crate) async fn run(context: Option<&str>, args: Args) -> Result<(), CliErro
 }
 
 /// Removes the objects and DNS entries that the gateways wrote, while the gateways still run.
-async fn take_back(client: &Client, keeps_dns: bool) -> Result<(), CliError> {
+async fn revert_gateway_changes(client: &Client, keeps_dns: bool) -> Result<(), CliError> {
     take_lease(client).await?;
     sleep(LEASE_NOTICED_AFTER).await;
     // The former leader may have renewed the Lease once more, with a shorter duration.

@@ -42,7 +42,7 @@ pub(super) fn run(args: &Args, output: Output) -> Result<(), CliError> {
         let restored = member::recover(&name, &data).map_err(|error| failed(&error))?;
         return recovered(args, &name, &restored, output);
     }
-    let remains = member::read_remains(&name, &data).map_err(|error| failed(&error))?;
+    let remains = member::read_surviving_state(&name, &data).map_err(|error| failed(&error))?;
     print(&format_survey(&name, &remains, output))?;
     Err(CliError::Failed("nothing was done: --force does it, and there is no way back".to_owned()))
 }

@@ -97,9 +97,11 @@ pub(super) async fn run(asker: &Asker, args: &Args) -> Result<(), CliError> {
         return Ok(());
     }
     if plan.offline && request.signed.is_none() {
-        return Err(CliError::Failed("the root's key is offline: export the takeover for signing with --out FILE".to_owned()));
+        return Err(CliError::Failed(
+            "the root's key is offline: export the takeover for signing with --out FILE".to_owned(),
+        ));
     }
-    ask(args.yes, "Take over?")?;
+    require_confirmation(args.yes, "Take over?")?;
     let answer = asker.client.at_gateway(&plan.gateway).post("/v1/registry/takeover", &request).await?;
     asker.print(answer, |RegistryChoice { cluster }| {
         format!("{cluster} has taken the registry over, and is an administrator\n")
@@ -136,7 +138,7 @@ pub(super) fn sign(args: &SignArgs) -> Result<(), CliError> {
     notify(format_args!(
         "Node {node} of {cluster} takes {federation} over at revision {revision}. {cluster} becomes an administrator."
     ));
-    ask(args.yes, "Sign?")?;
+    require_confirmation(args.yes, "Sign?")?;
     write(&args.out, &root.sign_takeover(takeover).map_err(|error| failed(&args.root_dir, error))?)?;
     notify(format_args!("At the gateway: isthmus registry takeover --signed {}", args.out.display()));
     Ok(())
@@ -147,13 +149,17 @@ pub(super) async fn follow(asker: &Asker, FollowArgs { cluster, yes }: FollowArg
         "This cluster gives up its registry, and trusts the roots, members and administrators of {cluster}.\n\
          Its fences and revocations stay in force if it is a keeper or an administrator there, except those against {cluster}."
     ));
-    ask(yes, "Follow?")?;
+    require_confirmation(yes, "Follow?")?;
     let answer = asker.client.post("/v1/registry/follow", &RegistryChoice { cluster }).await?;
     asker.print(answer, |RegistryChoice { cluster }| format!("this cluster follows the registry of {cluster}\n"))
 }
 
-fn ask(yes: bool, question: &str) -> Result<(), CliError> {
-    if yes || confirmed(question)? { Ok(()) } else { Err(CliError::Failed("not confirmed: nothing was done".to_owned())) }
+fn require_confirmation(yes: bool, question: &str) -> Result<(), CliError> {
+    if yes || confirmed(question)? {
+        Ok(())
+    } else {
+        Err(CliError::Failed("not confirmed: nothing was done".to_owned()))
+    }
 }
 
 /// Reads a JSON file that `command` has written. Ignores a byte order mark, which an editor may have added.

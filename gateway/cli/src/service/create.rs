@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use isthmus_api::{Problems, Service, Services, Status};
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_sources::{ReadOptions, Severity};
+use isthmus_sources::{ProblemSeverity, ReadOptions};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -43,7 +43,7 @@ pub(crate) struct Args {
     service: String,
     /// Its port. Several need names, which can say the protocol: http=9080, grpc=9090, tcp=5432
     #[arg(long, value_name = "[NAME=]PORT", required = true)]
-    port: Vec<Port>,
+    port: Vec<PortArgument>,
     /// An instance's address. By default, the gateway's own
     #[arg(long, value_name = "IP")]
     at: Vec<IpAddr>,
@@ -59,9 +59,9 @@ pub(crate) struct Args {
 }
 
 #[derive(Clone, Debug)]
-struct Port(Option<Label>, u16);
+struct PortArgument(Option<Label>, u16);
 
-impl FromStr for Port {
+impl FromStr for PortArgument {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Self, String> {
@@ -76,9 +76,10 @@ impl Args {
     /// The manifest, in the short form.
     fn manifest(&self, service: &ServiceName, own: IpAddr) -> Result<String, CliError> {
         let ports = match self.port.as_slice() {
-            [Port(None, number)] => format!("port: {number}\n"),
+            [PortArgument(None, number)] => format!("port: {number}\n"),
             ports => {
-                let named = ports.iter().map(|Port(name, number)| Some(format!("{}: {number}", name.as_ref()?)));
+                let named =
+                    ports.iter().map(|PortArgument(name, number)| Some(format!("{}: {number}", name.as_ref()?)));
                 let named: Option<Vec<String>> = named.collect();
                 let named = named
                     .ok_or_else(|| CliError::Usage("--port: several ports need names, as in http=9080".to_owned()))?;
@@ -150,7 +151,7 @@ pub(super) async fn delete(asker: &Asker, name: &str) -> Result<(), CliError> {
 fn check(file: &Path, own: IpAddr) -> Result<(), CliError> {
     let rules = ReadOptions { allow_loopback: own.is_loopback(), ..ReadOptions::default() };
     let checked = isthmus_sources::check(file, &rules).map_err(|error| CliError::Failed(error.to_string()))?;
-    let wrong = checked.problems.into_iter().find(|problem| problem.severity == Severity::Error);
+    let wrong = checked.problems.into_iter().find(|problem| problem.severity == ProblemSeverity::Error);
     wrong.map_or(Ok(()), |problem| Err(CliError::Usage(problem.reason)))
 }
 

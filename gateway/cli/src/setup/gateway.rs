@@ -14,11 +14,11 @@ use isthmus_settings::limits::private_networks;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 
-use super::resolver::{self, Resolver};
+use super::resolver::{self, SystemResolver};
 use super::units::{GATEWAY, GATEWAY_USER};
 use super::{
-    Addresses, Common, Configured, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, is_marked, redirection,
-    show_start, start, value_of, with_value,
+    Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, carry_out, is_marked,
+    redirection, show_start, start, value_of, with_value,
 };
 use crate::gateway::TokenArgument;
 use crate::{CliError, notify};
@@ -60,7 +60,7 @@ pub(crate) struct Args {
 }
 
 /// The values for the gateway's configuration file.
-struct Gateway {
+struct GatewaySetup {
     /// Whether the next start needs the token.
     joins: bool,
     federation: FederationDomain,
@@ -76,7 +76,7 @@ struct Gateway {
     upstreams: Vec<IpAddr>,
 }
 
-impl Gateway {
+impl GatewaySetup {
     fn config(&self) -> String {
         let Self { federation, cluster, locality, address, vip_range, founds, dns, upstreams, .. } = self;
         // The name must be unique among the cluster's gateways.
@@ -101,8 +101,8 @@ impl Gateway {
 
     /// Plans the users, the systemd units, and the configuration in `file`. Preserves the operator's edits to that
     /// file.
-    fn plan(&self, file: &Path) -> Result<Plan, CliError> {
-        let mut plan = Plan::default();
+    fn plan(&self, file: &Path) -> Result<SetupPlan, CliError> {
+        let mut plan = SetupPlan::default();
         let program = GATEWAY.prepare(&mut plan)?;
         plan.create_directory(file.with_file_name("manifests"));
         let mut config = fs::read_to_string(file).ok().filter(|_| is_marked(file)).unwrap_or_else(|| self.config());
@@ -155,8 +155,8 @@ fn setting<T: DeserializeOwned>(key: &str) -> Option<T> {
 }
 
 /// Returns the addresses of this machine's gateway.
-pub(super) fn configured() -> Configured {
-    Configured { own: setting("address"), vip_range: setting("vip_range") }
+pub(super) fn configured_addresses() -> ConfiguredAddresses {
+    ConfiguredAddresses { own: setting("address"), vip_range: setting("vip_range") }
 }
 
 pub(super) fn run(args: Args) -> Result<(), CliError> {
@@ -167,13 +167,13 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
         return Err(CliError::Failed(text));
     }
     let token = args.join.as_ref().map(|token| token.read("--join")).transpose()?;
-    let Addresses { own: address, vip_range } = args.common.addresses(configured(), token.as_ref())?;
+    let MachineAddresses { own: address, vip_range } = args.common.addresses(configured_addresses(), token.as_ref())?;
     let (federation, cluster) = membership(&args, token.as_ref())?;
     let locality = match args.locality {
         Some(locality) => locality,
         None => cluster.as_str().parse().map_err(|error| CliError::Usage(format!("--locality is missing: {error}")))?,
     };
-    let resolver = Resolver::find();
+    let resolver = SystemResolver::find();
     let free = || if is_free(address, resolver::PORT) { resolver::PORT } else { resolver::GATEWAY_PORT };
     // Keep the configured DNS port: a running gateway occupies it, so it would not appear free.
     let dns = SocketAddr::new(
@@ -182,9 +182,19 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     );
     let upstreams = resolver.upstreams(address);
 
-    let (founds, joins, is_redirected) = (token.is_none(), token.is_some(), redirection::is_possible());
-    let mut gateway =
-        Gateway { joins, federation, cluster, locality, address, vip_range, is_redirected, founds, dns, upstreams };
+    let (founds, joins, is_redirected) = (token.is_none(), token.is_some(), redirection::has_nftables());
+    let mut gateway = GatewaySetup {
+        joins,
+        federation,
+        cluster,
+        locality,
+        address,
+        vip_range,
+        is_redirected,
+        founds,
+        dns,
+        upstreams,
+    };
 
     let mut plan = gateway.plan(&config)?;
     if let Some(token) = &token {
@@ -198,7 +208,7 @@ pub(super) fn run(args: Args) -> Result<(), CliError> {
     } else {
         show_start(UNIT)?;
     }
-    let mut names = Plan::default();
+    let mut names = SetupPlan::default();
     if joins {
         gateway.joins = false;
         names.write(&drop_in, gateway.drop_in());
@@ -243,13 +253,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_configuration_is_a_valid_one_and_the_unit_has_the_route() {
+    fn generated_config_is_valid_and_the_systemd_unit_routes_the_vip_range() {
         let valid = "valid";
         for (address, vip_range, founds) in
             [("10.0.0.5", "10.11.0.0/16", true), ("2001:db8::5", "fd00:11::/112", false)]
         {
             let address: IpAddr = address.parse().expect(valid);
-            let gateway = Gateway {
+            let gateway = GatewaySetup {
                 joins: !founds,
                 is_redirected: true,
                 federation: "acme.mesh".parse().expect(valid),

@@ -4,7 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, UdpSocket};
 use std::process::Command;
 
 use ipnet::IpNet;
-use isthmus_settings::sidecar::network;
+use isthmus_settings::sidecar::parse_network;
 use serde::Deserialize;
 
 /// Candidate ranges for virtual addresses, by IP family. The first is the default. The rest are suggested on a
@@ -35,22 +35,22 @@ pub(super) fn own_address(prefers_ipv6: bool) -> Option<IpAddr> {
 
 /// A route, as `ip -json` prints it.
 #[derive(Deserialize)]
-struct Route {
+struct IpRoute {
     dst: String,
     dev: Option<String>,
     gateway: Option<IpAddr>,
 }
 
 /// The addresses and routes that this machine depends on, which the range of virtual addresses must not overlap.
-pub(super) struct Network {
+pub(super) struct MachineNetwork {
     own: IpAddr,
     dns_servers: Vec<IpAddr>,
     /// The gateways that a token names.
     gateways: Vec<IpAddr>,
-    routes: Vec<Route>,
+    routes: Vec<IpRoute>,
 }
 
-impl Network {
+impl MachineNetwork {
     /// Reads the routes, which include the machine's addresses. Without the program `ip`, there are none.
     pub(super) fn read(own: IpAddr, dns_servers: Vec<IpAddr>, gateways: Vec<IpAddr>) -> Self {
         let listed = Command::new("ip").args(["-json", "route", "show", "table", "all"]).output().ok();
@@ -85,7 +85,7 @@ impl Network {
             return Some(format!("{what} {address} is in {range}"));
         }
         self.routes.iter().find_map(|route| {
-            let (to, device) = (network(&route.dst).ok()?, route.dev.as_deref()?);
+            let (to, device) = (parse_network(&route.dst).ok()?, route.dev.as_deref()?);
             // The range itself may be routed to a gateway, on this machine or on another.
             let is_ours =
                 to == range && route.gateway.map_or(device == "lo", |next| is_chosen || self.gateways.contains(&next));
@@ -104,11 +104,11 @@ mod tests {
 
     fn range(own: &str, dns: &str, route: &str, chosen: &str) -> String {
         let [dst, dev, gateway] = [0, 1, 2].map(|at| route.split(' ').nth(at).unwrap_or_default().to_owned());
-        let network = Network {
+        let network = MachineNetwork {
             own: own.parse().expect("valid"),
             dns_servers: dns.parse().into_iter().collect(),
             gateways: vec![[10, 0, 0, 5].into()],
-            routes: vec![Route { dst, dev: Some(dev), gateway: gateway.parse().ok() }],
+            routes: vec![IpRoute { dst, dev: Some(dev), gateway: gateway.parse().ok() }],
         };
         network.vip_range(chosen.parse().ok()).map_or_else(|error| error, |range| range.to_string())
     }

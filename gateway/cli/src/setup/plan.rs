@@ -14,10 +14,10 @@ const MODE: u32 = 0o644;
 const SECRET_MODE: u32 = 0o640;
 
 #[derive(Debug, Default)]
-pub(super) struct Plan(Vec<Change>);
+pub(super) struct SetupPlan(Vec<SetupAction>);
 
 #[derive(Debug)]
-enum Change {
+enum SetupAction {
     Write {
         path: PathBuf,
         text: String,
@@ -33,37 +33,37 @@ enum Change {
     Try(Vec<String>),
 }
 
-impl Plan {
+impl SetupPlan {
     /// Writes a file, with the directories above it.
     pub(super) fn write(&mut self, path: impl Into<PathBuf>, text: String) {
-        self.0.push(Change::Write { path: path.into(), text, reader: None });
+        self.0.push(SetupAction::Write { path: path.into(), text, reader: None });
     }
 
     /// Writes a file that only root and the user `reader` may read. Its text is not shown.
     pub(super) fn write_secret(&mut self, path: impl Into<PathBuf>, text: String, reader: &'static str) {
-        self.0.push(Change::Write { path: path.into(), text, reader: Some(reader) });
+        self.0.push(SetupAction::Write { path: path.into(), text, reader: Some(reader) });
     }
 
     pub(super) fn create_directory(&mut self, path: impl Into<PathBuf>) {
-        self.0.push(Change::Create(path.into()));
+        self.0.push(SetupAction::Create(path.into()));
     }
 
     /// Removes a file, or a directory with everything in it.
     pub(super) fn remove(&mut self, path: impl Into<PathBuf>) {
-        self.0.push(Change::Remove(path.into()));
+        self.0.push(SetupAction::Remove(path.into()));
     }
 
     pub(super) fn remove_empty(&mut self, path: impl Into<PathBuf>) {
-        self.0.push(Change::RemoveEmpty(path.into()));
+        self.0.push(SetupAction::RemoveEmpty(path.into()));
     }
 
     /// Runs a command and ignores its failure: the unit that it stops may not exist.
     pub(super) fn try_to_run<'a>(&mut self, words: impl IntoIterator<Item = &'a str>) {
-        self.0.push(Change::Try(words.into_iter().map(str::to_owned).collect()));
+        self.0.push(SetupAction::Try(words.into_iter().map(str::to_owned).collect()));
     }
 
     pub(super) fn run<'a>(&mut self, words: impl IntoIterator<Item = &'a str>) {
-        self.0.push(Change::Run(words.into_iter().map(str::to_owned).collect()));
+        self.0.push(SetupAction::Run(words.into_iter().map(str::to_owned).collect()));
     }
 
     pub(super) fn is_empty(&self) -> bool {
@@ -75,17 +75,17 @@ impl Plan {
         for change in &self.0 {
             change.make()?;
             match change {
-                Change::Write { path, .. } => notify(format_args!("wrote {}", path.display())),
-                Change::Remove(path) => notify(format_args!("removed {}", path.display())),
-                Change::Create(_) | Change::RemoveEmpty(_) => {}
-                Change::Run(words) | Change::Try(words) => notify(format_args!("ran {}", words.join(" "))),
+                SetupAction::Write { path, .. } => notify(format_args!("wrote {}", path.display())),
+                SetupAction::Remove(path) => notify(format_args!("removed {}", path.display())),
+                SetupAction::Create(_) | SetupAction::RemoveEmpty(_) => {}
+                SetupAction::Run(words) | SetupAction::Try(words) => notify(format_args!("ran {}", words.join(" "))),
             }
         }
         Ok(())
     }
 }
 
-impl Change {
+impl SetupAction {
     fn make(&self) -> Result<(), String> {
         let failed = |path: &Path, error: io::Error| format!("{}: {error}", path.display());
         match self {
@@ -147,18 +147,20 @@ fn group(user: &str) -> io::Result<u32> {
     number.map_err(|_| io::Error::other(format!("there is no user {user}")))
 }
 
-impl fmt::Display for Plan {
+impl fmt::Display for SetupPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         for change in &self.0 {
             match change {
-                Change::Write { path, reader: Some(_), .. } => {
+                SetupAction::Write { path, reader: Some(_), .. } => {
                     writeln!(f, "==> {} (a token, not shown)\n", path.display())?
                 }
-                Change::Write { path, text, .. } => writeln!(f, "==> {}\n{text}", path.display())?,
-                Change::Create(path) => writeln!(f, "$ mkdir -p {}\n", path.display())?,
-                Change::Remove(path) => writeln!(f, "$ rm -r {}\n", path.display())?,
-                Change::RemoveEmpty(path) => writeln!(f, "$ rmdir --ignore-fail-on-non-empty {}\n", path.display())?,
-                Change::Run(words) | Change::Try(words) => writeln!(f, "$ {}\n", words.join(" "))?,
+                SetupAction::Write { path, text, .. } => writeln!(f, "==> {}\n{text}", path.display())?,
+                SetupAction::Create(path) => writeln!(f, "$ mkdir -p {}\n", path.display())?,
+                SetupAction::Remove(path) => writeln!(f, "$ rm -r {}\n", path.display())?,
+                SetupAction::RemoveEmpty(path) => {
+                    writeln!(f, "$ rmdir --ignore-fail-on-non-empty {}\n", path.display())?
+                }
+                SetupAction::Run(words) | SetupAction::Try(words) => writeln!(f, "$ {}\n", words.join(" "))?,
             }
         }
         Ok(())

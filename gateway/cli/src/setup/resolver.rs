@@ -7,7 +7,7 @@ use std::process::Command;
 
 use isthmus_model::name::CLUSTERSET_ZONE;
 
-use super::plan::Plan;
+use super::plan::SetupPlan;
 use super::{MARK, is_ok};
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
@@ -31,7 +31,7 @@ pub(super) const GATEWAY_PORT: u16 = 15_053;
 
 /// The resolver that this machine uses.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Resolver {
+pub(super) enum SystemResolver {
     /// systemd-resolved. With delegates, it can send only one domain's queries to a server.
     Resolved { has_delegates: bool },
     /// The name servers in /etc/resolv.conf, with that file's text.
@@ -42,7 +42,7 @@ pub(super) enum Resolver {
     Occupied,
 }
 
-impl Resolver {
+impl SystemResolver {
     /// Detects this machine's resolver.
     pub(super) fn find() -> Self {
         let text = fs::read_to_string(RESOLV_CONF).unwrap_or_default();
@@ -61,7 +61,7 @@ impl Resolver {
 
     /// Directs queries for the federation's names to these gateways, and leaves other names as they were. Returns
     /// instructions for the operator if that cannot be done here.
-    pub(super) fn wire(&self, plan: &mut Plan, gateways: &[SocketAddr]) -> Option<&'static str> {
+    pub(super) fn wire(&self, plan: &mut SetupPlan, gateways: &[SocketAddr]) -> Option<&'static str> {
         let all = gateways.iter().map(ToString::to_string).collect::<Vec<_>>().join(" ");
         match self {
             Self::Resolved { has_delegates: true } => {
@@ -107,8 +107,8 @@ impl Resolver {
     }
 }
 
-/// Reverts the changes of [`Resolver::wire`].
-pub(super) fn unwire(plan: &mut Plan) {
+/// Reverts the changes of [`SystemResolver::wire`].
+pub(super) fn unwire(plan: &mut SetupPlan) {
     if let Some(before) = fs::read_to_string(RESOLV_CONF).ok().and_then(|text| without_gateways(&text)) {
         plan.write(RESOLV_CONF, before);
     }
@@ -172,7 +172,7 @@ mod tests {
         assert_eq!(with_gateways(&wired, &gateways), wired, "twice is once");
         assert_eq!(without_gateways(&wired).as_deref(), Some(before));
         assert_eq!(
-            Resolver::Plain(wired).upstreams([10, 0, 0, 5].into()),
+            SystemResolver::Plain(wired).upstreams([10, 0, 0, 5].into()),
             [[10, 0, 0, 2], [10, 0, 0, 3]].map(IpAddr::from)
         );
         assert_eq!(without_gateways(before), None);
@@ -184,12 +184,12 @@ mod tests {
         for (has_delegates, expected) in
             [(true, "\nDomains=clusterset.local\n"), (false, "\nDomains=~clusterset.local\n")]
         {
-            let mut plan = Plan::default();
-            assert_eq!(Resolver::Resolved { has_delegates }.wire(&mut plan, &gateways), None);
+            let mut plan = SetupPlan::default();
+            assert_eq!(SystemResolver::Resolved { has_delegates }.wire(&mut plan, &gateways), None);
             let text = plan.to_string();
             assert!(text.contains("DNS=10.0.0.5:53\n") && text.contains(expected), "{text}");
         }
-        let mut plan = Plan::default();
-        assert!(Resolver::Managed.wire(&mut plan, &gateways).is_some() && plan.is_empty());
+        let mut plan = SetupPlan::default();
+        assert!(SystemResolver::Managed.wire(&mut plan, &gateways).is_some() && plan.is_empty());
     }
 }

@@ -10,14 +10,14 @@ use isthmus_api::{Grant, TokenCreated, TokenRequest};
 use isthmus_config::machine::SIDECARS;
 use isthmus_identity::BearerToken;
 use isthmus_model::name::spiffe::WorkloadName;
-use isthmus_settings::sidecar::{METRICS_PORT, OUTBOUND_PORT, network};
+use isthmus_settings::sidecar::{METRICS_PORT, OUTBOUND_PORT, parse_network};
 use serde_json::json;
 
-use super::resolver::{self, Resolver};
+use super::resolver::{self, SystemResolver};
 use super::units::{GATEWAY_USER, SIDECAR, SIDECAR_USER};
 use super::{
-    Addresses, Common, Configured, DIRECTORY, DROP_IN, MARK, Plan, UNITS, carry_out, gateway, is_marked, redirection,
-    show_start, start, value_of, with_value,
+    Common, ConfiguredAddresses, DIRECTORY, DROP_IN, MARK, MachineAddresses, SetupPlan, UNITS, carry_out, gateway,
+    is_marked, redirection, show_start, start, value_of, with_value,
 };
 use crate::gateway::TokenArgument;
 use crate::{Asker, CliError, client, notify};
@@ -50,7 +50,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TOKEN")]
     token: Option<TokenArgument>,
     /// The networks of containers that call services as this workload, such as 172.17.0.0/16 of Docker
-    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = network)]
+    #[arg(long, value_name = "NETWORK", value_delimiter = ',', value_parser = parse_network)]
     outbound_sources: Vec<IpNet>,
     #[command(flatten)]
     common: Common,
@@ -63,8 +63,8 @@ pub(super) fn unit(name: &str) -> String {
 
 /// Returns the sidecar's configuration, preserving the operator's edits to an `earlier` configuration. A new
 /// configuration is permissive, so that existing plaintext clients keep working.
-fn config(earlier: Option<String>, workload: &WorkloadName, addresses: Addresses, sources: &[IpNet]) -> String {
-    let (name, title, Addresses { own, vip_range }) = (&workload.service_account, title(workload), addresses);
+fn config(earlier: Option<String>, workload: &WorkloadName, addresses: MachineAddresses, sources: &[IpNet]) -> String {
+    let (name, title, MachineAddresses { own, vip_range }) = (&workload.service_account, title(workload), addresses);
     let config = earlier.unwrap_or_else(|| {
         format!(
             "{MARK}{title}# `isthmus-proxy --config FILE --print-config` prints every field with its value.\n\
@@ -73,7 +73,7 @@ fn config(earlier: Option<String>, workload: &WorkloadName, addresses: Addresses
     });
     // Redirected connections arrive on loopback.
     let loopback = if vip_range.addr().is_ipv6() { "[::1]" } else { "127.0.0.1" };
-    let before = configured(&config);
+    let before = configured_addresses(&config);
     let values = [
         ("workload_address", json!(own), before.own != Some(own)),
         ("outbound", json!(format!("{loopback}:{OUTBOUND_PORT}")), before.vip_range != Some(vip_range)),
@@ -84,8 +84,8 @@ fn config(earlier: Option<String>, workload: &WorkloadName, addresses: Addresses
     changed.fold(config, |config, (key, value, _)| with_value(&config, key, &value.to_string()))
 }
 
-fn configured(config: &str) -> Configured {
-    Configured { own: value_of(config, "workload_address"), vip_range: value_of(config, "service_cidrs") }
+fn configured_addresses(config: &str) -> ConfiguredAddresses {
+    ConfiguredAddresses { own: value_of(config, "workload_address"), vip_range: value_of(config, "service_cidrs") }
 }
 
 /// Returns the first line of a sidecar's configuration.
@@ -109,7 +109,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
         return Err(CliError::Failed(text));
     }
     let token = args.token.as_ref().map(|token| token.read("--token")).transpose()?;
-    let earlier = fs::read_to_string(&file).map_or_else(|_| gateway::configured(), |config| configured(&config));
+    let earlier = fs::read_to_string(&file)
+        .map_or_else(|_| gateway::configured_addresses(), |config| configured_addresses(&config));
     let addresses = args.common.addresses(earlier, token.as_ref())?;
     if let Some(other) =
         args.outbound_sources.iter().find(|network| network.addr().is_ipv4() != addresses.own.is_ipv4())
@@ -134,7 +135,7 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
     let left = match args.common.no_dns {
         true => None,
         false if gateways.is_empty() => Some("no gateway answers DNS queries of this machine"),
-        false => Resolver::find().wire(&mut plan, &gateways),
+        false => SystemResolver::find().wire(&mut plan, &gateways),
     };
     if carry_out(&plan, args.common.dry_run)? {
         start(&unit, SocketAddr::new(address, METRICS_PORT))?;
@@ -150,8 +151,8 @@ pub(super) async fn run(asker: &Asker, args: Args) -> Result<(), CliError> {
 }
 
 /// Plans the changes that do not need the token.
-fn plan(args: &Args, workload: &WorkloadName, file: &Path, addresses: Addresses) -> Result<Plan, CliError> {
-    let (mut plan, rules) = (Plan::default(), redirection::SIDECAR_UNIT);
+fn plan(args: &Args, workload: &WorkloadName, file: &Path, addresses: MachineAddresses) -> Result<SetupPlan, CliError> {
+    let (mut plan, rules) = (SetupPlan::default(), redirection::SIDECAR_UNIT);
     let redirect = format!("{} redirect", SIDECAR.prepare(&mut plan)?.display());
     plan.write(file, config(fs::read_to_string(file).ok(), workload, addresses, &args.outbound_sources));
     let (range, ports) = (addresses.vip_range, args.port.iter().map(u16::to_string).collect::<Vec<_>>().join(","));
@@ -211,9 +212,10 @@ mod tests {
     use super::*;
 
     #[test]
-    fn another_setup_keeps_a_strict_sidecar_strict() {
+    fn repeated_setup_preserves_strict_inbound_mode_and_other_edits() {
         let workload = "shop/reviews".parse().expect("valid");
-        let addresses = Addresses { own: [10, 0, 7, 21].into(), vip_range: "10.11.0.0/16".parse().expect("valid") };
+        let addresses =
+            MachineAddresses { own: [10, 0, 7, 21].into(), vip_range: "10.11.0.0/16".parse().expect("valid") };
         let first = config(None, &workload, addresses, &[]);
         assert_eq!(config(Some(first.clone()), &workload, addresses, &[]), first);
         let edited = first.replace("permissive", "strict") + "outbound_sources:\n- 10.88.0.0/16\nlog: debug";

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use isthmus_config::machine::SIDECARS;
 
-use super::{DIRECTORY, DROP_IN, Plan, UNITS, carry_out, gateway, is_marked, redirection, resolver, sidecar};
+use super::{DIRECTORY, DROP_IN, SetupPlan, UNITS, carry_out, gateway, is_marked, redirection, resolver, sidecar};
 use crate::{CliError, GATEWAY_DATA, notify};
 
 /// The parent of the sidecars' state directories.
@@ -37,8 +37,8 @@ pub(super) fn run(args: &Args) -> Result<(), CliError> {
     Ok(())
 }
 
-fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
-    let mut plan = Plan::default();
+fn plan(directory: &Path, units: &Path, removes_data: bool) -> SetupPlan {
+    let mut plan = SetupPlan::default();
     // Restore DNS first, because no gateway answers after the next steps.
     resolver::unwire(&mut plan);
     let (sidecars, config) = (directory.join(SIDECARS), directory.join(gateway::CONFIG));
@@ -72,7 +72,7 @@ fn plan(directory: &Path, units: &Path, removes_data: bool) -> Plan {
 
 /// Stops a unit, which may be gone with its package, and removes the additions of `setup`. The operator's additions
 /// stay.
-fn stop(plan: &mut Plan, units: &Path, unit: &str) {
+fn stop(plan: &mut SetupPlan, units: &Path, unit: &str) {
     plan.try_to_run(["systemctl", "disable", "--now", unit]);
     let directory = units.join(format!("{unit}.d"));
     remove(plan, [directory.join(DROP_IN)]);
@@ -80,7 +80,7 @@ fn stop(plan: &mut Plan, units: &Path, unit: &str) {
 }
 
 /// Removes the paths that exist.
-fn remove(plan: &mut Plan, paths: impl IntoIterator<Item = PathBuf>) {
+fn remove(plan: &mut SetupPlan, paths: impl IntoIterator<Item = PathBuf>) {
     paths.into_iter().filter(|path| path.exists()).for_each(|path| plan.remove(path));
 }
 

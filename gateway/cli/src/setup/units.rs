@@ -3,7 +3,7 @@
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
-use super::{MARK, Plan, UNITS, is_ok};
+use super::{MARK, SetupPlan, UNITS, is_ok};
 use crate::CliError;
 
 /// The users that gateways and sidecars run as. A sidecar must not read a gateway's keys.
@@ -32,7 +32,7 @@ const PLUGINS: Package =
 impl Package {
     /// Plans the missing users and units, including those for plug-ins if `isthmus-wasm` is installed. Returns the path
     /// of the package's program.
-    pub(super) fn prepare(&self, plan: &mut Plan) -> Result<PathBuf, CliError> {
+    pub(super) fn prepare(&self, plan: &mut SetupPlan) -> Result<PathBuf, CliError> {
         let program = self.find().ok_or_else(|| {
             CliError::Failed(format!("there is no {} beside this program or in /usr/bin: install it", self.program))
         })?;
@@ -56,7 +56,7 @@ impl Package {
         beside.into_iter().chain([self.packaged_program()]).find(|path| path.is_file())
     }
 
-    fn write_units(&self, plan: &mut Plan, program: &Path) -> Result<(), CliError> {
+    fn write_units(&self, plan: &mut SetupPlan, program: &Path) -> Result<(), CliError> {
         let shown = program.display().to_string();
         let refused =
             |why: String| CliError::Failed(format!("{why}: install it with `sudo install {shown} /usr/local/bin`"));

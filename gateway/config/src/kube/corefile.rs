@@ -12,7 +12,7 @@ const END: &str = "# END isthmus\n";
 
 /// The reason the file cannot be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unsuitable {
+pub(super) enum CorefileError {
     #[error("another server block has the zone {ZONE}: remove it, if no other software needs it")]
     ZoneIsTaken,
     #[error("there is no server block for the root zone")]
@@ -34,14 +34,14 @@ pub(super) fn server_block(port: &str, listen: &str, gateways: IpAddr) -> String
 }
 
 /// Returns the file with the gateways' block, which replaces any earlier one.
-pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, Unsuitable> {
+pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, CorefileError> {
     let rest = without_zone(corefile);
     check_others(&rest)?;
     let all = servers(&rest);
     let named = all.iter().flat_map(|server| server.names.iter().map(move |name| (name, &server.bind)));
-    let (root, bind) = named.into_iter().find(|(name, _)| zone(name) == ".").ok_or(Unsuitable::NoRoot)?;
+    let (root, bind) = named.into_iter().find(|(name, _)| zone(name) == ".").ok_or(CorefileError::NoRoot)?;
     if bind.contains(&"{") {
-        return Err(Unsuitable::Bind);
+        return Err(CorefileError::Bind);
     }
     let port = root.rsplit_once(':').filter(|(_, port)| port.parse::<u16>().is_ok());
     let port = port.map(|(_, port)| format!(":{port}")).unwrap_or_default();
@@ -50,10 +50,10 @@ pub(super) fn with_zone(corefile: &str, gateways: IpAddr) -> Result<String, Unsu
 }
 
 /// Checks that no other server block has the zone: CoreDNS does not start with two blocks for one zone.
-pub(super) fn check_others(corefile: &str) -> Result<(), Unsuitable> {
+pub(super) fn check_others(corefile: &str) -> Result<(), CorefileError> {
     let mut names = self::servers(corefile).into_iter().flat_map(|server| server.names);
     let is_taken = names.any(|name| zone(name).eq_ignore_ascii_case(ZONE));
-    if is_taken { Err(Unsuitable::ZoneIsTaken) } else { Ok(()) }
+    if is_taken { Err(CorefileError::ZoneIsTaken) } else { Ok(()) }
 }
 
 /// Returns the file without the gateways' block.
@@ -71,15 +71,15 @@ pub(super) fn has_custom_servers(corefile: &str) -> bool {
 
 /// A server block.
 #[derive(Default)]
-struct Server<'a> {
+struct ServerBlock<'a> {
     /// The words before the opening brace: zones with their schemes and ports.
     names: Vec<&'a str>,
     /// The addresses of its `bind` directives, which node-local caches use. Empty means all addresses.
     bind: Vec<&'a str>,
 }
 
-fn servers(corefile: &str) -> Vec<Server<'_>> {
-    let (mut servers, mut server, mut depth) = (Vec::new(), Server::default(), 0_usize);
+fn servers(corefile: &str) -> Vec<ServerBlock<'_>> {
+    let (mut servers, mut server, mut depth) = (Vec::new(), ServerBlock::default(), 0_usize);
     for line in corefile.lines() {
         let line = line.split('#').next().unwrap_or_default().trim();
         if depth == 0 {
@@ -171,18 +171,18 @@ example.org {
         assert!(changed.contains(block), "{changed}");
         assert_eq!(without_zone(&changed), cache);
         let with_block = cache.replace("bind 169.254.20.10", "bind eth0 {\n        except 10.1.1.1\n    }");
-        assert_eq!(with_zone(&with_block, GATEWAYS), Err(Unsuitable::Bind));
+        assert_eq!(with_zone(&with_block, GATEWAYS), Err(CorefileError::Bind));
     }
 
     #[test]
     fn files_that_others_wrote_for_the_zone_are_left_alone() {
         for taken in ["clusterset.local:53 {\n  forward . 10.1.1.1\n}", "a.org, ClusterSet.local. {\n}"] {
-            assert_eq!(with_zone(&format!("{USUAL}{taken}"), GATEWAYS), Err(Unsuitable::ZoneIsTaken), "{taken}");
+            assert_eq!(with_zone(&format!("{USUAL}{taken}"), GATEWAYS), Err(CorefileError::ZoneIsTaken), "{taken}");
         }
         // Some MCS controllers add the zone to the `kubernetes` plugin, and not as a server block.
         let inside = USUAL.replace("cluster.local in-addr", "cluster.local clusterset.local in-addr");
         assert!(with_zone(&inside, GATEWAYS).is_ok());
-        assert_eq!(with_zone("example.org {\n}\n", GATEWAYS), Err(Unsuitable::NoRoot));
+        assert_eq!(with_zone("example.org {\n}\n", GATEWAYS), Err(CorefileError::NoRoot));
     }
 
     #[test]

@@ -33,7 +33,7 @@ const STUB_DOMAINS: &str = "stubDomains";
 /// next leader continues the trial.
 const UNPROVEN: &str = "isthmus.dev/unproven";
 /// The time in which nodes get a changed ConfigMap, and CoreDNS reloads it.
-const LOADED_WITHIN_SECS: i64 = 180;
+const RELOAD_DELAY_MAX_SECS: i64 = 180;
 const UNKNOWN_DNS: &str = "this cluster has neither CoreDNS nor kube-dns";
 
 /// The cluster's DNS configuration.
@@ -43,7 +43,7 @@ pub struct ClusterDns {
 
 /// The result of writing the zone.
 #[derive(Default)]
-pub struct Configured {
+pub struct ZoneWriteResult {
     /// Whether an entry was changed, now or earlier, and is not confirmed yet.
     pub is_unproven: bool,
     /// The reasons why parts of the configuration lack the zone.
@@ -51,14 +51,14 @@ pub struct Configured {
 }
 
 /// An entry of a ConfigMap, which may have to be created.
-struct Change {
+struct ConfigMapUpdate {
     name: &'static str,
     map: Option<ConfigMap>,
     key: &'static str,
     value: String,
 }
 
-impl Change {
+impl ConfigMapUpdate {
     fn is_made(&self) -> bool {
         entry(self.map.as_ref(), self.key) == Some(&self.value)
     }
@@ -83,13 +83,13 @@ impl ClusterDns {
     ///
     /// # Errors
     /// When the configuration cannot be read, or the cluster has another DNS server.
-    pub async fn configure(&self) -> Result<Configured, String> {
+    pub async fn configure(&self) -> Result<ZoneWriteResult, String> {
         let address = self.service_address().await?;
         let changes = self.changes(address).await?;
         if changes.is_empty() {
             return Err(format!("{UNKNOWN_DNS}: forward {ZONE} to {address} in its DNS server"));
         }
-        let mut configured = Configured::default();
+        let mut configured = ZoneWriteResult::default();
         for change in changes {
             let set = match change {
                 Ok(change) => self.make(change).await,
@@ -104,7 +104,7 @@ impl ClusterDns {
     }
 
     /// Writes an entry, unless it is there. Returns whether it is unproven.
-    async fn make(&self, change: Change) -> Result<bool, String> {
+    async fn make(&self, change: ConfigMapUpdate) -> Result<bool, String> {
         if change.is_made() {
             return Ok(change.map.is_some_and(|map| map.annotations().contains_key(UNPROVEN)));
         }
@@ -125,7 +125,7 @@ impl ClusterDns {
 
     /// Returns each entry that forwards the zone to `gateways`, or why it cannot be written. Empty if the cluster has
     /// neither CoreDNS nor kube-dns.
-    async fn changes(&self, gateways: IpAddr) -> Result<Vec<Result<Change, String>>, String> {
+    async fn changes(&self, gateways: IpAddr) -> Result<Vec<Result<ConfigMapUpdate, String>>, String> {
         for name in MAPS {
             if let Some(map) = self.map(name).await? {
                 let mut changes = vec![self.of_coredns(name, map, gateways).await];
@@ -141,13 +141,18 @@ impl ClusterDns {
         let domains = entry(Some(&map), STUB_DOMAINS).map_or("{}", String::as_str);
         let value = stub_domains::with_zone(domains, gateways);
         let change = match value {
-            Ok(value) => Ok(Change { name: KUBE_DNS_MAP, map: Some(map), key: STUB_DOMAINS, value }),
+            Ok(value) => Ok(ConfigMapUpdate { name: KUBE_DNS_MAP, map: Some(map), key: STUB_DOMAINS, value }),
             Err(reason) => Err(format!("ConfigMap {KUBE_DNS_MAP}: {reason}")),
         };
         Ok(vec![change])
     }
 
-    async fn of_coredns(&self, name: &'static str, map: ConfigMap, gateways: IpAddr) -> Result<Change, String> {
+    async fn of_coredns(
+        &self,
+        name: &'static str,
+        map: ConfigMap,
+        gateways: IpAddr,
+    ) -> Result<ConfigMapUpdate, String> {
         let corefile = entry(Some(&map), COREFILE).cloned().unwrap_or_default();
         if !has_custom_servers(&corefile) {
             return of_corefile(name, map, gateways);
@@ -161,7 +166,7 @@ impl ClusterDns {
                 check_others(servers).map_err(|reason| format!("ConfigMap {CUSTOM_MAP}: {key}: {reason}"))?;
             }
         }
-        Ok(Change { name: CUSTOM_MAP, map, key: CUSTOM_KEY, value: server_block(":53", "", gateways) })
+        Ok(ConfigMapUpdate { name: CUSTOM_MAP, map, key: CUSTOM_KEY, value: server_block(":53", "", gateways) })
     }
 
     /// Why gateways cannot configure this cluster's DNS, if they cannot.
@@ -175,12 +180,12 @@ impl ClusterDns {
 
     /// Whether DNS forwarding for the zone is still being set up: the configuration was written recently, or newly
     /// installed gateways will write it (`gateways_configure`).
-    pub async fn is_loading(&self, gateways_do: bool) -> bool {
-        let is_recent = |Time(at): &Time| Timestamp::now().as_second() - at.as_second() < LOADED_WITHIN_SECS;
+    pub async fn is_loading(&self, gateways_configure: bool) -> bool {
+        let is_recent = |Time(at): &Time| Timestamp::now().as_second() - at.as_second() < RELOAD_DELAY_MAX_SECS;
         let (Ok(service), Ok(address)) = (self.service().await, self.service_address().await) else { return false };
         let Ok(changes) = self.changes(address).await.and_then(Result::<Vec<_>, _>::from_iter) else { return false };
-        if !changes.iter().all(Change::is_made) {
-            return gateways_do && service.metadata.creation_timestamp.as_ref().is_some_and(is_recent);
+        if !changes.iter().all(ConfigMapUpdate::is_made) {
+            return gateways_configure && service.metadata.creation_timestamp.as_ref().is_some_and(is_recent);
         }
         let mut writes = changes.iter().flat_map(|change| &change.map).flat_map(ResourceExt::managed_fields);
         writes.any(|write| write.time.as_ref().is_some_and(is_recent))
@@ -194,14 +199,14 @@ impl ClusterDns {
     /// When the configuration cannot be read or changed.
     pub async fn remedy(&self, context: &str, gateways_do: bool) -> Result<Option<String>, String> {
         let address = self.service_address().await?;
-        let changes: Vec<Change> = self.changes(address).await?.into_iter().collect::<Result<_, _>>()?;
-        if !changes.is_empty() && changes.iter().all(Change::is_made) {
+        let changes: Vec<ConfigMapUpdate> = self.changes(address).await?.into_iter().collect::<Result<_, _>>()?;
+        if !changes.is_empty() && changes.iter().all(ConfigMapUpdate::is_made) {
             return Ok(None);
         }
         // If the gateways configure DNS and the entry is missing, they reverted it: pods do not use kube-dns, so a
         // patch would not help.
         let of_kube_dns = changes.iter().find(|change| change.key == STUB_DOMAINS && !gateways_do);
-        let Some(Change { value, .. }) = of_kube_dns else {
+        let Some(ConfigMapUpdate { value, .. }) = of_kube_dns else {
             return Ok(Some(format!("forward {ZONE} to {address} in the cluster's DNS server")));
         };
         let patch = json!({ "data": { STUB_DOMAINS: value } }).to_string().replace('\'', r"'\''");
@@ -263,8 +268,8 @@ impl ClusterDns {
     }
 }
 
-fn of_corefile(name: &'static str, map: ConfigMap, gateways: IpAddr) -> Result<Change, String> {
+fn of_corefile(name: &'static str, map: ConfigMap, gateways: IpAddr) -> Result<ConfigMapUpdate, String> {
     let corefile = entry(Some(&map), COREFILE).map_or("", String::as_str);
     let value = with_zone(corefile, gateways).map_err(|reason| format!("ConfigMap {name}: {reason}"))?;
-    Ok(Change { name, map: Some(map), key: COREFILE, value })
+    Ok(ConfigMapUpdate { name, map: Some(map), key: COREFILE, value })
 }

@@ -16,7 +16,7 @@ const END: &str = r#""]"#;
 
 /// The reason the text cannot be changed.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
-pub(super) enum Unsuitable {
+pub(super) enum StubDomainsError {
     #[error("stubDomains has another server for {ZONE}: remove it, if no other software needs it")]
     ZoneIsTaken,
     #[error("stubDomains is not a JSON object")]
@@ -24,18 +24,18 @@ pub(super) enum Unsuitable {
 }
 
 /// Returns the stub domains with the gateways' entry, which replaces any earlier one.
-pub(super) fn with_zone(domains: &str, gateways: IpAddr) -> Result<String, Unsuitable> {
+pub(super) fn with_zone(domains: &str, gateways: IpAddr) -> Result<String, StubDomainsError> {
     if let Some((before, after)) = split(domains) {
         return Ok(format!("{before}{BEGIN}{gateways}{END}{after}"));
     }
-    let known: Map<String, Value> = serde_json::from_str(domains).map_err(|_| Unsuitable::NotJson)?;
+    let known: Map<String, Value> = serde_json::from_str(domains).map_err(|_| StubDomainsError::NotJson)?;
     match known.get(ZONE) {
         // An operator already added the same entry.
         Some(servers) if *servers == json!([gateways]) => return Ok(domains.to_owned()),
-        Some(_) => return Err(Unsuitable::ZoneIsTaken),
+        Some(_) => return Err(StubDomainsError::ZoneIsTaken),
         None => {}
     }
-    let (before, after) = domains.split_once('{').ok_or(Unsuitable::NotJson)?;
+    let (before, after) = domains.split_once('{').ok_or(StubDomainsError::NotJson)?;
     let comma = if known.is_empty() { "" } else { "," };
     Ok(format!("{before}{{{BEGIN}{gateways}{END}{comma}{after}"))
 }
@@ -84,7 +84,7 @@ mod tests {
         let by_hand = r#"{"clusterset.local":["10.0.0.9"]}"#;
         assert_eq!(with_zone(by_hand, GATEWAYS).as_deref(), Ok(by_hand));
         for (domains, reason) in
-            [(taken, Unsuitable::ZoneIsTaken), ("", Unsuitable::NotJson), ("[]", Unsuitable::NotJson)]
+            [(taken, StubDomainsError::ZoneIsTaken), ("", StubDomainsError::NotJson), ("[]", StubDomainsError::NotJson)]
         {
             assert_eq!(with_zone(domains, GATEWAYS), Err(reason), "{domains}");
             assert_eq!(without_zone(domains), domains);

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use isthmus_model::rules::RouteName;
-use isthmus_model::rules::http::{Callers, HttpRoute};
+use isthmus_model::rules::http::{CallerSelector, HttpRoute};
 use isthmus_model::value::map::OrdMap;
 
 use super::scope::Workloads;
@@ -14,7 +14,7 @@ use super::scope::Workloads;
 /// Looks up the addresses of the selected workloads.
 pub(super) fn look_up(routes: &mut OrdMap<RouteName, Arc<HttpRoute>>, workloads: &Workloads<'_>) {
     let owners = LazyCell::new(|| workloads.owners());
-    let addresses = |callers: &Callers| -> BTreeSet<IpAddr> {
+    let addresses = |callers: &CallerSelector| -> BTreeSet<IpAddr> {
         let mut found = workloads.addresses_by_labels(callers.namespace.as_ref(), &callers.labels);
         // An EndpointSlice cannot label the pod of another namespace.
         for (namespace, addresses) in &mut found {

@@ -22,20 +22,20 @@ use crate::object::ObjectKey;
 type Ports<'a> = BTreeMap<(&'a ServiceName, &'a Label), Vec<(&'a RouteName, Option<u16>)>>;
 
 /// Hosts with routes, by listener and route kind.
-type Hosts<'a> = BTreeMap<(&'a str, Scheme, RouteKind), BTreeSet<Claim<'a>>>;
+type HostClaims<'a> = BTreeMap<(&'a str, Scheme, RouteKind), BTreeSet<HostClaim<'a>>>;
 
 /// A route's claim to a host of a gateway.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-struct Claim<'a> {
+struct HostClaim<'a> {
     /// `None` means all hosts.
     host: Option<&'a HostPattern>,
     /// The route's namespace, unless it is trusted.
-    team: Option<&'a Label>,
+    untrusted_namespace: Option<&'a Label>,
 }
 
-impl Claim<'_> {
+impl HostClaim<'_> {
     fn displaces(&self, later: &Self) -> bool {
-        if self.team.is_some() && self.team != later.team {
+        if self.untrusted_namespace.is_some() && self.untrusted_namespace != later.untrusted_namespace {
             return self.host.is_some() && self.host == later.host;
         }
         self.host.zip(later.host).is_none_or(|(one, other)| one.intersection(other).is_some())
@@ -62,7 +62,7 @@ pub(super) fn resolve_conflicts(
             }
         }
     }
-    let (mut hosts, mut settled) = (Hosts::new(), Vec::new());
+    let (mut hosts, mut settled) = (HostClaims::new(), Vec::new());
     for (name, route) in by_age {
         let mut parents = Vec::new();
         for parent in &route.parents {
@@ -82,9 +82,11 @@ pub(super) fn resolve_conflicts(
                 Parent::Gateway { gateway, section } => {
                     let reason =
                         "an older route of another kind has some of its hosts: use routes of one kind for a host";
-                    let team = Some(&name.name.namespace).filter(|namespace| !trusted.contains(namespace));
+                    let untrusted_namespace =
+                        Some(&name.name.namespace).filter(|namespace| !trusted.contains(namespace));
                     let named = route.hostnames.iter().map(Some).chain(route.hostnames.is_empty().then_some(None));
-                    let claims: Vec<Claim<'_>> = named.map(|host| Claim { host, team }).collect();
+                    let claims: Vec<HostClaim<'_>> =
+                        named.map(|host| HostClaim { host, untrusted_namespace }).collect();
                     let left = listeners_left(&mut hosts, name.kind, gateway.as_str(), *section, &claims);
                     (left, reason.to_owned())
                 }
@@ -132,11 +134,11 @@ fn ports_left(
 /// Returns the gateway's listeners on which no older route of another kind has one of the route's hosts. Adds the
 /// route's hosts to `known`.
 fn listeners_left<'a>(
-    known: &mut Hosts<'a>,
+    known: &mut HostClaims<'a>,
     kind: RouteKind,
     gateway: &'a str,
     section: Option<Scheme>,
-    own: &[Claim<'a>],
+    own: &[HostClaim<'a>],
 ) -> Vec<Parent> {
     let is_taken = |scheme: Scheme| {
         let others = RouteKind::ALL.into_iter().filter(|other| *other != kind);
@@ -157,7 +159,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_teams_wildcard_displaces_no_route_of_another_namespace() {
+    fn untrusted_wildcard_route_does_not_displace_route_of_another_namespace() {
         for (older, hosts, younger_hosts, is_served) in [
             ("team", "*.example.com", "shop.example.com", true),
             ("team", "", "shop.example.com", true),

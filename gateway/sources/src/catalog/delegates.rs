@@ -5,45 +5,48 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::http::{HttpRoute, Rule, VIRTUAL_RULES_MAX};
+use isthmus_model::rules::http::{HttpRoute, RouteRule, VIRTUAL_RULES_MAX};
 use isthmus_model::rules::tenancy::{SharedLimit, is_exported};
 use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_model::value::map::OrdMap;
 
 use super::ReferenceError;
-use super::grants::Grants;
+use super::grants::ReferenceGrants;
 use crate::object::ObjectKey;
 use crate::object::virtual_service::merge::merged;
 
 /// Limits the rules copied from delegates. A delegating rule of a few bytes expands to all rules of its delegate, and
 /// each copy takes a kilobyte or more.
-const COPIES: SharedLimit = SharedLimit { limit: 20_000, unit: "rules of delegates" };
+const RULE_COPY_LIMIT: SharedLimit = SharedLimit { limit: 20_000, unit: "rules of delegates" };
 
-type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
+type RoutesByName = OrdMap<RouteName, Arc<HttpRoute>>;
 
-pub(super) fn resolve(routes: &mut Routes, grants: &Grants<'_>, errors: &mut Vec<ReferenceError>) {
+pub(super) fn resolve(routes: &mut RoutesByName, grants: &ReferenceGrants<'_>, errors: &mut Vec<ReferenceError>) {
     let written = routes.clone();
     let roots = written.iter().filter(|(_, route)| route.all_rules().any(|rule| rule.delegate.is_some()));
     let copies = |root: &RouteName, route: &HttpRoute| {
         let delegates = route.all_rules().filter_map(|rule| find_delegate(&written, root, rule.delegate.as_deref()?));
         delegates.map(|(_, delegate)| delegate.rules.len()).sum::<usize>()
     };
-    let admitted = COPIES.admit(roots.clone().map(|(name, route)| (&name.name.namespace, name, copies(name, route))));
+    let admitted =
+        RULE_COPY_LIMIT.admit(roots.clone().map(|(name, route)| (&name.name.namespace, name, copies(name, route))));
     // A delegate needs its own ReferenceGrants. Otherwise it could use the permissions of the root VirtualService.
-    let mut permitted: BTreeMap<&RouteName, Arc<[Rule]>> = BTreeMap::new();
+    let mut permitted: BTreeMap<&RouteName, Arc<[RouteRule]>> = BTreeMap::new();
     for (name, route) in roots {
         let mut reasons = BTreeSet::new();
-        let mut resolve = |rules: &[Rule], is_at_gateway: bool| {
+        let mut resolve = |rules: &[RouteRule], is_at_gateway: bool| {
             let rules_of = |named: &NamespacedName| {
                 let Some((key, delegate)) = find_delegate(&written, name, named) else {
                     return Err(format!("{named} must be a VirtualService without hosts, exported to this namespace"));
                 };
                 if !admitted.contains(name) {
-                    return Err(COPIES.left_out(&name.name.namespace));
+                    return Err(RULE_COPY_LIMIT.left_out(&name.name.namespace));
                 }
                 let own = delegate.ingress_rules.as_ref().filter(|_| is_at_gateway).unwrap_or(&delegate.rules);
                 Ok(match is_at_gateway && route.names_gateways {
-                    true => permitted.entry(key).or_insert_with(|| grants.permitted(key, None, own, errors)).clone(),
+                    true => {
+                        permitted.entry(key).or_insert_with(|| grants.restrict_backends(key, None, own, errors)).clone()
+                    }
                     false => own.clone(),
                 })
             };
@@ -59,7 +62,7 @@ pub(super) fn resolve(routes: &mut Routes, grants: &Grants<'_>, errors: &mut Vec
 
 /// Returns the VirtualService `name`, if `root` may delegate to it.
 fn find_delegate<'a>(
-    routes: &'a Routes,
+    routes: &'a RoutesByName,
     root: &RouteName,
     name: &NamespacedName,
 ) -> Option<(&'a RouteName, &'a Arc<HttpRoute>)> {
@@ -73,10 +76,10 @@ fn find_delegate<'a>(
 /// Replaces each delegating rule with its delegate's rules. `rules_of` returns a delegate's rules, or the reason why
 /// the delegate cannot be used.
 fn expand(
-    rules: &[Rule],
-    mut rules_of: impl FnMut(&NamespacedName) -> Result<Arc<[Rule]>, String>,
+    rules: &[RouteRule],
+    mut rules_of: impl FnMut(&NamespacedName) -> Result<Arc<[RouteRule]>, String>,
     reasons: &mut BTreeSet<String>,
-) -> Arc<[Rule]> {
+) -> Arc<[RouteRule]> {
     let mut resolved = Vec::new();
     for root in rules {
         match root.delegate.as_deref().map(|name| (name, rules_of(name))) {

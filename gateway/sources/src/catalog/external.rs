@@ -12,22 +12,22 @@ use std::sync::Arc;
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::RouteName;
 use isthmus_model::rules::external::{ADDRESSES_MAX, ENTRIES_MAX, ExternalEndpoint, ExternalHost, is_external};
-use isthmus_model::rules::http::{HostPattern, HttpRoute, Rule};
+use isthmus_model::rules::http::{HostPattern, HttpRoute, RouteRule};
 use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_model::value::map::OrdMap;
-use rules::Rules;
+use rules::ExternalRules;
 
 use super::ReferenceError;
 use super::scope::Workloads;
 use super::traffic::DestinationRule;
 use crate::object::{EntryRecord, ObjectKey, RuleHost};
 
-const ENTRIES: SharedLimit = SharedLimit { limit: ENTRIES_MAX, unit: "ServiceEntries" };
+const ENTRY_LIMIT: SharedLimit = SharedLimit { limit: ENTRIES_MAX, unit: "ServiceEntries" };
 /// Limits the candidate entries that are built. It exceeds [`ENTRY_LIMIT`] because a candidate is discarded if its
 /// rules turn out to change nothing for the client.
-const TRIED: SharedLimit = SharedLimit { limit: 4 * ENTRIES_MAX, ..ENTRIES };
+const CANDIDATE_LIMIT: SharedLimit = SharedLimit { limit: 4 * ENTRIES_MAX, ..ENTRY_LIMIT };
 
-type Entries = OrdMap<NamespacedName, Arc<ExternalHost>>;
+type ServiceEntryMap = OrdMap<NamespacedName, Arc<ExternalHost>>;
 
 /// A ServiceEntry expanded for one client namespace, or for all other clients. An expansion is admitted or omitted as a
 /// whole, so that no host is called without its rules.
@@ -44,8 +44,8 @@ impl<'a> Expansion<'a> {
         self.client.unwrap_or(&self.key.namespace)
     }
 
-    fn left_out(&self) -> ReferenceError {
-        let reason = ENTRIES.left_out(self.namespace());
+    fn limit_error(&self) -> ReferenceError {
+        let reason = ENTRY_LIMIT.left_out(self.namespace());
         let of_client =
             self.client.map(|client| format!("cannot apply the rules of namespace {client} to its hosts: {reason}"));
         ReferenceError::new(self.key.clone(), of_client.unwrap_or(reason))
@@ -59,10 +59,10 @@ pub(super) fn resolve<'a>(
     routes: &'a OrdMap<RouteName, Arc<HttpRoute>>,
     workloads: &Workloads<'_>,
     errors: &mut Vec<ReferenceError>,
-) -> Entries {
-    let rules = Rules::of(destinations, routes, workloads);
+) -> ServiceEntryMap {
+    let rules = ExternalRules::of(destinations, routes, workloads);
     let mut made = BTreeMap::new();
-    for (expansion, record) in within_limit(entries, &rules, errors) {
+    for (expansion, record) in expansions_within_limit(entries, &rules, errors) {
         match with_workloads(record, &expansion.key.namespace, workloads) {
             Some(record) => drop(made.insert(expansion, rules.expand(expansion.key, &record, expansion.client))),
             None if expansion.client.is_some() => {}
@@ -73,11 +73,12 @@ pub(super) fn resolve<'a>(
         }
     }
     report_unlisted(entries, destinations, routes, errors);
-    let admitted = ENTRIES.admit(made.iter().map(|(expansion, own)| (expansion.namespace(), *expansion, own.len())));
-    let mut resolved = Entries::new();
+    let admitted =
+        ENTRY_LIMIT.admit(made.iter().map(|(expansion, own)| (expansion.namespace(), *expansion, own.len())));
+    let mut resolved = ServiceEntryMap::new();
     for (expansion, own) in made {
         if !admitted.contains(&expansion) {
-            errors.push(expansion.left_out());
+            errors.push(expansion.limit_error());
         } else if admitted.contains(&Expansion { client: None, ..expansion }) {
             resolved.extend(own.into_iter().map(|(name, entry)| (name, Arc::new(entry))));
         }
@@ -86,9 +87,9 @@ pub(super) fn resolve<'a>(
 }
 
 /// Returns the expansions whose worst-case entry count fits [`CANDIDATE_LIMIT`], and reports errors for the rest.
-fn within_limit<'a>(
+fn expansions_within_limit<'a>(
     entries: &[(&'a ObjectKey, &'a EntryRecord)],
-    rules: &Rules<'a>,
+    rules: &ExternalRules<'a>,
     errors: &mut Vec<ReferenceError>,
 ) -> Vec<(Expansion<'a>, &'a EntryRecord)> {
     let (mut wanted, mut counts) = (Vec::new(), BTreeMap::<&Label, usize>::new());
@@ -97,18 +98,19 @@ fn within_limit<'a>(
             let expansion = Expansion { client, key };
             let count = counts.entry(expansion.namespace()).or_default();
             *count += 1;
-            if *count <= TRIED.limit {
+            if *count <= CANDIDATE_LIMIT.limit {
                 wanted.push((expansion, record, rules.cost(&key.namespace, record, client)));
             } else if client.is_none() {
-                errors.push(expansion.left_out());
+                errors.push(expansion.limit_error());
                 break;
             }
         }
     }
-    let admitted = TRIED.admit(wanted.iter().map(|(expansion, _, cost)| (expansion.namespace(), *expansion, *cost)));
+    let admitted =
+        CANDIDATE_LIMIT.admit(wanted.iter().map(|(expansion, _, cost)| (expansion.namespace(), *expansion, *cost)));
     let (tried, others): (Vec<_>, Vec<_>) =
         wanted.into_iter().partition(|(expansion, ..)| admitted.contains(expansion));
-    errors.extend(others.iter().map(|(expansion, ..)| expansion.left_out()));
+    errors.extend(others.iter().map(|(expansion, ..)| expansion.limit_error()));
     tried.into_iter().map(|(expansion, record, _)| (expansion, record)).collect()
 }
 
@@ -163,8 +165,10 @@ fn report_unlisted(
         }
     }
     for (name, route) in routes {
-        let backends =
-            route.all_rules().flat_map(Rule::backends).filter_map(|backend| backend.external.as_ref()?.parse().ok());
+        let backends = route
+            .all_rules()
+            .flat_map(RouteRule::backends)
+            .filter_map(|backend| backend.external.as_ref()?.parse().ok());
         // The hosts of a VirtualService for a gateway are those of its clients.
         let hosts = route.external_hosts.iter().filter(|_| route.hostnames.is_empty());
         if let Some(host) = hosts.into_iter().find(|host| is_unlisted(host)) {

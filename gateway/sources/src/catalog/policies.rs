@@ -17,13 +17,13 @@ use isthmus_model::rules::tenancy::{TrustedNamespaces, is_root};
 use super::ReferenceError;
 use super::scope::Workloads;
 use crate::object::{
-    LabelSelector, Mode, OBJECT_NAME_LEN_MAX, ObjectKey, PeerAuthenticationRecord, PluginRecord, PolicyRecord,
-    SidecarRecord, Target, TelemetryRecord, TokenRecord,
+    LabelSelector, MtlsModeSpec, OBJECT_NAME_LEN_MAX, ObjectKey, PeerAuthenticationRecord, PluginRecord, PolicyRecord,
+    PolicySelector, SidecarRecord, TelemetryRecord, TokenRecord,
 };
 
 /// The policies of a cluster.
 #[derive(Default)]
-pub(super) struct Policies<'a> {
+pub(super) struct ClusterPolicies<'a> {
     pub(super) authorization: Vec<(&'a ObjectKey, &'a PolicyRecord)>,
     pub(super) peers: Vec<(&'a ObjectKey, &'a PeerAuthenticationRecord)>,
     pub(super) tokens: Vec<(&'a ObjectKey, &'a TokenRecord)>,
@@ -35,13 +35,13 @@ pub(super) struct Policies<'a> {
 
 /// The scope of a PeerAuthentication. If several select one workload, the narrowest applies.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Scope {
+pub(super) enum PolicyScope {
     Mesh,
     Namespace,
     Workload,
 }
 
-impl Scope {
+impl PolicyScope {
     pub(super) fn of(key: &ObjectKey, record: &PeerAuthenticationRecord) -> Self {
         match (record.selector.match_labels.is_empty(), is_root(&key.namespace)) {
             (false, _) => Self::Workload,
@@ -51,7 +51,7 @@ impl Scope {
     }
 }
 
-impl Policies<'_> {
+impl ClusterPolicies<'_> {
     /// Replaces the policies of `catalog`.
     pub(super) fn write_to(
         &self,
@@ -63,7 +63,7 @@ impl Policies<'_> {
         let mutual_tls = self.mutual_tls(workloads, errors);
         let waypoints = workloads.waypoints(self.authorization.iter().map(|(key, one)| (&key.namespace, &one.target)));
         let mut scope =
-            |key: &ObjectKey, target: &Target| workloads.access_selectors_for(key, target, &waypoints, errors);
+            |key: &ObjectKey, target: &PolicySelector| workloads.access_selectors_for(key, target, &waypoints, errors);
         let authorizations = self.authorization.iter().map(|(key, PolicyRecord { target, says })| {
             (key.namespaced(), AuthorizationPolicy { selects: scope(key, target), says: Arc::new(says.clone()) })
         });
@@ -72,7 +72,7 @@ impl Policies<'_> {
             (key.namespaced(), RequestAuthentication { selects: scope(key, target), rules: rules.clone().into() })
         });
         catalog.authentications = authentications.collect();
-        let mut scope = |key: &ObjectKey, target: &Target| workloads.selectors_for(key, target, errors);
+        let mut scope = |key: &ObjectKey, target: &PolicySelector| workloads.selectors_for(key, target, errors);
         let telemetry = self.telemetry.iter().map(|(key, record)| {
             let (logged, traced, measured) = (record.logged.clone(), record.traced.clone(), record.measured.clone());
             (key.namespaced(), Telemetry { selects: scope(key, &record.target), logged, traced, measured })
@@ -93,7 +93,7 @@ impl Policies<'_> {
             self.secrets.iter().map(|(key, secret)| (key.namespaced(), PullSecret::clone(secret))).collect();
         let sidecars = self.sidecars.iter().map(|(key, record @ SidecarRecord { labels, created, egress, .. })| {
             let pods = Some(LabelSelector { match_labels: labels.clone() });
-            let mut selects = scope(key, &Target { pods, ..Target::default() });
+            let mut selects = scope(key, &PolicySelector { pods, ..PolicySelector::default() });
             // Unlike a policy, a Sidecar with a selector stays within a root namespace.
             selects.retain(|selector| match selector {
                 Selector::Service(ServiceName { namespace, .. }) | Selector::Addresses(namespace, _) => {
@@ -117,7 +117,7 @@ impl Policies<'_> {
         };
         let (of_namespace, of_mesh) =
             (oldest(&|other| other.namespace == key.namespace), oldest(&|other| is_root(&other.namespace)));
-        let stated = [Some(own), of_namespace, of_mesh].into_iter().flatten().find(|one| one.has_policy);
+        let stated = [Some(own), of_namespace, of_mesh].into_iter().flatten().find(|one| one.has_outbound_policy);
         stated
             .into_iter()
             .chain(of_mesh.filter(|_| !trusted.contains(&key.namespace)))
@@ -133,20 +133,22 @@ impl Policies<'_> {
         let mut scopes = Vec::new();
         for (key, record) in &self.peers {
             if is_ignored(key, record) {
-                let reason = "it has no effect: a PeerAuthentication in a root namespace must not have a selector".to_owned();
+                let reason =
+                    "it has no effect: a PeerAuthentication in a root namespace must not have a selector".to_owned();
                 errors.push(ReferenceError::new((*key).clone(), reason));
                 continue;
             }
-            let target = Target { pods: Some(record.selector.clone()), ..Target::default() };
+            let target = PolicySelector { pods: Some(record.selector.clone()), ..PolicySelector::default() };
             scopes.push((*key, *record, workloads.selectors_for(key, &target, errors)));
         }
         let mut narrower_than: BTreeMap<_, Arc<[Selector]>> = BTreeMap::new();
         let policies = scopes.iter().filter_map(|(key, record, selects)| {
-            let (says, scope) = (record.rules(self.inherited_mode(key, record))?, Scope::of(key, record));
+            let (says, scope) = (record.rules(self.inherited_mode(key, record))?, PolicyScope::of(key, record));
             // Share the selector list, or memory would grow quadratically with the number of policies in a namespace.
             let narrower = narrower_than.entry((scope, &key.namespace)).or_insert_with(|| {
                 let narrower = scopes.iter().filter(|(other, narrower, _)| {
-                    Scope::of(other, narrower) > scope && (scope == Scope::Mesh || other.namespace == key.namespace)
+                    PolicyScope::of(other, narrower) > scope
+                        && (scope == PolicyScope::Mesh || other.namespace == key.namespace)
                 });
                 narrower.flat_map(|(.., selects)| selects).cloned().collect()
             });
@@ -159,16 +161,16 @@ impl Policies<'_> {
     }
 
     /// Returns the mode that `record` inherits from wider scopes where it sets none.
-    fn inherited_mode(&self, key: &ObjectKey, record: &PeerAuthenticationRecord) -> Mode {
-        let scope = Scope::of(key, record);
+    fn inherited_mode(&self, key: &ObjectKey, record: &PeerAuthenticationRecord) -> MtlsModeSpec {
+        let scope = PolicyScope::of(key, record);
         let wider = self.peers.iter().filter(|(other, wider)| {
-            let other_scope = Scope::of(other, wider);
-            let is_around = other_scope == Scope::Mesh || other.namespace == key.namespace;
-            other_scope < scope && is_around && wider.mode != Mode::Unset && !is_ignored(other, wider)
+            let other_scope = PolicyScope::of(other, wider);
+            let is_around = other_scope == PolicyScope::Mesh || other.namespace == key.namespace;
+            other_scope < scope && is_around && wider.mode != MtlsModeSpec::Unset && !is_ignored(other, wider)
         });
         wider
-            .max_by_key(|(other, wider)| (Scope::of(other, wider), wider.mode))
-            .map_or(Mode::Permissive, |(_, wider)| wider.mode)
+            .max_by_key(|(other, wider)| (PolicyScope::of(other, wider), wider.mode))
+            .map_or(MtlsModeSpec::Permissive, |(_, wider)| wider.mode)
     }
 }
 

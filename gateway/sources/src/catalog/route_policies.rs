@@ -6,7 +6,7 @@ use std::sync::Arc;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::RouteName;
-use isthmus_model::rules::http::{Action, DirectResponse, HttpRoute, Parent, Rule};
+use isthmus_model::rules::http::{DirectResponse, HttpRoute, Parent, RouteAction, RouteRule};
 use isthmus_model::value::map::OrdMap;
 
 use super::ReferenceError;
@@ -19,10 +19,10 @@ pub(super) trait RoutePolicy {
 
     fn targets(&self) -> &RouteTargets;
 
-    fn add(&self, rule: &mut Rule, route: &RouteName);
+    fn add(&self, rule: &mut RouteRule, route: &RouteName);
 
     /// Whether a policy of this kind was already added to a rule.
-    fn is_in(rule: &Rule) -> bool;
+    fn is_in(rule: &RouteRule) -> bool;
 }
 
 impl RoutePolicy for LimitRecord {
@@ -32,11 +32,11 @@ impl RoutePolicy for LimitRecord {
         &self.targets
     }
 
-    fn add(&self, rule: &mut Rule, route: &RouteName) {
+    fn add(&self, rule: &mut RouteRule, route: &RouteName) {
         rule.limits = self.limits(route);
     }
 
-    fn is_in(rule: &Rule) -> bool {
+    fn is_in(rule: &RouteRule) -> bool {
         !rule.limits.is_empty()
     }
 }
@@ -48,27 +48,27 @@ impl RoutePolicy for ProcessorRecord {
         &self.targets
     }
 
-    fn add(&self, rule: &mut Rule, _: &RouteName) {
+    fn add(&self, rule: &mut RouteRule, _: &RouteName) {
         match &self.processors {
             Some(processors) => rule.processors = processors.clone(),
             None => {
                 let body = "the EnvoyExtensionPolicy of this route is invalid".to_owned();
-                rule.action = Action::Respond(DirectResponse { status: 500, body });
+                rule.action = RouteAction::Respond(DirectResponse { status: 500, body });
             }
         }
     }
 
-    fn is_in(rule: &Rule) -> bool {
+    fn is_in(rule: &RouteRule) -> bool {
         !rule.processors.is_empty()
     }
 }
 
-pub(super) type Policies<'a, P> = Vec<(&'a ObjectKey, &'a P)>;
+pub(super) type PolicyList<'a, P> = Vec<(&'a ObjectKey, &'a P)>;
 
 /// Adds policies to the routes that they target. If several target one route, the oldest applies.
 pub(super) fn attach_policies<P: RoutePolicy>(
     routes: &mut OrdMap<RouteName, Arc<HttpRoute>>,
-    policies: &mut Policies<'_, P>,
+    policies: &mut PolicyList<'_, P>,
     errors: &mut Vec<ReferenceError>,
 ) {
     sort_policies(policies);
@@ -94,7 +94,7 @@ pub(super) fn attach_policies<P: RoutePolicy>(
 /// Adds the policies that target gateways to the ingress rules of their routes, unless a route has its own policy.
 pub(super) fn add_to_gateways<P: RoutePolicy>(
     catalog: &mut LocalCatalog,
-    mut policies: Policies<'_, P>,
+    mut policies: PolicyList<'_, P>,
     errors: &mut Vec<ReferenceError>,
 ) {
     sort_policies(&mut policies);
@@ -124,12 +124,12 @@ pub(super) fn add_to_gateways<P: RoutePolicy>(
     }
 }
 
-fn sort_policies<P: RoutePolicy>(policies: &mut Policies<'_, P>) {
+fn sort_policies<P: RoutePolicy>(policies: &mut PolicyList<'_, P>) {
     policies.sort_by_key(|(key, policy)| (policy.targets().created, *key));
 }
 
-fn rules_with_policy<P: RoutePolicy>(rules: &[Rule], policy: &P, route: &RouteName) -> Arc<[Rule]> {
-    let add = |rule: &Rule| {
+fn rules_with_policy<P: RoutePolicy>(rules: &[RouteRule], policy: &P, route: &RouteName) -> Arc<[RouteRule]> {
+    let add = |rule: &RouteRule| {
         let mut rule = rule.clone();
         policy.add(&mut rule, route);
         rule

@@ -13,8 +13,8 @@ use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::tenancy::is_root;
 use isthmus_model::service::selection::Labels;
 
-use super::{Pods, ReferenceError};
-use crate::object::{ObjectKey, ServiceRecord, SliceRecord, Target, Waypoint};
+use super::{PodRecords, ReferenceError};
+use crate::object::{ObjectKey, PolicySelector, ServiceRecord, SliceRecord, Waypoint};
 
 /// The label that puts a Service, a pod, or all Services of a namespace behind a waypoint.
 pub(crate) const USE_WAYPOINT: &str = "istio.io/use-waypoint";
@@ -26,7 +26,7 @@ const SERVICES_MAX: usize = 1_000;
 
 /// The workloads of a cluster, with their labels.
 pub(super) struct Workloads<'a> {
-    pods: &'a Pods,
+    pods: &'a PodRecords,
     /// Whether the labels of all namespaces are known, as they are in Kubernetes.
     knows_namespaces: bool,
     /// The Gateways that are served.
@@ -39,10 +39,10 @@ pub(super) struct Workloads<'a> {
 /// Maps each Service that uses a waypoint to the waypoint's service account.
 pub(super) type Waypoints = BTreeMap<ServiceName, WorkloadName>;
 
-type Addresses<'a> = BTreeMap<&'a Label, BTreeSet<IpAddr>>;
+type NamespaceAddresses<'a> = BTreeMap<&'a Label, BTreeSet<IpAddr>>;
 
 impl<'a> Workloads<'a> {
-    pub(super) fn new(pods: &'a Pods, namespaces: Option<&'a BTreeMap<Label, Labels>>) -> Self {
+    pub(super) fn new(pods: &'a PodRecords, namespaces: Option<&'a BTreeMap<Label, Labels>>) -> Self {
         let (services, slices) = Default::default();
         let knows_namespaces = namespaces.is_some();
         Self {
@@ -59,7 +59,7 @@ impl<'a> Workloads<'a> {
     pub(super) fn selectors_for(
         &self,
         key: &ObjectKey,
-        target: &Target,
+        target: &PolicySelector,
         errors: &mut Vec<ReferenceError>,
     ) -> Vec<Selector> {
         let mut report = |reason| errors.push(ReferenceError::new(key.clone(), reason));
@@ -103,7 +103,7 @@ impl<'a> Workloads<'a> {
     pub(super) fn access_selectors_for(
         &self,
         key: &ObjectKey,
-        target: &Target,
+        target: &PolicySelector,
         waypoints: &Waypoints,
         errors: &mut Vec<ReferenceError>,
     ) -> Vec<Selector> {
@@ -118,11 +118,11 @@ impl<'a> Workloads<'a> {
         let behind = target.waypoints.iter().flat_map(|waypoint| self.behind_waypoint(&key.namespace, waypoint));
         let at_ports =
             |selector| if let Selector::Service(name) = selector { Selector::TargetPorts(name) } else { selector };
-        named.chain(behind).map(|(selector, waypoint)| at_ports(selector).behind(waypoint)).collect()
+        named.chain(behind).map(|(selector, waypoint)| at_ports(selector).with_waypoint(waypoint)).collect()
     }
 
     /// Returns the waypoint of each Service, taken from labels or inferred from the `targets` of policies.
-    pub(super) fn waypoints<'t>(&self, targets: impl Iterator<Item = (&'t Label, &'t Target)>) -> Waypoints {
+    pub(super) fn waypoints<'t>(&self, targets: impl Iterator<Item = (&'t Label, &'t PolicySelector)>) -> Waypoints {
         let (mut found, mut asked) = (Waypoints::new(), BTreeSet::new());
         for (own, target) in targets.filter(|(_, target)| target.pods.is_none()) {
             if asked.is_empty() {
@@ -152,9 +152,9 @@ impl<'a> Workloads<'a> {
     }
 
     /// Returns the addresses of the workloads with these labels, in one namespace or in all.
-    pub(super) fn addresses_by_labels(&self, only: Option<&Label>, labels: &Labels) -> Addresses<'a> {
+    pub(super) fn addresses_by_labels(&self, only: Option<&Label>, labels: &Labels) -> NamespaceAddresses<'a> {
         let is_within = |namespace: &Label| only.is_none_or(|own| own == namespace);
-        let mut found = Addresses::new();
+        let mut found = NamespaceAddresses::new();
         let first = only.map(|own| (own.clone(), String::new()));
         let pods = first.map_or_else(|| self.pods.range(..), |first| self.pods.range(first..));
         for ((namespace, _), pod) in pods.take_while(|((namespace, _), _)| is_within(namespace)) {
@@ -222,7 +222,7 @@ impl<'a> Workloads<'a> {
             let enrolled = all.filter(|(name, used)| name.namespace == *own && used.is_none());
             services.extend(enrolled.map(|(name, _)| (name, (own.as_str(), guessed.as_str()))));
         }
-        let mut pods: BTreeMap<_, Addresses<'_>> = BTreeMap::new();
+        let mut pods: BTreeMap<_, NamespaceAddresses<'_>> = BTreeMap::new();
         for ((namespace, _), pod) in self.pods {
             if let Some(used) = used_waypoint(namespace, &pod.labels).filter(is_wanted) {
                 pods.entry(used).or_default().entry(namespace).or_default().extend(&pod.addresses);
@@ -248,6 +248,6 @@ pub(crate) fn has_all(wanted: &Labels, sources: &[&Labels]) -> bool {
     wanted.iter().all(|(name, value)| sources.iter().find_map(|labels| labels.get(name)) == Some(value))
 }
 
-fn by_address(addresses: Addresses<'_>) -> impl Iterator<Item = Selector> {
+fn by_address(addresses: NamespaceAddresses<'_>) -> impl Iterator<Item = Selector> {
     addresses.into_iter().map(|(namespace, addresses)| Selector::Addresses(namespace.clone(), Arc::new(addresses)))
 }

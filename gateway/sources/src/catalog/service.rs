@@ -16,9 +16,10 @@ use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Endpoint, LocalService, 
 
 use super::istio::PeerAuthentications;
 use super::scope::has_all;
-use super::{Pods, ReferenceError};
+use super::{PodRecords, ReferenceError};
 use crate::object::{
-    ExportRecord, Exporting, Instance, Kind, Object, ObjectKey, Readiness, ServiceRecord, SliceRecord,
+    EndpointReadiness, ExportMode, ExportRecord, Object, ObjectKey, ObjectKind, ServiceRecord, SliceEndpoint,
+    SliceRecord,
 };
 
 /// All objects of one service.
@@ -65,16 +66,17 @@ impl ServiceObjects<'_> {
     pub(super) fn build_service(
         &self,
         name: &ServiceName,
-        pods: &Pods,
+        pods: &PodRecords,
         trusted: &TrustedNamespaces,
-        exporting: Option<Exporting>,
+        exporting: Option<ExportMode>,
         mismatches: &mut Vec<ReferenceError>,
     ) -> Option<LocalService> {
         let Some(record) = self.service else {
             self.report_orphans(name, mismatches);
             return None;
         };
-        let mut instances = Instances { is_trusted: trusted.contains(&name.namespace), ..Instances::default() };
+        let mut instances =
+            MergedEndpoints { is_trusted: trusted.contains(&name.namespace), ..MergedEndpoints::default() };
         for (key, slice) in if self.slices.is_empty() { &self.legacy } else { &self.slices } {
             let ports = match_ports(&record.ports, slice);
             if ports.is_empty() && !slice.instances.is_empty() {
@@ -103,7 +105,7 @@ impl ServiceObjects<'_> {
             let reason =
                 format!("it has {} endpoints, only the first {ENDPOINTS_PER_SERVICE_MAX} are used", endpoints.len());
             let key = ObjectKey {
-                kind: Kind::Service,
+                kind: ObjectKind::Service,
                 namespace: name.namespace.clone(),
                 name: name.name.as_str().to_owned(),
             };
@@ -113,7 +115,8 @@ impl ServiceObjects<'_> {
         Some(LocalService {
             ports: record.ports.clone(),
             endpoints: endpoints.into(),
-            exported: self.export.is_some() || exporting.is_some_and(|all| all.covers(&record.labels) && !is_api(name)),
+            exported: self.export.is_some()
+                || exporting.is_some_and(|all| all.exports_service(&record.labels) && !is_kubernetes_api(name)),
             is_terminating,
             dual_stack,
             cluster_ips: record.cluster_ips.clone(),
@@ -132,7 +135,7 @@ impl ServiceObjects<'_> {
             settings.labels = export.labels.clone();
             settings.annotations.extend(export.annotations.clone());
             if let Err((what, max)) = settings.check_limits()
-                && record.settings.forbids_comparison()
+                && record.settings.disables_brownout_failover()
             {
                 let name = ServiceSettings::BROWNOUT_FAILOVER;
                 let reason =
@@ -148,7 +151,7 @@ impl ServiceObjects<'_> {
 }
 
 /// Whether this is the Service of the Kubernetes API, which a label on the namespace `default` must not export.
-fn is_api(service: &ServiceName) -> bool {
+fn is_kubernetes_api(service: &ServiceName) -> bool {
     (service.namespace.as_str(), service.name.as_str()) == ("default", "kubernetes")
 }
 
@@ -174,7 +177,7 @@ fn machine_ports(ports: &[ServicePort], targets: &BTreeMap<u16, String>, machine
 
 /// The key by which two entries for one address count as the same workload.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
-struct Identity {
+struct EndpointKey {
     address: IpAddr,
     sidecar_port: Option<u16>,
     service_account: Label,
@@ -183,27 +186,27 @@ struct Identity {
 /// The endpoints collected from several slices. Kubernetes allows an endpoint in more than one slice, for example while
 /// slices are rearranged.
 #[derive(Default)]
-struct Instances {
+struct MergedEndpoints {
     /// Whether the namespace may list any address as its own.
     is_trusted: bool,
-    known: BTreeMap<Identity, Vec<(Endpoint, Readiness)>>,
+    known: BTreeMap<EndpointKey, Vec<(Endpoint, EndpointReadiness)>>,
     /// The addresses of each pod.
     pods: BTreeMap<String, BTreeSet<IpAddr>>,
     hostnames: BTreeMap<IpAddr, Label>,
     variants: BTreeMap<Labels, Arc<Labels>>,
 }
 
-impl Instances {
+impl MergedEndpoints {
     fn add_slice(
         &mut self,
         namespace: &Label,
         slice: &SliceRecord,
         ports: &BTreeMap<u16, u16>,
-        pods: &Pods,
+        pods: &PodRecords,
         service: &ServiceRecord,
         peers: &PeerAuthentications<'_>,
     ) {
-        for Instance { address, readiness, pod, hostname, place } in &slice.instances {
+        for SliceEndpoint { address, readiness, pod, hostname, place } in &slice.instances {
             self.hostnames.extend(hostname.clone().map(|hostname| (*address, hostname)));
             let known = pod.as_ref().and_then(|pod| pods.get(&(namespace.clone(), pod.clone())));
             let (service_account, sidecar_port, labels) = match known {
@@ -218,7 +221,7 @@ impl Instances {
             }
             let unconfirmed = !self.is_trusted && known.is_none_or(|pod| !pod.addresses.contains(address));
             let workload = WorkloadName { namespace: namespace.clone(), service_account: service_account.clone() };
-            let identity = Identity { address: *address, sidecar_port, service_account };
+            let identity = EndpointKey { address: *address, sidecar_port, service_account };
             let known = self.known.entry(identity).or_default();
             // A different target port for the same service port means another process at the same address.
             let agrees =
@@ -261,9 +264,9 @@ impl Instances {
 
     /// Returns the endpoints, sorted, and whether draining ones receive the traffic because none is ready (KEP-1669).
     fn into_endpoints(self) -> (Vec<Endpoint>, bool) {
-        let all: Vec<(Endpoint, Readiness)> = self.known.into_values().flatten().collect();
-        let any_ready = all.iter().any(|(_, readiness)| *readiness == Readiness::Ready);
-        let enough = if any_ready { Readiness::Ready } else { Readiness::Draining };
+        let all: Vec<(Endpoint, EndpointReadiness)> = self.known.into_values().flatten().collect();
+        let any_ready = all.iter().any(|(_, readiness)| *readiness == EndpointReadiness::Ready);
+        let enough = if any_ready { EndpointReadiness::Ready } else { EndpointReadiness::Draining };
         let endpoints =
             all.into_iter().map(|(endpoint, readiness)| Endpoint { ready: readiness >= enough, ..endpoint });
         let sorted: BTreeSet<Endpoint> = endpoints.collect();

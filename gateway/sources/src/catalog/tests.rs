@@ -1,6 +1,6 @@
 mod rules;
 
-use isthmus_model::rules::http::{Action, Backend};
+use isthmus_model::rules::http::{RouteAction, RouteBackend};
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::tenancy::TrustedNamespaces;
 use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, LocalService};
@@ -98,19 +98,19 @@ fn a_service_its_slices_and_its_export_are_joined() {
 }
 
 #[test]
-fn a_brownout_switch_that_does_not_fit_into_the_export_is_reported() {
+fn brownout_annotation_over_export_metadata_limit_is_reported() {
     let service = SERVICE.replace("shop}", "shop, annotations: {isthmus.dev/brownout-failover: 'false'}}");
     for (count, fits) in [(63, true), (64, false)] {
         let labels: Vec<String> = (0..count).map(|number| format!("key{number}: a")).collect();
         let (catalog, mismatches) =
             build_text(&format!("{service}{EXPORT}spec: {{exportedLabels: {{{}}}}}", labels.join(", ")));
-        assert_eq!(reviews(&catalog).settings.as_ref().expect("some").forbids_comparison(), fits);
+        assert_eq!(reviews(&catalog).settings.as_ref().expect("some").disables_brownout_failover(), fits);
         assert_eq!(mismatches.concat().contains("brownout-failover has no effect"), !fits, "{mismatches:?}");
     }
 }
 
 #[test]
-fn an_export_waits_for_its_service() {
+fn export_takes_effect_only_when_its_service_exists() {
     let (catalog, mismatches) = build_text(EXPORT);
     assert!(catalog.services.is_empty());
     assert!(mismatches[0].starts_with("ServiceExport shop/reviews: no Service of this name"), "{mismatches:?}");
@@ -352,7 +352,7 @@ spec:
     ] {
         let (catalog, errors) = build_text(&format!("{SERVICE}{route}{grant}"));
         let route = catalog.routes.values().next().expect("the route");
-        let Action::Forward(backends) = &route.rules[0].action else { panic!("it forwards") };
+        let RouteAction::Forward(backends) = &route.rules[0].action else { panic!("it forwards") };
         let expected = if is_permitted { "books/ledger" } else { "isthmus-system/invalid-backend" };
         assert_eq!((backends[0].service.to_string().as_str(), backends[0].weight), (expected, 3), "{grant}");
         assert_eq!(backends[1].service.to_string(), "shop/reviews");
@@ -428,7 +428,7 @@ fn only_clients_of_a_service_reach_it_without_its_permission() {
         let (catalog, _) = build_text(&format!("{SERVICE}{route}"));
         let route = catalog.routes.values().next().expect("the route");
         let backend = route.rules[0].backends().next().expect("one");
-        assert_eq!(*backend != Backend::invalid(1), is_permitted, "{parents}");
+        assert_eq!(*backend != RouteBackend::invalid(1), is_permitted, "{parents}");
     }
 }
 

@@ -10,10 +10,10 @@ use isthmus_model::rules::traffic::TrafficPolicy;
 
 use super::ReferenceError;
 use crate::object::{BackendTlsRecord, ObjectKey};
-use crate::problem::Cause;
+use crate::problem::ProblemCause;
 
 /// A service, and one of its ports; `None` for all.
-type Callee = (ServiceName, Option<u16>);
+type TlsPolicyTarget = (ServiceName, Option<u16>);
 
 /// BackendTLSPolicies, and the certificate authorities in ConfigMaps.
 #[derive(Default)]
@@ -27,11 +27,11 @@ impl BackendTls<'_> {
     /// precedence, then the oldest policy.
     pub(super) fn write_to(mut self, catalog: &mut LocalCatalog, errors: &mut Vec<ReferenceError>) {
         self.policies.sort_by_key(|(key, policy)| (policy.created, *key));
-        let mut found: BTreeMap<Callee, (&ObjectKey, Arc<ServerTls>)> = BTreeMap::new();
+        let mut found: BTreeMap<TlsPolicyTarget, (&ObjectKey, Arc<ServerTls>)> = BTreeMap::new();
         for (key, policy) in &self.policies {
             let mut report = |cause, reason| errors.push(ReferenceError { key: (*key).clone(), reason, cause });
             let tls = self.with_authorities(key, policy).unwrap_or_else(|reason| {
-                report(Some(Cause::UnusableAuthority), format!("{reason}: requests get 502"));
+                report(Some(ProblemCause::UnusableAuthority), format!("{reason}: requests get 502"));
                 // Fail closed: no server passes verification, and nothing is sent in plaintext.
                 Arc::new(ServerTls::closed())
             });
@@ -44,7 +44,10 @@ impl BackendTls<'_> {
                     (Some(_), None) if known.is_none() => {}
                     (Some(port), None) => report(None, format!("Service {service} has no port named {port}")),
                     _ if found.contains_key(&(service.clone(), number)) => {
-                        report(Some(Cause::TlsPolicyConflict), format!("an older policy already targets {service}"));
+                        report(
+                            Some(ProblemCause::TlsPolicyConflict),
+                            format!("an older policy already targets {service}"),
+                        );
                     }
                     _ => drop(found.insert((service, number), (key, tls.clone()))),
                 }

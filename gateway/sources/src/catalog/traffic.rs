@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::rules::http::{Backend, HostPattern, Rule};
-use isthmus_model::rules::subsets::{Destination, SUBSETS_MAX, Subset};
+use isthmus_model::rules::http::{HostPattern, RouteBackend, RouteRule};
+use isthmus_model::rules::subsets::{DestinationPolicy, SUBSETS_MAX, Subset};
 use isthmus_model::rules::tenancy::{
     OTHER_CLIENTS, ROOT_NAMESPACES, SharedLimit, is_exported, is_root, rule_namespaces,
 };
@@ -19,7 +19,8 @@ use super::scope::Workloads;
 use crate::object::{DestinationRecord, ObjectKey, RuleHost, SubsetRecord};
 
 /// Limits the copies of wildcard DestinationRules: such a rule is copied for each Service that it covers.
-const COPIES: SharedLimit = SharedLimit { limit: 1_000_000, unit: "copies of DestinationRules for wildcards" };
+const WILDCARD_COPY_LIMIT: SharedLimit =
+    SharedLimit { limit: 1_000_000, unit: "copies of DestinationRules for wildcards" };
 /// The cost of one subset of a wildcard rule, in copies. A subset has its own labels, addresses and policy.
 const COPIES_PER_SUBSET: usize = 16;
 
@@ -100,7 +101,7 @@ pub(super) fn add_traffic_policies(
             });
             let traffic =
                 followed.traffic_policy().map_or_else(TrafficPolicy::shared_default, |own| Arc::new(own.clone()));
-            Destination { traffic, subsets: subsets.collect() }
+            DestinationPolicy { traffic, subsets: subsets.collect() }
         };
         // A gateway stands for Istio's ingress, which may be beside the Service or in a root namespace.
         let has_rules = |client: &&Label| !Followed::for_client(Some(client), &service.namespace, &rules).0.is_empty();
@@ -144,15 +145,15 @@ fn by_service<'a, 'r: 'a>(
         };
         near.unwrap_or(0) * (1 + COPIES_PER_SUBSET * rule.subsets.len())
     };
-    let wildcards = rules.iter().filter(|(_, rule)| is_for_services(&rule.host));
-    let admitted = COPIES.admit(wildcards.map(|&(key, rule)| (&key.namespace, key, copies(key, rule))));
+    let wildcards = rules.iter().filter(|(_, rule)| is_service_wildcard(&rule.host));
+    let admitted = WILDCARD_COPY_LIMIT.admit(wildcards.map(|&(key, rule)| (&key.namespace, key, copies(key, rule))));
     let mut by_service: BTreeMap<_, Vec<_>> = BTreeMap::new();
     for &(key, rule) in rules {
         match &rule.host {
             RuleHost::Service(service) => by_service.entry(service).or_default().push((key, rule)),
-            host if !is_for_services(host) => {}
+            host if !is_service_wildcard(host) => {}
             RuleHost::Matching(_) if !admitted.contains(key) => {
-                errors.push(ReferenceError::new(key.clone(), COPIES.left_out(&key.namespace)));
+                errors.push(ReferenceError::new(key.clone(), WILDCARD_COPY_LIMIT.left_out(&key.namespace)));
             }
             RuleHost::Matching(hosts) => {
                 let is_covered =
@@ -172,7 +173,7 @@ fn by_service<'a, 'r: 'a>(
 }
 
 /// Whether a host is a wildcard that may cover Services.
-fn is_for_services(host: &RuleHost) -> bool {
+fn is_service_wildcard(host: &RuleHost) -> bool {
     match host {
         RuleHost::Service(_) | RuleHost::Matching(Some(HostPattern::Exact(_))) => false,
         RuleHost::Matching(Some(HostPattern::Below(domain))) => domain.rsplit('.').next() == Some("local"),
@@ -190,14 +191,15 @@ fn instance_addresses(workloads: &Workloads<'_>, service: &ServiceName, labels: 
 /// Reports routes that name a subset which no DestinationRule defines.
 pub(super) fn report_unknown_subsets(catalog: &LocalCatalog, errors: &mut Vec<ReferenceError>) {
     for (name, route) in &catalog.routes {
-        let is_unknown = |backend: &&Backend| {
+        let is_unknown = |backend: &&RouteBackend| {
             let known = catalog.subsets.get(&backend.service);
             let consumers = catalog.consumer_traffic.get(&backend.service).into_iter().flat_map(|all| all.values());
             let mut all = known.map(|known| &**known).into_iter().chain(consumers.map(|own| &own.subsets));
             backend.subset.as_ref().is_some_and(|subset| !all.any(|known| known.contains_key(subset)))
         };
-        let unknown = route.all_rules().flat_map(Rule::backends).filter(|one| one.external.is_none()).find(is_unknown);
-        if let Some(Backend { service, subset: Some(subset), .. }) = unknown {
+        let unknown =
+            route.all_rules().flat_map(RouteRule::backends).filter(|one| one.external.is_none()).find(is_unknown);
+        if let Some(RouteBackend { service, subset: Some(subset), .. }) = unknown {
             let reason = format!(
                 "no DestinationRule for {service} has the subset {subset:?}: its share of the requests gets 500"
             );

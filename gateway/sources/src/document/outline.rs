@@ -7,9 +7,9 @@ use serde_saphyr::Spanned;
 
 /// The fields of a mapping, or the items of a sequence. A scalar has none.
 #[derive(Default)]
-pub(super) struct Outline(Vec<Entry>);
+pub(super) struct Outline(Vec<OutlineEntry>);
 
-struct Entry {
+struct OutlineEntry {
     /// The field's name, or the item's index.
     name: String,
     /// The line in the document, from 1.
@@ -45,14 +45,14 @@ impl<'de> Visitor<'de> for Outline {
 
     fn visit_map<A: MapAccess<'de>>(mut self, mut fields: A) -> Result<Self, A::Error> {
         while let Some((name, inner)) = fields.next_entry::<Spanned<String>, Self>()? {
-            self.0.push(Entry { line: line(&name), name: name.value, inner });
+            self.0.push(OutlineEntry { line: line(&name), name: name.value, inner });
         }
         Ok(self)
     }
 
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<Self, A::Error> {
         while let Some(item) = items.next_element::<Spanned<Self>>()? {
-            self.0.push(Entry { name: self.0.len().to_string(), line: line(&item), inner: item.value });
+            self.0.push(OutlineEntry { name: self.0.len().to_string(), line: line(&item), inner: item.value });
         }
         Ok(self)
     }

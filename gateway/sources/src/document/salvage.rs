@@ -31,7 +31,7 @@ pub(super) fn salvage_manifest(chunk: &Chunk<'_>) -> Value {
 
 /// Salvages a document that is valid YAML but not a valid object. `metadata.name` and `metadata.namespace` take
 /// precedence over a name or namespace found elsewhere in the text.
-pub(super) fn complete(parsed: &Value, chunk: &Chunk<'_>) -> Value {
+pub(super) fn salvage_parsed(parsed: &Value, chunk: &Chunk<'_>) -> Value {
     let mut manifest = salvage_manifest(chunk);
     for field in ["name", "namespace"] {
         if let Some(word) = parsed["metadata"][field].as_str().and_then(|text| text.split_whitespace().next()) {
@@ -81,9 +81,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_stray_namespace_does_not_move_a_broken_policy() {
+    fn salvage_prefers_metadata_namespace_over_top_level_namespace() {
         let chunk =
             Chunk { line: 1, text: "kind: AuthorizationPolicy\nnamespace: other\nmetadata:\n  namespace: shop\n" };
-        assert_eq!(complete(&parse(&chunk).expect("YAML"), &chunk)["metadata"]["namespace"], "shop");
+        assert_eq!(salvage_parsed(&parse(&chunk).expect("YAML"), &chunk)["metadata"]["namespace"], "shop");
     }
 }

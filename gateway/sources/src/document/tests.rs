@@ -41,7 +41,7 @@ fn nothing_is_in_an_empty_file() {
 }
 
 #[test]
-fn a_mistake_in_a_short_service_is_reported_with_its_line() {
+fn error_in_short_form_service_is_reported_with_its_line() {
     for (text, line, why) in [
         ("service: shop/reviews\nprot: 9080\ninstances: []\n", 2, "unknown field `prot`"),
         ("service: shop/db\ninstances: []\n\nport: \"80a\"\n", 4, "port: \"80a\" is not a port"),
@@ -69,7 +69,7 @@ fn a_field_without_a_value_is_not_there() {
 }
 
 #[test]
-fn the_manual_s_examples_are_read_without_a_problem() {
+fn yaml_examples_in_docs_parse_without_problems() {
     let docs = std::path::Path::new(env!("CARGO_MANIFEST_DIR")).join("../../docs");
     let pages = ["how-to", "reference"].into_iter().flat_map(|part| std::fs::read_dir(docs.join(part)).expect("there"));
     let manual: String =
@@ -267,7 +267,7 @@ fn kinds_without_meaning_here_are_silent_and_unknown_ones_are_not() {
     let (line, reason) = problem(&reading);
     assert_eq!(line, 6);
     assert!(reason.contains("Widget"), "{reason}");
-    assert_eq!(reading.problems.list[0].severity, Severity::Warning);
+    assert_eq!(reading.problems.list[0].severity, ProblemSeverity::Warning);
     assert!(!reading.is_broken());
 }
 
@@ -277,7 +277,7 @@ fn a_misspelt_kind_keeps_the_last_valid_object() {
     let reading = read_text(&service("a").replace("kind: Service", "kind: Servce"));
     let (line, reason) = problem(&reading);
     assert!(line == 2 && reason.contains("do you mean Service?"), "{line} {reason}");
-    assert_eq!(reading.problems.list[0].severity, Severity::Error);
+    assert_eq!(reading.problems.list[0].severity, ProblemSeverity::Error);
     assert!(reading.is_broken());
 }
 

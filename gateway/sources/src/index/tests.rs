@@ -12,16 +12,16 @@ const B_INVALID: &str =
 const UNREADABLE: &str = "kind: [\n";
 
 #[derive(Default)]
-struct Fixture(Index);
+struct Fixture(FileIndex);
 
 impl Fixture {
-    fn write(&mut self, file: &str, documents: &[&str], patience: Patience) -> bool {
+    fn write(&mut self, file: &str, documents: &[&str], patience: FileStability) -> bool {
         let text = documents.join("---\n");
         self.0.update(file, read(file, text.as_bytes(), &ReadOptions::default()), patience)
     }
 
     fn settled(&mut self, file: &str, documents: &[&str]) {
-        assert!(!self.write(file, documents, Patience::Final), "nothing final is put off");
+        assert!(!self.write(file, documents, FileStability::Final), "nothing final is put off");
     }
 
     /// Returns the names of the objects in effect, each with its file.
@@ -49,7 +49,7 @@ fn an_invalid_document_keeps_the_last_good_state_of_its_object_only() {
 }
 
 #[test]
-fn a_namespace_at_its_limit_loses_no_policy_and_leaves_room_for_others() {
+fn namespace_object_limit_does_not_affect_policies_or_other_namespaces() {
     let (mut index, shop) = (Fixture::default(), "shop".parse().expect("valid"));
     index.settled("f", &[A]);
     while index.0.shares.try_add(&shop, false) {}
@@ -64,7 +64,7 @@ fn a_namespace_at_its_limit_loses_no_policy_and_leaves_room_for_others() {
 }
 
 #[test]
-fn an_unreadable_document_keeps_all_that_the_file_had() {
+fn unreadable_document_keeps_previous_objects_of_its_file() {
     let mut index = Fixture::default();
     index.settled("f", &[A, B]);
     index.settled("f", &[A, UNREADABLE]);
@@ -78,12 +78,12 @@ fn an_unreadable_document_keeps_all_that_the_file_had() {
 fn removals_from_a_file_apply_after_a_delay_and_additions_at_once() {
     let mut index = Fixture::default();
     index.settled("f", &[A]);
-    assert!(index.write("f", &[""], Patience::Settling), "truncated before it is written");
+    assert!(index.write("f", &[""], FileStability::Settling), "truncated before it is written");
     assert_eq!(index.objects(), ["a@f"]);
-    assert!(index.write("f", &[B, UNREADABLE], Patience::Settling));
+    assert!(index.write("f", &[B, UNREADABLE], FileStability::Settling));
     assert_eq!(index.objects(), ["a@f", "b@f"]);
     assert!(index.problems().is_empty(), "not reported while it settles");
-    assert!(!index.write("f", &[B, A], Patience::Settling), "whole again");
+    assert!(!index.write("f", &[B, A], FileStability::Settling), "whole again");
     index.settled("f", &[B]);
     assert_eq!(index.objects(), ["b@f"]);
 }
@@ -110,7 +110,7 @@ fn a_duplicate_in_a_new_file_does_not_displace_the_object_in_force() {
     assert_eq!(index.problems(), ["f:8: Service shop/a: it is in g:3 too, and that one is used"]);
     index.settled("g", &[A, UNREADABLE]);
     assert_eq!(index.objects(), ["a@g", "b@f"], "an edit of its file changes nothing about whose it is");
-    index.write("g", &[""], Patience::Settling);
+    index.write("g", &[""], FileStability::Settling);
     assert_eq!(index.objects(), ["a@g", "b@f"], "nor does a write half way");
     index.settled("g", &[B]);
     assert_eq!(index.objects(), ["a@f", "b@f"], "given up, the other file has it");
@@ -121,7 +121,7 @@ fn an_object_that_moves_to_another_file_is_no_duplicate() {
     let mut index = Fixture::default();
     index.settled("f", &[A]);
     assert_eq!(index.objects(), ["a@f"]);
-    index.write("f", &[""], Patience::Settling);
+    index.write("f", &[""], FileStability::Settling);
     index.settled("g", &[A]);
     assert_eq!(index.objects(), ["a@f"]);
     assert!(index.problems().is_empty());
@@ -159,7 +159,7 @@ fn an_access_policy_that_never_was_valid_denies_all() {
         index.0.objects().map(|(_, placed)| placed).map(|placed| (*placed.object).clone()).collect::<Vec<_>>()
     };
     let mut index = Fixture::default();
-    assert!(index.write("f", &[&broken], Patience::Settling));
+    assert!(index.write("f", &[&broken], FileStability::Settling));
     assert!(holds(&mut index).is_empty(), "it may be half written");
     index.settled("f", &[&broken]);
     let key = read("f", broken.as_bytes(), &ReadOptions::default()).broken.into_keys().next().expect("a policy");
@@ -173,7 +173,7 @@ fn an_access_policy_that_never_was_valid_denies_all() {
 }
 
 /// Decides for all objects at once which file's definition applies.
-fn decided(index: &Index) -> BTreeMap<ObjectKey, Arc<str>> {
+fn decided(index: &FileIndex) -> BTreeMap<ObjectKey, Arc<str>> {
     let mut decided = BTreeMap::new();
     for asked in [Precedence::InForce, Precedence::Claimed, Precedence::Leaving] {
         for (file, objects) in &index.files {
@@ -198,7 +198,7 @@ proptest! {
             if documents.is_empty() {
                 index.0.remove(file);
             } else {
-                index.write(file, &documents, if is_final { Patience::Final } else { Patience::Settling });
+                index.write(file, &documents, if is_final { FileStability::Final } else { FileStability::Settling });
             }
             let decided = decided(&index.0);
             index.0.merge();

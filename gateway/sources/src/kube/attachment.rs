@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::http::{Action, HostPattern, HttpRoute, Match, Parent, Redirect, Rule, Scheme};
+use isthmus_model::rules::http::{HostPattern, HttpRoute, Match, Parent, Redirect, RouteAction, RouteRule, Scheme};
 use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol};
 use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_model::value::map::OrdMap;
@@ -146,7 +146,7 @@ fn hosts_in_common(listener: &IngressListener, hostnames: &[HostPattern]) -> Opt
 }
 
 /// A listener that accepts a route.
-struct Accepting<'a> {
+struct AcceptingListener<'a> {
     gateway: &'a NamespacedName,
     index: usize,
     redirects: bool,
@@ -159,7 +159,7 @@ fn accepting<'a>(
     hostnames: &'a [HostPattern],
     parents: &'a [ParentGateway],
     gateways: &'a Gateways,
-) -> impl Iterator<Item = Accepting<'a>> {
+) -> impl Iterator<Item = AcceptingListener<'a>> {
     parents.iter().flat_map(move |parent| {
         parent.listeners(gateways).filter(|(_, listener)| admits(listener, route)).filter_map(
             move |(index, listener)| {
@@ -167,7 +167,7 @@ fn accepting<'a>(
                 let hosts =
                     if route.kind == RouteKind::Tcp { Vec::new() } else { hosts_in_common(listener, hostnames)? };
                 let redirects = listener.redirects && listener.protocol == Ok(ListenerProtocol::Http);
-                Some(Accepting { gateway: &parent.gateway, index, redirects, hosts })
+                Some(AcceptingListener { gateway: &parent.gateway, index, redirects, hosts })
             },
         )
     })
@@ -201,7 +201,7 @@ pub(super) fn attach(
     gateways: &Gateways,
 ) -> Vec<(RouteName, HttpRoute)> {
     let mut groups: BTreeMap<_, BTreeSet<String>> = BTreeMap::new();
-    for Accepting { gateway, index, redirects, hosts } in accepting(name, &route.hostnames, parents, gateways) {
+    for AcceptingListener { gateway, index, redirects, hosts } in accepting(name, &route.hostnames, parents, gateways) {
         let owner = gateways.get(gateway).and_then(|set| set.parent.as_ref()).unwrap_or(gateway);
         groups.entry((redirects, hosts, owner)).or_default().insert(IngressListener::key(gateway, index));
     }
@@ -228,7 +228,7 @@ pub(super) fn attach(
 }
 
 /// Returns the rule of a listener that only redirects to HTTPS.
-fn to_https() -> Rule {
+fn to_https() -> RouteRule {
     let to = Redirect {
         scheme: Some(Scheme::Https),
         host: None,
@@ -237,7 +237,7 @@ fn to_https() -> Rule {
         path: None,
         status: 301,
     };
-    Rule::new(vec![Match::default()], Action::Redirect(to))
+    RouteRule::new(vec![Match::default()], RouteAction::Redirect(to))
 }
 
 #[cfg(test)]

@@ -18,11 +18,11 @@ use serde_json::Value;
 pub use conflicts::{HOSTNAME_CONFLICT, PROTOCOL_CONFLICT, claims_of};
 pub use manifest::INVALID_PARAMETERS;
 pub use records::IngressSharing;
-pub(super) use records::{Namespaces, Record, Records};
+pub(super) use records::{IngressRecord, NamespaceLabels, Records};
 
 use super::imports::{GATEWAY_NAMESPACE, IMPORT_NAME_LABEL};
-use super::index::{Change, Watched};
-use super::watch::{Pauses, Watcher, watcher_config};
+use super::index::{IndexUpdate, WatchedResource};
+use super::watch::{KubeWatcher, Pauses, watcher_config};
 use crate::object::health::health_path;
 use crate::object::{DEFAULT_NAMESPACE, FieldError};
 
@@ -33,9 +33,9 @@ pub const CONTROLLER: &str = "isthmus.dev/gateway";
 /// The Service that gateways share.
 pub const SHARED_SERVICE: &str = "isthmus-ingress";
 /// The annotation of an ingress Service that names its Gateway: `namespace/name`, or [`ISTIO_ONLY`].
-pub const SERVES: &str = "isthmus.dev/serves";
+pub const SERVES_ANNOTATION: &str = "isthmus.dev/serves";
 /// The annotation of an ingress Service that lists the hosts and ports claimed by its listeners, separated by spaces.
-pub const CLAIMS: &str = "isthmus.dev/hosts";
+pub const CLAIMS_ANNOTATION: &str = "isthmus.dev/hosts";
 /// The value of [`SERVES_ANNOTATION`] when the shared Service serves only Istio Gateways.
 pub const ISTIO_ONLY: &str = "istio";
 const GROUP: &str = "gateway.networking.k8s.io";
@@ -65,14 +65,14 @@ pub fn name_in_istio(gateway: &NamespacedName) -> Option<&str> {
 
 /// A kind of the ingress's objects.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Part {
+pub(super) enum IngressKind {
     Gateway,
     ListenerSet,
     GatewayClass,
     Service,
 }
 
-impl Part {
+impl IngressKind {
     pub(super) const ALL: [Self; 4] = [Self::Gateway, Self::ListenerSet, Self::GatewayClass, Self::Service];
 
     /// Returns an object's key. A GatewayClass counts as an object of the gateways' namespace.
@@ -83,7 +83,7 @@ impl Part {
     }
 
     /// Reads an object. `None` if it is of other software.
-    fn read(self, name: &NamespacedName, object: &DynamicObject) -> Option<Record> {
+    fn read(self, name: &NamespacedName, object: &DynamicObject) -> Option<IngressRecord> {
         let spec = &object.data["spec"];
         let since = object.metadata.creation_timestamp.as_ref().map_or(i64::MAX, |created| created.0.as_second());
         match self {
@@ -92,40 +92,41 @@ impl Part {
                 // A wrong path must not close the listeners. The object's status reports it.
                 record.gateway.health_path =
                     health_path(&serde_json::json!(object.metadata.annotations), &mut Vec::new());
-                Some(Record::Gateway(Box::new(record)))
+                Some(IngressRecord::Gateway(Box::new(record)))
             }
             Self::GatewayClass => (spec["controllerName"] == CONTROLLER).then(|| {
                 let reference = &spec["parametersRef"];
-                Record::Class(manifest::parameters(
+                IngressRecord::Class(manifest::parameters(
                     reference,
                     reference["namespace"].as_str().and_then(|name| name.parse().ok()),
                 ))
             }),
             Self::Service => {
-                let serves = object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(SERVES));
+                let serves =
+                    object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(SERVES_ANNOTATION));
                 let gateway = if name.name == SHARED_SERVICE { None } else { Some(serves?.clone().try_into().ok()?) };
                 let is_for_all = gateway.is_none() && serves.is_none_or(|serves| serves != ISTIO_ONLY);
-                Some(Record::Service { service: service(gateway, object), is_for_all })
+                Some(IngressRecord::Service { service: service(gateway, object), is_for_all })
             }
         }
     }
 
-    pub(super) fn change(self, event: Event<DynamicObject>) -> Option<Change> {
+    pub(super) fn change(self, event: Event<DynamicObject>) -> Option<IndexUpdate> {
         Some(match event {
             Event::Apply(object) | Event::InitApply(object) => {
                 let name = self.name(&object)?;
                 let record = self.read(&name, &object);
-                Change::Ingress(self, name, record)
+                IndexUpdate::Ingress(self, name, record)
             }
-            Event::Delete(object) => Change::Ingress(self, self.name(&object)?, None),
-            Event::Init => Change::ListBegins(Watched::Ingress(self)),
-            Event::InitDone => Change::ListEnds(Watched::Ingress(self)),
+            Event::Delete(object) => IndexUpdate::Ingress(self, self.name(&object)?, None),
+            Event::Init => IndexUpdate::ListBegins(WatchedResource::Ingress(self)),
+            Event::InitDone => IndexUpdate::ListEnds(WatchedResource::Ingress(self)),
         })
     }
 }
 
 fn service(gateway: Option<NamespacedName>, object: &DynamicObject) -> IngressService {
-    let claims = object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CLAIMS));
+    let claims = object.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CLAIMS_ANNOTATION));
     let claims = claims.into_iter().flat_map(|claims| claims.split_whitespace()).map(str::to_owned).collect();
     let object = &object.data;
     let (spec, number) = (&object["spec"], |port: &Value| u16::try_from(port.as_u64()?).ok());
@@ -138,10 +139,10 @@ fn service(gateway: Option<NamespacedName>, object: &DynamicObject) -> IngressSe
     IngressService { gateway, ports, addresses, is_node_port: spec["type"] == "NodePort", claims }
 }
 
-impl Watcher {
+impl KubeWatcher {
     /// Watches a kind of the ingress's objects. `is_expected` is true if the last run had any.
-    pub(super) async fn ingress(self, part: Part, is_expected: bool) {
-        let watched = Watched::Ingress(part);
+    pub(super) async fn ingress(self, part: IngressKind, is_expected: bool) {
+        let watched = WatchedResource::Ingress(part);
         let follow = |api: Api<DynamicObject>, config| {
             let this = self.clone();
             async move {
@@ -149,7 +150,7 @@ impl Watcher {
                 this.forward_events(watched, events, |event| part.change(event)).await
             }
         };
-        if part == Part::Service {
+        if part == IngressKind::Service {
             let resource = ApiResource::erase::<k8s_openapi::api::core::v1::Service>(&());
             let api = Api::namespaced_with(self.client.clone(), GATEWAY_NAMESPACE, &resource);
             let _ = follow(api, watcher_config().labels(&format!("!{IMPORT_NAME_LABEL}"))).await;

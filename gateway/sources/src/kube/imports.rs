@@ -15,8 +15,8 @@ use kube::core::PartialObjectMeta;
 use kube::runtime::watcher::Event;
 use kube::runtime::{WatchStreamExt, watcher as watch};
 
-use super::index::{Change, Watched};
-use super::watch::{Pauses, Watcher, watcher_config};
+use super::index::{IndexUpdate, WatchedResource};
+use super::watch::{KubeWatcher, Pauses, watcher_config};
 
 /// The gateways' own namespace. Its Services are not services of the cluster.
 pub const GATEWAY_NAMESPACE: &str = "isthmus-system";
@@ -34,7 +34,7 @@ pub const ALIAS_HOST_LABEL: &str = "isthmus.dev/alias-host";
 /// namespace's Services.
 pub(super) const DIVERT_LABEL: &str = "isthmus.dev/divert";
 
-impl Watcher {
+impl KubeWatcher {
     /// Watches the names and labels of namespaces.
     pub(super) async fn namespaces(self) {
         let api: Api<PartialObjectMeta<Namespace>> = Api::all(self.client.clone());
@@ -42,13 +42,13 @@ impl Watcher {
         let name = |namespace: &PartialObjectMeta<Namespace>| namespace.metadata.name.as_ref()?.parse::<Label>().ok();
         let change = |event| match event {
             Event::Apply(namespace) | Event::InitApply(namespace) => {
-                Some(Change::Namespace(name(&namespace)?, namespace.metadata.labels.unwrap_or_default()))
+                Some(IndexUpdate::Namespace(name(&namespace)?, namespace.metadata.labels.unwrap_or_default()))
             }
-            Event::Delete(namespace) => name(&namespace).map(Change::NamespaceGone),
-            Event::Init => Some(Change::ListBegins(Watched::Namespaces)),
-            Event::InitDone => Some(Change::ListEnds(Watched::Namespaces)),
+            Event::Delete(namespace) => name(&namespace).map(IndexUpdate::NamespaceGone),
+            Event::Init => Some(IndexUpdate::ListBegins(WatchedResource::Namespaces)),
+            Event::InitDone => Some(IndexUpdate::ListEnds(WatchedResource::Namespaces)),
         };
-        let _ = self.forward_events(Watched::Namespaces, events, change).await;
+        let _ = self.forward_events(WatchedResource::Namespaces, events, change).await;
     }
 
     /// Watches the addresses of the federation's services.
@@ -57,13 +57,13 @@ impl Watcher {
         let events = pin!(watch(api, watcher_config().labels(IMPORT_NAME_LABEL)).backoff(Pauses::default()));
         let change = |event| match event {
             Event::Apply(service) | Event::InitApply(service) => {
-                Some(Change::Import(imported_name(&service)?, import(&service)))
+                Some(IndexUpdate::Import(imported_name(&service)?, import(&service)))
             }
-            Event::Delete(service) => imported_name(&service).map(Change::ImportGone),
-            Event::Init => Some(Change::ListBegins(Watched::Imports)),
-            Event::InitDone => Some(Change::ListEnds(Watched::Imports)),
+            Event::Delete(service) => imported_name(&service).map(IndexUpdate::ImportGone),
+            Event::Init => Some(IndexUpdate::ListBegins(WatchedResource::Imports)),
+            Event::InitDone => Some(IndexUpdate::ListEnds(WatchedResource::Imports)),
         };
-        let _ = self.forward_events(Watched::Imports, events, change).await;
+        let _ = self.forward_events(WatchedResource::Imports, events, change).await;
     }
 }
 

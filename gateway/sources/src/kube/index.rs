@@ -17,45 +17,45 @@ use isthmus_model::rules::{RouteKind, RouteName};
 use isthmus_model::value::map::OrdMap;
 
 use super::attachment::{Gateways, ParentGateway, attach, counted};
-use super::gateways::{IngressSharing, Namespaces, Part, Record, Records, of_istio};
+use super::gateways::{IngressKind, IngressRecord, IngressSharing, NamespaceLabels, Records, of_istio};
 use super::imports::DIVERT_LABEL;
-use super::overflow::Overflow;
+use super::overflow::NamespaceOverflow;
 use super::route_hosts::RouteHosts;
-use crate::catalog::{self, JoinedServices, Pod, Pods, ReferenceError, service_of};
-use crate::object::{FieldError, Kind, Object, ObjectKey, check_name, served};
-use crate::problem::Severity;
-use crate::shares::Shares;
+use crate::catalog::{self, JoinedServices, PodRecord, PodRecords, ReferenceError, service_of};
+use crate::object::{FieldError, Object, ObjectKey, ObjectKind, check_name, served};
+use crate::problem::ProblemSeverity;
+use crate::shares::ObjectQuotas;
 
 /// The subject of a watch.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Watched {
-    Objects(Kind),
+pub(super) enum WatchedResource {
+    Objects(ObjectKind),
     Pods,
     Namespaces,
     /// The addresses of the federation's services.
     Imports,
-    Ingress(Part),
+    Ingress(IngressKind),
 }
 
-impl Watched {
+impl WatchedResource {
     /// Returns the `kind` of the watched objects, or `None` if gateways write them rather than users.
-    pub(super) fn kind_of_users(self) -> Option<String> {
+    pub(super) fn user_managed_kind(self) -> Option<String> {
         match self {
             Self::Objects(kind) => Some(served(kind).1.to_owned()),
-            Self::Imports | Self::Ingress(Part::Service) => None,
+            Self::Imports | Self::Ingress(IngressKind::Service) => None,
             Self::Pods | Self::Namespaces | Self::Ingress(_) => Some(self.to_string()),
         }
     }
 }
 
-impl fmt::Display for Watched {
+impl fmt::Display for WatchedResource {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Objects(kind) => write!(f, "{kind:?}"),
             Self::Pods => f.write_str("Pod"),
             Self::Namespaces => f.write_str("Namespace"),
             Self::Imports => f.write_str("addresses of imported Services"),
-            Self::Ingress(Part::Service) => f.write_str("Services of Gateways"),
+            Self::Ingress(IngressKind::Service) => f.write_str("Services of Gateways"),
             Self::Ingress(part) => write!(f, "{part:?}"),
         }
     }
@@ -63,31 +63,31 @@ impl fmt::Display for Watched {
 
 /// A change that a watch reports.
 #[derive(Debug)]
-pub(super) enum Change {
+pub(super) enum IndexUpdate {
     /// An object was added or changed, or is in a new list.
     Object(ObjectKey, Box<ParsedObject>),
-    Pod(PodName, Pod),
+    Pod(PodName, PodRecord),
     /// A namespace with its labels.
     Namespace(Label, BTreeMap<String, String>),
     Import(ServiceName, Import),
     /// An object of the ingress; `None` if it is gone.
-    Ingress(Part, NamespacedName, Option<Record>),
+    Ingress(IngressKind, NamespacedName, Option<IngressRecord>),
     ObjectGone(ObjectKey),
     PodGone(PodName),
     NamespaceGone(Label),
     ImportGone(ServiceName),
     /// A list begins. Objects that it does not contain are removed when it ends.
-    ListBegins(Watched),
-    ListEnds(Watched),
+    ListBegins(WatchedResource),
+    ListEnds(WatchedResource),
     /// The watch failed and is retried (`Some`), or has recovered (`None`).
-    Failed(Watched, Option<String>),
+    Failed(WatchedResource, Option<String>),
     /// Warnings about labels and annotations on the watched objects that have no effect.
-    Mistakes(Watched, BTreeSet<String>),
+    MetadataWarnings(WatchedResource, BTreeSet<String>),
 }
 
 pub(super) type PodName = (Label, String);
 
-pub(super) type Routes = OrdMap<RouteName, Arc<HttpRoute>>;
+pub(super) type IndexedRoutes = OrdMap<RouteName, Arc<HttpRoute>>;
 
 /// The result of parsing an object.
 #[derive(Debug)]
@@ -115,37 +115,37 @@ struct IndexedObject {
     /// Whether there was one. Otherwise `object` is the fallback for the current version.
     was_valid: bool,
     /// The errors and warnings of the current version.
-    remarks: Vec<(Severity, FieldError)>,
+    diagnostics: Vec<(ProblemSeverity, FieldError)>,
     /// The gateways that a route references.
     parents: Vec<ParentGateway>,
 }
 
 /// The objects and pods, and the catalog built from them.
 #[derive(Debug, Default)]
-pub(super) struct Index {
+pub(super) struct KubeIndex {
     trusted: TrustedNamespaces,
     objects: BTreeMap<ObjectKey, IndexedObject>,
     services: JoinedServices,
-    pods: Pods,
+    pods: PodRecords,
     /// The kinds that are being listed, each with the objects or pods listed so far.
-    listing: BTreeMap<Watched, BTreeSet<(Label, String)>>,
+    listing: BTreeMap<WatchedResource, BTreeSet<(Label, String)>>,
     imports: Imports,
-    namespaces: Namespaces,
+    namespaces: NamespaceLabels,
     ingress: Records,
     route_hosts: RouteHosts,
     /// Whether a route, gateway, external host or policy changed.
     rules_changed: bool,
-    failures: BTreeMap<Watched, String>,
-    mistakes: BTreeMap<Watched, BTreeSet<String>>,
+    failures: BTreeMap<WatchedResource, String>,
+    metadata_warnings: BTreeMap<WatchedResource, BTreeSet<String>>,
     /// The number of objects per namespace, including ingress objects.
-    shares: Shares,
-    pod_shares: Shares,
-    overflow: Overflow,
+    shares: ObjectQuotas,
+    pod_shares: ObjectQuotas,
+    overflow: NamespaceOverflow,
     catalog: Arc<LocalCatalog>,
     rule_errors: Vec<ReferenceError>,
 }
 
-impl Index {
+impl KubeIndex {
     pub(super) fn new(trusted: TrustedNamespaces) -> Self {
         Self { trusted, ..Self::default() }
     }
@@ -157,20 +157,20 @@ impl Index {
     }
 
     /// Restores which namespace owns each route host from the catalog of the previous run.
-    pub(super) fn after(self, before: &LocalCatalog) -> Self {
-        Self { route_hosts: RouteHosts::served_by(&before.routes), ..self }
+    pub(super) fn with_previous_catalog(self, before: &LocalCatalog) -> Self {
+        Self { route_hosts: RouteHosts::from_routes(&before.routes), ..self }
     }
 
-    pub(super) fn apply(&mut self, change: Change) {
+    pub(super) fn apply(&mut self, change: IndexUpdate) {
         match change {
-            Change::Object(key, reading) => self.set(key, *reading),
-            Change::ObjectGone(key) => self.remove(&key),
-            Change::Pod(name, pod) => {
+            IndexUpdate::Object(key, reading) => self.set(key, *reading),
+            IndexUpdate::ObjectGone(key) => self.remove(&key),
+            IndexUpdate::Pod(name, pod) => {
                 if !self.pods.contains_key(&name) && !self.pod_shares.try_add(&name.0, false) {
-                    self.overflow.record(&name.0, Watched::Pods);
+                    self.overflow.record(&name.0, WatchedResource::Pods);
                     return;
                 }
-                if let Some(listed) = self.listing.get_mut(&Watched::Pods) {
+                if let Some(listed) = self.listing.get_mut(&WatchedResource::Pods) {
                     listed.insert(name.clone());
                 }
                 if self.pods.get(&name) != Some(&pod) {
@@ -178,45 +178,45 @@ impl Index {
                     self.touch_pod(&name);
                 }
             }
-            Change::PodGone(name) => {
+            IndexUpdate::PodGone(name) => {
                 if self.pods.remove(&name).is_some() {
                     self.pod_shares.remove(&name.0, false);
                     self.touch_pod(&name);
                 }
             }
-            Change::Namespace(name, labels) => self.set_namespace(name, labels),
-            Change::NamespaceGone(name) => {
+            IndexUpdate::Namespace(name, labels) => self.set_namespace(name, labels),
+            IndexUpdate::NamespaceGone(name) => {
                 self.services.set_namespace(&name, None);
                 self.imports.namespaces.remove(&name);
                 self.imports.divertible.remove(&name);
                 self.namespaces.remove(&name);
             }
-            Change::Import(name, import) => {
-                if let Some(listed) = self.listing.get_mut(&Watched::Imports) {
+            IndexUpdate::Import(name, import) => {
+                if let Some(listed) = self.listing.get_mut(&WatchedResource::Imports) {
                     listed.insert((name.namespace.clone(), name.name.to_string()));
                 }
                 if self.imports.services.get(&name).is_none_or(|known| **known != import) {
                     self.imports.services.insert(name, Arc::new(import));
                 }
             }
-            Change::ImportGone(name) => drop(self.imports.services.remove(&name)),
-            Change::Ingress(part, name, record) => self.set_ingress((part, name), record),
-            Change::ListBegins(watched) => {
+            IndexUpdate::ImportGone(name) => drop(self.imports.services.remove(&name)),
+            IndexUpdate::Ingress(part, name, record) => self.set_ingress((part, name), record),
+            IndexUpdate::ListBegins(watched) => {
                 self.listing.insert(watched, BTreeSet::new());
                 self.overflow.begin_list(watched);
             }
-            Change::ListEnds(watched) => {
+            IndexUpdate::ListEnds(watched) => {
                 self.forget_unlisted(watched);
                 self.rules_changed |= self.overflow.end_list(watched);
             }
-            Change::Mistakes(watched, found) => drop(self.mistakes.insert(watched, found)),
-            Change::Failed(watched, Some(reason)) => drop(self.failures.insert(watched, reason)),
-            Change::Failed(watched, None) => drop(self.failures.remove(&watched)),
+            IndexUpdate::MetadataWarnings(watched, found) => drop(self.metadata_warnings.insert(watched, found)),
+            IndexUpdate::Failed(watched, Some(reason)) => drop(self.failures.insert(watched, reason)),
+            IndexUpdate::Failed(watched, None) => drop(self.failures.remove(&watched)),
         }
     }
 
     fn set_namespace(&mut self, name: Label, labels: BTreeMap<String, String>) {
-        if let Some(listed) = self.listing.get_mut(&Watched::Namespaces) {
+        if let Some(listed) = self.listing.get_mut(&WatchedResource::Namespaces) {
             listed.insert((name.clone(), String::new()));
         }
         self.services.set_namespace(&name, Some(&labels));
@@ -231,8 +231,8 @@ impl Index {
     }
 
     /// Stores or removes an object of the ingress.
-    fn set_ingress(&mut self, key: (Part, NamespacedName), record: Option<Record>) {
-        let (watched, NamespacedName { namespace, name }) = (Watched::Ingress(key.0), key.1.clone());
+    fn set_ingress(&mut self, key: (IngressKind, NamespacedName), record: Option<IngressRecord>) {
+        let (watched, NamespacedName { namespace, name }) = (WatchedResource::Ingress(key.0), key.1.clone());
         let known = self.ingress.all.get(&key);
         self.rules_changed |= known != record.as_ref();
         match (known.is_some(), record) {
@@ -256,14 +256,14 @@ impl Index {
     /// Stores an object's current version. If it is invalid, the last valid version stays in use.
     fn set(&mut self, key: ObjectKey, ParsedObject { object, warnings, parents, stand_in }: ParsedObject) {
         if !self.objects.contains_key(&key) && !self.shares.try_add(&key.namespace, key.kind.is_policy()) {
-            self.rules_changed |= self.overflow.record(&key.namespace, Watched::Objects(key.kind));
+            self.rules_changed |= self.overflow.record(&key.namespace, WatchedResource::Objects(key.kind));
             return;
         }
-        if let Some(listed) = self.listing.get_mut(&Watched::Objects(key.kind)) {
+        if let Some(listed) = self.listing.get_mut(&WatchedResource::Objects(key.kind)) {
             listed.insert((key.namespace.clone(), key.name.clone()));
         }
         let known = self.objects.entry(key.clone()).or_default();
-        let mut remarks: Vec<_> = warnings.into_iter().map(|warning| (Severity::Warning, warning)).collect();
+        let mut remarks: Vec<_> = warnings.into_iter().map(|warning| (ProblemSeverity::Warning, warning)).collect();
         // While the last valid version stays in use, keep its parent gateways: its backends were not checked for the
         // new parents.
         let parents = if object.is_err() && known.was_valid { known.parents.clone() } else { parents };
@@ -271,13 +271,13 @@ impl Index {
         let next = match object {
             Ok(object) => Some(Arc::new(object)),
             Err(error) => {
-                remarks.push((Severity::Error, error));
+                remarks.push((ProblemSeverity::Error, error));
                 // Sidecars refuse an update that has a policy with an invalid name.
                 let is_named = check_name(key.kind, &key.name).is_ok();
                 known.object.clone().filter(|_| known.was_valid).or_else(|| stand_in.filter(|_| is_named).map(Arc::new))
             }
         };
-        known.remarks = remarks;
+        known.diagnostics = remarks;
         self.rules_changed |= known.parents != parents;
         known.parents = parents;
         if known.object != next {
@@ -296,17 +296,17 @@ impl Index {
     /// Marks the services and rules that must be joined again after an object changed.
     fn mark_changed(&mut self, key: &ObjectKey, versions: [Option<Arc<Object>>; 2]) {
         self.services.mark_changed(key, versions.each_ref().map(Option::as_deref));
-        self.rules_changed |= !key.kind.is_of_service() || key.kind == Kind::WorkloadEntry;
+        self.rules_changed |= !key.kind.is_of_service() || key.kind == ObjectKind::WorkloadEntry;
     }
 
     /// Marks each service that has an endpoint on a changed pod.
     fn touch_pod(&mut self, (namespace, name): &PodName) {
         self.rules_changed |= self.has_rules();
-        let first = ObjectKey { kind: Kind::EndpointSlice, namespace: namespace.clone(), name: String::new() };
+        let first = ObjectKey { kind: ObjectKind::EndpointSlice, namespace: namespace.clone(), name: String::new() };
         let slices = self
             .objects
             .range(first..)
-            .take_while(|(key, _)| key.kind == Kind::EndpointSlice && key.namespace == *namespace);
+            .take_while(|(key, _)| key.kind == ObjectKind::EndpointSlice && key.namespace == *namespace);
         let services = slices.filter_map(|(key, known)| match known.object.as_deref() {
             Some(object @ Object::EndpointSlice(slice)) => {
                 let mentions = slice.instances.iter().any(|instance| instance.pod.as_ref() == Some(name));
@@ -317,34 +317,34 @@ impl Index {
         self.services.touch_all(services);
     }
 
-    fn forget_unlisted(&mut self, watched: Watched) {
+    fn forget_unlisted(&mut self, watched: WatchedResource) {
         let Some(listed) = self.listing.remove(&watched) else { return };
         match watched {
-            Watched::Objects(kind) => {
+            WatchedResource::Objects(kind) => {
                 let of_kind = self.objects.keys().filter(|key| key.kind == kind);
                 let is_gone = |key: &&ObjectKey| !listed.contains(&(key.namespace.clone(), key.name.clone()));
                 for key in of_kind.filter(is_gone).cloned().collect::<Vec<_>>() {
                     self.remove(&key);
                 }
             }
-            Watched::Pods => {
+            WatchedResource::Pods => {
                 for name in self.pods.keys().filter(|name| !listed.contains(*name)).cloned().collect::<Vec<_>>() {
-                    self.apply(Change::PodGone(name));
+                    self.apply(IndexUpdate::PodGone(name));
                 }
             }
-            Watched::Namespaces => {
+            WatchedResource::Namespaces => {
                 let is_listed = |name: &Label| listed.contains(&(name.clone(), String::new()));
                 for name in self.namespaces.keys().filter(|name| !is_listed(name)).cloned().collect::<Vec<_>>() {
-                    self.apply(Change::NamespaceGone(name));
+                    self.apply(IndexUpdate::NamespaceGone(name));
                 }
             }
-            Watched::Ingress(part) => {
+            WatchedResource::Ingress(part) => {
                 let is_listed = |name: &NamespacedName| listed.contains(&(name.namespace.clone(), name.name.clone()));
                 let gone = self.ingress.all.keys().filter(|(of, name)| *of == part && !is_listed(name));
                 gone.cloned().collect::<Vec<_>>().into_iter().for_each(|key| self.set_ingress(key, None));
                 self.rules_changed = true;
             }
-            Watched::Imports => {
+            WatchedResource::Imports => {
                 let is_listed = |name: &ServiceName| listed.contains(&(name.namespace.clone(), name.name.to_string()));
                 let kept = self.imports.services.iter().filter(|(name, _)| is_listed(name));
                 self.imports.services = kept.map(|(name, import)| (name.clone(), import.clone())).collect();
@@ -377,8 +377,8 @@ impl Index {
                 &self.trusted,
                 &mut errors,
             );
-            next.authorizations.extend(self.overflow.closing_policies(&gateways));
-            errors.extend(self.route_hosts.settle(&mut next.routes, &self.trusted));
+            next.authorizations.extend(self.overflow.deny_all_policies(&gateways));
+            errors.extend(self.route_hosts.resolve_conflicts(&mut next.routes, &self.trusted));
             (next.gateways, next.routes) = self.attach_routes(&next.routes);
             next.ingress_services = self.ingress.services();
             next.is_ingress_shared = self.ingress.sharing() != IngressSharing::Separate;
@@ -397,7 +397,7 @@ impl Index {
     }
 
     /// Returns the gateways, and the routes with the hosts and schemes of the listeners that they are attached to.
-    fn attach_routes(&self, routes: &Routes) -> (Gateways, Routes) {
+    fn attach_routes(&self, routes: &IndexedRoutes) -> (Gateways, IndexedRoutes) {
         let asking = || {
             routes.iter().filter_map(|(name, route)| {
                 let parents = self.objects.get(&ObjectKey::of_route(name))?.parents.as_slice();
@@ -451,8 +451,8 @@ impl Index {
     pub(super) fn referenced_objects(&self) -> BTreeSet<ObjectKey> {
         let named = self.objects.iter().flat_map(|(key, known)| {
             let (kind, names) = match known.object.as_deref() {
-                Some(Object::BackendTlsPolicy(policy)) => (Kind::ConfigMap, policy.authorities.as_slice()),
-                Some(Object::WasmPlugin(plugin)) => (Kind::Secret, plugin.pull_secret.as_slice()),
+                Some(Object::BackendTlsPolicy(policy)) => (ObjectKind::ConfigMap, policy.authorities.as_slice()),
+                Some(Object::WasmPlugin(plugin)) => (ObjectKind::Secret, plugin.pull_secret.as_slice()),
                 _ => (key.kind, &[][..]),
             };
             names.iter().map(move |name| ObjectKey { kind, namespace: key.namespace.clone(), name: name.clone() })
@@ -461,7 +461,7 @@ impl Index {
     }
 
     /// Whether a watch has failed and not yet recovered.
-    pub(super) fn is_failing(&self, watched: Watched) -> bool {
+    pub(super) fn is_failing(&self, watched: WatchedResource) -> bool {
         self.failures.contains_key(&watched)
     }
 }

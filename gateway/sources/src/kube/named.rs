@@ -10,9 +10,9 @@ use serde_json::Value;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use super::index::{Change, ParsedObject, Watched};
-use super::watch::Watcher;
-use crate::object::{self, Kind, ObjectKey};
+use super::index::{IndexUpdate, ParsedObject, WatchedResource};
+use super::watch::KubeWatcher;
+use crate::object::{self, ObjectKey, ObjectKind};
 
 /// The interval at which the objects are polled for changes.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
@@ -20,7 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The polling interval while one is missing: it may be about to be created.
 const MISSING_INTERVAL: Duration = Duration::from_secs(2);
 
-impl Watcher {
+impl KubeWatcher {
     /// Polls the objects in `wanted`, once that set is known.
     pub(super) async fn named(self, mut wanted: watch::Receiver<Option<BTreeSet<ObjectKey>>>) {
         let mut known = BTreeSet::new();
@@ -34,17 +34,17 @@ impl Watcher {
                 // While the API server does not answer, the last known version stays.
                 let answer = self.get(name).await;
                 is_answered &= answer.is_some();
-                is_complete &= matches!(answer, Some(Change::Object(..)));
+                is_complete &= matches!(answer, Some(IndexUpdate::Object(..)));
                 if let Some(change) = answer {
                     let _ = self.changes.send(change).await;
                 }
             }
             for gone in known.difference(&names) {
-                let _ = self.changes.send(Change::ObjectGone(gone.clone())).await;
+                let _ = self.changes.send(IndexUpdate::ObjectGone(gone.clone())).await;
             }
             known = names;
             if is_answered {
-                let _ = self.changes.send(Change::ListEnds(Watched::Objects(Kind::ConfigMap))).await;
+                let _ = self.changes.send(IndexUpdate::ListEnds(WatchedResource::Objects(ObjectKind::ConfigMap))).await;
             }
             let asked = |names: &Option<BTreeSet<ObjectKey>>| names.as_ref() != Some(&known);
             tokio::select! {
@@ -54,8 +54,8 @@ impl Watcher {
         }
     }
 
-    async fn get(&self, key: &ObjectKey) -> Option<Change> {
-        let resource = if key.kind == Kind::Secret {
+    async fn get(&self, key: &ObjectKey) -> Option<IndexUpdate> {
+        let resource = if key.kind == ObjectKind::Secret {
             ApiResource::erase::<Secret>(&())
         } else {
             ApiResource::erase::<ConfigMap>(&())
@@ -67,13 +67,13 @@ impl Watcher {
             found => found.inspect_err(|error| tracing::warn!(%error, object = %key, "cannot read an object")).ok()?,
         };
         let is_usable = |manifest: &Value| match key.kind {
-            Kind::Secret => object::wasm_plugin::logins(manifest).is_some(),
+            ObjectKind::Secret => object::wasm_plugin::logins(manifest).is_some(),
             _ => object::backend_tls::authorities(manifest).is_some(),
         };
         let Some(manifest) = found.map(|found| found.data).filter(is_usable) else {
-            return Some(Change::ObjectGone(key.clone()));
+            return Some(IndexUpdate::ObjectGone(key.clone()));
         };
         let reading = ParsedObject::from_parser(|warnings| object::check(key, &manifest, &self.options, warnings));
-        Some(Change::Object(key.clone(), Box::new(reading)))
+        Some(IndexUpdate::Object(key.clone(), Box::new(reading)))
     }
 }

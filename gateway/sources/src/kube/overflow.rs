@@ -7,52 +7,52 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::rules::authorization::{AccessRules, Action, AuthorizationPolicy, Rule};
+use isthmus_model::rules::authorization::{AccessRules, AuthorizationPolicy, AuthzAction, AuthzRule};
 use isthmus_model::rules::selector::Selector;
 use isthmus_model::rules::tenancy::is_root;
 
-use super::index::Watched;
-use crate::shares::{POLICIES_ASSURED, left_out};
+use super::index::WatchedResource;
+use crate::shares::{POLICIES_GUARANTEED, limit_message};
 
 /// The name of the deny-all policy for a namespace with dropped policies. The slash prevents collisions with Kubernetes
 /// object names.
-const CLOSING: &str = "limit/too-many-policies";
+const DENY_ALL_POLICY_NAME: &str = "limit/too-many-policies";
 
 /// The namespaces with dropped objects, by watch.
 #[derive(Debug, Default)]
-pub(super) struct Overflow {
-    lacking: BTreeMap<Watched, BTreeSet<Label>>,
+pub(super) struct NamespaceOverflow {
+    incomplete: BTreeMap<WatchedResource, BTreeSet<Label>>,
     /// The namespaces that had dropped objects before the current relist began.
-    before_list: BTreeMap<Watched, BTreeSet<Label>>,
+    before_list: BTreeMap<WatchedResource, BTreeSet<Label>>,
 }
 
-impl Overflow {
+impl NamespaceOverflow {
     /// Records that an object was dropped. Returns `true` if it is the first for this namespace and watch.
-    pub(super) fn record(&mut self, namespace: &Label, watched: Watched) -> bool {
-        self.lacking.entry(watched).or_default().insert(namespace.clone())
+    pub(super) fn record(&mut self, namespace: &Label, watched: WatchedResource) -> bool {
+        self.incomplete.entry(watched).or_default().insert(namespace.clone())
     }
 
-    pub(super) fn begin_list(&mut self, watched: Watched) {
-        self.before_list.entry(watched).or_default().extend(self.lacking.remove(&watched).into_iter().flatten());
+    pub(super) fn begin_list(&mut self, watched: WatchedResource) {
+        self.before_list.entry(watched).or_default().extend(self.incomplete.remove(&watched).into_iter().flatten());
     }
 
     /// Ends a relist. Returns whether any namespace was incomplete before it, and so may be complete now.
-    pub(super) fn end_list(&mut self, watched: Watched) -> bool {
+    pub(super) fn end_list(&mut self, watched: WatchedResource) -> bool {
         self.before_list.remove(&watched).is_some_and(|namespaces| !namespaces.is_empty())
     }
 
     /// Returns the namespaces with dropped objects. The value is `true` if a policy was dropped.
     fn namespaces(&self) -> BTreeMap<&Label, bool> {
         let mut all = BTreeMap::new();
-        for (watched, namespaces) in self.lacking.iter().chain(&self.before_list) {
-            let is_policy = matches!(watched, Watched::Objects(kind) if kind.is_policy());
+        for (watched, namespaces) in self.incomplete.iter().chain(&self.before_list) {
+            let is_policy = matches!(watched, WatchedResource::Objects(kind) if kind.is_policy());
             namespaces.iter().for_each(|namespace| *all.entry(namespace).or_default() |= is_policy);
         }
         all
     }
 
     /// Returns deny-all policies for the workloads and `gateways` that a dropped policy may have protected.
-    pub(super) fn closing_policies(&self, gateways: &[&NamespacedName]) -> Vec<(NamespacedName, AuthorizationPolicy)> {
+    pub(super) fn deny_all_policies(&self, gateways: &[&NamespacedName]) -> Vec<(NamespacedName, AuthorizationPolicy)> {
         let close = |namespace: &Label| {
             let own = gateways.iter().filter(|gateway| gateway.namespace == *namespace);
             let own = own.map(|gateway| Selector::Gateway(NamespacedName::clone(gateway)));
@@ -60,9 +60,9 @@ impl Overflow {
                 true => vec![Selector::All, Selector::Ingress],
                 false => own.chain([Selector::Namespace(namespace.clone())]).collect(),
             };
-            let says = Arc::new(AccessRules { action: Action::Deny, rules: vec![Rule::default()] });
+            let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: vec![AuthzRule::default()] });
             (
-                NamespacedName { namespace: namespace.clone(), name: CLOSING.to_owned() },
+                NamespacedName { namespace: namespace.clone(), name: DENY_ALL_POLICY_NAME.to_owned() },
                 AuthorizationPolicy { selects, says },
             )
         };
@@ -76,10 +76,10 @@ impl Overflow {
     pub(super) fn reasons(&self) -> impl Iterator<Item = String> {
         self.namespaces().into_iter().map(|(namespace, lacks_policies)| {
             let effect = match lacks_policies {
-                true => format!("it has more than {POLICIES_ASSURED} policies, so all calls to it are denied"),
+                true => format!("it has more than {POLICIES_GUARANTEED} policies, so all calls to it are denied"),
                 false => "further objects are ignored".to_owned(),
             };
-            format!("{}: {effect}; delete some, and restart the gateways", left_out(namespace))
+            format!("{}: {effect}; delete some, and restart the gateways", limit_message(namespace))
         })
     }
 }

@@ -9,7 +9,7 @@ use isthmus_model::rules::RouteName;
 use isthmus_model::rules::http::{HostPattern, HttpRoute, Parent};
 use isthmus_model::rules::tenancy::TrustedNamespaces;
 
-use super::index::Routes;
+use super::index::IndexedRoutes;
 use crate::catalog::ReferenceError;
 use crate::object::ObjectKey;
 
@@ -18,8 +18,8 @@ use crate::object::ObjectKey;
 pub(super) struct RouteHosts(BTreeSet<(Label, HostPattern)>);
 
 impl RouteHosts {
-    pub(super) fn served_by(routes: &Routes) -> Self {
-        let claims = at_ingress(routes).flat_map(|(name, route)| hosts(route).map(move |host| (name, host)));
+    pub(super) fn from_routes(routes: &IndexedRoutes) -> Self {
+        let claims = ingress_routes(routes).flat_map(|(name, route)| hosts(route).map(move |host| (name, host)));
         Self(claims.map(|(name, host)| (name.name.namespace.clone(), host.clone())).collect())
     }
 
@@ -27,9 +27,13 @@ impl RouteHosts {
     /// a longer path or a more specific name would take the owner's requests. Ownership goes to trusted namespaces,
     /// then to namespaces that already serve the host, then to older routes. Call this before routes are attached to
     /// Gateways.
-    pub(super) fn settle(&mut self, routes: &mut Routes, trusted: &TrustedNamespaces) -> Vec<ReferenceError> {
+    pub(super) fn resolve_conflicts(
+        &mut self,
+        routes: &mut IndexedRoutes,
+        trusted: &TrustedNamespaces,
+    ) -> Vec<ReferenceError> {
         let is_trusted = |name: &RouteName| trusted.contains(&name.name.namespace);
-        let mut ranked: Vec<_> = at_ingress(routes).collect();
+        let mut ranked: Vec<_> = ingress_routes(routes).collect();
         ranked.sort_by_key(|(name, route)| (!is_trusted(name), route.created, &name.name));
         let mut owners: BTreeMap<&HostPattern, &RouteName> = BTreeMap::new();
         for (name, route) in &ranked {
@@ -63,7 +67,7 @@ impl RouteHosts {
             detached.push((name.clone(), Arc::new(HttpRoute { parents, ..HttpRoute::clone(route) })));
         }
         routes.extend(detached);
-        *self = Self::served_by(routes);
+        *self = Self::from_routes(routes);
         errors
     }
 }
@@ -72,7 +76,7 @@ fn is_ingress(parent: &Parent) -> bool {
     matches!(parent, Parent::Gateway { .. })
 }
 
-fn at_ingress(routes: &Routes) -> impl Iterator<Item = (&RouteName, &Arc<HttpRoute>)> {
+fn ingress_routes(routes: &IndexedRoutes) -> impl Iterator<Item = (&RouteName, &Arc<HttpRoute>)> {
     routes.iter().filter(|(_, route)| route.parents.iter().any(is_ingress))
 }
 
@@ -107,7 +111,7 @@ mod tests {
             let parents = vec![Parent::Gateway { gateway: "public".to_owned(), section: None }];
             (name(text), Arc::new(HttpRoute { parents, hostnames, created, ..HttpRoute::default() }))
         };
-        let mut routes: Routes = (0..).zip(by_age).map(route).collect();
+        let mut routes: IndexedRoutes = (0..).zip(by_age).map(route).collect();
         let (_, of_shop) = route((9, ("shop/web", "shop.example.com", true)));
         let passed = ConnectionRule { ports: Vec::new(), hosts: of_shop.hostnames.clone(), rules: Arc::default() };
         let by_server_name =
@@ -116,18 +120,18 @@ mod tests {
         let (written, trusted) =
             (routes.clone(), TrustedNamespaces::Listed(["platform".parse().expect("valid")].into()));
         let mut served = RouteHosts::default();
-        let errors = served.settle(&mut routes, &trusted);
+        let errors = served.resolve_conflicts(&mut routes, &trusted);
         for (text, _, is_attached) in by_age {
             assert_eq!(routes[&name(text)].parents.len(), usize::from(is_attached), "{text}");
         }
         assert_eq!((routes[&name("other/tls")].parents.len(), errors.len()), (0, 4));
 
         // Editing an older route must not take over another namespace's host, before or after a restart.
-        for mut served in [RouteHosts::served_by(&routes), served] {
+        for mut served in [RouteHosts::from_routes(&routes), served] {
             for (hosts, is_attached) in [("other.example.com", false), ("*.example.com", false), ("*.com", true)] {
                 let mut edited = written.clone();
                 edited.extend([route((2, ("shop/api", hosts, true)))]);
-                served.settle(&mut edited, &trusted);
+                served.resolve_conflicts(&mut edited, &trusted);
                 let parents = ["shop/api", "other/own"].map(|text| edited[&name(text)].parents.len());
                 assert_eq!(parents, [usize::from(is_attached), 1], "{hosts}");
             }

@@ -13,11 +13,11 @@ use serde_json::Value;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::gateways::{Part, Record};
-use super::index::Change;
+use super::gateways::{IngressKind, IngressRecord};
+use super::index::IndexUpdate;
 use super::{Following, GATEWAY_NAMESPACE, INGRESS, of_istio, of_set};
-use crate::object::{Kind, ObjectKey, ReadOptions, Subject, subject};
-use crate::problem::{Cause, Severity};
+use crate::object::{ManifestClass, ObjectKey, ObjectKind, ReadOptions, subject};
+use crate::problem::{ProblemCause, ProblemSeverity};
 
 /// The time limit for listing everything. 50,000 pods take 10 seconds.
 const LIST_WITHIN: Duration = Duration::from_secs(120);
@@ -32,7 +32,7 @@ const WAYPOINT_CLASS: &str = "istio-waypoint";
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Remark {
     /// An error if the object is not followed, a warning if it is followed differently.
-    pub severity: Severity,
+    pub severity: ProblemSeverity,
     /// The difference, and what to do about it.
     pub reason: String,
 }
@@ -40,23 +40,23 @@ pub struct Remark {
 impl Remark {
     /// A remark about an object that is not followed.
     pub fn error(reason: impl Into<String>) -> Self {
-        Self { severity: Severity::Error, reason: reason.into() }
+        Self { severity: ProblemSeverity::Error, reason: reason.into() }
     }
 
     /// A remark about an object that is followed differently.
     pub fn warning(reason: impl Into<String>) -> Self {
-        Self { severity: Severity::Warning, reason: reason.into() }
+        Self { severity: ProblemSeverity::Warning, reason: reason.into() }
     }
 }
 
 /// A cluster's objects as a gateway would read them. Gateways of Istio's class count as its own.
 #[derive(Debug, Default)]
-pub struct Survey {
+pub struct ClusterSurvey {
     catalog: Arc<LocalCatalog>,
     remarks: BTreeMap<ObjectKey, Vec<Remark>>,
 }
 
-impl Survey {
+impl ClusterSurvey {
     /// Reads the cluster with a gateway's watches, and changes nothing in it.
     ///
     /// # Errors
@@ -69,7 +69,7 @@ impl Survey {
             while !following.awaited.is_empty()
                 && let Some(change) = following.changed.recv().await
             {
-                if let Change::Failed(watched, Some(reason)) = &change {
+                if let IndexUpdate::Failed(watched, Some(reason)) = &change {
                     return Err(format!("cannot list and watch {watched}: {reason}"));
                 }
                 following.take(change);
@@ -80,13 +80,14 @@ impl Survey {
         timeout(LIST_WITHIN, listing).await.map_err(late)??;
         let mut index = following.index;
         let class = NamespacedName { namespace: GATEWAY_NAMESPACE.parse().expect("a label"), name: ISTIO_CLASS.into() };
-        index.apply(Change::Ingress(Part::GatewayClass, class, Some(Record::Class(Ok(None)))));
+        index.apply(IndexUpdate::Ingress(IngressKind::GatewayClass, class, Some(IngressRecord::Class(Ok(None)))));
         let mut survey = Self { catalog: index.catalog(), remarks: BTreeMap::new() };
         for problem in index.problems_up_to(PROBLEMS_MAX).list {
             let Some(object) = problem.object else { return Err(problem.reason) };
             // Gateways keep such an object in force, and only warn. Its workloads must not move, because calls would fail.
-            let fails_calls = matches!(problem.cause, Some(Cause::MissingProvider | Cause::PlaintextEntry));
-            let severity = if fails_calls { Severity::Error } else { problem.severity };
+            let fails_calls =
+                matches!(problem.cause, Some(ProblemCause::MissingProvider | ProblemCause::PlaintextEntry));
+            let severity = if fails_calls { ProblemSeverity::Error } else { problem.severity };
             let remark = Remark { severity, reason: problem.reason };
             survey.remarks.entry(object).or_default().push(remark);
         }
@@ -101,17 +102,17 @@ impl Survey {
             return self.gateway(manifest);
         }
         let key = match subject(manifest) {
-            Ok(Subject::Known(key)) => key,
-            Ok(Subject::List(_) | Subject::Unused) => return Some(Vec::new()),
-            Ok(Subject::Foreign(kind)) => {
+            Ok(ManifestClass::Known(key)) => key,
+            Ok(ManifestClass::List(_) | ManifestClass::Unused) => return Some(Vec::new()),
+            Ok(ManifestClass::Foreign(kind)) => {
                 return Some(vec![Remark::error(format!("{kind} is not read: docs/migrate.md says what replaces it"))]);
             }
-            Ok(Subject::Unknown(error) | Subject::Broken(_, error)) | Err(error) => {
+            Ok(ManifestClass::Unknown(error) | ManifestClass::Broken(_, error)) | Err(error) => {
                 return Some(vec![Remark::error(error.reason)]);
             }
         };
         let mut remarks = self.remarks.get(&key).cloned().unwrap_or_default();
-        if key.kind == Kind::IstioGateway
+        if key.kind == ObjectKind::IstioGateway
             && let Some(gateway) = self.catalog.gateways.get(&of_istio(&key.namespace, &key.name))
             && gateway.listeners.iter().any(|listener| listener.protocol.is_ok())
         {

@@ -23,13 +23,15 @@ use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::attachment::parents;
-use super::gateways::Part;
+use super::gateways::IngressKind;
 use super::imports::GATEWAY_NAMESPACE;
-use super::index::{Change, ParsedObject, PodName, Watched};
-use super::mistakes::Mistakes;
-use crate::catalog::Pod;
+use super::index::{IndexUpdate, ParsedObject, PodName, WatchedResource};
+use super::metadata::MetadataFindings;
+use crate::catalog::PodRecord;
 use crate::object::service::ServiceRecord;
-use crate::object::{self, FieldError, IstioSidecar, Kind, Object, ObjectKey, ReadOptions, endpoint_slice, service};
+use crate::object::{
+    self, FieldError, IstioSidecar, Object, ObjectKey, ObjectKind, ReadOptions, endpoint_slice, service,
+};
 
 /// The label of pods with a sidecar. Its value is the sidecar's inbound port.
 pub const SIDECAR_LABEL: &str = "isthmus.dev/sidecar";
@@ -108,40 +110,40 @@ type WatchedPod = KubeObject<PodSpec, PodStatus>;
 
 /// The client and options of the watches, and the channel that they send changes to.
 #[derive(Clone)]
-pub(super) struct Watcher {
+pub(super) struct KubeWatcher {
     pub(super) client: Client,
     pub(super) options: ReadOptions,
-    pub(super) changes: mpsc::Sender<Change>,
+    pub(super) changes: mpsc::Sender<IndexUpdate>,
 }
 
 /// The kinds that are defined by a CustomResourceDefinition.
-pub(super) const CUSTOM: [Kind; 20] = [
-    Kind::WorkloadEntry,
-    Kind::Sidecar,
-    Kind::ServiceExport,
-    Kind::GrpcRoute,
-    Kind::HttpRoute,
-    Kind::TlsRoute,
-    Kind::TcpRoute,
-    Kind::VirtualService,
-    Kind::DestinationRule,
-    Kind::IstioGateway,
-    Kind::BackendTrafficPolicy,
-    Kind::ExtensionPolicy,
-    Kind::BackendTlsPolicy,
-    Kind::ReferenceGrant,
-    Kind::ServiceEntry,
-    Kind::AuthorizationPolicy,
-    Kind::PeerAuthentication,
-    Kind::RequestAuthentication,
-    Kind::Telemetry,
-    Kind::WasmPlugin,
+pub(super) const CUSTOM: [ObjectKind; 20] = [
+    ObjectKind::WorkloadEntry,
+    ObjectKind::Sidecar,
+    ObjectKind::ServiceExport,
+    ObjectKind::GrpcRoute,
+    ObjectKind::HttpRoute,
+    ObjectKind::TlsRoute,
+    ObjectKind::TcpRoute,
+    ObjectKind::VirtualService,
+    ObjectKind::DestinationRule,
+    ObjectKind::IstioGateway,
+    ObjectKind::BackendTrafficPolicy,
+    ObjectKind::ExtensionPolicy,
+    ObjectKind::BackendTlsPolicy,
+    ObjectKind::ReferenceGrant,
+    ObjectKind::ServiceEntry,
+    ObjectKind::AuthorizationPolicy,
+    ObjectKind::PeerAuthentication,
+    ObjectKind::RequestAuthentication,
+    ObjectKind::Telemetry,
+    ObjectKind::WasmPlugin,
 ];
 
 /// The index was dropped.
 pub(super) struct IndexDropped;
 
-impl Watcher {
+impl KubeWatcher {
     /// Watches Services.
     pub(super) async fn watch_services(self) {
         let api: Api<Service> = Api::all(self.client.clone());
@@ -154,7 +156,7 @@ impl Watcher {
             })
         };
         let config = watcher_config().fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
-        let _ = self.watch_objects(Kind::Service, watch(api, config).backoff(Pauses::default()), read).await;
+        let _ = self.watch_objects(ObjectKind::Service, watch(api, config).backoff(Pauses::default()), read).await;
     }
 
     /// Watches EndpointSlices.
@@ -170,7 +172,8 @@ impl Watcher {
         let config =
             watcher_config().labels("kubernetes.io/service-name,endpointslice.kubernetes.io/managed-by!=isthmus.dev");
         let config = config.fields(&format!("metadata.namespace!={GATEWAY_NAMESPACE}"));
-        let _ = self.watch_objects(Kind::EndpointSlice, watch(api, config).backoff(Pauses::default()), read).await;
+        let _ =
+            self.watch_objects(ObjectKind::EndpointSlice, watch(api, config).backoff(Pauses::default()), read).await;
     }
 
     /// Watches all pods, because policies and subsets also select pods without a sidecar by label.
@@ -182,19 +185,19 @@ impl Watcher {
             Event::Apply(pod) | Event::InitApply(pod) => {
                 let name = pod_name(&pod)?;
                 Some(match read_pod(&pod, &self.options) {
-                    Some(pod) => Change::Pod(name, pod),
-                    None => Change::PodGone(name),
+                    Some(pod) => IndexUpdate::Pod(name, pod),
+                    None => IndexUpdate::PodGone(name),
                 })
             }
-            Event::Delete(pod) => pod_name(&pod).map(Change::PodGone),
-            Event::Init => Some(Change::ListBegins(Watched::Pods)),
-            Event::InitDone => Some(Change::ListEnds(Watched::Pods)),
+            Event::Delete(pod) => pod_name(&pod).map(IndexUpdate::PodGone),
+            Event::Init => Some(IndexUpdate::ListBegins(WatchedResource::Pods)),
+            Event::InitDone => Some(IndexUpdate::ListEnds(WatchedResource::Pods)),
         };
-        let _ = self.forward_events(Watched::Pods, events, change).await;
+        let _ = self.forward_events(WatchedResource::Pods, events, change).await;
     }
 
     /// Watches a kind defined by a CustomResourceDefinition. `is_expected` is true if the last run had objects of it.
-    pub(super) async fn watch_custom(self, kind: Kind, is_expected: bool) {
+    pub(super) async fn watch_custom(self, kind: ObjectKind, is_expected: bool) {
         let follow = |resource: ApiResource| {
             let this = self.clone();
             async move {
@@ -205,14 +208,14 @@ impl Watcher {
                 this.watch_objects(kind, events, read).await
             }
         };
-        self.while_served(Watched::Objects(kind), object::served(kind), is_expected, follow).await;
+        self.while_served(WatchedResource::Objects(kind), object::served(kind), is_expected, follow).await;
     }
 
     /// Watches a kind that may come and go with its CustomResourceDefinition. `is_expected` is true if the last run had
     /// objects of it.
     pub(super) async fn while_served<F: Future<Output = Result<(), IndexDropped>> + Send>(
         &self,
-        watched: Watched,
+        watched: WatchedResource,
         (group, name, versions): (&str, &str, &[&str]),
         mut is_expected: bool,
         follow: impl Fn(ApiResource) -> F,
@@ -233,7 +236,7 @@ impl Watcher {
                 Ok(None) => (DISCOVER_EVERY, self.report_absent(watched).await),
                 Err(reason) => {
                     missing_since = None;
-                    (PAUSE_MAX, self.send(Change::Failed(watched, Some(reason))).await)
+                    (PAUSE_MAX, self.send(IndexUpdate::Failed(watched, Some(reason))).await)
                 }
             };
             if outcome.is_err() {
@@ -244,7 +247,7 @@ impl Watcher {
     }
 
     /// Treats routes that are only for gateways of other controllers as deleted, whatever they contain.
-    fn without_others(&self, kind: Kind, event: Event<DynamicObject>) -> Event<DynamicObject> {
+    fn without_others(&self, kind: ObjectKind, event: Event<DynamicObject>) -> Event<DynamicObject> {
         match event {
             Event::Apply(object) | Event::InitApply(object)
                 if kind.route().is_some()
@@ -275,15 +278,15 @@ impl Watcher {
     }
 
     /// Reports an empty list for a kind that the API server does not serve.
-    async fn report_absent(&self, watched: Watched) -> Result<(), IndexDropped> {
-        self.send(Change::Failed(watched, None)).await?;
-        self.send(Change::ListBegins(watched)).await?;
-        self.send(Change::ListEnds(watched)).await
+    async fn report_absent(&self, watched: WatchedResource) -> Result<(), IndexDropped> {
+        self.send(IndexUpdate::Failed(watched, None)).await?;
+        self.send(IndexUpdate::ListBegins(watched)).await?;
+        self.send(IndexUpdate::ListEnds(watched)).await
     }
 
     async fn watch_objects<K: Resource + Clone + Debug>(
         &self,
-        kind: Kind,
+        kind: ObjectKind,
         events: impl Stream<Item = watcher::Result<Event<K>>>,
         read: impl Fn(&ObjectKey, &K) -> ParsedObject,
     ) -> Result<(), IndexDropped> {
@@ -298,32 +301,32 @@ impl Watcher {
                     Ok(()) => read(&key, &object),
                     Err(error) => ParsedObject::from_parser(|_| Err(error)),
                 };
-                Some(Change::Object(key, Box::new(reading)))
+                Some(IndexUpdate::Object(key, Box::new(reading)))
             }
-            Event::Delete(object) => key(&object).map(Change::ObjectGone),
-            Event::Init => Some(Change::ListBegins(Watched::Objects(kind))),
-            Event::InitDone => Some(Change::ListEnds(Watched::Objects(kind))),
+            Event::Delete(object) => key(&object).map(IndexUpdate::ObjectGone),
+            Event::Init => Some(IndexUpdate::ListBegins(WatchedResource::Objects(kind))),
+            Event::InitDone => Some(IndexUpdate::ListEnds(WatchedResource::Objects(kind))),
         };
-        self.forward_events(Watched::Objects(kind), pin!(events), change).await
+        self.forward_events(WatchedResource::Objects(kind), pin!(events), change).await
     }
 
     /// Forwards a watch's events. Returns when the API server stops serving the kind.
     pub(super) async fn forward_events<K: Resource>(
         &self,
-        watched: Watched,
+        watched: WatchedResource,
         mut events: impl Stream<Item = watcher::Result<Event<K>>> + Unpin,
-        change: impl Fn(Event<K>) -> Option<Change>,
+        change: impl Fn(Event<K>) -> Option<IndexUpdate>,
     ) -> Result<(), IndexDropped> {
         // A failure may have been reported before this watch began.
         let mut has_failed = true;
-        let mut mistakes = watched.kind_of_users().map(Mistakes::new);
+        let mut mistakes = watched.user_managed_kind().map(MetadataFindings::new);
         loop {
             let event = tokio::select! {
                 event = events.next() => event,
                 // A resumed watch sends no event until something changes.
                 () = self.answers_again(), if has_failed => {
                     has_failed = false;
-                    self.send(Change::Failed(watched, None)).await?;
+                    self.send(IndexUpdate::Failed(watched, None)).await?;
                     continue;
                 }
             };
@@ -333,10 +336,10 @@ impl Watcher {
                     // The start of a list does not prove that the watch works.
                     if has_failed && !matches!(event, Event::Init) {
                         has_failed = false;
-                        self.send(Change::Failed(watched, None)).await?;
+                        self.send(IndexUpdate::Failed(watched, None)).await?;
                     }
                     if let Some(found) = mistakes.as_mut().and_then(|mistakes| mistakes.apply(&event)) {
-                        self.send(Change::Mistakes(watched, found)).await?;
+                        self.send(IndexUpdate::MetadataWarnings(watched, found)).await?;
                     }
                     if let Some(change) = change(event) {
                         self.send(change).await?;
@@ -347,7 +350,7 @@ impl Watcher {
                 Err(watcher::Error::WatchError(status)) if status.code == GONE => {}
                 Err(error) => {
                     has_failed = true;
-                    self.send(Change::Failed(watched, Some(failure_cause(&error)))).await?;
+                    self.send(IndexUpdate::Failed(watched, Some(failure_cause(&error)))).await?;
                 }
             }
         }
@@ -364,16 +367,16 @@ impl Watcher {
         }
     }
 
-    async fn send(&self, change: Change) -> Result<(), IndexDropped> {
+    async fn send(&self, change: IndexUpdate) -> Result<(), IndexDropped> {
         self.changes.send(change).await.map_err(|_| IndexDropped)
     }
 }
 
 /// Whether the kind is defined by a CustomResourceDefinition, and may be removed with it.
-fn is_custom(watched: Watched) -> bool {
+fn is_custom(watched: WatchedResource) -> bool {
     match watched {
-        Watched::Objects(kind) => CUSTOM.contains(&kind),
-        Watched::Ingress(part) => part != Part::Service,
+        WatchedResource::Objects(kind) => CUSTOM.contains(&kind),
+        WatchedResource::Ingress(part) => part != IngressKind::Service,
         _ => false,
     }
 }
@@ -431,7 +434,7 @@ fn pod_name(pod: &WatchedPod) -> Option<PodName> {
 }
 
 /// Converts a pod. One whose service account cannot be part of an identity has no sidecar that could be called.
-fn read_pod(pod: &WatchedPod, options: &ReadOptions) -> Option<Pod> {
+fn read_pod(pod: &WatchedPod, options: &ReadOptions) -> Option<PodRecord> {
     let account = pod.spec.service_account_name.as_deref().unwrap_or("default").parse::<Label>().ok();
     let sidecar_port = pod.labels().get(SIDECAR_LABEL).and_then(|port| port.parse().ok()).filter(|_| account.is_some());
     let service_account = account.or_else(|| "default".parse().ok())?;
@@ -442,7 +445,7 @@ fn read_pod(pod: &WatchedPod, options: &ReadOptions) -> Option<Pod> {
     let running = running.filter(|_| !pod.spec.host_network);
     let addresses = running.flat_map(|status| &status.pod_ips).filter_map(|address| address.ip.parse().ok());
     let istio = IstioSidecar::of(&labels, pod.annotations(), options);
-    Some(Pod { service_account, sidecar_port, istio, labels, addresses: addresses.collect() })
+    Some(PodRecord { service_account, sidecar_port, istio, labels, addresses: addresses.collect() })
 }
 
 #[cfg(test)]
@@ -450,7 +453,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_watch_is_retried_within_a_second_however_long_the_outage() {
+    fn watch_retry_backoff_stays_below_one_second() {
         assert!(Pauses::default().take(100).all(|pause| pause < Duration::from_secs(1)));
     }
 }

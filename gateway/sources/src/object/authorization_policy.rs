@@ -9,14 +9,14 @@ mod rule;
 use std::sync::Arc;
 
 use isthmus_model::name::Label;
-use isthmus_model::rules::authorization::{AccessRules, Action, Rule};
+use isthmus_model::rules::authorization::{AccessRules, AuthzAction, AuthzRule};
 use rule::{RuleReader, RuleSpec};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::target::{LabelSelector, Target, TargetRef};
+use super::target::{LabelSelector, PolicySelector, TargetRef};
 use super::{FieldError, ReadOptions};
-use crate::problem::Cause;
+use crate::problem::ProblemCause;
 
 /// The annotation of a policy that is counted and logged, but not enforced.
 const DRY_RUN: &str = "istio.io/dry-run";
@@ -34,26 +34,26 @@ pub(crate) struct Spec {
     target_ref: Option<TargetRef>,
     action: Option<String>,
     /// The external authorizer of the action `CUSTOM`.
-    provider: Option<Provider>,
+    provider: Option<AuthzProviderRef>,
     #[serde(default)]
     rules: Vec<RuleSpec>,
 }
 
 #[derive(Deserialize, Serialize)]
-struct Provider {
+struct AuthzProviderRef {
     name: String,
 }
 
 /// A policy as read from its manifest, before its target is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PolicyRecord {
-    pub(crate) target: Target,
+    pub(crate) target: PolicySelector,
     pub(crate) says: AccessRules,
 }
 
 impl PolicyRecord {
     /// Returns the fallback for an invalid policy, which denies all requests.
-    pub(crate) fn closed(target: Target) -> Self {
+    pub(crate) fn closed(target: PolicySelector) -> Self {
         Self { target, says: deny_all() }
     }
 }
@@ -72,7 +72,7 @@ pub(super) fn only_logs(manifest: &Value) -> bool {
 
 /// Returns rules that deny every request, whatever other policies allow.
 fn deny_all() -> AccessRules {
-    AccessRules { action: Action::Deny, rules: vec![Rule::default()] }
+    AccessRules { action: AuthzAction::Deny, rules: vec![AuthzRule::default()] }
 }
 
 /// Reads a policy.
@@ -87,26 +87,27 @@ pub(crate) fn convert(
 ) -> Result<PolicyRecord, FieldError> {
     let is_dry_run = is_dry_run(manifest.annotations());
     let Spec { selector, target_refs, target_ref, action, provider, rules } = manifest.spec.unwrap_or_default();
-    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
+    let target =
+        PolicySelector::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
     let (action, rules) = match action.as_deref() {
-        None | Some("ALLOW") if is_dry_run => (Action::DryAllow, rules),
-        Some("DENY") if is_dry_run => (Action::DryDeny, rules),
+        None | Some("ALLOW") if is_dry_run => (AuthzAction::DryAllow, rules),
+        Some("DENY") if is_dry_run => (AuthzAction::DryDeny, rules),
         // The authorizer is not asked, and the requests that it would get are logged.
-        Some(_) if is_dry_run => (Action::Audit, rules),
-        None | Some("ALLOW") => (Action::Allow, rules),
-        Some("DENY") => (Action::Deny, rules),
-        Some("AUDIT") => (Action::Audit, rules),
+        Some(_) if is_dry_run => (AuthzAction::Audit, rules),
+        None | Some("ALLOW") => (AuthzAction::Allow, rules),
+        Some("DENY") => (AuthzAction::Deny, rules),
+        Some("AUDIT") => (AuthzAction::Audit, rules),
         Some("CUSTOM") => {
             let name = provider.map(|provider| provider.name).unwrap_or_default();
-            let action = options.providers.get(&name).map(|authorizer| Action::Custom(Arc::clone(authorizer)));
+            let action = options.providers.get(&name).map(|authorizer| AuthzAction::Custom(Arc::clone(authorizer)));
             if action.is_none() {
                 let reason = format!(
                     "the gateway's extensionProviders have no provider {name:?}: requests that match the rules are denied"
                 );
                 let warning = FieldError::about(if name.is_empty() { "CUSTOM" } else { &name }, reason);
-                warnings.push(warning.with_cause(Cause::MissingProvider));
+                warnings.push(warning.with_cause(ProblemCause::MissingProvider));
             }
-            (action.unwrap_or(Action::Deny), rules)
+            (action.unwrap_or(AuthzAction::Deny), rules)
         }
         Some(other) => {
             let reason = format!("action {other:?} is not known: nobody may call; use ALLOW, DENY, CUSTOM or AUDIT");

@@ -7,8 +7,8 @@ use isthmus_model::rules::server_tls::{NAMES_MAX, ROOTS_BYTES_MAX, ServerTls};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::{FieldError, Kind, check_name, label};
-use crate::problem::Cause;
+use super::{FieldError, ObjectKind, check_name, label};
+use crate::problem::ProblemCause;
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
@@ -21,14 +21,14 @@ const ENTRY: &str = "ca.crt";
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 pub(crate) struct Spec {
-    target_refs: Vec<Reference>,
+    target_refs: Vec<LocalObjectRef>,
     validation: Validation,
     options: Option<Value>,
 }
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-struct Reference {
+struct LocalObjectRef {
     group: String,
     kind: String,
     name: String,
@@ -39,7 +39,7 @@ struct Reference {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct Validation {
     #[serde(default)]
-    ca_certificate_refs: Vec<Reference>,
+    ca_certificate_refs: Vec<LocalObjectRef>,
     #[serde(rename = "wellKnownCACertificates")]
     well_known_ca_certificates: Option<String>,
     hostname: String,
@@ -89,7 +89,7 @@ pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Res
             return Err(FieldError::about(field, format!("{field}: {max} at most are possible")));
         }
     }
-    let targets = target_refs.into_iter().map(|Reference { group, kind, name, section_name }| {
+    let targets = target_refs.into_iter().map(|LocalObjectRef { group, kind, name, section_name }| {
         if (group.as_str(), kind.as_str()) != ("", "Service") {
             return Err(FieldError::about(kind, "targetRefs: name Services"));
         }
@@ -97,11 +97,12 @@ pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Res
         Ok((label("targetRefs.name", &name)?, port))
     });
     let targets = targets.collect::<Result<_, _>>()?;
-    let authorities = ca_certificate_refs.into_iter().map(|Reference { group, kind, name, .. }| {
+    let authorities = ca_certificate_refs.into_iter().map(|LocalObjectRef { group, kind, name, .. }| {
         if (group.as_str(), kind.as_str()) != ("", "ConfigMap") {
-            return Err(FieldError::about(kind, "caCertificateRefs: kind must be ConfigMap").with_cause(Cause::AuthorityKind));
+            return Err(FieldError::about(kind, "caCertificateRefs: kind must be ConfigMap")
+                .with_cause(ProblemCause::AuthorityKind));
         }
-        check_name(Kind::ConfigMap, &name).map(|()| name)
+        check_name(ObjectKind::ConfigMap, &name).map(|()| name)
     });
     let authorities: Vec<String> = authorities.collect::<Result<_, _>>()?;
     match well_known_ca_certificates.as_deref() {

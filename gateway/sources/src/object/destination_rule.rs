@@ -18,7 +18,7 @@ use isthmus_model::rules::traffic::{
 };
 use serde_json::Value;
 
-use super::istio::{self, any_duration, duration, service_of};
+use super::istio::{self, duration, service_of, unbounded_duration};
 use super::{FieldError, ReadOptions, label};
 pub(crate) use manifest::Manifest;
 use manifest::{
@@ -81,8 +81,9 @@ pub(crate) fn convert(
         let reason = format!("subsets has {} entries, {SUBSETS_MAX} at most are possible", subsets.len());
         return Err(FieldError::about("subsets", reason));
     }
-    let localities =
-        locality::named_in(traffic_policy.iter().chain(subsets.iter().flat_map(|one| &one.traffic_policy)));
+    let localities = locality::referenced_localities(
+        traffic_policy.iter().chain(subsets.iter().flat_map(|one| &one.traffic_policy)),
+    );
     let traffic = policy(traffic_policy, TrafficPolicy::default(), own, warnings)?;
     let subsets = subsets.into_iter().map(|SubsetSpec { name, labels, traffic_policy }| {
         let name = label("subsets.name", &name)?;
@@ -146,7 +147,7 @@ fn policy(
         policy.idle_timeout = idle.map(|idle| if idle.is_zero() { Duration::from_secs(u32::MAX.into()) } else { idle });
         // Invalid TCP settings cause only a warning, so that the rest of the rule stays in effect.
         policy.tcp = tcp_settings(&pool.tcp).map_err(|error| warnings.push(error)).unwrap_or_default();
-        limit(pool, &mut policy.limits, warnings);
+        apply_pool_limits(pool, &mut policy.limits, warnings);
     }
     if let Some(outliers) = spec.outlier_detection {
         policy.outliers = OutlierDetection::default();
@@ -198,8 +199,9 @@ fn report(fields: &[(&str, &Option<Value>)], warnings: &mut Vec<FieldError>) {
 }
 
 fn tcp_settings(spec: &TcpSpec) -> Result<TcpSettings, FieldError> {
-    let read =
-        |field, time: &Option<String>| time.as_deref().map_or(Ok(Duration::ZERO), |time| any_duration(field, time));
+    let read = |field, time: &Option<String>| {
+        time.as_deref().map_or(Ok(Duration::ZERO), |time| unbounded_duration(field, time))
+    };
     let seconds = |field, time| read(field, time).map(|time| time.as_secs() + u64::from(time.subsec_nanos() > 0));
     let keepalive = match &spec.tcp_keepalive {
         Some(spec) => {
@@ -215,7 +217,7 @@ fn tcp_settings(spec: &TcpSpec) -> Result<TcpSettings, FieldError> {
     })
 }
 
-fn limit(PoolSpec { tcp, http }: PoolSpec, limits: &mut CircuitBreaker, warnings: &mut Vec<FieldError>) {
+fn apply_pool_limits(PoolSpec { tcp, http }: PoolSpec, limits: &mut CircuitBreaker, warnings: &mut Vec<FieldError>) {
     report(
         &[
             ("connectTimeout", &tcp.connect_timeout),

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::external::is_metadata_service;
-use isthmus_model::service::Place;
+use isthmus_model::service::Topology;
 use k8s_openapi::api::core::v1::{EndpointAddress, Endpoints};
 use k8s_openapi::api::discovery::v1::{Endpoint, EndpointConditions, EndpointPort, EndpointSlice};
 
@@ -43,27 +43,27 @@ pub(crate) struct SliceRecord {
     /// The service account that the endpoints run as.
     pub(crate) service_account: Label,
     /// The endpoints, one per address.
-    pub(crate) instances: Vec<Instance>,
+    pub(crate) instances: Vec<SliceEndpoint>,
     /// The slice's labels, which apply to endpoints whose pods are not known.
     pub(crate) labels: BTreeMap<String, String>,
 }
 
 /// An address of an endpoint.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(crate) struct Instance {
+pub(crate) struct SliceEndpoint {
     pub(crate) address: IpAddr,
-    pub(crate) readiness: Readiness,
+    pub(crate) readiness: EndpointReadiness,
     /// The pod with this address, in the slice's namespace.
     pub(crate) pod: Option<String>,
     /// The endpoint's hostname within its service.
     pub(crate) hostname: Option<Label>,
     /// The endpoint's zone and node.
-    pub(crate) place: Place,
+    pub(crate) place: Topology,
 }
 
 /// Whether an endpoint receives traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Readiness {
+pub(crate) enum EndpointReadiness {
     /// Receives no traffic.
     Unready,
     /// Terminating but still serving: receives traffic only if no endpoint is ready (KEP-1669).
@@ -92,7 +92,7 @@ pub(crate) fn convert(
     let account = annotations.get(SERVICE_ACCOUNT_ANNOTATION).map_or(DEFAULT_SERVICE_ACCOUNT, String::as_str);
     let (ports, instances) = (ports(slice.ports.as_deref().unwrap_or_default())?, instances(slice, rules)?);
     let numbers: Vec<_> = ports.values().copied().chain(sidecar_port.map(Some)).collect();
-    if let Some(Instance { address, .. }) =
+    if let Some(SliceEndpoint { address, .. }) =
         instances.iter().find(|instance| is_own(instance.address, &numbers, &rules.own))
     {
         let reason =
@@ -179,7 +179,7 @@ fn ports(given: &[EndpointPort]) -> Result<BTreeMap<Option<Label>, Option<u16>>,
     Ok(ports)
 }
 
-fn instances(slice: &EndpointSlice, rules: &ReadOptions) -> Result<Vec<Instance>, FieldError> {
+fn instances(slice: &EndpointSlice, rules: &ReadOptions) -> Result<Vec<SliceEndpoint>, FieldError> {
     if slice.endpoints.len() > ENDPOINTS_PER_SLICE_MAX {
         let reason = format!(
             "endpoints has {} entries, {ENDPOINTS_PER_SLICE_MAX} are allowed: use several slices",
@@ -206,9 +206,9 @@ fn instances(slice: &EndpointSlice, rules: &ReadOptions) -> Result<Vec<Instance>
                 let hostname = endpoint.hostname.as_ref().and_then(|name| name.parse().ok());
                 let known =
                     |name: &Option<String>| name.as_deref().filter(|name| name.len() <= PLACE_LEN_MAX).map(Into::into);
-                let place = Place { zone: known(&endpoint.zone), node: known(&endpoint.node_name) };
+                let place = Topology { zone: known(&endpoint.zone), node: known(&endpoint.node_name) };
                 let (readiness, pod) = (readiness(endpoint), pod(endpoint));
-                instances.push(Instance { address, readiness, pod, hostname, place });
+                instances.push(SliceEndpoint { address, readiness, pod, hostname, place });
             }
         }
     }
@@ -246,15 +246,15 @@ fn pod(endpoint: &Endpoint) -> Option<String> {
 
 /// Returns an endpoint's readiness. An unset `ready` means ready, unless the endpoint is terminating. An unset
 /// `serving` has the value of `ready`.
-fn readiness(endpoint: &Endpoint) -> Readiness {
+fn readiness(endpoint: &Endpoint) -> EndpointReadiness {
     let EndpointConditions { ready, serving, terminating } = endpoint.conditions.clone().unwrap_or_default();
     let terminating = terminating.unwrap_or(false);
     if ready.unwrap_or(!terminating) {
-        Readiness::Ready
+        EndpointReadiness::Ready
     } else if terminating && serving.or(ready).unwrap_or(true) {
-        Readiness::Draining
+        EndpointReadiness::Draining
     } else {
-        Readiness::Unready
+        EndpointReadiness::Unready
     }
 }
 
@@ -316,12 +316,12 @@ mod tests {
             &ReadOptions { allow_loopback: true, ..ReadOptions::default() },
             &mut Vec::new(),
         );
-        let instance = Instance {
+        let instance = SliceEndpoint {
             address: [127, 0, 11, 21].into(),
-            readiness: Readiness::Ready,
+            readiness: EndpointReadiness::Ready,
             pod: None,
             hostname: None,
-            place: Place::default(),
+            place: Topology::default(),
         };
         assert_eq!(record.expect("allowed").instances, [instance]);
     }
@@ -350,14 +350,14 @@ mod tests {
     #[test]
     fn conditions_are_read_as_kubernetes_reads_them() {
         for (ready, serving, terminating, expected) in [
-            (None, None, None, Readiness::Ready),
-            (Some(true), None, None, Readiness::Ready),
-            (Some(false), None, None, Readiness::Unready),
-            (Some(false), Some(true), Some(true), Readiness::Draining),
-            (Some(false), Some(false), Some(true), Readiness::Unready),
-            (None, None, Some(true), Readiness::Draining),
+            (None, None, None, EndpointReadiness::Ready),
+            (Some(true), None, None, EndpointReadiness::Ready),
+            (Some(false), None, None, EndpointReadiness::Unready),
+            (Some(false), Some(true), Some(true), EndpointReadiness::Draining),
+            (Some(false), Some(false), Some(true), EndpointReadiness::Unready),
+            (None, None, Some(true), EndpointReadiness::Draining),
             // publishNotReadyAddresses: the controller always reports the endpoint as ready.
-            (Some(true), Some(false), Some(true), Readiness::Ready),
+            (Some(true), Some(false), Some(true), EndpointReadiness::Ready),
         ] {
             let conditions = Some(EndpointConditions { ready, serving, terminating });
             let endpoint = Endpoint { conditions, ..Endpoint::default() };

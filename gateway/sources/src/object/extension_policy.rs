@@ -10,7 +10,7 @@ use isthmus_model::rules::http::{PROCESSORS_MAX, Processed, Processor};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::route_targets::{RouteTargets, TargetRef};
+use super::route_targets::{RouteTargetRef, RouteTargets};
 use super::{FieldError, ReadOptions, istio};
 
 /// The manifest.
@@ -22,9 +22,9 @@ const TIMEOUT: Duration = Duration::from_millis(200);
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Spec {
-    target_ref: Option<TargetRef>,
+    target_ref: Option<RouteTargetRef>,
     #[serde(default)]
-    target_refs: Vec<TargetRef>,
+    target_refs: Vec<RouteTargetRef>,
     #[serde(default)]
     ext_proc: Vec<ProcessorSpec>,
     /// Unsupported fields, which make the policy invalid.

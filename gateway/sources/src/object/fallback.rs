@@ -8,23 +8,23 @@ use serde_json::Value;
 
 use super::kinds::{is_typo, served};
 use super::{
-    BackendTlsRecord, DEFAULT_NAMESPACE, DestinationRecord, ExportRecord, FieldError, Kind, Object, ObjectKey,
-    PeerAuthenticationRecord, PluginRecord, PolicyRecord, ProcessorRecord, ReadOptions, SidecarRecord, Target,
+    BackendTlsRecord, DEFAULT_NAMESPACE, DestinationRecord, ExportRecord, FieldError, Object, ObjectKey, ObjectKind,
+    PeerAuthenticationRecord, PluginRecord, PolicyRecord, PolicySelector, ProcessorRecord, ReadOptions, SidecarRecord,
     TokenRecord, authorization_policy, check_name,
 };
 
 /// The kinds that restrict access.
-const RESTRICTING: [Kind; 7] = [
-    Kind::Sidecar,
-    Kind::AuthorizationPolicy,
-    Kind::PeerAuthentication,
-    Kind::RequestAuthentication,
-    Kind::WasmPlugin,
-    Kind::BackendTlsPolicy,
-    Kind::ExtensionPolicy,
+const RESTRICTING: [ObjectKind; 7] = [
+    ObjectKind::Sidecar,
+    ObjectKind::AuthorizationPolicy,
+    ObjectKind::PeerAuthentication,
+    ObjectKind::RequestAuthentication,
+    ObjectKind::WasmPlugin,
+    ObjectKind::BackendTlsPolicy,
+    ObjectKind::ExtensionPolicy,
 ];
 
-impl Kind {
+impl ObjectKind {
     /// Whether objects of this kind restrict access.
     pub(super) fn restricts(self) -> bool {
         RESTRICTING.contains(&self)
@@ -44,27 +44,27 @@ pub(super) fn check_places(manifest: &Value) -> Result<(), FieldError> {
 /// Returns the stand-in for an invalid object. An access policy then denies every caller of its workloads, a TLS policy
 /// fails every call to its Services, and routes that require an external processor respond with an error.
 pub(crate) fn of(key: &ObjectKey, manifest: &Value, options: &ReadOptions) -> Option<Object> {
-    let target = || Target::of_unreadable(manifest, &key.namespace, options);
+    let target = || PolicySelector::of_unreadable(manifest, &key.namespace, options);
     match key.kind {
-        Kind::AuthorizationPolicy if authorization_policy::only_logs(manifest) => None,
-        Kind::AuthorizationPolicy => Some(Object::AuthorizationPolicy(PolicyRecord::closed(target()))),
-        Kind::PeerAuthentication => {
+        ObjectKind::AuthorizationPolicy if authorization_policy::only_logs(manifest) => None,
+        ObjectKind::AuthorizationPolicy => Some(Object::AuthorizationPolicy(PolicyRecord::closed(target()))),
+        ObjectKind::PeerAuthentication => {
             Some(Object::PeerAuthentication(PeerAuthenticationRecord::closed(target().pods.unwrap_or_default())))
         }
-        Kind::RequestAuthentication => Some(Object::RequestAuthentication(TokenRecord::closed(target()))),
-        Kind::WasmPlugin if manifest["spec"]["failStrategy"] == "FAIL_OPEN" => None,
-        Kind::WasmPlugin => Some(Object::WasmPlugin(PluginRecord::closed(target()))),
-        Kind::BackendTlsPolicy => Some(Object::BackendTlsPolicy(BackendTlsRecord::closed(manifest))),
-        Kind::ExtensionPolicy => {
+        ObjectKind::RequestAuthentication => Some(Object::RequestAuthentication(TokenRecord::closed(target()))),
+        ObjectKind::WasmPlugin if manifest["spec"]["failStrategy"] == "FAIL_OPEN" => None,
+        ObjectKind::WasmPlugin => Some(Object::WasmPlugin(PluginRecord::closed(target()))),
+        ObjectKind::BackendTlsPolicy => Some(Object::BackendTlsPolicy(BackendTlsRecord::closed(manifest))),
+        ObjectKind::ExtensionPolicy => {
             ProcessorRecord::closed(manifest, &key.namespace, options).map(Object::ExtensionPolicy)
         }
-        Kind::DestinationRule => {
+        ObjectKind::DestinationRule => {
             DestinationRecord::closed(manifest, &key.namespace).map(Box::new).map(Object::DestinationRule)
         }
-        Kind::Sidecar => {
+        ObjectKind::Sidecar => {
             SidecarRecord::closed(manifest, target().pods.unwrap_or_default().match_labels).map(Object::Sidecar)
         }
-        Kind::ServiceExport => ExportRecord::last_resort(manifest).map(Object::ServiceExport),
+        ObjectKind::ServiceExport => ExportRecord::fallback(manifest).map(Object::ServiceExport),
         _ => None,
     }
 }

@@ -22,7 +22,7 @@ const THRESHOLD_MAX: u32 = 100;
 
 #[derive(Default, Deserialize)]
 #[serde(deny_unknown_fields)]
-struct Written {
+struct HealthCheckSpec {
     path: Option<String>,
     port: Option<u16>,
     every: Option<String>,
@@ -40,8 +40,8 @@ pub(super) fn read(text: &str, ports: &[ServicePort]) -> Result<HealthCheck, Fie
         FieldError { path: vec!["health".to_owned()], ..FieldError::about(text, format!("health check: {reason}")) }
     };
     let written = match text.trim() {
-        CONNECTION => Written::default(),
-        path if path.starts_with('/') => Written { path: Some(path.to_owned()), ..Written::default() },
+        CONNECTION => HealthCheckSpec::default(),
+        path if path.starts_with('/') => HealthCheckSpec { path: Some(path.to_owned()), ..HealthCheckSpec::default() },
         mapping => serde_saphyr::from_str(mapping).map_err(|_| {
             let forms = "write a path such as /healthz, or tcp, or {path: /healthz, port: 9080, every: 2s, healthy: 2, unhealthy: 3}";
             wrong(format!("{text:?} is none: {forms}"))

@@ -18,15 +18,15 @@ use std::time::Duration;
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::valid::{self, Invalid};
 use isthmus_model::rules::http::{
-    Action, BACKENDS_MAX, Backend, CONDITIONS_MAX, Condition, HOSTNAMES_MAX, HostError, HostPattern, HttpRoute,
-    LIST_MAX, MATCHES_MAX, Match, PARENTS_MAX, PathMatch, RETRIES_MAX, RULES_MAX, Retry, Rule,
+    BACKENDS_MAX, CONDITIONS_MAX, HOSTNAMES_MAX, HostError, HostPattern, HttpRoute, LIST_MAX, MATCHES_MAX, Match,
+    NameValueMatch, PARENTS_MAX, PathMatch, RETRIES_MAX, RULES_MAX, Retry, RouteAction, RouteBackend, RouteRule,
 };
 use isthmus_model::rules::text::TextMatch;
 
 use manifest::{BackendRef, MatchSpec, NamedValue, RetrySpec, RuleSpec, Spec, Timeouts, TypedValue};
 
 use super::{FieldError, ReadOptions, label};
-use crate::problem::Cause;
+use crate::problem::ProblemCause;
 
 pub(crate) use manifest::Manifest;
 
@@ -106,7 +106,7 @@ fn checked<T>(field: &str, text: &str, value: Result<T, Invalid>) -> Result<T, F
     value.map_err(|error| FieldError::about(text, format!("{field}: {text:?}: {error}")))
 }
 
-fn rule(spec: RuleSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<Rule, FieldError> {
+fn rule(spec: RuleSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<RouteRule, FieldError> {
     at_most("rules.matches", spec.matches.len(), MATCHES_MAX)?;
     at_most("rules.backendRefs", spec.backend_refs.len(), BACKENDS_MAX)?;
     if spec.session_persistence.is_some() {
@@ -119,17 +119,17 @@ fn rule(spec: RuleSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Re
         checked("backendRefs.weight", &weight.to_string(), valid::weight(weight))?;
         let headers = filter::of_backend(std::mem::take(&mut spec.filters))?.map(Arc::new);
         let effect = "its share of the traffic fails, requests with 500";
-        Ok(Backend { headers, ..backend(spec, namespace, weight, effect, warnings) })
+        Ok(RouteBackend { headers, ..backend(spec, namespace, weight, effect, warnings) })
     });
     let backends = backends.collect::<Result<Vec<_>, _>>()?;
     let matches = if matches.is_empty() { vec![Match::default()] } else { matches };
     let timeouts = spec.timeouts.unwrap_or(Timeouts { request: None, backend_request: None });
     let limit = |field, text: Option<String>| text.map(|text| duration(field, &text)).transpose().map(Option::flatten);
-    let mut rule = Rule {
+    let mut rule = RouteRule {
         timeout: limit("timeouts.request", timeouts.request)?,
         attempt_timeout: limit("timeouts.backendRequest", timeouts.backend_request)?,
         retry: spec.retry.map(|spec| retry(spec, warnings)).transpose()?,
-        ..Rule::new(matches, Action::Forward(backends))
+        ..RouteRule::new(matches, RouteAction::Forward(backends))
     };
     if rule.timeout.is_some_and(|timeout| rule.attempt_timeout > Some(timeout)) {
         let reason = "timeouts.backendRequest: an attempt cannot take longer than the request";
@@ -195,7 +195,7 @@ fn named(
     spec: NamedValue,
     field: &str,
     name: impl Fn(&str) -> Result<String, Invalid>,
-) -> Result<Condition, FieldError> {
+) -> Result<NameValueMatch, FieldError> {
     let NamedValue { r#type, name: given, value } = spec;
     let wrong = |error: Invalid| FieldError::about(&given, format!("{field}: the value of {given:?}: {error}"));
     valid::value(&value).map_err(wrong)?;
@@ -207,17 +207,17 @@ fn named(
             return Err(FieldError::about(other, reason));
         }
     };
-    Ok(Condition { name: checked(field, &given, name(&given))?, value })
+    Ok(NameValueMatch { name: checked(field, &given, name(&given))?, value })
 }
 
-/// Reads a backend. An invalid one is replaced by [`Backend::invalid`], and reported with its `effect`.
-fn backend(spec: BackendRef, own: &Label, weight: u32, effect: &str, warnings: &mut Vec<FieldError>) -> Backend {
+/// Reads a backend. An invalid one is replaced by [`RouteBackend::invalid`], and reported with its `effect`.
+fn backend(spec: BackendRef, own: &Label, weight: u32, effect: &str, warnings: &mut Vec<FieldError>) -> RouteBackend {
     match service(spec, own) {
-        Ok((service, port)) => Backend::new(service, port, weight),
+        Ok((service, port)) => RouteBackend::new(service, port, weight),
         Err(error) => {
             let reason = format!("{}; {effect}", error.reason);
-            warnings.push(FieldError { reason, ..error }.with_cause(Cause::InvalidBackend));
-            Backend::invalid(weight)
+            warnings.push(FieldError { reason, ..error }.with_cause(ProblemCause::InvalidBackend));
+            RouteBackend::invalid(weight)
         }
     }
 }

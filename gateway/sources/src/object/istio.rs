@@ -5,8 +5,8 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_model::name::{Label, ServiceName};
-use isthmus_model::rules::http::variables::{self, Part};
-use isthmus_model::rules::http::{CHANGES_MAX, Field, HeaderChange, HostPattern, WEIGHT_MAX, valid};
+use isthmus_model::rules::http::variables::{self, ValueSegment};
+use isthmus_model::rules::http::{CHANGES_MAX, HeaderChange, HeaderField, HostPattern, WEIGHT_MAX, valid};
 use isthmus_model::rules::text::{ANYTHING, TextMatch, escape};
 use serde::{Deserialize, Serialize};
 
@@ -93,13 +93,13 @@ impl StringMatch {
 
 /// Parses a duration in protobuf's JSON form, such as `0.5s`, or in Go's, such as `1m30s`.
 pub(super) fn duration(field: &str, text: &str) -> Result<Duration, FieldError> {
-    let duration = any_duration(field, text)?;
+    let duration = unbounded_duration(field, text)?;
     valid::timeout(duration).map_err(|error| FieldError::about(text, format!("{field}: {text:?}: {error}")))?;
     Ok(duration)
 }
 
 /// Like [`duration`], but without the upper bound for timeouts.
-pub(super) fn any_duration(field: &str, text: &str) -> Result<Duration, FieldError> {
+pub(super) fn unbounded_duration(field: &str, text: &str) -> Result<Duration, FieldError> {
     let wrong = || FieldError::about(text, format!("{field}: {text:?} is not a duration: write 10s, 0.5s or 1m30s"));
     let (mut rest, mut millis) = (text, 0.0_f64);
     while !rest.is_empty() {
@@ -137,7 +137,7 @@ impl Percent {
 /// Changes to request and response headers.
 #[derive(Default, Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Headers {
+pub(super) struct HeadersSpec {
     #[serde(default)]
     request: HeaderOperations,
     #[serde(default)]
@@ -155,7 +155,7 @@ struct HeaderOperations {
     remove: Vec<String>,
 }
 
-impl Headers {
+impl HeadersSpec {
     /// Removes and returns the host to set on requests, because it is not a regular header in HTTP/2.
     pub(super) fn take_host(&mut self) -> Option<String> {
         let set = &mut self.request.set;
@@ -179,22 +179,22 @@ impl HeaderOperations {
         let name = |name: &str| {
             valid::writable(name).map_err(|error| FieldError::about(name, format!("headers: {name:?}: {error}")))
         };
-        let is_variable = |part| !matches!(part, Part::Text(_));
+        let is_variable = |part| !matches!(part, ValueSegment::Text(_));
         let has_variables =
             set.values().chain(add.values()).any(|value| variables::split_value(value).any(is_variable));
-        let fields = |all: BTreeMap<String, String>| -> Result<Vec<Field>, FieldError> {
+        let fields = |all: BTreeMap<String, String>| -> Result<Vec<HeaderField>, FieldError> {
             let field = |(key, value): (String, String)| {
                 valid::value(&value)
                     .map_err(|error| FieldError::about(&key, format!("headers: the value of {key:?}: {error}")))?;
-                if let Some(Part::Unknown(variable)) =
-                    variables::split_value(&value).find(|part| matches!(part, Part::Unknown(_)))
+                if let Some(ValueSegment::Unknown(variable)) =
+                    variables::split_value(&value).find(|part| matches!(part, ValueSegment::Unknown(_)))
                 {
                     let known = variables::KNOWN;
                     let reason = format!("headers: %{variable}% in {key:?} is not supported; variables are {known}");
                     return Err(FieldError::about(&key, reason));
                 }
                 let value = if has_variables { value } else { value.replace("%%", "%") };
-                Ok(Field { name: name(&key)?, value })
+                Ok(HeaderField { name: name(&key)?, value })
             };
             all.into_iter().map(field).collect()
         };

@@ -7,7 +7,7 @@ use std::collections::BTreeMap;
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::RouteKind;
 use isthmus_model::rules::ingress::{
-    Authority, ClientMode, ClientValidation, IngressGateway, IngressListener, ListenerProtocol, Refusal,
+    CaBundleRef, ClientMode, ClientValidation, IngressGateway, IngressListener, ListenerProtocol, StatusReason,
 };
 use isthmus_model::view::ISTIO_PORT_OFFSET;
 use serde::{Deserialize, Serialize};
@@ -104,13 +104,13 @@ pub(crate) fn convert(
                 let reason = format!(
                     "the selector {label}: {value} chooses another gateway: use istio: ingressgateway, or `ingress_labels` of gateway.yaml"
                 );
-                listener.protocol = Err(Refusal::new("UnsupportedValue", reason));
+                listener.protocol = Err(StatusReason::new("UnsupportedValue", reason));
             }
             let needs_more = listener.clients.is_some()
                 || matches!(listener.protocol, Ok(ListenerProtocol::Tcp | ListenerProtocol::Tls));
             if needs_more && !options.has_gateways {
                 let reason = "the ingress of gateway.yaml has no ports for TCP, and checks no certificates of clients";
-                listener.protocol = Err(Refusal::new("UnsupportedValue", reason.to_owned()));
+                listener.protocol = Err(StatusReason::new("UnsupportedValue", reason.to_owned()));
             }
             let closed = server
                 .tls
@@ -166,17 +166,17 @@ impl TlsSpec {
     }
 
     /// Returns the objects with the clients' authorities.
-    fn authorities(&self, own: &Label) -> Vec<Authority> {
+    fn authorities(&self, own: &Label) -> Vec<CaBundleRef> {
         if self.closed().is_some() {
             return Vec::new();
         }
         let named = |name: &str| NamespacedName { namespace: own.clone(), name: name.to_owned() };
         let Some(name) = &self.ca_cert_credential_name else {
-            return self.secrets().take(1).map(|name| Authority::BesideSecret(named(name))).collect();
+            return self.secrets().take(1).map(|name| CaBundleRef::BesideSecret(named(name))).collect();
         };
         vec![match name.strip_prefix(&format!("configmap://{own}/")) {
-            Some(map) => Authority::ConfigMap(named(map)),
-            None => Authority::Secret(named(name)),
+            Some(map) => CaBundleRef::ConfigMap(named(map)),
+            None => CaBundleRef::Secret(named(name)),
         }]
     }
 }
@@ -198,7 +198,8 @@ fn listener(server: &ServerSpec, host: &str, own: &Label) -> IngressListener {
         _ => tls.served(&server.port.protocol),
     };
     let mode = served.as_ref().ok().and_then(|(_, mode)| *mode);
-    let protocol = served.map(|(protocol, _)| protocol).map_err(|message| Refusal::new("UnsupportedValue", message));
+    let protocol =
+        served.map(|(protocol, _)| protocol).map_err(|message| StatusReason::new("UnsupportedValue", message));
     let port = match (server.port.number, &protocol) {
         (8080, Ok(ListenerProtocol::Http)) | (8443, Ok(ListenerProtocol::Https | ListenerProtocol::Passthrough)) => {
             server.port.number - ISTIO_PORT_OFFSET

@@ -1,6 +1,6 @@
 //! Classifies manifests by `apiVersion` and `kind`.
 
-use super::Kind;
+use super::ObjectKind;
 
 /// The most missing, wrong, transposed or extra letters in a misspelt kind.
 const TYPOS_MAX: usize = 2;
@@ -8,14 +8,14 @@ const TYPOS_MAX: usize = 2;
 /// The classification of a kind.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) enum Class {
-    Catalog(Kind),
+    Catalog(ObjectKind),
     /// A list, with the `kind` of its items if they omit it.
     List(Option<String>),
     Unused,
     /// A catalog kind in an unsupported version, with the `apiVersion` to use instead.
-    WrongVersion(Kind, &'static str),
+    WrongVersion(ObjectKind, &'static str),
     /// A probable typo for a catalog kind, with the correct spelling.
-    Misspelt(Kind, &'static str),
+    Misspelt(ObjectKind, &'static str),
     /// An unknown kind of a group that is read, or a probable typo for a built-in kind.
     Unknown,
     /// A kind of other software.
@@ -23,99 +23,129 @@ pub(super) enum Class {
 }
 
 /// The kinds of the catalog: group, kind, supported versions with the newest last, and the `apiVersion` to recommend.
-pub(crate) const CATALOG_KINDS: &[(&str, &str, &[&str], &str, Kind)] = &[
-    ("", "Service", &["v1"], "v1", Kind::Service),
-    ("", "Namespace", &["v1"], "v1", Kind::Namespace),
-    ("", "Endpoints", &["v1"], "v1", Kind::Endpoints),
-    ("discovery.k8s.io", "EndpointSlice", &["v1"], "discovery.k8s.io/v1", Kind::EndpointSlice),
+pub(crate) const CATALOG_KINDS: &[(&str, &str, &[&str], &str, ObjectKind)] = &[
+    ("", "Service", &["v1"], "v1", ObjectKind::Service),
+    ("", "Namespace", &["v1"], "v1", ObjectKind::Namespace),
+    ("", "Endpoints", &["v1"], "v1", ObjectKind::Endpoints),
+    ("discovery.k8s.io", "EndpointSlice", &["v1"], "discovery.k8s.io/v1", ObjectKind::EndpointSlice),
     (
         "multicluster.x-k8s.io",
         "ServiceExport",
         &["v1alpha1", "v1beta1"],
         "multicluster.x-k8s.io/v1beta1",
-        Kind::ServiceExport,
+        ObjectKind::ServiceExport,
     ),
-    ("gateway.networking.k8s.io", "GRPCRoute", &["v1"], "gateway.networking.k8s.io/v1", Kind::GrpcRoute),
-    ("gateway.networking.k8s.io", "HTTPRoute", &["v1beta1", "v1"], "gateway.networking.k8s.io/v1", Kind::HttpRoute),
+    ("gateway.networking.k8s.io", "GRPCRoute", &["v1"], "gateway.networking.k8s.io/v1", ObjectKind::GrpcRoute),
+    (
+        "gateway.networking.k8s.io",
+        "HTTPRoute",
+        &["v1beta1", "v1"],
+        "gateway.networking.k8s.io/v1",
+        ObjectKind::HttpRoute,
+    ),
     (
         "gateway.networking.k8s.io",
         "TLSRoute",
         &["v1alpha2", "v1alpha3", "v1"],
         "gateway.networking.k8s.io/v1",
-        Kind::TlsRoute,
+        ObjectKind::TlsRoute,
     ),
-    ("gateway.networking.k8s.io", "TCPRoute", &["v1alpha2", "v1"], "gateway.networking.k8s.io/v1", Kind::TcpRoute),
+    (
+        "gateway.networking.k8s.io",
+        "TCPRoute",
+        &["v1alpha2", "v1"],
+        "gateway.networking.k8s.io/v1",
+        ObjectKind::TcpRoute,
+    ),
     (
         "gateway.networking.k8s.io",
         "ReferenceGrant",
         &["v1beta1", "v1"],
         "gateway.networking.k8s.io/v1beta1",
-        Kind::ReferenceGrant,
+        ObjectKind::ReferenceGrant,
     ),
     (
         "networking.istio.io",
         "VirtualService",
         &["v1alpha3", "v1beta1", "v1"],
         "networking.istio.io/v1",
-        Kind::VirtualService,
+        ObjectKind::VirtualService,
     ),
     (
         "networking.istio.io",
         "DestinationRule",
         &["v1alpha3", "v1beta1", "v1"],
         "networking.istio.io/v1",
-        Kind::DestinationRule,
+        ObjectKind::DestinationRule,
     ),
-    ("networking.istio.io", "Gateway", &["v1alpha3", "v1beta1", "v1"], "networking.istio.io/v1", Kind::IstioGateway),
+    (
+        "networking.istio.io",
+        "Gateway",
+        &["v1alpha3", "v1beta1", "v1"],
+        "networking.istio.io/v1",
+        ObjectKind::IstioGateway,
+    ),
     (
         "gateway.envoyproxy.io",
         "BackendTrafficPolicy",
         &["v1alpha1"],
         "gateway.envoyproxy.io/v1alpha1",
-        Kind::BackendTrafficPolicy,
+        ObjectKind::BackendTrafficPolicy,
     ),
     (
         "gateway.envoyproxy.io",
         "EnvoyExtensionPolicy",
         &["v1alpha1"],
         "gateway.envoyproxy.io/v1alpha1",
-        Kind::ExtensionPolicy,
+        ObjectKind::ExtensionPolicy,
     ),
     (
         "gateway.networking.k8s.io",
         "BackendTLSPolicy",
         &["v1alpha3", "v1"],
         "gateway.networking.k8s.io/v1",
-        Kind::BackendTlsPolicy,
+        ObjectKind::BackendTlsPolicy,
     ),
-    ("", "ConfigMap", &["v1"], "v1", Kind::ConfigMap),
-    ("", "Secret", &["v1"], "v1", Kind::Secret),
+    ("", "ConfigMap", &["v1"], "v1", ObjectKind::ConfigMap),
+    ("", "Secret", &["v1"], "v1", ObjectKind::Secret),
     (
         "networking.istio.io",
         "ServiceEntry",
         &["v1alpha3", "v1beta1", "v1"],
         "networking.istio.io/v1",
-        Kind::ServiceEntry,
+        ObjectKind::ServiceEntry,
     ),
-    ("networking.istio.io", "Sidecar", &["v1alpha3", "v1beta1", "v1"], "networking.istio.io/v1", Kind::Sidecar),
+    ("networking.istio.io", "Sidecar", &["v1alpha3", "v1beta1", "v1"], "networking.istio.io/v1", ObjectKind::Sidecar),
     (
         "networking.istio.io",
         "WorkloadEntry",
         &["v1alpha3", "v1beta1", "v1"],
         "networking.istio.io/v1",
-        Kind::WorkloadEntry,
+        ObjectKind::WorkloadEntry,
     ),
-    ("security.istio.io", "AuthorizationPolicy", &["v1beta1", "v1"], "security.istio.io/v1", Kind::AuthorizationPolicy),
-    ("security.istio.io", "PeerAuthentication", &["v1beta1", "v1"], "security.istio.io/v1", Kind::PeerAuthentication),
+    (
+        "security.istio.io",
+        "AuthorizationPolicy",
+        &["v1beta1", "v1"],
+        "security.istio.io/v1",
+        ObjectKind::AuthorizationPolicy,
+    ),
+    (
+        "security.istio.io",
+        "PeerAuthentication",
+        &["v1beta1", "v1"],
+        "security.istio.io/v1",
+        ObjectKind::PeerAuthentication,
+    ),
     (
         "security.istio.io",
         "RequestAuthentication",
         &["v1beta1", "v1"],
         "security.istio.io/v1",
-        Kind::RequestAuthentication,
+        ObjectKind::RequestAuthentication,
     ),
-    ("telemetry.istio.io", "Telemetry", &["v1alpha1", "v1"], "telemetry.istio.io/v1", Kind::Telemetry),
-    ("extensions.istio.io", "WasmPlugin", &["v1alpha1"], "extensions.istio.io/v1alpha1", Kind::WasmPlugin),
+    ("telemetry.istio.io", "Telemetry", &["v1alpha1", "v1"], "telemetry.istio.io/v1", ObjectKind::Telemetry),
+    ("extensions.istio.io", "WasmPlugin", &["v1alpha1"], "extensions.istio.io/v1alpha1", ObjectKind::WasmPlugin),
 ];
 
 /// Kinds that deploy applications and do not affect reachability. They are listed individually rather than by group, so
@@ -187,7 +217,7 @@ pub(super) fn classify(api_version: &str, kind: &str) -> Class {
 }
 
 /// Returns the group, name and versions of a kind, the latest version last.
-pub(crate) fn served(kind: Kind) -> (&'static str, &'static str, &'static [&'static str]) {
+pub(crate) fn served(kind: ObjectKind) -> (&'static str, &'static str, &'static [&'static str]) {
     let known = CATALOG_KINDS.iter().find(|(.., known)| *known == kind);
     known.map(|(group, name, versions, ..)| (*group, *name, *versions)).expect("every kind is listed")
 }
@@ -204,15 +234,15 @@ mod tests {
     #[test]
     fn kinds_are_told_apart_by_group_and_version() {
         for (api_version, kind, class) in [
-            ("v1", "Service", Class::Catalog(Kind::Service)),
-            ("discovery.k8s.io/v1", "EndpointSlice", Class::Catalog(Kind::EndpointSlice)),
+            ("v1", "Service", Class::Catalog(ObjectKind::Service)),
+            ("discovery.k8s.io/v1", "EndpointSlice", Class::Catalog(ObjectKind::EndpointSlice)),
             (
                 "discovery.k8s.io/v1beta1",
                 "EndpointSlice",
-                Class::WrongVersion(Kind::EndpointSlice, "discovery.k8s.io/v1"),
+                Class::WrongVersion(ObjectKind::EndpointSlice, "discovery.k8s.io/v1"),
             ),
-            ("multicluster.x-k8s.io/v1alpha1", "ServiceExport", Class::Catalog(Kind::ServiceExport)),
-            ("multicluster.x-k8s.io/v1beta1", "ServiceExport", Class::Catalog(Kind::ServiceExport)),
+            ("multicluster.x-k8s.io/v1alpha1", "ServiceExport", Class::Catalog(ObjectKind::ServiceExport)),
+            ("multicluster.x-k8s.io/v1beta1", "ServiceExport", Class::Catalog(ObjectKind::ServiceExport)),
             ("v1", "List", Class::List(None)),
             ("v1", "ServiceList", Class::List(Some("Service".to_owned()))),
             ("discovery.k8s.io/v1", "EndpointSliceList", Class::List(Some("EndpointSlice".to_owned()))),
@@ -220,18 +250,22 @@ mod tests {
             ("apps/v1", "Deployment", Class::Unused),
             ("serving.knative.dev/v1", "Service", Class::Foreign),
             ("apps/v1", "Deploymnet", Class::Unknown),
-            ("v1", "Servce", Class::Misspelt(Kind::Service, "Service")),
-            ("v1", "service", Class::Misspelt(Kind::Service, "Service")),
-            ("multicluster.x-k8s.io/v1beta1", "ServiceExprot", Class::Misspelt(Kind::ServiceExport, "ServiceExport")),
-            ("gateway.networking.k8s.io/v1", "HTTPRoute", Class::Catalog(Kind::HttpRoute)),
-            ("gateway.networking.k8s.io/v1", "GRPCRoute", Class::Catalog(Kind::GrpcRoute)),
+            ("v1", "Servce", Class::Misspelt(ObjectKind::Service, "Service")),
+            ("v1", "service", Class::Misspelt(ObjectKind::Service, "Service")),
+            (
+                "multicluster.x-k8s.io/v1beta1",
+                "ServiceExprot",
+                Class::Misspelt(ObjectKind::ServiceExport, "ServiceExport"),
+            ),
+            ("gateway.networking.k8s.io/v1", "HTTPRoute", Class::Catalog(ObjectKind::HttpRoute)),
+            ("gateway.networking.k8s.io/v1", "GRPCRoute", Class::Catalog(ObjectKind::GrpcRoute)),
             ("gateway.networking.k8s.io/v1", "Gateway", Class::Unknown),
-            ("gateway.networking.k8s.io/v1alpha2", "TCPRoute", Class::Catalog(Kind::TcpRoute)),
-            ("gateway.networking.k8s.io/v1alpha3", "TLSRoute", Class::Catalog(Kind::TlsRoute)),
+            ("gateway.networking.k8s.io/v1alpha2", "TCPRoute", Class::Catalog(ObjectKind::TcpRoute)),
+            ("gateway.networking.k8s.io/v1alpha3", "TLSRoute", Class::Catalog(ObjectKind::TlsRoute)),
             ("gateway.networking.k8s.io/v1alpha2", "UDPRoute", Class::Unknown),
             ("gateway.networking.k8s.io/v1", "ListenerSet", Class::Unknown),
             ("networking.istio.io/v1", "EnvoyFilter", Class::Unknown),
-            ("networking.istio.io/v1", "ServiceEntri", Class::Misspelt(Kind::ServiceEntry, "ServiceEntry")),
+            ("networking.istio.io/v1", "ServiceEntri", Class::Misspelt(ObjectKind::ServiceEntry, "ServiceEntry")),
         ] {
             assert_eq!(classify(api_version, kind), class, "{api_version} {kind}");
         }

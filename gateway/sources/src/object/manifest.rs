@@ -50,7 +50,7 @@ pub(super) fn typed<T: DeserializeOwned + Serialize>(
     manifest: &Value,
     warnings: &mut Vec<FieldError>,
 ) -> Result<T, FieldError> {
-    let object: T = serde_path_to_error::deserialize(manifest).map_err(mistyped)?;
+    let object: T = serde_path_to_error::deserialize(manifest).map_err(type_error)?;
     let mut understood = serde_json::to_value(&object).map_err(|error| FieldError::new(error.to_string()))?;
     // This crate's types store metadata in a map that accepts any key. Remove unknown keys, so that they are reported
     // below.
@@ -65,7 +65,7 @@ pub(super) fn typed<T: DeserializeOwned + Serialize>(
     Ok(object)
 }
 
-pub(super) fn mistyped(error: serde_path_to_error::Error<serde_json::Error>) -> FieldError {
+pub(super) fn type_error(error: serde_path_to_error::Error<serde_json::Error>) -> FieldError {
     let name = |segment: &Segment| match segment {
         Segment::Seq { index } => index.to_string(),
         other => other.to_string(),

@@ -11,16 +11,16 @@ pub(super) const EXPORT_LABEL: &str = "isthmus.dev/export";
 
 /// The Services that a namespace exports.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Exporting {
+pub(crate) enum ExportMode {
     /// Every Service, unless its label is `false`.
     All,
     /// Only the Services whose label is `true`.
     Labeled,
 }
 
-impl Exporting {
+impl ExportMode {
     /// Reads the export mode from a namespace's labels. Returns `None` if the label is absent.
-    pub(crate) fn of(labels: &Labels) -> Result<Option<Self>, FieldError> {
+    pub(crate) fn from_labels(labels: &Labels) -> Result<Option<Self>, FieldError> {
         match labels.get(EXPORT_LABEL).map(String::as_str) {
             None => Ok(None),
             Some("all") => Ok(Some(Self::All)),
@@ -33,7 +33,7 @@ impl Exporting {
     }
 
     /// Whether a Service with these labels is exported.
-    pub(crate) fn covers(self, labels: &Labels) -> bool {
+    pub(crate) fn exports_service(self, labels: &Labels) -> bool {
         let own = labels.get(EXPORT_LABEL).map(String::as_str);
         match self {
             Self::All => own != Some("false"),

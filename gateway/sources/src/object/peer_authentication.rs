@@ -2,7 +2,9 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_model::rules::authorization::{AccessRules, Action, Operation, Rule, Source, ValueMatch};
+use isthmus_model::rules::authorization::{
+    AccessRules, AuthzAction, AuthzOperation, AuthzRule, AuthzSource, ValueMatch,
+};
 use isthmus_model::rules::pattern::Pattern;
 use serde::{Deserialize, Serialize};
 
@@ -33,7 +35,7 @@ const PORTS_MAX: usize = 64;
 
 /// The mutual TLS mode of a port.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(crate) enum Mode {
+pub(crate) enum MtlsModeSpec {
     /// Inherited from the wider scope.
     Unset,
     /// A sidecar of Istio expects plaintext only. For ours, the same as `Permissive`.
@@ -49,32 +51,36 @@ pub(crate) enum Mode {
 pub(crate) struct PeerAuthenticationRecord {
     /// The pods that the policy applies to; without labels, all pods in its namespace.
     pub(crate) selector: LabelSelector,
-    pub(crate) mode: Mode,
-    pub(crate) ports: BTreeMap<u16, Mode>,
+    pub(crate) mode: MtlsModeSpec,
+    pub(crate) ports: BTreeMap<u16, MtlsModeSpec>,
 }
 
 impl PeerAuthenticationRecord {
     /// Returns the fallback for an invalid policy, which requires mutual TLS.
     pub(crate) fn closed(selector: LabelSelector) -> Self {
-        Self { selector, mode: Mode::Strict, ports: BTreeMap::new() }
+        Self { selector, mode: MtlsModeSpec::Strict, ports: BTreeMap::new() }
     }
 
     /// Returns the rules that deny callers without an identity, if any port is strict. `wider` is the mode of the wider
     /// scope.
-    pub(crate) fn rules(&self, wider: Mode) -> Option<AccessRules> {
-        let resolved = |mode, wider| if mode == Mode::Unset { wider } else { mode };
+    pub(crate) fn rules(&self, wider: MtlsModeSpec) -> Option<AccessRules> {
+        let resolved = |mode, wider| if mode == MtlsModeSpec::Unset { wider } else { mode };
         let mode = resolved(self.mode, wider);
-        let is_other = |port: Mode| (resolved(port, mode) == Mode::Strict) != (mode == Mode::Strict);
+        let is_other =
+            |port: MtlsModeSpec| (resolved(port, mode) == MtlsModeSpec::Strict) != (mode == MtlsModeSpec::Strict);
         let others = self.ports.iter().filter(|(_, port)| is_other(**port)).map(|(port, _)| *port);
-        let ports = if mode == Mode::Strict { ValueMatch::none_of(others) } else { ValueMatch::any_of(others) };
-        if mode != Mode::Strict && !self.ports.values().any(|port| *port == Mode::Strict) {
+        let ports = if mode == MtlsModeSpec::Strict { ValueMatch::none_of(others) } else { ValueMatch::any_of(others) };
+        if mode != MtlsModeSpec::Strict && !self.ports.values().any(|port| *port == MtlsModeSpec::Strict) {
             return None;
         }
-        let operation = Operation { ports, ..Operation::default() };
-        let to = if operation == Operation::default() { Vec::new() } else { vec![operation] };
+        let operation = AuthzOperation { ports, ..AuthzOperation::default() };
+        let to = if operation == AuthzOperation::default() { Vec::new() } else { vec![operation] };
         // Plaintext callers belong to no cluster. `principals` would also match requests that gateways forward over mutual TLS.
-        let anonymous = Source { clusters: ValueMatch::none_of([Pattern::Any]), ..Source::default() };
-        Some(AccessRules { action: Action::Deny, rules: vec![Rule { from: vec![anonymous], to, ..Rule::default() }] })
+        let anonymous = AuthzSource { clusters: ValueMatch::none_of([Pattern::Any]), ..AuthzSource::default() };
+        Some(AccessRules {
+            action: AuthzAction::Deny,
+            rules: vec![AuthzRule { from: vec![anonymous], to, ..AuthzRule::default() }],
+        })
     }
 }
 
@@ -88,13 +94,13 @@ pub(crate) fn convert(
 ) -> Result<PeerAuthenticationRecord, FieldError> {
     let Spec { selector, mtls, port_level_mtls } = manifest.spec.unwrap_or_default();
     let mut mode = |mtls: Option<Mtls>| match mtls.and_then(|mtls| mtls.mode).as_deref() {
-        None | Some("UNSET") => Ok(Mode::Unset),
-        Some("STRICT") => Ok(Mode::Strict),
-        Some("PERMISSIVE") => Ok(Mode::Permissive),
+        None | Some("UNSET") => Ok(MtlsModeSpec::Unset),
+        Some("STRICT") => Ok(MtlsModeSpec::Strict),
+        Some("PERMISSIVE") => Ok(MtlsModeSpec::Permissive),
         Some("DISABLE") => {
             warnings
                 .push(FieldError::about("DISABLE", "mode DISABLE is read as PERMISSIVE: peers go on using mutual TLS"));
-            Ok(Mode::Disable)
+            Ok(MtlsModeSpec::Disable)
         }
         Some(other) => {
             let reason = format!("mode {other:?} is not known: use STRICT or PERMISSIVE");
@@ -113,10 +119,10 @@ pub(crate) fn convert(
             port.ok_or_else(|| FieldError::about(&text, format!("portLevelMtls: {text:?} is not a port number")))?;
         ports.insert(port, mode(Some(mtls))?);
     }
-    if selector.match_labels.is_empty() && ports.values().any(|mode| *mode != Mode::Strict) {
+    if selector.match_labels.is_empty() && ports.values().any(|mode| *mode != MtlsModeSpec::Strict) {
         let reason = "portLevelMtls without a selector has no effect, unless it is STRICT";
         warnings.push(FieldError::about("portLevelMtls", reason));
-        ports.retain(|_, mode| *mode == Mode::Strict);
+        ports.retain(|_, mode| *mode == MtlsModeSpec::Strict);
     }
     Ok(PeerAuthenticationRecord { selector, mode: whole, ports })
 }
@@ -125,7 +131,7 @@ pub(crate) fn convert(
 mod tests {
     use super::*;
 
-    fn record(mode: Mode, ports: &[(u16, Mode)]) -> PeerAuthenticationRecord {
+    fn record(mode: MtlsModeSpec, ports: &[(u16, MtlsModeSpec)]) -> PeerAuthenticationRecord {
         PeerAuthenticationRecord {
             mode,
             ports: ports.iter().copied().collect(),
@@ -134,7 +140,7 @@ mod tests {
     }
 
     /// The ports on which plaintext callers are denied: some, or all but some.
-    fn denied(record: &PeerAuthenticationRecord, wider: Mode) -> Option<(Vec<u16>, Vec<u16>)> {
+    fn denied(record: &PeerAuthenticationRecord, wider: MtlsModeSpec) -> Option<(Vec<u16>, Vec<u16>)> {
         let rules = record.rules(wider)?;
         let ports = rules.rules[0].to.first().map(|operation| operation.ports.clone()).unwrap_or_default();
         Some((ports.any_of, ports.none_of))
@@ -142,7 +148,7 @@ mod tests {
 
     #[test]
     fn the_narrower_scope_decides() {
-        use Mode::{Disable, Permissive, Strict, Unset};
+        use MtlsModeSpec::{Disable, Permissive, Strict, Unset};
         for (mode, ports, wider, expected) in [
             (Strict, &[][..], Permissive, Some((vec![], vec![]))),
             (Strict, &[(9090, Permissive)], Permissive, Some((vec![], vec![9090]))),

@@ -7,12 +7,12 @@ use std::time::Duration;
 use ipnet::IpNet;
 use isthmus_model::name::NamespacedName;
 use isthmus_model::rules::RouteName;
-use isthmus_model::rules::http::{CONDITIONS_MAX, Condition, LIMITS_MAX, Match, RateLimit, valid};
+use isthmus_model::rules::http::{CONDITIONS_MAX, LIMITS_MAX, Match, NameValueMatch, RateLimit, valid};
 use isthmus_model::rules::text::TextMatch;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::route_targets::{RouteTargets, TargetRef};
+use super::route_targets::{RouteTargetRef, RouteTargets};
 use super::{FieldError, ReadOptions};
 
 /// The manifest.
@@ -21,9 +21,9 @@ pub(crate) type Manifest = super::Manifest<Spec>;
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
 pub(crate) struct Spec {
-    target_ref: Option<TargetRef>,
+    target_ref: Option<RouteTargetRef>,
     #[serde(default)]
-    target_refs: Vec<TargetRef>,
+    target_refs: Vec<RouteTargetRef>,
     rate_limit: Option<RateLimitSpec>,
     /// Fields that have no effect.
     #[serde(flatten)]
@@ -220,7 +220,7 @@ fn select_header(limit: &mut RateLimit, spec: HeaderSpec) -> Result<(), FieldErr
         _ => return Err(wrong(&"use Exact or RegularExpression with a value, or Distinct without one")),
     };
     let conditions = if invert { &mut limit.of.without } else { &mut limit.of.headers };
-    conditions.push(Condition { name: header, value });
+    conditions.push(NameValueMatch { name: header, value });
     Ok(())
 }
 

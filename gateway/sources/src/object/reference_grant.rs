@@ -7,7 +7,7 @@ use isthmus_model::name::Label;
 use isthmus_model::rules::{RouteKind, RouteName};
 use serde::{Deserialize, Serialize};
 
-use super::{FieldError, Kind, label};
+use super::{FieldError, ObjectKind, label};
 
 /// The most entries in each list, as in the Gateway API.
 const ENTRIES_MAX: usize = 16;
@@ -19,13 +19,13 @@ pub(crate) type Manifest = super::Manifest<Spec>;
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(crate) struct Spec {
-    from: Vec<Referrer>,
+    from: Vec<GrantFromSpec>,
     to: Vec<Referred>,
 }
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct Referrer {
+struct GrantFromSpec {
     group: String,
     kind: String,
     namespace: String,
@@ -49,7 +49,7 @@ pub(crate) struct GrantRecord {
     /// The Gateways and ListenerSets, by kind and namespace.
     listeners: BTreeSet<(String, Label)>,
     /// The Secrets and ConfigMaps; `None` for all of a kind.
-    objects: BTreeSet<(Kind, Option<String>)>,
+    objects: BTreeSet<(ObjectKind, Option<String>)>,
 }
 
 impl GrantRecord {
@@ -60,7 +60,7 @@ impl GrantRecord {
     }
 
     /// Whether the Gateways or ListenerSets of `namespace` may use a Secret or ConfigMap.
-    pub(crate) fn permits_listeners(&self, kind: &str, namespace: &Label, of: Kind, name: &str) -> bool {
+    pub(crate) fn permits_listeners(&self, kind: &str, namespace: &Label, of: ObjectKind, name: &str) -> bool {
         self.listeners.contains(&(kind.to_owned(), namespace.clone()))
             && [None, Some(name.to_owned())].into_iter().any(|name| self.objects.contains(&(of, name)))
     }
@@ -80,8 +80,8 @@ pub(crate) fn convert(manifest: Manifest) -> Result<GrantRecord, FieldError> {
             ));
         }
     }
-    let is_ours = |one: &&Referrer| one.group == "gateway.networking.k8s.io";
-    let kind = |one: &Referrer| {
+    let is_ours = |one: &&GrantFromSpec| one.group == "gateway.networking.k8s.io";
+    let kind = |one: &GrantFromSpec| {
         let kind = RouteKind::ALL.into_iter().find(|kind| kind.text() == one.kind)?;
         (if kind == RouteKind::Virtual { one.group == "networking.istio.io" } else { is_ours(&one) }).then_some(kind)
     };
@@ -89,8 +89,8 @@ pub(crate) fn convert(manifest: Manifest) -> Result<GrantRecord, FieldError> {
     let listeners = listeners.map(|one| Ok((one.kind.clone(), label("spec.from.namespace", &one.namespace)?)));
     let listeners = listeners.collect::<Result<_, FieldError>>()?;
     let object = |one: &Referred| match (one.group.as_str(), one.kind.as_str()) {
-        ("", "Secret") => Some((Kind::Secret, one.name.clone())),
-        ("", "ConfigMap") => Some((Kind::ConfigMap, one.name.clone())),
+        ("", "Secret") => Some((ObjectKind::Secret, one.name.clone())),
+        ("", "ConfigMap") => Some((ObjectKind::ConfigMap, one.name.clone())),
         _ => None,
     };
     let objects = to.iter().filter_map(object).collect();

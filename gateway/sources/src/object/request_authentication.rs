@@ -7,7 +7,7 @@ use isthmus_model::rules::authentication::{
 use isthmus_model::rules::http::valid;
 use serde::{Deserialize, Serialize};
 
-use super::target::{LabelSelector, Target, TargetRef};
+use super::target::{LabelSelector, PolicySelector, TargetRef};
 use super::{FieldError, ReadOptions};
 use crate::jwks;
 
@@ -37,7 +37,7 @@ struct RuleSpec {
     jwks_uri: Option<String>,
     jwks: Option<String>,
     #[serde(default)]
-    from_headers: Vec<FromHeader>,
+    from_headers: Vec<JwtHeaderSpec>,
     #[serde(default)]
     from_params: Vec<String>,
     #[serde(default)]
@@ -53,7 +53,7 @@ struct RuleSpec {
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct FromHeader {
+struct JwtHeaderSpec {
     name: String,
     #[serde(default)]
     prefix: String,
@@ -69,13 +69,13 @@ struct OutputClaim {
 /// A RequestAuthentication.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TokenRecord {
-    pub(crate) target: Target,
+    pub(crate) target: PolicySelector,
     pub(crate) rules: Vec<JwtRule>,
 }
 
 impl TokenRecord {
     /// Returns the fallback for an invalid policy, under which no token is valid.
-    pub(crate) fn closed(target: Target) -> Self {
+    pub(crate) fn closed(target: PolicySelector) -> Self {
         let no_issuer = JwtRule {
             issuer: String::new(),
             audiences: Vec::new(),
@@ -106,7 +106,8 @@ pub(crate) fn convert(
     warnings: &mut Vec<FieldError>,
 ) -> Result<TokenRecord, FieldError> {
     let Spec { selector, target_refs, target_ref, jwt_rules } = manifest.spec.unwrap_or_default();
-    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
+    let target =
+        PolicySelector::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
     if jwt_rules.len() > RULES_MAX {
         let reason = format!("jwtRules has {} rules, {RULES_MAX} at most are possible", jwt_rules.len());
         return Err(FieldError::about("jwtRules", reason));
@@ -135,7 +136,7 @@ fn rule(spec: RuleSpec, warnings: &mut Vec<FieldError>) -> Result<JwtRule, Field
     let writable =
         |name: &str| valid::writable(name).map_err(|error| FieldError::about(name, format!("{name:?}: {error}")));
     let mut places = Vec::new();
-    for FromHeader { name, prefix } in from_headers {
+    for JwtHeaderSpec { name, prefix } in from_headers {
         places.push(TokenPlace::Header(header(name)?, prefix.clone()));
     }
     places.extend(from_params.iter().cloned().map(TokenPlace::Parameter));

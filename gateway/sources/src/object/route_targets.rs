@@ -10,7 +10,7 @@ use super::{FieldError, ReadOptions};
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(super) struct TargetRef {
+pub(super) struct RouteTargetRef {
     group: String,
     kind: String,
     name: String,
@@ -29,12 +29,12 @@ pub(crate) struct RouteTargets {
 
 impl RouteTargets {
     pub(super) fn read(
-        targets: impl Iterator<Item = TargetRef>,
+        targets: impl Iterator<Item = RouteTargetRef>,
         namespace: &Label,
         created: i64,
         options: &ReadOptions,
     ) -> Result<Self, FieldError> {
-        let targets: Vec<TargetRef> = targets.collect();
+        let targets: Vec<RouteTargetRef> = targets.collect();
         if targets.len() > PARENTS_MAX {
             return Err(FieldError::about("targetRefs", format!("targetRefs: {PARENTS_MAX} at most are possible")));
         }
@@ -60,7 +60,7 @@ impl RouteTargets {
         let spec = &manifest["spec"];
         let targets = spec["targetRefs"].as_array().into_iter().flatten().chain(spec.get("targetRef"));
         let read = |target: &Value| {
-            let target = TargetRef { section_name: None, ..TargetRef::deserialize(target).ok()? };
+            let target = RouteTargetRef { section_name: None, ..RouteTargetRef::deserialize(target).ok()? };
             Self::read(std::iter::once(target), namespace, 0, options).ok()
         };
         let mut all = Self { routes: Vec::new(), gateways: Vec::new(), created: 0 };
@@ -73,8 +73,8 @@ impl RouteTargets {
 }
 
 /// Returns a target's route kind (`None` for a Gateway) and its name.
-fn read_target(target: TargetRef, namespace: &Label) -> Result<(Option<RouteKind>, NamespacedName), FieldError> {
-    let TargetRef { group, kind, name, section_name } = target;
+fn read_target(target: RouteTargetRef, namespace: &Label) -> Result<(Option<RouteKind>, NamespacedName), FieldError> {
+    let RouteTargetRef { group, kind, name, section_name } = target;
     let kind = match (group.as_str(), kind.as_str()) {
         ("gateway.networking.k8s.io", "HTTPRoute") => Some(RouteKind::Http),
         ("gateway.networking.k8s.io", "GRPCRoute") => Some(RouteKind::Grpc),

@@ -7,7 +7,8 @@ use std::sync::Arc;
 use isthmus_model::name::LABEL_LEN_MAX;
 use isthmus_model::service::selection::{LABEL_TEXT_LEN_MAX, LABELS_MAX};
 use isthmus_model::service::{
-    AppProtocol, HealthCheck, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, Transport, TunnelRules,
+    AppProtocol, HealthCheck, OtherPort, PORTS_PER_SERVICE_MAX, ServicePort, ServiceSettings, TransportProtocol,
+    TunnelRules,
 };
 use k8s_openapi::api::core::v1::{Service, ServicePort as PortSpec, ServiceSpec};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -89,7 +90,7 @@ pub(crate) fn convert(
             return Err(FieldError::about(name, format!("two ports have the name {name:?}")));
         }
         if !is_tcp(spec.protocol.as_deref()) {
-            settings.other_ports.extend(other_port(spec, name, number, warnings)?);
+            settings.other_ports.extend(non_tcp_port(spec, name, number, warnings)?);
             continue;
         }
         if !numbers.insert(number) {
@@ -107,14 +108,14 @@ pub(crate) fn convert(
     settings.other_ports.sort();
     let annotations = service.metadata.annotations.as_ref();
     let fails_over = fails_over(annotations, warnings);
-    if switch(annotations, ServiceSettings::BROWNOUT_FAILOVER, warnings) == Some(false) {
+    if bool_annotation(annotations, ServiceSettings::BROWNOUT_FAILOVER, warnings) == Some(false) {
         settings.annotations.insert(ServiceSettings::BROWNOUT_FAILOVER.to_owned(), false.to_string());
     }
     let subset_labels = subset_labels(annotations, warnings);
     let health = annotations.and_then(|annotations| annotations.get(HEALTH_CHECK_ANNOTATION));
     let health = health.map(|text| health::read(text, &ports)).transpose()?.map(Arc::new);
     Ok(ServiceRecord {
-        tunnels: tunnels(given, &ports, annotations, warnings),
+        tunnels: tunnel_rules(given, &ports, annotations, warnings),
         ports,
         targets: targets(spec),
         labels,
@@ -128,7 +129,7 @@ pub(crate) fn convert(
 }
 
 /// Reads a port whose protocol is not TCP, and reports that it is left out.
-fn other_port(
+fn non_tcp_port(
     spec: &PortSpec,
     name: Option<&str>,
     port: u16,
@@ -136,8 +137,8 @@ fn other_port(
 ) -> Result<Option<OtherPort>, FieldError> {
     let protocol = spec.protocol.as_deref().unwrap_or_default();
     let transport = match protocol {
-        "UDP" => Some(Transport::Udp),
-        "SCTP" => Some(Transport::Sctp),
+        "UDP" => Some(TransportProtocol::Udp),
+        "SCTP" => Some(TransportProtocol::Sctp),
         _ => None,
     };
     let name = name.map(|name| label("spec.ports.name", name)).transpose()?;
@@ -175,19 +176,23 @@ fn fails_over(annotations: Option<&BTreeMap<String, String>>, warnings: &mut Vec
 }
 
 /// Reads an annotation that is `true` or `false`.
-fn switch(annotations: Option<&BTreeMap<String, String>>, name: &str, warnings: &mut Vec<FieldError>) -> Option<bool> {
+fn bool_annotation(
+    annotations: Option<&BTreeMap<String, String>>,
+    name: &str,
+    warnings: &mut Vec<FieldError>,
+) -> Option<bool> {
     let value = annotations?.get(name)?;
     let reason = || format!("annotation {name}: {value:?} is not supported: use \"true\" or \"false\"");
     value.parse().inspect_err(|_| warnings.push(FieldError::about(value, reason()))).ok()
 }
 
-fn tunnels(
+fn tunnel_rules(
     given: &[PortSpec],
     ports: &[ServicePort],
     annotations: Option<&BTreeMap<String, String>>,
     warnings: &mut Vec<FieldError>,
 ) -> Option<Arc<TunnelRules>> {
-    let mut is_on = |name| switch(annotations, name, warnings) == Some(true);
+    let mut is_on = |name| bool_annotation(annotations, name, warnings) == Some(true);
     let (is_forward_proxy, closes_connections) = (is_on(FORWARD_PROXY_ANNOTATION), is_on(CLOSE_CONNECTIONS_ANNOTATION));
     let stated = given.iter().filter(|spec| spec.app_protocol.is_some() && is_tcp(spec.protocol.as_deref()));
     let is_stated = |port: &u16| stated.clone().any(|spec| spec.port == i32::from(*port));

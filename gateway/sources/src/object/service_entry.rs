@@ -17,9 +17,9 @@ use serde::{Deserialize, Serialize};
 
 use super::istio::{WorkloadSelector, export_to};
 use super::service::port_number;
-use super::workload_entry::Workload;
+use super::workload_entry::WorkloadEntrySpec;
 use super::{FieldError, ISTIO_TLS_LABEL, ReadOptions};
-use crate::problem::Cause;
+use crate::problem::ProblemCause;
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Spec>;
@@ -36,7 +36,7 @@ pub(crate) struct Spec {
     #[serde(default)]
     resolution: Resolution,
     #[serde(default)]
-    endpoints: Vec<Workload>,
+    endpoints: Vec<WorkloadEntrySpec>,
     workload_selector: Option<WorkloadSelector>,
     #[serde(default)]
     export_to: Vec<String>,
@@ -47,7 +47,8 @@ pub(crate) struct Spec {
 impl Spec {
     /// Whether its instances may have sidecars, with which Istio would use mutual TLS.
     fn may_have_sidecars(&self) -> bool {
-        let has_one = |one: &Workload| one.service_account.is_some() || one.labels.contains_key(ISTIO_TLS_LABEL.0);
+        let has_one =
+            |one: &WorkloadEntrySpec| one.service_account.is_some() || one.labels.contains_key(ISTIO_TLS_LABEL.0);
         matches!(self.location, Some(Location::MeshInternal))
             && (self.workload_selector.is_some() || self.endpoints.iter().any(has_one))
     }
@@ -122,7 +123,7 @@ pub(crate) fn convert(
     if rules.has_istio && spec.may_have_sidecars() {
         let reason = "MESH_INTERNAL: its instances are called in plaintext, which STRICT mode refuses: \
                       let a Service select them instead";
-        warnings.push(FieldError::about("MESH_INTERNAL", reason).with_cause(Cause::PlaintextEntry));
+        warnings.push(FieldError::about("MESH_INTERNAL", reason).with_cause(ProblemCause::PlaintextEntry));
     }
     let has_servers = !spec.endpoints.is_empty() || spec.workload_selector.is_some();
     match spec.resolution {
@@ -234,7 +235,7 @@ fn port(spec: &PortSpec, warnings: &mut Vec<FieldError>) -> Result<Option<Extern
 }
 
 fn endpoint(
-    spec: &Workload,
+    spec: &WorkloadEntrySpec,
     port_names: &BTreeMap<String, u16>,
     rules: &ReadOptions,
     warnings: &mut Vec<FieldError>,
@@ -267,7 +268,7 @@ mod tests {
     use isthmus_model::rules::tenancy::TrustedNamespaces;
     use serde_json::{Value, json};
 
-    use super::super::{Kind, Object, ObjectKey, check};
+    use super::super::{Object, ObjectKey, ObjectKind, check};
     use super::*;
 
     fn read(spec: Value) -> Result<ExternalHost, String> {
@@ -276,7 +277,7 @@ mod tests {
             "metadata": {"name": "payments", "namespace": "shop"}, "spec": spec,
         });
         let namespace = "shop".parse().expect("valid");
-        let key = ObjectKey { kind: Kind::ServiceEntry, namespace, name: "payments".to_owned() };
+        let key = ObjectKey { kind: ObjectKind::ServiceEntry, namespace, name: "payments".to_owned() };
         let checked = check(&key, &manifest, &ReadOptions::default(), &mut Vec::new());
         checked.map_err(|remark| remark.reason).map(|object| match object {
             Object::ServiceEntry(record) => record.entry,

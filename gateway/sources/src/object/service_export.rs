@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use isthmus_model::service::{Claim, EXPORT_TO_MAX, ExportTo, ServiceSettings};
+use isthmus_model::service::{EXPORT_TO_MAX, ExportTo, ServiceSettings, TrafficClaim};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 
@@ -45,7 +45,7 @@ struct ExportSpec {
 pub(crate) struct ExportRecord {
     pub(crate) labels: BTreeMap<String, String>,
     pub(crate) annotations: BTreeMap<String, String>,
-    pub(crate) claim: Option<Claim>,
+    pub(crate) claim: Option<TrafficClaim>,
     pub(crate) has_cluster_name: bool,
     pub(crate) export_to: Option<Arc<ExportTo>>,
 }
@@ -53,9 +53,9 @@ pub(crate) struct ExportRecord {
 impl ExportRecord {
     /// Returns a restrictive fallback for an invalid export that sets a share, a priority or `export-to`. Without it, a
     /// namespace label could export a standby site's service to all clusters.
-    pub(super) fn last_resort(manifest: &Value) -> Option<Self> {
+    pub(super) fn fallback(manifest: &Value) -> Option<Self> {
         let stated = |name: &str| manifest["metadata"]["annotations"].get(name);
-        let claim = stated(SHARE_ANNOTATION).or(stated(PRIORITY_ANNOTATION)).map(|_| Claim::Share(0));
+        let claim = stated(SHARE_ANNOTATION).or(stated(PRIORITY_ANNOTATION)).map(|_| TrafficClaim::Share(0));
         let export_to = stated(EXPORT_TO_ANNOTATION).map(|value| export_to(value, &mut Vec::new()));
         Some(Self { claim, export_to, ..Self::default() }).filter(|record| *record != Self::default())
     }
@@ -70,8 +70,8 @@ pub(crate) fn convert(export: ServiceExport, warnings: &mut Vec<FieldError>) -> 
     let text = |name| own.get(name).map(|value| value.as_str().map_or_else(|| value.to_string(), str::to_owned));
     let claim = match (text(SHARE_ANNOTATION), text(PRIORITY_ANNOTATION)) {
         (None, None) => None,
-        (Some(text), None) => Some(share(&text)?),
-        (None, Some(text)) => Some(priority(&text)?),
+        (Some(text), None) => Some(parse_share(&text)?),
+        (None, Some(text)) => Some(parse_priority(&text)?),
         (Some(_), Some(_)) => return Err(FieldError::about("priority", "set either a share or a priority, not both")),
     };
     let has_cluster_name = text(CLUSTER_NAME_ANNOTATION).is_some_and(|text| {
@@ -120,19 +120,20 @@ fn export_to(value: &Value, warnings: &mut Vec<FieldError>) -> Arc<ExportTo> {
 }
 
 /// Reads a percentage with one decimal at most: `10`, `10%`, `0.5`.
-fn share(text: &str) -> Result<Claim, FieldError> {
+fn parse_share(text: &str) -> Result<TrafficClaim, FieldError> {
     let number = text.strip_suffix('%').unwrap_or(text).trim();
     let (whole, tenth) = number.split_once('.').unwrap_or((number, "0"));
     let digits = Some(format!("{whole}{tenth}")).filter(|_| !whole.is_empty() && tenth.len() == 1);
-    let permille = digits.and_then(|digits| digits.parse().ok()).filter(|permille| *permille <= Claim::SHARE_MAX);
+    let permille =
+        digits.and_then(|digits| digits.parse().ok()).filter(|permille| *permille <= TrafficClaim::SHARE_MAX);
     let reason = || format!("share: {text:?} is not a percentage: write 0 to 100, with one decimal at most");
-    permille.map(Claim::Share).ok_or_else(|| FieldError::about("share", reason()))
+    permille.map(TrafficClaim::Share).ok_or_else(|| FieldError::about("share", reason()))
 }
 
-fn priority(text: &str) -> Result<Claim, FieldError> {
+fn parse_priority(text: &str) -> Result<TrafficClaim, FieldError> {
     let reason =
         || format!("priority: {text:?} is not a number from 0 to 255: write 1 for the active site, 2 for its standby");
-    text.trim().parse().map(Claim::Priority).map_err(|_| FieldError::about("priority", reason()))
+    text.trim().parse().map(TrafficClaim::Priority).map_err(|_| FieldError::about("priority", reason()))
 }
 
 fn texts(field: &str, given: Map<String, Value>, warnings: &mut Vec<FieldError>) -> BTreeMap<String, String> {
@@ -154,13 +155,13 @@ mod tests {
     use super::*;
 
     #[test]
-    fn shares_and_priorities_are_read_or_refused() {
+    fn valid_share_or_priority_is_parsed_and_invalid_value_is_refused() {
         for (annotations, expected) in [
             (json!({}), Ok(None)),
-            (json!({SHARE_ANNOTATION: "10"}), Ok(Some(Claim::Share(100)))),
-            (json!({SHARE_ANNOTATION: "0.5 %"}), Ok(Some(Claim::Share(5)))),
-            (json!({SHARE_ANNOTATION: 100}), Ok(Some(Claim::Share(1_000)))),
-            (json!({PRIORITY_ANNOTATION: "2"}), Ok(Some(Claim::Priority(2)))),
+            (json!({SHARE_ANNOTATION: "10"}), Ok(Some(TrafficClaim::Share(100)))),
+            (json!({SHARE_ANNOTATION: "0.5 %"}), Ok(Some(TrafficClaim::Share(5)))),
+            (json!({SHARE_ANNOTATION: 100}), Ok(Some(TrafficClaim::Share(1_000)))),
+            (json!({PRIORITY_ANNOTATION: "2"}), Ok(Some(TrafficClaim::Priority(2)))),
             (json!({SHARE_ANNOTATION: "100.1"}), Err(())),
             (json!({SHARE_ANNOTATION: "0.25"}), Err(())),
             (json!({SHARE_ANNOTATION: "-1"}), Err(())),
@@ -171,7 +172,7 @@ mod tests {
         ] {
             let manifest = json!({"apiVersion": "", "kind": "", "metadata": {"annotations": annotations}});
             let read = convert(ServiceExport::deserialize(&manifest).expect("an export"), &mut Vec::new());
-            assert!(read.is_ok() || ExportRecord::last_resort(&manifest).is_some(), "{annotations}");
+            assert!(read.is_ok() || ExportRecord::fallback(&manifest).is_some(), "{annotations}");
             assert_eq!(read.map(|record| record.claim).map_err(drop), expected, "{annotations}");
         }
     }

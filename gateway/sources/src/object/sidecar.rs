@@ -49,13 +49,13 @@ struct PortSpec {
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
 struct PolicySpec {
     #[serde(default)]
-    mode: Mode,
+    mode: OutboundMode,
     egress_proxy: Option<Value>,
 }
 
 #[derive(Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Mode {
+enum OutboundMode {
     /// The default, because it has the number 0 in Istio's schema.
     #[default]
     RegistryOnly,
@@ -69,7 +69,7 @@ pub(crate) struct SidecarRecord {
     pub(crate) created: i64,
     pub(crate) egress: Arc<Egress>,
     /// Whether the Sidecar sets `outboundTrafficPolicy`.
-    pub(crate) has_policy: bool,
+    pub(crate) has_outbound_policy: bool,
 }
 
 impl SidecarRecord {
@@ -81,7 +81,7 @@ impl SidecarRecord {
         restricts.then(|| Self {
             labels,
             created: i64::MIN,
-            has_policy: true,
+            has_outbound_policy: true,
             egress: Arc::new(Egress { registry_only: true, hosts: Vec::new() }),
         })
     }
@@ -120,10 +120,10 @@ pub(crate) fn convert(manifest: Manifest, warnings: &mut Vec<FieldError>) -> Res
     if hosts.len() > EGRESS_HOSTS_MAX {
         return Err(FieldError::about("egress", format!("egress.hosts: {EGRESS_HOSTS_MAX} at most are possible")));
     }
-    let has_policy = policy.is_some();
-    let registry_only = policy.is_some_and(|policy| policy.mode == Mode::RegistryOnly);
+    let has_outbound_policy = policy.is_some();
+    let registry_only = policy.is_some_and(|policy| policy.mode == OutboundMode::RegistryOnly);
     let labels = workload_selector.map(|selector| selector.labels).unwrap_or_default();
-    Ok(SidecarRecord { labels, created, has_policy, egress: Arc::new(Egress { registry_only, hosts }) })
+    Ok(SidecarRecord { labels, created, has_outbound_policy, egress: Arc::new(Egress { registry_only, hosts }) })
 }
 
 fn host(text: &str) -> Result<EgressHost, FieldError> {

@@ -3,12 +3,12 @@
 use serde::Deserialize;
 use serde_json::Value;
 
-use super::{DEFAULT_NAMESPACE, FieldError, Kind, ObjectKey, advice, backend_tls, check_name, kinds, label};
+use super::{DEFAULT_NAMESPACE, FieldError, ObjectKey, ObjectKind, advice, backend_tls, check_name, kinds, label};
 use crate::catalog::USE_WAYPOINT;
 
 /// The classification of a manifest.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Subject {
+pub(crate) enum ManifestClass {
     /// One of the kinds of the catalog.
     Known(ObjectKey),
     /// A list of manifests. The items of a typed list such as `ServiceList` omit their `kind`, which is given here.
@@ -25,7 +25,7 @@ pub(crate) enum Subject {
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Header {
+struct ManifestHeader {
     api_version: String,
     kind: String,
     metadata: Option<HeaderMetadata>,
@@ -41,33 +41,33 @@ struct HeaderMetadata {
 ///
 /// # Errors
 /// When these are missing or malformed.
-pub(crate) fn subject(manifest: &Value) -> Result<Subject, FieldError> {
+pub(crate) fn subject(manifest: &Value) -> Result<ManifestClass, FieldError> {
     if !manifest.is_object() {
         return Err(FieldError::new(
             "this is not a Kubernetes object: expected a mapping with apiVersion, kind and metadata",
         ));
     }
-    let header = Header::deserialize(manifest)
+    let header = ManifestHeader::deserialize(manifest)
         .map_err(|error| FieldError::new(format!("this is not a Kubernetes object: {error}")))?;
     let metadata = header.metadata.unwrap_or_default();
     let kind = match kinds::classify(&header.api_version, &header.kind) {
         // ConfigMaps without CA certificates configure applications.
-        kinds::Class::Catalog(Kind::ConfigMap) if backend_tls::authorities(manifest).is_none() => {
-            return Ok(Subject::Unused);
+        kinds::Class::Catalog(ObjectKind::ConfigMap) if backend_tls::authorities(manifest).is_none() => {
+            return Ok(ManifestClass::Unused);
         }
-        kinds::Class::Catalog(Kind::Secret) if super::wasm_plugin::logins(manifest).is_none() => {
-            return Ok(Subject::Unused);
+        kinds::Class::Catalog(ObjectKind::Secret) if super::wasm_plugin::logins(manifest).is_none() => {
+            return Ok(ManifestClass::Unused);
         }
-        kinds::Class::Catalog(Kind::Namespace)
+        kinds::Class::Catalog(ObjectKind::Namespace)
             if [USE_WAYPOINT, super::namespace::EXPORT_LABEL]
                 .iter()
                 .all(|name| manifest["metadata"]["labels"][name].is_null()) =>
         {
-            return Ok(Subject::Unused);
+            return Ok(ManifestClass::Unused);
         }
         kinds::Class::Catalog(kind) => kind,
-        kinds::Class::List(item) => return Ok(Subject::List(item)),
-        kinds::Class::Unused => return Ok(Subject::Unused),
+        kinds::Class::List(item) => return Ok(ManifestClass::List(item)),
+        kinds::Class::Unused => return Ok(ManifestClass::Unused),
         kinds::Class::WrongVersion(kind, expected) => {
             let reason = format!("{} {} is not supported: use apiVersion {expected}", header.api_version, header.kind);
             return broken(kind, metadata, FieldError::about(header.api_version, reason));
@@ -77,7 +77,7 @@ pub(crate) fn subject(manifest: &Value) -> Result<Subject, FieldError> {
             return broken(kind, metadata, FieldError::about(header.kind, reason));
         }
         class @ (kinds::Class::Unknown | kinds::Class::Foreign) => {
-            let Header { api_version, kind, .. } = header;
+            let ManifestHeader { api_version, kind, .. } = header;
             let advice = advice::of(&api_version, &kind, manifest);
             // Few kinds need no name. If the manifest has no other fields either, it is the start of a truncated file.
             let is_whole = manifest.as_object().is_some_and(|fields| {
@@ -90,30 +90,30 @@ pub(crate) fn subject(manifest: &Value) -> Result<Subject, FieldError> {
                 return Err(FieldError::about(kind, reason));
             };
             if class == kinds::Class::Foreign && advice.is_none() {
-                return Ok(Subject::Foreign(kind));
+                return Ok(ManifestClass::Foreign(kind));
             }
             let reason = format!(
                 "kind {kind} ({api_version}) is not supported: {name} is not used; {}",
                 advice.as_deref().unwrap_or("check the spelling of kind and apiVersion")
             );
-            return Ok(Subject::Unknown(FieldError::about(kind, reason)));
+            return Ok(ManifestClass::Unknown(FieldError::about(kind, reason)));
         }
     };
-    object_key(kind, metadata).map(Subject::Known)
+    object_key(kind, metadata).map(ManifestClass::Known)
 }
 
 /// Classifies an object whose `apiVersion` or `kind` is wrong, and identifies it by its name.
-fn broken(kind: Kind, metadata: HeaderMetadata, error: FieldError) -> Result<Subject, FieldError> {
+fn broken(kind: ObjectKind, metadata: HeaderMetadata, error: FieldError) -> Result<ManifestClass, FieldError> {
     match object_key(kind, metadata) {
-        Ok(key) => Ok(Subject::Broken(key, error)),
+        Ok(key) => Ok(ManifestClass::Broken(key, error)),
         Err(_) => Err(error),
     }
 }
 
-fn object_key(kind: Kind, metadata: HeaderMetadata) -> Result<ObjectKey, FieldError> {
+fn object_key(kind: ObjectKind, metadata: HeaderMetadata) -> Result<ObjectKey, FieldError> {
     let name = metadata.name.ok_or_else(|| FieldError::about("metadata", "metadata.name is missing"))?;
     let namespace = metadata.namespace.as_deref().unwrap_or(DEFAULT_NAMESPACE);
-    let namespace = if kind == Kind::Namespace { &name } else { namespace };
+    let namespace = if kind == ObjectKind::Namespace { &name } else { namespace };
     let namespace = label("metadata.namespace", namespace)?;
     check_name(kind, &name)?;
     Ok(ObjectKey { kind, namespace, name })

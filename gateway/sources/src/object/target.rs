@@ -54,7 +54,7 @@ pub(crate) enum Waypoint {
 
 /// The target of a policy.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Target {
+pub(crate) struct PolicySelector {
     /// The labels of the pods; `None` if the policy has `targetRefs`.
     pub(crate) pods: Option<LabelSelector>,
     /// The Services, Gateways or ingress that it names.
@@ -62,7 +62,7 @@ pub(crate) struct Target {
     pub(crate) waypoints: Vec<Waypoint>,
 }
 
-impl Target {
+impl PolicySelector {
     /// Reads `selector` and `targetRefs`, of which a policy has at most one.
     ///
     /// # Errors

@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::istio::Percent;
-use super::target::{LabelSelector, Target, TargetRef};
+use super::target::{LabelSelector, PolicySelector, TargetRef};
 use super::{FieldError, ReadOptions};
 
 /// The manifest.
@@ -42,7 +42,7 @@ struct TracingSpec {
     selects: Option<ModeMatch>,
     /// Ignored: spans go to the collector in the gateway's configuration.
     #[serde(default)]
-    providers: Vec<Provider>,
+    providers: Vec<TelemetryProviderRef>,
     random_sampling_percentage: Option<f64>,
     disable_span_reporting: Option<bool>,
     #[serde(default)]
@@ -53,7 +53,7 @@ struct TracingSpec {
 #[derive(Deserialize, Serialize)]
 struct CustomTag {
     literal: Option<Literal>,
-    header: Option<FromHeader>,
+    header: Option<HeaderTagSpec>,
     environment: Option<Value>,
 }
 
@@ -64,7 +64,7 @@ struct Literal {
 
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase")]
-struct FromHeader {
+struct HeaderTagSpec {
     name: String,
     #[serde(default)]
     default_value: String,
@@ -75,48 +75,48 @@ struct AccessLogging {
     #[serde(rename = "match")]
     selects: Option<ModeMatch>,
     #[serde(default)]
-    providers: Vec<Provider>,
+    providers: Vec<TelemetryProviderRef>,
     disabled: Option<bool>,
-    filter: Option<Filter>,
+    filter: Option<LogFilterSpec>,
 }
 
 #[derive(Deserialize, Serialize)]
 struct ModeMatch {
-    mode: Option<Mode>,
+    mode: Option<TelemetryMode>,
 }
 
 #[derive(Clone, Copy, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Mode {
+enum TelemetryMode {
     Client,
     Server,
     ClientAndServer,
 }
 
 #[derive(Deserialize, Serialize)]
-struct Provider {
+struct TelemetryProviderRef {
     name: String,
 }
 
 #[derive(Deserialize, Serialize)]
-struct Filter {
+struct LogFilterSpec {
     expression: String,
 }
 
 /// A Telemetry object as read from its manifest, before its target is resolved.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct TelemetryRecord {
-    pub(crate) target: Target,
+    pub(crate) target: PolicySelector,
     pub(crate) logged: PerSide<Option<LogFilter>>,
     pub(crate) traced: PerSide<SpanRules>,
     pub(crate) measured: PerSide<Vec<MetricRule>>,
 }
 
 /// Returns the sides (client, server or both) that an entry applies to.
-fn sides<T>(mode: Option<Mode>, values: &mut PerSide<T>) -> impl Iterator<Item = &mut T> {
-    let mode = mode.unwrap_or(Mode::ClientAndServer);
-    let client = (!matches!(mode, Mode::Server)).then_some(&mut values.client);
-    client.into_iter().chain((!matches!(mode, Mode::Client)).then_some(&mut values.server))
+fn sides<T>(mode: Option<TelemetryMode>, values: &mut PerSide<T>) -> impl Iterator<Item = &mut T> {
+    let mode = mode.unwrap_or(TelemetryMode::ClientAndServer);
+    let client = (!matches!(mode, TelemetryMode::Server)).then_some(&mut values.client);
+    client.into_iter().chain((!matches!(mode, TelemetryMode::Client)).then_some(&mut values.server))
 }
 
 /// Reads a Telemetry object.
@@ -131,17 +131,20 @@ pub(crate) fn convert(
 ) -> Result<TelemetryRecord, FieldError> {
     let Spec { selector, target_refs, target_ref, access_logging, tracing, metrics } =
         manifest.spec.unwrap_or_default();
-    let target = Target::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
+    let target =
+        PolicySelector::read(selector, target_refs.into_iter().chain(target_ref), namespace, options, warnings)?;
     let mut logged = PerSide::default();
     for AccessLogging { selects, providers, disabled, filter } in access_logging {
-        for Provider { name } in providers.into_iter().filter(|provider| !STANDARD_OUTPUT.contains(&&*provider.name)) {
+        for TelemetryProviderRef { name } in
+            providers.into_iter().filter(|provider| !STANDARD_OUTPUT.contains(&&*provider.name))
+        {
             let reason = format!("accessLogging: provider {name} is not supported: lines go to standard output");
             warnings.push(FieldError::about(name, reason));
         }
         let filter = match filter {
             _ if disabled == Some(true) => LogFilter::Off,
             None => LogFilter::All,
-            Some(Filter { expression }) => {
+            Some(LogFilterSpec { expression }) => {
                 let read = expression.parse::<Expression>();
                 let read =
                     read.map_err(|error| FieldError::about(&expression, format!("accessLogging.filter: {error}")));
@@ -171,7 +174,7 @@ fn span_rules(spec: &TracingSpec, warnings: &mut Vec<FieldError>) -> Result<Span
     for (name, tag) in &spec.custom_tags {
         let tag = match tag {
             CustomTag { literal: Some(Literal { value }), .. } => (None, value),
-            CustomTag { header: Some(FromHeader { name, default_value }), .. } => {
+            CustomTag { header: Some(HeaderTagSpec { name, default_value }), .. } => {
                 (Some(name.to_lowercase()), default_value)
             }
             _ => {

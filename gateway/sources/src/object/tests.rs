@@ -5,7 +5,7 @@ use super::*;
 
 fn key_of(manifest: &Value) -> ObjectKey {
     match subject(manifest).expect("readable") {
-        Subject::Known(key) => key,
+        ManifestClass::Known(key) => key,
         other => unreachable!("expected a known kind, got {other:?}"),
     }
 }

@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use isthmus_model::name::{Label, ServiceName};
 use isthmus_model::rules::http::{
-    CLAIMS, ConnectionRule, HostPattern, HttpRoute, PARENTS_MAX, Parent, Rule, VIRTUAL_RULES_MAX,
+    CLAIMS, ConnectionRule, HostPattern, HttpRoute, PARENTS_MAX, Parent, RouteRule, VIRTUAL_RULES_MAX,
 };
 use isthmus_model::rules::tenancy::is_root;
 
@@ -60,7 +60,7 @@ pub(crate) fn convert(
         ));
     }
     let has_gateways = !outside.is_empty();
-    let mut rules = Rules::read(http, [("tls", tls), ("tcp", tcp)], &outside, namespace, warnings)?;
+    let mut rules = VirtualServiceRules::read(http, [("tls", tls), ("tcp", tcp)], &outside, namespace, warnings)?;
     if !outside.is_empty() && !external_hosts.is_empty() && rules.skip_egress_gateway() {
         let reason = "gateways: there is no egress gateway: sidecars follow its rules, and call the hosts from their own address";
         warnings.push(FieldError::about("gateways", reason));
@@ -78,7 +78,7 @@ pub(crate) fn convert(
     if parents.len().max(external_hosts.len()) > PARENTS_MAX {
         return Err(FieldError::about("hosts", format!("hosts: {PARENTS_MAX} at most are possible")));
     }
-    let Rules { in_mesh, at_gateway, connections, gateway_connections } = rules;
+    let VirtualServiceRules { in_mesh, at_gateway, connections, gateway_connections } = rules;
     if is_for_mesh && !outside.is_empty() && connections != gateway_connections {
         let reason =
             "match.gateways of tls and tcp differ: write one VirtualService for the mesh, and one for the gateway";
@@ -103,14 +103,14 @@ pub(crate) fn convert(
 }
 
 /// The rules of a VirtualService, for sidecars and for gateways.
-struct Rules {
-    in_mesh: Arc<[Rule]>,
-    at_gateway: Arc<[Rule]>,
+struct VirtualServiceRules {
+    in_mesh: Arc<[RouteRule]>,
+    at_gateway: Arc<[RouteRule]>,
     connections: Vec<ConnectionRule>,
     gateway_connections: Vec<ConnectionRule>,
 }
 
-impl Rules {
+impl VirtualServiceRules {
     fn read(
         http: Vec<HttpRule>,
         others: [(&str, Vec<ConnectionSpec>); 2],
@@ -135,7 +135,7 @@ impl Rules {
             connections.iter().filter(|(_, clients)| is_selected(clients)).map(|(rule, _)| rule.clone()).collect()
         };
         let rules = http.into_iter().map(|spec| rule::read(spec, outside, namespace, warnings));
-        let rules: Vec<(Rule, Vec<Clients>)> = rules.collect::<Result<_, _>>()?;
+        let rules: Vec<(RouteRule, Vec<Clients>)> = rules.collect::<Result<_, _>>()?;
         Ok(Self {
             in_mesh: rules_for(&rules, |clients| clients.in_mesh),
             at_gateway: rules_for(&rules, |clients| clients.outside),
@@ -171,7 +171,7 @@ fn consumer_only(host: &str, service: &ServiceName, own: &Label, clients: Option
 }
 
 /// Refuses conditions on claims, as Istio does for sidecars: the caller's side checks no tokens.
-fn refuse_claims(rules: &[Rule]) -> Result<(), FieldError> {
+fn refuse_claims(rules: &[RouteRule]) -> Result<(), FieldError> {
     let mut conditions =
         rules.iter().flat_map(|rule| &rule.matches).flat_map(|one| one.headers.iter().chain(&one.without));
     if conditions.any(|header| header.name.starts_with(CLAIMS)) {
@@ -184,10 +184,10 @@ fn refuse_claims(rules: &[Rule]) -> Result<(), FieldError> {
 }
 
 /// Returns the rules with only the matches for the selected clients.
-fn rules_for(rules: &[(Rule, Vec<Clients>)], is_selected: impl Fn(&Clients) -> bool) -> Arc<[Rule]> {
+fn rules_for(rules: &[(RouteRule, Vec<Clients>)], is_selected: impl Fn(&Clients) -> bool) -> Arc<[RouteRule]> {
     let rules = rules.iter().map(|(rule, clients)| {
         let matches = rule.matches.iter().zip(clients).filter(|(_, clients)| is_selected(clients));
-        Rule { matches: matches.map(|(one, _)| one.clone()).collect(), ..rule.clone() }
+        RouteRule { matches: matches.map(|(one, _)| one.clone()).collect(), ..rule.clone() }
     });
     rules.filter(|rule| !rule.matches.is_empty()).collect()
 }

@@ -5,14 +5,14 @@ use std::sync::Arc;
 use data_encoding::BASE64;
 use isthmus_model::name::Label;
 use isthmus_model::rules::plugin::{
-    self, CONFIGURATION_LEN_MAX, Module, Phase, Plugin, PullSecret, TEXT_LEN_MAX, TRAFFIC_MAX, VARIABLES_MAX,
+    self, CONFIGURATION_LEN_MAX, Module, Plugin, PluginPhase, PullSecret, TEXT_LEN_MAX, TRAFFIC_MAX, VARIABLES_MAX,
 };
 use isthmus_model::value::digest::Digest;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::target::{LabelSelector, Target, TargetRef};
-use super::{FieldError, Kind, ReadOptions, check_name};
+use super::target::{LabelSelector, PolicySelector, TargetRef};
+use super::{FieldError, ObjectKind, ReadOptions, check_name};
 
 /// The manifest.
 pub(crate) type Manifest = super::Manifest<Option<Spec>>;
@@ -100,14 +100,14 @@ struct Variable {
 #[serde(deny_unknown_fields)]
 struct TrafficSelector {
     #[serde(default)]
-    mode: Mode,
+    mode: PluginMode,
     #[serde(default)]
-    ports: Vec<PortSelector>,
+    ports: Vec<PluginPortSpec>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Mode {
+enum PluginMode {
     #[default]
     Undefined,
     Client,
@@ -117,25 +117,32 @@ enum Mode {
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-struct PortSelector {
+struct PluginPortSpec {
     number: u16,
 }
 
 /// A WasmPlugin.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub(crate) struct PluginRecord {
-    pub(crate) target: Target,
+    pub(crate) target: PolicySelector,
     pub(crate) plugin: Arc<Plugin>,
     pub(crate) pull_secret: Option<String>,
 }
 
 impl PluginRecord {
     /// Returns the fallback for an invalid WasmPlugin: a fail-closed plug-in that never runs, so no request passes.
-    pub(crate) fn closed(target: Target) -> Self {
+    pub(crate) fn closed(target: PolicySelector) -> Self {
         let module = Module { url: String::new(), digest: None };
         let (configuration, environment, traffic) = Default::default();
-        let plugin =
-            Plugin { module, phase: Phase::Last, priority: 0, configuration, environment, fails_open: false, traffic };
+        let plugin = Plugin {
+            module,
+            phase: PluginPhase::Last,
+            priority: 0,
+            configuration,
+            environment,
+            fails_open: false,
+            traffic,
+        };
         Self { target, plugin: Arc::new(plugin), pull_secret: None }
     }
 }
@@ -152,7 +159,7 @@ pub(crate) fn convert(
 ) -> Result<PluginRecord, FieldError> {
     let mut spec = manifest.spec.unwrap_or_default();
     let target_refs = std::mem::take(&mut spec.target_refs).into_iter().chain(spec.target_ref.take());
-    let target = Target::read(spec.selector.take(), target_refs, namespace, options, warnings)?;
+    let target = PolicySelector::read(spec.selector.take(), target_refs, namespace, options, warnings)?;
     if spec.r#type == PluginType::Network {
         return Err(FieldError::about("NETWORK", "type: NETWORK is not supported; plug-ins see HTTP requests only"));
     }
@@ -160,7 +167,7 @@ pub(crate) fn convert(
         return Err(FieldError::about("verificationKey", "verificationKey is not supported: use sha256"));
     }
     let pull_secret = Some(spec.image_pull_secret.clone()).filter(|name| !name.is_empty());
-    if let Some(name) = pull_secret.as_ref().filter(|name| check_name(Kind::Secret, name).is_err()) {
+    if let Some(name) = pull_secret.as_ref().filter(|name| check_name(ObjectKind::Secret, name).is_err()) {
         return Err(FieldError::about(
             name,
             format!("imagePullSecret: {name:?} is no name of a Secret in the same namespace"),
@@ -182,10 +189,10 @@ pub(crate) fn convert(
     let plugin = Plugin {
         module: Module { url: url(spec.url.as_deref().unwrap_or_default())?, digest: digest(&spec.sha256)? },
         phase: match spec.phase {
-            PhaseSpec::UnspecifiedPhase => Phase::Last,
-            PhaseSpec::Authn => Phase::Authentication,
-            PhaseSpec::Authz => Phase::Authorization,
-            PhaseSpec::Stats => Phase::Stats,
+            PhaseSpec::UnspecifiedPhase => PluginPhase::Last,
+            PhaseSpec::Authn => PluginPhase::Authentication,
+            PhaseSpec::Authz => PluginPhase::Authorization,
+            PhaseSpec::Stats => PluginPhase::Stats,
         },
         priority: spec.priority.unwrap_or_default(),
         configuration,
@@ -244,16 +251,16 @@ fn environment(config: Option<VmConfig>) -> Result<Vec<(String, String)>, FieldE
     variables.into_iter().map(variable).collect()
 }
 
-fn traffic(selectors: &[TrafficSelector]) -> Result<Vec<plugin::PortSelector>, FieldError> {
+fn traffic(selectors: &[TrafficSelector]) -> Result<Vec<plugin::PluginSelector>, FieldError> {
     if selectors.len() > TRAFFIC_MAX || selectors.iter().any(|selector| selector.ports.len() > TRAFFIC_MAX) {
         return Err(FieldError::about(
             "match",
             format!("match: {TRAFFIC_MAX} selectors and ports at most are possible"),
         ));
     }
-    let selector = |TrafficSelector { mode, ports }: &TrafficSelector| plugin::PortSelector {
-        sent: *mode != Mode::Server,
-        received: *mode != Mode::Client,
+    let selector = |TrafficSelector { mode, ports }: &TrafficSelector| plugin::PluginSelector {
+        sent: *mode != PluginMode::Server,
+        received: *mode != PluginMode::Client,
         ports: ports.iter().map(|port| port.number).collect(),
     };
     Ok(selectors.iter().map(selector).collect())
@@ -287,7 +294,7 @@ mod tests {
         .expect("valid");
         assert_eq!(plugin.module.url, "oci://ghcr.io/acme/basic-auth:1.0");
         assert_eq!(plugin.module.digest, Some(Digest([0xab; 32])));
-        assert_eq!((plugin.phase, plugin.priority, plugin.fails_open), (Phase::Authentication, 10, true));
+        assert_eq!((plugin.phase, plugin.priority, plugin.fails_open), (PluginPhase::Authentication, 10, true));
         assert_eq!(plugin.configuration.parse::<Value>().expect("JSON"), json!({"b": 1, "a": [true]}));
         assert_eq!(plugin.environment, [("LEVEL".to_owned(), "2".to_owned())]);
         assert!(plugin.sees(true, 80) && plugin.sees(false, 8080) && !plugin.sees(false, 80));

@@ -11,12 +11,12 @@ use super::endpoint_slice::{self, SERVICE_ACCOUNT_ANNOTATION, SERVICE_NAME_LABEL
 use super::{FieldError, ISTIO_TLS_LABEL, IstioSidecar, ReadOptions, SliceRecord};
 
 /// The manifest.
-pub(crate) type Manifest = super::Manifest<Workload>;
+pub(crate) type Manifest = super::Manifest<WorkloadEntrySpec>;
 
 /// A machine, also as an endpoint of a ServiceEntry.
 #[derive(Deserialize, Serialize)]
 #[serde(rename_all = "camelCase", deny_unknown_fields)]
-pub(crate) struct Workload {
+pub(crate) struct WorkloadEntrySpec {
     pub(super) address: String,
     #[serde(default)]
     pub(super) ports: BTreeMap<String, i32>,
@@ -28,7 +28,7 @@ pub(crate) struct Workload {
     weight: Option<Value>,
 }
 
-impl Workload {
+impl WorkloadEntrySpec {
     pub(super) fn report_unused(&self, warnings: &mut Vec<FieldError>) {
         for (field, value) in [("network", &self.network), ("locality", &self.locality), ("weight", &self.weight)] {
             if value.as_ref().is_some_and(|value| value != "") {
@@ -50,7 +50,7 @@ pub(crate) fn convert(
     rules: &ReadOptions,
     warnings: &mut Vec<FieldError>,
 ) -> Result<SliceRecord, FieldError> {
-    let Workload { address, ports, labels, service_account, .. } = &manifest.spec;
+    let WorkloadEntrySpec { address, ports, labels, service_account, .. } = &manifest.spec;
     manifest.spec.report_unused(warnings);
     let parsed: IpAddr = address
         .parse()

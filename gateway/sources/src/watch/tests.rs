@@ -3,7 +3,7 @@ use tokio::time::timeout;
 
 use super::*;
 
-async fn wait_for(source: &Source, what: impl Fn(&SourceState) -> bool) -> Arc<SourceState> {
+async fn wait_for(source: &ObjectSource, what: impl Fn(&SourceState) -> bool) -> Arc<SourceState> {
     let mut state = source.state();
     let found = timeout(HANG_GUARD, state.wait_for(|state| what(state))).await;
     found.expect("in time").expect("the source runs").clone()
@@ -14,8 +14,9 @@ async fn without_inotify_the_directory_is_polled_and_the_reason_reported() {
     let directory = tempfile::tempdir().expect("created");
     let (_, happened) = watch::channel(());
     let path = directory.path().to_owned();
-    let source =
-        Source::start_with(path, ReadOptions::default(), Watches::unavailable(), happened).await.expect("started");
+    let source = ObjectSource::start_with(path, ReadOptions::default(), Watches::unavailable(), happened)
+        .await
+        .expect("started");
     let first = wait_for(&source, |_| true).await;
     assert!(first.problems[0].reason.contains("max_user_watches"), "{:?}", first.problems);
     let manifest = "apiVersion: v1\nkind: Service\nmetadata: {name: a}\nspec: {ports: [{port: 80}]}\n";
@@ -26,7 +27,7 @@ async fn without_inotify_the_directory_is_polled_and_the_reason_reported() {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_watch_ends_with_the_source() {
     let directory = tempfile::tempdir().expect("created");
-    let source = Source::directory(directory.path(), ReadOptions::default()).await.expect("started");
+    let source = ObjectSource::directory(directory.path(), ReadOptions::default()).await.expect("started");
     let mut state = source.state();
     state.mark_unchanged();
     drop(source);

@@ -13,32 +13,32 @@ use axum::http::StatusCode;
 use isthmus_api::ca::{Keeper, Keepers, NextRoot};
 use isthmus_identity::{IdentityError, OpeningKey, RootAuthority, RootCertificate};
 use isthmus_model::registry::Federation;
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::trust::{Custody, Envelopes, Root};
 use isthmus_model::value::digest::Digest;
 
-use crate::admin::failure::Failure;
+use crate::admin::failure::AdminError;
 use crate::state::GatewaySnapshot;
 
-fn conflict(why: impl fmt::Display) -> Failure {
-    Failure::new(StatusCode::CONFLICT, why.to_string())
+fn conflict(why: impl fmt::Display) -> AdminError {
+    AdminError::new(StatusCode::CONFLICT, why.to_string())
 }
 
 impl GatewaySnapshot {
-    fn federation(&self) -> Result<&Federation, Failure> {
+    fn federation(&self) -> Result<&Federation, AdminError> {
         let message = "this gateway has not heard of its federation yet: see `isthmus status` for the registry";
-        self.registry.federation().ok_or_else(|| Failure::new(StatusCode::SERVICE_UNAVAILABLE, message))
+        self.registry.federation().ok_or_else(|| AdminError::new(StatusCode::SERVICE_UNAVAILABLE, message))
     }
 
     /// Returns the gateways to which a root's key must be sealed.
-    fn keeping(&self) -> impl Iterator<Item = (&NodeId, &Node)> {
+    fn keeping(&self) -> impl Iterator<Item = (&NodeId, &NodeRecord)> {
         let keepers = self.registry.keepers(&self.status.voters.iter().copied().collect());
         self.registry.members().filter(move |(id, _)| keepers.contains(id))
     }
 
-    pub(super) fn keepers(&self) -> Result<Keepers, Failure> {
+    pub(super) fn keepers(&self) -> Result<Keepers, AdminError> {
         let federation = self.federation()?.domain.clone();
-        let keeper = |(node, record): (&NodeId, &Node)| Keeper { node: *node, sealing_key: record.sealing_key };
+        let keeper = |(node, record): (&NodeId, &NodeRecord)| Keeper { node: *node, sealing_key: record.sealing_key };
         Ok(Keepers { federation, keepers: self.keeping().map(keeper).collect() })
     }
 }
@@ -57,32 +57,36 @@ pub(super) fn make(
     reading: &GatewaySnapshot,
     opening_key: &OpeningKey,
     next: Option<NextRoot>,
-) -> Result<Root, Failure> {
+) -> Result<Root, AdminError> {
     let present = reading.federation()?.trust.issuer();
     match next {
         None if present.custody == Custody::Offline => Err(conflict(
             "the root's key is with the operator, and so is the next one's: say where that is, with \
              --root offline --root-cert FILE, or --root sealed for one that the federation keeps itself",
         )),
-        None | Some(NextRoot::Sealed) => new(reading),
+        None | Some(NextRoot::Sealed) => generate_root(reading),
         Some(NextRoot::Offline { certificate }) => {
             let key = check(reading, &certificate.0)?;
             Ok(Root { certificate, key, custody: Custody::Offline })
         }
         Some(NextRoot::Own { certificate, envelopes }) => {
             let key = check(reading, &certificate.0)?;
-            own(reading, opening_key, Root { certificate, key, custody: Custody::Sealed { envelopes } })
+            accept_operator_root(
+                reading,
+                opening_key,
+                Root { certificate, key, custody: Custody::Sealed { envelopes } },
+            )
         }
     }
 }
 
-fn check(reading: &GatewaySnapshot, certificate: &[u8]) -> Result<Digest, Failure> {
+fn check(reading: &GatewaySnapshot, certificate: &[u8]) -> Result<Digest, AdminError> {
     let domain = &reading.federation()?.domain;
     let checked = RootCertificate::new(certificate.to_vec(), domain, SystemTime::now());
     checked.map(|root| root.key()).map_err(conflict)
 }
 
-fn check_keeps(reading: &GatewaySnapshot) -> Result<(), Failure> {
+fn check_is_keeper(reading: &GatewaySnapshot) -> Result<(), AdminError> {
     if reading.keeping().any(|(id, _)| *id == reading.status.node) {
         return Ok(());
     }
@@ -93,20 +97,20 @@ fn check_keeps(reading: &GatewaySnapshot) -> Result<(), Failure> {
 }
 
 /// Creates a root, and seals its key to the keepers.
-fn new(reading: &GatewaySnapshot) -> Result<Root, Failure> {
-    check_keeps(reading)?;
-    let failed = |error: IdentityError| Failure::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
+fn generate_root(reading: &GatewaySnapshot) -> Result<Root, AdminError> {
+    check_is_keeper(reading)?;
+    let failed = |error: IdentityError| AdminError::new(StatusCode::INTERNAL_SERVER_ERROR, error.to_string());
     let authority = RootAuthority::create(&reading.federation()?.domain, SystemTime::now()).map_err(failed)?;
-    let seal = |(id, node): (&NodeId, &Node)| Ok((*id, authority.seal(*id, &node.sealing_key).map_err(failed)?));
-    let envelopes = Envelopes(reading.keeping().map(seal).collect::<Result<BTreeMap<_, _>, Failure>>()?);
+    let seal = |(id, node): (&NodeId, &NodeRecord)| Ok((*id, authority.seal(*id, &node.sealing_key).map_err(failed)?));
+    let envelopes = Envelopes(reading.keeping().map(seal).collect::<Result<BTreeMap<_, _>, AdminError>>()?);
     let custody = Custody::Sealed { envelopes };
     Ok(Root { certificate: authority.certificate().to_vec().into(), key: authority.digest(), custody })
 }
 
 /// Accepts an operator's own root if this gateway can unseal its key and every keeper has an envelope. Otherwise the
 /// next root could be unusable.
-fn own(reading: &GatewaySnapshot, opening_key: &OpeningKey, root: Root) -> Result<Root, Failure> {
-    check_keeps(reading)?;
+fn accept_operator_root(reading: &GatewaySnapshot, opening_key: &OpeningKey, root: Root) -> Result<Root, AdminError> {
+    check_is_keeper(reading)?;
     let Custody::Sealed { envelopes } = &root.custody else { return Ok(root) };
     let keepers: BTreeSet<NodeId> = reading.keeping().map(|(id, _)| *id).collect();
     if !envelopes.0.keys().eq(&keepers) {

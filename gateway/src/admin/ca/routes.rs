@@ -9,7 +9,7 @@ use isthmus_api::ca as api;
 use isthmus_model::registry::command::Command;
 use isthmus_model::registry::outcome::Outcome;
 
-use crate::admin::failure::{Failure, read_json};
+use crate::admin::failure::{AdminError, read_json};
 use crate::state::{AdminState, GatewaySnapshot};
 
 /// The largest rotation request. It fits a certificate and a sealed key for more gateways than can be voters, in
@@ -34,19 +34,19 @@ pub(in crate::admin) fn changes() -> Router<AdminState> {
 async fn start(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::RotationStarted>, Failure> {
+) -> Result<Json<api::RotationStarted>, AdminError> {
     let api::RotationRequest { next } = read_json("rotation", body)?;
     super::start(&state, next).await.map(Json)
 }
 
-async fn abort(State(state): State<AdminState>) -> Result<Json<api::RotationChanged>, Failure> {
+async fn abort(State(state): State<AdminState>) -> Result<Json<api::RotationChanged>, AdminError> {
     super::abort(&state).await.map(Json)
 }
 
 async fn set_keepers(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::KeepersSet>, Failure> {
+) -> Result<Json<api::KeepersSet>, AdminError> {
     let api::KeepersRequest { clusters } = read_json("keepers", body)?;
     let outcome = state.proposals.propose(Command::SetKeepers { clusters }).await?;
     Ok(Json(api::KeepersSet { changed: outcome != Outcome::Unchanged }))
@@ -55,6 +55,6 @@ async fn set_keepers(
 async fn advance(
     State(state): State<AdminState>,
     body: Result<Bytes, BytesRejection>,
-) -> Result<Json<api::RotationChanged>, Failure> {
+) -> Result<Json<api::RotationChanged>, AdminError> {
     super::advance(&state, read_json("advance", body)?).await.map(Json)
 }

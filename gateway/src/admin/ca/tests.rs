@@ -1,7 +1,7 @@
 use isthmus_identity::{OpeningKey, RootAuthority};
 use isthmus_model::fixture;
-use isthmus_model::registry::command::Entry;
-use isthmus_model::registry::node::{Certificates, NodeId, SealingKey};
+use isthmus_model::registry::command::RegistryEntry;
+use isthmus_model::registry::node::{NodeCertificates, NodeId, SealingKey};
 use isthmus_model::registry::trust::Envelopes;
 use isthmus_model::value::blob::Blob;
 use isthmus_model::value::digest::Digest;
@@ -14,11 +14,11 @@ impl World {
     fn apply_from(&self, origin: &str, command: Command) {
         let mut registry = self.registry.lock();
         let at = SystemTime::now().into();
-        registry.apply(&Entry::new(origin.parse().expect("valid"), at, command)).expect("accepted");
+        registry.apply(&RegistryEntry::new(origin.parse().expect("valid"), at, command)).expect("accepted");
         self.publish.send_replace(std::sync::Arc::new(registry.clone()));
     }
 
-    fn acknowledge(&self, origin: &str, node: NodeId, root: Digest, phase: Phase) {
+    fn acknowledge(&self, origin: &str, node: NodeId, root: Digest, phase: RotationPhase) {
         self.apply_from(origin, Command::Acknowledge { node, root, phase });
     }
 
@@ -27,7 +27,7 @@ impl World {
     }
 }
 
-fn advance_request(root: Digest, from: Phase, fence: &[&str]) -> api::Advance {
+fn advance_request(root: Digest, from: RotationPhase, fence: &[&str]) -> api::Advance {
     api::Advance { root, from, fence: fence.iter().map(|name| name.parse().expect("valid")).collect() }
 }
 
@@ -47,29 +47,31 @@ async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_pa
     let keepers: Vec<_> = ca.roots[1].keepers.iter().map(|keeper| keeper.node).collect();
     assert_eq!((ca.roots[1].custody, keepers), (api::Custody::Sealed, vec![1]), "sealed to those that vote");
 
-    world.acknowledge("us-east", 1, root, Phase::Distribute);
-    let refused =
-        advance(&world.state, advance_request(root, Phase::Distribute, &[])).await.expect_err("us-west is missing");
+    world.acknowledge("us-east", 1, root, RotationPhase::Distribute);
+    let refused = advance(&world.state, advance_request(root, RotationPhase::Distribute, &[]))
+        .await
+        .expect_err("us-west is missing");
     assert_eq!(refused.status, StatusCode::CONFLICT);
     assert!(refused.message.starts_with("us-west has not done its part"), "{}", refused.message);
-    world.acknowledge("us-west", 2, root, Phase::Distribute);
+    world.acknowledge("us-west", 2, root, RotationPhase::Distribute);
     let gone_on =
-        advance(&world.state, advance_request(root, Phase::Distribute, &["us-west"])).await.expect("all have");
+        advance(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"])).await.expect("all have");
     assert_eq!(
         gone_on,
         api::RotationChanged { changed: true, fenced: Vec::new(), skipped: Vec::new() },
         "nobody is fenced needlessly"
     );
-    assert_eq!(world.ca().rotation.map(|rotation| rotation.phase), Some(Phase::Reissue));
+    assert_eq!(world.ca().rotation.map(|rotation| rotation.phase), Some(RotationPhase::Reissue));
 
     // A retry after a lost response must not advance another phase.
-    let again =
-        advance(&world.state, advance_request(root, Phase::Distribute, &["us-west"])).await.expect("done already");
+    let again = advance(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"]))
+        .await
+        .expect("done already");
     assert_eq!(again, api::RotationChanged { changed: false, fenced: Vec::new(), skipped: Vec::new() });
     let requests = fixture::requests(11);
     let authority_key = requests.authority_key;
     world.apply_from("us-east", Command::RequestCertificates { node: 1, requests });
-    let certificates = Certificates { root, ..fixture::certificates(0) };
+    let certificates = NodeCertificates { root, ..fixture::certificates(0) };
     world.apply_from("us-east", Command::Issue { node: 1, authority_key, certificates });
     let late = abort(&world.state).await.expect_err("the new root has signed");
     assert!(late.message.contains("no way back"), "{}", late.message);
@@ -79,8 +81,9 @@ async fn a_rotation_is_begun_once_and_goes_on_when_every_cluster_has_done_its_pa
 async fn a_cluster_that_stays_away_is_fenced_if_the_operator_says_so() {
     let world = World::sample();
     let root = start(&world.state, None).await.expect("begun").root;
-    world.acknowledge("us-east", 1, root, Phase::Distribute);
-    let gone_on = advance(&world.state, advance_request(root, Phase::Distribute, &["us-west"])).await.expect("fenced");
+    world.acknowledge("us-east", 1, root, RotationPhase::Distribute);
+    let gone_on =
+        advance(&world.state, advance_request(root, RotationPhase::Distribute, &["us-west"])).await.expect("fenced");
     assert_eq!(gone_on.fenced, ["us-west".parse().expect("valid")]);
     let clusters = world.ca().rotation.expect("under way").clusters;
     let names: Vec<_> = clusters.iter().map(|cluster| cluster.name.as_str()).collect();
@@ -150,9 +153,9 @@ async fn the_next_of_an_offline_root_has_to_be_named() {
     let next = api::NextRoot::Offline { certificate: root.certificate().to_vec().into() };
     let root = start(&world.state, Some(next)).await.expect("begun").root;
     for (cluster, node) in [("us-east", 1), ("us-west", 2)] {
-        world.acknowledge(cluster, node, root, Phase::Distribute);
+        world.acknowledge(cluster, node, root, RotationPhase::Distribute);
     }
-    advance(&world.state, advance_request(root, Phase::Distribute, &[])).await.expect("all have");
+    advance(&world.state, advance_request(root, RotationPhase::Distribute, &[])).await.expect("all have");
     let unsigned = |world: &World| {
         let clusters = world.ca().rotation.expect("under way").clusters;
         clusters.iter().map(|cluster| (cluster.name.to_string(), cluster.unsigned)).collect::<Vec<_>>()
@@ -160,7 +163,7 @@ async fn the_next_of_an_offline_root_has_to_be_named() {
     assert_eq!(unsigned(&world), [("us-east".to_owned(), false), ("us-west".to_owned(), false)], "not asked yet");
     world.apply_from("us-west", Command::RequestCertificates { node: 2, requests: fixture::requests(12) });
     assert_eq!(unsigned(&world), [("us-east".to_owned(), false), ("us-west".to_owned(), true)]);
-    let both = advance_request(root, Phase::Reissue, &["us-east", "us-west"]);
+    let both = advance_request(root, RotationPhase::Reissue, &["us-east", "us-west"]);
     let waits = advance(&world.state, both).await.expect_err("the operator has to sign");
     assert!(waits.message.starts_with("us-west waits for the root, whose key is offline"), "{}", waits.message);
 
@@ -168,11 +171,11 @@ async fn the_next_of_an_offline_root_has_to_be_named() {
         let requests = fixture::requests(key);
         let authority_key = requests.authority_key;
         world.apply_from(cluster, Command::RequestCertificates { node, requests });
-        let certificates = Certificates { root, ..fixture::certificates(0) };
+        let certificates = NodeCertificates { root, ..fixture::certificates(0) };
         world.apply_from("us-east", Command::Issue { node, authority_key, certificates });
-        world.acknowledge(cluster, node, root, Phase::Reissue);
+        world.acknowledge(cluster, node, root, RotationPhase::Reissue);
     }
-    advance(&world.state, advance_request(root, Phase::Reissue, &[])).await.expect("all have");
+    advance(&world.state, advance_request(root, RotationPhase::Reissue, &[])).await.expect("all have");
     let unsaid = start(&world.state, None).await.expect_err("where is the next one?");
     assert!(unsaid.message.contains("--root offline --root-cert FILE"), "{}", unsaid.message);
     start(&world.state, Some(api::NextRoot::Sealed)).await.expect("begun");
@@ -192,8 +195,8 @@ async fn open_tokens_of_the_old_root_are_counted() {
     world.apply_from("us-east", token(1));
     let root = start(&world.state, None).await.expect("begun").root;
     assert_eq!(world.ca().outdated_tokens, 0, "the old root signs still");
-    world.acknowledge("us-east", 1, root, Phase::Distribute);
-    world.acknowledge("us-west", 2, root, Phase::Distribute);
-    advance(&world.state, advance_request(root, Phase::Distribute, &[])).await.expect("all have");
+    world.acknowledge("us-east", 1, root, RotationPhase::Distribute);
+    world.acknowledge("us-west", 2, root, RotationPhase::Distribute);
+    advance(&world.state, advance_request(root, RotationPhase::Distribute, &[])).await.expect("all have");
     assert_eq!(world.ca().outdated_tokens, 1);
 }

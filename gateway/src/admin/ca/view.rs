@@ -7,9 +7,9 @@ use isthmus_federation::protocol::TERMS;
 use isthmus_identity::certificate_summary;
 use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::token::Token;
-use isthmus_model::registry::trust::{Custody, Phase, Root};
+use isthmus_model::registry::trust::{Custody, Root, RotationPhase};
 use isthmus_model::value::digest::Digest;
 
 use crate::admin::tokens::token_state;
@@ -60,12 +60,12 @@ impl GatewaySnapshot {
         let trust = self.registry.trust()?;
         let (rotation, root) = (trust.rotation()?, trust.roots().last()?);
         let waits_for: BTreeSet<NodeId> = self.registry.rotation_waits_for().into_iter().collect();
-        let mut by_cluster: BTreeMap<&ClusterName, Vec<(NodeId, &Node)>> = BTreeMap::new();
+        let mut by_cluster: BTreeMap<&ClusterName, Vec<(NodeId, &NodeRecord)>> = BTreeMap::new();
         for (id, node) in self.registry.members() {
             by_cluster.entry(&node.cluster).or_default().push((*id, node));
         }
-        let offline = rotation.phase == Phase::Reissue && root.custody == Custody::Offline;
-        let can_skip = self.is_spoken(TERMS);
+        let offline = rotation.phase == RotationPhase::Reissue && root.custody == Custody::Offline;
+        let can_skip = self.all_gateways_support(TERMS);
         let clusters = by_cluster.into_iter().map(|(name, nodes)| api::ClusterProgress {
             name: name.clone(),
             reach: reach(nodes.iter().map(|(id, _)| self.reach_of(*id))),
@@ -83,7 +83,7 @@ impl GatewaySnapshot {
 
     /// Returns the clusters that have not completed `phase` of the rotation to `root`. Empty if that is not the current
     /// phase.
-    pub(super) fn waited_for(&self, root: &Digest, phase: Phase) -> Vec<api::ClusterProgress> {
+    pub(super) fn pending_clusters(&self, root: &Digest, phase: RotationPhase) -> Vec<api::ClusterProgress> {
         let rotation = self.rotation().filter(|rotation| (rotation.root, rotation.phase) == (*root, phase));
         rotation.iter().flat_map(api::Rotation::waits_for).cloned().collect()
     }
@@ -96,7 +96,7 @@ impl GatewaySnapshot {
     }
 }
 
-fn progress(id: NodeId, node: &Node, reach: Reach, waits_for: &BTreeSet<NodeId>) -> api::GatewayProgress {
+fn progress(id: NodeId, node: &NodeRecord, reach: Reach, waits_for: &BTreeSet<NodeId>) -> api::GatewayProgress {
     api::GatewayProgress {
         node: id,
         name: node.gateway.clone(),

@@ -8,18 +8,18 @@ use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_wire::control::Hello;
 use tonic::{Code, Status};
 
-use super::Inputs;
-use crate::control::credential::{Credential, Presented, accept_unconfirmed, authenticate};
+use super::ControlContext;
+use crate::control::credential::{PresentedCredential, SidecarCredential, accept_unconfirmed, authenticate};
 
 /// Authenticates the client. Logs a refusal, and records it for `isthmus problem list`.
 pub(super) async fn authenticate_client(
-    inputs: &Inputs,
+    inputs: &ControlContext,
     hello: &Hello,
-    presented: Presented,
+    presented: PresentedCredential,
     own_address: IpAddr,
     source: Option<IpAddr>,
-) -> Result<(WorkloadName, Credential), Status> {
-    let stranger = matches!(presented, Presented::User(uid) if !inputs.users.contains_key(&uid));
+) -> Result<(WorkloadName, SidecarCredential), Status> {
+    let stranger = matches!(presented, PresentedCredential::User(uid) if !inputs.users.contains_key(&uid));
     let authenticated = if hello.service_account_token.is_empty() {
         let registry = inputs.registry.borrow().clone();
         authenticate(hello, presented, &inputs.site, &inputs.users, &registry, SystemTime::now())
@@ -36,37 +36,37 @@ pub(super) async fn authenticate_client(
         }
         // Record the refusal only if the client connects from the address that it claims, which could be another
         // workload's.
-        if is_from(source, own_address) {
+        if source_matches_claim(source, own_address) {
             inputs.refused.record(own_address, why);
         }
     })
 }
 
 /// Whether a connection comes from the address that its client claims.
-fn is_from(source: Option<IpAddr>, claimed: IpAddr) -> bool {
+fn source_matches_claim(source: Option<IpAddr>, claimed: IpAddr) -> bool {
     source.map(|source| source.to_canonical()) == Some(claimed)
 }
 
 /// Authenticates a pod by its service account token. The connection must come from the address that the pod claims.
 async fn by_service_account(
-    inputs: &Inputs,
+    inputs: &ControlContext,
     hello: &Hello,
-    presented: Presented,
+    presented: PresentedCredential,
     claimed: IpAddr,
     source: Option<IpAddr>,
-) -> Result<(WorkloadName, Credential), Status> {
+) -> Result<(WorkloadName, SidecarCredential), Status> {
     let reviewer = inputs.reviewer.as_ref().ok_or_else(|| {
         Status::unimplemented("this gateway is not in a pod and cannot verify service accounts: use a workload token")
     })?;
-    if !is_from(source, claimed) {
+    if !source_matches_claim(source, claimed) {
         return Err(Status::permission_denied(format!(
             "the pod at {claimed} connects from {source:?}: is its traffic rewritten?"
         )));
     }
     match (reviewer.review_token(&hello.service_account_token, claimed).await, presented) {
-        (Err(status), Presented::Certificate(presented)) if status.code() == Code::Unavailable => {
+        (Err(status), PresentedCredential::Certificate(presented)) if status.code() == Code::Unavailable => {
             accept_unconfirmed(&presented, &inputs.site)
         }
-        (reviewed, _) => Ok((reviewed?, Credential::ServiceAccount)),
+        (reviewed, _) => Ok((reviewed?, SidecarCredential::ServiceAccount)),
     }
 }

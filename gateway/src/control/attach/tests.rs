@@ -27,7 +27,7 @@ const OWN: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(127, 0, 0, 9));
 /// A running control service, with handles to its state.
 struct TestServer {
     view: watch::Sender<Arc<View>>,
-    attached: Attached,
+    attached: SidecarTracker,
     socket: std::path::PathBuf,
     shutdown: CancellationToken,
     _registry: watch::Sender<Arc<Registry>>,
@@ -68,8 +68,8 @@ impl TestServer {
         let config = ControlSocketConfig { path: dir.path().join("control.sock"), workloads: users.clone() };
         let (view, watched) = watch::channel(known);
         let (registry, agreed) = watch::channel(Arc::default());
-        let (attached, shutdown) = (Attached::default(), CancellationToken::new());
-        let service = ControlService::new(Inputs {
+        let (attached, shutdown) = (SidecarTracker::default(), CancellationToken::new());
+        let service = ControlService::new(ControlContext {
             site: site(),
             authority: LiveAuthority::new(authority()),
             certificate_ttl: Duration::from_secs(3600),
@@ -80,11 +80,11 @@ impl TestServer {
             reviewer: None,
             refused: RefusedSidecars::default(),
             empty_services: EmptyServices::default(),
-            plaintext: PlaintextCalls::default(),
+            plaintext: PlaintextTracker::default(),
             sources: SidecarSources::default(),
             quotas: Quotas::new(watch::Sender::default().subscribe()),
             live: Live::default(),
-            programs: crate::plugins::Programs::default(),
+            programs: crate::plugins::ProgramStore::default(),
             telemetry: Arc::default(),
             shutdown: shutdown.clone(),
         });
@@ -148,10 +148,10 @@ impl Sidecar {
     }
 }
 
-async fn trusted(attached: &Attached, root: u8) {
+async fn trusted(attached: &SidecarTracker, root: u8) {
     let wanted = crate::sidecars::Requirement::Trust(vec![root]);
     let trusts = async {
-        while attached.count_lacking(&wanted) > 0 {
+        while attached.count_noncompliant(&wanted) > 0 {
             tokio::task::yield_now().await;
         }
     };
@@ -166,7 +166,7 @@ async fn roots_are_resent_to_a_newer_sidecar_once_the_gateway_has_caught_up() {
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 8));
     // The sidecar kept its own roots, so its acknowledgement does not count for the ones sent.
     let wanted = crate::sidecars::Requirement::Trust(vec![1]);
-    assert_eq!(served.attached.count_lacking(&wanted), 1);
+    assert_eq!(served.attached.count_noncompliant(&wanted), 1);
     // The roots are unchanged, but new to this sidecar.
     served.view.send_replace(knowing(&[1], 10));
     assert_eq!(sidecar.roots().await, (vec![vec![1]], 10));
@@ -208,7 +208,7 @@ async fn a_sidecar_too_old_for_its_policies_is_not_sent_its_own_instance() {
         ..isthmus_model::view::Service::new("shop/reviews".parse().expect("valid"))
     };
     let full = View::clone(&knowing(&[1], 1)).with_services([service]);
-    let nobody = AccessRules { action: authorization::Action::Allow, rules: Vec::new() };
+    let nobody = AccessRules { action: authorization::AuthzAction::Allow, rules: Vec::new() };
     let policy = authorization::AuthorizationPolicy { selects: vec![Selector::All], says: Arc::new(nobody) };
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
     let guarded = View { authorizations: [(name, policy)].into_iter().collect(), ..full.clone() };

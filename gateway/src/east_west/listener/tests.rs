@@ -31,7 +31,7 @@ const PENDING_MAX: usize = 1_024;
 struct Port {
     address: SocketAddr,
     metrics: Arc<Metrics>,
-    newcomers: mpsc::Receiver<Opened>,
+    newcomers: mpsc::Receiver<TerminatedStream>,
     relayed: mpsc::Sender<(TcpStream, CancellationToken)>,
     client: TlsConnector,
     shutdown: CancellationToken,
@@ -49,9 +49,9 @@ impl Port {
         let relay =
             Relay::new(true, watch::Sender::default().subscribe(), watch::Sender::default().subscribe(), &metrics);
         let gateway = "gw-1".parse().expect("valid");
-        let targets = Targets { gateway, siblings: None, gateway_server, newcomer_server, relay };
-        let (relayed, used) = mpsc::channel(1);
-        let dialed = DialedBack { used, stops: watch::Sender::default().subscribe() };
+        let targets = EastWestTargets { gateway, siblings: None, gateway_server, newcomer_server, relay };
+        let (relayed, connections) = mpsc::channel(1);
+        let dialed = DialBackReceiver { connections, relay_stopped: watch::Sender::default().subscribe() };
         tokio::spawn(listener.serve(plane, targets, dialed, shutdown.clone()));
         Self { address, metrics, newcomers, relayed, client, shutdown }
     }
@@ -79,7 +79,7 @@ impl Port {
         caller::source_address(&request).expect("known")
     }
 
-    fn failed(&self, reason: Reason) -> u64 {
+    fn failed(&self, reason: FailureReason) -> u64 {
         self.metrics.handshakes_failed.get_or_create(&ReasonLabels { reason }).get()
     }
 
@@ -103,7 +103,7 @@ impl Drop for Port {
     }
 }
 
-async fn is_closed(mut stream: TcpStream) {
+async fn assert_closed(mut stream: TcpStream) {
     let read = timeout(HANG_GUARD, stream.read(&mut [0; 64])).await.expect("it is closed at once");
     assert!(matches!(read, Ok(0) | Err(_)), "{read:?}");
 }
@@ -140,24 +140,24 @@ async fn a_load_balancers_connection_is_its_clients() {
 async fn load_balancers_must_send_a_proxy_header_and_others_must_not() {
     let port = Port::serve();
     port.handshake(BALANCER, b"").await.expect_err("a ClientHello is no header");
-    port.until("the missing header to be counted", |port| port.failed(Reason::ProxyHeader) == 1).await;
-    is_closed(port.connect(BALANCER, b"PROXY TCP4 192.0.2.7\r\n").await).await;
-    port.until("the wrong header to be counted", |port| port.failed(Reason::ProxyHeader) == 2).await;
+    port.until("the missing header to be counted", |port| port.failed(FailureReason::ProxyHeader) == 1).await;
+    assert_closed(port.connect(BALANCER, b"PROXY TCP4 192.0.2.7\r\n").await).await;
+    port.until("the wrong header to be counted", |port| port.failed(FailureReason::ProxyHeader) == 2).await;
     // A header within a header, as two load balancers in a row would send, is no ClientHello.
-    is_closed(port.connect(BALANCER, &[version_1(SOMEBODY), version_1(SOMEBODY)].concat()).await).await;
+    assert_closed(port.connect(BALANCER, &[version_1(SOMEBODY), version_1(SOMEBODY)].concat()).await).await;
     for words in [version_1(BALANCER), version_2(1, BALANCER)] {
-        is_closed(port.connect(SOMEBODY, &words).await).await;
+        assert_closed(port.connect(SOMEBODY, &words).await).await;
     }
-    port.until("each to be counted as no TLS", |port| port.failed(Reason::Tls) == 3).await;
+    port.until("each to be counted as no TLS", |port| port.failed(FailureReason::Tls) == 3).await;
     // A bare TCP check is not counted as a failure, with or without a header.
     drop((port.connect(BALANCER, b"").await, port.connect(BALANCER, &version_1(SOMEBODY)).await));
     port.until("every connection to be over", |port| port.open() == 0).await;
-    assert_eq!((port.failed(Reason::ProxyHeader), port.failed(Reason::Tls)), (2, 3));
+    assert_eq!((port.failed(FailureReason::ProxyHeader), port.failed(FailureReason::Tls)), (2, 3));
 }
 
 #[tokio::test]
 #[ignore = "needs 12000 open files"]
-async fn a_silent_client_behind_a_load_balancer_displaces_only_its_own_connections() {
+async fn idle_client_behind_load_balancer_evicts_only_its_own_connections() {
     raise_file_limit();
     let mut port = Port::serve();
     let (hostile, good) = ([192, 0, 2, 66], [192, 0, 2, 7]);
@@ -166,33 +166,33 @@ async fn a_silent_client_behind_a_load_balancer_displaces_only_its_own_connectio
     for _ in 0..TOO_MANY {
         crowd.push(port.connect(BALANCER, &version_1(hostile)).await);
     }
-    port.until("its oldest to make room", |port| port.failed(Reason::Displaced) == 1).await;
+    port.until("its oldest to make room", |port| port.failed(FailureReason::Displaced) == 1).await;
     // Both connections of the good client succeed: a new one, and the one from before the flood.
     port.handshake(BALANCER, &version_1(good)).await.expect("a handshake");
     assert_eq!(port.newcomer().await, IpAddr::from(good));
     let name = ServerName::try_from("join.acme.mesh").expect("a name");
     port.client.connect(name, early).await.expect("a handshake");
     assert_eq!(port.newcomer().await, IpAddr::from(good));
-    assert_eq!(port.failed(Reason::Displaced), 1);
+    assert_eq!(port.failed(FailureReason::Displaced), 1);
 }
 
 #[tokio::test]
 #[ignore = "needs 12000 open files"]
-async fn a_load_balancer_that_is_silent_itself_makes_room_first() {
+async fn load_balancer_connections_without_proxy_header_are_evicted_first() {
     raise_file_limit();
     let mut port = Port::serve();
     let mut crowd = Vec::new();
     for _ in 0..=PENDING_MAX {
         crowd.push(port.connect(BALANCER, b"").await);
     }
-    port.until("its oldest to make room", |port| port.failed(Reason::Displaced) == 1).await;
+    port.until("its oldest to make room", |port| port.failed(FailureReason::Displaced) == 1).await;
     port.handshake(SOMEBODY, b"").await.expect("a handshake");
     assert_eq!(port.newcomer().await, IpAddr::from(SOMEBODY));
-    port.until("the next to make room", |port| port.failed(Reason::Displaced) == 2).await;
+    port.until("the next to make room", |port| port.failed(FailureReason::Displaced) == 2).await;
 }
 
 #[tokio::test]
-async fn a_relay_cannot_bring_a_join_from_an_address_of_its_choice() {
+async fn join_over_relayed_connection_is_refused() {
     let port = Port::serve();
     let relay = tokio::net::TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let dialed = TcpStream::connect(relay.local_addr().expect("bound")).await.expect("connected");
@@ -201,5 +201,5 @@ async fn a_relay_cannot_bring_a_join_from_an_address_of_its_choice() {
     port.relayed.send((dialed, CancellationToken::new())).await.expect("served");
     let name = ServerName::try_from("join.acme.mesh").expect("a name");
     port.client.connect(name, stream).await.expect_err("closed");
-    assert_eq!(port.failed(Reason::Name), 1);
+    assert_eq!(port.failed(FailureReason::Name), 1);
 }

@@ -11,8 +11,10 @@ use isthmus_config::kube::{GATEWAY_PODS, MANAGER, NAMESPACE, cause};
 use isthmus_identity::sha256;
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::ingress::{IngressService, Refusal};
-use isthmus_sources::{CLAIMS, INVALID_PARAMETERS, ISTIO_ONLY, SERVES, SHARED_SERVICE, claims_of, name_in_istio};
+use isthmus_model::rules::ingress::{IngressService, StatusReason};
+use isthmus_sources::{
+    CLAIMS_ANNOTATION, INVALID_PARAMETERS, ISTIO_ONLY, SERVES_ANNOTATION, SHARED_SERVICE, claims_of, name_in_istio,
+};
 use k8s_openapi::api::core::v1::{ConfigMap, Service};
 use kube::api::{DeleteParams, Patch, PatchParams};
 use kube::{Api, Error};
@@ -21,16 +23,16 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 
 use super::Troubles;
-use super::settings::{SettingError, Settings, remove_external_fields};
-use crate::kube::outside::SERVICE as EAST_WEST_SERVICE;
-use crate::kube::{Backoff, InPod, LeaderInputs};
+use super::settings::{ServiceFields, SettingError, remove_external_fields};
+use crate::kube::external_address::SERVICE as EAST_WEST_SERVICE;
+use crate::kube::{FailureBackoff, InPod, LeaderInputs};
 
 /// The ports of the gateways' pods that stand for ports of Gateways. The chart's NetworkPolicy opens them.
 const TARGETS: RangeInclusive<u16> = 11_000..=14_999;
 /// The ports that the shared Service always has, and their targets.
 const USUAL: [(u16, u16); 2] = [(80, 8080), (443, 8443)];
 /// The interval for reading ConfigMaps with parameters again.
-const LOOK_INTERVAL: Duration = Duration::from_secs(10);
+const PARAMETERS_POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// The maximum size of a Service's listener claims annotation. Kubernetes limits all annotations of an object to
 /// 256 KiB.
 const CLAIMS_BYTES_MAX: usize = 200 << 10;
@@ -64,9 +66,9 @@ fn service_name(gateway: Option<&NamespacedName>) -> String {
 
 /// The ports of each Service, with their targets.
 #[derive(Default)]
-struct Targets(BTreeMap<Option<NamespacedName>, BTreeMap<u16, u16>>);
+struct TargetPorts(BTreeMap<Option<NamespacedName>, BTreeMap<u16, u16>>);
 
-impl Targets {
+impl TargetPorts {
     /// Gives each of a Service's ports a target. A new one begins at a place of its own in the range, so that a target that
     /// was just freed seldom leads the last clients of one Gateway to another. The targets of `existing`
     /// Services are not free either: the change that gives one up may have failed.
@@ -94,7 +96,7 @@ impl Targets {
 
 /// Builds a Service manifest without owner references or Isthmus annotations. Later `settings` override earlier
 /// settings.
-fn manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[Settings]) -> Value {
+fn manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[ServiceFields]) -> Value {
     let metadata = json!({ "name": name, "labels": {}, "annotations": {} });
     let mut service = json!({ "apiVersion": "v1", "kind": "Service", "metadata": metadata, "spec": { "type": kind } });
     settings.iter().for_each(|settings| settings.write_to(&mut service));
@@ -122,7 +124,7 @@ fn manifest(name: &str, kind: &str, ports: &[(u16, u16)], settings: &[Settings])
 
 /// Joins as many listener claims as fit into the annotation. For omitted claims, a starting gateway resolves conflicts
 /// by object age.
-fn recorded(claims: Option<&BTreeSet<String>>) -> String {
+fn claims_annotation(claims: Option<&BTreeSet<String>>) -> String {
     let mut length = 0;
     let fitting = claims.into_iter().flatten().take_while(|claim| {
         length += claim.len() + 1;
@@ -132,12 +134,12 @@ fn recorded(claims: Option<&BTreeSet<String>>) -> String {
 }
 
 /// The reason why one Service is not written.
-enum Failure {
+enum ServiceWriteError {
     Parameters(String),
     Api(Error),
 }
 
-impl From<SettingError> for Failure {
+impl From<SettingError> for ServiceWriteError {
     fn from(error: SettingError) -> Self {
         Self::Parameters(error.to_string())
     }
@@ -145,15 +147,15 @@ impl From<SettingError> for Failure {
 
 /// The Services as this leader wrote them. The catalog has them a moment later.
 #[derive(Default)]
-struct Written {
-    targets: Targets,
+struct AppliedServices {
+    targets: TargetPorts,
     manifests: BTreeMap<String, Value>,
 }
 
 impl InPod {
     /// Maintains the Services, including the shared one in a cluster without the Gateway API.
     pub(super) async fn keep_services(&self, mut inputs: LeaderInputs, publish: watch::Sender<Troubles>) {
-        let (mut written, mut failures) = (Written::default(), Backoff::default());
+        let (mut written, mut failures) = (AppliedServices::default(), FailureBackoff::default());
         loop {
             let source = inputs.source.borrow_and_update().clone();
             let catalog = &source.catalog;
@@ -166,8 +168,8 @@ impl InPod {
             let pause = match result {
                 Ok(troubles) => {
                     troubles.map(|troubles| publish.send_replace(troubles));
-                    failures = Backoff::default();
-                    LOOK_INTERVAL
+                    failures = FailureBackoff::default();
+                    PARAMETERS_POLL_INTERVAL
                 }
                 Err(error) => failures.pause("cannot write the Services of Gateways", error),
             };
@@ -184,7 +186,7 @@ impl InPod {
         &self,
         catalog: &LocalCatalog,
         limits: &ObjectSettings,
-        written: &mut Written,
+        written: &mut AppliedServices,
     ) -> Result<Troubles, Error> {
         let (services, wanted) = (Api::<Service>::namespaced(self.client.clone(), NAMESPACE), wanted(catalog));
         for known in catalog.ingress_services.iter() {
@@ -209,16 +211,16 @@ impl InPod {
                 let mut service = manifest(&name, kind.as_deref().unwrap_or("LoadBalancer"), &ports, &settings);
                 let (metadata, shared) =
                     (&mut service["metadata"], if catalog.is_ingress_shared { "all" } else { ISTIO_ONLY });
-                metadata["annotations"][SERVES] =
+                metadata["annotations"][SERVES_ANNOTATION] =
                     gateway.as_ref().map_or_else(|| shared.to_owned(), ToString::to_string).into();
-                metadata["annotations"][CLAIMS] = recorded(claims.get(gateway)).into();
+                metadata["annotations"][CLAIMS_ANNOTATION] = claims_annotation(claims.get(gateway)).into();
                 metadata["ownerReferences"] = json!(owners);
                 let known = catalog.ingress_services.iter().find(|known| known.gateway == *gateway);
                 let has_ports = known.is_some_and(|known| known.ports.clone().into_iter().eq(ports));
                 if !has_ports || written.manifests.get(&name) != Some(&service) {
                     let applied =
                         services.patch(&name, &PatchParams::apply(MANAGER).force(), &Patch::Apply(&service)).await;
-                    applied.map_err(Failure::Api)?;
+                    applied.map_err(ServiceWriteError::Api)?;
                     written.manifests.insert(name, service);
                 }
                 Ok(())
@@ -226,15 +228,15 @@ impl InPod {
             // If the API server rejects one Gateway's Service, continue with the remaining Gateways.
             let refusal = match (writing.await, gateway) {
                 (Ok(()), _) => continue,
-                (Err(Failure::Parameters(reason)), _) => Refusal::new(INVALID_PARAMETERS, reason),
-                (Err(Failure::Api(Error::Api(answer))), Some(_)) => {
-                    Refusal::new("Invalid", format!("its Service is refused: {}", answer.message))
+                (Err(ServiceWriteError::Parameters(reason)), _) => StatusReason::new(INVALID_PARAMETERS, reason),
+                (Err(ServiceWriteError::Api(Error::Api(answer))), Some(_)) => {
+                    StatusReason::new("Invalid", format!("its Service is refused: {}", answer.message))
                 }
-                (Err(Failure::Api(error @ Error::Api(_))), None) => {
+                (Err(ServiceWriteError::Api(error @ Error::Api(_))), None) => {
                     tracing::warn!(error = cause(error), "cannot write the Service that Gateways share");
                     continue;
                 }
-                (Err(Failure::Api(error)), _) => return Err(error),
+                (Err(ServiceWriteError::Api(error)), _) => return Err(error),
             };
             troubles.extend(gateway.clone().zip(Some(refusal)));
         }
@@ -247,29 +249,29 @@ impl InPod {
         gateway: Option<&NamespacedName>,
         catalog: &LocalCatalog,
         limits: &ObjectSettings,
-    ) -> Result<Vec<Settings>, Failure> {
+    ) -> Result<Vec<ServiceFields>, ServiceWriteError> {
         let found = gateway.and_then(|name| Some((name, catalog.gateways.get(name)?.infrastructure.as_ref()?)));
         let Some((name, infrastructure)) = found else { return Ok(Vec::new()) };
         let class = self.parameters(infrastructure.class_parameters.as_ref()).await?;
         let own = self.parameters(infrastructure.parameters.last()).await?.with_infrastructure(infrastructure);
         if !limits.trusted_namespaces.contains(&name.namespace) {
-            own.check_team(&class, &limits.ingress_team_fields)?;
+            own.check_team_overrides(&class, &limits.ingress_team_fields)?;
         }
         Ok(vec![class, own])
     }
 
     /// Reads the entry `service` of a ConfigMap.
-    async fn parameters(&self, name: Option<&NamespacedName>) -> Result<Settings, Failure> {
-        let Some(name) = name else { return Ok(Settings::default()) };
-        let unusable = |reason: &str| Failure::Parameters(format!("ConfigMap {name}: {reason}"));
+    async fn parameters(&self, name: Option<&NamespacedName>) -> Result<ServiceFields, ServiceWriteError> {
+        let Some(name) = name else { return Ok(ServiceFields::default()) };
+        let unusable = |reason: &str| ServiceWriteError::Parameters(format!("ConfigMap {name}: {reason}"));
         let map = match Api::<ConfigMap>::namespaced(self.client.clone(), name.namespace.as_str()).get(&name.name).await
         {
             Err(error @ Error::Api(_)) => return Err(unusable(&cause(error))),
-            map => map.map_err(Failure::Api)?,
+            map => map.map_err(ServiceWriteError::Api)?,
         };
         let text = map.data.and_then(|mut data| data.remove("service"));
         let service = serde_saphyr::from_str(text.as_deref().unwrap_or("{}"));
-        Ok(Settings::read(&service.map_err(|_| unusable("the entry `service` is not valid YAML"))?)?)
+        Ok(ServiceFields::read(&service.map_err(|_| unusable("the entry `service` is not valid YAML"))?)?)
     }
 }
 
@@ -285,22 +287,22 @@ mod tests {
     }
 
     #[test]
-    fn a_service_that_a_team_narrows_to_the_cluster_has_no_fields_of_a_load_balancer() {
+    fn service_overridden_to_cluster_ip_drops_load_balancer_fields() {
         let annotations = json!({ "service.beta.kubernetes.io/load-balancer-source-ranges": "10.0.0.0/8", "a": "b" });
         let spec = json!({ "loadBalancerSourceRanges": ["10.0.0.0/8"], "externalTrafficPolicy": "Cluster" });
         let (class, team) = (
             json!({ "metadata": { "annotations": annotations }, "spec": spec }),
             json!({ "spec": { "type": "ClusterIP" } }),
         );
-        let settings = [class, team].map(|settings| Settings::read(&settings).expect("valid"));
+        let settings = [class, team].map(|settings| ServiceFields::read(&settings).expect("valid"));
         let service = manifest("gw", "LoadBalancer", &[], &settings);
         assert_eq!(service["metadata"]["annotations"], json!({ "a": "b" }));
         assert_eq!(Vec::from_iter(service["spec"].as_object().expect("fields").keys()), ["ports", "selector", "type"]);
     }
 
     #[test]
-    fn a_target_stands_for_one_port_of_one_gateway_and_stays() {
-        let (mut targets, ports) = (Targets::default(), (1..=64).collect());
+    fn target_port_is_unique_per_gateway_port_and_stable() {
+        let (mut targets, ports) = (TargetPorts::default(), (1..=64).collect());
         let name = |number| NamespacedName::try_from(format!("shop/{number}")).expect("valid");
         let first = targets.assign(Some(&name(0)), &ports, &[]);
         let all: BTreeSet<u16> = (0..16)
@@ -311,6 +313,6 @@ mod tests {
         assert_eq!(targets.assign(Some(&name(0)), &[64].into(), &[]), first[63..]);
         assert_eq!(targets.assign(None, &[80, 443].into(), &[]), USUAL);
         let existing = [IngressService { ports: first.iter().copied().collect(), ..IngressService::default() }];
-        assert_ne!(Targets::default().assign(Some(&name(0)), &[1].into(), &existing), first[..1]);
+        assert_ne!(TargetPorts::default().assign(Some(&name(0)), &[1].into(), &existing), first[..1]);
     }
 }

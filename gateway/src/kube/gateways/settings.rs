@@ -23,7 +23,7 @@ const SPEC_FIELDS: [&str; 6] = [
     "type",
 ];
 /// The two fields that restrict a load balancer's clients. The first has precedence.
-const RANGES: [&str; 2] =
+const SOURCE_RANGE_FIELDS: [&str; 2] =
     ["spec/loadBalancerSourceRanges", "annotations/service.beta.kubernetes.io/load-balancer-source-ranges"];
 
 /// The reason why settings cannot be used.
@@ -41,9 +41,9 @@ pub(super) enum SettingError {
 
 /// Fields of a Service, by names such as `spec/type` and `annotations/NAME`.
 #[derive(Clone, Debug, Default, PartialEq)]
-pub(super) struct Settings(BTreeMap<String, Value>);
+pub(super) struct ServiceFields(BTreeMap<String, Value>);
 
-impl Settings {
+impl ServiceFields {
     /// Reads the entry `service` of a ConfigMap, which has Istio's form.
     pub(super) fn read(service: &Value) -> Result<Self, SettingError> {
         let mut settings = Self::default();
@@ -84,12 +84,12 @@ impl Settings {
     }
 
     /// Checks a team's settings against those of the `class`, and against the fields that the operator has `listed`.
-    pub(super) fn check_team(&self, class: &Self, listed: &[Pattern]) -> Result<(), SettingError> {
-        let of_class = |name: &str| match RANGES.contains(&name) {
-            true => RANGES.iter().find_map(|name| class.0.get(*name)),
+    pub(super) fn check_team_overrides(&self, class: &Self, listed: &[Pattern]) -> Result<(), SettingError> {
+        let of_class = |name: &str| match SOURCE_RANGE_FIELDS.contains(&name) {
+            true => SOURCE_RANGE_FIELDS.iter().find_map(|name| class.0.get(*name)),
             false => class.0.get(name),
         };
-        for (name, value) in self.0.iter().filter(|(name, value)| !narrows(name, value, of_class(name))) {
+        for (name, value) in self.0.iter().filter(|(name, value)| !restricts_access(name, value, of_class(name))) {
             match of_class(name) {
                 Some(set) if set == value => {}
                 Some(_) => return Err(SettingError::SetByClass(name.clone())),
@@ -116,13 +116,13 @@ pub(super) fn remove_external_fields(service: &mut Value) {
         spec.retain(|field, _| field == "type" || !SPEC_FIELDS.contains(&field.as_str()));
     }
     if let Some(annotations) = service["metadata"]["annotations"].as_object_mut() {
-        annotations.retain(|key, _| !RANGES.contains(&format!("annotations/{key}").as_str()));
+        annotations.retain(|key, _| !SOURCE_RANGE_FIELDS.contains(&format!("annotations/{key}").as_str()));
     }
 }
 
 /// Whether `value` restricts access to the Service at least as much as the GatewayClass's value.
-fn narrows(name: &str, value: &Value, of_class: Option<&Value>) -> bool {
-    if !RANGES.contains(&name) {
+fn restricts_access(name: &str, value: &Value, of_class: Option<&Value>) -> bool {
+    if !SOURCE_RANGE_FIELDS.contains(&name) {
         return name == "spec/type" && *value == "ClusterIP";
     }
     let (own, wider) = (networks(value), of_class.map(networks));
@@ -148,7 +148,7 @@ mod tests {
 
     fn check(class: &Value, team: &Value, listed: &[&str]) -> Result<(), SettingError> {
         let listed: Vec<_> = listed.iter().map(|text| Pattern::of_texts(text).expect("valid")).collect();
-        Settings::read(team)?.check_team(&Settings::read(class)?, &listed)
+        ServiceFields::read(team)?.check_team_overrides(&ServiceFields::read(class)?, &listed)
     }
 
     fn annotated(name: &str, value: impl Into<Value>) -> Value {
@@ -156,7 +156,7 @@ mod tests {
     }
 
     #[test]
-    fn a_team_sets_only_listed_fields() {
+    fn team_may_set_only_allowlisted_service_fields() {
         let (none, team) = (Value::Null, annotated("lb.example.com/scheme", "public"));
         let name = "annotations/lb.example.com/scheme".to_owned();
         assert_eq!(check(&none, &team, &["labels/*", "spec/*"]), Err(SettingError::NotListed(name.clone())));
@@ -167,17 +167,20 @@ mod tests {
             Err(SettingError::SetByClass(name))
         );
         let addressed = Infrastructure { addresses: vec![[192, 0, 2, 1].into()], ..Infrastructure::default() };
-        let refused = Settings::default().with_infrastructure(&addressed).check_team(&Settings::default(), &[]);
+        let refused = ServiceFields::default()
+            .with_infrastructure(&addressed)
+            .check_team_overrides(&ServiceFields::default(), &[]);
         assert_eq!(refused, Err(SettingError::NotListed("spec/loadBalancerIP".to_owned())));
     }
 
     #[test]
-    fn a_team_narrows_its_class_and_never_widens_it() {
+    fn team_may_restrict_but_not_widen_access_set_by_gateway_class() {
         let ranges = |all: &[&str]| json!({ "spec": { "loadBalancerSourceRanges": all } });
         let of_type = |name: &str| json!({ "spec": { "type": name } });
-        for class in
-            [ranges(&["10.0.0.0/8"]), annotated(&RANGES[1]["annotations/".len()..], "10.0.0.0/8, 192.0.2.0/24")]
-        {
+        for class in [
+            ranges(&["10.0.0.0/8"]),
+            annotated(&SOURCE_RANGE_FIELDS[1]["annotations/".len()..], "10.0.0.0/8, 192.0.2.0/24"),
+        ] {
             assert_eq!(check(&class, &ranges(&["10.1.0.0/16"]), &[]), Ok(()));
             for wider in [&["10.1.0.0/16", "0.0.0.0/0"][..], &[], &["all"]] {
                 assert!(check(&class, &ranges(wider), &["*"]).is_err(), "{wider:?}");
@@ -188,17 +191,17 @@ mod tests {
     }
 
     #[test]
-    fn nobody_sets_what_would_harm_others_or_fail_at_the_api_server() {
+    fn unsafe_or_mistyped_fields_are_refused_and_reserved_labels_dropped() {
         for spec in [json!({ "externalIPs": ["10.0.0.10"] }), json!({ "type": "ExternalName" })] {
-            assert!(matches!(Settings::read(&json!({ "spec": spec })), Err(SettingError::Unsupported(_))));
+            assert!(matches!(ServiceFields::read(&json!({ "spec": spec })), Err(SettingError::Unsupported(_))));
         }
         for service in [annotated("a", true), json!({ "spec": { "allocateLoadBalancerNodePorts": "no" } })] {
-            assert!(matches!(Settings::read(&service), Err(SettingError::WrongType(_))), "{service}");
+            assert!(matches!(ServiceFields::read(&service), Err(SettingError::WrongType(_))), "{service}");
         }
         let labels =
             json!({ "isthmus.dev/import-name": "a", "app.kubernetes.io/managed-by": "isthmus.dev", "team": "a" });
         let mut service = Value::Null;
-        Settings::read(&json!({ "metadata": { "labels": labels } })).expect("valid").write_to(&mut service);
+        ServiceFields::read(&json!({ "metadata": { "labels": labels } })).expect("valid").write_to(&mut service);
         assert_eq!(service, json!({ "metadata": { "labels": { "team": "a" } } }));
     }
 }

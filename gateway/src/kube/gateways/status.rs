@@ -4,32 +4,34 @@ use std::net::IpAddr;
 
 use isthmus_model::catalog::LocalCatalog;
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::ingress::{ClientMode, IngressGateway, IngressListener, IngressService, Refusal};
+use isthmus_model::rules::ingress::{ClientMode, IngressGateway, IngressListener, IngressService, StatusReason};
 use isthmus_sources::{HOSTNAME_CONFLICT, INVALID_PARAMETERS, PROTOCOL_CONFLICT};
 use serde_json::{Value, json};
 
 use super::{GROUP, Troubles};
 use crate::kube::UnusableSecrets;
-use crate::kube::status::{Condition, WatchedObject, now, written};
+use crate::kube::status::{StatusCondition, WatchedObject, now, written};
 
 /// The condition reason for an object with listeners that are not served.
 const LISTENERS_NOT_VALID: &str = "ListenersNotValid";
 const INVALID: &str = "Invalid";
 
 /// Builds a condition: true, or false with the refusal's reason.
-pub(super) fn condition(kind: &'static str, refusal: Option<Refusal>) -> Condition {
+pub(super) fn condition(kind: &'static str, refusal: Option<StatusReason>) -> StatusCondition {
     match refusal {
-        None => Condition { kind, is_true: true, reason: kind.into(), message: String::new() },
-        Some(Refusal { reason, message }) => Condition { kind, is_true: false, reason: reason.into(), message },
+        None => StatusCondition { kind, is_true: true, reason: kind.into(), message: String::new() },
+        Some(StatusReason { reason, message }) => {
+            StatusCondition { kind, is_true: false, reason: reason.into(), message }
+        }
     }
 }
 
-fn conditions(own: &[Condition], known: &WatchedObject, before: &Value) -> Vec<Value> {
+fn conditions(own: &[StatusCondition], known: &WatchedObject, before: &Value) -> Vec<Value> {
     written(own, known.generation, before["conditions"].as_array().map(Vec::as_slice).unwrap_or_default(), &now())
 }
 
 /// The state from which a status is derived.
-pub(super) struct Inputs<'a> {
+pub(super) struct StatusInputs<'a> {
     pub(super) catalog: &'a LocalCatalog,
     pub(super) unusable: &'a UnusableSecrets,
     pub(super) troubles: &'a Troubles,
@@ -37,20 +39,20 @@ pub(super) struct Inputs<'a> {
     pub(super) node: IpAddr,
 }
 
-impl Inputs<'_> {
+impl StatusInputs<'_> {
     /// Returns the conditions `Accepted`, `ResolvedRefs`, `Programmed` and `Conflicted` of a listener.
-    fn listener(&self, listener: &IngressListener) -> [Condition; 4] {
+    fn listener(&self, listener: &IngressListener) -> [StatusCondition; 4] {
         let UnusableSecrets { secrets, authorities } = self.unusable;
         let of_secret = listener.secrets.iter().find_map(|secret| secrets.get(secret));
         let of_authority =
             listener.clients.iter().flat_map(|clients| &clients.authorities).find_map(|one| authorities.get(one));
         let unresolved = (listener.unresolved.clone())
-            .or(of_secret.map(|reason| Refusal::new("InvalidCertificateRef", reason.clone())))
-            .or(of_authority.map(|reason| Refusal::new("InvalidCACertificateRef", reason.clone())));
+            .or(of_secret.map(|reason| StatusReason::new("InvalidCertificateRef", reason.clone())))
+            .or(of_authority.map(|reason| StatusReason::new("InvalidCACertificateRef", reason.clone())));
         let unchecked = self
             .unusable
             .all_authorities(listener)
-            .map(|reason| Refusal::new("NoValidCACertificate", reason.to_owned()));
+            .map(|reason| StatusReason::new("NoValidCACertificate", reason.to_owned()));
         let refused = listener.protocol.clone().err().or(unchecked);
         let conflict =
             refused.clone().filter(|refusal| [HOSTNAME_CONFLICT, PROTOCOL_CONFLICT].contains(&refusal.reason.as_str()));
@@ -60,10 +62,10 @@ impl Inputs<'_> {
         let lacking =
             is_lacking.then(|| unresolved.as_ref().map_or("certificateRefs: name a Secret", |one| &one.message));
         let idle = refused.as_ref().map(|refusal| refusal.message.as_str()).or(lacking);
-        let idle = conflict.clone().or(idle.map(|message| Refusal::new(INVALID, message.to_owned())));
+        let idle = conflict.clone().or(idle.map(|message| StatusReason::new(INVALID, message.to_owned())));
         let conflicted = match conflict {
-            None => Condition { is_true: false, reason: "NoConflicts".into(), ..condition("Conflicted", None) },
-            conflict => Condition { is_true: true, ..condition("Conflicted", conflict) },
+            None => StatusCondition { is_true: false, reason: "NoConflicts".into(), ..condition("Conflicted", None) },
+            conflict => StatusCondition { is_true: true, ..condition("Conflicted", conflict) },
         };
         [
             condition("Accepted", refused),
@@ -74,7 +76,7 @@ impl Inputs<'_> {
     }
 
     /// Returns the condition `Accepted` of a Gateway or ListenerSet.
-    fn accepted(&self, name: &NamespacedName, gateway: &IngressGateway) -> Condition {
+    fn accepted(&self, name: &NamespacedName, gateway: &IngressGateway) -> StatusCondition {
         // A Gateway stays accepted while it waits for a certificate, because cert-manager needs its other listeners.
         let decisive = if gateway.parent.is_some() { 2 } else { 0 };
         let refused = gateway.listeners.iter().filter(|listener| !self.listener(listener)[decisive].is_true).count();
@@ -83,20 +85,20 @@ impl Inputs<'_> {
             Some(refusal) => condition("Accepted", Some(refusal.clone())),
             None if refused == 0 => {
                 let message = gateway.health_path.clone().and_then(Result::err).unwrap_or_default();
-                Condition { message, ..condition("Accepted", None) }
+                StatusCondition { message, ..condition("Accepted", None) }
             }
             None => {
-                let refusal = Refusal::new(
+                let refusal = StatusReason::new(
                     LISTENERS_NOT_VALID,
                     format!("{refused} of {} listeners are not served", gateway.listeners.len()),
                 );
-                Condition { is_true: refused < gateway.listeners.len(), ..condition("Accepted", Some(refusal)) }
+                StatusCondition { is_true: refused < gateway.listeners.len(), ..condition("Accepted", Some(refusal)) }
             }
         }
     }
 
     /// Returns the addresses of a Gateway, and the reason why clients do not reach these `listeners` there.
-    fn addresses(&self, name: &NamespacedName, listeners: &[IngressListener]) -> (Vec<String>, Option<Refusal>) {
+    fn addresses(&self, name: &NamespacedName, listeners: &[IngressListener]) -> (Vec<String>, Option<StatusReason>) {
         let own = self.catalog.gateways.get(name).and_then(|gateway| gateway.infrastructure.as_ref());
         let service =
             |gateway| self.catalog.ingress_services.iter().find(|service| service.gateway.as_ref() == gateway);
@@ -113,13 +115,14 @@ impl Inputs<'_> {
             Some(trouble.clone())
         } else if let Some(asked) = missing {
             // A load balancer that refuses an address stays pending, and its Service does not say why.
-            Some(Refusal::new("AddressNotUsable", format!("its load balancer has not taken the address {asked}")))
+            Some(StatusReason::new("AddressNotUsable", format!("its load balancer has not taken the address {asked}")))
         } else if addresses.is_empty() {
-            Some(Refusal::new("AddressNotAssigned", "its Service in isthmus-system has no address yet".to_owned()))
+            Some(StatusReason::new("AddressNotAssigned", "its Service in isthmus-system has no address yet".to_owned()))
         } else {
             let closed =
                 served.find(|listener| service.is_some_and(|service| !service.ports.contains_key(&listener.port)));
-            closed.map(|listener| Refusal::new("Pending", format!("its Service has no port {} yet", listener.port)))
+            closed
+                .map(|listener| StatusReason::new("Pending", format!("its Service has no port {} yet", listener.port)))
         };
         (addresses, refusal)
     }
@@ -139,7 +142,7 @@ impl Inputs<'_> {
         let accepted = self.accepted(name, gateway);
         let (addresses, unreachable) = self.addresses(gateway.parent.as_ref().unwrap_or(name), &gateway.listeners);
         let reason = if gateway.parent.is_some() { &accepted.reason } else { INVALID };
-        let refused = (!accepted.is_true).then(|| Refusal::new(reason, accepted.message.clone()));
+        let refused = (!accepted.is_true).then(|| StatusReason::new(reason, accepted.message.clone()));
         let mut own = vec![accepted, condition("Programmed", refused.or(unreachable))];
         let mut status = json!({ "listeners": listeners.collect::<Value>() });
         if gateway.parent.is_none() {
@@ -154,9 +157,14 @@ impl Inputs<'_> {
                 .filter_map(|listener| listener.clients.as_ref())
                 .any(|clients| clients.mode == ClientMode::Any)
             {
-                let refusal =
-                    Refusal::new("ConfigurationChanged", "clients without a valid certificate are admitted".to_owned());
-                own.push(Condition { is_true: true, ..condition("InsecureFrontendValidationMode", Some(refusal)) });
+                let refusal = StatusReason::new(
+                    "ConfigurationChanged",
+                    "clients without a valid certificate are admitted".to_owned(),
+                );
+                own.push(StatusCondition {
+                    is_true: true,
+                    ..condition("InsecureFrontendValidationMode", Some(refusal))
+                });
             }
         }
         status["conditions"] = conditions(&own, known, before).into();
@@ -183,7 +191,8 @@ mod tests {
         };
         let gateways = OrdMap::unit(name.clone(), Arc::new(IngressGateway { listeners, ..IngressGateway::default() }));
         let catalog = LocalCatalog { gateways, ingress_services: [service].into(), ..LocalCatalog::default() };
-        let inputs = Inputs { catalog: &catalog, unusable, troubles: &Troubles::new(), node: [10, 0, 0, 1].into() };
+        let inputs =
+            StatusInputs { catalog: &catalog, unusable, troubles: &Troubles::new(), node: [10, 0, 0, 1].into() };
         let status = inputs.status(&name, &WatchedObject::default()).expect("it is served");
         [&status, &status["listeners"][0]].map(|of| {
             let conditions = of["conditions"].as_array().expect("a list").iter();
@@ -192,16 +201,17 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_with_an_invalid_health_path_is_accepted_and_says_so() {
+    fn gateway_with_invalid_health_path_is_accepted_with_error_in_message() {
         let name = NamespacedName::try_from("shop/public".to_owned()).expect("valid");
         let gateway = IngressGateway { health_path: Some(Err("no path".to_owned())), ..IngressGateway::default() };
         let (catalog, unusable, troubles) = &Default::default();
-        let accepted = Inputs { catalog, unusable, troubles, node: [10, 0, 0, 1].into() }.accepted(&name, &gateway);
+        let accepted =
+            StatusInputs { catalog, unusable, troubles, node: [10, 0, 0, 1].into() }.accepted(&name, &gateway);
         assert_eq!((accepted.is_true, accepted.message.as_str()), (true, "no path"));
     }
 
     #[test]
-    fn a_requested_address_that_stays_pending_is_not_usable() {
+    fn unassigned_requested_address_is_reported_as_address_not_usable() {
         let name = NamespacedName::try_from("shop/public".to_owned()).expect("valid");
         let reason = |asked: Vec<IpAddr>, assigned: &[&str]| {
             let infrastructure = Some(Infrastructure { addresses: asked, ..Infrastructure::default() });
@@ -211,7 +221,7 @@ mod tests {
             let service = IngressService { gateway: Some(name.clone()), addresses, ..IngressService::default() };
             let catalog = LocalCatalog { gateways, ingress_services: [service].into(), ..LocalCatalog::default() };
             let (unusable, troubles) = (&UnusableSecrets::default(), &Troubles::new());
-            let inputs = Inputs { catalog: &catalog, unusable, troubles, node: [10, 0, 0, 1].into() };
+            let inputs = StatusInputs { catalog: &catalog, unusable, troubles, node: [10, 0, 0, 1].into() };
             inputs.addresses(&name, &[]).1.map(|refusal| refusal.reason.to_string())
         };
         let asked = || vec![[192, 0, 2, 1].into()];
@@ -221,7 +231,7 @@ mod tests {
     }
 
     #[test]
-    fn a_gateway_is_programmed_only_if_it_is_accepted_and_a_listener_only_with_a_certificate() {
+    fn programmed_condition_requires_accepted_gateway_and_listener_certificate() {
         let secret = NamespacedName::try_from("shop/tls".to_owned()).expect("valid");
         let unusable =
             UnusableSecrets { secrets: [(secret.clone(), "none".to_owned())].into(), ..UnusableSecrets::default() };
@@ -235,7 +245,10 @@ mod tests {
             ["Accepted Programmed", "Accepted InvalidCertificateRef Invalid NoConflicts"]
         );
         assert_eq!(
-            reasons(vec![listener(Err(Refusal::new(PROTOCOL_CONFLICT, String::new())))], &UnusableSecrets::default()),
+            reasons(
+                vec![listener(Err(StatusReason::new(PROTOCOL_CONFLICT, String::new())))],
+                &UnusableSecrets::default()
+            ),
             ["ListenersNotValid Invalid", "ProtocolConflict ResolvedRefs ProtocolConflict ProtocolConflict"]
         );
     }

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_config::kube::{NAMESPACE, cause};
-use isthmus_identity::{Certificate, ClientAuthorities, IngressTls, IngressTlsOptions, PublicCertificates};
+use isthmus_identity::{ClientAuthorities, IngressTls, IngressTlsOptions, InlineCertificate, PublicCertificates};
 use isthmus_model::name::{Label, NamespacedName};
-use isthmus_model::rules::ingress::{Authority, ClientMode, IngressListener};
+use isthmus_model::rules::ingress::{CaBundleRef, ClientMode, IngressListener};
 use isthmus_model::rules::tenancy::SharedLimit;
 use isthmus_model::value::digest::Digest;
 use isthmus_model::view::{ChainTls, IngressPortName, View};
@@ -36,7 +36,7 @@ pub struct UnusableSecrets {
     /// Secrets with a listener's certificate.
     pub(in crate::kube) secrets: BTreeMap<NamespacedName, String>,
     /// Objects with the authorities of clients.
-    pub(in crate::kube) authorities: BTreeMap<Authority, String>,
+    pub(in crate::kube) authorities: BTreeMap<CaBundleRef, String>,
 }
 
 impl UnusableSecrets {
@@ -60,32 +60,32 @@ impl<K: Clone + Ord> Recent<K> {
 }
 
 /// The entries of a Secret or ConfigMap, or the reason why it cannot be read.
-type Entries = Result<BTreeMap<String, Vec<u8>>, String>;
+type ObjectData = Result<BTreeMap<String, Vec<u8>>, String>;
 type ChainName = (IngressPortName, Arc<str>);
 /// The chains that terminate TLS.
-type Chains = BTreeMap<ChainName, Arc<ChainTls>>;
+type TlsChains = BTreeMap<ChainName, Arc<ChainTls>>;
 
 /// The objects as last read. While the API server does not answer, they stay in use.
-pub(super) struct Certificates {
+pub(super) struct IngressCertificates {
     client: Client,
-    objects: BTreeMap<Authority, Entries>,
+    objects: BTreeMap<CaBundleRef, ObjectData>,
     /// The TLS of each chain, with the settings and a digest of the certificates that it was made from. It keeps its clients' sessions.
     made: BTreeMap<ChainName, (Arc<ChainTls>, Digest, IngressTls)>,
     /// The last usable certificate and key of each Secret.
     usable: BTreeMap<NamespacedName, [Vec<u8>; 2]>,
 }
 
-fn chains(view: &View) -> Chains {
+fn chains(view: &View) -> TlsChains {
     let chains = view.ingress_ports.iter().flat_map(|(name, port)| port.chains().map(move |chain| (name, chain)));
     let chains = chains.filter(|(_, chain)| chain.protocol.is_terminated());
     chains.map(|(name, chain)| ((name.clone(), chain.name.clone()), chain.tls.clone())).collect()
 }
 
-fn authorities(tls: &ChainTls) -> impl Iterator<Item = &Authority> {
+fn authorities(tls: &ChainTls) -> impl Iterator<Item = &CaBundleRef> {
     tls.clients.iter().flat_map(|clients| &clients.authorities)
 }
 
-impl Certificates {
+impl IngressCertificates {
     pub(super) fn new(client: Client) -> Self {
         Self { client, objects: BTreeMap::new(), made: BTreeMap::new(), usable: BTreeMap::new() }
     }
@@ -129,11 +129,11 @@ impl Certificates {
     }
 
     /// Reads the objects that are new or missing, or with `is_due` all.
-    async fn read(&mut self, wanted: &Chains, is_due: bool) {
+    async fn read(&mut self, wanted: &TlsChains, is_due: bool) {
         let named = wanted
             .values()
-            .flat_map(|tls| tls.secrets.iter().cloned().map(Authority::Secret).chain(authorities(tls).cloned()));
-        let named: BTreeSet<Authority> = named.collect();
+            .flat_map(|tls| tls.secrets.iter().cloned().map(CaBundleRef::Secret).chain(authorities(tls).cloned()));
+        let named: BTreeSet<CaBundleRef> = named.collect();
         let admitted = OBJECTS.admit(named.iter().map(|object| (&object.name().namespace, object, 1)));
         self.objects.retain(|object, _| named.contains(object));
         for object in &named {
@@ -150,20 +150,20 @@ impl Certificates {
         }
     }
 
-    async fn get(&self, object: &Authority) -> Result<Entries, Error> {
+    async fn get(&self, object: &CaBundleRef) -> Result<ObjectData, Error> {
         let NamespacedName { namespace, name } = object.name();
-        if let Authority::BesideSecret(_) = object
+        if let CaBundleRef::BesideSecret(_) = object
             && let Some(beside) = self.find(true, namespace, &format!("{name}-cacert")).await?
         {
             return Ok(beside);
         }
-        let is_secret = !matches!(object, Authority::ConfigMap(_));
+        let is_secret = !matches!(object, CaBundleRef::ConfigMap(_));
         let missing = || Err(format!("there is no {} {name}", if is_secret { "Secret" } else { "ConfigMap" }));
         Ok(self.find(is_secret, namespace, name).await?.unwrap_or_else(missing))
     }
 
     /// Returns `None` only if the object is known not to exist.
-    async fn find(&self, is_secret: bool, namespace: &Label, name: &str) -> Result<Option<Entries>, Error> {
+    async fn find(&self, is_secret: bool, namespace: &Label, name: &str) -> Result<Option<ObjectData>, Error> {
         let (kind, found) = if is_secret {
             let found = Api::<Secret>::namespaced(self.client.clone(), namespace.as_str()).get_opt(name).await;
             let entries =
@@ -186,7 +186,7 @@ impl Certificates {
         }
     }
 
-    fn entry(&self, object: &Authority, names: [&str; 2]) -> Result<&[u8], String> {
+    fn entry(&self, object: &CaBundleRef, names: [&str; 2]) -> Result<&[u8], String> {
         let entries = self.objects.get(object).ok_or_else(String::new)?.as_ref().map_err(Clone::clone)?;
         let entry = names.iter().find_map(|name| entries.get(*name));
         entry.map(Vec::as_slice).ok_or_else(|| format!("{} has no entry {}", object.name(), names[0]))
@@ -194,16 +194,16 @@ impl Certificates {
 
     /// Notes the usable certificates, and returns the problems. A Secret that is spoiled keeps its last certificate, but one
     /// that is gone does not.
-    fn check(&mut self, wanted: &Chains) -> UnusableSecrets {
+    fn check(&mut self, wanted: &TlsChains) -> UnusableSecrets {
         let (mut unusable, mut usable) = (UnusableSecrets::default(), BTreeMap::new());
         for name in wanted.values().flat_map(|tls| &tls.secrets).collect::<BTreeSet<_>>() {
-            let (object, known) = (Authority::Secret(name.clone()), self.usable.remove(name));
+            let (object, known) = (CaBundleRef::Secret(name.clone()), self.usable.remove(name));
             let read =
                 self.entry(&object, CHAIN).and_then(|chain| Ok([chain.to_vec(), self.entry(&object, KEY)?.to_vec()]));
             let failure = match &read {
                 Ok(pair) if known.as_ref() == Some(pair) => None,
                 Ok(pair) => PublicCertificates::default()
-                    .show([certificate(name, pair)])
+                    .set_certificates([certificate(name, pair)])
                     .failed
                     .first()
                     .map(ToString::to_string),
@@ -228,7 +228,7 @@ impl Certificates {
     }
 
     /// Returns the TLS of each chain. One whose clients cannot be checked has none.
-    fn make(&mut self, wanted: &Chains) -> ChainCertificates {
+    fn make(&mut self, wanted: &TlsChains) -> ChainCertificates {
         let (mut before, mut all) = (std::mem::take(&mut self.made), ChainCertificates::new());
         for (name, settings) in wanted {
             let pem = authorities(settings)
@@ -244,7 +244,7 @@ impl Certificates {
                 let clients =
                     settings.clients.as_ref().map(|clients| ClientAuthorities::new(&pem, clients.mode).ok_or(()));
                 let certificates = PublicCertificates::default();
-                certificates.show(pairs().map(|(secret, pair)| certificate(secret, pair)));
+                certificates.set_certificates(pairs().map(|(secret, pair)| certificate(secret, pair)));
                 let options = IngressTlsOptions {
                     is_tls13_only: settings.is_tls13_only,
                     is_http: settings.is_http,
@@ -260,8 +260,8 @@ impl Certificates {
     }
 }
 
-fn certificate<'a>(secret: &NamespacedName, [chain, key]: &'a [Vec<u8>; 2]) -> Certificate<'a> {
-    Certificate { name: secret.to_string().into(), chain, key }
+fn certificate<'a>(secret: &NamespacedName, [chain, key]: &'a [Vec<u8>; 2]) -> InlineCertificate<'a> {
+    InlineCertificate { name: secret.to_string().into(), chain, key }
 }
 
 #[cfg(test)]

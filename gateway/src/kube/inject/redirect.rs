@@ -41,7 +41,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn the_annotations_of_other_meshes_are_followed() {
+    fn istio_and_linkerd_annotations_become_redirect_arguments() {
         for (annotations, expected) in [
             (json!({"traffic.sidecar.istio.io/excludeOutboundPorts": "5432, 6379"}), "--skip-to-port=5432,6379"),
             (

@@ -30,7 +30,7 @@ pub(in crate::kube) struct Constraints {
     /// The namespace's LimitRange items for containers.
     pub(in crate::kube) ranges: Vec<LimitRangeItem>,
     /// The UID range that OpenShift has assigned to the namespace.
-    pub(in crate::kube) users: Option<String>,
+    pub(in crate::kube) uid_range: Option<String>,
 }
 
 fn amount(quantity: &str) -> Option<f64> {
@@ -94,7 +94,7 @@ mod tests {
         let containers: Vec<Value> =
             limits.iter().map(|cpu| json!({ "resources": { "limits": { "cpu": cpu } } })).collect();
         let ranges = serde_json::from_value(ranges).expect("valid");
-        Constraints { is_cpu_unlimited, ranges, users: None }
+        Constraints { is_cpu_unlimited, ranges, uid_range: None }
             .resources(&json!({ "spec": { "containers": containers } }))
     }
 

@@ -2,12 +2,12 @@
 
 use super::*;
 
-fn sidecars() -> Sidecars {
+fn sidecars() -> InjectionSettings {
     let domain = "us-east.acme.mesh".parse().expect("valid");
-    Sidecars {
+    InjectionSettings {
         image: "isthmus:1".to_owned(),
         pull_secrets: Value::Null,
-        outbound_policy: OutboundPolicy::RegistryOnly,
+        outbound_policy: PodOutboundPolicy::RegistryOnly,
         domain,
         root: Digest([7; 32]),
         ipv6: false,
@@ -29,7 +29,7 @@ fn paths(injection: Injection) -> Vec<String> {
     patch.iter().map(described).collect()
 }
 
-fn injected(sidecars: &Sidecars, metadata: Value) -> Value {
+fn injected(sidecars: &InjectionSettings, metadata: Value) -> Value {
     let mut pod = json!({ "metadata": metadata, "spec": { "containers": [{ "name": "a" }] } });
     let Injection::Patch(patch) = sidecars.inject(&pod, &Constraints::default()) else { panic!("a patch") };
     json_patch::patch(&mut pod, &serde_json::from_value::<json_patch::Patch>(patch).expect("a patch"))
@@ -68,7 +68,7 @@ fn the_sidecar_starts_before_the_pods_own_init_containers() {
 
 #[test]
 fn the_sidecars_registry_may_need_secrets() {
-    let sidecars = Sidecars { pull_secrets: json!([{ "name": "own" }, { "name": "ours" }]), ..sidecars() };
+    let sidecars = InjectionSettings { pull_secrets: json!([{ "name": "own" }, { "name": "ours" }]), ..sidecars() };
     for (own, expected) in
         [(json!(null), "/spec/imagePullSecrets own"), (json!([{ "name": "own" }]), "/spec/imagePullSecrets/0 ours")]
     {
@@ -78,14 +78,14 @@ fn the_sidecars_registry_may_need_secrets() {
 }
 
 #[test]
-fn beside_istio_a_pod_is_marked_for_its_clients_and_gets_a_token_for_istiod() {
+fn with_istio_pod_gets_tls_mode_label_and_istiod_token() {
     let istio = IstioConfig {
         address: "istiod:15012".to_owned(),
         cluster_id: None,
         trust_domain: None,
         directory: "/istio".into(),
     };
-    let sidecars = Sidecars { istio: Some(istio), ..sidecars() };
+    let sidecars = InjectionSettings { istio: Some(istio), ..sidecars() };
     let injected = |metadata| injected(&sidecars, metadata);
     let (pod, label) = (injected(json!({})), ISTIO_TLS_LABEL.0);
     assert_eq!(pod["metadata"]["labels"][label], "istio");
@@ -118,7 +118,7 @@ fn the_applications_metrics_are_merged_unless_that_is_turned_off() {
     let metadata = json!({ "annotations": { "prometheus.io/scrape": "true", "prometheus.io/port": "9090" } });
     let merged = json!({ "port": 9090, "path": "/metrics" });
     for (merges_metrics, port, expected) in [(true, "15022", merged), (false, "9090", Value::Null)] {
-        let pod = injected(&Sidecars { merges_metrics, ..sidecars() }, metadata.clone());
+        let pod = injected(&InjectionSettings { merges_metrics, ..sidecars() }, metadata.clone());
         assert_eq!(pod["metadata"]["annotations"]["prometheus.io/port"], port);
         assert_eq!(config(&pod["spec"]["initContainers"][1])["application_metrics"], expected);
     }
@@ -126,13 +126,13 @@ fn the_applications_metrics_are_merged_unless_that_is_turned_off() {
 
 #[test]
 fn pods_can_be_marked_for_kiali() {
-    let pod = injected(&Sidecars { kiali_mark: true, ..sidecars() }, json!({}));
+    let pod = injected(&InjectionSettings { kiali_mark: true, ..sidecars() }, json!({}));
     assert_eq!(pod["metadata"]["annotations"][KIALI_MARK], r#"{"containers":["isthmus-proxy"]}"#);
 }
 
 #[test]
-fn a_pod_that_its_node_redirects_has_no_privilege_and_waits_for_the_rules() {
-    let sidecars = Sidecars { redirect_by: RedirectBy::Node, ..sidecars() };
+fn pod_redirected_by_node_agent_has_no_net_admin_and_requires_redirect_test() {
+    let sidecars = InjectionSettings { redirect_by: RedirectBy::Node, ..sidecars() };
     let pod = injected(&sidecars, json!({}));
     assert!(!pod.to_string().contains("NET_ADMIN"));
     assert_eq!(pod["metadata"]["annotations"][REDIRECTED_BY_NODE.0], "node");

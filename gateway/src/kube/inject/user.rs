@@ -6,18 +6,18 @@ use std::ops::RangeInclusive;
 use serde_json::Value;
 
 /// The namespace annotation with OpenShift's UID range: `START/LENGTH` or `START-END`.
-pub(in crate::kube) const USER_RANGE: &str = "openshift.io/sa.scc.uid-range";
+pub(in crate::kube) const UID_RANGE_ANNOTATION: &str = "openshift.io/sa.scc.uid-range";
 /// The UID range outside OpenShift. The webhook cannot see an image's UID, but images do not use the top of this range.
 /// The range fits the 65,536 UIDs of a pod with a user namespace.
-const DEFAULT: RangeInclusive<u32> = 1..=61_337;
+const DEFAULT_UID_RANGE: RangeInclusive<u32> = 1..=61_337;
 
 /// Returns the highest UID in the namespace's `range` that `spec` does not use. OpenShift assigns the lowest UID to
 /// applications.
 pub(super) fn choose(spec: &Value, range: Option<&str>) -> u32 {
     let containers = ["containers", "initContainers"].into_iter().filter_map(|list| spec[list].as_array()).flatten();
     let taken: Vec<&Value> = containers.chain([spec]).map(|owner| &owner["securityContext"]["runAsUser"]).collect();
-    let mut users = range.and_then(parse).into_iter().chain([DEFAULT]).flat_map(Iterator::rev);
-    users.find(|user| !taken.iter().any(|taken| **taken == *user)).unwrap_or(*DEFAULT.end())
+    let mut users = range.and_then(parse).into_iter().chain([DEFAULT_UID_RANGE]).flat_map(Iterator::rev);
+    users.find(|user| !taken.iter().any(|taken| **taken == *user)).unwrap_or(*DEFAULT_UID_RANGE.end())
 }
 
 fn parse(range: &str) -> Option<RangeInclusive<u32>> {
@@ -33,7 +33,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn no_other_container_has_the_sidecars_user() {
+    fn sidecar_uid_differs_from_uids_of_other_containers() {
         let user = |user: u32| json!({ "runAsUser": user });
         assert_eq!(choose(&json!({ "securityContext": user(1337) }), None), 61_337);
         let spec = json!({
@@ -45,7 +45,7 @@ mod tests {
     }
 
     #[test]
-    fn the_user_is_in_the_range_of_the_namespace() {
+    fn sidecar_uid_is_highest_of_namespace_range_or_default() {
         let users = ["1000680000/10000", "5000-5999", "0/1", "many"].map(|range| choose(&json!({}), Some(range)));
         assert_eq!(users, [1_000_689_999, 5999, 61_337, 61_337]);
     }

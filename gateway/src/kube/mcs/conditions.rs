@@ -1,15 +1,15 @@
 //! The conditions in a ServiceExport's status (KEP-1645). Pure.
 
 use isthmus_model::name::ClusterName;
-use isthmus_model::registry::exports::Offers;
+use isthmus_model::registry::exports::ExportsByCluster;
 use isthmus_model::registry::import::describe_conflicts;
 use serde_json::Value;
 
-use crate::kube::status::{Condition, written};
+use crate::kube::status::{StatusCondition, written};
 
 /// The state of a ServiceExport in its own cluster.
 #[derive(Clone, Debug, PartialEq, Eq)]
-pub(super) enum Exported {
+pub(super) enum ExportState {
     Service,
     /// The Service has no TCP ports and is not headless.
     WithoutTcp,
@@ -18,7 +18,7 @@ pub(super) enum Exported {
     /// An annotation cannot be read, for this reason.
     Invalid(String),
     /// No Service has the export's name.
-    Nothing,
+    NoService,
     /// The Service is an alias for a name elsewhere.
     ExternalName,
 }
@@ -26,35 +26,35 @@ pub(super) enum Exported {
 /// Returns the conditions of an export of `cluster`. A condition whose status is the same as in `known` keeps its
 /// transition time.
 pub(super) fn status(
-    exported: &Exported,
-    offers: Option<&Offers>,
+    exported: &ExportState,
+    offers: Option<&ExportsByCluster>,
     cluster: &ClusterName,
     generation: i64,
     known: &[Value],
     now: &str,
 ) -> Vec<Value> {
     let valid = match exported {
-        Exported::Service | Exported::WithoutTcp | Exported::Drained => (true, "Valid", ""),
-        Exported::Invalid(reason) => (false, "InvalidAnnotation", reason.as_str()),
-        Exported::Nothing => (false, "NoService", "there is no Service of this name"),
-        Exported::ExternalName => (false, "InvalidServiceType", "a Service of type ExternalName cannot be exported"),
+        ExportState::Service | ExportState::WithoutTcp | ExportState::Drained => (true, "Valid", ""),
+        ExportState::Invalid(reason) => (false, "InvalidAnnotation", reason.as_str()),
+        ExportState::NoService => (false, "NoService", "there is no Service of this name"),
+        ExportState::ExternalName => (false, "InvalidServiceType", "a Service of type ExternalName cannot be exported"),
     };
     let is_offered = offers.is_some_and(|offers| offers.get(cluster).is_some());
     let drained = format!("only this cluster calls it, until `isthmus cluster drain {cluster} --undo`");
     let ready = match exported {
-        Exported::Service | Exported::Invalid(_) if is_offered => (true, "Exported", ""),
-        Exported::WithoutTcp => {
+        ExportState::Service | ExportState::Invalid(_) if is_offered => (true, "Exported", ""),
+        ExportState::WithoutTcp => {
             (false, "NoTcpPorts", "the federation carries only TCP, and the Service has no such port")
         }
-        Exported::Drained => (false, "Drained", drained.as_str()),
+        ExportState::Drained => (false, "Drained", drained.as_str()),
         _ => (false, "Pending", "the export is not in the federation's registry"),
     };
     let (reason, message) = offers.and_then(describe_conflicts).unwrap_or_default();
     let conflict = if reason.is_empty() { (false, "NoConflicts".into()) } else { (true, reason.into()) };
     let conditions = [
-        Condition { kind: "Valid", is_true: valid.0, reason: valid.1.into(), message: valid.2.to_owned() },
-        Condition { kind: "Ready", is_true: ready.0, reason: ready.1.into(), message: ready.2.to_owned() },
-        Condition { kind: "Conflict", is_true: conflict.0, reason: conflict.1, message },
+        StatusCondition { kind: "Valid", is_true: valid.0, reason: valid.1.into(), message: valid.2.to_owned() },
+        StatusCondition { kind: "Ready", is_true: ready.0, reason: ready.1.into(), message: ready.2.to_owned() },
+        StatusCondition { kind: "Conflict", is_true: conflict.0, reason: conflict.1, message },
     ];
     written(&conditions, generation, known, now)
 }
@@ -63,7 +63,7 @@ pub(super) fn status(
 mod tests {
     use isthmus_model::fixture;
     use isthmus_model::registry::Registry;
-    use isthmus_model::registry::command::{Command, Entry};
+    use isthmus_model::registry::command::{Command, RegistryEntry};
     use isthmus_model::service::{AppProtocol, Export, ServicePort};
     use isthmus_model::value::time::UnixMillis;
 
@@ -79,7 +79,7 @@ mod tests {
         for command in
             [fixture::found("acme.mesh".parse().expect("valid"), founder), Command::SetExport { service, export }]
         {
-            let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1_000), command);
+            let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1_000), command);
             registry.apply(&entry).expect("accepted");
         }
         registry
@@ -96,12 +96,12 @@ mod tests {
                 .map(|c| format!("{} {} {}", text(&c["type"]), text(&c["status"]), text(&c["lastTransitionTime"])))
                 .collect()
         };
-        let first = status(&Exported::Service, None, &east, 1, &[], "t1");
+        let first = status(&ExportState::Service, None, &east, 1, &[], "t1");
         assert_eq!(said(&first), ["Valid True t1", "Ready False t1", "Conflict False t1"]);
-        let second = status(&Exported::Service, offers, &east, 1, &first, "t2");
+        let second = status(&ExportState::Service, offers, &east, 1, &first, "t2");
         assert_eq!(said(&second), ["Valid True t1", "Ready True t2", "Conflict False t1"]);
-        assert_eq!(status(&Exported::Service, offers, &east, 1, &second, "t3"), second);
-        let gone = status(&Exported::Nothing, offers, &east, 1, &second, "t3");
+        assert_eq!(status(&ExportState::Service, offers, &east, 1, &second, "t3"), second);
+        let gone = status(&ExportState::NoService, offers, &east, 1, &second, "t3");
         assert_eq!(said(&gone), ["Valid False t3", "Ready False t3", "Conflict False t1"]);
     }
 }

@@ -5,14 +5,14 @@ use std::time::Duration;
 
 use isthmus_config::kube::MANAGER;
 use isthmus_model::name::ServiceName;
-use isthmus_sources::{Kind, ObjectKey, Severity, SourceState};
+use isthmus_sources::{ObjectKey, ObjectKind, ProblemSeverity, SourceState};
 use k8s_openapi::api::core::v1::Service;
 use kube::api::{ApiResource, DynamicObject, ListParams, Patch, PatchParams};
 use kube::{Api, Error};
 use serde_json::json;
 use tokio::time::Instant;
 
-use super::conditions::{Exported, status};
+use super::conditions::{ExportState, status};
 use crate::kube::status::{StatusWatch, WatchedObject, now};
 use crate::kube::{InPod, LeaderInputs};
 
@@ -20,20 +20,24 @@ use crate::kube::{InPod, LeaderInputs};
 const ABSENT_FOR: Duration = Duration::from_secs(30);
 
 /// The exports without a service, each with the time of the lookup and its result.
-type Absent = BTreeMap<ServiceName, (Instant, Exported)>;
+type Absent = BTreeMap<ServiceName, (Instant, ExportState)>;
 
 /// Returns the state of an export, or `None` if the catalog has no such exported Service.
-fn local_state(name: &ServiceName, source: &SourceState, is_drained: bool) -> Option<Exported> {
-    let key =
-        Some(ObjectKey { kind: Kind::ServiceExport, namespace: name.namespace.clone(), name: name.name.to_string() });
-    if let Some(error) = source.problems.iter().find(|one| one.severity == Severity::Error && one.object == key) {
-        return Some(Exported::Invalid(error.reason.clone()));
+fn local_state(name: &ServiceName, source: &SourceState, is_drained: bool) -> Option<ExportState> {
+    let key = Some(ObjectKey {
+        kind: ObjectKind::ServiceExport,
+        namespace: name.namespace.clone(),
+        name: name.name.to_string(),
+    });
+    if let Some(error) = source.problems.iter().find(|one| one.severity == ProblemSeverity::Error && one.object == key)
+    {
+        return Some(ExportState::Invalid(error.reason.clone()));
     }
     let service = source.catalog.services.get(name).filter(|service| service.exported)?;
     Some(match service.ports.is_empty() && !service.is_headless() {
-        true => Exported::WithoutTcp,
-        false if is_drained => Exported::Drained,
-        false => Exported::Service,
+        true => ExportState::WithoutTcp,
+        false if is_drained => ExportState::Drained,
+        false => ExportState::Service,
     })
 }
 
@@ -107,11 +111,11 @@ impl InPod {
     }
 
     /// Why an export has no service.
-    async fn missing(&self, name: &ServiceName) -> Result<Exported, Error> {
+    async fn missing(&self, name: &ServiceName) -> Result<ExportState, Error> {
         let services: Api<Service> = Api::namespaced(self.client.clone(), name.namespace.as_str());
         let named = ListParams::default().fields(&format!("metadata.name={}", name.name));
         let found = services.list(&named).await?.items.pop();
         let is_alias = found.and_then(|service| service.spec?.type_).is_some_and(|kind| kind == "ExternalName");
-        Ok(if is_alias { Exported::ExternalName } else { Exported::Nothing })
+        Ok(if is_alias { ExportState::ExternalName } else { ExportState::NoService })
     }
 }

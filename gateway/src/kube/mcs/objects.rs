@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use isthmus_api::time::moment;
 use isthmus_config::kube::{MANAGER, NAMESPACE};
 use isthmus_model::name::{ClusterName, Label, ServiceName};
-use isthmus_model::registry::exports::Offers;
+use isthmus_model::registry::exports::ExportsByCluster;
 use isthmus_model::registry::import::ImportedService;
 use isthmus_model::service::{AppProtocol, ServicePort, ServiceSettings};
 use isthmus_model::value::time::UnixMillis;
@@ -58,14 +58,14 @@ pub(super) fn port_name(port: u16) -> String {
 
 /// The instances that a derived Service's address routes to.
 #[derive(Clone, Copy)]
-pub(super) enum Meant<'a> {
+pub(super) enum AddressTarget<'a> {
     Service,
     /// `Some`: the instances of one cluster. `None`: the target of calls diverted from the local Service's ClusterIP.
     Alias(Option<&'a ClusterName>),
     Instance(&'a AliasedInstance),
 }
 
-impl Meant<'_> {
+impl AddressTarget<'_> {
     /// Returns the name under which this target of the service `name` is imported.
     pub(super) fn import_name(self, name: &ServiceName) -> ServiceName {
         match self {
@@ -79,22 +79,22 @@ impl Meant<'_> {
 /// Builds the Service named `derived`, which provides the address for a `target` of the service `name`.
 pub(super) fn service(
     name: &ServiceName,
-    meant: Meant<'_>,
+    target: AddressTarget<'_>,
     derived: &str,
     ports: &BTreeMap<u16, u16>,
     imported: &ImportedService,
 ) -> Value {
-    let import = meant.import_name(name).name;
+    let import = target.import_name(name).name;
     let mut labels = json!({ OWNER_LABEL: MANAGER, IMPORT_NAMESPACE_LABEL: name.namespace, IMPORT_NAME_LABEL: import });
-    match meant {
-        Meant::Service | Meant::Alias(None) => {}
-        Meant::Alias(Some(cluster)) => labels[ALIAS_CLUSTER_LABEL] = json!(cluster),
-        Meant::Instance(AliasedInstance { cluster, hostname, .. }) => {
+    match target {
+        AddressTarget::Service | AddressTarget::Alias(None) => {}
+        AddressTarget::Alias(Some(cluster)) => labels[ALIAS_CLUSTER_LABEL] = json!(cluster),
+        AddressTarget::Instance(AliasedInstance { cluster, hostname, .. }) => {
             labels[ALIAS_CLUSTER_LABEL] = json!(cluster);
             labels[ALIAS_HOST_LABEL] = json!(hostname);
         }
     }
-    if !matches!(meant, Meant::Service) {
+    if !matches!(target, AddressTarget::Service) {
         labels[ALIAS_OF_LABEL] = json!(name.name);
     }
     let ports = ports.iter().map(
@@ -214,11 +214,11 @@ fn described_port(port: &ServicePort) -> Value {
 }
 
 /// The field of a ServiceImport's status that says whether it has EndpointSlices. Releases before v0.5.1 lack it.
-pub(super) const SLICE_OBJECTS: &str = "endpointSliceObjects";
+pub(super) const SLICE_OBJECTS_FIELD: &str = "endpointSliceObjects";
 
 /// Returns a ServiceImport's status. `ready` is the message of `Ready=True`, or the reason and message of
 /// `Ready=False`.
-pub(super) fn import_status(offers: &Offers, ready: Result<String, (&str, &str)>) -> Value {
+pub(super) fn import_status(offers: &ExportsByCluster, ready: Result<String, (&str, &str)>) -> Value {
     let clusters = offers.iter().map(|(cluster, _)| json!({ "cluster": cluster }));
     // The time comes from the registry, so every gateway writes the same value.
     let since = offers.oldest().map_or(UnixMillis(0), |oldest| oldest.since);
@@ -234,7 +234,7 @@ pub(super) fn import_status(offers: &Offers, ready: Result<String, (&str, &str)>
         "lastTransitionTime": moment(since),
     });
     let slices = if ready.is_ok() { "Present" } else { "Absent" };
-    json!({ "clusters": clusters.collect::<Vec<_>>(), "conditions": [condition], SLICE_OBJECTS: slices })
+    json!({ "clusters": clusters.collect::<Vec<_>>(), "conditions": [condition], SLICE_OBJECTS_FIELD: slices })
 }
 
 /// Returns a slice's ports. `number` maps each service port to the slice's port.

@@ -24,7 +24,7 @@ use isthmus_config::kube::NAMESPACE;
 use isthmus_identity::sha256;
 use isthmus_model::catalog::{Import, Imports};
 use isthmus_model::name::{ClusterName, ServiceName};
-use isthmus_model::registry::exports::{Exports, Offers};
+use isthmus_model::registry::exports::{Exports, ExportsByCluster};
 use isthmus_model::registry::import::ImportedService;
 use isthmus_model::service::ServicePort;
 use isthmus_model::service::headless::NamedInstance;
@@ -32,7 +32,7 @@ use isthmus_model::view::AliasedInstance;
 use serde_json::{Value, json};
 
 use super::objects::{
-    Family, GatewaySlice, Meant, import_status, mcs_slice, port_name, service, service_import, slice_ports,
+    AddressTarget, Family, GatewaySlice, import_status, mcs_slice, port_name, service, service_import, slice_ports,
 };
 
 /// The gateways' ports for services, below Linux's ephemeral port range.
@@ -48,14 +48,14 @@ pub(super) const INSTANCE_PREFIX: &str = "i-pod-";
 
 /// An object's kind, namespace and name.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Place {
-    pub(super) kind: Kind,
+pub(super) struct McsObjectKey {
+    pub(super) kind: McsKind,
     pub(super) namespace: String,
     pub(super) name: String,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) enum Kind {
+pub(super) enum McsKind {
     Service,
     EndpointSlice,
     ServiceImport,
@@ -63,7 +63,7 @@ pub(super) enum Kind {
 
 /// An object's desired state.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Wanted {
+pub(super) struct DesiredObject {
     pub(super) object: Value,
     /// The value of its status subresource.
     pub(super) status: Option<Value>,
@@ -77,15 +77,15 @@ pub(super) struct Assigned {
     wanted: BTreeSet<ServiceName>,
     last: u16,
     /// Whether the last plan left instances without an address.
-    pub(super) is_crowded: bool,
+    pub(super) is_over_limit: bool,
     /// The Service names of all instances that an export lists, whether ready or not.
-    pub(super) named: BTreeSet<String>,
+    pub(super) listed_instances: BTreeSet<String>,
 }
 
 impl Assigned {
     /// Adopts the ports that the cluster's Services have, and forgets services that are not exported any more. If two
     /// leaders gave one port to two services, the second service gets another.
-    fn learn(&mut self, imports: &Imports) {
+    fn adopt_existing_ports(&mut self, imports: &Imports) {
         let wanted = std::mem::take(&mut self.wanted);
         self.ports.retain(|(service, _), _| wanted.contains(service) && !imports.services.contains_key(service));
         let mut taken: BTreeSet<u16> = self.ports.values().copied().collect();
@@ -129,13 +129,13 @@ pub(super) struct Headless {
 
 /// A local Service to which the gateways are added as endpoints, so that its calls can go to other clusters.
 #[derive(Clone, Debug, PartialEq)]
-pub(super) struct Diverted {
+pub(super) struct DivertedService {
     pub(super) ports: Vec<ServicePort>,
     /// Whether any calls should currently go to other clusters.
     pub(super) is_active: bool,
     /// Whether the gateways are listed as endpoints at all. Listing them on standby is optional, because Cilium up to
     /// 1.17 never lets a terminating endpoint become ready.
-    pub(super) is_listed: bool,
+    pub(super) lists_gateways: bool,
 }
 
 /// The inputs from which the objects are derived.
@@ -146,27 +146,28 @@ pub(super) struct PlanInputs<'a> {
     /// The gateways that accept connections.
     pub(super) gateways: &'a BTreeSet<IpAddr>,
     pub(super) headless: &'a BTreeMap<ServiceName, Headless>,
-    pub(super) diverted: &'a BTreeMap<ServiceName, Diverted>,
+    pub(super) diverted: &'a BTreeMap<ServiceName, DivertedService>,
 }
 
 /// All objects that the cluster should have.
-pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMap<Place, Wanted> {
+pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMap<McsObjectKey, DesiredObject> {
     let PlanInputs { exports, imports, .. } = known;
-    assigned.learn(imports);
-    let (mut objects, addressed) = (BTreeMap::new(), within_limits(known.headless, assigned));
+    assigned.adopt_existing_ports(imports);
+    let (mut objects, addressed) = (BTreeMap::new(), instances_within_limits(known.headless, assigned));
     let accepted =
         exports.iter().filter(|(name, _)| imports.namespaces.contains_key(&name.namespace) && !name.is_alias());
-    assigned.named.clear();
+    assigned.listed_instances.clear();
     for (name, offers) in accepted {
         let imported = ImportedService::from_exports(offers);
         if imported.settings.headless {
             for (cluster, offer) in offers.iter() {
                 let aliases = offer.export.instances().map(|hostname| name.instance_alias(cluster, hostname));
-                assigned.named.extend(aliases.map(|alias| instance_name(&alias)));
+                assigned.listed_instances.extend(aliases.map(|alias| instance_service_name(&alias)));
             }
             for instance in addressed.get(name).into_iter().flatten() {
                 // Ignore a failure: the ServiceImport's status reports how many instances have no address.
-                let _ = add_address(&mut objects, (name, Meant::Instance(instance)), &imported, known, assigned);
+                let _ =
+                    add_address(&mut objects, (name, AddressTarget::Instance(instance)), &imported, known, assigned);
             }
             add_headless(
                 &mut objects,
@@ -185,7 +186,7 @@ pub(super) fn objects(known: PlanInputs<'_>, assigned: &mut Assigned) -> BTreeMa
 
 /// Returns the instances that get an address. They are chosen round-robin across services, so that a large service
 /// cannot starve a small one.
-fn within_limits<'a>(
+fn instances_within_limits<'a>(
     headless: &'a BTreeMap<ServiceName, Headless>,
     assigned: &mut Assigned,
 ) -> BTreeMap<&'a ServiceName, Vec<&'a AliasedInstance>> {
@@ -203,19 +204,25 @@ fn within_limits<'a>(
             addressed.entry(*name).or_default().push(*instance);
         }
     }
-    assigned.is_crowded = queue.len() > INSTANCES_MAX || ports > INSTANCE_PORTS_MAX;
+    assigned.is_over_limit = queue.len() > INSTANCES_MAX || ports > INSTANCE_PORTS_MAX;
     addressed
 }
 
-fn add(objects: &mut BTreeMap<Place, Wanted>, kind: Kind, namespace: &str, name: String, object: Value) {
-    let place = Place { kind, namespace: namespace.to_owned(), name };
-    objects.insert(place, Wanted { object, status: None });
+fn add(
+    objects: &mut BTreeMap<McsObjectKey, DesiredObject>,
+    kind: McsKind,
+    namespace: &str,
+    name: String,
+    object: Value,
+) {
+    let place = McsObjectKey { kind, namespace: namespace.to_owned(), name };
+    objects.insert(place, DesiredObject { object, status: None });
 }
 
-fn add_import(objects: &mut BTreeMap<Place, Wanted>, name: &ServiceName, object: Value, status: Value) {
+fn add_import(objects: &mut BTreeMap<McsObjectKey, DesiredObject>, name: &ServiceName, object: Value, status: Value) {
     let (namespace, name) = (name.namespace.to_string(), name.name.to_string());
-    let place = Place { kind: Kind::ServiceImport, namespace, name };
-    objects.insert(place, Wanted { object, status: Some(status) });
+    let place = McsObjectKey { kind: McsKind::ServiceImport, namespace, name };
+    objects.insert(place, DesiredObject { object, status: Some(status) });
 }
 
 /// None of a service's ports could be assigned a gateway port.
@@ -224,23 +231,25 @@ struct NoPorts;
 /// Adds the objects that give a service or one of its aliases an address. Returns the import once Kubernetes has
 /// assigned its ClusterIP.
 fn add_address<'a>(
-    objects: &mut BTreeMap<Place, Wanted>,
-    (of, meant): (&ServiceName, Meant<'_>),
+    objects: &mut BTreeMap<McsObjectKey, DesiredObject>,
+    (of, meant): (&ServiceName, AddressTarget<'_>),
     imported: &ImportedService,
     PlanInputs { imports, gateways, .. }: PlanInputs<'a>,
     assigned: &mut Assigned,
 ) -> Result<Option<&'a Import>, NoPorts> {
     let name = &meant.import_name(of);
     let (derived, ports): (_, Vec<u16>) = match meant {
-        Meant::Instance(instance) => (instance_name(name), instance.ports.iter().copied().collect()),
-        Meant::Service | Meant::Alias(_) => (derived_name(name), imported.ports.iter().map(|port| port.port).collect()),
+        AddressTarget::Instance(instance) => (instance_service_name(name), instance.ports.iter().copied().collect()),
+        AddressTarget::Service | AddressTarget::Alias(_) => {
+            (derived_name(name), imported.ports.iter().map(|port| port.port).collect())
+        }
     };
     let numbered: BTreeMap<u16, u16> =
         ports.into_iter().filter_map(|port| Some((port, assigned.port(name, port)?))).collect();
     if numbered.is_empty() {
         return Err(NoPorts);
     }
-    add(objects, Kind::Service, NAMESPACE, derived.clone(), service(of, meant, &derived, &numbered, imported));
+    add(objects, McsKind::Service, NAMESPACE, derived.clone(), service(of, meant, &derived, &numbered, imported));
     let Some(import) = imports.services.get(name).filter(|import| !import.addresses.is_empty()) else {
         return Ok(None);
     };
@@ -255,7 +264,7 @@ fn add_address<'a>(
 }
 
 fn add_slices(
-    objects: &mut BTreeMap<Place, Wanted>,
+    objects: &mut BTreeMap<McsObjectKey, DesiredObject>,
     slice: &GatewaySlice<'_>,
     prefix: &str,
     gateways: &BTreeSet<IpAddr>,
@@ -263,27 +272,29 @@ fn add_slices(
     for family in Family::of_all(gateways) {
         let name = format!("{prefix}-{}", family.short());
         let object = slice.object(&name, family, gateways);
-        add(objects, Kind::EndpointSlice, slice.namespace, name, object);
+        add(objects, McsKind::EndpointSlice, slice.namespace, name, object);
     }
 }
 
 /// Adds an address for each cluster-specific name of a service. If the Service is diverted, also adds the gateways as
 /// its endpoints.
 fn add_aliases(
-    objects: &mut BTreeMap<Place, Wanted>,
+    objects: &mut BTreeMap<McsObjectKey, DesiredObject>,
     name: &ServiceName,
-    offers: &Offers,
+    offers: &ExportsByCluster,
     imported: &ImportedService,
     known: PlanInputs<'_>,
     assigned: &mut Assigned,
 ) {
     let mut add_alias = |objects: &mut _, cluster| {
-        add_address(objects, (name, Meant::Alias(cluster)), imported, known, assigned).ok()?
+        add_address(objects, (name, AddressTarget::Alias(cluster)), imported, known, assigned).ok()?
     };
     for (cluster, _) in offers.iter().filter(|(_, offer)| offer.export.has_cluster_name()) {
         add_alias(objects, Some(cluster));
     }
-    let Some(Diverted { ports, is_active, is_listed }) = known.diverted.get(name) else { return };
+    let Some(DivertedService { ports, is_active, lists_gateways }) = known.diverted.get(name) else {
+        return;
+    };
     let Some(import) = add_alias(objects, None) else { return };
     let named = |port: &ServicePort| {
         Some((port.name.as_ref().map(ToString::to_string).unwrap_or_default(), *import.ports.get(&port.port)?))
@@ -295,20 +306,20 @@ fn add_aliases(
         objects,
         &GatewaySlice { namespace, service, ports, is_ready: *is_active },
         &derived_name(name),
-        if *is_listed { known.gateways } else { &none },
+        if *lists_gateways { known.gateways } else { &none },
     );
 }
 
 /// Adds the objects of a service with an address.
 fn add_service(
-    objects: &mut BTreeMap<Place, Wanted>,
+    objects: &mut BTreeMap<McsObjectKey, DesiredObject>,
     name: &ServiceName,
-    offers: &Offers,
+    offers: &ExportsByCluster,
     imported: &ImportedService,
     known: PlanInputs<'_>,
     assigned: &mut Assigned,
 ) {
-    let import = match add_address(objects, (name, Meant::Service), imported, known, assigned) {
+    let import = match add_address(objects, (name, AddressTarget::Service), imported, known, assigned) {
         Ok(Some(import)) => import,
         // The other objects need the Service's ClusterIP, so they wait until it is assigned.
         Ok(None) => return,
@@ -327,16 +338,16 @@ fn add_service(
             let endpoints = vec![json!({ "addresses": [address], "conditions": { "ready": true } })];
             let ports = slice_ports(&imported.ports, |port| port);
             let slice = mcs_slice(name, cluster, &slice_name, Family::of(address), endpoints, ports);
-            add(objects, Kind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
+            add(objects, McsKind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
         }
     }
 }
 
 /// Adds the objects of a headless service.
 fn add_headless(
-    objects: &mut BTreeMap<Place, Wanted>,
+    objects: &mut BTreeMap<McsObjectKey, DesiredObject>,
     name: &ServiceName,
-    offers: &Offers,
+    offers: &ExportsByCluster,
     imported: &ImportedService,
     headless: &Headless,
 ) {
@@ -365,7 +376,7 @@ fn add_headless(
                 })
             });
             let slice = mcs_slice(name, cluster, &slice_name, *family, endpoints.collect(), ports);
-            add(objects, Kind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
+            add(objects, McsKind::EndpointSlice, name.namespace.as_str(), slice_name, slice);
         }
     }
 }
@@ -380,7 +391,7 @@ fn derived_name(service: &ServiceName) -> String {
 }
 
 /// The name of the Service that gives an instance's alias its address.
-fn instance_name(alias: &ServiceName) -> String {
+fn instance_service_name(alias: &ServiceName) -> String {
     format!("{INSTANCE_PREFIX}{}", short_hash(&alias.to_string()))
 }
 
@@ -389,7 +400,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_large_service_leaves_addresses_to_a_small_one_and_its_instances_keep_theirs() {
+    fn address_limit_is_fair_to_small_services_and_keeps_existing_addresses() {
         let service = |count: usize, ports: u16, addressed_from: usize| {
             let instance = |number| AliasedInstance {
                 cluster: "us-west".parse().expect("valid"),
@@ -404,8 +415,8 @@ mod tests {
             let headless =
                 BTreeMap::from([(large.clone(), service(2_000, ports, 900)), (small.clone(), service(3, 2, 3))]);
             let mut assigned = Assigned::default();
-            let addressed = within_limits(&headless, &mut assigned);
-            assert_eq!((addressed[&large].len(), addressed[&small].len(), assigned.is_crowded), (expected, 3, true));
+            let addressed = instances_within_limits(&headless, &mut assigned);
+            assert_eq!((addressed[&large].len(), addressed[&small].len(), assigned.is_over_limit), (expected, 3, true));
             assert!(addressed[&large].iter().all(|instance| instance.vip.is_some()));
         }
     }

@@ -17,10 +17,10 @@ const UID_LEN: usize = 36;
 
 /// A process in a pod's network namespace.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Holder {
+pub(super) struct NamespaceProcess {
     pid: u32,
     /// The process's start time, in clock ticks since boot. It detects reuse of PIDs and namespace inodes.
-    started: u64,
+    start_time: u64,
     /// The namespace's inode.
     namespace: u64,
 }
@@ -38,52 +38,54 @@ pub(super) fn of_host() -> anyhow::Result<u64> {
 
 /// Maps each pod UID to the pod's oldest process outside the network namespace `host`. Newer processes may have created
 /// their own namespaces, and the container runtime's processes are in `host`.
-pub(super) fn by_pod(host: u64) -> BTreeMap<String, Holder> {
+pub(super) fn by_pod(host: u64) -> BTreeMap<String, NamespaceProcess> {
     let pids =
         fs::read_dir("/proc").into_iter().flatten().filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
     let holder = |pid| {
-        let (uid, namespace) = (pod_of(pid)?, fs::metadata(path(pid, "ns/net")).ok()?.ino());
-        Some((uid, Holder { pid, started: started(pid)?, namespace })).filter(|_| namespace != host)
+        let (uid, namespace) = (pod_uid_of_process(pid)?, fs::metadata(path(pid, "ns/net")).ok()?.ino());
+        Some((uid, NamespaceProcess { pid, start_time: read_start_time(pid)?, namespace }))
+            .filter(|_| namespace != host)
     };
     let mut holders: Vec<_> = pids.filter_map(holder).collect();
-    holders.sort_by_key(|(_, holder)| std::cmp::Reverse(holder.started));
+    holders.sort_by_key(|(_, holder)| std::cmp::Reverse(holder.start_time));
     holders.into_iter().collect()
 }
 
-impl Holder {
+impl NamespaceProcess {
     /// Whether the process still runs.
-    pub(super) fn is_there(self) -> bool {
-        started(self.pid) == Some(self.started)
+    pub(super) fn is_running(self) -> bool {
+        read_start_time(self.pid) == Some(self.start_time)
     }
 
     /// Runs `work` on a thread in the namespace, which belongs to the pod `uid`. Programs that it starts run there too.
     pub(super) fn enter(self, uid: &str, work: impl FnOnce() -> anyhow::Result<()> + Send) -> anyhow::Result<()> {
         let namespace = File::open(path(self.pid, "ns/net")).context("the pod's process has exited")?;
-        let is_same = namespace.metadata()?.ino() == self.namespace && self.is_there();
-        ensure!(is_same && pod_of(self.pid).as_deref() == Some(uid), "the pod's process has exited");
+        let is_same = namespace.metadata()?.ino() == self.namespace && self.is_running();
+        ensure!(is_same && pod_uid_of_process(self.pid).as_deref() == Some(uid), "the pod's process has exited");
         let inside = || {
             move_into_link_name_space(namespace.as_fd(), Some(LinkNameSpaceType::Network))
                 .context("cannot enter its network namespace: the agent needs the capability SYS_ADMIN")?;
             work()
         };
-        std::thread::scope(|scope| scope.spawn(inside).join()).map_err(|_| anyhow!("the thread in the pod's network namespace panicked"))?
+        std::thread::scope(|scope| scope.spawn(inside).join())
+            .map_err(|_| anyhow!("the thread in the pod's network namespace panicked"))?
     }
 }
 
 /// Returns a process's start time: field 22 of `stat` (proc_pid_stat(5)). Fields are counted from the end of the
 /// program name, which may contain any character.
-fn started(pid: u32) -> Option<u64> {
+fn read_start_time(pid: u32) -> Option<u64> {
     let stat = fs::read(path(pid, "stat")).ok()?;
     String::from_utf8_lossy(&stat).rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
 }
 
-fn pod_of(pid: u32) -> Option<String> {
-    pod_in(&String::from_utf8_lossy(&fs::read(path(pid, "cgroup")).ok()?))
+fn pod_uid_of_process(pid: u32) -> Option<String> {
+    pod_uid_in_cgroups(&String::from_utf8_lossy(&fs::read(path(pid, "cgroup")).ok()?))
 }
 
 /// Returns the first pod UID in cgroup paths: `pod<uid>`, with underscores under systemd. Later matches are ignored,
 /// because a container can name its child cgroups freely.
-fn pod_in(groups: &str) -> Option<String> {
+fn pod_uid_in_cgroups(groups: &str) -> Option<String> {
     let is_uid = |text: &&str| text.bytes().all(|byte| byte.is_ascii_hexdigit() || matches!(byte, b'-' | b'_'));
     let uid = groups.split("pod").skip(1).find_map(|rest| rest.get(..UID_LEN).filter(is_uid))?;
     Some(uid.replace('_', "-"))
@@ -96,7 +98,7 @@ mod tests {
     const UID: &str = "0f3c9a52-7d1e-4b6a-9c08-5e2d41a7b3f6";
 
     #[test]
-    fn a_pod_is_found_under_each_driver_of_control_groups() {
+    fn pod_uid_is_parsed_for_each_cgroup_driver() {
         let (systemd, other) = (UID.replace('-', "_"), UID.replace('0', "1"));
         for groups in [
             format!("5:memory:/kubepods/burstable/pod{UID}/abc\n0::/\n"),
@@ -105,15 +107,15 @@ mod tests {
             ),
             format!("0::/../../pod{UID}/abc/pod{other}\n"),
         ] {
-            assert_eq!(pod_in(&groups).as_deref(), Some(UID), "{groups}");
+            assert_eq!(pod_uid_in_cgroups(&groups).as_deref(), Some(UID), "{groups}");
         }
-        assert_eq!(pod_in("0::/system.slice/podman.service\n"), None);
+        assert_eq!(pod_uid_in_cgroups("0::/system.slice/podman.service\n"), None);
     }
 
     #[test]
-    fn a_process_with_the_same_number_is_another_one() {
+    fn reused_pid_is_detected_by_start_time() {
         let pid = std::process::id();
-        let own = Holder { pid, started: started(pid).expect("it runs"), namespace: 0 };
-        assert!(own.is_there() && !Holder { started: own.started + 1, ..own }.is_there());
+        let own = NamespaceProcess { pid, start_time: read_start_time(pid).expect("it runs"), namespace: 0 };
+        assert!(own.is_running() && !NamespaceProcess { start_time: own.start_time + 1, ..own }.is_running());
     }
 }

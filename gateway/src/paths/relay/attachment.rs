@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use data_encoding::HEXLOWER;
 use isthmus_identity::random_digest;
-use isthmus_identity::tls::dial::OPEN_WITHIN;
+use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::name::{ClusterName, Label};
 use isthmus_model::registry::node::NodeId;
-use isthmus_proxy::http::server::SESSION_SILENCE_MAX;
+use isthmus_proxy::http::server::SESSION_LIVENESS_TIMEOUT;
 use isthmus_proxy::net::limits::ConnectionPermit;
 use isthmus_proxy::net::socket::set_user_timeout;
 use isthmus_proxy::net::tcp::TcpStream;
@@ -25,7 +25,7 @@ use tonic::Status;
 
 /// The number of idle connections kept while the gateway receives calls, so that a few concurrent callers need no extra
 /// round trip.
-const SPARES: usize = 4;
+const SPARE_CONNECTIONS: usize = 4;
 /// The age at which a spare connection is replaced. Load balancers and proxies close connections that are idle for a
 /// minute.
 const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
@@ -33,44 +33,44 @@ const SPARE_AGE_MAX: Duration = Duration::from_secs(30);
 pub(super) const TICKETS_MAX: usize = 128;
 /// The delays after which a waiting caller requests another dial-back. The relay cannot detect a failed dial-back, such
 /// as at a load balancer or an overloaded port, and its ticket stays outstanding until it expires.
-const HEDGE_PAUSES: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
+const HEDGE_DELAYS: [Duration; 2] = [Duration::from_secs(1), Duration::from_secs(3)];
 /// The random bytes of a ticket.
 const SECRET_LEN: usize = 16;
 
-pub(super) type Orders = mpsc::Sender<Result<DialBack, Status>>;
+pub(super) type DialBackSender = mpsc::Sender<Result<DialBack, Status>>;
 
 /// An attached gateway.
-pub(crate) struct Attachment {
+pub(crate) struct RelayAttachment {
     pub(super) node: NodeId,
     pub(super) cluster: ClusterName,
     /// Cancelled when the gateway's membership ends.
-    pub(super) expelled: CancellationToken,
+    pub(super) removal_token: CancellationToken,
     /// `None` once the attachment has ended.
-    pool: Mutex<Option<Pool>>,
+    pool: Mutex<Option<DialBackPool>>,
 }
 
-struct Pool {
-    orders: Orders,
+struct DialBackPool {
+    dial_back_requests: DialBackSender,
     tickets: HashMap<Label, Instant>,
     /// The number of spares to keep.
-    stock: usize,
+    spares_target: usize,
     /// Idle connections, oldest first.
-    spares: VecDeque<Spare>,
+    spares: VecDeque<SpareConnection>,
     /// Callers that wait for a connection. The listeners' connection limits bound this queue.
     waiting: VecDeque<oneshot::Sender<TcpStream>>,
 }
 
-struct Spare {
+struct SpareConnection {
     stream: TcpStream,
     since: Instant,
     _permit: ConnectionPermit,
 }
 
-impl Spare {
+impl SpareConnection {
     /// Whether the connection is still open. The gateway sends nothing on an unused connection, so a readable socket
     /// means that it has closed.
     fn is_open(&self) -> bool {
-        let read = self.stream.kernel().map(|socket| socket.try_read(&mut [0]));
+        let read = self.stream.kernel_socket().map(|socket| socket.try_read(&mut [0]));
         read.is_none_or(|read| read.is_err_and(|error| error.kind() == io::ErrorKind::WouldBlock))
     }
 }
@@ -93,11 +93,21 @@ fn proxy_header(source: Option<SocketAddr>) -> String {
     }
 }
 
-impl Attachment {
-    pub(super) fn new(node: NodeId, cluster: ClusterName, expelled: CancellationToken, orders: Orders) -> Self {
-        let pool =
-            Pool { orders, stock: 0, tickets: HashMap::new(), spares: VecDeque::new(), waiting: VecDeque::new() };
-        Self { node, cluster, expelled, pool: Mutex::new(Some(pool)) }
+impl RelayAttachment {
+    pub(super) fn new(
+        node: NodeId,
+        cluster: ClusterName,
+        removal_token: CancellationToken,
+        dial_back_requests: DialBackSender,
+    ) -> Self {
+        let pool = DialBackPool {
+            dial_back_requests,
+            spares_target: 0,
+            tickets: HashMap::new(),
+            spares: VecDeque::new(),
+            waiting: VecDeque::new(),
+        };
+        Self { node, cluster, removal_token, pool: Mutex::new(Some(pool)) }
     }
 
     /// Closes the spares, and fails the waiting callers. Connections in use stay.
@@ -107,16 +117,16 @@ impl Attachment {
 
     /// Replaces closed spare connections, and the oldest spare if it has expired. Returns `false` if the attachment has
     /// ended.
-    pub(super) fn maintain(&self, is_called: bool) -> bool {
+    pub(super) fn maintain(&self, needs_spares: bool) -> bool {
         let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut() else { return false };
-        pool.spares.retain(Spare::is_open);
+        pool.spares.retain(SpareConnection::is_open);
         pool.spares.pop_front_if(|oldest| oldest.since.elapsed() >= SPARE_AGE_MAX);
-        pool.stock = if is_called { SPARES } else { 0 };
-        if !is_called {
+        pool.spares_target = if needs_spares { SPARE_CONNECTIONS } else { 0 };
+        if !needs_spares {
             pool.spares.clear();
         }
-        pool.order(self.node);
+        pool.replenish(self.node);
         true
     }
 
@@ -125,45 +135,45 @@ impl Attachment {
         let mut pool = self.pool.lock();
         let Some(pool) = pool.as_mut().filter(|pool| pool.tickets.contains_key(ticket)) else { return false };
         pool.tickets.remove(ticket);
-        set_user_timeout(&stream, SESSION_SILENCE_MAX);
+        set_user_timeout(&stream, SESSION_LIVENESS_TIMEOUT);
         while let Some(caller) = pool.waiting.pop_front() {
             match caller.send(stream) {
                 Ok(()) => {
-                    pool.order(self.node);
+                    pool.replenish(self.node);
                     return true;
                 }
                 Err(unwanted) => stream = unwanted,
             }
         }
-        pool.spares.push_back(Spare { stream, since: Instant::now(), _permit: permit });
+        pool.spares.push_back(SpareConnection { stream, since: Instant::now(), _permit: permit });
         true
     }
 
     /// Returns a connection to the gateway, after sending a PROXY header with `source` as the client address.
-    pub(super) async fn take(&self, source: Option<SocketAddr>) -> io::Result<TcpStream> {
+    pub(super) async fn take_connection(&self, source: Option<SocketAddr>) -> io::Result<TcpStream> {
         let (caller, mut connection) = oneshot::channel();
         if let Some(pool) = self.pool.lock().as_mut() {
-            pool.spares.retain(Spare::is_open);
+            pool.spares.retain(SpareConnection::is_open);
             match pool.spares.pop_front() {
                 Some(spare) => drop(caller.send(spare.stream)),
                 None => pool.waiting.push_back(caller),
             }
-            pool.order(self.node);
+            pool.replenish(self.node);
         } else {
             drop(caller);
         }
         let hedged = async {
-            for pause in HEDGE_PAUSES {
+            for pause in HEDGE_DELAYS {
                 if let Ok(answer) = timeout(pause, &mut connection).await {
                     return answer;
                 }
                 if let Some(pool) = self.pool.lock().as_mut() {
-                    pool.order_up_to(pool.tickets.len() + 1, self.node);
+                    pool.request_dial_backs_up_to(pool.tickets.len() + 1, self.node);
                 }
             }
             connection.await
         };
-        let mut stream = match timeout(OPEN_WITHIN, hedged).await {
+        let mut stream = match timeout(DIAL_TIMEOUT, hedged).await {
             Ok(Ok(stream)) => stream,
             Ok(Err(_)) => return Err(io::Error::other("the target gateway has detached from this relay")),
             Err(_) => return Err(io::Error::new(io::ErrorKind::TimedOut, "the attached gateway did not dial back")),
@@ -173,18 +183,21 @@ impl Attachment {
     }
 }
 
-impl Pool {
+impl DialBackPool {
     /// Requests enough dial-backs to serve the waiting callers and to refill the spare connections.
-    fn order(&mut self, node: NodeId) {
-        self.tickets.retain(|_, ordered| ordered.elapsed() < OPEN_WITHIN);
+    fn replenish(&mut self, node: NodeId) {
+        self.tickets.retain(|_, ordered| ordered.elapsed() < DIAL_TIMEOUT);
         self.waiting.retain(|caller| !caller.is_closed());
-        self.order_up_to((self.stock + self.waiting.len()).saturating_sub(self.spares.len()), node);
+        self.request_dial_backs_up_to(
+            (self.spares_target + self.waiting.len()).saturating_sub(self.spares.len()),
+            node,
+        );
     }
 
-    fn order_up_to(&mut self, tickets: usize, node: NodeId) {
+    fn request_dial_backs_up_to(&mut self, tickets: usize, node: NodeId) {
         while self.tickets.len() < tickets.min(TICKETS_MAX)
             && let Some(ticket) = new_ticket(node)
-            && self.orders.try_send(Ok(DialBack { ticket: ticket.to_string() })).is_ok()
+            && self.dial_back_requests.try_send(Ok(DialBack { ticket: ticket.to_string() })).is_ok()
         {
             self.tickets.insert(ticket, Instant::now());
         }
@@ -193,19 +206,19 @@ impl Pool {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_proxy::net::limits::{ConnectionLimit, Limits};
+    use isthmus_proxy::net::limits::{ConnectionLimit, ListenerLimits};
     use isthmus_proxy::net::preface::Preface;
     use tokio::net::TcpListener;
 
     use super::*;
 
     /// An attachment, the receiver of its dial-back requests, and a listener to dial back to.
-    struct Attached(Attachment, mpsc::Receiver<Result<DialBack, Status>>, TcpListener);
+    struct Attached(RelayAttachment, mpsc::Receiver<Result<DialBack, Status>>, TcpListener);
 
     impl Attached {
         async fn new() -> Self {
             let (orders, ordered) = mpsc::channel(TICKETS_MAX);
-            let attachment = Attachment::new(7, "shop".parse().expect("valid"), CancellationToken::new(), orders);
+            let attachment = RelayAttachment::new(7, "shop".parse().expect("valid"), CancellationToken::new(), orders);
             assert!(attachment.maintain(true));
             Self(attachment, ordered, TcpListener::bind("127.0.0.1:0").await.expect("bound"))
         }
@@ -219,41 +232,41 @@ mod tests {
         async fn dial_back(&self, ticket: &Label) -> Option<TcpStream> {
             let far = TcpStream::connect(self.2.local_addr().expect("bound")).await.expect("connected");
             let (near, peer) = self.2.accept().await.expect("accepted");
-            let permit = ConnectionLimit::new(Limits::PUBLIC, Default::default()).try_admit(peer.ip());
+            let permit = ConnectionLimit::new(ListenerLimits::PUBLIC, Default::default()).try_admit(peer.ip());
             self.0.redeem(ticket, near.into(), permit.expect("admitted")).then_some(far)
         }
     }
 
     #[tokio::test]
-    async fn a_ticket_is_valid_once_and_each_use_orders_the_next() {
+    async fn ticket_is_single_use_and_taking_a_spare_requests_a_replacement() {
         let mut attached = Attached::new().await;
         let tickets = attached.tickets();
-        assert_eq!((tickets.len(), node_of(&tickets[0])), (SPARES, Some(7)));
+        assert_eq!((tickets.len(), node_of(&tickets[0])), (SPARE_CONNECTIONS, Some(7)));
         assert!(attached.dial_back(&new_ticket(7).expect("drawn")).await.is_none(), "a guess");
         for (ticket, source) in tickets.iter().zip([Some("192.0.2.1:7"), Some("[2001:db8::1]:7"), None]) {
             let mut far = attached.dial_back(ticket).await.expect("valid");
             assert!(attached.dial_back(ticket).await.is_none(), "a replay");
             let source = source.map(|source| source.parse().expect("valid"));
-            let _near = attached.0.take(source).await.expect("a spare");
-            assert_eq!(Preface::new(&mut far, OPEN_WITHIN).proxy_header().await.expect("a header"), source);
+            let _near = attached.0.take_connection(source).await.expect("a spare");
+            assert_eq!(Preface::new(&mut far, DIAL_TIMEOUT).proxy_header().await.expect("a header"), source);
             assert_eq!(attached.tickets().len(), 1);
         }
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_caller_orders_further_connections_while_dial_backs_fail() {
+    async fn waiting_caller_hedges_unanswered_dial_back_requests() {
         let mut attached = Attached::new().await;
-        assert_eq!((attached.tickets().len(), attached.0.maintain(false)), (SPARES, true));
+        assert_eq!((attached.tickets().len(), attached.0.maintain(false)), (SPARE_CONNECTIONS, true));
         for (waited_ms, ordered) in [(900, 0), (1_100, 1), (4_100, 2)] {
-            assert!(timeout(Duration::from_millis(waited_ms), attached.0.take(None)).await.is_err());
+            assert!(timeout(Duration::from_millis(waited_ms), attached.0.take_connection(None)).await.is_err());
             assert_eq!(attached.tickets().len(), ordered, "after {waited_ms} ms");
         }
     }
 
     #[tokio::test]
-    async fn callers_beyond_the_spares_order_a_bounded_number_and_fail_with_the_attachment() {
+    async fn dial_back_requests_are_capped_and_waiting_callers_fail_on_detach() {
         let mut attached = Attached::new().await;
-        let callers = futures_util::future::join_all((0..2 * TICKETS_MAX).map(|_| attached.0.take(None)));
+        let callers = futures_util::future::join_all((0..2 * TICKETS_MAX).map(|_| attached.0.take_connection(None)));
         let (taken, ()) = tokio::join!(callers, async {
             tokio::time::sleep(Duration::from_millis(50)).await;
             attached.0.close();

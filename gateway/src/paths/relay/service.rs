@@ -14,10 +14,10 @@ use tokio_util::sync::CancellationToken;
 use tonic::{Request, Response, Status, Streaming};
 
 use super::Relay;
-use super::attachment::{Attachment, Orders, TICKETS_MAX};
+use super::attachment::{DialBackSender, RelayAttachment, TICKETS_MAX};
 
 /// An attachment ends if a heartbeat is this much later than the interval that the gateway has announced.
-const SILENCE_MAX: Duration = Duration::from_secs(5);
+const HEARTBEAT_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(crate) struct RelayService {
     pub(crate) relay: Relay,
@@ -26,17 +26,17 @@ pub(crate) struct RelayService {
 
 impl Relay {
     /// Holds `attachment` until its stream ends, another one replaces it, or this gateway stops.
-    async fn hold(
+    async fn serve_attachment(
         self,
-        attachment: Arc<Attachment>,
+        attachment: Arc<RelayAttachment>,
         mut heartbeats: Streaming<Heartbeat>,
-        orders: Orders,
+        orders: DialBackSender,
         shutdown: CancellationToken,
     ) {
         let lasts = async {
             let mut pause = Duration::ZERO;
             while let Ok(Ok(Some(Heartbeat { quiet_for_ms }))) =
-                timeout(pause + SILENCE_MAX, heartbeats.message()).await
+                timeout(pause + HEARTBEAT_TIMEOUT, heartbeats.message()).await
                 && attachment.maintain(quiet_for_ms == 0)
             {
                 pause = Duration::from_millis(quiet_for_ms.into()).min(QUIET_HEARTBEAT);
@@ -64,15 +64,21 @@ impl relay_server::Relay for RelayService {
             Principal::Gateway(gateway) => registry.member(caller.cluster(), gateway),
             Principal::Workload(_) => None,
         };
-        let (node, _) = member.ok_or_else(|| Status::failed_precondition("this gateway is not in the relay's registry"))?;
+        let (node, _) =
+            member.ok_or_else(|| Status::failed_precondition("this gateway is not in the relay's registry"))?;
         let (orders, stream) = mpsc::channel(TICKETS_MAX + 1);
-        let expelled = self.relay.0.expulsions.lock().entry(node).or_default().clone();
-        let attachment = Arc::new(Attachment::new(node, caller.cluster().clone(), expelled, orders.clone()));
+        let expelled = self.relay.0.removal_tokens.lock().entry(node).or_default().clone();
+        let attachment = Arc::new(RelayAttachment::new(node, caller.cluster().clone(), expelled, orders.clone()));
         self.relay.0.attachments.send_modify(|all| {
             all.insert(node, attachment.clone()).inspect(|replaced| replaced.close());
         });
         tracing::info!(gateway = caller.name(), "a gateway has attached itself to this one");
-        tokio::spawn(self.relay.clone().hold(attachment, request.into_inner(), orders, self.shutdown.clone()));
+        tokio::spawn(self.relay.clone().serve_attachment(
+            attachment,
+            request.into_inner(),
+            orders,
+            self.shutdown.clone(),
+        ));
         Ok(Response::new(ReceiverStream::new(stream)))
     }
 }

@@ -4,18 +4,22 @@ fn identity() -> SpiffeId {
     "spiffe://us-east.acme.mesh/ns/shop/sa/reviews".parse().expect("valid")
 }
 
-fn attach(attached: &Attached) -> Registration {
-    attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), Proof::default()).expect("registered")
+fn attach(attached: &SidecarTracker) -> Registration {
+    attached
+        .register(identity(), [10, 0, 0, 9].into(), None, Digest([7; 32]), CallerState::default())
+        .expect("registered")
 }
 
 #[test]
-fn a_workload_has_a_limit_of_attached_sidecars() {
-    let attached = Attached::default();
+fn sidecar_over_the_per_workload_limit_is_refused() {
+    let attached = SidecarTracker::default();
     let mut table: Vec<_> = (0..PER_WORKLOAD_MAX).map(|_| attach(&attached)).collect();
-    assert!(attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([8; 32]), Proof::default()).is_none());
+    assert!(
+        attached.register(identity(), [10, 0, 0, 9].into(), None, Digest([8; 32]), CallerState::default()).is_none()
+    );
     let other = "spiffe://us-east.acme.mesh/ns/shop/sa/details".parse().expect("valid");
     assert!(
-        attached.register(other, [10, 0, 0, 9].into(), None, Digest([9; 32]), Proof::default()).is_some(),
+        attached.register(other, [10, 0, 0, 9].into(), None, Digest([9; 32]), CallerState::default()).is_some(),
         "another workload has its own"
     );
     table.pop();
@@ -25,23 +29,23 @@ fn a_workload_has_a_limit_of_attached_sidecars() {
 }
 
 #[test]
-fn a_sidecar_lacks_a_root_until_it_acknowledges_it_and_nothing_once_it_is_gone() {
-    let attached = Attached::default();
+fn sidecar_fails_root_requirement_until_it_acknowledges_or_detaches() {
+    let attached = SidecarTracker::default();
     let registration = attach(&attached);
     let wanted = Requirement::Trust(vec![2]);
-    assert_eq!(attached.count_lacking(&wanted), 1);
+    assert_eq!(attached.count_noncompliant(&wanted), 1);
     registration.record_roots(Arc::from([vec![1]]));
-    assert_eq!(attached.count_lacking(&wanted), 1);
+    assert_eq!(attached.count_noncompliant(&wanted), 1);
     registration.record_roots(Arc::from([vec![1], vec![2]]));
-    assert_eq!(attached.count_lacking(&wanted), 0);
-    assert_eq!(attached.count_lacking(&Requirement::Trust(vec![3])), 1);
+    assert_eq!(attached.count_noncompliant(&wanted), 0);
+    assert_eq!(attached.count_noncompliant(&Requirement::Trust(vec![3])), 1);
     drop(registration);
-    assert_eq!(attached.count_lacking(&Requirement::Trust(vec![3])), 0);
+    assert_eq!(attached.count_noncompliant(&Requirement::Trust(vec![3])), 0);
 }
 
 #[test]
-fn sidecars_renew_while_they_have_no_certificate_of_the_authority_that_is_asked_for() {
-    let attached = Attached::default();
+fn sidecar_must_renew_until_certified_by_the_required_issuer() {
+    let attached = SidecarTracker::default();
     let mut early = attach(&attached);
     assert!(!early.has_to_renew());
     attached.ask_for(Some(Digest([2; 32])));
@@ -50,14 +54,14 @@ fn sidecars_renew_while_they_have_no_certificate_of_the_authority_that_is_asked_
     assert!(early.has_to_renew() && late.has_to_renew());
     late.record_certificate(Digest([2; 32]), SystemTime::now());
     assert!(!late.has_to_renew());
-    assert_eq!(attached.count_lacking(&Requirement::CertifiedBy(Digest([2; 32]))), 1);
+    assert_eq!(attached.count_noncompliant(&Requirement::CertifiedBy(Digest([2; 32]))), 1);
     attached.ask_for(None);
     assert!(!early.has_to_renew());
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_sidecar_is_behind_until_it_acknowledges_the_latest_view() {
-    let attached = Attached::default();
+    let attached = SidecarTracker::default();
     let registration = attach(&attached);
     let behind = || attached.list()[0].behind_for.map(|behind| behind.as_secs());
     registration.record_sent(1);
@@ -71,8 +75,8 @@ async fn a_sidecar_is_behind_until_it_acknowledges_the_latest_view() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_sidecar_whose_second_stream_says_nothing_is_silent() {
-    let attached = Attached::default();
+async fn sidecar_is_listed_as_unresponsive_when_its_observe_reports_stop() {
+    let attached = SidecarTracker::default();
     let registration = attach(&attached);
     let silent = || attached.list()[0].silent_for.is_some();
     tokio::time::advance(SILENCE_MAX * 2).await;
@@ -91,8 +95,8 @@ async fn a_sidecar_whose_second_stream_says_nothing_is_silent() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_sidecars_that_had_enough_time_are_detached() {
-    let attached = Attached::default();
+async fn noncompliant_sidecar_is_detached_only_after_its_grace_period() {
+    let attached = SidecarTracker::default();
     let patience = Duration::from_secs(30);
     let (slow, fine) = (attach(&attached), attach(&attached));
     fine.record_roots(Arc::from([vec![2]]));

@@ -2,18 +2,22 @@
 
 use isthmus_api::{Gateway, Problem};
 use isthmus_federation::replicas::DISK_FREE_MIN;
-use isthmus_federation::second_founding;
+use isthmus_federation::second_founding_message;
 use isthmus_federation::status::Role;
-use isthmus_model::decision::survival::Survival;
+use isthmus_model::decision::survival::FaultTolerance;
 use isthmus_model::health::Reach;
 use isthmus_model::registry::token::ClusterRole;
 
 use super::GatewaySnapshot;
 
 impl GatewaySnapshot {
-    pub(super) fn survival(&self) -> Survival<'_> {
+    pub(super) fn survival(&self) -> FaultTolerance<'_> {
         let up = self.registry.members().map(|(id, _)| *id).filter(|id| self.reach_of(*id) != Reach::Down);
-        Survival { registry: &self.registry, voters: self.status.voters.iter().copied().collect(), up: up.collect() }
+        FaultTolerance {
+            registry: &self.registry,
+            voters: self.status.voters.iter().copied().collect(),
+            up: up.collect(),
+        }
     }
 
     /// Returns the failures of this gateway's disk, of the quorum, and of other gateways. The messages contain no
@@ -28,12 +32,12 @@ impl GatewaySnapshot {
         let mut problems = Vec::from_iter(registry.map(|why| Problem::about("registry".to_owned(), "error", &why)));
         // The advised commands write to the registry, so they need a quorum.
         let when = if self.status.stale_since.is_some() { ", once there is a quorum again" } else { "" };
-        let isthmus = self.isthmus_of_administrator();
+        let isthmus = self.administrator_command();
         for cluster in self.clusters().clusters {
             let name = &cluster.name;
             let is_foreign = |gateway: &&Gateway| self.peers.get(&gateway.node).is_some_and(|peer| peer.is_foreign);
             if let Some(gateway) = cluster.gateways.iter().find(is_foreign) {
-                let why = second_founding(&format!("{name}/{}", gateway.name));
+                let why = second_founding_message(&format!("{name}/{}", gateway.name));
                 problems.push(Problem::about(format!("cluster {name}"), "error", &why));
                 continue;
             }
@@ -41,7 +45,8 @@ impl GatewaySnapshot {
                 continue;
             }
             if cluster.reach == Reach::Down {
-                let tried = self.attempts_at(&Vec::from_iter(cluster.gateways.iter().map(|gateway| gateway.node)));
+                let tried =
+                    self.describe_dial_failures(&Vec::from_iter(cluster.gateways.iter().map(|gateway| gateway.node)));
                 let why = format!(
                     "none of its gateways answers: check them, the network to them, and whether that cluster has fenced \
                      this one.{tried} If it has a new address: isthmus cluster set-address {name} ADDRESS. \
@@ -56,7 +61,7 @@ impl GatewaySnapshot {
             let down = cluster.gateways.iter().filter(|gateway| gateway.reach == Reach::Down);
             problems.extend(down.map(|gateway| {
                 let severity = if self.status.voters.contains(&gateway.node) { "warning" } else { "notice" };
-                let tried = self.attempts_at(&[gateway.node]);
+                let tried = self.describe_dial_failures(&[gateway.node]);
                 let why = format!("the gateway does not answer: start it, or let a new gateway join under its name.{tried} If it is gone for good{when}: {isthmus} cluster remove-gateway {name}/{}", gateway.name);
                 Problem::about(format!("gateway {name}/{}", gateway.name), severity, &why)
             }));
@@ -78,7 +83,7 @@ impl GatewaySnapshot {
     fn lost_quorum(&self) -> Option<String> {
         self.status.stale_since?;
         let survival = self.survival();
-        let remedy = match survival.takers().min_by_key(|taker| **taker != self.config.cluster) {
+        let remedy = match survival.takeover_candidates().min_by_key(|taker| **taker != self.config.cluster) {
             Some(taker) => format!("run in {taker}: {} registry takeover", self.command_in("isthmus", taker.as_str())),
             None => "restore a backup (docs/how-to/restore.md)".to_owned(),
         };
@@ -100,13 +105,15 @@ impl GatewaySnapshot {
                 ("warning", format!("only {first} is a keeper, so no other cluster could take over"), second)
             }
             None if registry.roles().is_some() => return None,
-            None => {
-                ("notice", "no roles were set since the upgrade, so no further cluster gets the root's key or a vote".to_owned(), *first)
-            }
+            None => (
+                "notice",
+                "no roles were set since the upgrade, so no further cluster gets the root's key or a vote".to_owned(),
+                *first,
+            ),
         };
         let why = format!(
             "{why}. An administrator changes that with: {} cluster set-role {cluster} keeper",
-            self.isthmus_of_administrator()
+            self.administrator_command()
         );
         Some(Problem::about("federation".to_owned(), severity, &why))
     }

@@ -7,14 +7,14 @@ use isthmus_model::health::Reach;
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::registry::departure::{Departure, DepartureKind};
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::value::map::OrdMap;
 
 use super::GatewaySnapshot;
 
 impl GatewaySnapshot {
     pub(crate) fn clusters(&self) -> api::Clusters {
-        let mut by_cluster: BTreeMap<&ClusterName, Vec<(NodeId, &Node)>> = BTreeMap::new();
+        let mut by_cluster: BTreeMap<&ClusterName, Vec<(NodeId, &NodeRecord)>> = BTreeMap::new();
         for (id, node) in self.registry.members() {
             by_cluster.entry(&node.cluster).or_default().push((*id, node));
         }
@@ -28,7 +28,7 @@ impl GatewaySnapshot {
         gone.map(|(name, departure)| departed(name, departure)).collect()
     }
 
-    fn cluster(&self, name: &ClusterName, nodes: &[(NodeId, &Node)]) -> Option<api::Cluster> {
+    fn cluster(&self, name: &ClusterName, nodes: &[(NodeId, &NodeRecord)]) -> Option<api::Cluster> {
         let locality = nodes.first()?.1.locality.clone();
         let own = *name == self.config.cluster;
         let gateways: Vec<api::Gateway> = nodes.iter().map(|(id, node)| self.gateway(*id, node)).collect();
@@ -47,7 +47,7 @@ impl GatewaySnapshot {
         })
     }
 
-    fn gateway(&self, id: NodeId, node: &Node) -> api::Gateway {
+    fn gateway(&self, id: NodeId, node: &NodeRecord) -> api::Gateway {
         let heard = self.peers.get(&id);
         let heard_at =
             heard.and_then(|heard| heard.heard_through.map_or(Some(heard), |hub| self.peers.get(&hub))?.heard_at);
@@ -61,7 +61,7 @@ impl GatewaySnapshot {
             path: self.path_to(id),
             role: self.role(id),
             heard_at,
-            heard_ago_ms: self.ago(heard_at),
+            heard_ago_ms: self.millis_since(heard_at),
             round_trip_us: round_trip.map(|usual| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX)),
         }
     }

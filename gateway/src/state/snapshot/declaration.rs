@@ -28,7 +28,7 @@ impl GatewaySnapshot {
         let lists = [(Right::Keeper, &declared.keepers), (Right::Administrator, &declared.administrators)];
         let named = lists.into_iter().flat_map(|(right, list)| list.iter().flatten().map(move |one| (right, one)));
         named.filter_map(|(right, cluster)| {
-            let why = self.registry.withheld(cluster, right)?;
+            let why = self.registry.withhold_reason(cluster, right)?;
             let (right, command) = match right {
                 Right::Keeper => ("a keeper", format!("set-role {cluster} keeper")),
                 Right::Administrator => ("an administrator", format!("promote {cluster}")),

@@ -6,13 +6,13 @@ use isthmus_api::{self as api, ExportRule, ExportRules};
 use isthmus_federation::protocol::TERMS;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::registry::command::ExportScope;
-use isthmus_model::registry::import::{describe_conflicts, describe_contested_ports};
+use isthmus_model::registry::import::{describe_conflicts, describe_protocol_conflict};
 use isthmus_model::registry::token::ClusterRole;
 
 use super::GatewaySnapshot;
 
 /// The most services that one notice names.
-const NAMED_MAX: usize = 5;
+const SERVICES_PER_NOTICE_MAX: usize = 5;
 /// The most conflicts that are listed.
 const CONFLICTS_MAX: usize = 100;
 
@@ -32,7 +32,7 @@ impl GatewaySnapshot {
         if self.registry.role_of(own) == ClusterRole::Witness {
             let why = format!(
                 "a witness exports nothing. An administrator changes that with: {} cluster set-role {own} voter",
-                self.isthmus_of_administrator()
+                self.administrator_command()
             );
             return exported.map(|(name, _)| api::Problem::about(format!("service {name}"), "error", &why)).collect();
         }
@@ -56,7 +56,7 @@ impl GatewaySnapshot {
             let reason = format!(
                 "the service is not exported, because {} may export it: an administrator can change that with `{} export-rule create {name} {}`",
                 if exporters.is_empty() { "no cluster".to_owned() } else { format!("only {}", exporters.join(", ")) },
-                self.isthmus_of_administrator(),
+                self.administrator_command(),
                 [&exporters[..], &[own.to_string()]].concat().join(" ")
             );
             api::Problem::about(format!("service {name}"), "error", &reason)
@@ -67,7 +67,8 @@ impl GatewaySnapshot {
     /// Returns a problem for each export with `export-to`, while some gateway may be too old to enforce it.
     pub(super) fn withheld_exports(&self) -> impl Iterator<Item = api::Problem> {
         let why = "the export uses export-to, and is withheld until every gateway has reported version 0.4.0";
-        let services = (!self.is_spoken(TERMS)).then(|| self.source.catalog.services.iter()).into_iter().flatten();
+        let services =
+            (!self.all_gateways_support(TERMS)).then(|| self.source.catalog.services.iter()).into_iter().flatten();
         let listing =
             services.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.export_to.is_some()));
         listing.map(move |(name, _)| api::Problem::about(format!("service {name}"), "error", why))
@@ -78,7 +79,7 @@ impl GatewaySnapshot {
     pub(crate) fn conflicts(&self) -> Vec<api::Problem> {
         let problem = |name: &ServiceName| {
             let offers = self.registry.exports().get(name).filter(|offers| offers.len() > 1)?;
-            let (severity, reason) = match describe_contested_ports(offers) {
+            let (severity, reason) = match describe_protocol_conflict(offers) {
                 Some(reason) => ("warning", reason),
                 None => ("notice", describe_conflicts(offers)?.1),
             };
@@ -97,7 +98,7 @@ impl GatewaySnapshot {
             let (second, _) = offers.get(1).filter(|_| is_first && self.registry.exporters_of(name).is_none())?;
             Some(format!("{name} ({second})"))
         });
-        let named: Vec<String> = shared.by_ref().take(NAMED_MAX).collect();
+        let named: Vec<String> = shared.by_ref().take(SERVICES_PER_NOTICE_MAX).collect();
         let more = match shared.count() {
             0 => String::new(),
             more => format!(" and {more} more"),
@@ -106,7 +107,7 @@ impl GatewaySnapshot {
             "other clusters export services that this one exported first, and get a part of their calls: {}{more}. \
              To forbid that: {} export-rule create SERVICE {own}",
             named.join(", "),
-            self.isthmus_of_administrator()
+            self.administrator_command()
         );
         (!named.is_empty()).then(|| api::Problem::about("exports".to_owned(), "notice", &reason))
     }

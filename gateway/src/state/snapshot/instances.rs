@@ -9,7 +9,7 @@ use isthmus_model::view::Service;
 use super::GatewaySnapshot;
 
 /// An instance in another cluster that cannot be reached by its DNS name, with the reason and the remedy.
-pub(crate) struct Unreachable<'a> {
+pub(crate) struct UnreachableInstance<'a> {
     pub(crate) cluster: &'a ClusterName,
     pub(crate) hostname: &'a Label,
     pub(crate) reason: &'static str,
@@ -18,9 +18,12 @@ pub(crate) struct Unreachable<'a> {
 
 impl GatewaySnapshot {
     /// Returns the instances of `service` that calls by DNS do not reach.
-    pub(crate) fn unreachable_instances<'a>(&'a self, service: &'a Service) -> impl Iterator<Item = Unreachable<'a>> {
+    pub(crate) fn unreachable_instances<'a>(
+        &'a self,
+        service: &'a Service,
+    ) -> impl Iterator<Item = UnreachableInstance<'a>> {
         let is_on_kubernetes = self.source.catalog.imports.is_some();
-        let waiting = service.aliased.iter().filter(|one| one.vip.is_none()).map(move |one| Unreachable {
+        let waiting = service.aliased_instances.iter().filter(|one| one.vip.is_none()).map(move |one| UnreachableInstance {
             cluster: &one.cluster,
             hostname: &one.hostname,
             reason: "has no address in this cluster",
@@ -45,7 +48,7 @@ impl GatewaySnapshot {
         let real =
             service.instances().filter(move |(of, one)| is_doubtful && !one.addressable && **of != self.config.cluster);
         let reason = "resolves to its real address, which no gateway serves";
-        waiting.chain(real.map(move |(cluster, one)| Unreachable {
+        waiting.chain(real.map(move |(cluster, one)| UnreachableInstance {
             cluster,
             hostname: &one.hostname,
             reason,
@@ -57,10 +60,10 @@ impl GatewaySnapshot {
     pub(super) fn instance_problems(&self) -> impl Iterator<Item = api::Problem> {
         let view = &self.snapshot;
         let elsewhere = view.remote_instances.keys().filter_map(|(_, name)| name.as_ref());
-        let names: BTreeSet<&ServiceName> = elsewhere.chain(view.aliasing.keys()).collect();
+        let names: BTreeSet<&ServiceName> = elsewhere.chain(view.aliased_services.keys()).collect();
         names.into_iter().filter_map(|name| {
             let mut all = self.unreachable_instances(view.services.get(name)?);
-            let Unreachable { cluster, hostname, reason, remedy } = all.next()?;
+            let UnreachableInstance { cluster, hostname, reason, remedy } = all.next()?;
             let others = match all.count() {
                 0 => String::new(),
                 count => format!(", like {count} more"),

@@ -4,15 +4,15 @@ use std::time::Duration;
 
 use isthmus_api::{CaRequest, Issuance, Problem, time};
 use isthmus_identity::{CLOCK_CORRECTION_MAX, CLOCK_SKEW};
-use isthmus_model::registry::node::{Node, NodeId};
+use isthmus_model::registry::node::{NodeId, NodeRecord};
 use isthmus_model::registry::trust::{Custody, Trust};
 use isthmus_model::value::time::UnixMillis;
 
 use super::GatewaySnapshot;
 
 impl GatewaySnapshot {
-    pub(crate) fn waiting(&self) -> Vec<CaRequest> {
-        let request = |(id, node): (&NodeId, &Node)| {
+    pub(crate) fn pending_ca_requests(&self) -> Vec<CaRequest> {
+        let request = |(id, node): (&NodeId, &NodeRecord)| {
             let pending = node.pending.as_ref()?;
             Some(CaRequest {
                 node: *id,
@@ -30,12 +30,12 @@ impl GatewaySnapshot {
     }
 
     /// Returns how far the registry's time is ahead of this gateway's clock, if that exceeds [`CLOCK_SKEW`].
-    pub(crate) fn registry_lead(&self) -> Option<Duration> {
+    pub(crate) fn registry_time_ahead(&self) -> Option<Duration> {
         Some(self.registry.time().since(self.now)).filter(|lead| *lead > CLOCK_SKEW)
     }
 
-    pub(crate) fn clock_correction(&self) -> Option<Problem> {
-        let is_harmless = self.registry_lead()? <= CLOCK_CORRECTION_MAX
+    pub(crate) fn clock_problem(&self) -> Option<Problem> {
+        let is_harmless = self.registry_time_ahead()? <= CLOCK_CORRECTION_MAX
             && self.registry.nodes().get(&self.status.node)?.pending.is_none();
         let (severity, effect) = match is_harmless {
             true => ("warning", "the lifetime of new join tokens begins only then"),
@@ -51,7 +51,7 @@ impl GatewaySnapshot {
     }
 
     pub(crate) fn issuance(&self) -> Issuance {
-        let waiting = self.waiting();
+        let waiting = self.pending_ca_requests();
         Issuance {
             offline: self.registry.trust().map(is_offline),
             waiting: waiting.len(),
@@ -65,6 +65,6 @@ pub(crate) fn is_offline(trust: &Trust) -> bool {
     trust.issuer().custody == Custody::Offline
 }
 
-fn certificates_end(node: &Node) -> Option<UnixMillis> {
+fn certificates_end(node: &NodeRecord) -> Option<UnixMillis> {
     node.latest().map(|issued| issued.certificates.not_after)
 }

@@ -10,10 +10,10 @@ use isthmus_model::registry::node::NodeId;
 use super::GatewaySnapshot;
 
 /// The most addresses or relays that one problem lists.
-const LISTED_MAX: usize = 8;
+const ITEMS_PER_PROBLEM_MAX: usize = 8;
 
-fn listed(all: impl Iterator<Item = String>) -> String {
-    all.collect::<BTreeSet<_>>().into_iter().take(LISTED_MAX).collect::<Vec<_>>().join(", ")
+fn format_list(all: impl Iterator<Item = String>) -> String {
+    all.collect::<BTreeSet<_>>().into_iter().take(ITEMS_PER_PROBLEM_MAX).collect::<Vec<_>>().join(", ")
 }
 
 impl GatewaySnapshot {
@@ -27,14 +27,15 @@ impl GatewaySnapshot {
     pub(crate) fn paths_to(&self, cluster: &str) -> Option<String> {
         let gateways = self.paths.peers.iter().filter(|(_, peer)| peer.contact.cluster.as_str() == cluster);
         let up = gateways.filter(|(id, _)| self.reach_of(**id) == Reach::Up);
-        let paths = listed(up.flat_map(|(_, peer)| &peer.paths.preferred).map(|path| self.paths.describe(path)));
+        let paths = format_list(up.flat_map(|(_, peer)| &peer.paths.preferred).map(|path| self.paths.describe(path)));
         (!paths.is_empty()).then_some(paths)
     }
 
     /// The paths to each cluster whose health stream reaches this gateway.
     pub(crate) fn paths_in_use(&self) -> BTreeMap<&ClusterName, BTreeSet<String>> {
         let mut paths: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
-        for (_, peer) in self.paths.peers.iter().filter(|(id, _)| self.peers.get(*id).is_some_and(PeerHealth::is_heard))
+        for (_, peer) in
+            self.paths.peers.iter().filter(|(id, _)| self.peers.get(*id).is_some_and(PeerHealth::has_health_stream))
         {
             paths.entry(&peer.contact.cluster).or_default().insert(self.paths.describe(&peer.current));
         }
@@ -53,11 +54,11 @@ impl GatewaySnapshot {
 
     /// Describes the failing addresses of `gateways` with their errors, and whether a third gateway reaches any of
     /// them. The result is empty, or consists of sentences that each begin with a space.
-    pub(super) fn attempts_at(&self, gateways: &[NodeId]) -> String {
+    pub(super) fn describe_dial_failures(&self, gateways: &[NodeId]) -> String {
         let peers = || gateways.iter().filter_map(|id| self.paths.peers.get(id));
-        let tried = listed(peers().flat_map(|peer| peer.failures.iter().cloned()));
+        let tried = format_list(peers().flat_map(|peer| peer.failures.iter().cloned()));
         let mut text = if tried.is_empty() { tried } else { format!(" Tried: {tried}.") };
-        if let Some(other) = peers().find_map(|peer| self.cluster_of(peer.heard_by?)) {
+        if let Some(other) = peers().find_map(|peer| self.cluster_of(peer.reachable_from?)) {
             text += &format!(
                 " {other} reaches the gateway, but no relay leads there: set `east_west.relayed: true` on it, and \
                  `east_west.relay: true` in a cluster that both can dial."
@@ -68,24 +69,27 @@ impl GatewaySnapshot {
 
     /// Returns a problem if the registry's leader has not reached this gateway since it joined, and for each cluster
     /// that cannot connect to it.
-    pub(super) fn unreached(&self) -> Vec<Problem> {
-        if !self.paths.is_stranded && self.paths.unreaching.is_empty() {
+    pub(super) fn inbound_reachability_problems(&self) -> Vec<Problem> {
+        if !self.paths.is_registry_overdue && self.paths.one_way_clusters.is_empty() {
             return Vec::new();
         }
         let hosts = match self.registry.nodes().get(&self.status.node) {
             Some(own) => own.contact().hosts,
             None => self.config.advertised(self.config.listen.east_west),
         };
-        let own =
-            if hosts.is_empty() { "any address".to_owned() } else { listed(hosts.iter().map(ToString::to_string)) };
-        let remedy = format!("check the load balancer, firewalls and `advertise`. {}", self.attachments());
+        let own = if hosts.is_empty() {
+            "any address".to_owned()
+        } else {
+            format_list(hosts.iter().map(ToString::to_string))
+        };
+        let remedy = format!("check the load balancer, firewalls and `advertise`. {}", self.relay_advice());
         let why = format!("its gateways are reachable, but cannot connect to this gateway at {own}: {remedy}");
-        let unreaching = self.paths.unreaching.iter().map(|name| {
+        let unreaching = self.paths.one_way_clusters.iter().map(|name| {
             let is_minor = self.registry.is_untrusted(name) || self.registry.terms_of(name).may_be_off;
             Problem::about(format!("cluster {name}"), if is_minor { "warning" } else { "error" }, &why)
         });
-        let stranded = self.paths.is_stranded.then(|| {
-            let tried = self.attempts_at(&Vec::from_iter(self.paths.peers.keys().copied()));
+        let stranded = self.paths.is_registry_overdue.then(|| {
+            let tried = self.describe_dial_failures(&Vec::from_iter(self.paths.peers.keys().copied()));
             let why = format!("this gateway has joined, but the leader has not reached it at {own}: {remedy}{tried}");
             Problem::about("registry".to_owned(), "error", &why)
         });
@@ -93,14 +97,14 @@ impl GatewaySnapshot {
     }
 
     /// Explains why this gateway is not reachable through a relay either.
-    fn attachments(&self) -> String {
-        if !self.paths.is_relayed {
+    fn relay_advice(&self) -> String {
+        if !self.paths.may_use_relays {
             return format!("Behind NAT, {}.", self.advise_setting("east_west.relayed", true));
         }
         let relays = self.paths.attachments.iter().filter_map(|(id, failure)| {
             Some(format!("{} ({})", self.cluster_of(*id)?, failure.as_deref().unwrap_or("attached")))
         });
-        match listed(relays).as_str() {
+        match format_list(relays).as_str() {
             "" => "This gateway cannot dial any relay.".to_owned(),
             relays => format!(
                 "Its relays are {relays}. They need `east_west.relay: true`, and callers need a path to one and version 0.3.0."

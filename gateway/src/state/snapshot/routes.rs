@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use isthmus_api::Problem;
 use isthmus_model::rules::RouteName;
-use isthmus_model::rules::http::{Backend, CALLED_PORT, Rule};
+use isthmus_model::rules::http::{CALLED_PORT, RouteBackend, RouteRule};
 use isthmus_sources::{ObjectKey, PROBLEMS_MAX};
 
 use super::GatewaySnapshot;
@@ -21,7 +21,7 @@ impl GatewaySnapshot {
         // Skip routes without parents, which belong to another controller.
         let routes = self.source.catalog.routes.iter().filter(|(_, route)| !route.parents.is_empty());
         let missing = routes.flat_map(|(name, route)| {
-            let backends = route.all_rules().flat_map(Rule::backends);
+            let backends = route.all_rules().flat_map(RouteRule::backends);
             backends.filter_map(|backend| self.why_missing(backend)).map(|reason| (route_object(name), reason))
         });
         BTreeSet::from_iter(missing).into_iter().take(PROBLEMS_MAX).map(|(object, reason)| Problem {
@@ -30,10 +30,10 @@ impl GatewaySnapshot {
         })
     }
 
-    fn why_missing(&self, backend: &Backend) -> Option<String> {
+    fn why_missing(&self, backend: &RouteBackend) -> Option<String> {
         let (view, name) = (&self.snapshot, &backend.service);
         // The catalog source already reports invalid backends and undefined subsets.
-        if backend.external.is_some() || *backend == Backend::invalid(backend.weight) {
+        if backend.external.is_some() || *backend == RouteBackend::invalid(backend.weight) {
             return None;
         }
         let Some(service) = view.services.get(name) else {

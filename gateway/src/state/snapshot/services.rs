@@ -10,7 +10,7 @@ use isthmus_model::name::locality::Proximity;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::service::Endpoint;
 use isthmus_model::service::selection::Selection;
-use isthmus_model::view::{Gateway, RemoteBackend, Service};
+use isthmus_model::view::{GatewayEndpoint, RemoteBackend, Service};
 
 use super::{GatewaySnapshot, clusters};
 
@@ -48,7 +48,7 @@ impl GatewaySnapshot {
             proximity: Proximity::SameCluster,
             exported: service.exported_here,
             reach: Reach::Up,
-            ready: count(service.endpoints.iter().filter(|endpoint| endpoint.answers_any())),
+            ready: count(service.endpoints.iter().filter(|endpoint| endpoint.has_healthy_port())),
             total: count(service.endpoints.iter().filter(|endpoint| !endpoint.secondary)),
         });
         let remotes = service.remotes.iter().map(|remote| api::Backend {
@@ -119,7 +119,7 @@ impl GatewaySnapshot {
         Proximity::ALL.into_iter().filter_map(level).collect()
     }
 
-    fn instance(&self, endpoint: &Endpoint, port: u16, shares: &Shares) -> api::Destination {
+    fn instance(&self, endpoint: &Endpoint, port: u16, shares: &UpstreamShares) -> api::Destination {
         let key = Upstream::Local(endpoint.clone()).key(port);
         let address = match &key {
             UpstreamKey::Local(address) | UpstreamKey::Remote(_, address, _) => *address,
@@ -132,7 +132,7 @@ impl GatewaySnapshot {
             used: shares.contains_key(&key),
             share_permille: shares.get(&key).copied().unwrap_or(0),
             reach: None,
-            ready: u32::from(endpoint.answers(port)),
+            ready: u32::from(endpoint.is_healthy_on(port)),
             total: 1,
             sidecar: endpoint.sidecar_port.is_some(),
             identities: vec![SpiffeId::workload(site.trust_domain(), endpoint.workload.clone())],
@@ -140,13 +140,14 @@ impl GatewaySnapshot {
         }
     }
 
-    fn remote(&self, backend: &RemoteBackend, gateway: &Gateway, shares: &Shares) -> api::Destination {
+    fn remote(&self, backend: &RemoteBackend, gateway: &GatewayEndpoint, shares: &UpstreamShares) -> api::Destination {
         let cluster = &backend.cluster.name;
         let key = UpstreamKey::Remote(cluster.clone(), gateway.east_west, Selection::ALL);
         let domain = self.snapshot.site.federation.trust_domain(cluster);
         let workloads = backend.identities.iter().map(|workload| SpiffeId::workload(domain.clone(), workload.clone()));
-        let terminating = backend.terminated.then(|| SpiffeId::gateway(domain.clone(), gateway.name.clone()));
-        let is_beside = |other: &&Gateway| other.east_west == gateway.east_west;
+        let terminating =
+            backend.gateway_terminates_tls.then(|| SpiffeId::gateway(domain.clone(), gateway.name.clone()));
+        let is_beside = |other: &&GatewayEndpoint| other.east_west == gateway.east_west;
         let beside = u32::try_from(backend.cluster.gateways.values().filter(is_beside).count()).unwrap_or(u32::MAX);
         api::Destination {
             cluster: cluster.clone(),
@@ -166,11 +167,11 @@ impl GatewaySnapshot {
 }
 
 /// Each destination's share of all requests, per mille. Another cluster's share is keyed by its gateways' addresses.
-type Shares = BTreeMap<UpstreamKey, u32>;
+type UpstreamShares = BTreeMap<UpstreamKey, u32>;
 
 /// Divides each level's share among its destinations, by weight.
-fn shares(plan: &LocalityPlan, port: u16) -> Shares {
-    let mut shares = Shares::new();
+fn shares(plan: &LocalityPlan, port: u16) -> UpstreamShares {
+    let mut shares = UpstreamShares::new();
     for level in &plan.levels {
         let weight = |destination: &Upstream| u64::from(destination.weight());
         let all: u64 = level.destinations.iter().map(weight).sum();

@@ -7,7 +7,7 @@ use isthmus_federation::raft::protocol::STEERING;
 use isthmus_model::health::Reach;
 use isthmus_model::name::{ClusterName, ServiceName};
 use isthmus_model::rules::traffic::LocalityShare;
-use isthmus_sources::{Kind, ObjectKey};
+use isthmus_sources::{ObjectKey, ObjectKind};
 
 use super::GatewaySnapshot;
 
@@ -16,17 +16,17 @@ impl GatewaySnapshot {
     /// calls. Returns `None` if `cluster` is not a member.
     pub(crate) fn evacuation_plan(&self, cluster: &ClusterName) -> Option<api::EvacuationPlan> {
         let evacuated = |cluster: &ClusterName| self.registry.evacuated().get(cluster).copied().unwrap_or(0);
-        let services = self.exports_without(cluster, &self.registry.clusters(), |other| evacuated(other) < 100);
+        let services = self.export_capacity_without(cluster, &self.registry.clusters(), |other| evacuated(other) < 100);
         let plan = api::EvacuationPlan { cluster: cluster.clone(), evacuated_percent: evacuated(cluster), services };
         self.snapshot.is_member(cluster).then_some(plan)
     }
 
     /// Returns, for each cluster with ready instances, the exports that its loss would leave unavailable or overloaded.
-    pub(crate) fn losses(&self) -> Vec<api::ClusterLoss> {
+    pub(crate) fn cluster_loss_impacts(&self) -> Vec<api::ClusterLoss> {
         let members = self.registry.clusters();
         let loss = |cluster: &&ClusterName| {
             // Include evacuated clusters, because they take calls again when no other cluster is left.
-            let mut services = self.exports_without(cluster, &members, |_| true);
+            let mut services = self.export_capacity_without(cluster, &members, |_| true);
             services.retain(|one| one.ready > 0);
             (!services.is_empty()).then(|| api::ClusterLoss {
                 cluster: (*cluster).clone(),
@@ -35,13 +35,13 @@ impl GatewaySnapshot {
                     .filter(|one| one.ready_elsewhere == 0)
                     .map(|one| one.service.clone())
                     .collect(),
-                overloaded: services.into_iter().filter(|one| one.overload(100).is_some()).collect(),
+                overloaded: services.into_iter().filter(|one| one.overload_factor(100).is_some()).collect(),
             })
         };
         members.iter().filter_map(loss).collect()
     }
 
-    fn exports_without(
+    fn export_capacity_without(
         &self,
         cluster: &ClusterName,
         members: &BTreeSet<&ClusterName>,
@@ -53,14 +53,19 @@ impl GatewaySnapshot {
                 .substitutes(cluster, name, members)
                 .into_iter()
                 .filter(|other| *other != cluster && takes_calls(other));
-            let ready_elsewhere = others.map(|other| self.ready_in(other, name)).fold(0, u32::saturating_add);
-            api::EvacuatedService { service: name.clone(), ready: self.ready_in(cluster, name), ready_elsewhere }
+            let ready_elsewhere =
+                others.map(|other| self.count_ready_instances(other, name)).fold(0, u32::saturating_add);
+            api::EvacuatedService {
+                service: name.clone(),
+                ready: self.count_ready_instances(cluster, name),
+                ready_elsewhere,
+            }
         };
         self.registry.exports_of(cluster).keys().map(service).collect()
     }
 
     /// The ready instances of a service in a cluster, whether or not this cluster imports it.
-    fn ready_in(&self, cluster: &ClusterName, name: &ServiceName) -> u32 {
+    fn count_ready_instances(&self, cluster: &ClusterName, name: &ServiceName) -> u32 {
         if *cluster == self.config.cluster {
             return self.snapshot.offered.get(name).map_or(0, |capacity| capacity.ready);
         }
@@ -83,17 +88,19 @@ impl GatewaySnapshot {
                 "localityLbSetting names {}, where the federation has no cluster: compare it with `isthmus cluster list`",
                 place.join("/")
             );
-            let key = ObjectKey { kind: Kind::DestinationRule, namespace: rule.namespace.clone(), name: rule.name.clone() };
+            let key = ObjectKey { kind: ObjectKind::DestinationRule, namespace: rule.namespace.clone(), name: rule.name.clone() };
             Some(api::Problem::about(key.to_string(), "warning", &reason))
         });
-        let must_wait = !self.is_spoken(STEERING);
+        let must_wait = !self.all_gateways_support(STEERING);
         let steering = must_wait.then(|| catalog.services.iter()).into_iter().flatten();
-        let waiting = steering.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.steers()));
-        let reason =
-            "its share, priority or cluster name has no effect until every gateway has reported version 0.3.0";
+        let waiting =
+            steering.filter(|(_, local)| local.settings.as_ref().is_some_and(|settings| settings.needs_protocol_5()));
+        let reason = "its share, priority or cluster name has no effect until every gateway has reported version 0.3.0";
         let unsteered = self.registry.evacuated().keys().take(1).flat_map(|cluster| {
             let why = format!("its version 0.2.0 ignores the evacuation of {cluster}: restart it with this version");
-            self.unsteered.iter().map(move |name| api::Problem::about(format!("sidecar of {name}"), "warning", &why))
+            self.without_evacuation_support
+                .iter()
+                .map(move |name| api::Problem::about(format!("sidecar of {name}"), "warning", &why))
         });
         unknown
             .chain(unsteered)

@@ -12,27 +12,27 @@ use http_body::{Body as HttpBody, Frame, SizeHint};
 use http_body_util::BodyExt;
 use tokio::time::timeout;
 
-use super::{BodyError, Incoming, Made};
-use crate::http::idle::{IdleTimer, Side};
+use super::{BodyError, IncomingBody, Made};
+use crate::http::idle::{BodyIdleHandle, IdleTimer};
 use crate::http::interim::Interims;
 use crate::http::replay::REPLAYED_WITHIN;
 use crate::observe::flow::Length;
 
 /// A request's body.
-pub struct Received {
+pub struct RequestBody {
     /// The part that [`peek`](Self::peek) has read ahead.
     peeked: Option<Box<Peeked>>,
     /// The unread rest of the body; `None` once the body has ended.
-    incoming: Option<Incoming>,
-    side: Option<Box<Side>>,
+    incoming: Option<IncomingBody>,
+    side: Option<Box<BodyIdleHandle>>,
     /// A guard that is dropped when the body ends.
     held: Option<Box<dyn Send + Sync>>,
     /// The number of bytes received, if they are counted.
-    counted: Option<Arc<AtomicU64>>,
+    byte_counter: Option<Arc<AtomicU64>>,
     /// The queue for interim responses to the request.
     interims: Option<Interims>,
     /// Whether the client waits for `100 Continue`.
-    awaits_invitation: bool,
+    expects_continue: bool,
 }
 
 #[derive(Default)]
@@ -41,21 +41,21 @@ struct Peeked {
     trailers: Option<HeaderMap>,
 }
 
-impl Received {
+impl RequestBody {
     /// An empty body that has ended.
     pub(crate) fn ended() -> Self {
-        let (peeked, incoming, side, held, counted, interims) = Default::default();
-        Self { peeked, incoming, side, held, counted, interims, awaits_invitation: false }
+        let (peeked, incoming, side, held, byte_counter, interims) = Default::default();
+        Self { peeked, incoming, side, held, byte_counter, interims, expects_continue: false }
     }
 
     /// A body that is read as it arrives.
-    pub(in crate::http) fn new(incoming: Incoming) -> Self {
+    pub(in crate::http) fn new(incoming: IncomingBody) -> Self {
         Self { incoming: Some(incoming), ..Self::ended() }
     }
 
     /// A body that this proxy derives from a client's.
-    pub(crate) fn made(made: Made, interims: Option<Interims>) -> Self {
-        Self { interims, ..Self::new(Incoming::Made(made)) }
+    pub(crate) fn derived(made: Made, interims: Option<Interims>) -> Self {
+        Self { interims, ..Self::new(IncomingBody::Made(made)) }
     }
 
     /// A derived body that is complete already.
@@ -65,8 +65,8 @@ impl Received {
 
     /// Attaches the queue for interim responses. With `expects_continue`, the client sends the body only after `100
     /// Continue`.
-    pub(in crate::http) fn reporting(self, interims: Interims, awaits_invitation: bool) -> Self {
-        Self { interims: Some(interims), awaits_invitation, ..self }
+    pub(in crate::http) fn with_interims(self, interims: Interims, expects_continue: bool) -> Self {
+        Self { interims: Some(interims), expects_continue, ..self }
     }
 
     pub(crate) fn interims(&self) -> Option<Interims> {
@@ -74,34 +74,34 @@ impl Received {
     }
 
     /// Sends `100 Continue`, if the client waits for it.
-    pub(crate) fn invite(&mut self) {
-        if take(&mut self.awaits_invitation) {
+    pub(crate) fn send_continue(&mut self) {
+        if take(&mut self.expects_continue) {
             self.interims.iter().for_each(Interims::invite);
         }
     }
 
     /// Buffers small frames that arrive while the body is not being read.
-    pub(in crate::http) fn gather(&mut self, cx: &mut Context<'_>) {
-        if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.awaits_invitation) {
+    pub(in crate::http) fn buffer_small_frames(&mut self, cx: &mut Context<'_>) {
+        if let Some(incoming) = self.incoming.as_mut().filter(|_| !self.expects_continue) {
             incoming.gather(cx);
         }
     }
 
     /// Whether the client waits for `100 Continue`. Reading the body sends it.
     pub(crate) fn expects_continue(&self) -> bool {
-        self.awaits_invitation
+        self.expects_continue
     }
 
     /// Makes each frame reset `timer`. Reading the body fails once the timer expires.
-    pub(crate) fn watch(&mut self, timer: &IdleTimer) {
+    pub(crate) fn set_idle_timer(&mut self, timer: &IdleTimer) {
         timer.received(self.is_end_stream());
-        self.side = Some(Side::of(timer));
+        self.side = Some(BodyIdleHandle::of(timer));
     }
 
     /// The body's length: as announced, or counted as it arrives.
     pub(crate) fn length(&mut self) -> Length {
         let known = self.size_hint().exact().map(Length::Known);
-        known.unwrap_or_else(|| Length::Counted(self.counted.get_or_insert_default().clone()))
+        known.unwrap_or_else(|| Length::Counted(self.byte_counter.get_or_insert_default().clone()))
     }
 
     /// Keeps `held` until the body has ended.
@@ -145,17 +145,17 @@ impl Peeked {
     }
 }
 
-impl HttpBody for Received {
+impl HttpBody for RequestBody {
     type Data = Bytes;
     type Error = BodyError;
 
     fn poll_frame(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyError>>> {
-        let Self { peeked, incoming, side, held, counted, interims, awaits_invitation } = self.get_mut();
+        let Self { peeked, incoming, side, held, byte_counter, interims, expects_continue } = self.get_mut();
         if let Some(frame) = peeked.as_mut().and_then(|peeked| peeked.next()) {
             return Poll::Ready(Some(Ok(frame)));
         }
         let Some(arriving) = incoming else { return Poll::Ready(None) };
-        if take(awaits_invitation) {
+        if take(expects_continue) {
             interims.iter().for_each(Interims::invite);
         }
         let mut frame = arriving.poll_frame(cx);
@@ -168,7 +168,7 @@ impl HttpBody for Received {
             }
         }
         let frame = ready!(frame);
-        if let (Some(counted), Some(Ok(frame))) = (counted, &frame) {
+        if let (Some(counted), Some(Ok(frame))) = (byte_counter, &frame) {
             let length = frame.data_ref().map_or(0, Bytes::len);
             counted.fetch_add(length as u64, Ordering::Relaxed);
         }
@@ -181,11 +181,11 @@ impl HttpBody for Received {
 
     fn is_end_stream(&self) -> bool {
         let is_read = |peeked: &Peeked| peeked.data.is_empty() && peeked.trailers.is_none();
-        self.peeked.as_deref().is_none_or(is_read) && self.incoming.as_ref().is_none_or(Incoming::is_end_stream)
+        self.peeked.as_deref().is_none_or(is_read) && self.incoming.as_ref().is_none_or(IncomingBody::is_end_stream)
     }
 
     fn size_hint(&self) -> SizeHint {
-        let rest = self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), Incoming::size_hint);
+        let rest = self.incoming.as_ref().map_or_else(|| SizeHint::with_exact(0), IncomingBody::size_hint);
         match (&self.peeked, rest.exact()) {
             // Report no length, because an HTTP/1 message with Content-Length cannot carry trailers.
             (Some(peeked), _) if peeked.trailers.is_some() => SizeHint::default(),

@@ -12,7 +12,7 @@ use super::channel::SharedChannel;
 use super::write::write_fields;
 use crate::http::Body;
 use crate::http::body::BodyError;
-use crate::http::unsent::{Progress, Supply};
+use crate::http::unsent::{SendProgress, Supply};
 
 /// Fields that are not allowed in trailers, because they control framing, routing, authentication or the reading of the
 /// content (RFC 9110 §6.5.1).
@@ -67,7 +67,7 @@ impl Coding {
 
 /// Why a body was not written to its end.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
+pub(super) enum Http1SendError {
     /// The body's source failed.
     #[error("the body's sender broke off: {0}")]
     Source(BodyError),
@@ -80,23 +80,23 @@ pub(super) enum SendError {
 }
 
 /// A body that is being written.
-pub(super) struct Sending {
+pub(super) struct Http1BodyWriter {
     supply: Supply,
     coding: Coding,
     is_written: bool,
 }
 
-impl Sending {
+impl Http1BodyWriter {
     pub(super) fn new(body: Body, coding: Coding) -> Self {
         Self { supply: Supply::new(body), coding, is_written: matches!(coding, Coding::None | Coding::Length(0)) }
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> SendProgress {
         self.supply.progress()
     }
 
     /// Writes the whole body, together with the head that is buffered in the channel.
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>, channel: &SharedChannel) -> Poll<Result<(), SendError>> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>, channel: &SharedChannel) -> Poll<Result<(), Http1SendError>> {
         while !self.is_written {
             let has_room = channel.lock().has_room();
             // Not while the channel is locked: the body may come from the same connection.
@@ -106,7 +106,7 @@ impl Sending {
                 if flushed.is_pending() && !has_room {
                     self.supply.wait(cx);
                 }
-                ready!(flushed).map_err(SendError::Write)?;
+                ready!(flushed).map_err(Http1SendError::Write)?;
                 if has_room {
                     return Poll::Pending;
                 }
@@ -128,21 +128,21 @@ impl Sending {
                 Some(Err(error)) => {
                     // Flush the data received before the error: no more will follow.
                     let _ = channel.poll_flush(cx);
-                    return Poll::Ready(Err(SendError::Source(error)));
+                    return Poll::Ready(Err(Http1SendError::Source(error)));
                 }
                 None => self.end(None, channel.output())?,
             }
             // The announced length is complete.
             self.is_written |= self.coding == Coding::Length(0);
         }
-        channel.lock().poll_flush(cx).map_err(SendError::Write)
+        channel.lock().poll_flush(cx).map_err(Http1SendError::Write)
     }
 
     /// Writes the prefix for `length` bytes of data, and returns their suffix.
-    fn begin(&mut self, length: u64, out: &mut BytesMut) -> Result<&'static [u8], SendError> {
+    fn begin(&mut self, length: u64, out: &mut BytesMut) -> Result<&'static [u8], Http1SendError> {
         match &mut self.coding {
             Coding::Length(left) => {
-                *left = left.checked_sub(length).ok_or_else(|| SendError::TooLong(length - *left))?
+                *left = left.checked_sub(length).ok_or_else(|| Http1SendError::TooLong(length - *left))?
             }
             Coding::Chunked => {
                 // Cannot fail: the buffer grows as needed.
@@ -154,10 +154,10 @@ impl Sending {
         Ok(b"")
     }
 
-    fn end(&mut self, trailers: Option<HeaderMap>, out: &mut BytesMut) -> Result<(), SendError> {
+    fn end(&mut self, trailers: Option<HeaderMap>, out: &mut BytesMut) -> Result<(), Http1SendError> {
         self.is_written = true;
         match self.coding {
-            Coding::Length(left @ 1..) => Err(SendError::TooShort(left)),
+            Coding::Length(left @ 1..) => Err(Http1SendError::TooShort(left)),
             Coding::Chunked => {
                 let mut trailers = trailers.unwrap_or_default();
                 NO_TRAILERS.into_iter().for_each(|name| drop(trailers.remove(name)));
@@ -178,7 +178,7 @@ mod tests {
     use tokio::join;
 
     use super::*;
-    use crate::http::body::Incoming;
+    use crate::http::body::IncomingBody;
     use crate::http::h1::framing::Framing;
 
     #[tokio::test]
@@ -188,8 +188,9 @@ mod tests {
         // Up to the end of the first chunk's size line, to the end of its data, and into its CRLF.
         for room in [6, 5_006, 5_007, 5_008] {
             let (source, (near, mut far)) = (SharedChannel::new(Box::new(duplex(1).0), &chunked), duplex(room));
-            let body = Body::streamed(Incoming::Http1(source.read_body(Framing::Chunked)));
-            let (channel, mut sending) = (SharedChannel::new(Box::new(near), b""), Sending::new(body, Coding::Chunked));
+            let body = Body::streamed(IncomingBody::Http1(source.read_body(Framing::Chunked)));
+            let (channel, mut sending) =
+                (SharedChannel::new(Box::new(near), b""), Http1BodyWriter::new(body, Coding::Chunked));
             let send = async {
                 poll_fn(|cx| sending.poll(cx, &channel)).await.expect("sent");
                 channel.lock().close();

@@ -13,8 +13,8 @@ use parking_lot::{Mutex, MutexGuard};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-use super::framing::{Decoder, Framing, FramingError, Part};
-use crate::net::socket::{Prefixed, Stream};
+use super::framing::{BodyFrame, Decoder, Framing, FramingError};
+use crate::net::socket::{BoxedStream, Prefixed};
 use crate::net::tcp::TcpStream;
 
 /// Bytes of a message's first read, which holds most heads whole.
@@ -28,7 +28,7 @@ const COPIED_MAX: usize = 4 * 1024;
 
 /// Why a body ended early.
 #[derive(Debug, thiserror::Error)]
-pub enum ReadError {
+pub enum BodyReadError {
     /// The connection failed.
     #[error("the connection failed: {0}")]
     Io(#[from] io::Error),
@@ -40,7 +40,7 @@ pub enum ReadError {
 /// A connection with its read and write buffers.
 pub(super) struct Channel {
     /// `None` once the connection is closed or upgraded.
-    io: Option<Stream>,
+    io: Option<BoxedStream>,
     pub(super) input: BytesMut,
     /// Whether the peer has closed its direction.
     is_over: bool,
@@ -76,7 +76,7 @@ pub(super) struct SharedChannel(Arc<Mutex<Channel>>);
 
 impl SharedChannel {
     /// Wraps `io`. `read` holds the bytes that were already read from it.
-    pub(super) fn new(io: Stream, read: &[u8]) -> Self {
+    pub(super) fn new(io: BoxedStream, read: &[u8]) -> Self {
         Self(Arc::new(Mutex::new(Channel {
             io: Some(io),
             input: BytesMut::from(read),
@@ -99,16 +99,16 @@ impl SharedChannel {
     }
 
     /// A reader of the message's body.
-    pub(super) fn read_body(&self, framing: Framing) -> BodyReader {
+    pub(super) fn read_body(&self, framing: Framing) -> Http1BodyReader {
         let mut channel = self.lock();
         (channel.body, channel.is_abandoned) = (Decoder::new(framing), false);
         let (remaining, is_ended) = (channel.body.remaining(), channel.body.is_ended());
-        BodyReader { channel: self.clone(), remaining, is_ended }
+        Http1BodyReader { channel: self.clone(), remaining, is_ended }
     }
 }
 
 impl Channel {
-    fn io(&mut self) -> io::Result<Pin<&mut Stream>> {
+    fn io(&mut self) -> io::Result<Pin<&mut BoxedStream>> {
         self.io.as_mut().map(Pin::new).ok_or_else(|| io::ErrorKind::NotConnected.into())
     }
 
@@ -208,7 +208,7 @@ impl Channel {
     }
 
     /// The next part of the body.
-    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<Part>, ReadError>> {
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> Poll<Result<Option<BodyFrame>, BodyReadError>> {
         loop {
             let part = self.body.decode(&mut self.input, self.is_over)?;
             if part.is_some() || self.body.is_ended() {
@@ -233,7 +233,7 @@ impl Channel {
     }
 
     /// Discards part of an abandoned body. Ready with whether there is more.
-    pub(super) fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, ReadError>> {
+    pub(super) fn poll_discard(&mut self, cx: &mut Context<'_>) -> Poll<Result<bool, BodyReadError>> {
         ready!(self.poll_unread(cx));
         Poll::Ready(Ok(ready!(self.poll_part(cx))?.is_some()))
     }
@@ -294,21 +294,21 @@ impl Channel {
     }
 
     /// Takes the stream for an upgraded protocol, with the bytes already read put back.
-    pub(super) fn take(&mut self) -> Option<Stream> {
+    pub(super) fn take(&mut self) -> Option<BoxedStream> {
         let io = self.io.take()?;
         Some(Box::new(Prefixed::new(self.input.split().freeze(), io)))
     }
 }
 
 /// A body as it arrives.
-pub struct BodyReader {
+pub struct Http1BodyReader {
     channel: SharedChannel,
     remaining: Option<u64>,
     is_ended: bool,
 }
 
-impl BodyReader {
-    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, ReadError>>> {
+impl Http1BodyReader {
+    pub(crate) fn poll_frame(&mut self, cx: &mut Context<'_>) -> Poll<Option<Result<Frame<Bytes>, BodyReadError>>> {
         if self.is_ended {
             return Poll::Ready(None);
         }
@@ -320,8 +320,8 @@ impl BodyReader {
             channel.waiting.take().into_iter().for_each(Waker::wake);
         }
         Poll::Ready(match part {
-            Ok(Some(Part::Data(data))) => Some(Ok(Frame::data(data))),
-            Ok(Some(Part::Trailers(trailers))) => Some(Ok(Frame::trailers(trailers))),
+            Ok(Some(BodyFrame::Data(data))) => Some(Ok(Frame::data(data))),
+            Ok(Some(BodyFrame::Trailers(trailers))) => Some(Ok(Frame::trailers(trailers))),
             Ok(None) => None,
             Err(error) => Some(Err(error)),
         })
@@ -336,7 +336,7 @@ impl BodyReader {
     }
 }
 
-impl Drop for BodyReader {
+impl Drop for Http1BodyReader {
     fn drop(&mut self) {
         if !self.is_ended {
             let mut channel = self.channel.lock();

@@ -8,21 +8,21 @@ use http::header::{CONTENT_LENGTH, UPGRADE};
 use http::{HeaderValue, Method, Request, Response, StatusCode};
 use http_body::Body as _;
 
-use super::body::{Coding, SendError, Sending};
+use super::body::{Coding, Http1BodyWriter, Http1SendError};
 use super::channel::SharedChannel;
 use super::framing::Framing;
 use super::head::{HeadError, HeadReader, ResponseHead};
 use super::write::{write_fields, write_request_line};
-use crate::http::body::{BodyError, Incoming};
+use crate::http::body::{BodyError, IncomingBody};
 use crate::http::interim::Hold;
-use crate::http::unsent::{Progress, Rest, send_on};
-use crate::http::upgrade::Switch;
+use crate::http::unsent::{Rest, SendProgress, send_on};
+use crate::http::upgrade::UpgradeSender;
 use crate::http::{Body, Interims};
-use crate::net::socket::{Stream, reset_on_close};
+use crate::net::socket::{BoxedStream, reset_on_close};
 
 /// Why no response came. The application may have seen the request.
 #[derive(Debug, thiserror::Error)]
-pub enum NoResponse {
+pub enum Http1RequestError {
     /// The connection failed.
     #[error(transparent)]
     Io(#[from] io::Error),
@@ -41,39 +41,39 @@ pub enum NoResponse {
 }
 
 /// A connection to an application.
-pub struct Connection {
+pub struct Http1ClientConnection {
     channel: SharedChannel,
     /// Whether another request may follow, once the present exchange is over.
-    persists: bool,
+    is_reusable: bool,
     /// Whether a request with an unsafe method waits for its response.
-    has_open_write: bool,
+    has_pending_unsafe_request: bool,
 }
 
-impl Drop for Connection {
+impl Drop for Http1ClientConnection {
     /// Resets the connection if a request with an unsafe method is pending. After an orderly close, the kernel would
     /// keep sending a request that was already reported to its client as failed.
     fn drop(&mut self) {
-        if self.has_open_write {
+        if self.has_pending_unsafe_request {
             reset_on_close(self.channel.lock().socket());
         }
     }
 }
 
-impl Connection {
+impl Http1ClientConnection {
     /// Creates a connection on a stream that carries nothing else.
     #[must_use]
-    pub fn new(stream: Stream) -> Self {
-        Self { channel: SharedChannel::new(stream, b""), persists: true, has_open_write: false }
+    pub fn new(stream: BoxedStream) -> Self {
+        Self { channel: SharedChannel::new(stream, b""), is_reusable: true, has_pending_unsafe_request: false }
     }
 
     /// Whether the last exchange is over and another may follow.
     pub fn is_done(&self) -> bool {
-        self.persists && self.channel.lock().is_done()
+        self.is_reusable && self.channel.lock().is_done()
     }
 
     /// As [`is_done`](Self::is_done), and checks that the application has not closed the connection.
     pub fn is_ready(&self) -> bool {
-        self.persists && self.channel.lock().is_idle()
+        self.is_reusable && self.channel.lock().is_idle()
     }
 
     /// Closes the connection, even while it is in use.
@@ -83,7 +83,7 @@ impl Connection {
 
     /// Sends a request that is in HTTP/1.1 form, and returns the response once its head has arrived. After an early
     /// response, the rest of the request is sent in the background.
-    pub async fn send(&mut self, request: Request<Body>) -> Result<Response<Body>, NoResponse> {
+    pub async fn send(&mut self, request: Request<Body>) -> Result<Response<Body>, Http1RequestError> {
         let (mut parts, body) = request.into_parts();
         let (method, headers) = (parts.method.clone(), &mut parts.headers);
         let coding = if body.is_end_stream() {
@@ -103,13 +103,13 @@ impl Connection {
             write_request_line(&parts, channel.output());
             write_fields(&parts.headers, &parts.extensions, channel.output());
         }
-        let mut sending = Some(Sending::new(body, coding));
-        self.has_open_write = !method.is_safe();
+        let mut sending = Some(Http1BodyWriter::new(body, coding));
+        self.has_pending_unsafe_request = !method.is_safe();
         let ResponseHead { response, mut framing, persists } =
             self.response(&method, &mut sending, &mut hold, interims).await?;
-        self.has_open_write = false;
+        self.has_pending_unsafe_request = false;
         // A body that is still held back is never sent, and the application would mistake the next request for it.
-        self.persists &= persists && !hold.is_on();
+        self.is_reusable &= persists && !hold.is_on();
         let answering = sending.filter(|_| !hold.is_on()).map(|sending| {
             self.channel.lock().set_sending(true);
             send_on(Unsent { sending, channel: self.channel.clone(), is_awaited: true })
@@ -121,12 +121,12 @@ impl Connection {
             (parts.status, framing) = (StatusCode::SWITCHING_PROTOCOLS, Framing::NONE);
         }
         if parts.status == StatusCode::SWITCHING_PROTOCOLS && asks_to_switch {
-            self.persists = false;
+            self.is_reusable = false;
             if let Some(stream) = self.channel.lock().take() {
-                Switch::new(&mut parts.extensions).complete(stream);
+                UpgradeSender::new(&mut parts.extensions).complete(stream);
             }
         }
-        let body = Body::streamed(Incoming::Http1(self.channel.read_body(framing)));
+        let body = Body::streamed(IncomingBody::Http1(self.channel.read_body(framing)));
         let body = if let Some(answering) = answering { body.holding(answering) } else { body };
         Ok(Response::from_parts(parts, body))
     }
@@ -135,10 +135,10 @@ impl Connection {
     async fn response(
         &mut self,
         method: &Method,
-        sending: &mut Option<Sending>,
+        sending: &mut Option<Http1BodyWriter>,
         hold: &mut Hold,
         interims: Option<Interims>,
-    ) -> Result<ResponseHead, NoResponse> {
+    ) -> Result<ResponseHead, Http1RequestError> {
         let mut reader = HeadReader::default();
         poll_fn(|cx| {
             loop {
@@ -146,14 +146,14 @@ impl Connection {
                 let mut channel = self.channel.lock();
                 // The length of a SETTINGS or GOAWAY frame.
                 if channel.input.starts_with(&[0, 0]) {
-                    return Poll::Ready(Err(NoResponse::Http2));
+                    return Poll::Ready(Err(Http1RequestError::Http2));
                 }
                 match reader.response(&mut channel.input, method)? {
                     Some(head) if is_interim(head.response.status()) => hold.hear(head.response, interims.as_ref()),
                     Some(head) => return Poll::Ready(Ok(head)),
                     None => {
                         if ready!(channel.poll_fill(cx))? == 0 {
-                            return Poll::Ready(Err(NoResponse::Closed));
+                            return Poll::Ready(Err(Http1RequestError::Closed));
                         }
                     }
                 }
@@ -166,9 +166,9 @@ impl Connection {
     fn poll_send(
         &mut self,
         cx: &mut Context<'_>,
-        sending: &mut Option<Sending>,
+        sending: &mut Option<Http1BodyWriter>,
         hold: &mut Hold,
-    ) -> Result<(), NoResponse> {
+    ) -> Result<(), Http1RequestError> {
         if !hold.is_over(cx) {
             // The head is sent without the body.
             let _ = self.channel.lock().poll_flush(cx)?;
@@ -176,12 +176,12 @@ impl Connection {
             *sending = None;
             match sent {
                 Ok(()) => {}
-                Err(SendError::Source(error)) => return Err(NoResponse::Source(error)),
+                Err(Http1SendError::Source(error)) => return Err(Http1RequestError::Source(error)),
                 Err(error) => {
                     // The application would mistake the next request for the rest of this one.
-                    self.persists = false;
-                    if matches!(error, SendError::TooLong(_) | SendError::TooShort(_)) {
-                        return Err(NoResponse::Source(BodyError::Broken(error.into())));
+                    self.is_reusable = false;
+                    if matches!(error, Http1SendError::TooLong(_) | Http1SendError::TooShort(_)) {
+                        return Err(Http1RequestError::Source(BodyError::Broken(error.into())));
                     }
                     // The application has stopped reading, and may have responded.
                     tracing::debug!(%error, "a request was not sent whole");
@@ -194,7 +194,7 @@ impl Connection {
 
 /// The rest of a request whose response has begun.
 struct Unsent {
-    sending: Sending,
+    sending: Http1BodyWriter,
     channel: SharedChannel,
     /// Whether the application still waits for the rest of the request body.
     is_awaited: bool,
@@ -211,8 +211,10 @@ impl Drop for Unsent {
 impl Rest for Unsent {
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.sending.poll(cx, &self.channel).map(|sent| {
-            self.is_awaited =
-                matches!(sent, Err(SendError::Source(_) | SendError::TooLong(_) | SendError::TooShort(_)));
+            self.is_awaited = matches!(
+                sent,
+                Err(Http1SendError::Source(_) | Http1SendError::TooLong(_) | Http1SendError::TooShort(_))
+            );
             match sent {
                 // Cleared before the body is dropped, which is the event that other tasks wait for.
                 Ok(()) => self.channel.lock().set_sending(false),
@@ -221,7 +223,7 @@ impl Rest for Unsent {
         })
     }
 
-    fn progress(&self) -> Progress {
+    fn progress(&self) -> SendProgress {
         self.sending.progress()
     }
 }
@@ -256,8 +258,8 @@ mod tests {
                 }
                 Ok(Frame::data(Bytes::from_static(b"hello")))
             });
-            let body = Body::streamed(Incoming::Made(Made::new(Box::pin(frames), Some(length))));
-            let mut connection = Connection::new(Box::new(near));
+            let body = Body::streamed(IncomingBody::Made(Made::new(Box::pin(frames), Some(length))));
+            let mut connection = Http1ClientConnection::new(Box::new(near));
             drop(connection.send(Request::post("/").body(body).expect("valid")).await);
             sleep(Duration::from_secs(2)).await;
             assert_eq!(connection.is_done(), persists, "{length} {pause}");

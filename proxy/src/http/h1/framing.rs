@@ -51,7 +51,7 @@ pub enum FramingError {
 
 /// A part of a body.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) enum Part {
+pub(super) enum BodyFrame {
     Data(Bytes),
     Trailers(HeaderMap),
 }
@@ -59,13 +59,13 @@ pub(super) enum Part {
 /// Decodes a body from the input buffer.
 #[derive(Debug)]
 pub(super) struct Decoder {
-    state: State,
+    state: DecoderState,
     /// Bytes of extensions so far.
     extensions: usize,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum State {
+enum DecoderState {
     /// Bytes that are left.
     Length(u64),
     /// A chunk's size line is next.
@@ -82,23 +82,23 @@ enum State {
 impl Decoder {
     pub(super) fn new(framing: Framing) -> Self {
         let state = match framing {
-            Framing::Length(0) => State::Ended,
-            Framing::Length(length) => State::Length(length),
-            Framing::Chunked => State::Size,
-            Framing::UntilClose => State::UntilClose,
+            Framing::Length(0) => DecoderState::Ended,
+            Framing::Length(length) => DecoderState::Length(length),
+            Framing::Chunked => DecoderState::Size,
+            Framing::UntilClose => DecoderState::UntilClose,
         };
         Self { state, extensions: 0 }
     }
 
     pub(super) fn is_ended(&self) -> bool {
-        self.state == State::Ended
+        self.state == DecoderState::Ended
     }
 
     /// The number of remaining bytes, if known.
     pub(super) fn remaining(&self) -> Option<u64> {
         match self.state {
-            State::Length(length) => Some(length),
-            State::Ended => Some(0),
+            DecoderState::Length(length) => Some(length),
+            DecoderState::Ended => Some(0),
             _ => None,
         }
     }
@@ -106,63 +106,63 @@ impl Decoder {
     /// The number of bytes that can be read at once without going beyond the current part.
     pub(super) fn wanted(&self) -> usize {
         match self.state {
-            State::Length(length) | State::Chunk(length) => usize::try_from(length).unwrap_or(usize::MAX),
-            State::UntilClose => usize::MAX,
+            DecoderState::Length(length) | DecoderState::Chunk(length) => usize::try_from(length).unwrap_or(usize::MAX),
+            DecoderState::UntilClose => usize::MAX,
             _ => 0,
         }
     }
 
     /// Returns the next part, if `buffer` has it. `is_over`: the input has ended.
-    pub(super) fn decode(&mut self, buffer: &mut BytesMut, is_over: bool) -> Result<Option<Part>, FramingError> {
+    pub(super) fn decode(&mut self, buffer: &mut BytesMut, is_over: bool) -> Result<Option<BodyFrame>, FramingError> {
         loop {
             match self.state {
-                State::Ended => return Ok(None),
-                State::Length(0) => self.state = State::Ended,
-                State::Length(left) | State::Chunk(left) => {
+                DecoderState::Ended => return Ok(None),
+                DecoderState::Length(0) => self.state = DecoderState::Ended,
+                DecoderState::Length(left) | DecoderState::Chunk(left) => {
                     if buffer.is_empty() {
                         return missing(is_over);
                     }
                     let count = buffer.len().min(usize::try_from(left).unwrap_or(usize::MAX));
                     let left = left - count as u64;
                     self.state = match self.state {
-                        State::Length(_) if left == 0 => State::Ended,
-                        State::Length(_) => State::Length(left),
-                        _ if left == 0 => State::ChunkEnd,
-                        _ => State::Chunk(left),
+                        DecoderState::Length(_) if left == 0 => DecoderState::Ended,
+                        DecoderState::Length(_) => DecoderState::Length(left),
+                        _ if left == 0 => DecoderState::ChunkEnd,
+                        _ => DecoderState::Chunk(left),
                     };
-                    return Ok(Some(Part::Data(buffer.split_to(count).freeze())));
+                    return Ok(Some(BodyFrame::Data(buffer.split_to(count).freeze())));
                 }
-                State::ChunkEnd => match buffer.get(..2) {
+                DecoderState::ChunkEnd => match buffer.get(..2) {
                     Some(b"\r\n") => {
                         buffer.advance(2);
-                        self.state = State::Size;
+                        self.state = DecoderState::Size;
                     }
                     None if b"\r".starts_with(buffer) => return missing(is_over),
                     _ => return Err(FramingError::End),
                 },
-                State::Size => {
+                DecoderState::Size => {
                     let Some((size, length)) = self.chunk_size(buffer)? else { return missing(is_over) };
                     buffer.advance(length);
-                    self.state = if size == 0 { State::Trailers } else { State::Chunk(size) };
+                    self.state = if size == 0 { DecoderState::Trailers } else { DecoderState::Chunk(size) };
                 }
-                State::Trailers => {
+                DecoderState::Trailers => {
                     // Most bodies have none.
                     if buffer.starts_with(b"\r\n") {
                         buffer.advance(2);
-                        self.state = State::Ended;
+                        self.state = DecoderState::Ended;
                         return Ok(None);
                     }
                     let Some(trailers) = parse_trailers(buffer)? else { return missing(is_over) };
-                    self.state = State::Ended;
-                    return Ok(Some(Part::Trailers(trailers)));
+                    self.state = DecoderState::Ended;
+                    return Ok(Some(BodyFrame::Trailers(trailers)));
                 }
-                State::UntilClose if buffer.is_empty() => {
+                DecoderState::UntilClose if buffer.is_empty() => {
                     if is_over {
-                        self.state = State::Ended;
+                        self.state = DecoderState::Ended;
                     }
                     return Ok(None);
                 }
-                State::UntilClose => return Ok(Some(Part::Data(buffer.split().freeze()))),
+                DecoderState::UntilClose => return Ok(Some(BodyFrame::Data(buffer.split().freeze()))),
             }
         }
     }
@@ -220,8 +220,8 @@ mod tests {
             buffer.extend_from_slice(piece.unwrap_or_default());
             while let Some(part) = decoder.decode(&mut buffer, piece.is_none())? {
                 match part {
-                    Part::Data(more) => data.extend_from_slice(&more),
-                    Part::Trailers(more) => trailers += more.len(),
+                    BodyFrame::Data(more) => data.extend_from_slice(&more),
+                    BodyFrame::Trailers(more) => trailers += more.len(),
                 }
             }
             if decoder.is_ended() {

@@ -11,10 +11,10 @@ use httparse::{Header, ParserConfig, Status};
 use smallvec::SmallVec;
 
 use super::framing::{Framing, TRAILER_FIELDS_MAX, TRAILERS_MAX};
-use super::write::Reason;
+use super::write::ReasonPhrase;
 use crate::http::interim::expects;
 use crate::http::server::{FIELDS_MAX, HEAD_BYTES_MAX, RESPONSE_HEAD_BYTES_MAX};
-use crate::http::spelling::Spelling;
+use crate::http::spelling::HeaderCase;
 
 /// The longest target that `http::Uri` takes, in bytes.
 const TARGET_LEN_MAX: usize = u16::MAX as usize - 1;
@@ -60,15 +60,15 @@ impl From<httparse::Error> for HeadError {
 }
 
 /// The start and end offsets of a field's name and value in the head.
-type Place = [u32; 4];
+type FieldOffsets = [u32; 4];
 /// The places of all fields. Those of a usual message need no allocation.
-type Places = SmallVec<[Place; 32]>;
+type HeadOffsets = SmallVec<[FieldOffsets; 32]>;
 
 /// Uninitialized space for the fields of a head.
-type Fields<'a> = [MaybeUninit<Header<'a>>; FIELDS_MAX];
+type FieldBuffer<'a> = [MaybeUninit<Header<'a>>; FIELDS_MAX];
 
 /// The parts of a parsed head other than its fields.
-struct Line<T> {
+struct ParsedHead<T> {
     /// The length of the head.
     length: usize,
     first: T,
@@ -128,9 +128,9 @@ impl HeadReader {
         if !self.may_end(buffer, HEAD_BYTES_MAX)? {
             return Ok(None);
         }
-        let mut places = Places::new();
+        let mut places = HeadOffsets::new();
         let parsed = {
-            let mut fields: Fields<'_> = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+            let mut fields: FieldBuffer<'_> = [const { MaybeUninit::uninit() }; FIELDS_MAX];
             let mut request = httparse::Request::new(&mut []);
             match request.parse_with_uninit_headers(buffer, &mut fields)? {
                 Status::Partial => None,
@@ -140,11 +140,11 @@ impl HeadReader {
                     let method = method.map_err(|_| HeadError::Malformed(httparse::Error::Token))?;
                     let target = place_of(buffer, request.path.unwrap_or_default().as_bytes());
                     let version = request.version.unwrap_or_default();
-                    Some(Line { length, first: (method, target), version })
+                    Some(ParsedHead { length, first: (method, target), version })
                 }
             }
         };
-        let Some(Line { length, first: (method, [from, to]), version }) = parsed else {
+        let Some(ParsedHead { length, first: (method, [from, to]), version }) = parsed else {
             return self.missing(buffer, HEAD_BYTES_MAX).map(|()| None);
         };
         if length > HEAD_BYTES_MAX {
@@ -157,7 +157,7 @@ impl HeadReader {
         *request.method_mut() = method;
         *request.version_mut() = if version == 0 { Version::HTTP_10 } else { Version::HTTP_11 };
         *request.headers_mut() = headers(&head, &places)?;
-        Spelling::note(names(&head, &places), request.extensions_mut());
+        HeaderCase::note(names(&head, &places), request.extensions_mut());
         let headers = request.headers();
         let framing = framing(headers, request.version(), Lists::Refused)?.unwrap_or(Framing::NONE);
         let persists = persists(headers, request.version());
@@ -174,9 +174,9 @@ impl HeadReader {
         if !self.may_end(buffer, RESPONSE_HEAD_BYTES_MAX)? {
             return Ok(None);
         }
-        let mut places = Places::new();
+        let mut places = HeadOffsets::new();
         let parsed = {
-            let mut fields: Fields<'_> = [const { MaybeUninit::uninit() }; FIELDS_MAX];
+            let mut fields: FieldBuffer<'_> = [const { MaybeUninit::uninit() }; FIELDS_MAX];
             let mut response = httparse::Response::new(&mut []);
             // A proxy must remove white space between a name and its colon from a response (RFC 9112 §5.1).
             let mut config = ParserConfig::default();
@@ -191,13 +191,13 @@ impl HeadReader {
                     let status = StatusCode::from_u16(response.code.unwrap_or_default());
                     let status = status.map_err(|_| HeadError::Malformed(httparse::Error::Status))?;
                     let reason = response.reason.filter(|reason| status.canonical_reason() != Some(reason));
-                    let reason = reason.map(|reason| Reason(Bytes::copy_from_slice(reason.as_bytes())));
+                    let reason = reason.map(|reason| ReasonPhrase(Bytes::copy_from_slice(reason.as_bytes())));
                     let version = response.version.unwrap_or_default();
-                    Some(Line { length, first: (status, reason), version })
+                    Some(ParsedHead { length, first: (status, reason), version })
                 }
             }
         };
-        let Some(Line { length, first: (status, reason), version }) = parsed else {
+        let Some(ParsedHead { length, first: (status, reason), version }) = parsed else {
             return self.missing(buffer, RESPONSE_HEAD_BYTES_MAX).map(|()| None);
         };
         self.searched = 0;
@@ -207,7 +207,7 @@ impl HeadReader {
         reason.map(|reason| response.extensions_mut().insert(reason));
         *response.version_mut() = if version == 0 { Version::HTTP_10 } else { Version::HTTP_11 };
         *response.headers_mut() = headers(&head, &places)?;
-        Spelling::note(names(&head, &places), response.extensions_mut());
+        HeaderCase::note(names(&head, &places), response.extensions_mut());
         let is_bodiless = *method == Method::HEAD
             || status.is_informational()
             || matches!(status, StatusCode::NO_CONTENT | StatusCode::NOT_MODIFIED);
@@ -234,18 +234,18 @@ fn place_of(buffer: &[u8], part: &[u8]) -> [u32; 2] {
 }
 
 /// Records the fields' offsets: the fields borrow the buffer, from which the head is about to be split.
-fn locate(buffer: &[u8], fields: &[Header<'_>], places: &mut Places) {
+fn locate(buffer: &[u8], fields: &[Header<'_>], places: &mut HeadOffsets) {
     places.extend(fields.iter().map(|field| {
         let ([a, b], [c, d]) = (place_of(buffer, field.name.as_bytes()), place_of(buffer, field.value));
         [a, b, c, d]
     }));
 }
 
-fn names<'a>(head: &'a [u8], places: &'a [Place]) -> impl Iterator<Item = &'a [u8]> {
+fn names<'a>(head: &'a [u8], places: &'a [FieldOffsets]) -> impl Iterator<Item = &'a [u8]> {
     places.iter().map(|[from, to, ..]| &head[*from as usize..*to as usize])
 }
 
-fn headers(head: &Bytes, places: &[Place]) -> Result<HeaderMap, HeadError> {
+fn headers(head: &Bytes, places: &[FieldOffsets]) -> Result<HeaderMap, HeadError> {
     // Leaves room for the fields that the proxy adds.
     let mut headers = HeaderMap::with_capacity(places.len() + 3);
     for [from, to, value_from, value_to] in places.iter().map(|place| place.map(|at| at as usize)) {
@@ -331,7 +331,7 @@ fn persists(headers: &HeaderMap, version: Version) -> bool {
 
 /// Takes the trailers out of `buffer`, if they are whole.
 pub(super) fn parse_trailers(buffer: &mut BytesMut) -> Result<Option<HeaderMap>, HeadError> {
-    let mut places = Places::new();
+    let mut places = HeadOffsets::new();
     let parsed = {
         let mut fields = [httparse::EMPTY_HEADER; TRAILER_FIELDS_MAX];
         match httparse::parse_headers(buffer, &mut fields)? {

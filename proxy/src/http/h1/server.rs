@@ -11,16 +11,16 @@ use http::{HeaderValue, Method, Request, StatusCode, Version};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::body::{Coding, SendError, Sending};
-use super::channel::{ReadError, SharedChannel};
+use super::body::{Coding, Http1BodyWriter, Http1SendError};
+use super::channel::{BodyReadError, SharedChannel};
 use super::framing::{Framing, FramingError};
 use super::head::{HeadError, HeadReader, RequestHead};
 use super::write::{write_fields, write_status};
-use crate::http::body::Incoming;
-use crate::http::server::{Answering, Waiting};
-use crate::http::upgrade::Switch;
-use crate::http::{Body, Interims, Received, date, reply};
-use crate::net::socket::{Prefixed, Stream, deliver_on_close, reset_on_close};
+use crate::http::body::IncomingBody;
+use crate::http::server::{Answering, IdleDeadline};
+use crate::http::upgrade::UpgradeSender;
+use crate::http::{Body, Interims, RequestBody, date, reply};
+use crate::net::socket::{BoxedStream, Prefixed, deliver_on_close, reset_on_close};
 use crate::on_wake::OnWake;
 
 /// How long a client may keep sending an unwanted body before its connection is closed: nginx's `lingering_time`.
@@ -35,16 +35,16 @@ const CLOSE: HeaderValue = HeaderValue::from_static("close");
 const KEEP_ALIVE: HeaderValue = HeaderValue::from_static("keep-alive");
 
 /// Closes the connection on drop, also for tasks that still read a body from it.
-struct Closing(SharedChannel);
+struct CloseOnDrop(SharedChannel);
 
-impl Drop for Closing {
+impl Drop for CloseOnDrop {
     fn drop(&mut self) {
         self.0.lock().close();
     }
 }
 
 /// The outcome of waiting for a request.
-enum Next {
+enum NextRequest {
     Request(Box<RequestHead>),
     Refused(HeadError),
     /// The client has disconnected, or sent no request in time.
@@ -53,22 +53,22 @@ enum Next {
 
 /// Serves until the client leaves, or until `drain` and the current request is answered.
 pub async fn serve(
-    stream: Prefixed<Stream>,
+    stream: Prefixed<BoxedStream>,
     drain: &CancellationToken,
-    handle: impl Fn(Request<Received>) -> Answering,
+    handle: impl Fn(Request<RequestBody>) -> Answering,
 ) {
     let channel = {
         let (read, stream) = stream.into_parts();
         SharedChannel::new(stream, &read)
     };
-    let _closing = Closing(channel.clone());
-    let waiting = Waiting::new();
+    let _closing = CloseOnDrop(channel.clone());
+    let waiting = IdleDeadline::new();
     let (mut late, mut draining) = (OnWake::new(waiting.takes_too_long()), OnWake::new(drain.cancelled()));
     let mut reader = HeadReader::default();
     loop {
         let next = poll_fn(|cx| {
             if Pin::new(&mut late).poll(cx).is_ready() {
-                return Poll::Ready(Next::End);
+                return Poll::Ready(NextRequest::End);
             }
             // The future must not be polled again once it is ready.
             let is_draining = drain.is_cancelled() || Pin::new(&mut draining).poll(cx).is_ready();
@@ -79,9 +79,9 @@ pub async fn serve(
             next
         });
         let head = match next.await {
-            Next::Request(head) => head,
-            Next::Refused(error) => return refuse(&channel, error).await,
-            Next::End => {
+            NextRequest::Request(head) => head,
+            NextRequest::Refused(error) => return refuse(&channel, error).await,
+            NextRequest::End => {
                 return shut_down(&channel).await;
             }
         };
@@ -98,13 +98,13 @@ fn poll_request(
     channel: &SharedChannel,
     reader: &mut HeadReader,
     is_draining: bool,
-) -> Poll<Next> {
+) -> Poll<NextRequest> {
     let mut channel = channel.lock();
     loop {
         match reader.request(&mut channel.input) {
-            Ok(Some(head)) => return Poll::Ready(Next::Request(Box::new(head))),
+            Ok(Some(head)) => return Poll::Ready(NextRequest::Request(Box::new(head))),
             Ok(None) => {}
-            Err(error) => return Poll::Ready(Next::Refused(error)),
+            Err(error) => return Poll::Ready(NextRequest::Refused(error)),
         }
         if channel.input.is_empty() {
             channel.rest();
@@ -112,7 +112,7 @@ fn poll_request(
         match channel.poll_fill(cx) {
             Poll::Ready(Ok(1..)) => {}
             Poll::Pending if !is_draining || !channel.input.is_empty() => return Poll::Pending,
-            Poll::Ready(_) | Poll::Pending => return Poll::Ready(Next::End),
+            Poll::Ready(_) | Poll::Pending => return Poll::Ready(NextRequest::End),
         }
     }
 }
@@ -124,7 +124,7 @@ async fn refuse(channel: &SharedChannel, error: HeadError) {
     let coding = Coding::choose(&mut parts.headers, &body, false);
     parts.headers.insert(CONNECTION, CLOSE);
     write_head(channel, parts);
-    let mut sending = Sending::new(body, coding);
+    let mut sending = Http1BodyWriter::new(body, coding);
     if let Ok(Ok(())) = timeout(CLOSE_WITHIN, poll_fn(|cx| sending.poll(cx, channel))).await {
         drop(channel.read_body(Framing::UntilClose));
         shut_down(channel).await;
@@ -137,18 +137,18 @@ async fn answer(
     channel: &SharedChannel,
     RequestHead { request, framing, persists, expects }: RequestHead,
     drain: &CancellationToken,
-    handle: impl Fn(Request<Received>) -> Answering,
+    handle: impl Fn(Request<RequestBody>) -> Answering,
 ) -> bool {
     let (mut parts, ()) = request.into_parts();
     let (version, is_connect, is_head) = (parts.version, parts.method == Method::CONNECT, parts.method == Method::HEAD);
-    let switch = (is_connect || parts.headers.contains_key(UPGRADE)).then(|| Switch::new(&mut parts.extensions));
+    let switch = (is_connect || parts.headers.contains_key(UPGRADE)).then(|| UpgradeSender::new(&mut parts.extensions));
     let body = if framing == Framing::NONE {
-        Received::ended()
+        RequestBody::ended()
     } else {
-        Received::new(Incoming::Http1(channel.read_body(framing)))
+        RequestBody::new(IncomingBody::Http1(channel.read_body(framing)))
     };
     let interims = Interims::default();
-    let body = body.reporting(interims.clone(), expects);
+    let body = body.with_interims(interims.clone(), expects);
     let mut answering = handle(Request::from_parts(parts, body));
     // A client that gets no `100 Continue` may send either the body or another request.
     let mut is_uninvited = expects;
@@ -223,24 +223,24 @@ fn write_head(channel: &SharedChannel, mut parts: http::response::Parts) {
 
 /// Sends a response's body, unless the client disconnects. Meanwhile discards an abandoned request body, because a
 /// client may read only after it has sent everything.
-async fn send(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(), SendError> {
+async fn send(channel: &SharedChannel, body: Body, coding: Coding) -> Result<(), Http1SendError> {
     // Without framing, only a TCP reset shows the client that the body is incomplete.
     let is_unframed = coding == Coding::UntilClose;
     if is_unframed {
         reset_on_close(channel.lock().socket());
     }
-    let mut sending = Sending::new(body, coding);
+    let mut sending = Http1BodyWriter::new(body, coding);
     poll_fn(|cx| {
         let sent = sending.poll(cx, channel);
         if sent.is_pending() {
             let mut channel = channel.lock();
-            let has_left = || Poll::Ready(Err(SendError::Write(ErrorKind::ConnectionReset.into())));
+            let has_left = || Poll::Ready(Err(Http1SendError::Write(ErrorKind::ConnectionReset.into())));
             while !channel.has_read_body() {
                 match ready!(channel.poll_discard(cx)) {
                     Ok(_) => {}
-                    Err(ReadError::Io(_) | ReadError::Framing(FramingError::Truncated)) => return has_left(),
+                    Err(BodyReadError::Io(_) | BodyReadError::Framing(FramingError::Truncated)) => return has_left(),
                     // The client may still read the response.
-                    Err(ReadError::Framing(_)) => return Poll::Pending,
+                    Err(BodyReadError::Framing(_)) => return Poll::Pending,
                 }
             }
             ready!(channel.poll_left(cx));
@@ -266,7 +266,7 @@ async fn discard(channel: &SharedChannel) -> bool {
             match timeout(LINGER_QUIET, poll_fn(|cx| channel.lock().poll_discard(cx))).await {
                 Ok(Ok(true)) => {}
                 Ok(Ok(false)) => return is_body,
-                Ok(Err(ReadError::Framing(error))) if is_body && error != FramingError::Truncated => {
+                Ok(Err(BodyReadError::Framing(error))) if is_body && error != FramingError::Truncated => {
                     is_body = false;
                     drop(channel.read_body(Framing::UntilClose));
                 }
@@ -291,8 +291,8 @@ mod tests {
     fn refused() -> DuplexStream {
         let (client, server) = duplex(1024);
         tokio::spawn(async move {
-            let refuse = |_: Request<Received>| -> Answering { Box::pin(std::future::ready(refusal())) };
-            let server: Stream = Box::new(server);
+            let refuse = |_: Request<RequestBody>| -> Answering { Box::pin(std::future::ready(refusal())) };
+            let server: BoxedStream = Box::new(server);
             serve(Prefixed::new(Bytes::new(), server), &CancellationToken::new(), refuse).await;
         });
         client
@@ -358,10 +358,10 @@ mod tests {
         let long = "x".repeat(16 * 1024);
         let answer = long.clone();
         tokio::spawn(async move {
-            let refuse = |_: Request<Received>| -> Answering {
+            let refuse = |_: Request<RequestBody>| -> Answering {
                 Box::pin(std::future::ready(reply::text(StatusCode::FORBIDDEN, &answer)))
             };
-            let server: Stream = Box::new(server);
+            let server: BoxedStream = Box::new(server);
             serve(Prefixed::new(Bytes::new(), server), &CancellationToken::new(), refuse).await;
         });
         let head = b"POST / HTTP/1.1\r\nHost: a\r\nExpect: 100-continue\r\nContent-Length: 9\r\n\r\n";

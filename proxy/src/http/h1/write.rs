@@ -5,16 +5,16 @@ use http::header::HOST;
 use http::request::Parts;
 use http::{Extensions, HeaderMap, HeaderValue, Method, StatusCode};
 
-use crate::http::for_others::AbsoluteForm;
-use crate::http::spelling::Spelling;
+use crate::http::absolute_form::AbsoluteForm;
+use crate::http::spelling::HeaderCase;
 
 /// A response's reason phrase, if it is not the canonical one.
 #[derive(Clone)]
-pub(super) struct Reason(pub(super) Bytes);
+pub(super) struct ReasonPhrase(pub(super) Bytes);
 
 /// Writes the fields and the empty line after them.
 pub(super) fn write_fields(headers: &HeaderMap, extensions: &Extensions, out: &mut BytesMut) {
-    let mut spelled = Spelling::of(extensions);
+    let mut spelled = HeaderCase::of(extensions);
     for (name, value) in headers {
         out.extend_from_slice(spelled(name));
         out.extend_from_slice(b": ");
@@ -30,7 +30,7 @@ pub(super) fn write_status(status: StatusCode, extensions: &Extensions, out: &mu
     out.extend_from_slice(status.as_str().as_bytes());
     out.extend_from_slice(b" ");
     match extensions.get() {
-        Some(Reason(reason)) => out.extend_from_slice(reason),
+        Some(ReasonPhrase(reason)) => out.extend_from_slice(reason),
         None => out.extend_from_slice(status.canonical_reason().unwrap_or_default().as_bytes()),
     }
     out.extend_from_slice(b"\r\n");

@@ -6,34 +6,34 @@
 use bytes::Bytes;
 use httlib_huffman::{DecoderSpeed, decode};
 
-use super::frames::{Filter, Filtered, Frame, PREFACE_LEN};
+use super::frames::{FilteredStream, Frame, FrameFilter, PREFACE_LEN};
 use crate::http::server::FRAME_MAX;
-use crate::net::socket::Stream;
+use crate::net::socket::BoxedStream;
 
 /// The type of a HEADERS frame (RFC 9113 §6.2).
 const HEADERS: u8 = 1;
 /// The PADDED and PRIORITY flags of a HEADERS frame. The affected gRPC clients set neither.
 const PADDED_OR_PRIORITY: u8 = 0x28;
 /// The index of `:authority` in HPACK's static table (RFC 7541, appendix A).
-const AUTHORITY: u8 = 1;
+const AUTHORITY_INDEX: u8 = 1;
 /// The maximum number of HPACK entries scanned: the pseudo-header fields, which come first, and two table size updates.
-const FIELDS_MAX: usize = 7;
+const SCANNED_FIELDS_MAX: usize = 7;
 /// The longest string whose length takes one byte (RFC 7541 §5.2).
-const SHORT_MAX: u8 = 126;
+const ONE_BYTE_LENGTH_MAX: u8 = 126;
 
 /// Wraps a client's connection in a filter that removes the scheme from `:authority`.
-pub(super) fn repaired(client: Stream) -> Stream {
-    Box::new(Filtered::new(client, PREFACE_LEN, Repair { is_needed: None }))
+pub(super) fn with_authority_repair(client: BoxedStream) -> BoxedStream {
+    Box::new(FilteredStream::new(client, PREFACE_LEN, AuthorityRepair { is_needed: None }))
 }
 
-struct Repair {
+struct AuthorityRepair {
     /// Whether the client's first request needed the repair; `None` before that request. If not, later frames are not
     /// inspected.
     is_needed: Option<bool>,
 }
 
-impl Filter for Repair {
-    fn wants(&self, kind: u8, len: usize) -> bool {
+impl FrameFilter for AuthorityRepair {
+    fn intercepts(&self, kind: u8, len: usize) -> bool {
         kind == HEADERS && len <= FRAME_MAX as usize && self.is_needed != Some(false)
     }
 
@@ -47,7 +47,7 @@ impl Filter for Repair {
 /// Returns the header block with the scheme removed from `:authority`, or `None` if no scheme is found.
 fn without_scheme(block: &[u8]) -> Option<Bytes> {
     let mut rest = block;
-    for _ in 0..FIELDS_MAX {
+    for _ in 0..SCANNED_FIELDS_MAX {
         // RFC 7541 §6: the leading bits determine the width of the index prefix, and whether a value follows.
         let first = *rest.first()?;
         let (mask, has_value) = match first {
@@ -62,13 +62,13 @@ fn without_scheme(block: &[u8]) -> Option<Bytes> {
             continue;
         }
         let (start, length) = (block.len() - rest.len(), *rest.first()?);
-        if first & mask == 0 || length & 0x7f > SHORT_MAX {
+        if first & mask == 0 || length & 0x7f > ONE_BYTE_LENGTH_MAX {
             return None;
         }
         let (value, after) = rest[1..].split_at_checked(usize::from(length & 0x7f))?;
-        if first & mask == AUTHORITY {
+        if first & mask == AUTHORITY_INDEX {
             let host = host_of(value, length & 0x80 != 0)?;
-            let length = u8::try_from(host.len()).ok().filter(|length| *length <= SHORT_MAX)?;
+            let length = u8::try_from(host.len()).ok().filter(|length| *length <= ONE_BYTE_LENGTH_MAX)?;
             return Some([&block[..start], &[length], host.as_bytes(), after].concat().into());
         }
         rest = after;
@@ -103,7 +103,7 @@ mod tests {
     }
 
     #[test]
-    fn only_an_authority_with_a_scheme_changes() {
+    fn authority_is_rewritten_only_if_it_has_a_scheme() {
         for is_huffman in [false, true] {
             for url in ["http://db:2379", "https://db:2379/", "dns:///db:2379"] {
                 assert_eq!(without_scheme(&block(url, is_huffman)), Some(block("db:2379", false).into()), "{url}");
@@ -116,7 +116,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn any_bytes_are_answered(bytes in prop::collection::vec(prop_oneof![Just(0xff), any::<u8>()], 0..100)) {
+        fn arbitrary_header_bytes_cause_no_panic(bytes in prop::collection::vec(prop_oneof![Just(0xff), any::<u8>()], 0..100)) {
             without_scheme(&bytes);
             host_of(&bytes, true);
         }

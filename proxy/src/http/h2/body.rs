@@ -12,11 +12,11 @@ use http::header::CONTENT_LENGTH;
 use http_body::{Body as _, Frame, SizeHint};
 use tokio::time::{Sleep, sleep};
 
-use super::data::Data;
-use super::flow::{Flow, Meter};
+use super::data::DataReader;
+use super::flow::{SessionFlow, StreamMeter};
 use crate::http::Body;
 use crate::http::body::BodyError;
-use crate::http::unsent::{Progress, Supply};
+use crate::http::unsent::{SendProgress, Supply};
 
 /// A final piece up to this size is sent without waiting for flow-control capacity.
 const SMALL_MAX: usize = 4 * 1024;
@@ -25,18 +25,18 @@ const SMALL_MAX: usize = 4 * 1024;
 const FLUSH_WITHIN: Duration = Duration::from_millis(20);
 
 /// A body as it arrives.
-pub struct BodyReader {
-    data: Data,
+pub struct Http2BodyReader {
+    data: DataReader,
     /// The remaining bytes, if the message declares its length.
     remaining: Option<u64>,
 }
 
-impl BodyReader {
-    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, flow: Option<&Arc<Flow>>) -> Self {
+impl Http2BodyReader {
+    pub(super) fn new(stream: RecvStream, headers: &HeaderMap, flow: Option<&Arc<SessionFlow>>) -> Self {
         // `h2` checks the length against the data received.
         let declared = || headers.get(CONTENT_LENGTH)?.to_str().ok()?.parse().ok();
         let remaining = if stream.is_end_stream() { Some(0) } else { declared() };
-        Self { data: Data::new(stream, flow.map(|flow| Meter::new(flow, remaining))), remaining }
+        Self { data: DataReader::new(stream, flow.map(|flow| StreamMeter::new(flow, remaining))), remaining }
     }
 
     /// Buffers small frames that arrive while the body is not being read.
@@ -65,7 +65,7 @@ impl BodyReader {
 
 /// Why a body was not sent to its end.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum SendError {
+pub(super) enum Http2SendError {
     /// The body's source failed.
     #[error("the body's sender broke off: {0}")]
     Source(BodyError),
@@ -76,13 +76,13 @@ pub(super) enum SendError {
 }
 
 /// A body that is being sent.
-pub(super) struct Sending {
+pub(super) struct Http2BodyWriter {
     supply: Supply,
     stream: SendStream<Bytes>,
     /// Data that waits for flow-control capacity, and whether it is the last.
     data: Option<(Bytes, bool)>,
     broken: Option<Box<Broken>>,
-    meter: Option<Meter>,
+    meter: Option<StreamMeter>,
 }
 
 struct Broken {
@@ -90,23 +90,23 @@ struct Broken {
     error: BodyError,
 }
 
-impl Sending {
-    pub(super) fn new(body: Body, stream: SendStream<Bytes>, flow: Option<&Arc<Flow>>) -> Self {
-        let meter = flow.map(|flow| Meter::new(flow, body.size_hint().exact()));
+impl Http2BodyWriter {
+    pub(super) fn new(body: Body, stream: SendStream<Bytes>, flow: Option<&Arc<SessionFlow>>) -> Self {
+        let meter = flow.map(|flow| StreamMeter::new(flow, body.size_hint().exact()));
         Self { supply: Supply::new(body), stream, data: None, broken: None, meter }
     }
 
-    pub(super) fn progress(&self) -> Progress {
+    pub(super) fn progress(&self) -> SendProgress {
         self.supply.progress()
     }
 
-    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+    pub(super) fn poll(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Http2SendError>> {
         loop {
             if let Some(broken) = &mut self.broken {
                 ready!(broken.flushed.as_mut().poll(cx));
                 self.stream.send_reset(reason(&broken.error));
-                let error = self.broken.take().map(|broken| SendError::Source(broken.error));
-                return Poll::Ready(Err(error.unwrap_or(SendError::Closed)));
+                let error = self.broken.take().map(|broken| Http2SendError::Source(broken.error));
+                return Poll::Ready(Err(error.unwrap_or(Http2SendError::Closed)));
             }
             if self.data.is_some() {
                 let room = self.poll_room(cx);
@@ -126,7 +126,7 @@ impl Sending {
                 return self
                     .stream
                     .poll_reset(cx)
-                    .map(|reset| Err(reset.map_or_else(Into::into, |_| SendError::Closed)));
+                    .map(|reset| Err(reset.map_or_else(Into::into, |_| Http2SendError::Closed)));
             };
             match frame {
                 Some(Ok(frame)) => match frame.into_data() {
@@ -158,11 +158,11 @@ impl Sending {
         }
     }
 
-    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), SendError>> {
+    fn poll_room(&mut self, cx: &mut Context<'_>) -> Poll<Result<(), Http2SendError>> {
         while self.stream.capacity() == 0 {
             match ready!(self.stream.poll_capacity(cx)) {
                 Some(room) => drop(room?),
-                None => return Poll::Ready(Err(SendError::Closed)),
+                None => return Poll::Ready(Err(Http2SendError::Closed)),
             }
         }
         Poll::Ready(Ok(()))

@@ -12,27 +12,27 @@ use http::header::CONTENT_LENGTH;
 use http::{HeaderValue, Method, Request, Response};
 use http_body::Body as _;
 
-use super::body::{BodyReader, SendError, Sending};
-use super::flow::Flow;
+use super::body::{Http2BodyReader, Http2BodyWriter, Http2SendError};
+use super::flow::SessionFlow;
 use super::ping::Pinger;
-use super::transport::{Signs, Transport};
-use super::tunnel::Tunnel;
-use crate::http::body::{BodyError, Incoming};
+use super::transport::{Http2Transport, PeerLiveness};
+use super::tunnel::Http2Tunnel;
+use crate::http::body::{BodyError, IncomingBody};
 use crate::http::interim::Hold;
 use crate::http::server::{
     RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SHARED_HEADER_LIST_BYTES_MAX, SHARED_RESETS_PROVOKED_MAX,
     SHARED_SEND_BUFFER, SHARED_WINDOW,
 };
-use crate::http::unsent::{Progress, Rest, send_on};
-use crate::http::upgrade::Switch;
+use crate::http::unsent::{Rest, SendProgress, send_on};
+use crate::http::upgrade::UpgradeSender;
 use crate::http::{Body, Interims};
-use crate::net::flow_control::Window;
-use crate::net::socket::Stream;
+use crate::net::flow_control::FlowWindow;
+use crate::net::socket::BoxedStream;
 use crate::on_wake::OnWake;
 
 /// Why no response came.
 #[derive(Debug)]
-pub(crate) enum NoResponse {
+pub(crate) enum Http2RequestError {
     /// The peer has not processed the request.
     NotSent(h2::Error),
     /// The peer may have processed the request.
@@ -41,7 +41,7 @@ pub(crate) enum NoResponse {
     Source(BodyError),
 }
 
-impl NoResponse {
+impl Http2RequestError {
     /// Whether the peer answered the preface with text, whose first letters read as the length of a huge frame.
     pub(crate) fn is_text(&self) -> bool {
         matches!(self, Self::NotSent(error) | Self::Broken(error) if error.is_library() && error.reason() == Some(Reason::FRAME_SIZE_ERROR))
@@ -57,17 +57,17 @@ impl NoResponse {
 }
 
 /// A connection, which its task has to drive.
-pub(crate) struct Connection {
-    connection: h2::client::Connection<Transport, Bytes>,
-    window: Window,
-    signs: Arc<Signs>,
-    flow: Option<Arc<Flow>>,
+pub(crate) struct Http2ClientConnection {
+    connection: h2::client::Connection<Http2Transport, Bytes>,
+    window: FlowWindow,
+    liveness: Arc<PeerLiveness>,
+    flow: Option<Arc<SessionFlow>>,
 }
 
-impl Connection {
+impl Http2ClientConnection {
     /// Takes the connection's ping handle. The flow-control windows grow only while it sends pings.
     pub(crate) fn pinger(&mut self) -> Pinger {
-        Pinger::new(self.connection.ping_pong(), self.signs.clone(), self.flow.take(), &mut self.window)
+        Pinger::new(self.connection.ping_pong(), self.liveness.clone(), self.flow.take(), &mut self.window)
     }
 
     /// Drives the connection until the last [`Sender`] is dropped and all streams have ended.
@@ -87,28 +87,28 @@ impl Connection {
 }
 
 /// The other end of a connection.
-pub(crate) enum Server {
+pub(crate) enum ServerKind {
     Application,
     /// A data plane of this cluster.
-    Near,
+    SameCluster,
     /// A data plane of another cluster.
-    Distant(Arc<Flow>),
+    OtherCluster(Arc<SessionFlow>),
 }
 
 /// Sends requests. Clones share the connection.
 #[derive(Clone)]
-pub(crate) struct Sender(SendRequest<Bytes>, Option<Arc<Flow>>);
+pub(crate) struct Sender(SendRequest<Bytes>, Option<Arc<SessionFlow>>);
 
 impl Sender {
-    /// Opens a connection. `set` applies the settings that differ between callers.
+    /// Opens a connection. `configure` applies the settings that differ between callers.
     pub(crate) async fn open(
-        io: Stream,
-        server: Server,
-        set: impl FnOnce(&mut Builder),
-    ) -> Result<(Self, Connection), h2::Error> {
-        let (io, signs) = Transport::new(io, !matches!(server, Server::Application));
-        let flow = if let Server::Distant(flow) = server { Some(flow) } else { None };
-        let (mut builder, window) = (Builder::new(), Window::current());
+        io: BoxedStream,
+        server: ServerKind,
+        configure: impl FnOnce(&mut Builder),
+    ) -> Result<(Self, Http2ClientConnection), h2::Error> {
+        let (io, liveness) = Http2Transport::new(io, !matches!(server, ServerKind::Application));
+        let flow = if let ServerKind::OtherCluster(flow) = server { Some(flow) } else { None };
+        let (mut builder, window) = (Builder::new(), FlowWindow::current());
         builder
             .enable_push(false)
             .initial_window_size(window.bytes())
@@ -118,9 +118,9 @@ impl Sender {
             .reset_stream_duration(RESETS_REMEMBERED_FOR)
             .max_local_error_reset_streams(Some(SHARED_RESETS_PROVOKED_MAX))
             .max_send_buffer_size(SHARED_SEND_BUFFER);
-        set(&mut builder);
+        configure(&mut builder);
         let (sender, connection) = builder.handshake(io).await?;
-        Ok((Self(sender, flow.clone()), Connection { connection, window, signs, flow }))
+        Ok((Self(sender, flow.clone()), Http2ClientConnection { connection, window, liveness, flow }))
     }
 
     /// Whether the connection takes further requests.
@@ -134,7 +134,7 @@ impl Sender {
     }
 
     /// Sends a request. Above the peer's stream limit, it is queued.
-    pub(crate) fn send(mut self, request: Request<Body>) -> Result<Exchange, NoResponse> {
+    pub(crate) fn send(mut self, request: Request<Body>) -> Result<ClientExchange, Http2RequestError> {
         let (mut parts, body) = request.into_parts();
         let is_over = body.is_end_stream();
         // Methods that usually have a body state that it is empty (RFC 9110 §8.6).
@@ -145,37 +145,37 @@ impl Sender {
         let hold = Hold::new(&mut parts.headers, body.expects_continue());
         let (is_connect, interims) = (parts.method == Method::CONNECT, body.interims());
         let sent = self.0.send_request(Request::from_parts(parts, ()), is_over && !is_connect);
-        let (response, stream) = sent.map_err(NoResponse::NotSent)?;
+        let (response, stream) = sent.map_err(Http2RequestError::NotSent)?;
         let outgoing = match is_over {
-            _ if is_connect => Outgoing::Tunnel(stream),
-            true => Outgoing::Nothing,
-            false => Outgoing::Body(Box::new(Sending::new(body, stream, self.1.as_ref()))),
+            _ if is_connect => PendingBody::Tunnel(stream),
+            true => PendingBody::Nothing,
+            false => PendingBody::Body(Box::new(Http2BodyWriter::new(body, stream, self.1.as_ref()))),
         };
         let is_queued = self.0.poll_ready(&mut Context::from_waker(Waker::noop())).is_pending();
-        Ok(Exchange { response, outgoing, queued: is_queued.then_some(self.0), hold, interims, flow: self.1 })
+        Ok(ClientExchange { response, outgoing, queued: is_queued.then_some(self.0), hold, interims, flow: self.1 })
     }
 }
 
 /// The unsent part of a request.
-enum Outgoing {
+enum PendingBody {
     Nothing,
-    Body(Box<Sending>),
+    Body(Box<Http2BodyWriter>),
     Tunnel(SendStream<Bytes>),
 }
 
 /// A request that was sent. Dropping it cancels the stream.
-pub(crate) struct Exchange {
+pub(crate) struct ClientExchange {
     response: ResponseFuture,
-    outgoing: Outgoing,
+    outgoing: PendingBody,
     /// Set until the peer's limit allows the request's stream.
     queued: Option<SendRequest<Bytes>>,
     hold: Hold,
     interims: Option<Interims>,
-    flow: Option<Arc<Flow>>,
+    flow: Option<Arc<SessionFlow>>,
 }
 
-impl Future for Exchange {
-    type Output = Result<Response<Body>, NoResponse>;
+impl Future for ClientExchange {
+    type Output = Result<Response<Body>, Http2RequestError>;
 
     fn poll(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<Self::Output> {
         let Self { response, outgoing, queued, hold, interims, flow } = &mut *self;
@@ -191,13 +191,13 @@ impl Future for Exchange {
         // While the request is queued its body stays unread, so that another connection can still take it.
         if queued.is_none()
             && hold.is_over(cx)
-            && let Outgoing::Body(sending) = outgoing
+            && let PendingBody::Body(sending) = outgoing
             && let Poll::Ready(sent) = sending.poll(cx)
         {
-            *outgoing = Outgoing::Nothing;
+            *outgoing = PendingBody::Nothing;
             match sent {
                 Ok(()) => {}
-                Err(SendError::Source(error)) => return Poll::Ready(Err(NoResponse::Source(error))),
+                Err(Http2SendError::Source(error)) => return Poll::Ready(Err(Http2RequestError::Source(error))),
                 // The response, if there is one, gives the reason.
                 Err(error) => tracing::debug!(%error, "a request was not sent whole"),
             }
@@ -205,11 +205,12 @@ impl Future for Exchange {
         if !has_come {
             return Poll::Pending;
         }
-        let response = ready!(Pin::new(response).poll(cx)).map_err(|error| NoResponse::new(error, queued.is_none()))?;
+        let response =
+            ready!(Pin::new(response).poll(cx)).map_err(|error| Http2RequestError::new(error, queued.is_none()))?;
         let (mut parts, incoming) = response.into_parts();
-        let answering = match replace(outgoing, Outgoing::Nothing) {
-            Outgoing::Tunnel(stream) if parts.status.is_success() => {
-                Switch::new(&mut parts.extensions).complete(Box::new(Tunnel::new(
+        let answering = match replace(outgoing, PendingBody::Nothing) {
+            PendingBody::Tunnel(stream) if parts.status.is_success() => {
+                UpgradeSender::new(&mut parts.extensions).complete(Box::new(Http2Tunnel::new(
                     stream,
                     incoming,
                     flow.as_ref(),
@@ -217,16 +218,16 @@ impl Future for Exchange {
                 )));
                 return Poll::Ready(Ok(Response::from_parts(parts, Body::empty())));
             }
-            Outgoing::Body(sending) if !hold.is_on() => Some(send_on(sending)),
-            Outgoing::Body(_) | Outgoing::Tunnel(_) | Outgoing::Nothing => None,
+            PendingBody::Body(sending) if !hold.is_on() => Some(send_on(sending)),
+            PendingBody::Body(_) | PendingBody::Tunnel(_) | PendingBody::Nothing => None,
         };
-        let body = Body::streamed(Incoming::Http2(BodyReader::new(incoming, &parts.headers, flow.as_ref())));
+        let body = Body::streamed(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, flow.as_ref())));
         let body = if let Some(answering) = answering { body.holding(answering) } else { body };
         Poll::Ready(Ok(Response::from_parts(parts, body)))
     }
 }
 
-impl Rest for Box<Sending> {
+impl Rest for Box<Http2BodyWriter> {
     fn poll_sent(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         self.poll(cx).map(|sent| {
             if let Err(error) = sent {
@@ -235,7 +236,7 @@ impl Rest for Box<Sending> {
         })
     }
 
-    fn progress(&self) -> Progress {
-        Sending::progress(self)
+    fn progress(&self) -> SendProgress {
+        Http2BodyWriter::progress(self)
     }
 }

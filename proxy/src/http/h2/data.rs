@@ -8,7 +8,7 @@ use bytes::{Bytes, BytesMut};
 use h2::RecvStream;
 use http::HeaderMap;
 
-use super::flow::Meter;
+use super::flow::StreamMeter;
 use crate::net::flow_control::{self, WINDOW_MIN};
 use crate::on_wake::OnWake;
 
@@ -16,7 +16,7 @@ use crate::on_wake::OnWake;
 const MESSAGE_MAX: usize = 1024;
 
 /// The data of a stream, and its trailers.
-pub(super) struct Data {
+pub(super) struct DataReader {
     stream: RecvStream,
     /// Small frames that arrived while the stream was not being read.
     joined: BytesMut,
@@ -25,15 +25,15 @@ pub(super) struct Data {
     /// The end of the data or its error, until it is returned to the reader.
     end: Option<Result<(), h2::Error>>,
     /// Measures the stream. Only set on sessions between clusters.
-    meter: Option<Meter>,
+    meter: Option<StreamMeter>,
     /// Bytes that were released.
     released: usize,
     small_windows: Option<Pin<Box<dyn Future<Output = ()> + Send + Sync>>>,
 }
 
-impl Data {
-    pub(super) fn new(stream: RecvStream, mut meter: Option<Meter>) -> Self {
-        meter.iter_mut().for_each(|meter| meter.set_holding(true));
+impl DataReader {
+    pub(super) fn new(stream: RecvStream, mut meter: Option<StreamMeter>) -> Self {
+        meter.iter_mut().for_each(|meter| meter.set_may_have_unread(true));
         let (joined, small_windows) = (BytesMut::new(), None);
         Self { stream, joined, has_messages: false, end: None, meter, released: 0, small_windows }
     }
@@ -42,7 +42,7 @@ impl Data {
     /// are queued. Their flow-control capacity is released only when they are read.
     pub(super) fn join(&mut self, cx: &mut Context<'_>) {
         while self.has_messages && self.end.is_none() {
-            self.meter.iter_mut().for_each(|meter| meter.set_holding(true));
+            self.meter.iter_mut().for_each(|meter| meter.set_may_have_unread(true));
             let Poll::Ready(data) = self.poll_stream(cx) else { return };
             match data {
                 Some(Ok(data)) => self.joined.extend_from_slice(&data),
@@ -59,7 +59,7 @@ impl Data {
         }
         if self.end.is_none() {
             let data = self.poll_stream(cx);
-            self.meter.iter_mut().for_each(|meter| meter.set_holding(matches!(data, Poll::Ready(Some(Ok(_))))));
+            self.meter.iter_mut().for_each(|meter| meter.set_may_have_unread(matches!(data, Poll::Ready(Some(Ok(_))))));
             if data.is_pending() && self.released >= WINDOW_MIN as usize {
                 self.keep_window_open(cx);
             }
@@ -84,7 +84,7 @@ impl Data {
                     let Some(flow) = flow else { return flow_control::are_small().await };
                     tokio::select! {
                         () = flow_control::are_small() => {}
-                        () = flow.shrunk.notified() => {}
+                        () = flow.window_shrunk.notified() => {}
                     }
                 }))
             });
@@ -129,7 +129,7 @@ impl Data {
     }
 }
 
-impl Drop for Data {
+impl Drop for DataReader {
     fn drop(&mut self) {
         if let Some(meter) = self.meter.as_ref().filter(|_| self.end.is_none() && !self.stream.is_end_stream()) {
             meter.abandon();
@@ -168,7 +168,7 @@ mod tests {
         let mut connection = opening.await.expect("a connection");
         let (request, _respond) = connection.accept().await.expect("a request").expect("valid");
         let serving = tokio::spawn(async move { connection.accept().await.is_none() });
-        let mut data = Data::new(request.into_body(), None);
+        let mut data = DataReader::new(request.into_body(), None);
         assert_eq!(poll_fn(|cx| data.poll(cx)).await.expect("data").expect("unbroken"), MESSAGE);
         let rest = (MESSAGES - 1) * MESSAGE.len();
         let joined = poll_fn(|cx| {

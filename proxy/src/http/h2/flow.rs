@@ -11,54 +11,54 @@ use tokio::time::Instant;
 
 /// The size at which a stream is long (a bulk transfer). It would delay a request queued behind it by 0.1 s at 20
 /// Mbit/s.
-const LONG_BYTES: u64 = 256 * 1024;
+const LONG_STREAM_BYTES: u64 = 256 * 1024;
 /// Smaller chunks are treated as messages, and are not counted towards [`LONG_STREAM_BYTES`].
-const PIECE_MIN: usize = 4 * 1024;
+const COUNTED_CHUNK_MIN: usize = 4 * 1024;
 /// How long after a bulk transfer a service is expected to have more of them.
-const LATELY: Duration = Duration::from_secs(300);
+const RECENT_LONG_STREAM_TTL: Duration = Duration::from_secs(300);
 
 /// The time at which a service last had a long stream.
 #[derive(Default)]
-pub(crate) struct LastLong(Mutex<Option<Instant>>);
+pub(crate) struct LastLongStream(Mutex<Option<Instant>>);
 
-impl LastLong {
+impl LastLongStream {
     pub(crate) fn is_recent(&self) -> bool {
-        self.0.lock().is_some_and(|at| at.elapsed() < LATELY)
+        self.0.lock().is_some_and(|at| at.elapsed() < RECENT_LONG_STREAM_TTL)
     }
 }
 
 /// Statistics about the streams of one session.
 #[derive(Default)]
-pub(crate) struct Flow {
+pub(crate) struct SessionFlow {
     /// The bytes that readers have taken.
     pub(super) consumed: AtomicU64,
     /// The number of streams that may have buffered data, because their readers have not drained them.
-    pub(super) holding: AtomicU64,
+    pub(super) streams_with_unread: AtomicU64,
     /// Notified when a stream reaches [`LONG_STREAM_BYTES`].
-    pub(super) lengthened: Notify,
+    pub(super) long_stream_detected: Notify,
     /// Notified when the windows may have shrunk.
-    pub(super) shrunk: Notify,
+    pub(super) window_shrunk: Notify,
     /// The number of open streams that have reached [`LONG_STREAM_BYTES`].
-    long: AtomicU64,
-    was_long: AtomicBool,
+    long_streams: AtomicU64,
+    had_long_stream: AtomicBool,
     is_abandoned: AtomicBool,
-    service: Arc<LastLong>,
+    service: Arc<LastLongStream>,
 }
 
-impl Flow {
+impl SessionFlow {
     /// Creates the statistics of a session, which record the time of each long stream in `service`.
-    pub(crate) fn reporting_to(service: Arc<LastLong>) -> Self {
+    pub(crate) fn reporting_to(service: Arc<LastLongStream>) -> Self {
         Self { service, ..Self::default() }
     }
 
     /// Whether a long stream is open.
-    pub(crate) fn is_long(&self) -> bool {
-        self.long.load(Ordering::Relaxed) > 0
+    pub(crate) fn has_long_stream(&self) -> bool {
+        self.long_streams.load(Ordering::Relaxed) > 0
     }
 
     /// Whether there has been a long stream, so that the peer's windows may have grown.
-    pub(crate) fn was_long(&self) -> bool {
-        self.was_long.load(Ordering::Relaxed)
+    pub(crate) fn had_long_stream(&self) -> bool {
+        self.had_long_stream.load(Ordering::Relaxed)
     }
 
     /// Whether a reader has dropped an unfinished long stream since the last call. The stream's remaining data is then
@@ -69,33 +69,33 @@ impl Flow {
 }
 
 /// Measures one direction of one stream.
-pub(super) struct Meter {
-    flow: Arc<Flow>,
+pub(super) struct StreamMeter {
+    flow: Arc<SessionFlow>,
     /// The bytes since the stream was last reported as long.
     bytes: u64,
     is_long: bool,
-    is_holding: bool,
+    may_have_unread: bool,
 }
 
-impl Meter {
+impl StreamMeter {
     /// `length` is the length that the message declares.
-    pub(super) fn new(flow: &Arc<Flow>, length: Option<u64>) -> Self {
-        let mut meter = Self { flow: flow.clone(), bytes: 0, is_long: false, is_holding: false };
-        if length >= Some(LONG_BYTES) {
+    pub(super) fn new(flow: &Arc<SessionFlow>, length: Option<u64>) -> Self {
+        let mut meter = Self { flow: flow.clone(), bytes: 0, is_long: false, may_have_unread: false };
+        if length >= Some(LONG_STREAM_BYTES) {
             meter.report_long();
         }
         meter
     }
 
-    pub(super) fn flow(&self) -> &Arc<Flow> {
+    pub(super) fn flow(&self) -> &Arc<SessionFlow> {
         &self.flow
     }
 
     /// Counts a chunk of `len` bytes that was sent or received.
     pub(super) fn count(&mut self, len: usize) {
-        if len >= PIECE_MIN {
+        if len >= COUNTED_CHUNK_MIN {
             self.bytes += len as u64;
-            if self.bytes >= LONG_BYTES {
+            if self.bytes >= LONG_STREAM_BYTES {
                 self.report_long();
             }
         }
@@ -105,17 +105,17 @@ impl Meter {
         self.bytes = 0;
         *self.flow.service.0.lock() = Some(Instant::now());
         if !std::mem::replace(&mut self.is_long, true) {
-            self.flow.long.fetch_add(1, Ordering::Relaxed);
-            self.flow.was_long.store(true, Ordering::Relaxed);
+            self.flow.long_streams.fetch_add(1, Ordering::Relaxed);
+            self.flow.had_long_stream.store(true, Ordering::Relaxed);
         }
-        self.flow.lengthened.notify_one();
+        self.flow.long_stream_detected.notify_one();
     }
 
     /// Notes whether the stream may hold unread data.
-    pub(super) fn set_holding(&mut self, is_holding: bool) {
-        match (std::mem::replace(&mut self.is_holding, is_holding), is_holding) {
-            (false, true) => self.flow.holding.fetch_add(1, Ordering::Relaxed),
-            (true, false) => self.flow.holding.fetch_sub(1, Ordering::Relaxed),
+    pub(super) fn set_may_have_unread(&mut self, may_have_unread: bool) {
+        match (std::mem::replace(&mut self.may_have_unread, may_have_unread), may_have_unread) {
+            (false, true) => self.flow.streams_with_unread.fetch_add(1, Ordering::Relaxed),
+            (true, false) => self.flow.streams_with_unread.fetch_sub(1, Ordering::Relaxed),
             _ => return,
         };
     }
@@ -128,11 +128,11 @@ impl Meter {
     }
 }
 
-impl Drop for Meter {
+impl Drop for StreamMeter {
     fn drop(&mut self) {
-        self.set_holding(false);
+        self.set_may_have_unread(false);
         if self.is_long {
-            self.flow.long.fetch_sub(1, Ordering::Relaxed);
+            self.flow.long_streams.fetch_sub(1, Ordering::Relaxed);
         }
     }
 }
@@ -142,19 +142,19 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn large_pieces_or_a_declared_length_make_a_stream_long_and_messages_do_not() {
-        let service = Arc::<LastLong>::default();
-        let flow = Arc::new(Flow::reporting_to(service.clone()));
-        let mut meter = Meter::new(&flow, None);
+    async fn stream_is_marked_long_by_large_chunks_or_content_length_only() {
+        let service = Arc::<LastLongStream>::default();
+        let flow = Arc::new(SessionFlow::reporting_to(service.clone()));
+        let mut meter = StreamMeter::new(&flow, None);
         (0..10_000).for_each(|_| meter.count(1_000));
-        assert!(!flow.is_long() && !service.is_recent());
+        assert!(!flow.has_long_stream() && !service.is_recent());
         (0..16).for_each(|_| meter.count(16 << 10));
-        assert!(flow.is_long() && service.is_recent());
+        assert!(flow.has_long_stream() && service.is_recent());
         drop(meter);
-        assert!(!flow.is_long() && service.is_recent() && !flow.take_abandoned());
-        tokio::time::sleep(LATELY).await;
+        assert!(!flow.has_long_stream() && service.is_recent() && !flow.take_abandoned());
+        tokio::time::sleep(RECENT_LONG_STREAM_TTL).await;
         assert!(!service.is_recent());
-        Meter::new(&flow, Some(1 << 20)).abandon();
+        StreamMeter::new(&flow, Some(1 << 20)).abandon();
         assert!(service.is_recent() && flow.take_abandoned() && !flow.take_abandoned());
     }
 }

@@ -10,14 +10,14 @@ use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-use crate::net::socket::{ByteStream, Stream};
+use crate::net::socket::{BoxedStream, ByteStream};
 
 /// The bytes of a frame's header (RFC 9113 §4.1).
 const HEADER_LEN: usize = 9;
 /// The bytes of a client's preface (RFC 9113 §3.4).
 pub(super) const PREFACE_LEN: usize = 24;
 /// The read size in bytes while a frame is being buffered.
-const PIECE: usize = 1024;
+const READ_CHUNK_BYTES: usize = 1024;
 
 /// A whole frame.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -36,9 +36,9 @@ impl Frame {
 }
 
 /// Rewrites a connection's incoming frames, and inserts outgoing frames.
-pub(super) trait Filter: Send + Unpin {
+pub(super) trait FrameFilter: Send + Unpin {
     /// Whether a frame of this type and payload length is buffered and passed to [`replace`](Self::replace).
-    fn wants(&self, kind: u8, len: usize) -> bool;
+    fn intercepts(&self, kind: u8, len: usize) -> bool;
 
     /// Returns the frame that `h2` reads instead.
     fn replace(&mut self, frame: Frame) -> Frame;
@@ -49,59 +49,59 @@ pub(super) trait Filter: Send + Unpin {
     }
 }
 
-/// A connection's stream with a [`Filter`].
-pub(super) struct Filtered<F> {
-    stream: Stream,
+/// A connection's stream with a [`FrameFilter`].
+pub(super) struct FilteredStream<F> {
+    stream: BoxedStream,
     filter: F,
     /// The number of incoming bytes to pass through before the next frame header.
-    passing: usize,
+    passthrough_len: usize,
     /// Incoming bytes that `h2` has not read yet.
-    held: BytesMut,
+    read_buffer: BytesMut,
     /// The unwritten rest of an inserted frame.
     inserted: Bytes,
 }
 
-impl<F: Filter> Filtered<F> {
+impl<F: FrameFilter> FilteredStream<F> {
     /// `preface` is the number of incoming bytes before the first frame.
-    pub(super) fn new(stream: Stream, preface: usize, filter: F) -> Self {
-        Self { stream, filter, passing: preface, held: BytesMut::new(), inserted: Bytes::new() }
+    pub(super) fn new(stream: BoxedStream, preface: usize, filter: F) -> Self {
+        Self { stream, filter, passthrough_len: preface, read_buffer: BytesMut::new(), inserted: Bytes::new() }
     }
 
     /// Returns the length of the frame at the start of `bytes`, and whether the filter wants it.
-    fn look_at(&self, bytes: &[u8]) -> Option<(usize, bool)> {
+    fn peek_frame(&self, bytes: &[u8]) -> Option<(usize, bool)> {
         let [a, b, c, kind, ..] = *bytes.first_chunk::<HEADER_LEN>()?;
         let len = u32::from_be_bytes([0, a, b, c]) as usize;
-        Some((HEADER_LEN + len, self.filter.wants(kind, len)))
+        Some((HEADER_LEN + len, self.filter.intercepts(kind, len)))
     }
 
     /// Returns how many leading bytes of `read` can be passed through unchanged.
     fn scan(&mut self, read: &[u8]) -> usize {
-        while self.passing < read.len()
-            && let Some((len, false)) = self.look_at(&read[self.passing..])
+        while self.passthrough_len < read.len()
+            && let Some((len, false)) = self.peek_frame(&read[self.passthrough_len..])
         {
-            self.passing += len;
+            self.passthrough_len += len;
         }
-        let passed = self.passing.min(read.len());
-        self.passing -= passed;
+        let passed = self.passthrough_len.min(read.len());
+        self.passthrough_len -= passed;
         passed
     }
 
     /// Reads until the start of the read buffer can be passed to `h2`. Returns `false` at EOF.
-    fn poll_gather(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
-        while self.passing == 0 {
-            match self.look_at(&self.held) {
-                Some((len, false)) => self.passing = len,
-                Some((len, true)) if len <= self.held.len() => {
-                    let mut whole = self.held.split_to(len).freeze();
+    fn poll_buffer_frame(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<bool>> {
+        while self.passthrough_len == 0 {
+            match self.peek_frame(&self.read_buffer) {
+                Some((len, false)) => self.passthrough_len = len,
+                Some((len, true)) if len <= self.read_buffer.len() => {
+                    let mut whole = self.read_buffer.split_to(len).freeze();
                     whole.advance(3);
                     let (kind, flags, stream) = (whole.get_u8(), whole.get_u8(), whole.get_u32().to_be_bytes());
                     let replaced = self.filter.replace(Frame { kind, flags, stream, payload: whole }).encode();
-                    self.passing = replaced.len();
-                    self.held = BytesMut::from(&[&replaced, &self.held[..]].concat()[..]);
+                    self.passthrough_len = replaced.len();
+                    self.read_buffer = BytesMut::from(&[&replaced, &self.read_buffer[..]].concat()[..]);
                 }
                 _ => {
-                    self.held.reserve(PIECE);
-                    if ready!(poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.held))? == 0 {
+                    self.read_buffer.reserve(READ_CHUNK_BYTES);
+                    if ready!(poll_read_buf(Pin::new(&mut self.stream), cx, &mut self.read_buffer))? == 0 {
                         return Poll::Ready(Ok(false));
                     }
                 }
@@ -110,7 +110,7 @@ impl<F: Filter> Filtered<F> {
         Poll::Ready(Ok(true))
     }
 
-    fn poll_inserted(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
+    fn poll_write_inserted(&mut self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         while !self.inserted.is_empty() {
             match ready!(Pin::new(&mut self.stream).poll_write(cx, &self.inserted))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
@@ -121,38 +121,38 @@ impl<F: Filter> Filtered<F> {
     }
 }
 
-impl<F: Filter> ByteStream for Filtered<F> {}
+impl<F: FrameFilter> ByteStream for FilteredStream<F> {}
 
-impl<F: Filter> AsyncRead for Filtered<F> {
+impl<F: FrameFilter> AsyncRead for FilteredStream<F> {
     fn poll_read(self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let (this, before) = (self.get_mut(), buf.filled().len());
-        if this.held.is_empty() {
+        if this.read_buffer.is_empty() {
             ready!(Pin::new(&mut this.stream).poll_read(cx, buf))?;
             let passed = before + this.scan(&buf.filled()[before..]);
-            this.held.extend_from_slice(&buf.filled()[passed..]);
+            this.read_buffer.extend_from_slice(&buf.filled()[passed..]);
             buf.set_filled(passed);
-            if passed > before || this.held.is_empty() {
+            if passed > before || this.read_buffer.is_empty() {
                 return Poll::Ready(Ok(()));
             }
         }
-        if ready!(this.poll_gather(cx))? {
-            let count = this.passing.min(this.held.len()).min(buf.remaining());
-            buf.put_slice(&this.held[..count]);
-            this.held.advance(count);
-            this.passing -= count;
-            if this.held.is_empty() {
-                this.held = BytesMut::new();
+        if ready!(this.poll_buffer_frame(cx))? {
+            let count = this.passthrough_len.min(this.read_buffer.len()).min(buf.remaining());
+            buf.put_slice(&this.read_buffer[..count]);
+            this.read_buffer.advance(count);
+            this.passthrough_len -= count;
+            if this.read_buffer.is_empty() {
+                this.read_buffer = BytesMut::new();
             }
         }
         Poll::Ready(Ok(()))
     }
 }
 
-impl<F: Filter> AsyncWrite for Filtered<F> {
+impl<F: FrameFilter> AsyncWrite for FilteredStream<F> {
     delegate_write!(stream: is_write_vectored, poll_shutdown);
 
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        ready!(self.poll_inserted(cx))?;
+        ready!(self.poll_write_inserted(cx))?;
         Pin::new(&mut self.stream).poll_write(cx, buf)
     }
 
@@ -161,17 +161,17 @@ impl<F: Filter> AsyncWrite for Filtered<F> {
         cx: &mut Context<'_>,
         bufs: &[io::IoSlice<'_>],
     ) -> Poll<io::Result<usize>> {
-        ready!(self.poll_inserted(cx))?;
+        ready!(self.poll_write_inserted(cx))?;
         Pin::new(&mut self.stream).poll_write_vectored(cx, bufs)
     }
 
     /// Frames are inserted here, because `h2` flushes whenever its task runs, and only after whole frames and header
     /// blocks (`FramedWrite::flush`).
     fn poll_flush(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        ready!(self.poll_inserted(cx))?;
+        ready!(self.poll_write_inserted(cx))?;
         while let Some(frame) = self.filter.next_to_send(cx) {
             self.inserted = frame.encode();
-            ready!(self.poll_inserted(cx))?;
+            ready!(self.poll_write_inserted(cx))?;
         }
         Pin::new(&mut self.stream).poll_flush(cx)
     }
@@ -188,8 +188,8 @@ mod tests {
     /// Doubles the payload of frames of type 1.
     struct Doubling;
 
-    impl Filter for Doubling {
-        fn wants(&self, kind: u8, _: usize) -> bool {
+    impl FrameFilter for Doubling {
+        fn intercepts(&self, kind: u8, _: usize) -> bool {
             kind == 1
         }
 
@@ -200,7 +200,7 @@ mod tests {
 
     proptest! {
         #[test]
-        fn only_wanted_frames_change_however_the_bytes_are_divided(
+        fn filter_changes_only_intercepted_frames_for_any_read_size(
             frames in prop::collection::vec((0..3_u8, prop::collection::vec(any::<u8>(), 0..40)), 0..12),
             (written, read) in (1..200_usize, 1..200_usize),
         ) {
@@ -210,7 +210,7 @@ mod tests {
             let bytes = |frames: Vec<Frame>| [1; PREFACE_LEN].into_iter().chain(frames.iter().flat_map(Frame::encode)).collect();
             let (expected, sent): (Vec<u8>, Vec<u8>) = (bytes(changed.collect()), bytes(frames));
             let ((near, mut far), mut heard, mut piece) = (duplex(1 << 16), Vec::new(), vec![0; read]);
-            let mut filtered = Filtered::new(Box::new(near), PREFACE_LEN, Doubling);
+            let mut filtered = FilteredStream::new(Box::new(near), PREFACE_LEN, Doubling);
             for chunk in sent.chunks(written) {
                 far.write_all(chunk).now_or_never().expect("room").expect("written");
                 while let Some(count) = filtered.read(&mut piece).now_or_never() {

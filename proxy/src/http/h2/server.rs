@@ -14,39 +14,39 @@ use http_body::Body as _;
 use tokio::time::sleep;
 
 use super::authority;
-use super::body::{BodyReader, Sending};
-use super::flow::Flow;
+use super::body::{Http2BodyReader, Http2BodyWriter};
+use super::flow::SessionFlow;
 use super::ping::Pinger;
-use super::transport::Transport;
-use super::tunnel::Tunnel;
-use crate::http::body::Incoming;
+use super::transport::Http2Transport;
+use super::tunnel::Http2Tunnel;
+use crate::http::body::IncomingBody;
 use crate::http::idle::watched;
 use crate::http::interim::expects;
 use crate::http::server::{
-    Answering, CONNECTION_WINDOW, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, PING_EVERY, PeerKind,
-    RESETS_PENDING_MAX, RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER,
+    Answering, CONNECTION_WINDOW, FRAME_MAX, HEAD_WITHIN, HEADER_LIST_BYTES_MAX, Handler, IdleDeadline, PING_EVERY,
+    PeerKind, RESETS_PENDING_MAX, RESETS_PROVOKED_MAX, RESETS_REMEMBERED_FOR, RESETS_REMEMBERED_MAX, SEND_BUFFER,
     SHARED_FRAME_MAX, SHARED_HEADER_LIST_BYTES_MAX, SHARED_RESETS_PENDING_MAX, SHARED_RESETS_PROVOKED_MAX,
-    SHARED_SEND_BUFFER, SHARED_WINDOW, SMALL_FRAMES_BUDGET, STREAMS_MAX, Waiting,
+    SHARED_SEND_BUFFER, SHARED_WINDOW, SMALL_FRAMES_BUDGET, STREAMS_MAX,
 };
-use crate::http::upgrade::Switch;
-use crate::http::{Interims, Received, date};
-use crate::net::flow_control::Window;
-use crate::net::socket::Stream;
+use crate::http::upgrade::UpgradeSender;
+use crate::http::{Interims, RequestBody, date};
+use crate::net::flow_control::FlowWindow;
+use crate::net::socket::BoxedStream;
 use crate::on_wake::OnWake;
 
 /// The open streams of one client's connection.
-struct Streams {
+struct ServerStreams {
     open: AtomicUsize,
     /// The time since the last stream ended.
-    waiting: Waiting,
+    waiting: IdleDeadline,
     /// The stream statistics. Only set if the client is a data plane of another cluster.
-    flow: Option<Arc<Flow>>,
+    flow: Option<Arc<SessionFlow>>,
 }
 
 /// Counts a stream.
-pub(super) struct Open(Arc<Streams>);
+pub(super) struct OpenStreamGuard(Arc<ServerStreams>);
 
-impl Drop for Open {
+impl Drop for OpenStreamGuard {
     fn drop(&mut self) {
         if self.0.open.fetch_sub(1, Ordering::AcqRel) == 1 {
             self.0.waiting.begin();
@@ -54,10 +54,10 @@ impl Drop for Open {
     }
 }
 
-impl Streams {
-    fn add_stream(self: &Arc<Self>) -> Open {
+impl ServerStreams {
+    fn add_stream(self: &Arc<Self>) -> OpenStreamGuard {
         self.open.fetch_add(1, Ordering::AcqRel);
-        Open(self.clone())
+        OpenStreamGuard(self.clone())
     }
 
     /// Resolves when the client has had no stream for too long.
@@ -101,13 +101,13 @@ fn builder(carries: PeerKind, window: u32) -> Builder {
 }
 
 /// Serves until the peer closes, a client has had no requests for [`HEAD_WITHIN`], or `drain` and all current requests are answered.
-pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
-    let flow = (carries == PeerKind::Distant).then(Arc::default);
-    let streams = Arc::new(Streams { open: AtomicUsize::new(0), waiting: Waiting::new(), flow });
+pub(crate) async fn serve(io: BoxedStream, carries: PeerKind, drain: impl Future<Output = ()>, handle: Handler) {
+    let flow = (carries == PeerKind::OtherCluster).then(Arc::default);
+    let streams = Arc::new(ServerStreams { open: AtomicUsize::new(0), waiting: IdleDeadline::new(), flow });
     let mut idle = OnWake::new(streams.clone().idle(carries));
-    let io = if carries == PeerKind::One { authority::repaired(io) } else { io };
-    let ((io, signs), mut window) = (Transport::new(io, carries.is_session()), Window::current());
-    let io = if carries == PeerKind::Distant { io.lingering() } else { io };
+    let io = if carries == PeerKind::SingleClient { authority::with_authority_repair(io) } else { io };
+    let ((io, signs), mut window) = (Http2Transport::new(io, carries.is_session()), FlowWindow::current());
+    let io = if carries == PeerKind::OtherCluster { io.with_lingering_close() } else { io };
     let opened = tokio::select! {
         opened = builder(carries, window.bytes()).handshake::<_, Bytes>(io) => opened,
         () = &mut idle => return,
@@ -117,7 +117,7 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
         Err(error) => return tracing::debug!(%error, "a client does not speak HTTP/2"),
     };
     let pinger = Pinger::new(connection.ping_pong(), signs, streams.flow.clone(), &mut window);
-    let mut silent = OnWake::new(pinger.until_silent(PING_EVERY, carries.silence_max()));
+    let mut silent = OnWake::new(pinger.ping_until_unresponsive(PING_EVERY, carries.liveness_timeout()));
     let (mut drain, mut is_draining, mut was_idle) = (OnWake::new(drain), false, false);
     let mut resizing = OnWake::new(window.next(true));
     loop {
@@ -150,12 +150,14 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
         };
         match accepted {
             Some(Ok((request, respond))) => {
-                let (request, exchange) = Exchange::new(request, respond, streams.flow.as_ref());
+                let (request, exchange) = ServerExchange::new(request, respond, streams.flow.as_ref());
                 let answering = handle(request);
                 let answered = exchange.answer(answering, streams.add_stream());
                 match carries {
                     PeerKind::ExternalHosts(quiet) => drop(tokio::spawn(watched(quiet, answered))),
-                    PeerKind::One | PeerKind::Near | PeerKind::Distant => drop(tokio::spawn(answered)),
+                    PeerKind::SingleClient | PeerKind::SameCluster | PeerKind::OtherCluster => {
+                        drop(tokio::spawn(answered))
+                    }
                 }
             }
             Some(Err(error)) => return tracing::debug!(%error, "an HTTP/2 connection ended"),
@@ -165,35 +167,35 @@ pub(crate) async fn serve(io: Stream, carries: PeerKind, drain: impl Future<Outp
 }
 
 /// A request that waits for its response.
-struct Exchange {
+struct ServerExchange {
     respond: SendResponse<Bytes>,
     /// For a CONNECT: the recipient of the tunnel, and the incoming stream.
-    tunnel: Option<(Switch, RecvStream)>,
+    tunnel: Option<(UpgradeSender, RecvStream)>,
     is_head: bool,
     interims: Interims,
 }
 
-impl Exchange {
+impl ServerExchange {
     fn new(
         request: Request<RecvStream>,
         respond: SendResponse<Bytes>,
-        flow: Option<&Arc<Flow>>,
-    ) -> (Request<Received>, Self) {
+        flow: Option<&Arc<SessionFlow>>,
+    ) -> (Request<RequestBody>, Self) {
         let (mut parts, incoming) = request.into_parts();
         let (is_head, expects, interims) = (parts.method == Method::HEAD, expects(&parts.headers), Interims::default());
         let (body, tunnel) = if parts.method == Method::CONNECT {
-            (Received::ended(), Some((Switch::new(&mut parts.extensions), incoming)))
+            (RequestBody::ended(), Some((UpgradeSender::new(&mut parts.extensions), incoming)))
         } else if incoming.is_end_stream() {
-            (Received::ended(), None)
+            (RequestBody::ended(), None)
         } else {
-            (Received::new(Incoming::Http2(BodyReader::new(incoming, &parts.headers, flow))), None)
+            (RequestBody::new(IncomingBody::Http2(Http2BodyReader::new(incoming, &parts.headers, flow))), None)
         };
-        let body = body.reporting(interims.clone(), expects);
+        let body = body.with_interims(interims.clone(), expects);
         (Request::from_parts(parts, body), Self { respond, tunnel, is_head, interims })
     }
 
     /// Sends the response when it is ready, unless the client resets the stream.
-    async fn answer(mut self, mut answering: Answering, open: Open) {
+    async fn answer(mut self, mut answering: Answering, open: OpenStreamGuard) {
         let answered = poll_fn(|cx| {
             // Check for a reset before handling the request: a delayed request may arrive together with its RST_STREAM,
             // after its client has already seen it fail.
@@ -217,7 +219,7 @@ impl Exchange {
             match self.respond.send_response(Response::from_parts(parts, ()), false) {
                 Ok(stream) => {
                     let flow = open.0.flow.clone();
-                    switch.complete(Box::new(Tunnel::new(stream, incoming, flow.as_ref(), Some(open))));
+                    switch.complete(Box::new(Http2Tunnel::new(stream, incoming, flow.as_ref(), Some(open))));
                 }
                 Err(error) => tracing::debug!(%error, "a CONNECT was not answered"),
             }
@@ -229,7 +231,7 @@ impl Exchange {
         }
         let sent = match self.respond.send_response(Response::from_parts(parts, ()), is_over) {
             Ok(stream) if !is_over => {
-                let mut sending = Sending::new(body, stream, None);
+                let mut sending = Http2BodyWriter::new(body, stream, None);
                 poll_fn(|cx| sending.poll(cx)).await.map_err(|error| error.to_string())
             }
             Ok(_) => Ok(()),

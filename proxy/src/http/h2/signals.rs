@@ -1,6 +1,6 @@
 //! The messages that move a session between clusters to another connection when a gateway on its path stops.
 //!
-//! 1. The called sidecar sends an [`Offer`], because its gateway has told it, or the caller [asks](Signal::Ask).
+//! 1. The called sidecar sends an [`Offer`], because its gateway has told it, or the caller [asks](MoveSignal::Ask).
 //! 2. The caller opens a connection to the same sidecar through another gateway, with mutual TLS and [`MOVE_ALPN`]. It sends the
 //!    offer's secret, and the sidecar answers with one byte.
 //! 3. Both drop that TLS, and the session's own goes on over the new connection ([`crate::net::movable`]).
@@ -15,15 +15,15 @@ use bytes::Bytes;
 use isthmus_model::service::selection::SidecarId;
 use tokio::sync::mpsc;
 
-use super::frames::{Filter, Filtered, Frame, PREFACE_LEN};
-use crate::net::socket::Stream;
+use super::frames::{FilteredStream, Frame, FrameFilter, PREFACE_LEN};
+use crate::net::socket::BoxedStream;
 
 /// The ALPN protocol of a connection to which an existing session moves.
 pub(crate) const MOVE_ALPN: &[u8] = b"isthmus-move";
 /// How long an offer is valid, and how long each step of a move may take.
-pub(crate) const OFFER_LASTS: Duration = Duration::from_secs(10);
+pub(crate) const MOVE_TIMEOUT: Duration = Duration::from_secs(10);
 /// The HTTP/2 frame type of signals.
-const KIND: u8 = 0xf1;
+const SIGNAL_FRAME_TYPE: u8 = 0xf1;
 /// The largest payload that is read.
 const PAYLOAD_MAX: usize = 64;
 
@@ -32,7 +32,7 @@ pub(crate) type Secret = [u8; 32];
 
 /// The permission to move a session once.
 #[derive(Clone, Copy, PartialEq, Eq)]
-pub(crate) struct Offer {
+pub(crate) struct MoveOffer {
     pub(crate) secret: Secret,
     /// The ID by which gateways route to the called sidecar. The caller may not know it, if a gateway selected the
     /// sidecar.
@@ -40,10 +40,10 @@ pub(crate) struct Offer {
 }
 
 /// A message about moving a session to another connection.
-pub(crate) enum Signal {
+pub(crate) enum MoveSignal {
     /// The caller asks for an offer.
     Ask,
-    Offer(Offer),
+    Offer(MoveOffer),
 }
 
 /// Sends and receives signals at one end of a session. Each direction buffers one signal; further signals are dropped,
@@ -58,27 +58,30 @@ struct SignalFrames(Signals);
 
 impl Signals {
     /// Wraps the stream of a session, on the called side if `is_server`.
-    pub(crate) fn on(stream: Stream, is_server: bool) -> (Stream, Self) {
+    pub(crate) fn wrap_stream(stream: BoxedStream, is_server: bool) -> (BoxedStream, Self) {
         let ((outgoing, to_send), (received, incoming)) = (mpsc::channel(1), mpsc::channel(1));
         let frames = SignalFrames(Self { outgoing: received, incoming: to_send });
-        (Box::new(Filtered::new(stream, if is_server { PREFACE_LEN } else { 0 }, frames)), Self { outgoing, incoming })
+        (
+            Box::new(FilteredStream::new(stream, if is_server { PREFACE_LEN } else { 0 }, frames)),
+            Self { outgoing, incoming },
+        )
     }
 
-    pub(crate) fn send(&self, signal: &Signal) {
+    pub(crate) fn send(&self, signal: &MoveSignal) {
         let _ = self.outgoing.try_send(match signal {
-            Signal::Ask => Bytes::new(),
-            Signal::Offer(Offer { secret, sidecar }) => [&secret[..], &sidecar.0.to_be_bytes()].concat().into(),
+            MoveSignal::Ask => Bytes::new(),
+            MoveSignal::Offer(MoveOffer { secret, sidecar }) => [&secret[..], &sidecar.0.to_be_bytes()].concat().into(),
         });
     }
 
     /// Returns the peer's next signal. Never returns once the connection has ended.
-    pub(crate) async fn next(&mut self) -> Signal {
+    pub(crate) async fn next(&mut self) -> MoveSignal {
         while let Some(payload) = self.incoming.recv().await {
             match payload.split_first_chunk().and_then(|(secret, id)| Some((*secret, *id.first_chunk()?))) {
                 Some((secret, id)) => {
-                    return Signal::Offer(Offer { secret, sidecar: SidecarId(u64::from_be_bytes(id)) });
+                    return MoveSignal::Offer(MoveOffer { secret, sidecar: SidecarId(u64::from_be_bytes(id)) });
                 }
-                None if payload.is_empty() => return Signal::Ask,
+                None if payload.is_empty() => return MoveSignal::Ask,
                 None => {}
             }
         }
@@ -91,9 +94,9 @@ impl Signals {
     }
 }
 
-impl Filter for SignalFrames {
-    fn wants(&self, kind: u8, len: usize) -> bool {
-        kind == KIND && len <= PAYLOAD_MAX
+impl FrameFilter for SignalFrames {
+    fn intercepts(&self, kind: u8, len: usize) -> bool {
+        kind == SIGNAL_FRAME_TYPE && len <= PAYLOAD_MAX
     }
 
     fn replace(&mut self, frame: Frame) -> Frame {
@@ -103,6 +106,6 @@ impl Filter for SignalFrames {
 
     fn next_to_send(&mut self, cx: &mut Context<'_>) -> Option<Frame> {
         let Poll::Ready(payload) = self.0.incoming.poll_recv(cx) else { return None };
-        Some(Frame { kind: KIND, flags: 0, stream: [0; 4], payload: payload? })
+        Some(Frame { kind: SIGNAL_FRAME_TYPE, flags: 0, stream: [0; 4], payload: payload? })
     }
 }

@@ -15,19 +15,19 @@ use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::{Sleep, sleep};
 
-use super::data::Data;
-use super::flow::{Flow, Meter};
-use super::server::Open;
+use super::data::DataReader;
+use super::flow::{SessionFlow, StreamMeter};
+use super::server::OpenStreamGuard;
 use crate::net::socket::ByteStream;
 
 /// The trailer that signals a TCP reset.
-const RESET: HeaderName = HeaderName::from_static("x-isthmus-reset");
+const RESET_TRAILER: HeaderName = HeaderName::from_static("x-isthmus-reset");
 /// How long to let queued data drain before resetting a stream whose sending side has ended. `h2` does not report when
 /// its queue is empty.
-const QUEUED_FOR: Duration = Duration::from_secs(1);
+const RESET_DRAIN_DELAY: Duration = Duration::from_secs(1);
 
 /// The state of the sending direction.
-enum Sending {
+enum SendState {
     Open,
     /// The sending side has ended. Holds the [`RESET_DRAIN_DELAY`] timer once a reset is requested.
     Ended(Option<Pin<Box<Sleep>>>),
@@ -35,27 +35,27 @@ enum Sending {
 }
 
 /// Both directions of the stream. Dropping it before they have ended resets the stream.
-pub(super) struct Tunnel {
+pub(super) struct Http2Tunnel {
     outgoing: SendStream<Bytes>,
-    sending: Sending,
-    sent: Option<Meter>,
-    incoming: Data,
+    sending: SendState,
+    send_meter: Option<StreamMeter>,
+    incoming: DataReader,
     /// Data received but not yet read.
     unread: Bytes,
     /// Counts the stream as open, on the server side.
-    _open: Option<Open>,
+    _open: Option<OpenStreamGuard>,
 }
 
-impl Tunnel {
+impl Http2Tunnel {
     pub(super) fn new(
         outgoing: SendStream<Bytes>,
         incoming: RecvStream,
-        flow: Option<&Arc<Flow>>,
-        open: Option<Open>,
+        flow: Option<&Arc<SessionFlow>>,
+        open: Option<OpenStreamGuard>,
     ) -> Self {
-        let meter = || flow.map(|flow| Meter::new(flow, None));
-        let incoming = Data::new(incoming, meter());
-        Self { outgoing, sending: Sending::Open, sent: meter(), incoming, unread: Bytes::new(), _open: open }
+        let meter = || flow.map(|flow| StreamMeter::new(flow, None));
+        let incoming = DataReader::new(incoming, meter());
+        Self { outgoing, sending: SendState::Open, send_meter: meter(), incoming, unread: Bytes::new(), _open: open }
     }
 
     /// Why nothing more can be written.
@@ -75,11 +75,15 @@ fn to_io(error: h2::Error) -> io::Error {
     }
 }
 
-impl ByteStream for Tunnel {
+impl ByteStream for Http2Tunnel {
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        if matches!(self.sending, Sending::Open) {
-            self.sending = Sending::Reset;
-            if self.outgoing.send_trailers(HeaderMap::from_iter([(RESET, HeaderValue::from_static("1"))])).is_err() {
+        if matches!(self.sending, SendState::Open) {
+            self.sending = SendState::Reset;
+            if self
+                .outgoing
+                .send_trailers(HeaderMap::from_iter([(RESET_TRAILER, HeaderValue::from_static("1"))]))
+                .is_err()
+            {
                 return Poll::Ready(());
             }
         }
@@ -88,12 +92,12 @@ impl ByteStream for Tunnel {
         if self.incoming.has_ended() || self.outgoing.poll_reset(cx).is_ready() {
             return Poll::Ready(());
         }
-        let Sending::Ended(timer) = &mut self.sending else { return Poll::Pending };
-        timer.get_or_insert_with(|| Box::pin(sleep(QUEUED_FOR))).as_mut().poll(cx)
+        let SendState::Ended(timer) = &mut self.sending else { return Poll::Pending };
+        timer.get_or_insert_with(|| Box::pin(sleep(RESET_DRAIN_DELAY))).as_mut().poll(cx)
     }
 }
 
-impl AsyncRead for Tunnel {
+impl AsyncRead for Http2Tunnel {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         if buf.remaining() == 0 {
             self.incoming.join(cx);
@@ -105,7 +109,7 @@ impl AsyncRead for Tunnel {
                 Some(Err(error)) => return Poll::Ready(Err(to_io(error))),
                 None => {
                     let trailers = ready!(self.incoming.poll_trailers(cx)).and_then(Result::ok);
-                    let is_reset = trailers.is_some_and(|trailers| trailers.contains_key(RESET));
+                    let is_reset = trailers.is_some_and(|trailers| trailers.contains_key(RESET_TRAILER));
                     return Poll::Ready(if is_reset { Err(io::ErrorKind::ConnectionReset.into()) } else { Ok(()) });
                 }
             }
@@ -118,7 +122,7 @@ impl AsyncRead for Tunnel {
     }
 }
 
-impl AsyncWrite for Tunnel {
+impl AsyncWrite for Http2Tunnel {
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, bytes: &[u8]) -> Poll<io::Result<usize>> {
         if bytes.is_empty() {
             let is_broken = self.outgoing.poll_reset(cx).is_ready();
@@ -131,7 +135,7 @@ impl AsyncWrite for Tunnel {
             }
         }
         let count = self.outgoing.capacity().min(bytes.len());
-        self.sent.iter_mut().for_each(|meter| meter.count(count));
+        self.send_meter.iter_mut().for_each(|meter| meter.count(count));
         match self.outgoing.send_data(Bytes::copy_from_slice(&bytes[..count]), false) {
             Ok(()) => Poll::Ready(Ok(count)),
             Err(_) => Poll::Ready(Err(self.refusal(cx))),
@@ -144,7 +148,7 @@ impl AsyncWrite for Tunnel {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.sending = Sending::Ended(None);
+        self.sending = SendState::Ended(None);
         match self.outgoing.send_data(Bytes::new(), true) {
             Ok(()) => Poll::Ready(Ok(())),
             Err(_) => Poll::Ready(Err(self.refusal(cx))),

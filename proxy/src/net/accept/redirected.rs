@@ -14,14 +14,14 @@ use tokio::sync::mpsc;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use super::{Accepting, BACKLOG, BindError, GatedListener, Listener, Owner, accept_each, listen};
+use super::{AddressKind, BACKLOG, BindError, GatedListener, LimitedListener, ListenSocket, accept_each, listen};
 use crate::metrics::Direction;
-use crate::net::redirect_test;
+use crate::net::redirect_check;
 use crate::net::socket::{original_destination, reset_on_close};
 use crate::net::tcp::TcpStream;
 
 /// The timeout of the connection that tests the nftables rules. With the rules installed, it never leaves the machine.
-const RETURNS_WITHIN: Duration = Duration::from_secs(1);
+const TEST_CONNECT_TIMEOUT: Duration = Duration::from_secs(1);
 
 /// The listening port that nftables redirects to, with a queue of connections for each address that it serves.
 pub struct RedirectedPort {
@@ -39,7 +39,7 @@ impl RedirectedPort {
         let any: IpAddr =
             if range.addr().is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let address = SocketAddr::new(any, port);
-        let mut listener = listen(address, Owner::Machine).map_err(|source| BindError { address, source })?;
+        let mut listener = listen(address, AddressKind::Machine).map_err(|source| BindError { address, source })?;
         let port = Arc::new(Self { range, queues: Mutex::default() });
         let shared = port.clone();
         tokio::spawn(async move { accept_each(&mut listener, &shutdown, |stream, _| shared.dispatch(stream)).await });
@@ -60,10 +60,14 @@ impl RedirectedPort {
 
     /// Returns the listener for `address`, which replaces an earlier one.
     #[must_use]
-    pub fn open(&self, address: SocketAddr) -> Accepting {
+    pub fn open(&self, address: SocketAddr) -> LimitedListener {
         let (sender, queue) = mpsc::channel(BACKLOG as usize);
         self.queues.lock().insert(address, sender);
-        Accepting { listener: GatedListener::with_queue(address, queue), direction: Direction::Outbound, gate: None }
+        LimitedListener {
+            listener: GatedListener::with_queue(address, queue),
+            direction: Direction::Outbound,
+            gate: None,
+        }
     }
 
     /// Stops serving `address`.
@@ -74,13 +78,13 @@ impl RedirectedPort {
     /// Whether the nftables rules are installed. Tests this by connecting to the range's first address, which no
     /// service has.
     pub async fn has_rules(&self) -> bool {
-        let address = SocketAddr::new(self.range.network(), redirect_test::PORT);
+        let address = SocketAddr::new(self.range.network(), redirect_check::PORT);
         let mut own = self.open(address).listener;
         let returned = async {
-            let _sent = redirect_test::connect_one_hop(address).await?;
+            let _sent = redirect_check::connect_one_hop(address).await?;
             own.accept().await
         };
-        let returned = timeout(RETURNS_WITHIN, returned).await;
+        let returned = timeout(TEST_CONNECT_TIMEOUT, returned).await;
         self.close(address);
         matches!(returned, Ok(Ok(_)))
     }

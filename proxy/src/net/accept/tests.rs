@@ -6,12 +6,12 @@ const ROUTED: &str = "[2001:db8::1]:0";
 #[tokio::test]
 async fn an_ipv6_address_of_a_routed_range_can_be_bound() {
     let address: SocketAddr = ROUTED.parse().expect("valid");
-    match Accepting::bind_owned(address, Owner::RoutedRange, Direction::Outbound) {
+    match LimitedListener::bind_owned(address, AddressKind::RoutedRange, Direction::Outbound) {
         Ok(listener) => assert_eq!(listener.local_addr().ip(), address.ip()),
         // A machine without IPv6 at all.
         Err(error) => assert_eq!(error.source.raw_os_error(), Some(rustix::io::Errno::AFNOSUPPORT.raw_os_error())),
     }
-    assert!(Accepting::bind(address, Direction::Outbound).is_err(), "only for what is routed, not by mistake");
+    assert!(LimitedListener::bind(address, Direction::Outbound).is_err(), "only for what is routed, not by mistake");
 }
 
 /// An address in use, and its socket.
@@ -30,7 +30,7 @@ async fn a_restart_right_after_a_kill_waits_for_the_predecessor() {
         if tries == 3 {
             predecessor.take();
         }
-        Accepting::bind(address, Direction::Inbound)
+        LimitedListener::bind(address, Direction::Inbound)
     })
     .await;
     assert_eq!((bound.expect("free by now").local_addr(), tries), (address, 3));
@@ -40,11 +40,12 @@ async fn a_restart_right_after_a_kill_waits_for_the_predecessor() {
 async fn an_address_that_stays_taken_is_an_error_in_the_end() {
     let (address, _other) = taken();
     let begun = Instant::now();
-    let error = retry_while_in_use(async || Accepting::bind(address, Direction::Inbound)).await.expect_err("taken");
+    let error =
+        retry_while_in_use(async || LimitedListener::bind(address, Direction::Inbound)).await.expect_err("taken");
     assert!(error.to_string().contains("the port is free"), "{error}");
     assert!(begun.elapsed() >= PREDECESSOR_PATIENCE);
     let begun = Instant::now();
-    retry_while_in_use(async || Accepting::bind("192.0.2.1:0".parse().expect("valid"), Direction::Inbound))
+    retry_while_in_use(async || LimitedListener::bind("192.0.2.1:0".parse().expect("valid"), Direction::Inbound))
         .await
         .expect_err("not the machine's");
     assert_eq!(begun.elapsed(), Duration::ZERO, "waiting does not help");
@@ -52,16 +53,17 @@ async fn an_address_that_stays_taken_is_an_error_in_the_end() {
 
 #[tokio::test]
 async fn connections_are_accepted_without_nagles_delay() {
-    let listener = Accepting::bind("127.0.0.1:0".parse().expect("valid"), Direction::Inbound).expect("a free port");
+    let listener =
+        LimitedListener::bind("127.0.0.1:0".parse().expect("valid"), Direction::Inbound).expect("a free port");
     let _client = TcpStream::connect(listener.local_addr()).await.expect("connected");
     let (metrics, shutdown) =
         (Metrics::register(&mut prometheus_client::registry::Registry::default()), CancellationToken::new());
     let (sender, mut receiver) = tokio::sync::mpsc::unbounded_channel();
     let stop = shutdown.clone();
-    let handle = |accepted: Accepted| {
+    let handle = |accepted: AcceptedConnection| {
         let (sender, stop) = (sender.clone(), stop.clone());
         async move {
-            sender.send(accepted.stream.kernel().expect("a socket").nodelay()).expect("heard");
+            sender.send(accepted.stream.kernel_socket().expect("a socket").nodelay()).expect("heard");
             stop.cancel();
         }
     };
@@ -73,7 +75,7 @@ async fn connections_are_accepted_without_nagles_delay() {
 async fn connections_are_refused_while_it_is_closed() {
     let (gate, open) = watch::channel(false);
     let mut listener =
-        GatedListener::bind(([127, 0, 0, 1], 0).into(), Owner::Machine).expect("a port").only_while(open);
+        GatedListener::bind(([127, 0, 0, 1], 0).into(), AddressKind::Machine).expect("a port").only_while(open);
     let address = listener.local_addr();
     tokio::spawn(async move { while listener.accept().await.is_ok() {} });
     for round in 0..3 {

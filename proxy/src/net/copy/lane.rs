@@ -13,11 +13,11 @@ use bytes::{BufMut, BytesMut};
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio_util::io::poll_read_buf;
 
-use super::Progress;
+use super::ProgressCounter;
 use crate::net::flow_control::Stalled;
 
 /// The maximum number of bytes discarded in one poll, before yielding to the other direction.
-const DISCARDED_A_TURN: usize = 64 * 1024;
+const DISCARDED_PER_POLL_MAX: usize = 64 * 1024;
 /// Initial and smallest buffer of a direction.
 const BUFFER_MIN: usize = 8 * 1024;
 /// The maximum buffer size: the payload of an HTTP/2 frame that, with its header (RFC 9113 §4.1), exactly fills two TLS
@@ -25,13 +25,13 @@ const BUFFER_MIN: usize = 8 * 1024;
 /// cache between copies.
 const BUFFER_MAX: usize = 2 * 16 * 1024 - 9;
 /// A read of up to this many bytes indicates small messages rather than a bulk transfer.
-const MESSAGE_MAX: usize = 1024;
+const SMALL_READ_LEN_MAX: usize = 1024;
 /// A buffer is halved after it was less than a quarter full this many times in a row.
-const SMALL_FILLS: u8 = 8;
+const SMALL_FILLS_BEFORE_SHRINK: u8 = 8;
 
 /// The buffer and state of one direction of a copy, from a source to a sink.
-pub(super) struct Lane<'a> {
-    moved: Progress,
+pub(super) struct CopyDirection<'a> {
+    progress: ProgressCounter,
     /// Further counters of this direction's bytes.
     counters: Option<[&'a AtomicU64; 2]>,
     buffer: BytesMut,
@@ -39,48 +39,48 @@ pub(super) struct Lane<'a> {
     size: usize,
     small_fills: u8,
     /// Whether any read from the source returned at most [`SMALL_READ_LEN_MAX`] bytes.
-    has_messages: bool,
+    has_small_reads: bool,
     /// Set while the sink accepts no data.
     stalled: Option<Stalled>,
     /// Bytes already written.
     written: usize,
-    stage: Stage,
+    stage: LaneState,
     /// The source's error. Bytes read before it are written first.
-    pub(super) failed: Option<io::Error>,
+    pub(super) read_error: Option<io::Error>,
     /// The error of a write to the sink. Nothing is written after it.
-    pub(super) refused: Option<io::Error>,
+    pub(super) write_error: Option<io::Error>,
     /// Bytes read from the source and discarded since a write to the sink failed.
     pub(super) discarded: usize,
     unflushed: bool,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Stage {
+enum LaneState {
     Open,
     /// The source has ended. The buffer still has to be written, and the sink shut down.
     Ending,
     /// A write to the sink has failed, and the source has not ended.
-    Refused,
+    Discarding,
     /// The source was reset, and all of its data is written.
     Reset,
     Ended,
 }
 
-impl<'a> Lane<'a> {
-    pub(super) fn new(moved: Progress, counters: Option<[&'a AtomicU64; 2]>) -> Self {
+impl<'a> CopyDirection<'a> {
+    pub(super) fn new(progress: ProgressCounter, counters: Option<[&'a AtomicU64; 2]>) -> Self {
         let buffer = BytesMut::with_capacity(BUFFER_MIN);
         Self {
-            moved,
+            progress,
             counters,
             buffer,
             size: BUFFER_MIN,
             small_fills: 0,
-            has_messages: false,
+            has_small_reads: false,
             stalled: None,
             written: 0,
-            stage: Stage::Open,
-            failed: None,
-            refused: None,
+            stage: LaneState::Open,
+            read_error: None,
+            write_error: None,
             discarded: 0,
             unflushed: false,
         }
@@ -88,36 +88,36 @@ impl<'a> Lane<'a> {
 
     /// Whether its source or its sink failed.
     pub(super) fn is_broken(&self) -> bool {
-        self.failed.is_some() || self.refused.is_some()
+        self.read_error.is_some() || self.write_error.is_some()
     }
 
     /// Whether the source's EOF was propagated to the sink, or cannot be because the sink has failed.
     pub(super) fn has_ended(&self) -> bool {
-        self.stage == Stage::Ended
+        self.stage == LaneState::Ended
     }
 
     /// Whether this direction has nothing more to write.
-    pub(super) fn has_delivered(&self) -> bool {
-        !matches!(self.stage, Stage::Open | Stage::Ending)
+    pub(super) fn is_done_writing(&self) -> bool {
+        !matches!(self.stage, LaneState::Open | LaneState::Ending)
     }
 
     /// Whether a write has consumed the sink's reset error. Reads from that socket then return a normal EOF.
     pub(super) fn saw_reset(&self) -> bool {
-        self.refused.as_ref().is_some_and(|error| error.kind() != io::ErrorKind::BrokenPipe)
+        self.write_error.as_ref().is_some_and(|error| error.kind() != io::ErrorKind::BrokenPipe)
     }
 
     /// Checks with an empty write whether the sink has failed, and records the error.
     pub(super) fn probe(&mut self, cx: &mut Context<'_>, to: Pin<&mut dyn AsyncWrite>) {
-        if self.stage == Stage::Open
+        if self.stage == LaneState::Open
             && let Poll::Ready(Err(error)) = to.poll_write(cx, &[])
         {
-            self.record_refusal(error);
+            self.record_write_error(error);
         }
     }
 
-    fn record_refusal(&mut self, error: io::Error) {
-        self.stage = if self.stage == Stage::Open { Stage::Refused } else { Stage::Ended };
-        (self.refused, self.buffer, self.written) = (Some(error), BytesMut::new(), 0);
+    fn record_write_error(&mut self, error: io::Error) {
+        self.stage = if self.stage == LaneState::Open { LaneState::Discarding } else { LaneState::Ended };
+        (self.write_error, self.buffer, self.written) = (Some(error), BytesMut::new(), 0);
     }
 
     /// Copies bytes until the source or the sink would block. `is_source_reset` is the other direction's
@@ -134,31 +134,31 @@ impl<'a> Lane<'a> {
     ) -> io::Result<()> {
         loop {
             let waits = self.fill(cx, from.as_mut());
-            let passed_on = self.pass_on(cx, to.as_mut(), is_source_reset);
-            self.hold(cx, from.as_mut(), passed_on.is_pending());
+            let passed_on = self.poll_forward(cx, to.as_mut(), is_source_reset);
+            self.buffer_while_stalled(cx, from.as_mut(), passed_on.is_pending());
             match passed_on {
                 Poll::Pending => return Ok(()),
                 Poll::Ready(Ok(true)) => continue,
                 Poll::Ready(Ok(false)) => {}
-                Poll::Ready(Err(error)) => self.record_refusal(error),
+                Poll::Ready(Err(error)) => self.record_write_error(error),
             }
             match self.stage {
-                Stage::Ended | Stage::Reset => return Ok(()),
-                Stage::Ending => {}
-                Stage::Refused => {
+                LaneState::Ended | LaneState::Reset => return Ok(()),
+                LaneState::Ending => {}
+                LaneState::Discarding => {
                     if self.discard(cx, from.as_mut()).is_ready() {
-                        self.stage = Stage::Ended;
+                        self.stage = LaneState::Ended;
                     }
                     return Ok(());
                 }
-                Stage::Open => {
-                    if let Some(error) = self.failed.take_if(|error| is_own(error)) {
+                LaneState::Open => {
+                    if let Some(error) = self.read_error.take_if(|error| is_local_abort(error)) {
                         return Err(error);
                     }
-                    if self.failed.is_some() {
-                        self.stage = Stage::Ending;
+                    if self.read_error.is_some() {
+                        self.stage = LaneState::Ending;
                     } else if waits {
-                        self.rest();
+                        self.shrink_idle_buffer();
                         return Ok(());
                     }
                 }
@@ -168,24 +168,24 @@ impl<'a> Lane<'a> {
 
     /// While the sink is stalled, makes a session's stream buffer the small frames that arrive, by reading into an
     /// empty buffer.
-    fn hold(&mut self, cx: &mut Context<'_>, from: Pin<&mut dyn AsyncRead>, is_stalled: bool) {
+    fn buffer_while_stalled(&mut self, cx: &mut Context<'_>, from: Pin<&mut dyn AsyncRead>, is_stalled: bool) {
         if !is_stalled {
             self.stalled = None;
             return;
         }
         self.stalled.get_or_insert_with(Stalled::begin);
-        if self.has_messages
-            && self.stage == Stage::Open
-            && self.failed.is_none()
+        if self.has_small_reads
+            && self.stage == LaneState::Open
+            && self.read_error.is_none()
             && let Poll::Ready(Err(error)) = from.poll_read(cx, &mut ReadBuf::new(&mut []))
         {
-            self.failed = Some(error);
+            self.read_error = Some(error);
         }
     }
 
     /// Writes the buffer. If it is empty, flushes the sink or propagates EOF. Returns whether data was written, in
     /// which case the source should be read again.
-    fn pass_on(
+    fn poll_forward(
         &mut self,
         cx: &mut Context<'_>,
         mut to: Pin<&mut dyn AsyncWrite>,
@@ -196,33 +196,39 @@ impl<'a> Lane<'a> {
             return Poll::Ready(Ok(true));
         }
         match self.stage {
-            Stage::Open if self.unflushed => {
+            LaneState::Open if self.unflushed => {
                 ready!(to.poll_flush(cx))?;
                 self.unflushed = false;
             }
-            Stage::Ending if is_source_reset || self.failed.is_some() => self.stage = Stage::Reset,
-            Stage::Ending => {
+            LaneState::Ending if is_source_reset || self.read_error.is_some() => self.stage = LaneState::Reset,
+            LaneState::Ending => {
                 ready!(to.poll_shutdown(cx))?;
-                self.stage = Stage::Ended;
+                self.stage = LaneState::Ended;
             }
-            Stage::Open | Stage::Refused | Stage::Reset | Stage::Ended => {}
+            LaneState::Open | LaneState::Discarding | LaneState::Reset | LaneState::Ended => {}
         }
         Poll::Ready(Ok(false))
     }
 
     /// Reads until the source would block or the buffer is full. Returns whether it would block.
     fn fill(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> bool {
-        while self.stage == Stage::Open && self.failed.is_none() && self.written == 0 && self.buffer.len() < self.size {
+        while self.stage == LaneState::Open
+            && self.read_error.is_none()
+            && self.written == 0
+            && self.buffer.len() < self.size
+        {
             let room = self.size - self.buffer.len();
             match poll_read_buf(from.as_mut(), cx, &mut (&mut self.buffer).limit(room)) {
-                Poll::Ready(Ok(0)) => self.stage = Stage::Ending,
+                Poll::Ready(Ok(0)) => self.stage = LaneState::Ending,
                 Poll::Ready(Ok(count)) => {
-                    self.has_messages |= count <= MESSAGE_MAX;
-                    self.moved.note();
+                    self.has_small_reads |= count <= SMALL_READ_LEN_MAX;
+                    self.progress.note();
                 }
                 // Treat this as a normal EOF: many programs close their connection without a TLS `close_notify`.
-                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => self.stage = Stage::Ending,
-                Poll::Ready(Err(error)) => self.failed = Some(error),
+                Poll::Ready(Err(error)) if error.kind() == io::ErrorKind::UnexpectedEof => {
+                    self.stage = LaneState::Ending
+                }
+                Poll::Ready(Err(error)) => self.read_error = Some(error),
                 Poll::Pending => return true,
             }
         }
@@ -236,21 +242,21 @@ impl<'a> Lane<'a> {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
                 count => self.written += count,
             }
-            self.moved.note();
+            self.progress.note();
         }
         let length = self.buffer.len() as u64;
         for counter in self.counters.into_iter().flatten() {
             counter.fetch_add(length, Ordering::Relaxed);
         }
         self.unflushed = true;
-        self.fit();
+        self.resize_buffer();
         Poll::Ready(Ok(()))
     }
 
     /// Discards data until the source ends: a peer may read only after it has sent everything.
     fn discard(&mut self, cx: &mut Context<'_>, mut from: Pin<&mut dyn AsyncRead>) -> Poll<()> {
         let (mut space, before) = ([0; 4 * 1024], self.discarded);
-        while self.discarded - before < DISCARDED_A_TURN {
+        while self.discarded - before < DISCARDED_PER_POLL_MAX {
             let mut buffer = ReadBuf::new(&mut space);
             if ready!(from.as_mut().poll_read(cx, &mut buffer)).is_err() || buffer.filled().is_empty() {
                 return Poll::Ready(());
@@ -262,7 +268,7 @@ impl<'a> Lane<'a> {
     }
 
     /// Shrinks a large buffer when the source is idle after small reads: the connection may stay idle for long.
-    fn rest(&mut self) {
+    fn shrink_idle_buffer(&mut self) {
         if self.size > BUFFER_MIN && self.small_fills > 0 {
             self.size = BUFFER_MIN;
             self.small_fills = 0;
@@ -271,7 +277,7 @@ impl<'a> Lane<'a> {
     }
 
     /// Clears the buffer, and grows or shrinks it according to how full it was.
-    fn fit(&mut self) {
+    fn resize_buffer(&mut self) {
         let filled = self.buffer.len();
         self.written = 0;
         self.buffer.clear();
@@ -280,7 +286,7 @@ impl<'a> Lane<'a> {
             self.size = (2 * self.size).min(BUFFER_MAX);
             // Allocate a new buffer, because `reserve` could allocate twice the size.
             self.buffer = BytesMut::with_capacity(self.size);
-        } else if self.small_fills >= SMALL_FILLS {
+        } else if self.small_fills >= SMALL_FILLS_BEFORE_SHRINK {
             self.small_fills = 0;
             if self.size > BUFFER_MIN {
                 self.size = (self.size / 2).max(BUFFER_MIN);
@@ -292,7 +298,7 @@ impl<'a> Lane<'a> {
 
 /// Whether this proxy caused `error`: the guard of a port that may speak HTTP refused the bytes, or the session's key
 /// was revoked.
-fn is_own(error: &io::Error) -> bool {
+fn is_local_abort(error: &io::Error) -> bool {
     matches!(error.kind(), io::ErrorKind::PermissionDenied | io::ErrorKind::ConnectionAborted)
 }
 
@@ -308,29 +314,29 @@ mod tests {
     const MESSAGE: &[u8] = b"a message";
 
     #[test]
-    fn buffers_grow_and_shrink() {
-        let mut lane = Lane::new(Progress::default(), None);
+    fn buffer_grows_when_full_and_shrinks_after_small_reads() {
+        let mut lane = CopyDirection::new(ProgressCounter::default(), None);
         let mut sizes = Vec::new();
         for filled in [BUFFER_MIN, 2 * BUFFER_MIN, BUFFER_MAX].into_iter().chain([100; 40]) {
             lane.buffer.resize(filled, 0);
-            lane.fit();
+            lane.resize_buffer();
             sizes.push(lane.size);
         }
         assert_eq!((sizes[1], sizes[2], sizes.last()), (BUFFER_MAX, BUFFER_MAX, Some(&BUFFER_MIN)));
         assert!(lane.buffer.capacity() < 2 * BUFFER_MIN);
 
-        let (halved, full) = ([100; SMALL_FILLS as usize], [BUFFER_MIN, 2 * BUFFER_MIN, BUFFER_MAX]);
+        let (halved, full) = ([100; SMALL_FILLS_BEFORE_SHRINK as usize], [BUFFER_MIN, 2 * BUFFER_MIN, BUFFER_MAX]);
         for filled in full.into_iter().chain(halved).chain(full) {
             lane.buffer.resize(filled.min(lane.size), 0);
-            lane.fit();
+            lane.resize_buffer();
             assert!(lane.buffer.capacity() <= BUFFER_MAX, "{} for {}", lane.buffer.capacity(), lane.size);
         }
     }
 
     /// Yields messages without end, and counts reads into an empty buffer.
-    struct Chatty(usize);
+    struct EndlessMessages(usize);
 
-    impl AsyncRead for Chatty {
+    impl AsyncRead for EndlessMessages {
         fn poll_read(
             mut self: Pin<&mut Self>,
             _: &mut Context<'_>,
@@ -343,11 +349,11 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn messages_are_taken_in_while_the_sink_takes_none() {
+    async fn source_of_small_messages_is_polled_while_sink_is_stalled() {
         let (_client, left) = duplex(64);
-        let mut lane = Lane::new(Progress::default(), None);
-        let (mut chatty, mut left) = (pin!(Chatty(0)), pin!(left));
+        let mut lane = CopyDirection::new(ProgressCounter::default(), None);
+        let (mut chatty, mut left) = (pin!(EndlessMessages(0)), pin!(left));
         poll_fn(|cx| Poll::Ready(lane.advance(cx, chatty.as_mut(), left.as_mut(), false))).await.expect("unbroken");
-        assert!(!lane.has_delivered() && chatty.0 > 0);
+        assert!(!lane.is_done_writing() && chatty.0 > 0);
     }
 }

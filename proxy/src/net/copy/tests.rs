@@ -6,7 +6,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::*;
 
-const LAST_WORD: &[u8] = b"the last word";
+const FINAL_BYTES: &[u8] = b"the last word";
 const RESET: io::ErrorKind = io::ErrorKind::ConnectionReset;
 
 impl<R: AsyncRead + Unpin + Send, W: AsyncWrite + Unpin + Send> ByteStream for Join<R, W> {}
@@ -16,23 +16,23 @@ fn start(
     mut server: impl ByteStream + 'static,
     idle: Option<Duration>,
 ) -> JoinHandle<io::Result<()>> {
-    tokio::spawn(async move { copy(&mut client, &mut server, Until { idle, cut: None }, None).await })
+    tokio::spawn(async move { copy(&mut client, &mut server, CloseConditions { idle, abort: None }, None).await })
 }
 
 async fn error_of(copying: JoinHandle<io::Result<()>>) -> io::ErrorKind {
     copying.await.expect("joined").expect_err("it is told").kind()
 }
 
-async fn pair() -> (TcpStream, super::TcpStream) {
+async fn socket_pair() -> (TcpStream, super::TcpStream) {
     let listener = TcpListener::bind("127.0.0.1:0").await.expect("bound");
     let dialed = TcpStream::connect(listener.local_addr().expect("bound")).await.expect("connected");
     (dialed, listener.accept().await.expect("accepted").0.into())
 }
 
 /// A source that yields its bytes and then fails with the given error, without blocking.
-struct Failing(&'static [u8], io::ErrorKind);
+struct FailingSource(&'static [u8], io::ErrorKind);
 
-impl AsyncRead for Failing {
+impl AsyncRead for FailingSource {
     fn poll_read(mut self: Pin<&mut Self>, _: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let words = std::mem::take(&mut self.0);
         buf.put_slice(words);
@@ -42,12 +42,12 @@ impl AsyncRead for Failing {
 
 /// Returns a stream that fails all writes and yields `answer`, like a server that responds before it has read the whole
 /// request.
-fn decided(answer: DuplexStream) -> impl ByteStream {
+fn unwritable_stream(answer: DuplexStream) -> impl ByteStream {
     join(answer, duplex(1).0)
 }
 
 #[tokio::test]
-async fn everything_arrives_in_order_and_the_end_of_one_direction_leaves_the_other_open() {
+async fn bytes_arrive_in_order_and_half_close_leaves_other_direction_open() {
     let ((mut client, left), (right, mut server)) = (duplex(1 << 20), duplex(1 << 16));
     let copying = start(left, right, None);
     let sent: Vec<u8> = (0..3_000_000_u32).map(|number| number.to_le_bytes()[(number % 4) as usize]).collect();
@@ -70,21 +70,21 @@ async fn everything_arrives_in_order_and_the_end_of_one_direction_leaves_the_oth
 }
 
 #[tokio::test]
-async fn a_reset_follows_all_data_however_late_it_is_read() {
-    const LONG: usize = 8 << 20;
-    let ((mut client, left), mut heard) = (pair().await, Vec::new());
-    let answer = tokio::io::repeat(1).take(LONG as u64).chain(Failing(b"", RESET));
+async fn slow_reader_receives_all_data_before_the_reset() {
+    const RESPONSE_LEN: usize = 8 << 20;
+    let ((mut client, left), mut heard) = (socket_pair().await, Vec::new());
+    let answer = tokio::io::repeat(1).take(RESPONSE_LEN as u64).chain(FailingSource(b"", RESET));
     let copying = start(left, join(answer, sink()), None);
     sleep(Duration::from_millis(50)).await;
     let ended = client.read_to_end(&mut heard).await.expect_err("reset");
-    assert_eq!((ended.kind(), heard.len(), error_of(copying).await), (RESET, LONG, RESET));
+    assert_eq!((ended.kind(), heard.len(), error_of(copying).await), (RESET, RESPONSE_LEN, RESET));
 }
 
 #[tokio::test(start_paused = true)]
-async fn an_answer_arrives_although_the_question_is_not_taken() {
+async fn response_is_delivered_when_writing_the_request_fails() {
     let ((mut client, left), (mut server, right)) = (duplex(64), duplex(64));
     client.write_all(b"question").await.expect("written");
-    let copying = start(left, decided(right), None);
+    let copying = start(left, unwritable_stream(right), None);
     tokio::task::yield_now().await;
     server.write_all(b"answer").await.expect("written");
     drop(server);
@@ -94,13 +94,16 @@ async fn an_answer_arrives_although_the_question_is_not_taken() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn where_one_side_is_gone_and_the_other_stuck_it_ends_soon() {
+async fn copy_times_out_when_one_side_failed_and_the_other_is_stalled() {
     let ((mut client, left), (mut server, right)) = (duplex(1 << 10), duplex(8));
     client.write_all(&[0; 512]).await.expect("written");
     // The client reads no more of the response, and the server reads nothing before it has sent it.
     server.write_all(b"answer").await.expect("written");
     let (begun, (unread, _server)) = (Instant::now(), duplex(4));
-    let copies = [start(decided(left), right, None), start(join(Failing(LAST_WORD, RESET), sink()), unread, None)];
+    let copies = [
+        start(unwritable_stream(left), right, None),
+        start(join(FailingSource(FINAL_BYTES, RESET), sink()), unread, None),
+    ];
     for (copying, expected) in copies.into_iter().zip([io::ErrorKind::BrokenPipe, RESET]) {
         assert_eq!(error_of(copying).await, expected);
     }
@@ -108,18 +111,18 @@ async fn where_one_side_is_gone_and_the_other_stuck_it_ends_soon() {
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_local_abort_and_an_endless_sender_without_a_reader_end_at_once() {
+async fn copy_ends_at_once_on_local_abort_or_endless_writes_to_closed_peer() {
     let (begun, (left, _client), denied) = (Instant::now(), duplex(64), io::ErrorKind::PermissionDenied);
-    assert_eq!(error_of(start(left, join(Failing(LAST_WORD, denied), sink()), None)).await, denied);
+    assert_eq!(error_of(start(left, join(FailingSource(FINAL_BYTES, denied), sink()), None)).await, denied);
     let (endless, gone) = (join(tokio::io::repeat(0), sink()), duplex(1).0);
-    assert_eq!(error_of(start(endless, decided(gone), None)).await, io::ErrorKind::BrokenPipe);
+    assert_eq!(error_of(start(endless, unwritable_stream(gone), None)).await, io::ErrorKind::BrokenPipe);
     assert_eq!(begun.elapsed(), Duration::ZERO);
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_disconnected_client_costs_only_the_bytes_in_flight() {
+async fn bytes_read_from_server_are_bounded_after_client_disconnects() {
     pace_clock();
-    let ((client, left), (mut server, right)) = (pair().await, pair().await);
+    let ((client, left), (mut server, right)) = (socket_pair().await, socket_pair().await);
     let copying = start(left, right, None);
     let flooding = tokio::spawn(async move {
         let mut sent = 0_usize;
@@ -133,11 +136,11 @@ async fn a_disconnected_client_costs_only_the_bytes_in_flight() {
     drop(client);
     timeout(BROKEN_IDLE_MAX / 2, error_of(copying)).await.expect("nothing goes on for nobody");
     let sent = flooding.await.expect("joined");
-    assert!(sent < 4 * DISCARDED_MAX, "{sent} bytes");
+    assert!(sent < 4 * DISCARDED_BYTES_MAX, "{sent} bytes");
 }
 
 #[tokio::test(start_paused = true)]
-async fn only_a_limit_ends_a_silent_connection_and_never_a_trickling_one() {
+async fn connection_times_out_only_if_idle_and_a_timeout_is_set() {
     let ((mut client, left), (right, mut server)) = (duplex(64), duplex(64));
     let copying = start(left, right, Some(Duration::from_secs(16)));
     for _ in 0..5 {
@@ -156,6 +159,6 @@ async fn only_a_limit_ends_a_silent_connection_and_never_a_trickling_one() {
     sleep(100 * IDLE_MAX).await;
     assert!(!copying.is_finished());
     drop(client);
-    let ended = timeout(2 * PROBE_AFTER, error_of(copying)).await;
+    let ended = timeout(2 * IDLE_PROBE_INTERVAL, error_of(copying)).await;
     assert_eq!(ended, Ok(io::ErrorKind::BrokenPipe), "a side that is gone is noticed without a read");
 }

@@ -17,22 +17,22 @@ pub(crate) const WINDOW_MAX: u32 = 16 * STREAM_WINDOW;
 const GROWTH_MAX: u64 = 32 * STREAM_WINDOW as u64;
 /// A window holds this many round trips of data. `h2` sends window updates in steps of a third, and the rest is
 /// headroom for TCP to speed up.
-const ROUND_TRIPS: u128 = 3;
+const ROUND_TRIPS_PER_WINDOW: u128 = 3;
 /// How long a window stays larger than needed: the next transfer often follows at once.
-const KEPT_FOR: Duration = Duration::from_secs(5);
+const SHRINK_DELAY: Duration = Duration::from_secs(5);
 /// How long the minimum RTT is used as the link's RTT, as in BBR. Longer samples include the session's own queueing
 /// delay.
-const SHORTEST_FOR: Duration = Duration::from_secs(10);
+const MIN_RTT_LIFETIME: Duration = Duration::from_secs(10);
 /// A session that carries fewer bytes than this between two pings causes no queueing delay.
-const QUIET_BYTES: u64 = 64 * 1024;
+const BUSY_BYTES_MIN: u64 = 64 * 1024;
 
 /// The process-wide memory budget for window growth.
 pub(crate) static BUDGET: Budget = Budget::new();
 
 /// The bytes that sessions have added to their windows.
-pub(crate) struct Budget(Mutex<Spent>);
+pub(crate) struct Budget(Mutex<WindowBudgetUsage>);
 
-struct Spent {
+struct WindowBudgetUsage {
     bytes: u64,
     /// The sessions that want more than the usual window. Each is entitled to an equal share.
     sessions: u64,
@@ -40,36 +40,36 @@ struct Spent {
 
 impl Budget {
     const fn new() -> Self {
-        Self(Mutex::new(Spent { bytes: 0, sessions: 0 }))
+        Self(Mutex::new(WindowBudgetUsage { bytes: 0, sessions: 0 }))
     }
 
-    fn lock(&self) -> MutexGuard<'_, Spent> {
+    fn lock(&self) -> MutexGuard<'_, WindowBudgetUsage> {
         self.0.lock()
     }
 }
 
 /// A session's measurements between two answers to its pings.
 #[derive(Clone, Copy)]
-pub(crate) struct Sample {
+pub(crate) struct BdpSample {
     /// The bytes that the session's readers consumed during `elapsed`.
     pub(crate) bytes: u64,
     pub(crate) elapsed: Duration,
     pub(crate) round_trip: Duration,
     /// The number of streams that may hold unread data.
-    pub(crate) holding: u64,
+    pub(crate) buffering_streams: u64,
 }
 
-impl Sample {
+impl BdpSample {
     /// Whether a transfer is under way.
     pub(crate) fn is_busy(&self) -> bool {
-        self.bytes >= QUIET_BYTES
+        self.bytes >= BUSY_BYTES_MIN
     }
 }
 
 /// Computes how many bytes one session adds to each stream's window. Returns the reserved bytes to the budget on drop.
-pub(crate) struct Growth<'a> {
+pub(crate) struct WindowGrowth<'a> {
     budget: &'a Budget,
-    shortest: Option<(Duration, Instant)>,
+    min_rtt: Option<(Duration, Instant)>,
     /// The extra window bytes that the link needs, and when it last needed that many.
     wanted: Option<(u32, Instant)>,
     /// The most extra window bytes granted since the streams last had no unread data. Shrinking a window does not free
@@ -78,9 +78,9 @@ pub(crate) struct Growth<'a> {
     reserved: u64,
 }
 
-impl<'a> Growth<'a> {
+impl<'a> WindowGrowth<'a> {
     pub(crate) fn new(budget: &'a Budget) -> Self {
-        Self { budget, shortest: None, wanted: None, peak: 0, reserved: 0 }
+        Self { budget, min_rtt: None, wanted: None, peak: 0, reserved: 0 }
     }
 
     /// Whether the session holds or wants a part of the budget, and so needs further samples.
@@ -89,9 +89,9 @@ impl<'a> Growth<'a> {
     }
 
     /// Processes `sample`, and returns the number of bytes to add to each stream's window.
-    pub(crate) fn update(&mut self, sample: Sample, now: Instant) -> u32 {
-        let needed = self.needed(sample, now);
-        let kept = self.wanted.filter(|(wanted, at)| *wanted > needed && now - *at < KEPT_FOR);
+    pub(crate) fn update(&mut self, sample: BdpSample, now: Instant) -> u32 {
+        let needed = self.needed_growth(sample, now);
+        let kept = self.wanted.filter(|(wanted, at)| *wanted > needed && now - *at < SHRINK_DELAY);
         let wanted = kept.or((needed > 0).then_some((needed, now)));
         if wanted.is_none() && !self.is_active() {
             return 0;
@@ -100,28 +100,30 @@ impl<'a> Growth<'a> {
         spent.sessions = spent.sessions + u64::from(wanted.is_some()) - u64::from(self.wanted.is_some());
         spent.bytes -= self.reserved;
         self.wanted = wanted;
-        let holders = sample.holding.max(1);
+        let holders = sample.buffering_streams.max(1);
         let allowed = (GROWTH_MAX / spent.sessions.max(1)).min(GROWTH_MAX.saturating_sub(spent.bytes)) / holders;
         let granted = wanted.map_or(0, |(wanted, _)| wanted.min(u32::try_from(allowed).unwrap_or(u32::MAX)));
         // Round down to a multiple of `STREAM_WINDOW`, because each change costs a SETTINGS frame.
         let granted = granted - granted % STREAM_WINDOW;
-        self.peak = if sample.holding == 0 { granted } else { self.peak.max(granted) };
+        self.peak = if sample.buffering_streams == 0 { granted } else { self.peak.max(granted) };
         self.reserved = u64::from(self.peak) * holders;
         spent.bytes += self.reserved;
         granted
     }
 
-    fn needed(&mut self, sample: Sample, now: Instant) -> u32 {
-        let stands = |(shortest, at): &(Duration, Instant)| *shortest < sample.round_trip && now - *at < SHORTEST_FOR;
-        let shortest = self.shortest.filter(|shortest| sample.is_busy() && stands(shortest));
-        let (round_trip, _) = *self.shortest.insert(shortest.unwrap_or((sample.round_trip, now)));
-        let bytes = ROUND_TRIPS * u128::from(sample.bytes) * round_trip.as_micros() / sample.elapsed.as_micros().max(1);
+    fn needed_growth(&mut self, sample: BdpSample, now: Instant) -> u32 {
+        let stands =
+            |(shortest, at): &(Duration, Instant)| *shortest < sample.round_trip && now - *at < MIN_RTT_LIFETIME;
+        let shortest = self.min_rtt.filter(|shortest| sample.is_busy() && stands(shortest));
+        let (round_trip, _) = *self.min_rtt.insert(shortest.unwrap_or((sample.round_trip, now)));
+        let bytes = ROUND_TRIPS_PER_WINDOW * u128::from(sample.bytes) * round_trip.as_micros()
+            / sample.elapsed.as_micros().max(1);
         let window = u32::try_from(bytes).unwrap_or(WINDOW_MAX).clamp(STREAM_WINDOW, WINDOW_MAX);
         window.next_power_of_two() - STREAM_WINDOW
     }
 }
 
-impl Drop for Growth<'_> {
+impl Drop for WindowGrowth<'_> {
     fn drop(&mut self) {
         if self.is_active() {
             let mut spent = self.budget.lock();
@@ -138,44 +140,47 @@ mod tests {
     const MIB: u32 = STREAM_WINDOW;
 
     /// Returns a sample of one second at `mbit` Mbit/s, with an RTT of `millis`.
-    fn second(mbit: u64, millis: u64, holding: u64) -> Sample {
+    fn one_second_sample(mbit: u64, millis: u64, buffering_streams: u64) -> BdpSample {
         let (elapsed, round_trip) = (Duration::from_secs(1), Duration::from_millis(millis));
-        Sample { bytes: mbit * 125_000, elapsed, round_trip, holding }
+        BdpSample { bytes: mbit * 125_000, elapsed, round_trip, buffering_streams }
     }
 
     #[test]
-    fn windows_follow_bandwidth_times_delay_up_to_their_limit() {
-        let added = |mbit, millis| Growth::new(&Budget::new()).update(second(mbit, millis, 0), Instant::now()) / MIB;
+    fn window_grows_with_bandwidth_delay_product_up_to_the_limit() {
+        let added = |mbit, millis| {
+            WindowGrowth::new(&Budget::new()).update(one_second_sample(mbit, millis, 0), Instant::now()) / MIB
+        };
         assert_eq!([added(20, 80), added(1_000, 1), added(0, 800)], [0; 3]);
         assert_eq!([added(72, 80), added(250, 80), added(10_000, 200)], [3, 7, 15]);
     }
 
     #[test]
-    fn a_sessions_own_queue_does_not_make_its_window_grow() {
+    fn queueing_delay_does_not_grow_the_window() {
         let (budget, now) = (Budget::new(), Instant::now());
-        let mut growth = Growth::new(&budget);
-        assert_eq!(growth.update(second(0, 80, 0), now), 0);
-        assert_eq!(growth.update(second(20, 900, 0), now + Duration::from_secs(1)), 0);
+        let mut growth = WindowGrowth::new(&budget);
+        assert_eq!(growth.update(one_second_sample(0, 80, 0), now), 0);
+        assert_eq!(growth.update(one_second_sample(20, 900, 0), now + Duration::from_secs(1)), 0);
         // A real increase of the link's RTT is detected while the session is idle.
-        assert_eq!(growth.update(second(0, 900, 0), now + Duration::from_secs(2)), 0);
-        assert_eq!(growth.update(second(20, 900, 0), now + Duration::from_secs(3)), 7 * MIB);
+        assert_eq!(growth.update(one_second_sample(0, 900, 0), now + Duration::from_secs(2)), 0);
+        assert_eq!(growth.update(one_second_sample(20, 900, 0), now + Duration::from_secs(3)), 7 * MIB);
     }
 
     #[test]
-    fn a_window_shrinks_a_while_after_its_transfer() {
+    fn idle_window_shrinks_after_the_shrink_delay() {
         let (budget, now) = (Budget::new(), Instant::now());
-        let mut growth = Growth::new(&budget);
-        growth.update(second(250, 80, 0), now);
-        assert_eq!(growth.update(second(0, 80, 0), now + KEPT_FOR / 2), 7 * MIB);
-        assert_eq!(growth.update(second(0, 80, 0), now + KEPT_FOR), 0);
+        let mut growth = WindowGrowth::new(&budget);
+        growth.update(one_second_sample(250, 80, 0), now);
+        assert_eq!(growth.update(one_second_sample(0, 80, 0), now + SHRINK_DELAY / 2), 7 * MIB);
+        assert_eq!(growth.update(one_second_sample(0, 80, 0), now + SHRINK_DELAY), 0);
         assert!(!growth.is_active() && budget.lock().bytes == 0);
     }
 
     #[test]
     fn sessions_get_equal_shares_of_the_budget() {
         let (budget, now) = (Budget::new(), Instant::now());
-        let mut all: Vec<Growth<'_>> = (0..8).map(|_| Growth::new(&budget)).collect();
-        let mut round = || all.iter_mut().map(|one| one.update(second(1_000, 200, 0), now) / MIB).collect::<Vec<_>>();
+        let mut all: Vec<WindowGrowth<'_>> = (0..8).map(|_| WindowGrowth::new(&budget)).collect();
+        let mut round =
+            || all.iter_mut().map(|one| one.update(one_second_sample(1_000, 200, 0), now) / MIB).collect::<Vec<_>>();
         assert_eq!(round(), [15, 15, 2, 0, 0, 0, 0, 0]);
         assert_eq!(round(), [4; 8]);
         drop(all);
@@ -188,10 +193,10 @@ mod tests {
         let (budget, mut now) = (Budget::new(), Instant::now());
         let (mut stalled, mut held) = (Vec::new(), 0);
         for _ in 0..100 {
-            let mut growth = Growth::new(&budget);
-            held += u64::from(growth.update(second(1_000, 200, 0), now));
-            now += KEPT_FOR;
-            assert_eq!(growth.update(second(0, 200, 1), now), 0);
+            let mut growth = WindowGrowth::new(&budget);
+            held += u64::from(growth.update(one_second_sample(1_000, 200, 0), now));
+            now += SHRINK_DELAY;
+            assert_eq!(growth.update(one_second_sample(0, 200, 1), now), 0);
             stalled.push(growth);
         }
         assert_eq!(held, GROWTH_MAX);

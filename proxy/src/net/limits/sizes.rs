@@ -5,15 +5,15 @@ use isthmus_settings::limits::{ClientLimits, PUBLIC_CONNECTIONS_MAX};
 
 use crate::metrics::Direction;
 
-/// The limit on one Gateway's connections, and separately on its requests. The gap between `each` and `all` is reserved
+/// The limit on one Gateway's connections, and separately on its requests. The gap between `per_user_max` and `total_max` is reserved
 /// for other Gateways during a flood.
-pub(super) const OF_GATEWAY: ElasticLimit = ElasticLimit { each: 16_384, all: 20_480 };
+pub(super) const GATEWAY_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 16_384, total_max: 20_480 };
 /// The limit for all Gateways of a namespace, so that a namespace cannot use up the reserve by creating many Gateways.
-pub(super) const OF_NAMESPACE: ElasticLimit = ElasticLimit { each: 18_432, ..OF_GATEWAY };
+pub(super) const NAMESPACE_LIMIT: ElasticLimit = ElasticLimit { per_user_max: 18_432, ..GATEWAY_LIMIT };
 
 /// The connection limits of one listener.
 #[derive(Clone, Copy, Debug)]
-pub struct Limits {
+pub struct ListenerLimits {
     /// The maximum number of connections. Each costs some tens of kilobytes when busy.
     pub total: usize,
     /// The maximum number of connections from one source, so that no source takes them all. It is close to `total`,
@@ -25,14 +25,14 @@ pub struct Limits {
     pub pending_per_source: usize,
 }
 
-impl Limits {
+impl ListenerLimits {
     /// The limits of a public listener. One source can take half of the pending slots. That suffices when all sidecars
     /// of a cluster reconnect through one NAT address, because a handshake takes only two round trips.
     pub const PUBLIC: Self =
         Self { total: PUBLIC_CONNECTIONS_MAX, per_source: 12_288, pending: 1_024, pending_per_source: 512 };
     /// The limits of a sidecar's outbound listener. Its only source is the local workload, which may open thousands of
     /// connections before it sends any data. Pending connections are therefore evicted only near the per-source limit.
-    const OF_WORKLOAD: Self = {
+    const OUTBOUND: Self = {
         let pending = Self::PUBLIC.per_source - Self::PUBLIC.pending;
         Self { pending, pending_per_source: pending, ..Self::PUBLIC }
     };
@@ -52,12 +52,12 @@ impl Limits {
     /// Returns the limits for all Gateways together, each of which has [a share](super::ConnectionLimit::for_gateway).
     #[must_use]
     pub const fn for_all_gateways(self) -> Self {
-        Self { total: OF_GATEWAY.all, ..self }
+        Self { total: GATEWAY_LIMIT.total_max, ..self }
     }
 
     /// Returns the limits on TCP connections to one service from clients without a sidecar. `connections` is the total.
     #[must_use]
-    pub const fn of_service(connections: usize, clients: ClientLimits) -> Self {
+    pub const fn for_service(connections: usize, clients: ClientLimits) -> Self {
         Self { total: connections, per_source: clients.connections, pending: 0, pending_per_source: 0 }
     }
 
@@ -65,7 +65,7 @@ impl Limits {
     /// evicts the oldest. [`wait_for_permit`](super::ConnectionLimit::wait_for_permit) waits until the evicted
     /// connection has closed.
     #[must_use]
-    pub const fn by_age(connections: usize) -> Self {
+    pub const fn evicting_oldest(connections: usize) -> Self {
         let total = 2 * connections;
         Self { total, per_source: total, pending: connections, pending_per_source: connections }
     }
@@ -76,7 +76,7 @@ impl Limits {
         match direction {
             Direction::EastWest | Direction::Relay | Direction::Control | Direction::Inbound => Self::PUBLIC,
             Direction::Ingress => Self::for_ingress(ClientLimits::DEFAULT),
-            Direction::Outbound => Self::OF_WORKLOAD,
+            Direction::Outbound => Self::OUTBOUND,
         }
     }
 }

@@ -7,12 +7,12 @@ use std::time::SystemTime;
 use http::header::{HOST, USER_AGENT};
 use http::{HeaderMap, HeaderName, HeaderValue, Version};
 use isthmus_model::rules::authorization::Audited;
-use isthmus_model::rules::telemetry::{LogFormat, LoggedRequest, Settings};
+use isthmus_model::rules::telemetry::{AccessLogFormat, LoggedRequest, TelemetrySettings};
 use time::OffsetDateTime;
 
 use crate::observe::flow::NONE;
-use crate::observe::pairs::{End, PairKey, Reporter};
-use crate::observe::telemetry::{Details, Ended};
+use crate::observe::pairs::{PairEnd, PairKey, ReporterSide};
+use crate::observe::telemetry::{CompletedCall, Details};
 
 /// The typical length of a line, in bytes.
 const LINE_LEN_USUAL: usize = 1_024;
@@ -24,11 +24,11 @@ static SHOWN: [HeaderName; 4] =
     [HeaderName::from_static("x-forwarded-for"), USER_AGENT, HeaderName::from_static("x-request-id"), HOST];
 
 thread_local! {
-    static LAST: RefCell<Last> = const { RefCell::new(Last { second: 0, start: *START, upstream: None, client: None }) };
+    static LAST: RefCell<LineCache> = const { RefCell::new(LineCache { second: 0, start: *START, upstream: None, client: None }) };
 }
 
 /// Formatted parts of this thread's last line. Most lines have the same second and addresses as the one before.
-struct Last {
+struct LineCache {
     /// Seconds since the Unix epoch.
     second: i64,
     start: [u8; START.len()],
@@ -42,13 +42,13 @@ const START: &[u8; 39] = b"{\"start_time\":\"1970-01-01T00:00:00.000Z";
 const TIME: usize = 15;
 
 /// Writes a request's line in the configured format.
-pub(super) fn write(text: &mut Vec<u8>, settings: &Settings, details: &Details, ended: &Ended<'_>) {
-    let mut line = Line { text, details, ended, with_query: settings.with_query };
-    if settings.format == LogFormat::Json { line.json(&[]) } else { line.text() }
+pub(super) fn write(text: &mut Vec<u8>, settings: &TelemetrySettings, details: &Details, ended: &CompletedCall<'_>) {
+    let mut line = LineFormatter { text, details, ended, with_query: settings.with_query };
+    if settings.format == AccessLogFormat::Json { line.json(&[]) } else { line.text() }
 }
 
 /// Returns the attributes of a finished request that log filters evaluate. Connections have no method and no path.
-pub(in crate::observe) fn request_of<'a>(details: &'a Details, ended: &Ended<'_>) -> LoggedRequest<'a> {
+pub(in crate::observe) fn request_of<'a>(details: &'a Details, ended: &CompletedCall<'_>) -> LoggedRequest<'a> {
     let (method, path) = if ended.is_connection() { ("", "") } else { (details.method.as_str(), details.uri.path()) };
     LoggedRequest {
         code: ended.outcome.code,
@@ -61,22 +61,22 @@ pub(in crate::observe) fn request_of<'a>(details: &'a Details, ended: &Ended<'_>
 }
 
 /// Returns a request's line in JSON, without the query string, and with the additional request headers `headers`.
-pub(in crate::observe) fn json_line(details: &Details, ended: &Ended<'_>, headers: &[HeaderName]) -> Vec<u8> {
+pub(in crate::observe) fn json_line(details: &Details, ended: &CompletedCall<'_>, headers: &[HeaderName]) -> Vec<u8> {
     let mut text = Vec::with_capacity(LINE_LEN_USUAL);
-    Line { text: &mut text, details, ended, with_query: false }.json(headers);
+    LineFormatter { text: &mut text, details, ended, with_query: false }.json(headers);
     text
 }
 
 /// Returns the JSON fields that all lines of one pair and port share.
 fn of_pair(key: &PairKey, port: u16) -> Box<str> {
-    let reporter = if key.reporter == Reporter::Source { "source" } else { "destination" };
+    let reporter = if key.reporter == ReporterSide::Source { "source" } else { "destination" };
     let mut text = format!(
         ",\"connection_termination_details\":null,\"upstream_transport_failure_reason\":null,\"upstream_service_time\":null,\
          \"upstream_local_address\":null,\"downstream_local_address\":null,\"requested_server_name\":null,\"route_name\":null,\
          \"upstream_cluster\":\"{}\",\"reporter\":\"{reporter}\"",
-        key.service.upstream_cluster(key.reporter == Reporter::Source, port)
+        key.service.upstream_cluster(key.reporter == ReporterSide::Source, port)
     );
-    for (side, End { cluster, names, .. }) in [("source", &key.source), ("destination", &key.destination)] {
+    for (side, PairEnd { cluster, names, .. }) in [("source", &key.source), ("destination", &key.destination)] {
         let workload = names.as_ref().and_then(|names| names.parts().next()).unwrap_or("unknown");
         let cluster = cluster.as_ref().map_or("unknown", |cluster| cluster.as_str());
         text += &format!(",\"{side}_workload\":\"{workload}\",\"{side}_cluster\":\"{cluster}\"");
@@ -118,14 +118,14 @@ fn shown(headers: &HeaderMap) -> [Option<&[u8]>; 4] {
 
 /// A writer of one line. It appends few, large pieces and avoids `format!`, which would take longer than all of a
 /// request's metrics.
-struct Line<'a> {
+struct LineFormatter<'a> {
     text: &'a mut Vec<u8>,
     details: &'a Details,
-    ended: &'a Ended<'a>,
+    ended: &'a CompletedCall<'a>,
     with_query: bool,
 }
 
-impl Line<'_> {
+impl LineFormatter<'_> {
     fn add(&mut self, text: &str) {
         self.text.extend_from_slice(text.as_bytes());
     }
@@ -199,7 +199,7 @@ impl Line<'_> {
 
     /// Writes the outcome's fields in JSON.
     fn response(&mut self) {
-        let (Details { attempts, reason, .. }, Ended { outcome, lengths, .. }) = (self.details, self.ended);
+        let (Details { attempts, reason, .. }, CompletedCall { outcome, lengths, .. }) = (self.details, self.ended);
         self.number(outcome.code.into());
         if outcome.flag == NONE && reason.is_none() && *attempts > 0 {
             // The common case.
@@ -225,7 +225,7 @@ impl Line<'_> {
 
     /// Writes the line in Istio's default format.
     fn text(&mut self) {
-        let (Details { client, upstream, reason, port, .. }, Ended { outcome, lengths, .. }) =
+        let (Details { client, upstream, reason, port, .. }, CompletedCall { outcome, lengths, .. }) =
             (self.details, self.ended);
         self.add("[");
         self.start(TIME);
@@ -263,7 +263,7 @@ impl Line<'_> {
         LAST.with_borrow_mut(|last| self.address(upstream, &mut last.upstream, [" \"", " \"-\""]));
         self.add(" ");
         let key = &self.ended.pair.key;
-        self.add(&key.service.upstream_cluster(key.reporter == Reporter::Source, *port));
+        self.add(&key.service.upstream_cluster(key.reporter == ReporterSide::Source, *port));
         self.add(" - - ");
         self.add(&client.map_or_else(|| "-".to_owned(), |client| client.to_string()));
         self.add(" - -\n");

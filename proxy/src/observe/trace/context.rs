@@ -16,7 +16,7 @@ const B3_FLAGS: HeaderName = HeaderName::from_static("x-b3-flags");
 
 /// A request's trace context.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub(super) struct Context {
+pub(super) struct TraceContext {
     pub(super) trace: Option<u128>,
     pub(super) span: Option<SpanId>,
     /// `None`: the sender made no sampling decision.
@@ -34,7 +34,7 @@ pub(super) struct Formats {
     multiple: bool,
 }
 
-impl Context {
+impl TraceContext {
     /// Reads the first format present: W3C's, a single `b3`, or several `x-b3-*`. A malformed one counts as absent.
     pub(super) fn read(headers: &HeaderMap) -> Self {
         let text = |name: &HeaderName| headers.get(name).and_then(|value| value.to_str().ok());
@@ -82,7 +82,7 @@ fn hex<const LEN: usize>(text: &str) -> Option<u128> {
 }
 
 /// Parses `traceparent` (W3C Trace Context §3.2). Later versions may have further fields.
-fn parse_trace_parent(text: &str) -> Option<Context> {
+fn parse_trace_parent(text: &str) -> Option<TraceContext> {
     let mut fields = text.trim().split('-');
     let version = fields.next().filter(|version| version.len() == 2 && *version != "ff")?;
     let (trace, span) = (hex::<32>(fields.next()?)?, hex::<16>(fields.next()?)?);
@@ -91,18 +91,18 @@ fn parse_trace_parent(text: &str) -> Option<Context> {
         return None;
     }
     let is_sampled = Some(u8::from_str_radix(flags, 16).ok()? & 1 == 1);
-    Some(Context { trace: Some(trace), span: span.try_into().ok(), is_sampled, ..Context::default() })
+    Some(TraceContext { trace: Some(trace), span: span.try_into().ok(), is_sampled, ..TraceContext::default() })
 }
 
 /// Parses `b3`: `TRACE-SPAN[-SAMPLED[-PARENT]]`, or the sampling decision alone.
-fn parse_b3(text: &str) -> Option<Context> {
+fn parse_b3(text: &str) -> Option<TraceContext> {
     let Some((trace, rest)) = text.split_once('-') else {
-        return Some(Context { is_sampled: Some(sampling(text)?), ..Context::default() });
+        return Some(TraceContext { is_sampled: Some(sampling(text)?), ..TraceContext::default() });
     };
     let mut fields = rest.split('-');
     let span = span_id(fields.next()?)?;
     let is_sampled = fields.next().and_then(sampling);
-    Some(Context { trace: Some(trace_id(trace)?), span: Some(span), is_sampled, ..Context::default() })
+    Some(TraceContext { trace: Some(trace_id(trace)?), span: Some(span), is_sampled, ..TraceContext::default() })
 }
 
 /// Parses a trace ID. A 64-bit ID is the lower half of a 128-bit one.
@@ -132,7 +132,7 @@ mod tests {
 
     fn read(fields: &[(&'static str, &str)]) -> (Option<u128>, Option<SpanId>, Option<bool>) {
         let fields = fields.iter().map(|(name, value)| (name.parse().expect("valid"), value.parse().expect("valid")));
-        let Context { trace, span, is_sampled, .. } = Context::read(&fields.collect());
+        let TraceContext { trace, span, is_sampled, .. } = TraceContext::read(&fields.collect());
         (trace, span, is_sampled)
     }
 
@@ -170,7 +170,7 @@ mod tests {
         let fields = [("b3", "0"), ("x-b3-traceid", "x"), ("x-b3-parentspanid", SPAN)];
         let fields = fields.map(|(name, value)| (HeaderName::from_static(name), value.parse().expect("valid")));
         let mut headers: HeaderMap = fields.into_iter().collect();
-        Context::read(&headers).formats.write(&mut headers, 10, 11, true);
+        TraceContext::read(&headers).formats.write(&mut headers, 10, 11, true);
         let (trace, span) = (format!("{:032x}", 10), format!("{:016x}", 11));
         assert_eq!(headers["traceparent"], format!("00-{trace}-{span}-01"));
         assert_eq!(headers["b3"], format!("{trace}-{span}-1"));

@@ -12,7 +12,7 @@ use isthmus_wire::otlp::any_value::Value;
 use isthmus_wire::otlp::{AnyValue, KeyValue, Span, SpanKind, Status, StatusCode};
 use prost::Message;
 
-use super::super::pairs::Called;
+use super::super::pairs::CalledDestination;
 use super::super::sums::GRPC_SERVER_ERRORS;
 use super::{SpanId, Trace};
 
@@ -46,7 +46,7 @@ pub(crate) struct Finished<'a> {
     pub(crate) is_client: bool,
     pub(crate) began: SystemTime,
     pub(crate) ended: SystemTime,
-    pub(crate) service: &'a Called,
+    pub(crate) service: &'a CalledDestination,
     pub(crate) port: u16,
     /// Envoy's response flag.
     pub(crate) flag: &'a str,
@@ -210,7 +210,7 @@ mod tests {
             is_client: true,
             began: trace.began,
             ended: trace.began,
-            service: &Called::Service("shop/reviews".parse().expect("valid")),
+            service: &CalledDestination::Service("shop/reviews".parse().expect("valid")),
             port: 9080,
             flag: "UH",
             method: "GET",

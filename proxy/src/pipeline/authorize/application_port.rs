@@ -8,10 +8,10 @@ use isthmus_model::rules::http::Scheme;
 use isthmus_model::view::PolicyTarget;
 
 use super::judged_request::JudgedRequest;
-use super::{LocalEndpoints, only_requests, unread};
+use super::{LocalEndpoints, only_requests, opaque};
 use crate::http::head::BadRequest;
 use crate::pipeline::context::{ApplicationPort, Connection, Error, Exchange};
-use crate::upstream::application::Pooling;
+use crate::upstream::application::PoolSettings;
 
 impl ApplicationPort {
     /// Whether the client of `connection` may send opaque bytes.
@@ -25,7 +25,7 @@ impl ApplicationPort {
         connection: &Connection,
         exchange: Option<&Exchange>,
     ) -> Result<LocalEndpoints, Error> {
-        // A CONNECT that names a host is the application's (`for_others`). Any other would open a tunnel past the policies.
+        // A CONNECT that names a host is the application's (`absolute_form`). Any other would open a tunnel past the policies.
         if exchange.is_some_and(|exchange| exchange.is_connect) {
             return Err(BadRequest::NoPort.into());
         }
@@ -46,12 +46,12 @@ impl ApplicationPort {
             addresses,
             protocol,
             tls: None,
-            pooling: Pooling::default(),
+            pooling: PoolSettings::default(),
             istio: BTreeMap::new(),
             permitted,
         };
         match exchange {
-            Some(exchange) => unread::check_connect(connection, &self.services, &endpoints, exchange)?,
+            Some(exchange) => opaque::check_connect(connection, &self.services, &endpoints, exchange)?,
             None => only_requests(&endpoints.permitted)?,
         }
         Ok(endpoints)

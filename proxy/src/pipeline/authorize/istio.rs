@@ -6,20 +6,20 @@
 use std::net::IpAddr;
 
 use http::{HeaderValue, Request};
-use isthmus_model::decision::caller::{Credential, Statement, identify};
+use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
 use isthmus_model::rules::authorization::HttpRequest;
 use isthmus_model::rules::http::Scheme;
 use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::PolicyTarget;
 
-use super::Call;
+use super::AuthzCall;
 use super::judged_request::JudgedRequest;
 use crate::data_plane::DataPlane;
-use crate::http::Received;
+use crate::http::RequestBody;
 use crate::http::head::with_body;
 use crate::pipeline::authenticate::authenticate;
 use crate::pipeline::context::{Error, Exchange, ServiceDestination};
-use crate::upstream::application::Pool;
+use crate::upstream::application::ApplicationPool;
 use crate::upstream::istio::IstioServer;
 
 /// A call that begins at this data plane, for an instance without our sidecar.
@@ -30,7 +30,7 @@ pub(in crate::pipeline) struct DirectCall<'a> {
     pub(in crate::pipeline) ingress: Option<&'a HeaderValue>,
     pub(in crate::pipeline) client: Option<IpAddr>,
     /// `None` for opaque bytes.
-    pub(in crate::pipeline) request: Option<&'a Request<Received>>,
+    pub(in crate::pipeline) request: Option<&'a Request<RequestBody>>,
 }
 
 impl DirectCall<'_> {
@@ -38,7 +38,7 @@ impl DirectCall<'_> {
     ///
     /// # Errors
     /// If the workload's policies deny a call through the ingress.
-    pub(in crate::pipeline) fn istio_pool(&self, plane: &DataPlane) -> Result<Option<Pool>, Error> {
+    pub(in crate::pipeline) fn istio_pool(&self, plane: &DataPlane) -> Result<Option<ApplicationPool>, Error> {
         let server = IstioServer::for_endpoint(&self.destination.service, self.destination.port.port, self.endpoint);
         let pool = plane.istio_pool(server.as_ref().filter(|_| plane.vouches_to_istio(self.ingress)));
         if let Some(gateways) = self.ingress.filter(|_| pool.is_some()) {
@@ -53,7 +53,7 @@ impl DirectCall<'_> {
         let app_port = *endpoint.ports.get(&port.port).unwrap_or(&port.port);
         // Authenticate a copy of the request, because Istio's sidecar needs the tokens that the JWT rules remove.
         let request = self.request.filter(|_| port.protocol != AppProtocol::Tcp);
-        let mut copy = request.map(|request| Exchange::new(with_body(request, Received::ended())));
+        let mut copy = request.map(|request| Exchange::new(with_body(request, RequestBody::ended())));
         if let Some(copy) = &mut copy {
             let rules = view.jwt_rules_for(PolicyTarget::Workload(workload, endpoint.address), app_port);
             let rules: Vec<_> = rules.collect();
@@ -61,9 +61,14 @@ impl DirectCall<'_> {
         }
         let judged = copy.as_ref().map(|exchange| JudgedRequest { exchange, scheme: Scheme::Http });
         let own = plane.identity().id().ok_or_else(|| Error::unavailable("the gateway has no certificate"))?;
-        let call = Call {
+        let call = AuthzCall {
             peer: &own,
-            caller: identify(&view, Credential::Federation(&own), None, Statement { client, ingress: Some(gateways) }),
+            caller: identify(
+                &view,
+                PeerCredential::Federation(&own),
+                None,
+                ForwardedClient { client, ingress: Some(gateways) },
+            ),
             service: &service.name,
             selection: None,
             port: port.port,

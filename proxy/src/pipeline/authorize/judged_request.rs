@@ -2,7 +2,7 @@
 
 use std::borrow::Cow;
 
-use isthmus_model::rules::authentication::Token;
+use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::authorization::HttpRequest;
 use isthmus_model::rules::http::Scheme;
 
@@ -36,7 +36,7 @@ impl HttpRequest for JudgedRequest<'_> {
         if name == "cookie" && fields.len() > 1 { vec![fields.join("; ").into()] } else { fields }
     }
 
-    fn token(&self) -> Option<&Token> {
+    fn token(&self) -> Option<&VerifiedJwt> {
         self.exchange.token.as_deref()
     }
 }

@@ -14,10 +14,10 @@ use isthmus_runtime::delegate_write;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 
 use super::{is_tls, is_token};
-use crate::metrics::{Reason, ReasonLabels};
-use crate::net::socket::{ByteStream, Stream};
+use crate::metrics::FailureReason;
+use crate::net::socket::{BoxedStream, ByteStream};
 use crate::net::tcp::TcpStream;
-use crate::pipeline::authorize::unread::only_http;
+use crate::pipeline::authorize::opaque::http_only_reason;
 use crate::pipeline::context::Connection;
 
 /// Methods that some servers accept without a version (HTTP/0.9). Cache commands such as Redis's `GET` do not match:
@@ -72,13 +72,13 @@ fn is_blank(byte: u8) -> bool {
 }
 
 /// A client's stream that fails if it begins like a request.
-struct Guarded {
-    client: Stream,
+struct GuardedStream {
+    client: BoxedStream,
     /// `None` once it is clear that the bytes are no request.
-    watch: Option<Watch>,
+    watch: Option<GuardState>,
 }
 
-enum Watch {
+enum GuardState {
     /// The first line is a request only if rules or plug-ins apply to the requests of this connection for this port.
     FirstLine(LenientLine, Arc<Connection>, u16),
     /// A lenient server finds a request behind anything. All bytes are searched for [`VERSION`] after a blank, until the
@@ -90,28 +90,31 @@ enum Watch {
 
 /// Wraps `client` so that any byte from it is an error. Used for tunnels to a `port` that another Service declares as
 /// HTTP.
-pub(in crate::pipeline) fn no_bytes(client: Stream, port: u16) -> Stream {
-    Box::new(Guarded { client, watch: Some(Watch::Closed(port)) })
+pub(in crate::pipeline) fn deny_client_bytes(client: BoxedStream, port: u16) -> BoxedStream {
+    Box::new(GuardedStream { client, watch: Some(GuardState::Closed(port)) })
 }
 
 /// Guards the bytes that a client of `connection` sends to `port`.
-pub(in crate::pipeline) fn guard_stream(client: Stream, connection: &Arc<Connection>, port: u16) -> Stream {
-    Box::new(Guarded { client, watch: Some(Watch::FirstLine(LenientLine::default(), connection.clone(), port)) })
+pub(in crate::pipeline) fn guard_stream(client: BoxedStream, connection: &Arc<Connection>, port: u16) -> BoxedStream {
+    Box::new(GuardedStream {
+        client,
+        watch: Some(GuardState::FirstLine(LenientLine::default(), connection.clone(), port)),
+    })
 }
 
 /// Guards a client's own TLS to a port that declares HTTP, whose application trusts the headers that name the caller.
-pub(in crate::pipeline) fn only_tls(client: Stream) -> Stream {
-    Box::new(Guarded { client, watch: Some(Watch::Handshake { matched: 0, is_answered: false }) })
+pub(in crate::pipeline) fn only_tls(client: BoxedStream) -> BoxedStream {
+    Box::new(GuardedStream { client, watch: Some(GuardState::Handshake { matched: 0, is_answered: false }) })
 }
 
-impl Guarded {
+impl GuardedStream {
     fn check_bytes(&mut self, read: &[u8]) -> io::Result<()> {
         let refused = |reason: &str| Err(io::Error::new(io::ErrorKind::PermissionDenied, reason));
         match &mut self.watch {
             None => Ok(()),
-            Some(Watch::Closed(_)) if read.is_empty() => Ok(()),
-            Some(Watch::Closed(port)) => refused(&only_http(*port)),
-            Some(Watch::Handshake { matched, .. }) => {
+            Some(GuardState::Closed(_)) if read.is_empty() => Ok(()),
+            Some(GuardState::Closed(port)) => refused(&http_only_reason(*port)),
+            Some(GuardState::Handshake { matched, .. }) => {
                 for byte in read {
                     let goes_on = *matched > 0 && VERSION[*matched - 1] == byte.to_ascii_lowercase();
                     *matched = if goes_on { *matched + 1 } else { usize::from(is_blank(*byte)) };
@@ -122,14 +125,14 @@ impl Guarded {
                 }
                 Ok(())
             }
-            Some(Watch::FirstLine(line, connection, port)) => {
+            Some(GuardState::FirstLine(line, connection, port)) => {
                 let Some(is_request) = line.scan(read) else { return Ok(()) };
                 // Checked only now, so that a plug-in that was added while the client was silent counts too.
                 if !is_request || !connection.inspects_requests(*port) {
                     self.watch = None;
                     return Ok(());
                 }
-                connection.plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+                connection.plane.metrics().refuse(FailureReason::Policy);
                 refused(
                     "its bytes begin like a request, and requests to this port are checked: declare the port's protocol",
                 )
@@ -138,7 +141,7 @@ impl Guarded {
     }
 }
 
-impl AsyncRead for Guarded {
+impl AsyncRead for GuardedStream {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         let before = buf.filled().len();
         ready!(Pin::new(&mut self.client).poll_read(cx, buf))?;
@@ -146,11 +149,11 @@ impl AsyncRead for Guarded {
     }
 }
 
-impl AsyncWrite for Guarded {
+impl AsyncWrite for GuardedStream {
     delegate_write!(client: poll_flush, poll_shutdown);
 
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {
-        if let Some(Watch::Handshake { is_answered, .. }) = self.watch.as_mut().filter(|_| !buf.is_empty())
+        if let Some(GuardState::Handshake { is_answered, .. }) = self.watch.as_mut().filter(|_| !buf.is_empty())
             && !std::mem::replace(is_answered, true)
             && is_tls(&buf[..1])
         {
@@ -160,7 +163,7 @@ impl AsyncWrite for Guarded {
     }
 }
 
-impl ByteStream for Guarded {
+impl ByteStream for GuardedStream {
     fn socket(&self) -> Option<&TcpStream> {
         self.client.socket()
     }
@@ -176,7 +179,7 @@ mod tests {
 
     use super::super::detect_protocol;
     use super::*;
-    use crate::http::server::Protocol;
+    use crate::http::server::DownstreamProtocol;
 
     fn is_request(bytes: &[u8]) -> Option<bool> {
         LenientLine::default().scan(bytes)
@@ -224,7 +227,7 @@ mod tests {
     proptest! {
         #[test]
         fn every_strict_request_line_is_recognized(text in "(\r\n)?(GET|get|\\*|[a-z]{0,3}) [ -~]{0,20} HTTP/1\\.[01]\r?\n") {
-            prop_assume!(detect_protocol(text.as_bytes()) == Some(Protocol::Http1));
+            prop_assume!(detect_protocol(text.as_bytes()) == Some(DownstreamProtocol::Http1));
             prop_assert_eq!(is_request(text.as_bytes()), Some(true));
         }
     }

@@ -4,13 +4,15 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use http::{HeaderMap, HeaderValue};
-use isthmus_model::decision::caller::{Credential, Statement, identify};
+use isthmus_model::decision::caller::{ForwardedClient, PeerCredential, identify};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::rules::authorization::Caller;
 use isthmus_model::view::{Extent, View};
 
-use super::{ApplicationPort, Exchange, IngressHandshake, LandingSite, LastDestination, Listener, Peer, PeerSession};
+use super::{
+    ApplicationPort, DownstreamPeer, Exchange, InboundTarget, IngressHandshake, LastDestination, Listener, PeerSession,
+};
 use crate::data_plane::DataPlane;
 use crate::http::fields::client_address;
 use crate::http::head::Authority;
@@ -22,7 +24,7 @@ use crate::upstream::private::PrivateUpstream;
 
 /// The destinations that a connection's requests can have.
 #[derive(Clone)]
-pub(crate) enum Scope {
+pub(crate) enum ConnectionScope {
     /// Any service or permitted external host, by the authority of each request.
     Authority,
     /// One port of one service, whatever authority a request has.
@@ -32,7 +34,7 @@ pub(crate) enum Scope {
     /// The ingress routes, with the result of the client's handshake.
     Routes(Arc<IngressHandshake>),
     /// The service for which a data plane opened the session.
-    Session(Arc<PeerSession>, LandingSite),
+    Session(Arc<PeerSession>, InboundTarget),
     /// The application beside this sidecar, called at its own port.
     Application(Arc<ApplicationPort>),
 }
@@ -41,11 +43,11 @@ pub(crate) enum Scope {
 pub(crate) struct Connection {
     pub(crate) plane: DataPlane,
     pub(crate) listener: Arc<Listener>,
-    pub(crate) peer: Peer,
-    pub(crate) scope: Scope,
-    pub(crate) last: LastDestination,
-    pub(crate) counted: LastCount,
-    pub(crate) paired: LastPair,
+    pub(crate) peer: DownstreamPeer,
+    pub(crate) scope: ConnectionScope,
+    pub(crate) last_destination: LastDestination,
+    pub(crate) last_count: LastCount,
+    pub(crate) last_pair: LastPair,
     /// Whether this connection runs inside a CONNECT tunnel. A nested CONNECT is refused.
     pub(crate) is_within_connect: bool,
     /// The instance named by the enclosing CONNECT. It is resolved for each request, because its address may change.
@@ -59,15 +61,15 @@ pub(crate) struct Connection {
 
 impl Connection {
     /// Creates the inner connection of a CONNECT tunnel on this one.
-    pub(crate) fn inner_connection(&self, scope: Scope, permit: Option<Arc<ConnectionPermit>>) -> Self {
+    pub(crate) fn inner_connection(&self, scope: ConnectionScope, permit: Option<Arc<ConnectionPermit>>) -> Self {
         Self {
             plane: self.plane.clone(),
             listener: self.listener.clone(),
             peer: self.peer.clone(),
             scope,
-            last: LastDestination::default(),
-            counted: LastCount::default(),
-            paired: LastPair::default(),
+            last_destination: LastDestination::default(),
+            last_count: LastCount::default(),
+            last_pair: LastPair::default(),
             is_within_connect: true,
             named_instance: None,
             private: PrivateUpstream::default(),
@@ -78,14 +80,14 @@ impl Connection {
 
     /// Returns the verified certificate of a client from outside.
     pub(crate) fn client_certificate(&self) -> Option<&HeaderValue> {
-        if let Scope::Routes(ingress) = &self.scope { ingress.certificate.as_ref() } else { None }
+        if let ConnectionScope::Routes(ingress) = &self.scope { ingress.certificate.as_ref() } else { None }
     }
 
     /// Returns the verified identity of the caller of an inbound connection.
     pub(crate) fn caller(&self) -> Option<&SpiffeId> {
         match (&self.scope, &self.peer) {
-            (Scope::Session(session, _), _) => Some(session.peer.id()),
-            (_, Peer::Istio(_, id)) => Some(id),
+            (ConnectionScope::Session(session, _), _) => Some(session.peer.id()),
+            (_, DownstreamPeer::Istio(_, id)) => Some(id),
             _ => None,
         }
     }
@@ -93,25 +95,31 @@ impl Connection {
     /// Returns the caller of `exchange`, or of opaque bytes, as policies see it.
     pub(crate) fn identify_caller<'a>(&'a self, view: &'a View, exchange: Option<&'a Exchange>) -> Caller<'a> {
         let credential = match (&self.scope, &self.peer) {
-            (Scope::Session(session, _), _) => Credential::Federation(session.peer.id()),
-            (_, Peer::Istio(_, id)) => Credential::Istio(id),
-            _ => Credential::None,
+            (ConnectionScope::Session(session, _), _) => PeerCredential::Federation(session.peer.id()),
+            (_, DownstreamPeer::Istio(_, id)) => PeerCredential::Istio(id),
+            _ => PeerCredential::None,
         };
-        let statement = exchange.map(|exchange| Statement {
+        let statement = exchange.map(|exchange| ForwardedClient {
             client: exchange.client_address.or_else(|| client_of(self, exchange.request.headers())),
             ingress: exchange.ingress.as_ref().map(|objects| objects.to_str().unwrap_or_default()),
         });
-        identify(view, credential, self.peer.other_end(), statement.unwrap_or_default())
+        identify(view, credential, self.peer.remote_address(), statement.unwrap_or_default())
     }
 
     /// Whether this is an outbound or ingress connection, rather than an inbound one.
-    pub(crate) fn is_for_callers(&self) -> bool {
-        matches!(self.scope, Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_))
+    pub(crate) fn is_caller_side(&self) -> bool {
+        matches!(
+            self.scope,
+            ConnectionScope::Authority
+                | ConnectionScope::Redirected(_)
+                | ConnectionScope::Port(..)
+                | ConnectionScope::Routes(_)
+        )
     }
 
     /// Reports to the gateway that this client calls the workload in plaintext.
     pub(crate) fn note_plaintext(&self) {
-        if let Some(client) = self.peer.address() {
+        if let Some(client) = self.peer.unauthenticated_address() {
             self.plane.note_plaintext(client);
         }
     }
@@ -129,5 +137,5 @@ impl Connection {
 /// The address of an unauthenticated client, also behind trusted proxies.
 pub(crate) fn client_of(connection: &Connection, headers: &HeaderMap) -> Option<IpAddr> {
     let trusts = |proxy| connection.listener.trusts_proxy(proxy);
-    connection.peer.address().map(|peer| client_address(headers, peer, trusts))
+    connection.peer.unauthenticated_address().map(|peer| client_address(headers, peer, trusts))
 }

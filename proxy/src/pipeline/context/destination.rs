@@ -24,13 +24,13 @@ impl ServiceDestination {
     /// Restricts the destination to `extent`.
     pub(crate) fn for_extent(self, extent: Extent) -> Self {
         let service = self.service.for_extent(extent);
-        let port = if service.contested_ports.is_empty() { None } else { service.called_port(self.port.port) };
+        let port = if service.contested_ports.is_empty() { None } else { service.port_for_caller(self.port.port) };
         Self { port: port.unwrap_or(self.port), service, extent, ..self }
     }
 
     /// Restricts a rule's backend to the local cluster if its service is not exported, or if `called` shows a call to a
     /// ClusterIP.
-    pub(crate) fn kept_within(self, called: Extent) -> Self {
+    pub(crate) fn restrict_if_local(self, called: Extent) -> Self {
         if self.service.is_local_backend(called) { self.for_extent(Extent::Cluster) } else { self }
     }
 
@@ -53,7 +53,7 @@ impl ServiceDestination {
         if Arc::ptr_eq(&present, &self.service) {
             return None;
         }
-        Some(Self { port: present.called_port(self.port.port)?, service: present, ..self.clone() })
+        Some(Self { port: present.port_for_caller(self.port.port)?, service: present, ..self.clone() })
     }
 }
 

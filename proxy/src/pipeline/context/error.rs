@@ -86,7 +86,7 @@ impl Error {
     }
 
     /// A rate limit is reached, and admits requests again after `wait`.
-    pub(crate) fn over_limit(wait: Duration) -> Self {
+    pub(crate) fn rate_limited(wait: Duration) -> Self {
         let retry_after = Some(wait.as_secs() + u64::from(wait.subsec_nanos() > 0));
         Self { retry_after, ..Self::new(StatusCode::TOO_MANY_REQUESTS, "a rate limit of the route is reached") }
     }
@@ -101,7 +101,7 @@ impl Error {
     }
 
     /// Hides the internal cause from an external client.
-    pub(crate) fn for_public(self) -> Self {
+    pub(crate) fn redacted(self) -> Self {
         tracing::debug!(status = %self.status, reason = %self.reason, "a request from outside was not served");
         let reason = self.status.canonical_reason().unwrap_or("not served").to_lowercase();
         Self { reason: reason.into(), ..self }

@@ -5,17 +5,17 @@ use std::sync::Arc;
 
 use http::header::{CONTENT_TYPE, HOST};
 use http::{HeaderMap, HeaderValue, Request, Uri, uri};
-use isthmus_model::rules::authentication::Token;
+use isthmus_model::rules::authentication::VerifiedJwt;
 use isthmus_model::rules::authorization::Audited;
 use isthmus_model::rules::http::Scheme;
 
-use super::{Connection, Extensions, Peer, Scope};
-use crate::http::Received;
+use super::{Connection, ConnectionScope, DownstreamPeer, Extensions};
+use crate::http::RequestBody;
 use crate::http::fields::{CLIENT_CERTIFICATE, client_certificate, set_forwarded_fields};
 use crate::http::head::{Authority, BadRequest};
 use crate::http::upgrade::PendingUpgrade;
 use crate::net::limits::ConnectionPermit;
-use crate::observe::trace::{Position, Trace};
+use crate::observe::trace::{SpanPosition, Trace};
 
 /// The headers that Istio sidecars exchange with each other. Applications do not get them.
 const ISTIO_METADATA: [&str; 3] = ["x-envoy-peer-metadata", "x-envoy-peer-metadata-id", "x-envoy-decorator-operation"];
@@ -23,7 +23,7 @@ const ISTIO_METADATA: [&str; 3] = ["x-envoy-peer-metadata", "x-envoy-peer-metada
 /// A request, with the state that the stages attach to it.
 pub(crate) struct Exchange {
     /// The request. `Host` has the authority as the client wrote it, in any version and form; HTTP/1.0 may have none.
-    pub(crate) request: Request<Received>,
+    pub(crate) request: Request<RequestBody>,
     pub(crate) is_connect: bool,
     /// See [`PeerFields::is_tls`].
     pub(crate) is_tls: bool,
@@ -38,9 +38,9 @@ pub(crate) struct Exchange {
     /// Whether the client speaks HTTP/2, so that the application may too.
     pub(crate) prefers_http2: bool,
     /// The headers for mirrored requests, if they differ from the request's.
-    pub(crate) headers_of_copies: Option<Box<HeaderMap>>,
+    pub(crate) mirror_headers: Option<Box<HeaderMap>>,
     /// The claims of the request's JWT, if it has a valid one.
-    pub(crate) token: Option<Box<Token>>,
+    pub(crate) token: Option<Box<VerifiedJwt>>,
     /// The original client's address, as claimed by the caller. [`Connection::identify_caller`] decides whether to
     /// trust it.
     pub(crate) client_address: Option<IpAddr>,
@@ -60,7 +60,7 @@ pub(crate) struct Exchange {
 
 impl Exchange {
     /// Wraps a request that is still to be read.
-    pub(crate) fn new(request: Request<Received>) -> Self {
+    pub(crate) fn new(request: Request<RequestBody>) -> Self {
         Self {
             request,
             is_connect: false,
@@ -70,7 +70,7 @@ impl Exchange {
             is_private: false,
             is_counted: false,
             prefers_http2: false,
-            headers_of_copies: None,
+            mirror_headers: None,
             token: None,
             client_address: None,
             ingress: None,
@@ -85,8 +85,8 @@ impl Exchange {
     /// Starts this data plane's span, if the trace is sampled. The ingress ignores the client's sampling decision.
     pub(crate) fn start_span(&mut self, connection: &Connection) {
         if !self.is_connect {
-            let (plane, trusts) = (&connection.plane, !matches!(connection.scope, Scope::Routes(_)));
-            let side = Position { is_client: connection.is_for_callers(), trusts_sampling: trusts };
+            let (plane, trusts) = (&connection.plane, !matches!(connection.scope, ConnectionScope::Routes(_)));
+            let side = SpanPosition { is_client: connection.is_caller_side(), trusts_sampling: trusts };
             self.trace = plane.telemetry().trace(self.request.headers_mut(), side, || plane.balancer().random());
         }
     }
@@ -95,13 +95,17 @@ impl Exchange {
     /// because it may have received them from an edge proxy. For clients without a sidecar they are replaced, as Envoy
     /// does at the edge.
     pub(crate) fn write_caller_headers(&mut self, connection: &Connection) {
-        if self.certificate.is_some() && !connection.identify_caller(&connection.plane.view(), Some(self)).is_believed {
+        if self.certificate.is_some()
+            && !connection.identify_caller(&connection.plane.view(), Some(self)).is_trusted_forwarder
+        {
             self.certificate = None;
         }
         let headers = self.request.headers_mut();
         let caller = match (&connection.scope, &connection.peer) {
-            (Scope::Session(session, _), _) => Some(session.client_certificate(&connection.plane)),
-            (_, Peer::Istio(_, id)) => Some(client_certificate(connection.plane.identity().id().as_ref(), id)),
+            (ConnectionScope::Session(session, _), _) => Some(session.client_certificate(&connection.plane)),
+            (_, DownstreamPeer::Istio(_, id)) => {
+                Some(client_certificate(connection.plane.identity().id().as_ref(), id))
+            }
             _ => None,
         };
         if let Some(caller) = caller {
@@ -113,9 +117,9 @@ impl Exchange {
             headers.insert(CLIENT_CERTIFICATE, certificate.clone());
         }
         match &connection.peer {
-            Peer::OwnWorkload | Peer::Mesh(_) => {}
-            Peer::Istio(..) => ISTIO_METADATA.iter().for_each(|name| drop(headers.remove(*name))),
-            Peer::Address(from) => {
+            DownstreamPeer::OwnWorkload | DownstreamPeer::Mesh(_) => {}
+            DownstreamPeer::Istio(..) => ISTIO_METADATA.iter().for_each(|name| drop(headers.remove(*name))),
+            DownstreamPeer::Address(from) => {
                 let listener = &connection.listener;
                 set_forwarded_fields(headers, *from, listener.scheme(), listener.trusts_proxy(*from));
             }

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use http::{HeaderValue, StatusCode};
 use isthmus_identity::IngressTls;
-use isthmus_model::rules::http::{Routes, Scheme};
+use isthmus_model::rules::http::{RouteTable, Scheme};
 use isthmus_model::view::{ChainTls, FilterChain, IngressPortName, View};
 use parking_lot::RwLock;
 use prometheus_client::metrics::gauge::Gauge;
@@ -13,11 +13,11 @@ use prometheus_client::metrics::gauge::Gauge;
 use super::Error;
 use crate::data_plane::DataPlane;
 use crate::metrics::Direction;
-use crate::net::limits::{ConnectionLimit, Limits};
+use crate::net::limits::{ConnectionLimit, ListenerLimits};
 
 /// The source of an ingress listener's protocol, certificates and routes.
 #[derive(Clone, Debug)]
-pub enum Security {
+pub enum IngressSecurity {
     /// The ingress of `gateway.yaml`, over TLS.
     Tls {
         /// For clients, which have to ask for the name of a certificate.
@@ -55,12 +55,12 @@ impl GatewayPorts {
     pub fn new(plane: &DataPlane) -> Self {
         Self {
             connections: ConnectionLimit::with_gauge(
-                Limits::for_ingress(plane.client_limits()).for_all_gateways(),
+                ListenerLimits::for_ingress(plane.client_limits()).for_all_gateways(),
                 Direction::Ingress,
                 plane.metrics(),
             ),
             requests: ConnectionLimit::new(
-                Limits::ingress_requests(plane.client_limits()).for_all_gateways(),
+                ListenerLimits::ingress_requests(plane.client_limits()).for_all_gateways(),
                 Gauge::default(),
             ),
             certificates: RwLock::default(),
@@ -92,7 +92,7 @@ pub(crate) struct IngressHandshake {
     pub(crate) certificate: Option<HeaderValue>,
 }
 
-impl Security {
+impl IngressSecurity {
     pub(crate) fn scheme(&self) -> Scheme {
         match self {
             Self::Tls { .. } | Self::Gateway { is_tls: true, .. } => Scheme::Https,
@@ -105,7 +105,12 @@ impl Security {
     /// # Errors
     /// 421 if the host needs a new handshake: it has a different certificate or listener, or the client validation
     /// settings changed.
-    pub(crate) fn routes_for_host(&self, view: &View, ingress: &IngressHandshake, host: &str) -> Result<Routes, Error> {
+    pub(crate) fn routes_for_host(
+        &self,
+        view: &View,
+        ingress: &IngressHandshake,
+        host: &str,
+    ) -> Result<RouteTable, Error> {
         let (is_covered, routes) = match self {
             Self::None => (true, view.routes.clone()),
             Self::Tls { tls, .. } => {
@@ -114,7 +119,7 @@ impl Security {
             }
             Self::Gateway { port, .. } => {
                 let Some(chain) = view.ingress_ports.get(port).and_then(|port| port.chain_for_host(host)) else {
-                    return Ok(Routes::default());
+                    return Ok(RouteTable::default());
                 };
                 let is_same =
                     |(name, tls): &(Arc<str>, Arc<ChainTls>)| *name == chain.name && tls.clients == chain.tls.clients;

@@ -16,17 +16,17 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::metrics::histogram::Histogram;
 use tokio_rustls::TlsAcceptor;
 
-use super::{ClientSources, Error, Peer, Security, Workload};
+use super::{ClientSources, DownstreamPeer, Error, IngressSecurity, Workload};
 use crate::agent::ANSWER_WITHIN;
 use crate::data_plane::DataPlane;
 use crate::http::h2::signals::MOVE_ALPN;
 use crate::lifecycle::drain::SessionDrain;
-use crate::lifecycle::moves::Offers;
+use crate::lifecycle::moves::MoveOffers;
 use crate::metrics::{Direction, DirectionLabels};
 use crate::net::copy::IDLE_MAX;
-use crate::net::limits::{ConnectionLimit, ConnectionPermit, Limits};
+use crate::net::limits::{ConnectionLimit, ConnectionPermit, ListenerLimits};
+use crate::net::original_source::OriginalSourceConnector;
 use crate::net::preface::LoadBalancers;
-use crate::net::source::CallerAddresses;
 use crate::upstream::passthrough::Passthrough;
 
 /// How long a workload or a client without a sidecar may leave its response unread: Envoy's stream idle timeout.
@@ -49,7 +49,7 @@ pub enum OutboundPolicy {
 }
 
 impl OutboundPolicy {
-    fn restricts(self, view: &View) -> bool {
+    fn is_registry_only(self, view: &View) -> bool {
         self == Self::RegistryOnly || view.egress.as_ref().is_some_and(|egress| egress.registry_only)
     }
 
@@ -62,7 +62,7 @@ impl OutboundPolicy {
         port: u16,
     ) -> Result<(), Error> {
         let view = plane.view();
-        let Some(egress) = view.egress.as_ref().filter(|_| self.restricts(&view)) else { return Ok(()) };
+        let Some(egress) = view.egress.as_ref().filter(|_| self.is_registry_only(&view)) else { return Ok(()) };
         let (own, hosts) = (plane.identity().id(), hosts());
         let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
         if hosts.iter().any(|host| egress.lists(own, namespace, host, port)) {
@@ -79,7 +79,7 @@ impl OutboundPolicy {
 
 /// The purpose of a listener's connections.
 #[derive(Clone, Debug)]
-pub enum Role {
+pub enum ListenerRole {
     /// Any service of the federation, for the workload beside it: by original destination, or as a forward proxy.
     Outbound {
         /// The clients that may call with the workload's identity.
@@ -109,7 +109,7 @@ pub enum Role {
     /// The ingress: external clients, whose traffic follows the Gateways' routes.
     Ingress {
         /// The source of its protocol, certificates and routes.
-        security: Security,
+        security: IngressSecurity,
         /// The load balancers in front of the listener.
         load_balancers: Arc<LoadBalancers>,
         /// The idle timeout of a request and its response.
@@ -117,7 +117,7 @@ pub enum Role {
     },
 }
 
-impl Role {
+impl ListenerRole {
     pub(crate) fn direction(&self) -> Direction {
         match self {
             Self::Outbound { .. } | Self::ForwardProxy { .. } | Self::Service { .. } => Direction::Outbound,
@@ -126,7 +126,7 @@ impl Role {
         }
     }
 
-    pub(crate) fn security(&self) -> Option<&Security> {
+    pub(crate) fn security(&self) -> Option<&IngressSecurity> {
         if let Self::Ingress { security, .. } = self { Some(security) } else { None }
     }
 
@@ -154,7 +154,7 @@ impl Role {
 
 /// A listener, as its connections see it.
 pub(crate) struct Listener {
-    pub(crate) role: Role,
+    pub(crate) role: ListenerRole,
     port: u16,
     trusted_proxies: Vec<IpNet>,
     pub(crate) tls: Option<TlsAcceptor>,
@@ -166,19 +166,19 @@ pub(crate) struct Listener {
     /// The services that the sidecar's workload has left.
     pub(crate) drain: SessionDrain,
     /// The sessions that may move to another connection at present.
-    pub(crate) offers: Offers,
-    pub(crate) callers: CallerAddresses,
+    pub(crate) offers: MoveOffers,
+    pub(crate) callers: OriginalSourceConnector,
     /// Time from a request to its response headers.
     pub(crate) latency: Histogram,
 }
 
 impl Listener {
-    pub(crate) fn new(plane: &DataPlane, role: Role, trusted_proxies: Vec<IpNet>, port: u16) -> Self {
-        let is_inbound = matches!(role, Role::Inbound(_));
+    pub(crate) fn new(plane: &DataPlane, role: ListenerRole, trusted_proxies: Vec<IpNet>, port: u16) -> Self {
+        let is_inbound = matches!(role, ListenerRole::Inbound(_));
         let tls = is_inbound.then(|| plane.identity().server_config(ClientAuth::Required, &[b"h2", MOVE_ALPN]));
         let requests = role.security().map(|security| match security {
-            Security::Gateway { shared, port, .. } => shared.requests.for_gateway(port.gateway.as_ref()),
-            _ => ConnectionLimit::new(Limits::ingress_requests(plane.client_limits()), Gauge::default()),
+            IngressSecurity::Gateway { shared, port, .. } => shared.requests.for_gateway(port.gateway.as_ref()),
+            _ => ConnectionLimit::new(ListenerLimits::ingress_requests(plane.client_limits()), Gauge::default()),
         });
         let (tls, passthrough, drain) = (tls.map(TlsAcceptor::from), Passthrough::default(), SessionDrain::default());
         let latency = plane.metrics().latency.get_or_create(&DirectionLabels { direction: role.direction() }).clone();
@@ -197,30 +197,30 @@ impl Listener {
     /// The stream idle timeout. Only the ingress has one: as in Istio, streams within the mesh may be idle for hours.
     pub(crate) fn idle_timeout(&self) -> Option<Duration> {
         match &self.role {
-            Role::Ingress { idle_timeout, .. } => Some(*idle_timeout),
+            ListenerRole::Ingress { idle_timeout, .. } => Some(*idle_timeout),
             _ => None,
         }
     }
 
     /// Returns the idle timeout of opaque TCP connections. Only the ingress has one: within the mesh, TCP keepalive
     /// detects dead connections.
-    pub(crate) fn bytes_idle_max(&self) -> Option<Duration> {
-        matches!(self.role, Role::Ingress { .. }).then_some(IDLE_MAX)
+    pub(crate) fn tcp_idle_timeout(&self) -> Option<Duration> {
+        matches!(self.role, ListenerRole::Ingress { .. }).then_some(IDLE_MAX)
     }
 
     /// The scheme that its clients use.
     pub(crate) fn scheme(&self) -> Scheme {
-        self.role.security().map_or(Scheme::Http, Security::scheme)
+        self.role.security().map_or(Scheme::Http, IngressSecurity::scheme)
     }
 
     /// Whether the listener's clients may call only services and listed hosts. A `Sidecar` object can add this
     /// restriction, but not lift it.
     pub(crate) fn is_restricted(&self, view: &View) -> bool {
-        self.outbound_policy().restricts(view)
+        self.outbound_policy().is_registry_only(view)
     }
 
     pub(crate) fn outbound_policy(&self) -> OutboundPolicy {
-        if let Role::Outbound { policy, .. } = self.role { policy } else { OutboundPolicy::RegistryOnly }
+        if let ListenerRole::Outbound { policy, .. } = self.role { policy } else { OutboundPolicy::RegistryOnly }
     }
 
     /// Whether to trust the `X-Forwarded-*` fields from a proxy at `address`.
@@ -229,8 +229,8 @@ impl Listener {
     }
 
     /// Takes a permit for an external request, if those are limited.
-    pub(crate) fn request_permit(&self, peer: &Peer) -> Result<Option<Arc<ConnectionPermit>>, Error> {
-        let (Some(requests), Peer::Address(source)) = (&self.requests, peer) else { return Ok(None) };
+    pub(crate) fn request_permit(&self, peer: &DownstreamPeer) -> Result<Option<Arc<ConnectionPermit>>, Error> {
+        let (Some(requests), DownstreamPeer::Address(source)) = (&self.requests, peer) else { return Ok(None) };
         let permit = requests.try_admit(*source);
         permit.map(|permit| Some(Arc::new(permit))).map_err(|_| Error::too_many_requests())
     }

@@ -18,12 +18,12 @@ use isthmus_model::service::selection::Selection;
 use tokio_rustls::rustls::ServerConnection;
 use tokio_util::sync::CancellationToken;
 
-use super::LandingSite;
+use super::InboundTarget;
 use crate::data_plane::DataPlane;
 use crate::http::fields::client_certificate;
-use crate::metrics::Reason;
+use crate::metrics::FailureReason;
 use crate::net::tcp::TcpStream;
-use crate::observe::pairs::{Called, End, Pair, Protocol};
+use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
 use crate::observe::peer::SessionPair;
 
 /// The minimum lifetime of a session whose peer's certificate is about to expire, so that slight clock skew does not
@@ -94,7 +94,7 @@ fn is_own(peer: SocketAddr) -> bool {
 
 /// The other end of a connection.
 #[derive(Clone, Debug)]
-pub(crate) enum Peer {
+pub(crate) enum DownstreamPeer {
     /// The workload beside this sidecar.
     OwnWorkload,
     /// A workload or gateway of the federation, whose identity is in its [`PeerSession`]. The address is that of the
@@ -106,9 +106,9 @@ pub(crate) enum Peer {
     Address(IpAddr),
 }
 
-impl Peer {
+impl DownstreamPeer {
     /// The address of the connection's other end; `None` for the sidecar's own workload.
-    pub(crate) fn other_end(&self) -> Option<IpAddr> {
+    pub(crate) fn remote_address(&self) -> Option<IpAddr> {
         match self {
             Self::Mesh(address) | Self::Istio(address, _) | Self::Address(address) => Some(*address),
             Self::OwnWorkload => None,
@@ -116,7 +116,7 @@ impl Peer {
     }
 
     /// The address of an unauthenticated client.
-    pub(crate) fn address(&self) -> Option<IpAddr> {
+    pub(crate) fn unauthenticated_address(&self) -> Option<IpAddr> {
         match self {
             Self::Address(address) => Some(*address),
             Self::OwnWorkload | Self::Mesh(_) | Self::Istio(..) => None,
@@ -126,7 +126,7 @@ impl Peer {
 
 /// Why a session is refused.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SessionError {
+pub(crate) enum SessionRefusal {
     #[error("the peer does not speak HTTP/2 inside TLS")]
     NotHttp2,
     #[error("the peer's certificate is not of this federation's current roots")]
@@ -135,11 +135,11 @@ pub(crate) enum SessionError {
     Misdirected(String),
 }
 
-impl SessionError {
-    pub(crate) fn reason(&self) -> Reason {
+impl SessionRefusal {
+    pub(crate) fn reason(&self) -> FailureReason {
         match self {
-            Self::NotHttp2 => Reason::Tls,
-            Self::NoIdentity | Self::Misdirected(_) => Reason::Identity,
+            Self::NotHttp2 => FailureReason::Tls,
+            Self::NoIdentity | Self::Misdirected(_) => FailureReason::Identity,
         }
     }
 }
@@ -147,7 +147,7 @@ impl SessionError {
 /// An authenticated session of another data plane.
 pub(crate) struct PeerSession {
     /// The peer's identity, which is verified again whenever the roots of trust change.
-    pub(crate) peer: Arc<isthmus_identity::Peer>,
+    pub(crate) peer: Arc<isthmus_identity::TlsPeer>,
     /// The service named by the SNI: the only one that the session may call.
     pub(crate) service: ServiceName,
     /// The global name of that service, with which each request's host is compared.
@@ -163,14 +163,14 @@ pub(crate) struct PeerSession {
 
 impl PeerSession {
     /// Reads the peer and the service from an accepted TLS connection.
-    pub(crate) fn authenticate(plane: &DataPlane, tls: &ServerConnection) -> Result<Self, SessionError> {
+    pub(crate) fn authenticate(plane: &DataPlane, tls: &ServerConnection) -> Result<Self, SessionRefusal> {
         if tls.alpn_protocol() != Some(b"h2") {
-            return Err(SessionError::NotHttp2);
+            return Err(SessionRefusal::NotHttp2);
         }
-        let peer = plane.identity().peer(tls).map(Arc::new).ok_or(SessionError::NoIdentity)?;
+        let peer = plane.identity().peer(tls).map(Arc::new).ok_or(SessionRefusal::NoIdentity)?;
         let sni = tls.server_name().unwrap_or_default();
         let own = plane.view().site.trust_domain();
-        let (service, label) = own.service_of_sni(sni).ok_or_else(|| SessionError::Misdirected(sni.to_owned()))?;
+        let (service, label) = own.service_of_sni(sni).ok_or_else(|| SessionRefusal::Misdirected(sni.to_owned()))?;
         let selection = label.map(Selection::from);
         let (client_certificate, expired) = (OnceLock::new(), CancellationToken::new());
         let (host, last_pair) = (service.host(), SessionPair::default());
@@ -192,13 +192,14 @@ impl PeerSession {
     pub(crate) fn workload_pair(
         &self,
         plane: &DataPlane,
-        site: LandingSite,
+        site: InboundTarget,
         description: Option<HeaderValue>,
-        protocol: Protocol,
+        protocol: CallProtocol,
     ) -> Arc<Pair> {
-        let stands_in = matches!(site, LandingSite::Gateway);
+        let stands_in = matches!(site, InboundTarget::Gateway);
         let find = |description: Option<&_>| {
-            let (called, caller) = (Called::Service(self.service.clone()), End::of_peer(self.peer.id(), description));
+            let (called, caller) =
+                (CalledDestination::Service(self.service.clone()), PairEnd::of_peer(self.peer.id(), description));
             plane.observer().incoming(protocol, called, caller, stands_in)
         };
         self.last_pair.get(description, protocol, find)

@@ -13,16 +13,16 @@ use isthmus_model::view::Extent;
 use isthmus_wire::observe::Cause;
 use tokio::time::Instant;
 
-use super::{Connection, DENIED, Exchange, Scope, ServiceDestination, is_grpc};
+use super::{Connection, ConnectionScope, DENIED, Exchange, ServiceDestination, is_grpc};
 use crate::http::upgrade::is_connect;
-use crate::http::{Body, Received};
-use crate::observe::examples::Call;
+use crate::http::{Body, RequestBody};
+use crate::observe::examples::ClientCall;
 use crate::observe::flow::{ConnectionEnds, Length, NONE};
-use crate::observe::pairs::{Called, End, Pair, Protocol};
+use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
 use crate::observe::trace::SpanId;
 
 /// The facts that the stages record about a request.
-pub(crate) struct Record {
+pub(crate) struct RequestRecord {
     pub(crate) connection: Arc<Connection>,
     pub(crate) started: Instant,
     /// The HTTP version that the client speaks.
@@ -34,11 +34,11 @@ pub(crate) struct Record {
     pub(crate) is_connect: bool,
     pub(crate) is_head: bool,
     pub(crate) received: Length,
-    pub(crate) service: Called,
+    pub(crate) service: CalledDestination,
     /// The port that was called.
     pub(crate) port: u16,
     /// The upstream of an outbound request, or the caller of an inbound request.
-    pub(crate) other: OtherEnd,
+    pub(crate) other: RequestPeer,
     /// The response flag for a response that did not come from an [`Error`](super::Error), such as an authorizer's denial.
     pub(crate) flag: &'static str,
     /// Whether the response accepts a protocol upgrade.
@@ -50,7 +50,7 @@ pub(crate) struct Record {
 
 /// The peer of a request: its upstream if outbound, or its caller if inbound.
 #[derive(Default)]
-pub(crate) struct OtherEnd {
+pub(crate) struct RequestPeer {
     pub(crate) cluster: Option<ClusterName>,
     /// The workload pair that the request is counted in, if the other end is a data plane.
     pub(crate) pair: Option<Arc<Pair>>,
@@ -60,10 +60,10 @@ pub(crate) struct OtherEnd {
     /// The span of the last attempt, if there were several.
     pub(crate) span: Option<(SpanId, SystemTime)>,
     /// The step at which the last attempt failed.
-    pub(crate) failed_at: Cause,
+    pub(crate) failed_step: Cause,
 }
 
-impl OtherEnd {
+impl RequestPeer {
     /// Notes an attempt at `upstream`, which is in `cluster`.
     pub(crate) fn record_attempt(&mut self, cluster: &ClusterName, upstream: &UpstreamKey) {
         (self.cluster, self.pair, self.upstream) = (Some(cluster.clone()), None, Some(upstream.address()));
@@ -71,7 +71,12 @@ impl OtherEnd {
     }
 
     /// Notes the end of an attempt, which need not be the one that began last.
-    pub(crate) fn record_end(&mut self, cluster: &ClusterName, upstream: &UpstreamKey, pair: Option<Arc<Pair>>) {
+    pub(crate) fn record_attempt_end(
+        &mut self,
+        cluster: &ClusterName,
+        upstream: &UpstreamKey,
+        pair: Option<Arc<Pair>>,
+    ) {
         if self.cluster.as_ref() != Some(cluster) {
             self.cluster = Some(cluster.clone());
         }
@@ -81,8 +86,8 @@ impl OtherEnd {
 
 impl Connection {
     /// Returns the source labels for the metrics of a client that calls the application's port directly.
-    pub(crate) fn calling_end(&self) -> End {
-        self.caller().map(|caller| End::of_peer(caller, None)).unwrap_or_default()
+    pub(crate) fn caller_labels(&self) -> PairEnd {
+        self.caller().map(|caller| PairEnd::of_peer(caller, None)).unwrap_or_default()
     }
 
     /// Records an example of the calls to `destination`: the request in `exchange`, or a TCP connection if that is
@@ -95,8 +100,8 @@ impl Connection {
         let (method, path) =
             exchange.map_or(("GET", "/"), |one| (one.request.method().as_str(), one.request.uri().path()));
         let ingress = exchange.and_then(|exchange| exchange.ingress.as_ref());
-        let client = self.peer.address().filter(|_| ingress.is_none());
-        let call = Call { service, port: port.port, extent: *extent, client, ingress, method, path };
+        let client = self.peer.unauthenticated_address().filter(|_| ingress.is_none());
+        let call = ClientCall { service, port: port.port, extent: *extent, client, ingress, method, path };
         self.plane.observer().examples.record(call, now);
     }
 
@@ -105,15 +110,15 @@ impl Connection {
         ConnectionEnds {
             pair,
             telemetry: self.plane.telemetry().clone(),
-            client: self.peer.other_end(),
+            client: self.peer.remote_address(),
             upstream,
             port,
         }
     }
 }
 
-impl Record {
-    pub(crate) fn new(connection: Arc<Connection>, request: &mut Request<Received>) -> Self {
+impl RequestRecord {
+    pub(crate) fn new(connection: Arc<Connection>, request: &mut Request<RequestBody>) -> Self {
         let is_connect = is_connect(request);
         Self {
             connection,
@@ -124,9 +129,9 @@ impl Record {
             is_connect,
             is_head: request.method() == Method::HEAD,
             received: request.body_mut().length(),
-            service: Called::default(),
+            service: CalledDestination::default(),
             port: 0,
-            other: OtherEnd::default(),
+            other: RequestPeer::default(),
             flag: NONE,
             is_upgraded: false,
             is_finished: false,
@@ -136,7 +141,7 @@ impl Record {
 
     /// Records the called service and port.
     pub(crate) fn set_service(&mut self, service: &ServiceName, port: u16) {
-        (self.service, self.port) = (Called::Service(service.clone()), port);
+        (self.service, self.port) = (CalledDestination::Service(service.clone()), port);
     }
 
     /// Records the address of the application that gets the request.
@@ -147,26 +152,29 @@ impl Record {
     /// Returns a future that completes when the local instance that responded [leaves its
     /// service](crate::data_plane::DataPlane::departure).
     pub(crate) fn departure(&self) -> Option<BoxFuture<'static, ()>> {
-        let (Called::Service(service), plane) = (&self.service, &self.connection.plane) else { return None };
-        let is_landing = matches!(self.connection.scope, Scope::Session(..) | Scope::Application(_));
+        let (CalledDestination::Service(service), plane) = (&self.service, &self.connection.plane) else { return None };
+        let is_landing =
+            matches!(self.connection.scope, ConnectionScope::Session(..) | ConnectionScope::Application(_));
         let is_local = is_landing || self.other.cluster.as_ref() == Some(&plane.view().site.cluster);
         let is_balanced = matches!(
             self.connection.scope,
-            Scope::Authority | Scope::Routes(_) | Scope::Port(.., Extent::Cluster | Extent::Clusterset)
+            ConnectionScope::Authority
+                | ConnectionScope::Routes(_)
+                | ConnectionScope::Port(.., Extent::Cluster | Extent::Clusterset)
         );
-        plane.departure(service, self.other.upstream.filter(|_| is_local)?.ip(), is_balanced)
+        plane.wait_for_instance_departure(service, self.other.upstream.filter(|_| is_local)?.ip(), is_balanced)
     }
 
     /// Records the called external host, by its name in the ServiceEntry if it has one.
     pub(crate) fn set_external(&mut self, name: Option<Arc<str>>, port: u16) {
-        (self.service, self.port) = (name.map_or(Called::Passthrough, Called::External), port);
+        (self.service, self.port) = (name.map_or(CalledDestination::Passthrough, CalledDestination::External), port);
     }
 
-    pub(crate) fn protocol(&self) -> Protocol {
+    pub(crate) fn protocol(&self) -> CallProtocol {
         match self.is_grpc {
-            _ if self.is_connect => Protocol::Tcp,
-            true => Protocol::Grpc,
-            false => Protocol::Http,
+            _ if self.is_connect => CallProtocol::Tcp,
+            true => CallProtocol::Grpc,
+            false => CallProtocol::Http,
         }
     }
 
@@ -177,16 +185,19 @@ impl Record {
         }
         let observer = self.connection.plane.observer();
         match &self.connection.scope {
-            Scope::Session(session, site) => {
+            ConnectionScope::Session(session, site) => {
                 session.workload_pair(&self.connection.plane, *site, None, self.protocol())
             }
-            Scope::Application(_) => {
-                observer.incoming(self.protocol(), self.service.clone(), self.connection.calling_end(), false)
+            ConnectionScope::Application(_) => {
+                observer.incoming(self.protocol(), self.service.clone(), self.connection.caller_labels(), false)
             }
-            Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => {
-                let destination = End { cluster: self.other.cluster.clone(), ..End::default() };
+            ConnectionScope::Authority
+            | ConnectionScope::Redirected(_)
+            | ConnectionScope::Port(..)
+            | ConnectionScope::Routes(_) => {
+                let destination = PairEnd { cluster: self.other.cluster.clone(), ..PairEnd::default() };
                 let find = || observer.outgoing(self.protocol(), self.service.clone(), destination.clone());
-                self.connection.paired.get(self.protocol(), &self.service, &destination, find)
+                self.connection.last_pair.get(self.protocol(), &self.service, &destination, find)
             }
         }
     }

@@ -54,14 +54,14 @@ impl Workload {
 
     /// Whether plaintext clients may reach `port`. If the application listens on loopback only, the port must be a
     /// service's (`is_known`); otherwise the sidecar would expose private ports to the network.
-    pub(crate) fn takes_plaintext(&self, port: u16, is_known: bool) -> bool {
+    pub(crate) fn allows_plaintext(&self, port: u16, is_known: bool) -> bool {
         !self.own_ports.contains(&port) && (is_known || self.application == self.address)
     }
 }
 
 /// The destination of a session's requests.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum LandingSite {
+pub enum InboundTarget {
     /// The sidecar's workload.
     Workload(Workload),
     /// Any ready instance of the own cluster that has no sidecar.

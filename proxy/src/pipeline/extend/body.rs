@@ -13,11 +13,11 @@ use isthmus_wire::plugin::from_plugin::Message;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
 use isthmus_wire::plugin::{Change, Part, Passed, Reply};
 
-use super::head::Changes;
+use super::head::PluginMutations;
 use super::{head, plugin_error};
-use crate::http::body::{BodyError, Incoming, Made};
-use crate::http::{Body, Interims, Received};
-use crate::pipeline::context::{Error, Visit};
+use crate::http::body::{BodyError, IncomingBody, Made};
+use crate::http::{Body, Interims, RequestBody};
+use crate::pipeline::context::{Error, PluginStreamState};
 use crate::plugins::link::Inbox;
 
 /// The maximum number of body bytes that a plug-in may hold back.
@@ -25,7 +25,7 @@ use crate::plugins::link::Inbox;
 const HELD_MAX: usize = 1024 * 1024;
 
 /// The reason that a plug-in stops a message.
-pub(super) enum Fault {
+pub(super) enum PluginAbort {
     /// The plug-in sends this response.
     Reply(Reply),
     Failed(String),
@@ -35,18 +35,18 @@ pub(super) enum Fault {
 }
 
 /// Returns the data that the plug-in's message releases.
-fn released_data(decision: Option<Message>) -> Result<Passed, Fault> {
+fn released_data(decision: Option<Message>) -> Result<Passed, PluginAbort> {
     match decision {
         Some(Message::Passed(passed)) => Ok(passed),
-        Some(Message::Reply(reply)) => Err(Fault::Reply(reply)),
-        Some(Message::Failed(reason)) => Err(Fault::Failed(reason)),
-        _ => Err(Fault::Failed("its process ended".to_owned())),
+        Some(Message::Reply(reply)) => Err(PluginAbort::Reply(reply)),
+        Some(Message::Failed(reason)) => Err(PluginAbort::Failed(reason)),
+        _ => Err(PluginAbort::Failed("its process ended".to_owned())),
     }
 }
 
 /// A body that streams through a plug-in.
 pub(super) struct Changed<B> {
-    visit: Arc<Visit>,
+    visit: Arc<PluginStreamState>,
     inbox: Inbox,
     is_response: bool,
     source: B,
@@ -69,7 +69,7 @@ pub(super) struct Changed<B> {
 }
 
 impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Changed<B> {
-    pub(super) fn new(visit: Arc<Visit>, inbox: Inbox, is_response: bool, source: B) -> Self {
+    pub(super) fn new(visit: Arc<PluginStreamState>, inbox: Inbox, is_response: bool, source: B) -> Self {
         let (ready, trailers, shown) = Default::default();
         let [is_last, is_waiting, is_over, is_bypassed, is_resized] = [false; 5];
         Self {
@@ -96,7 +96,7 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
 
     /// Sends the headers to the plug-in, with the body received so far if it `may_be_read`. Returns the header changes
     /// once the plug-in releases them.
-    pub(super) async fn send_headers(&mut self, headers: Bytes, may_be_read: bool) -> Result<Vec<Change>, Fault> {
+    pub(super) async fn send_headers(&mut self, headers: Bytes, may_be_read: bool) -> Result<Vec<Change>, PluginAbort> {
         let has_length = may_be_read && self.source.size_hint().exact().is_some_and(|length| length > 0);
         let (mut part, mut end) = (Part { headers: Some(headers), ..Part::default() }, None);
         if self.source.is_end_stream() {
@@ -125,16 +125,20 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
 
     fn send_part(&mut self, part: Part) {
         (self.is_waiting, self.shown) = (true, self.shown.wrapping_add(1));
-        self.visit.link.send(self.visit.number, ToPlugin::Part(Part { is_response: self.is_response, ..part }));
+        self.visit.link.send(self.visit.stream_id, ToPlugin::Part(Part { is_response: self.is_response, ..part }));
     }
 
     /// Adds a received frame to `part`.
-    fn add_frame(&mut self, part: &mut Part, frame: Option<Result<Frame<Bytes>, BodyError>>) -> Result<(), Fault> {
-        match frame.transpose().map_err(Fault::Broken)?.map(Frame::into_data) {
+    fn add_frame(
+        &mut self,
+        part: &mut Part,
+        frame: Option<Result<Frame<Bytes>, BodyError>>,
+    ) -> Result<(), PluginAbort> {
+        match frame.transpose().map_err(PluginAbort::Broken)?.map(Frame::into_data) {
             None => self.is_last = true,
             Some(Ok(data)) => {
                 part.length = u32::try_from(data.len()).unwrap_or(u32::MAX);
-                self.held = self.visit.link.hold(self.visit.number, self.is_response, data);
+                self.held = self.visit.link.hold(self.visit.stream_id, self.is_response, data);
                 self.is_last = self.source.is_end_stream();
             }
             Some(Err(last)) => {
@@ -150,14 +154,14 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
     fn accept_released(&mut self, passed: Passed) {
         if passed.body {
             let length = passed.length as usize;
-            let held = self.visit.link.release(self.visit.number, self.is_response, length);
+            let held = self.visit.link.release(self.visit.stream_id, self.is_response, length);
             self.is_resized |= passed.replacement.as_ref().is_some_and(|replacement| replacement.len() != length);
             let pieces = passed.replacement.map_or(held, |replacement| vec![replacement]);
             self.ready.extend(pieces.into_iter().filter(|piece| !piece.is_empty()).map(Frame::data));
             self.held = self.held.saturating_sub(length);
         }
         if let Some(mut trailers) = self.trailers.take_if(|_| passed.trailers) {
-            Changes::read(passed.trailer_changes, false).apply(&mut trailers);
+            PluginMutations::read(passed.trailer_changes, false).apply(&mut trailers);
             self.ready.push_back(Frame::trailers(trailers));
         }
         self.is_over = passed.is_over;
@@ -165,33 +169,33 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
         self.is_waiting =
             passed.parts < self.shown || !passed.wants_more && (self.held > 0 || self.is_last && !self.is_over);
         if self.is_response && self.is_over {
-            self.visit.is_over.store(true, Ordering::Relaxed);
+            self.visit.is_response_complete.store(true, Ordering::Relaxed);
         }
     }
 
     /// Continues without the failed plug-in if it fails open, and returns an error otherwise.
-    pub(super) fn bypass(mut self, fault: Fault) -> Result<Self, Error> {
+    pub(super) fn bypass(mut self, fault: PluginAbort) -> Result<Self, Error> {
         self.let_pass(fault)?;
         Ok(self)
     }
 
-    fn let_pass(&mut self, fault: Fault) -> Result<(), Error> {
+    fn let_pass(&mut self, fault: PluginAbort) -> Result<(), Error> {
         let reason = match fault {
-            Fault::Broken(error) if self.is_response => return Err(Error::no_response(error.to_string())),
-            Fault::Broken(error) => return Err(error.into()),
-            Fault::TooLong => {
+            PluginAbort::Broken(error) if self.is_response => return Err(Error::no_response(error.to_string())),
+            PluginAbort::Broken(error) => return Err(error.into()),
+            PluginAbort::TooLong => {
                 let status =
                     if self.is_response { StatusCode::INTERNAL_SERVER_ERROR } else { StatusCode::PAYLOAD_TOO_LARGE };
                 let reason = format!("a plug-in holds back more than {HELD_MAX} bytes of the body");
                 return Err(Error::new(status, reason));
             }
-            Fault::Reply(_) => "it responded after the response had begun".to_owned(),
-            Fault::Failed(reason) => reason,
+            PluginAbort::Reply(_) => "it responded after the response had begun".to_owned(),
+            PluginAbort::Failed(reason) => reason,
         };
         if !self.visit.running.plugin.fails_open {
             return Err(plugin_error(&self.visit.running, &reason));
         }
-        let held = self.visit.link.release(self.visit.number, self.is_response, usize::MAX);
+        let held = self.visit.link.release(self.visit.stream_id, self.is_response, usize::MAX);
         self.ready.extend(held.into_iter().map(Frame::data));
         self.held = 0;
         self.ready.extend(self.trailers.take().map(Frame::trailers));
@@ -213,16 +217,16 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
             }
             let Err(fault) = self.advance().await else { continue };
             let error: Box<dyn std::error::Error + Send + Sync> = match fault {
-                Fault::Broken(error) => return Some(Err(error)),
-                Fault::Reply(reply) if !self.is_response => {
-                    self.visit.settle(Ok(reply));
+                PluginAbort::Broken(error) => return Some(Err(error)),
+                PluginAbort::Reply(reply) if !self.is_response => {
+                    self.visit.set_outcome(Ok(reply));
                     "a plug-in responds to the request".into()
                 }
                 fault => match self.let_pass(fault) {
                     Ok(()) => continue,
                     Err(error) if self.is_response => error.into(),
                     Err(error) => {
-                        self.visit.settle(Err(error));
+                        self.visit.set_outcome(Err(error));
                         "a plug-in failed at the request".into()
                     }
                 },
@@ -233,10 +237,10 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
     }
 
     /// Sends more to the plug-in, or takes the data that it releases. It may be waiting for something other than data.
-    async fn advance(&mut self) -> Result<(), Fault> {
+    async fn advance(&mut self) -> Result<(), PluginAbort> {
         if !self.is_waiting {
             if self.held > HELD_MAX {
-                return Err(Fault::TooLong);
+                return Err(PluginAbort::TooLong);
             }
             let frame = tokio::select! {
                 biased;
@@ -288,11 +292,11 @@ impl<B: HttpBody<Data = Bytes, Error = BodyError> + Send + Unpin + 'static> Chan
     }
 }
 
-impl Changed<Received> {
-    pub(super) fn into_received(mut self, interims: Option<Interims>, keeps_length: bool) -> Received {
+impl Changed<RequestBody> {
+    pub(super) fn into_received(mut self, interims: Option<Interims>, keeps_length: bool) -> RequestBody {
         match self.complete_body() {
-            Some((data, trailers)) => Received::whole(&data, trailers, interims),
-            None => Received::made(self.into_made(keeps_length), interims),
+            Some((data, trailers)) => RequestBody::whole(&data, trailers, interims),
+            None => RequestBody::derived(self.into_made(keeps_length), interims),
         }
     }
 }
@@ -302,7 +306,7 @@ impl Changed<Body> {
         match self.complete_body() {
             Some((data, None)) => Body::whole(data),
             Some((data, Some(trailers))) => Body::with_trailers(data, Box::new(trailers)),
-            None => Body::streamed(Incoming::Made(self.into_made(keeps_length))),
+            None => Body::streamed(IncomingBody::Made(self.into_made(keeps_length))),
         }
     }
 }

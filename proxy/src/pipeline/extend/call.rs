@@ -10,7 +10,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue, Method, Request, Uri, Version};
 use http_body_util::{BodyExt, Limited};
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::http::Backend;
+use isthmus_model::rules::http::RouteBackend;
 use isthmus_model::rules::plugin::Plugin;
 use isthmus_model::view::View;
 use isthmus_wire::plugin::to_plugin::Message as ToPlugin;
@@ -21,11 +21,11 @@ use tower::BoxError;
 use super::head;
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
-use crate::http::{Received, grpc};
+use crate::http::{RequestBody, grpc};
 use crate::pipeline::forward::OwnRequest;
 use crate::pipeline::resolve::destination_of_host;
 use crate::pipeline::route::CalledPort;
-use crate::plugins::link::Link;
+use crate::plugins::link::PluginLink;
 use crate::plugins::{Launcher, Modules};
 
 /// The maximum size of a response body, in bytes.
@@ -50,7 +50,7 @@ impl DataPlane {
 }
 
 /// Sends a plug-in's request, and passes the answer to the plug-in.
-async fn call_for_plugin(plane: DataPlane, link: Arc<Link>, stream: u32, call: Call) {
+async fn call_for_plugin(plane: DataPlane, link: Arc<PluginLink>, stream: u32, call: Call) {
     let deadline = Instant::now() + Duration::from_millis(call.timeout.into());
     let (number, upstream) = (call.call, call.upstream.clone());
     let answered = timeout_at(deadline, Box::pin(send(&plane, call, deadline))).await;
@@ -80,7 +80,7 @@ async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer
     let (host, port) = parse_upstream(&call.upstream)
         .ok_or("the upstream must be host:port or an Istio cluster name without a subset")?;
     let found = destination_of_host(plane, plane.find_host(host, port).await, host, port)?;
-    let mut request = Request::new(Received::ended());
+    let mut request = Request::new(RequestBody::ended());
     request.headers_mut().insert(HOST, HeaderValue::from_str(host)?);
     for (name, value) in head::read(&call.headers) {
         let bad = |_| format!("the header {} has an invalid value", String::from_utf8_lossy(name));
@@ -103,7 +103,7 @@ async fn send(plane: &DataPlane, call: Call, deadline: Instant) -> Result<Answer
     let mut trailers = HeaderMap::new();
     head::add_headers(&mut trailers, &call.trailers);
     let body = Replay::Whole(body, Some(Box::new(trailers)).filter(|trailers| !trailers.is_empty()));
-    let backend = Backend::new(found.service.name.clone(), port, 1);
+    let backend = RouteBackend::new(found.service.name.clone(), port, 1);
     let called = CalledPort { extent: found.extent, port };
     let request = OwnRequest { head: request, body, is_http2: call.is_grpc, client: None, ingress: None, deadline };
     let response = request.send(plane, &backend, called).await?;

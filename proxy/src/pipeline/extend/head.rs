@@ -7,15 +7,15 @@ use http::{HeaderMap, HeaderName, HeaderValue, Method, Request, StatusCode, resp
 use isthmus_model::rules::http::{Scheme, valid};
 use isthmus_wire::plugin::{Change, Kind};
 
-use crate::http::Received;
+use crate::http::RequestBody;
 use crate::http::upgrade::original_method;
 use crate::pipeline::changes::{final_status, with_path_and_query};
 
-type Pair<'a> = (&'a [u8], &'a [u8]);
+type HeaderPair<'a> = (&'a [u8], &'a [u8]);
 
 /// Serializes header pairs as in Proxy-Wasm: the count, the lengths of all names and values, and then the names and
 /// values, each followed by a zero byte.
-fn write<'a, I: Iterator<Item = Pair<'a>>>(pairs: impl Fn() -> I) -> Bytes {
+fn write<'a, I: Iterator<Item = HeaderPair<'a>>>(pairs: impl Fn() -> I) -> Bytes {
     let number = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
     let (count, length) =
         pairs().fold((0, 4), |(count, length), (name, value)| (count + 1, length + name.len() + value.len() + 10));
@@ -32,14 +32,14 @@ fn write<'a, I: Iterator<Item = Pair<'a>>>(pairs: impl Fn() -> I) -> Bytes {
     written.freeze()
 }
 
-fn fields(headers: &HeaderMap) -> impl Iterator<Item = Pair<'_>> {
+fn fields(headers: &HeaderMap) -> impl Iterator<Item = HeaderPair<'_>> {
     headers.iter().filter(|(name, _)| **name != HOST).map(|(name, value)| (name.as_str().as_bytes(), value.as_bytes()))
 }
 
-pub(super) fn of_request(request: &Request<Received>, scheme: Scheme) -> Bytes {
+pub(super) fn of_request(request: &Request<RequestBody>, scheme: Scheme) -> Bytes {
     let path = request.uri().path_and_query().map_or("/", PathAndQuery::as_str);
     let host = request.headers().get(HOST).map(HeaderValue::as_bytes).unwrap_or_default();
-    let target: [Pair<'_>; 4] = [
+    let target: [HeaderPair<'_>; 4] = [
         (b":method", original_method(request).as_str().as_bytes()),
         (b":path", path.as_bytes()),
         (b":authority", host),
@@ -49,7 +49,7 @@ pub(super) fn of_request(request: &Request<Received>, scheme: Scheme) -> Bytes {
 }
 
 pub(super) fn of_response(response: &response::Parts) -> Bytes {
-    let status: Pair<'_> = (b":status", response.status.as_str().as_bytes());
+    let status: HeaderPair<'_> = (b":status", response.status.as_str().as_bytes());
     write(|| [status].into_iter().chain(fields(&response.headers)))
 }
 
@@ -58,7 +58,7 @@ pub(super) fn of_trailers(trailers: &HeaderMap) -> Bytes {
 }
 
 /// Parses header pairs in the format of [`write()`].
-pub(super) fn read(written: &[u8]) -> impl Iterator<Item = Pair<'_>> {
+pub(super) fn read(written: &[u8]) -> impl Iterator<Item = HeaderPair<'_>> {
     let number = |index: usize| {
         let bytes = written.get(4 * index..4 * index + 4).and_then(|bytes| bytes.try_into().ok());
         bytes.map_or(0, |bytes| u32::from_le_bytes(bytes) as usize)
@@ -95,13 +95,13 @@ fn append_header(headers: &mut HeaderMap, name: HeaderName, value: HeaderValue) 
 }
 
 /// A plug-in's header changes. The headers that data planes vouch for cannot be changed.
-pub(super) struct Changes {
+pub(super) struct PluginMutations {
     changes: Vec<Change>,
     /// Whether `Content-Length` is still right for the body.
     pub(super) keeps_length: bool,
 }
 
-impl Changes {
+impl PluginMutations {
     pub(super) fn read(changes: Vec<Change>, is_resized: bool) -> Self {
         let is_written = changes.iter().any(|change| *change.name == *CONTENT_LENGTH.as_str().as_bytes());
         let keeps_length = !is_resized && !is_written;
@@ -126,7 +126,7 @@ impl Changes {
     }
 
     /// Returns whether the request's target, method or host changed.
-    pub(super) fn apply_to_request(&self, request: &mut Request<Received>) -> bool {
+    pub(super) fn apply_to_request(&self, request: &mut Request<RequestBody>) -> bool {
         let mut is_other = false;
         for Change { name, value, .. } in self.changes.iter().filter(|change| change.kind() != Kind::Remove) {
             is_other |= match &**name {
@@ -151,7 +151,7 @@ impl Changes {
 }
 
 /// Sets the path and query. Returns whether the value changed, as the following setters do.
-fn set_path(request: &mut Request<Received>, path: &Bytes) -> bool {
+fn set_path(request: &mut Request<RequestBody>, path: &Bytes) -> bool {
     if request.uri().path_and_query().is_some_and(|known| *known.as_str().as_bytes() == **path) {
         return false;
     }
@@ -161,13 +161,13 @@ fn set_path(request: &mut Request<Received>, path: &Bytes) -> bool {
 }
 
 /// Sets the method. Upgrade and CONNECT requests keep theirs.
-fn set_method(request: &mut Request<Received>, method: &[u8]) -> bool {
+fn set_method(request: &mut Request<RequestBody>, method: &[u8]) -> bool {
     let method = Method::from_bytes(method).ok().filter(|method| method != original_method(request));
     let method = method.filter(|method| ![method, request.method()].contains(&&Method::CONNECT));
     method.map(|method| *request.method_mut() = method).is_some()
 }
 
-fn set_host(request: &mut Request<Received>, host: &[u8]) -> bool {
+fn set_host(request: &mut Request<RequestBody>, host: &[u8]) -> bool {
     let host = HeaderValue::from_bytes(host).ok().filter(|host| request.headers().get(HOST) != Some(host));
     host.map(|host| request.headers_mut().insert(HOST, host)).is_some()
 }
@@ -183,7 +183,7 @@ mod tests {
 
     #[test]
     fn pairs_are_read_as_they_are_written() {
-        let pairs: [Pair<'_>; 2] = [(b":path", b"/a"), (b"x-empty", b"")];
+        let pairs: [HeaderPair<'_>; 2] = [(b":path", b"/a"), (b"x-empty", b"")];
         let written = write(|| pairs.into_iter());
         assert_eq!(read(&written).collect::<Vec<_>>(), pairs);
         for end in 0..written.len() {
@@ -194,9 +194,9 @@ mod tests {
 
     #[test]
     fn a_plugin_changes_no_header_that_data_planes_vouch_for() {
-        let mut request = Request::new(Received::ended());
+        let mut request = Request::new(RequestBody::ended());
         request.headers_mut().insert("x-forwarded-client-cert", HeaderValue::from_static("URI=spiffe://a"));
-        let changes = Changes::read(
+        let changes = PluginMutations::read(
             vec![
                 change(Kind::Set, "x-forwarded-client-cert", "URI=spiffe://b"),
                 change(Kind::Remove, "x-forwarded-client-cert", ""),
@@ -212,12 +212,14 @@ mod tests {
             (request.headers().len(), &request.headers()["x-forwarded-client-cert"]),
             (3, &HeaderValue::from_static("URI=spiffe://a"))
         );
-        let changes =
-            Changes::read(vec![change(Kind::Set, ":path", "/b?c"), change(Kind::Remove, "content-length", "")], false);
+        let changes = PluginMutations::read(
+            vec![change(Kind::Set, ":path", "/b?c"), change(Kind::Remove, "content-length", "")],
+            false,
+        );
         assert!(changes.apply_to_request(&mut request) && !changes.keeps_length);
         assert_eq!(request.uri(), "/b?c");
         let same = [(":path", "/b?c"), (":method", "GET"), (":method", "CONNECT")];
-        let same = Changes::read(same.map(|(name, value)| change(Kind::Set, name, value)).to_vec(), false);
+        let same = PluginMutations::read(same.map(|(name, value)| change(Kind::Set, name, value)).to_vec(), false);
         assert!(!same.apply_to_request(&mut request) && request.method() == Method::GET);
     }
 
@@ -225,7 +227,7 @@ mod tests {
     fn a_response_keeps_a_final_status() {
         for (code, expected) in [("404", 404), ("100", 200), ("99999", 200)] {
             let (mut response, ()) = http::Response::new(()).into_parts();
-            Changes::read(vec![change(Kind::Set, ":status", code)], false).apply_to_response(&mut response);
+            PluginMutations::read(vec![change(Kind::Set, ":status", code)], false).apply_to_response(&mut response);
             assert_eq!(response.status, expected);
         }
     }

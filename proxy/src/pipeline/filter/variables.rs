@@ -5,14 +5,14 @@ use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 use http::{HeaderMap, Request, Response};
-use isthmus_model::rules::http::variables::{Part, split_value};
-use isthmus_model::rules::http::{Field, HeaderChange};
+use isthmus_model::rules::http::variables::{ValueSegment, split_value};
+use isthmus_model::rules::http::{HeaderChange, HeaderField};
 use time::OffsetDateTime;
 
 use crate::http::upgrade::original_method;
-use crate::http::{Body, Received};
+use crate::http::{Body, RequestBody};
 use crate::observe::HOSTNAME;
-use crate::pipeline::context::{Connection, Scope, client_of};
+use crate::pipeline::context::{Connection, ConnectionScope, client_of};
 
 /// The longest value with its variables replaced: as long as the head that it could repeat.
 const VALUE_BYTES_MAX: usize = 64 * 1024;
@@ -22,7 +22,7 @@ const VALUE_BYTES_MAX: usize = 64 * 1024;
 pub(in crate::pipeline) struct Variables<'a> {
     /// The client's connection; `None` in a dry run.
     pub(in crate::pipeline) connection: Option<&'a Connection>,
-    pub(in crate::pipeline) request: &'a Request<Received>,
+    pub(in crate::pipeline) request: &'a Request<RequestBody>,
     /// The address that the response came from.
     pub(in crate::pipeline) upstream: Option<SocketAddr>,
 }
@@ -38,13 +38,13 @@ impl Variables<'_> {
         if !change.has_variables {
             return Cow::Borrowed(change);
         }
-        let replaced = |fields: &[Field]| -> Vec<Field> {
-            let fields = fields.iter().map(|Field { name, value }| {
+        let replaced = |fields: &[HeaderField]| -> Vec<HeaderField> {
+            let fields = fields.iter().map(|HeaderField { name, value }| {
                 let mut text = String::new();
                 for part in split_value(value).map(|part| self.variable_value(part, response).unwrap_or_default()) {
                     text.extend(Some(part).filter(|part| text.len() + part.len() <= VALUE_BYTES_MAX));
                 }
-                Field { name: name.clone(), value: text }
+                HeaderField { name: name.clone(), value: text }
             });
             fields.filter(|field| !field.value.is_empty()).collect()
         };
@@ -57,40 +57,45 @@ impl Variables<'_> {
         })
     }
 
-    fn variable_value(&self, part: Part<'_>, response: Option<&Response<Body>>) -> Option<String> {
+    fn variable_value(&self, part: ValueSegment<'_>, response: Option<&Response<Body>>) -> Option<String> {
         let Self { connection, request, upstream } = *self;
         let first = |names: &str, length: usize, find: &dyn Fn(&str) -> Option<String>| {
             Some(names.to_ascii_lowercase().split('?').find_map(find)?.chars().take(length).collect())
         };
         match part {
-            Part::Text(text) => Some(text.to_owned()),
-            Part::Request(names, length) => first(names, length, &|name| match name {
+            ValueSegment::Text(text) => Some(text.to_owned()),
+            ValueSegment::Request(names, length) => first(names, length, &|name| match name {
                 ":method" => Some(original_method(request).to_string()),
                 ":path" => request.uri().path_and_query().map(ToString::to_string),
                 ":scheme" => Some(connection?.listener.scheme().text().to_owned()),
                 ":authority" => header_value(request.headers(), "host"),
                 name => header_value(request.headers(), name),
             }),
-            Part::Response(names, length) => first(names, length, &|name| header_value(response?.headers(), name)),
-            Part::Status => Some(response?.status().as_str().to_owned()),
-            Part::Protocol => Some(format!("{:?}", request.version()).replace("2.0", "2")),
-            Part::Time(format) => Some(formatted_time(format)),
-            Part::Hostname => Some(HOSTNAME.clone()),
-            Part::ServerName => {
-                if let Scope::Routes(ingress) = &connection?.scope {
+            ValueSegment::Response(names, length) => {
+                first(names, length, &|name| header_value(response?.headers(), name))
+            }
+            ValueSegment::Status => Some(response?.status().as_str().to_owned()),
+            ValueSegment::Protocol => Some(format!("{:?}", request.version()).replace("2.0", "2")),
+            ValueSegment::Time(format) => Some(formatted_time(format)),
+            ValueSegment::Hostname => Some(HOSTNAME.clone()),
+            ValueSegment::ServerName => {
+                if let ConnectionScope::Routes(ingress) = &connection?.scope {
                     ingress.server_name.clone()
                 } else {
                     None
                 }
             }
-            Part::Upstream => upstream.map(|address| address.to_string()),
-            Part::Client { is_direct, has_port } => {
-                let client =
-                    if is_direct { connection?.peer.address() } else { client_of(connection?, request.headers()) }?;
+            ValueSegment::Upstream => upstream.map(|address| address.to_string()),
+            ValueSegment::Client { is_direct, has_port } => {
+                let client = if is_direct {
+                    connection?.peer.unauthenticated_address()
+                } else {
+                    client_of(connection?, request.headers())
+                }?;
                 // The port is 0, as in Envoy for an address from `X-Forwarded-For`.
                 Some(if has_port { SocketAddr::new(client, 0).to_string() } else { client.to_string() })
             }
-            Part::Unknown(_) => None,
+            ValueSegment::Unknown(_) => None,
         }
     }
 }

@@ -11,23 +11,23 @@ use isthmus_wire::observe::Cause;
 use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
-use super::watch::Waiting;
-use super::{Outgoing, SPARE_SESSIONS};
+use super::watch::PendingAttempt;
+use super::{SESSION_RETRIES_MAX, UpstreamRequest};
 use crate::data_plane::DataPlane;
+use crate::http::absolute_form::strip_response;
 use crate::http::fields::{DeliveryStatus, take_delivery_status, take_peer};
-use crate::http::for_others::strip_response;
-use crate::http::spelling::Spelling;
+use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::from_http2;
 use crate::http::{Body, reply};
-use crate::observe::pairs::{Called, Pair, Protocol};
+use crate::observe::pairs::{CallProtocol, CalledDestination, Pair};
 use crate::pipeline::authorize::DirectCall;
 use crate::pipeline::context::{Error, ServiceDestination, is_dry_run};
-use crate::upstream::application::{AppError, Pool, Pooling};
+use crate::upstream::application::{AppError, ApplicationPool, PoolSettings};
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{AttemptFailure, Delivery, Safety};
-use crate::upstream::balance::circuit_breaker::Kind;
-use crate::upstream::session::{Callee, Lease};
-use crate::upstream::suspicion::Suspicion;
+use crate::upstream::balance::attempts::{AttemptFailure, Delivery, RetrySafety};
+use crate::upstream::balance::circuit_breaker::ResourceKind;
+use crate::upstream::session::{Lease, SessionTarget};
+use crate::upstream::stall::Suspicion;
 
 /// One attempt at one upstream.
 pub(super) struct Attempt<'a> {
@@ -35,9 +35,9 @@ pub(super) struct Attempt<'a> {
     pub(super) destination: &'a ServiceDestination,
     pub(super) authority: &'a uri::Authority,
     pub(super) site: &'a Arc<Site>,
-    pub(super) outgoing: &'a Outgoing<'a>,
+    pub(super) outgoing: &'a UpstreamRequest<'a>,
     /// The protocol in metrics; `None` if the attempt is not counted.
-    pub(super) protocol: Option<Protocol>,
+    pub(super) protocol: Option<CallProtocol>,
     /// The workload pair that the attempt is counted in, once another data plane has responded.
     pub(super) pair: Mutex<Option<Arc<Pair>>>,
     /// Notified when a session, or the response to a safe request, is overdue.
@@ -45,27 +45,27 @@ pub(super) struct Attempt<'a> {
 }
 
 /// The destination of an attempt that has ended, and the workload pair that it is counted in.
-type Ended = (Pick, Option<Arc<Pair>>);
+type CompletedAttempt = (Pick, Option<Arc<Pair>>);
 
 impl Attempt<'_> {
-    pub(super) async fn run(self, mut pick: Pick) -> (Ended, Result<Response<Body>, AttemptError>) {
+    pub(super) async fn run(self, mut pick: Pick) -> (CompletedAttempt, Result<Response<Body>, AttemptError>) {
         let result = {
-            let mut waiting = Waiting::new(&mut pick, self.outgoing, self.destination.port.port);
-            let result = self.send_in_time(&mut waiting).await;
-            waiting.end();
+            let mut waiting = PendingAttempt::new(&mut pick, self.outgoing, self.destination.port.port);
+            let result = self.send_with_timeout(&mut waiting).await;
+            waiting.mark_finished();
             result
         };
         ((pick, self.pair.into_inner()), result)
     }
 
-    async fn send_in_time(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
-        let Outgoing { deadline, attempt_timeout, is_sent, .. } = self.outgoing;
+    async fn send_with_timeout(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
+        let UpstreamRequest { deadline, attempt_timeout, is_sent, .. } = self.outgoing;
         is_sent.store(false, Ordering::Relaxed);
         let own = attempt_timeout.map(|timeout| Deadline::now() + timeout);
         let sent = match deadline.iter().chain(&own).min() {
             Some(deadline) => {
                 let sent = Box::pin(timeout_at(*deadline, self.send(waiting))).await;
-                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error(waiting.is_session_silent()).into()))
+                sent.unwrap_or_else(|_| Err(self.outgoing.timeout_error(waiting.is_session_unresponsive()).into()))
             }
             None => self.send(waiting).await,
         };
@@ -80,8 +80,8 @@ impl Attempt<'_> {
         Ok(response)
     }
 
-    async fn send(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
-        let Outgoing { is_http2, body, .. } = self.outgoing;
+    async fn send(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
+        let UpstreamRequest { is_http2, body, .. } = self.outgoing;
         if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) =
             (&*waiting.pick.destination, waiting.pick.key())
             && endpoint.sidecar_port.is_none()
@@ -91,19 +91,21 @@ impl Attempt<'_> {
             let istio = self.istio_pool(endpoint).map_err(AttemptError::Refused)?;
             if is_dry_run(outgoing.head) {
                 let connected = istio.as_ref().unwrap_or_else(|| plane.applications()).try_connect(address).await;
-                return connected.map(|()| reply::empty(StatusCode::OK)).map_err(|error| error.into_attempt(false));
+                return connected
+                    .map(|()| reply::empty(StatusCode::OK))
+                    .map_err(|error| error.into_attempt_error(false));
             }
             let policy = destination.service.traffic_policy(destination.port.port);
-            let over_tls = outgoing.over_tls(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
+            let over_tls = outgoing.tls_pool(plane, policy.tls.as_ref()).map_err(AttemptError::Refused)?.or(istio);
             let applications = over_tls.as_ref().unwrap_or_else(|| plane.applications());
             let sent = applications
-                .send(address, *is_http2, outgoing.reuse_conditions(Pooling::of(policy), false), body, &request)
+                .send(address, *is_http2, outgoing.reuse_conditions(PoolSettings::of(policy), false), body, &request)
                 .await;
-            return sent.map_err(|error| error.into_attempt(*is_http2));
+            return sent.map_err(|error| error.into_attempt_error(*is_http2));
         }
-        let mut spare = 0..SPARE_SESSIONS;
+        let mut spare = 0..SESSION_RETRIES_MAX;
         loop {
-            match self.through_session(waiting).await {
+            match self.send_over_session(waiting).await {
                 Err(error) if error.is_session_over() && body.is_intact() && spare.next().is_some() => {}
                 ended => return ended,
             }
@@ -111,25 +113,25 @@ impl Attempt<'_> {
     }
 
     /// Returns the connections to `endpoint` if it has a sidecar of Istio, and counts the attempt for its workload.
-    fn istio_pool(&self, endpoint: &Endpoint) -> Result<Option<Pool>, Error> {
+    fn istio_pool(&self, endpoint: &Endpoint) -> Result<Option<ApplicationPool>, Error> {
         let Self { plane, destination, outgoing, .. } = self;
         let (ingress, client) = (outgoing.ingress.as_ref(), outgoing.client_address);
         let call = DirectCall { destination, endpoint, ingress, client, request: Some(outgoing.head) };
         let Some(pool) = call.istio_pool(plane)? else { return Ok(None) };
         let pair = self.protocol.map(|protocol| {
             let instance = plane.observer().istio_instance(&endpoint.workload);
-            plane.observer().outgoing(protocol, Called::Service(destination.service.name.clone()), instance)
+            plane.observer().outgoing(protocol, CalledDestination::Service(destination.service.name.clone()), instance)
         });
         *self.pair.lock() = pair;
         Ok(Some(pool))
     }
 
-    async fn through_session(&self, waiting: &mut Waiting<'_>) -> Result<Response<Body>, AttemptError> {
+    async fn send_over_session(&self, waiting: &mut PendingAttempt<'_>) -> Result<Response<Body>, AttemptError> {
         let Self { plane, destination, authority, site, outgoing, protocol, pair, suspicion } = self;
         let (body, pick) = (&outgoing.body, &*waiting.pick);
         let (sessions, service) = (plane.sessions(), &destination.service.name);
-        let pending = pick.try_acquire(Kind::Pending).map_err(AttemptFailure::no_capacity)?;
-        let callee = Callee { destination: &pick.destination, key: pick.key(), service, site };
+        let pending = pick.try_acquire(ResourceKind::Pending).map_err(AttemptFailure::no_capacity)?;
+        let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service, site };
         let lease = match outgoing.private {
             Some(private) => Box::pin(sessions.lease_private(private, callee, suspicion)).await?,
             None => sessions.lease_stream(callee, suspicion).await?,
@@ -140,14 +142,14 @@ impl Attempt<'_> {
         };
         if outgoing.needs_settings() {
             Box::pin(lease.wait_for_settings(suspicion)).await.map_err(|error| failed(error, pick))?;
-            if lease.may_have_grown() {
+            if lease.may_have_large_windows() {
                 body.expect_grown_window();
             }
         }
-        if (outgoing.safety() != Safety::Safe || outgoing.needs_settings()) && lease.pulse().is_unconfirmed() {
+        if (outgoing.safety() != RetrySafety::Safe || outgoing.needs_settings()) && lease.liveness().is_unconfirmed() {
             // A client's NTLM or Negotiate login is bound to its private session, so its requests must not switch
             // sessions.
-            Box::pin(lease.confirm(outgoing.private.is_none().then_some(suspicion)))
+            Box::pin(lease.confirm_alive(outgoing.private.is_none().then_some(suspicion)))
                 .await
                 .map_err(|error| failed(error, pick))?;
         }
@@ -162,11 +164,11 @@ impl Attempt<'_> {
         let counted = protocol.map(|protocol| lease.workload_pair(plane.observer(), description, protocol, service));
         *pair.lock() = counted;
         check_delivery(&mut response, &lease)?;
-        Spelling::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
+        HeaderCase::take(response.headers_mut()).map(|spelling| response.extensions_mut().insert(spelling));
         if outgoing.asks_for_protocol() {
             from_http2(&mut response);
         }
-        Ok(response.map(|body| outgoing.body.keep(body, (), lease)))
+        Ok(response.map(|body| outgoing.body.attach_guards(body, (), lease)))
     }
 }
 
@@ -209,10 +211,10 @@ pub(in crate::pipeline) fn check_delivery<B>(response: &mut Response<B>, lease: 
 }
 
 impl AppError {
-    fn into_attempt(self, is_http2: bool) -> AttemptError {
+    fn into_attempt_error(self, is_http2: bool) -> AttemptError {
         AttemptError::Failed(match (&self, self.delivery(false)) {
             (Self::Response(_, status, _), _) => return AttemptError::Refused(Error::new(*status, self.to_string())),
-            (_, delivery) if delivery.may_be_seen() => AttemptFailure::no_response(delivery, self),
+            (_, delivery) if delivery.may_be_delivered() => AttemptFailure::no_response(delivery, self),
             (_, Delivery::NoCapacity) => AttemptFailure::no_capacity(self),
             // With HTTP/2, the request was already retried a few times.
             (Self::Exchange(..), _) if is_http2 => AttemptFailure {

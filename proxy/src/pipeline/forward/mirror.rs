@@ -5,13 +5,13 @@ use std::time::Duration;
 
 use http::HeaderMap;
 use http_body_util::BodyExt;
-use isthmus_model::rules::http::{Rule, WEIGHT_MAX};
+use isthmus_model::rules::http::{RouteRule, WEIGHT_MAX};
 use tokio::time::{Instant as Deadline, timeout_at};
 
-use super::Outgoing;
+use super::UpstreamRequest;
 use super::own_request::OwnRequest;
 use crate::data_plane::DataPlane;
-use crate::http::Received;
+use crate::http::RequestBody;
 use crate::http::replay::Replay;
 use crate::pipeline::route::CalledPort;
 
@@ -19,7 +19,7 @@ use crate::pipeline::route::CalledPort;
 const TAKES_MAX: Duration = Duration::from_secs(15);
 
 /// Properties of the original request that its copies need.
-pub(super) struct Origin {
+pub(super) struct MirrorContext {
     /// The client's address; `None` for the sidecar's own workload.
     pub(super) client: Option<IpAddr>,
     pub(super) speaks_http2: bool,
@@ -29,7 +29,7 @@ pub(super) struct Origin {
 }
 
 /// Sends copies to the mirrors of a rule. Only requests whose body is buffered for retries are copied.
-pub(super) fn send(plane: &DataPlane, rule: &Rule, origin: &Origin, outgoing: &Outgoing<'_>) {
+pub(super) fn send(plane: &DataPlane, rule: &RouteRule, origin: &MirrorContext, outgoing: &UpstreamRequest<'_>) {
     for mirror in &rule.mirrors {
         let is_meant = plane.balancer().random() % u64::from(WEIGHT_MAX) < u64::from(mirror.weight);
         let Replay::Whole(bytes, trailers) = &outgoing.body else { return };
@@ -37,7 +37,7 @@ pub(super) fn send(plane: &DataPlane, rule: &Rule, origin: &Origin, outgoing: &O
             continue;
         }
         let Some(place) = plane.try_start_mirror() else { return };
-        let mut head = outgoing.build_request().map(|_| Received::ended());
+        let mut head = outgoing.build_request().map(|_| RequestBody::ended());
         if let Some(headers) = &origin.headers {
             head.headers_mut().clone_from(headers);
         }

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use h2::ext::Protocol;
 use http::header::{Entry, HOST};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, uri};
-use isthmus_model::rules::http::{Retry, Rule};
+use isthmus_model::rules::http::{Retry, RouteRule};
 use isthmus_model::rules::server_tls::ServerTls;
 use isthmus_model::service::AppProtocol;
 use isthmus_wire::observe::Cause;
@@ -17,30 +17,30 @@ use parking_lot::Mutex;
 use tokio::time::{Instant as Deadline, timeout_at};
 
 use crate::data_plane::DataPlane;
+use crate::http::absolute_form::{AbsoluteForm, Inspected};
 use crate::http::body::BodyError;
 use crate::http::fields::PeerFields;
-use crate::http::for_others::{AbsoluteForm, Inspected};
 use crate::http::head::{Authority, HTTP_PORT, absolute, with_body};
 use crate::http::replay::Replay;
-use crate::http::spelling::Spelling;
+use crate::http::spelling::HeaderCase;
 use crate::http::upgrade::{OriginalMethod, Switched};
-use crate::http::{Body, Interims, Received};
+use crate::http::{Body, Interims, RequestBody};
 use crate::metrics::ServiceLabels;
 use crate::observe::flow::{BROKEN, NONE};
-use crate::observe::pairs::Called;
+use crate::observe::pairs::CalledDestination;
 use crate::observe::trace::{Finished, Trace};
 use crate::pipeline::context::{
-    Connection, Error, Exchange, OtherEnd, ServiceDestination, dry_run_authority, is_dry_run, is_grpc,
+    Connection, Error, Exchange, RequestPeer, ServiceDestination, dry_run_authority, is_dry_run, is_grpc,
 };
-use crate::upstream::application::{Pool, Pooling, Reuse};
-use crate::upstream::balance::attempts::{AttemptFailure, Call, Delivery, Safety};
-use crate::upstream::balance::ending::Ending;
+use crate::upstream::application::{ApplicationPool, PoolSettings, Reuse};
+use crate::upstream::balance::attempts::{AttemptFailure, BalancerContext, Delivery, RetrySafety};
+use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::private::PrivateUpstream;
 
 /// An outgoing request, which can be resent.
-pub(super) struct Outgoing<'a> {
+pub(super) struct UpstreamRequest<'a> {
     /// The head, with `Host` and without the body. An upgrade has the form of an extended CONNECT (RFC 8441).
-    pub(super) head: &'a Request<Received>,
+    pub(super) head: &'a Request<RequestBody>,
     pub(super) body: Replay,
     /// The receiver of interim responses.
     pub(super) interims: Option<Interims>,
@@ -75,19 +75,19 @@ pub(super) struct Outgoing<'a> {
     pub(super) failure: Mutex<Option<(SystemTime, u16, String)>>,
 }
 
-impl<'a> Outgoing<'a> {
+impl<'a> UpstreamRequest<'a> {
     /// Creates the outgoing request, and returns the body separately. `host` supplies a missing `Host`.
     pub(super) fn new(
         connection: &'a Connection,
         exchange: &'a mut Exchange,
         protocol: AppProtocol,
         host: &dyn Fn() -> String,
-    ) -> (Self, Received) {
+    ) -> (Self, RequestBody) {
         let Exchange { request, is_private, is_counted, prefers_http2, ingress, trace, .. } = exchange;
-        let mut received = std::mem::replace(request.body_mut(), Received::ended());
+        let mut received = std::mem::replace(request.body_mut(), RequestBody::ended());
         if *is_private {
             // `100 Continue` at once: refusing an unread body would close the connection and lose its NTLM login.
-            received.invite();
+            received.send_continue();
         }
         // A connection that the client may switch must not be kept open by the copies of this head.
         drop(Switched::of(request.extensions_mut()));
@@ -121,7 +121,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Applies a rule's timeouts and retry policy. The timeout starts now.
-    pub(super) fn apply_rule(&mut self, rule: Option<&'a Rule>) {
+    pub(super) fn apply_rule(&mut self, rule: Option<&'a RouteRule>) {
         let Some(rule) = rule else { return };
         self.deadline = rule.timeout.map(|timeout| Deadline::now() + timeout);
         (self.attempt_timeout, self.retry) = (rule.attempt_timeout, rule.retry.as_ref());
@@ -139,7 +139,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Buffers the body, up to the limit for retries.
-    pub(super) async fn read(&mut self, received: Received) -> Result<(), BodyError> {
+    pub(super) async fn read(&mut self, received: RequestBody) -> Result<(), BodyError> {
         let reading = Replay::prepare(received);
         self.body = match self.deadline {
             // A timeout here is the client's fault.
@@ -150,33 +150,37 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Returns the conditions for reusing a pooled connection to an application.
-    pub(super) fn reuse_conditions(&self, pooling: Pooling, is_beside: bool) -> Reuse<'_> {
+    pub(super) fn reuse_conditions(&self, pooling: PoolSettings, is_own_app: bool) -> Reuse<'_> {
         // A connection that has been idle for long may end with a reset.
-        let survives_reset = self.safety().may_repeat(if is_beside { Delivery::Ended } else { Delivery::Unknown });
+        let survives_reset = self.safety().may_repeat(if is_own_app { Delivery::Ended } else { Delivery::Unknown });
         let is_repeatable = survives_reset && matches!(self.body, Replay::Whole(..)) && !self.is_counted;
-        Reuse { private: self.private, pooling, is_repeatable, is_counted: self.is_counted, is_beside }
+        Reuse { private: self.private, pooling, is_repeatable, has_route_retries: self.is_counted, is_own_app }
     }
 
     /// Returns how safe it is to send the request twice. An upgrade in any form is treated as a GET, unless it carries
     /// its original method.
-    pub(super) fn safety(&self) -> Safety {
+    pub(super) fn safety(&self) -> RetrySafety {
         match self.head.extensions().get::<OriginalMethod>() {
-            Some(OriginalMethod(method)) => Safety::of(method),
-            None if self.asks_for_protocol() => Safety::Safe,
-            None => Safety::of(self.head.method()),
+            Some(OriginalMethod(method)) => RetrySafety::of(method),
+            None if self.asks_for_protocol() => RetrySafety::Safe,
+            None => RetrySafety::of(self.head.method()),
         }
     }
 
     /// Returns the request's properties for picking the first destination. `client` is the source address of its
     /// connection.
-    pub(super) fn call(&self, client: Option<IpAddr>) -> Call<'_> {
+    pub(super) fn pick_criteria(&self, client: Option<IpAddr>) -> BalancerContext<'_> {
         let (request, preferred) =
             (Some((self.head.method(), self.head.uri())), self.private.and_then(PrivateUpstream::destination));
-        Call { client, request, affinity: self.client, preferred, is_dry_run: is_dry_run(self.head) }
+        BalancerContext { client, request, affinity: self.client, preferred, is_dry_run: is_dry_run(self.head) }
     }
 
     /// Returns the TLS connection pool for the request, if the application speaks TLS.
-    pub(super) fn over_tls(&self, plane: &DataPlane, tls: Option<&Arc<ServerTls>>) -> Result<Option<Pool>, Error> {
+    pub(super) fn tls_pool(
+        &self,
+        plane: &DataPlane,
+        tls: Option<&Arc<ServerTls>>,
+    ) -> Result<Option<ApplicationPool>, Error> {
         let Some(tls) = tls else { return Ok(None) };
         let host = self.head.headers().get(HOST).and_then(|host| host.to_str().ok()).unwrap_or_default();
         let Authority { host, .. } = Authority::parse(host, Some(HTTP_PORT)).map_err(Error::bad_request)?;
@@ -200,17 +204,17 @@ impl<'a> Outgoing<'a> {
 
     /// Whether the upstream may be waiting for the rest of the request.
     pub(super) fn is_uploading(&self) -> bool {
-        self.body.is_upload() || self.body.upload().is_open() || self.body.broke()
+        self.body.is_upload() || self.body.upload().is_open() || self.body.has_client_failed()
     }
 
     /// Returns the error for a timeout. The upstream is not blamed if the client may still be sending the body.
     pub(super) fn timeout_error(&self, is_session_silent: bool) -> AttemptFailure {
         let ending = if self.is_uploading() {
-            Ending::ClientFailed
+            AttemptOutcome::ClientFailed
         } else if is_session_silent {
-            Ending::Unconfirmed
+            AttemptOutcome::Unconfirmed
         } else {
-            Ending::TimedOut
+            AttemptOutcome::TimedOut
         };
         let delivery = if self.is_sent.load(Ordering::Relaxed) { Delivery::Unknown } else { Delivery::NotDelivered };
         let (status, reason) = (StatusCode::GATEWAY_TIMEOUT, "the upstream did not answer in time".to_owned());
@@ -236,7 +240,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Records a retry in the trace and the metrics.
-    pub(super) fn begin_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut OtherEnd) {
+    pub(super) fn begin_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut RequestPeer) {
         self.trace_next(plane, destination, other);
         if !is_dry_run(self.head) {
             plane
@@ -248,7 +252,7 @@ impl<'a> Outgoing<'a> {
     }
 
     /// Ends the span of the attempt that failed, and begins that of the next one.
-    fn trace_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut OtherEnd) {
+    fn trace_next(&self, plane: &DataPlane, destination: &ServiceDestination, other: &mut RequestPeer) {
         let failure = self.failure.lock().take();
         let Some(trace) = self.trace else { return };
         // No failure is recorded if the previous attempt was only overdue.
@@ -261,10 +265,10 @@ impl<'a> Outgoing<'a> {
             is_client: true,
             began,
             ended,
-            service: &destination
-                .external
-                .clone()
-                .map_or_else(|| Called::Service(destination.service.name.clone()), Called::External),
+            service: &destination.external.clone().map_or_else(
+                || CalledDestination::Service(destination.service.name.clone()),
+                CalledDestination::External,
+            ),
             port: destination.port.port,
             flag: if code == 0 { BROKEN } else { NONE },
             method: self.head.method().as_str(),
@@ -298,7 +302,7 @@ impl<'a> Outgoing<'a> {
         let scheme = request.extensions_mut().remove().map(|AbsoluteForm(scheme)| scheme);
         let is_http2 = (port == AppProtocol::Detect || (port == AppProtocol::Http && self.prefers_http2))
             .then_some(self.prefers_http2);
-        Spelling::send(request.extensions_mut().remove(), request.headers_mut());
+        HeaderCase::send(request.extensions_mut().remove(), request.headers_mut());
         let (is_private, client, ingress) = (self.private.is_some(), self.client_address, self.ingress.clone());
         let peer_fields = PeerFields {
             authority: host,

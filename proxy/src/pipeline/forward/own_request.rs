@@ -5,16 +5,16 @@ use std::sync::atomic::{AtomicBool, AtomicU64};
 use std::time::Duration;
 
 use http::{HeaderValue, Request, Response};
-use isthmus_model::rules::http::{Backend, Retry};
+use isthmus_model::rules::http::{Retry, RouteBackend};
 use parking_lot::Mutex;
 use tokio::time::Instant as Deadline;
 
 use super::outgoing::speaks_http2;
-use super::{Outgoing, send_with_retries};
+use super::{UpstreamRequest, send_with_retries};
 use crate::data_plane::DataPlane;
 use crate::http::replay::Replay;
-use crate::http::{Body, Received};
-use crate::pipeline::context::{Error, OtherEnd, ServiceDestination, is_dry_run};
+use crate::http::{Body, RequestBody};
+use crate::pipeline::context::{Error, RequestPeer, ServiceDestination, is_dry_run};
 use crate::pipeline::route;
 use crate::pipeline::route::CalledPort;
 
@@ -23,7 +23,7 @@ const ONCE: Retry = Retry { attempts: 0, codes: Vec::new(), grpc_codes: Vec::new
 
 /// A request that this data plane originates. Its head must have `Host`.
 pub(crate) struct OwnRequest {
-    pub(crate) head: Request<Received>,
+    pub(crate) head: Request<RequestBody>,
     pub(crate) body: Replay,
     /// Whether the application gets HTTP/2 if its port declares no protocol.
     pub(crate) is_http2: bool,
@@ -40,11 +40,11 @@ impl OwnRequest {
     pub(crate) async fn send(
         self,
         plane: &DataPlane,
-        backend: &Backend,
+        backend: &RouteBackend,
         called: CalledPort,
     ) -> Result<Response<Body>, Error> {
         let destination = route::for_requests(plane, backend, called).await?;
-        self.send_to(plane, &destination, &mut OtherEnd::default()).await
+        self.send_to(plane, &destination, &mut RequestPeer::default()).await
     }
 
     /// Sends the request to a resolved destination, and records the responder in `other`.
@@ -52,10 +52,10 @@ impl OwnRequest {
         self,
         plane: &DataPlane,
         destination: &ServiceDestination,
-        other: &mut OtherEnd,
+        other: &mut RequestPeer,
     ) -> Result<Response<Body>, Error> {
         let Self { head, body, is_http2, client, ingress, deadline } = self;
-        let outgoing = Outgoing {
+        let outgoing = UpstreamRequest {
             head: &head,
             body,
             interims: None,

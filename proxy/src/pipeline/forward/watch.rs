@@ -8,96 +8,102 @@ use http::Response;
 use http_body::Body as _;
 use tokio::time::Instant;
 
-use super::Outgoing;
+use super::UpstreamRequest;
 use crate::http::Body;
 use crate::http::body::BodyError;
-use crate::http::held::{BodyEnd, Held};
-use crate::http::replay::Broke;
+use crate::http::body_guard::{BodyEnd, BodyGuard};
+use crate::http::replay::ClientFailureFlag;
 use crate::observe::flow::grpc_status;
 use crate::pipeline::context::is_dry_run;
 use crate::upstream::balance::Pick;
 use crate::upstream::balance::attempts::Attempts;
-use crate::upstream::balance::ending::{Ending, Verdict};
-use crate::upstream::balance::silence::CallKind;
-use crate::upstream::session::{Lease, Pulse};
+use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
+use crate::upstream::session::{Lease, SessionLiveness};
 
 /// An attempt that waits for its response. A drop before [`mark_finished`](Self::mark_finished) means that the client
 /// has disconnected, or that another attempt has won.
-pub(super) struct Waiting<'a> {
+pub(super) struct PendingAttempt<'a> {
     pub(super) pick: &'a mut Pick,
-    outgoing: Option<&'a Outgoing<'a>>,
+    outgoing: Option<&'a UpstreamRequest<'a>>,
     port: u16,
     /// The session that carries the request, if any does.
-    session: Option<Arc<Pulse>>,
+    session: Option<Arc<SessionLiveness>>,
 }
 
-impl<'a> Waiting<'a> {
-    pub(super) fn new(pick: &'a mut Pick, outgoing: &'a Outgoing<'a>, port: u16) -> Self {
+impl<'a> PendingAttempt<'a> {
+    pub(super) fn new(pick: &'a mut Pick, outgoing: &'a UpstreamRequest<'a>, port: u16) -> Self {
         Self { pick, outgoing: Some(outgoing), port, session: None }
     }
 
     /// Records that the request is sent through the session of `lease`.
     pub(super) fn record_sent(&mut self, lease: &Lease) {
         self.pick.restart_timer(Instant::now());
-        self.session = Some(lease.pulse().clone());
+        self.session = Some(lease.liveness().clone());
     }
 
     /// Whether the request's session has stopped answering pings.
-    pub(super) fn is_session_silent(&self) -> bool {
-        self.session.as_deref().is_some_and(Pulse::is_silent)
+    pub(super) fn is_session_unresponsive(&self) -> bool {
+        self.session.as_deref().is_some_and(SessionLiveness::is_stalled)
     }
 
-    pub(super) fn end(&mut self) {
+    pub(super) fn mark_finished(&mut self) {
         self.outgoing = None;
     }
 }
 
-impl Drop for Waiting<'_> {
+impl Drop for PendingAttempt<'_> {
     fn drop(&mut self) {
         let Some(outgoing) = self.outgoing else { return };
         if outgoing.is_sent.load(Ordering::Relaxed) && !outgoing.is_uploading() && !is_dry_run(outgoing.head) {
             let kind = CallKind::of(self.port, Some((outgoing.head.method(), outgoing.head.uri())));
-            let ending = Ending::of_abandoned(kind, self.pick.asked_at(), self.session.as_deref());
+            let ending = AttemptOutcome::for_abandoned_call(kind, self.pick.waiting_since(), self.session.as_deref());
             self.pick.record_ending(ending, Instant::now());
         }
     }
 }
 
 /// An attempt whose response has begun. The response's body holds it.
-pub(super) struct Responding {
+pub(super) struct RespondingAttempt {
     pub(super) pick: Pick,
     /// The outcome according to the response headers. Not yet recorded, because the body may still fail.
-    pending: Option<Ending>,
-    request_broke: Option<Broke>,
+    provisional_ending: Option<AttemptOutcome>,
+    request_broke: Option<ClientFailureFlag>,
 }
 
-impl Responding {
+impl RespondingAttempt {
     /// Records the head of `response`.
     pub(super) fn new(
         mut pick: Pick,
         response: &Response<Body>,
-        outgoing: &Outgoing<'_>,
+        outgoing: &UpstreamRequest<'_>,
         attempts: &Attempts<'_>,
     ) -> Self {
-        let ending = Ending::of_head(response);
+        let ending = AttemptOutcome::from_response_head(response);
         let is_final =
-            ending.verdict() != Verdict::Healthy || response.body().is_end_stream() || is_dry_run(outgoing.head);
+            ending.verdict() != HealthOutcome::Healthy || response.body().is_end_stream() || is_dry_run(outgoing.head);
         if is_final {
             attempts.record_ending(&pick, ending);
         } else {
-            pick.record_answer(Instant::now());
+            pick.record_response_start(Instant::now());
         }
-        Self { pick, pending: (!is_final).then_some(ending), request_broke: outgoing.body.watch_broke() }
+        Self {
+            pick,
+            provisional_ending: (!is_final).then_some(ending),
+            request_broke: outgoing.body.client_failure_flag(),
+        }
     }
 }
 
-impl Held for Responding {
+impl BodyGuard for RespondingAttempt {
     fn on_end(&mut self, end: BodyEnd<'_>) {
-        let Some(by_head) = self.pending.take() else { return };
+        let Some(by_head) = self.provisional_ending.take() else { return };
         let ending = match end {
-            BodyEnd::Trailers(trailers) => grpc_status(trailers).map_or(by_head, Ending::Grpc),
-            BodyEnd::Failed(_) if self.request_broke.as_ref().is_some_and(Broke::is_set) => Ending::ClientFailed,
-            BodyEnd::Failed(BodyError::Broken(_)) => Ending::BrokeOff,
+            BodyEnd::Trailers(trailers) => grpc_status(trailers).map_or(by_head, AttemptOutcome::Grpc),
+            BodyEnd::Failed(_) if self.request_broke.as_ref().is_some_and(ClientFailureFlag::is_set) => {
+                AttemptOutcome::ClientFailed
+            }
+            BodyEnd::Failed(BodyError::Broken(_)) => AttemptOutcome::ConnectionBroken,
             // An idle timeout is not the upstream's failure: a streaming response may pause indefinitely.
             BodyEnd::Failed(BodyError::Idle) => by_head,
         };
@@ -105,9 +111,9 @@ impl Held for Responding {
     }
 }
 
-impl Drop for Responding {
+impl Drop for RespondingAttempt {
     fn drop(&mut self) {
-        if let Some(by_head) = self.pending {
+        if let Some(by_head) = self.provisional_ending {
             self.pick.record_ending(by_head, Instant::now());
         }
     }

@@ -17,49 +17,51 @@ use super::watch::WatchedClient;
 use crate::data_plane::DataPlane;
 use crate::http::Body;
 use crate::http::fields::{PeerFields, take_peer};
-use crate::http::server::Protocol;
+use crate::http::server::DownstreamProtocol;
 use crate::http::upgrade::Switched;
-use crate::metrics::{Reason, ReasonLabels};
-use crate::net::copy::{Until, copy};
+use crate::metrics::FailureReason;
+use crate::net::copy::{CloseConditions, copy};
 use crate::net::limits::ConnectionPermit;
-use crate::net::socket::{ByteStream, Prefixed, Stream, connect_probed};
+use crate::net::socket::{BoxedStream, ByteStream, Prefixed, connect_with_keepalive};
 use crate::net::tcp::TcpStream;
 use crate::observe::flow::ConnectionEnds;
-use crate::observe::pairs::{Called, End, Pair, Protocol as CallProtocol};
-use crate::pipeline::authorize::{DirectCall, unread};
+use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
+use crate::pipeline::authorize::{DirectCall, opaque};
 use crate::pipeline::classify::Detector;
 use crate::pipeline::context::{Connection, Error, ServiceDestination};
-use crate::pipeline::forward::{AttemptError, SPARE_SESSIONS, check_delivery, no_response_error};
+use crate::pipeline::forward::{AttemptError, SESSION_RETRIES_MAX, check_delivery, no_response_error};
 use crate::upstream::application::CONNECT_WITHIN;
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::attempts::{AttemptFailure, Attempts, Call, Destinations, Hedged, Rules, Safety};
-use crate::upstream::balance::circuit_breaker::{Kind, Permit};
-use crate::upstream::balance::ending::Ending;
-use crate::upstream::session::{Callee, Lease};
-use crate::upstream::suspicion::Suspicion;
+use crate::upstream::balance::attempts::{
+    AttemptFailure, AttemptPolicy, Attempts, BalancerContext, Destinations, HedgeState, RetrySafety,
+};
+use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
+use crate::upstream::balance::outcome::AttemptOutcome;
+use crate::upstream::session::{Lease, SessionTarget};
+use crate::upstream::stall::Suspicion;
 
 /// A byte stream to an instance of a service.
-pub(super) struct Opened {
-    transport: Transport,
+pub(super) struct UpstreamTunnel {
+    transport: TunnelTransport,
     /// The source and destination for the connection's metrics, which start when copying begins.
     ends: ConnectionEnds,
     /// Set if the instance has no Isthmus sidecar and another Service's `appProtocol` restricts this port to HTTP. The
     /// stream is then used only to detect whether the server speaks first.
     http_only_port: Option<u16>,
-    until: Until,
+    close_conditions: CloseConditions,
     pick: Pick,
-    _permit: Permit,
-    _place: Option<ConnectionPermit>,
+    _permit: BreakerPermit,
+    _client_permit: Option<ConnectionPermit>,
 }
 
-enum Transport {
+enum TunnelTransport {
     /// A stream of a session, which stays leased, or a connection to a sidecar of Istio.
-    Secured(Stream, Option<Lease>),
+    Secured(BoxedStream, Option<Lease>),
     /// A connection to an instance without a sidecar.
     Direct(TcpStream),
 }
 
-impl Opened {
+impl UpstreamTunnel {
     /// Detects the protocol from the first bytes of `client` and of the instance.
     pub(super) async fn detect_protocol<S: AsyncRead + Unpin>(
         &mut self,
@@ -67,8 +69,8 @@ impl Opened {
         client: &mut S,
     ) -> io::Result<()> {
         match &mut self.transport {
-            Transport::Secured(stream, _) => detector.read_both(client, stream).await,
-            Transport::Direct(stream) => detector.read_both(client, stream).await,
+            TunnelTransport::Secured(stream, _) => detector.read_both(client, stream).await,
+            TunnelTransport::Direct(stream) => detector.read_both(client, stream).await,
         }
     }
 
@@ -76,34 +78,34 @@ impl Opened {
     /// instance.
     pub(super) async fn copy(self, said: Bytes, client: impl ByteStream) -> io::Result<()> {
         if let Some(port) = self.http_only_port {
-            return Err(io::Error::other(unread::only_http(port)));
+            return Err(io::Error::other(opaque::http_only_reason(port)));
         }
-        let (stream, lease): (Stream, _) = match self.transport {
-            Transport::Secured(stream, lease) => (stream, lease),
-            Transport::Direct(stream) => (Box::new(stream), None),
+        let (stream, lease): (BoxedStream, _) = match self.transport {
+            TunnelTransport::Secured(stream, lease) => (stream, lease),
+            TunnelTransport::Direct(stream) => (Box::new(stream), None),
         };
-        let session = lease.as_ref().map(|lease| &**lease.pulse());
+        let session = lease.as_ref().map(|lease| &**lease.liveness());
         let mut client = WatchedClient::new(client, &self.pick, session, self.ends.port);
         let flow = self.ends.begin();
-        copy(&mut client, &mut Prefixed::new(said, stream), self.until, Some(flow.bytes())).await
+        copy(&mut client, &mut Prefixed::new(said, stream), self.close_conditions, Some(flow.bytes())).await
     }
 
     /// Sets the idle timeout to `limit`, unless the traffic policy has a shorter one.
-    pub(super) fn with_idle_max(mut self, limit: Option<Duration>) -> Self {
-        self.until.idle = self.until.idle.into_iter().chain(limit).min();
+    pub(super) fn with_idle_timeout(mut self, limit: Option<Duration>) -> Self {
+        self.close_conditions.idle = self.close_conditions.idle.into_iter().chain(limit).min();
         self
     }
 }
 
 /// Returns a retriable failure. No client bytes have been sent yet, so a retry is safe after any error.
-fn not_reached(error: impl ToString) -> AttemptFailure {
+fn undelivered_failure(error: impl ToString) -> AttemptFailure {
     AttemptFailure::not_delivered(Cause::Connection, error)
 }
 
 /// Opens a byte stream to `destination`, for the client of `connection`.
-pub(super) async fn open(connection: &Connection, destination: &ServiceDestination) -> Result<Opened, Error> {
+pub(super) async fn open(connection: &Connection, destination: &ServiceDestination) -> Result<UpstreamTunnel, Error> {
     connection.record_example(destination, None, Instant::now());
-    let fields = PeerFields { client: connection.peer.address(), ..PeerFields::default() };
+    let fields = PeerFields { client: connection.peer.unauthenticated_address(), ..PeerFields::default() };
     open_with(&connection.plane, destination, &fields).await
 }
 
@@ -112,40 +114,41 @@ pub(super) async fn open_with(
     plane: &DataPlane,
     destination: &ServiceDestination,
     fields: &PeerFields,
-) -> Result<Opened, Error> {
+) -> Result<UpstreamTunnel, Error> {
     // Refresh the destination, because the client may have been idle for a long time since it was resolved.
     let (source, refreshed) = (fields.client, destination.refreshed(&plane.view()));
     let destination = refreshed.as_ref().unwrap_or(destination);
     let (service, port) = (&destination.service, destination.port.port);
     if service.is_http_only(port) {
-        plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
-        return Err(Error::denied(unread::only_http(port)));
+        plane.metrics().refuse(FailureReason::Policy);
+        return Err(Error::denied(opaque::http_only_reason(port)));
     }
     let (name, limits) = (&service.name, &service.traffic_policy(port).limits);
     let traffic = plane.balancer().port_balancer(service, port);
     let crowded = |reason| {
-        plane.metrics().refused.get_or_create(&ReasonLabels { reason }).inc();
+        plane.metrics().refuse(reason);
         Error::busy(format!(
             "{name}: this client has as many connections to it as one client may have, or there are too many; close some"
         ))
     };
-    let place = source
+    let _client_permit = source
         .map(|source| traffic.permits().admit_connection(source, limits, plane.client_limits()))
         .transpose()
         .map_err(crowded)?;
     let take = |kind| {
         traffic.permits().try_acquire(kind, limits).map_err(|overflow| Error::busy(format!("{name}: {overflow}")))
     };
-    let (permit, _pending) = (take(Kind::Connections)?, take(Kind::Pending)?);
+    let (_permit, _pending) = (take(ResourceKind::Connections)?, take(ResourceKind::Pending)?);
     let (site, refresh) = (&plane.view().site.clone(), &|| Some(destination.refreshed(&plane.view())?.service));
     let (balancer, sessions, budget) = (plane.balancer(), plane.sessions(), &service.traffic_policy(port).retries);
     let destinations = Destinations { balancer, traffic: &traffic, sessions, site, service, refresh, port };
-    let rules = Rules { safety: Safety::Connection, retry: None, budget, deadline: None };
-    let mut attempts = Attempts::new(destinations, Call { client: source, ..Call::default() }, None, rules);
+    let rules = AttemptPolicy { safety: RetrySafety::Connection, retry: None, budget, deadline: None };
+    let mut attempts =
+        Attempts::new(destinations, BalancerContext { client: source, ..BalancerContext::default() }, None, rules);
     let suspicions = Default::default();
-    let mut hedged = Hedged::new(&suspicions);
+    let mut hedged = HedgeState::new(&suspicions);
     let start = |mut pick, suspicion| async move {
-        let mut spare = 0..SPARE_SESSIONS;
+        let mut spare = 0..SESSION_RETRIES_MAX;
         loop {
             match open_at(plane, destination, fields, site, &mut pick, suspicion).await {
                 Err(error) if error.is_session_over() && spare.next().is_some() => {}
@@ -159,18 +162,19 @@ pub(super) async fn open_with(
                 pick.record_opened(Instant::now());
                 let (telemetry, upstream) = (plane.telemetry().clone(), Some(pick.key().address()));
                 let ends = ConnectionEnds { pair, telemetry, client: source, upstream, port };
-                let is_direct = !matches!(transport, Transport::Secured(_, Some(_)));
-                let is_promised = |to: &SocketAddr| plane.view().promised_http(*to, Some(&name.namespace)).is_some();
+                let is_direct = !matches!(transport, TunnelTransport::Secured(_, Some(_)));
+                let is_promised =
+                    |to: &SocketAddr| plane.view().declared_http_protocol(*to, Some(&name.namespace)).is_some();
                 let http_only_port = upstream.filter(|to| is_direct && is_promised(to)).map(|to| to.port());
-                let until = until(plane, destination, &pick);
-                return Ok(Opened { transport, ends, http_only_port, until, pick, _permit: permit, _place: place });
+                let close_conditions = close_conditions(plane, destination, &pick);
+                let tunnel =
+                    UpstreamTunnel { transport, ends, http_only_port, close_conditions, pick, _permit, _client_permit };
+                return Ok(tunnel);
             }
             Err(AttemptError::Refused(reason)) => {
-                attempts.record_ending(&pick, Ending::Refused);
-                return Err(Error::new(
-                    StatusCode::SERVICE_UNAVAILABLE,
-                    format!("{name} refuses this caller: {reason}"),
-                ));
+                attempts.record_ending(&pick, AttemptOutcome::Refused);
+                let message = format!("{name} refuses this caller: {reason}");
+                return Err(Error::new(StatusCode::SERVICE_UNAVAILABLE, message));
             }
             Err(AttemptError::Failed(failure)) => attempts.record_failure(&pick, failure),
         }
@@ -180,20 +184,22 @@ pub(super) async fn open_with(
 
 /// Returns the conditions that close a connection to the instance of `pick`: the idle timeout, and a local instance
 /// leaving its service. Other clusters watch their own instances.
-fn until(
+fn close_conditions(
     plane: &DataPlane,
     ServiceDestination { service, port, extent, .. }: &ServiceDestination,
     pick: &Pick,
-) -> Until {
+) -> CloseConditions {
     // A call to a pod's address is attributed to an arbitrary service of the pod, so leaving that service closes the
     // connection only if the service is headless.
     let is_balanced = !matches!(extent, Extent::Instance(_));
     let is_meant = is_balanced || service.headless.is_some();
-    let cut = match pick.key() {
-        UpstreamKey::Local(address) if is_meant => plane.departure(&service.name, address.ip(), is_balanced),
+    let abort = match pick.key() {
+        UpstreamKey::Local(address) if is_meant => {
+            plane.wait_for_instance_departure(&service.name, address.ip(), is_balanced)
+        }
         _ => None,
     };
-    Until { idle: service.traffic_policy(port.port).tcp.idle_timeout, cut }
+    CloseConditions { idle: service.traffic_policy(port.port).tcp.idle_timeout, abort }
 }
 
 /// Opens the stream at one upstream. An overdue answer is reported to `suspicion`.
@@ -204,7 +210,7 @@ async fn open_at(
     site: &Arc<Site>,
     pick: &mut Pick,
     suspicion: &Suspicion,
-) -> Result<(Transport, Arc<Pair>), AttemptError> {
+) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
     let (observer, name) = (plane.observer(), &destination.service.name);
     if let (Upstream::Local(endpoint), UpstreamKey::Local(address)) = (&*pick.destination, pick.key())
         && endpoint.sidecar_port.is_none()
@@ -215,7 +221,7 @@ async fn open_at(
     }
     let authority =
         plane.balancer().port_balancer(&destination.service, destination.port.port).authority(destination.port.port);
-    let callee = Callee { destination: &pick.destination, key: pick.key(), service: name, site };
+    let callee = SessionTarget { destination: &pick.destination, key: pick.key(), service: name, site };
     let lease = plane.sessions().lease_stream(callee, suspicion).await?;
     pick.restart_timer(Instant::now());
     let mut request = Request::new(Body::empty());
@@ -225,15 +231,15 @@ async fn open_at(
     // No client bytes are sent before the response, so a lost CONNECT can be repeated elsewhere.
     let mut response = lease.send(request, Some(suspicion)).await.map_err(|error| {
         let is_session_over = plane.sessions().may_try_another(&lease, &error, pick.key(), name);
-        AttemptFailure { is_session_over, ..not_reached(error) }
+        AttemptFailure { is_session_over, ..undelivered_failure(error) }
     })?;
     check_delivery(&mut response, &lease)?;
     if response.status() != StatusCode::OK {
-        return Err(not_reached(format!("CONNECT was answered with {}", response.status())).into());
+        return Err(undelivered_failure(format!("CONNECT was answered with {}", response.status())).into());
     }
     let pair = lease.workload_pair(observer, take_peer(response.headers_mut()), CallProtocol::Tcp, name);
-    let stream = Switched::of(response.extensions_mut()).stream().await.map_err(not_reached)?;
-    Ok((Transport::Secured(stream, Some(lease)), pair))
+    let stream = Switched::of(response.extensions_mut()).stream().await.map_err(undelivered_failure)?;
+    Ok((TunnelTransport::Secured(stream, Some(lease)), pair))
 }
 
 /// Opens the stream at an instance without our sidecar.
@@ -241,21 +247,25 @@ async fn open_direct(
     plane: &DataPlane,
     call: DirectCall<'_>,
     address: SocketAddr,
-) -> Result<(Transport, Arc<Pair>), AttemptError> {
+) -> Result<(TunnelTransport, Arc<Pair>), AttemptError> {
     let (observer, DirectCall { destination, endpoint, .. }) = (plane.observer(), &call);
     let istio = call.istio_pool(plane).map_err(AttemptError::Refused)?;
     let keepalive = destination.service.traffic_policy(destination.port.port).tcp.keepalive;
-    let stream = connect_probed(address, keepalive, CONNECT_WITHIN).await.map_err(not_reached)?;
+    let stream = connect_with_keepalive(address, keepalive, CONNECT_WITHIN).await.map_err(undelivered_failure)?;
     let (transport, instance) = match istio {
         Some(istio) => {
-            let stream = istio.start_tls(stream, Protocol::Bytes).await.map_err(not_reached)?;
-            (Transport::Secured(stream, None), observer.istio_instance(&endpoint.workload))
+            let stream = istio.start_tls(stream, DownstreamProtocol::Bytes).await.map_err(undelivered_failure)?;
+            (TunnelTransport::Secured(stream, None), observer.istio_instance(&endpoint.workload))
         }
-        None => (Transport::Direct(stream), observer.local_instance()),
+        None => (TunnelTransport::Direct(stream), observer.local_instance()),
     };
     let pair = match &destination.external {
-        Some(host) => observer.outgoing(CallProtocol::Tcp, Called::External(host.clone()), End::default()),
-        None => observer.outgoing(CallProtocol::Tcp, Called::Service(destination.service.name.clone()), instance),
+        Some(host) => {
+            observer.outgoing(CallProtocol::Tcp, CalledDestination::External(host.clone()), PairEnd::default())
+        }
+        None => {
+            observer.outgoing(CallProtocol::Tcp, CalledDestination::Service(destination.service.name.clone()), instance)
+        }
     };
     Ok((transport, pair))
 }

@@ -12,16 +12,16 @@ use tokio::time::Instant;
 use crate::net::socket::ByteStream;
 use crate::net::tcp::TcpStream;
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::ending::Ending;
-use crate::upstream::balance::silence::CallKind;
-use crate::upstream::session::Pulse;
+use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::outcome::AttemptOutcome;
+use crate::upstream::session::SessionLiveness;
 
 /// The minimum wait after which a client's close is recorded as an abandoned call. A client that closes sooner is
 /// probing the port, or only sends.
-const WAITED_MIN: Duration = Duration::from_millis(100);
+const ABANDONED_WAIT_MIN: Duration = Duration::from_millis(100);
 /// A server's close within this time is a rejection, even if the client has sent nothing yet. A later close only ends
 /// an idle connection.
-const TURNED_AWAY_WITHIN: Duration = Duration::from_secs(1);
+const REJECTION_WINDOW: Duration = Duration::from_secs(1);
 
 /// A client's stream that reports to the balancer whether the server responds.
 pub(super) struct WatchedClient<'a, S> {
@@ -29,7 +29,7 @@ pub(super) struct WatchedClient<'a, S> {
     /// The picked destination, until the server sends its first bytes.
     unanswered: Option<&'a Pick>,
     /// The session that carries the connection, if any does.
-    session: Option<&'a Pulse>,
+    session: Option<&'a SessionLiveness>,
     kind: CallKind,
     has_sent: bool,
     has_ended: bool,
@@ -38,15 +38,15 @@ pub(super) struct WatchedClient<'a, S> {
 }
 
 impl<'a, S> WatchedClient<'a, S> {
-    pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a Pulse>, port: u16) -> Self {
+    pub(super) fn new(client: S, pick: &'a Pick, session: Option<&'a SessionLiveness>, port: u16) -> Self {
         let kind = CallKind::of(port, None);
         let waits_since = pick.expects_greeting(kind).then(Instant::now);
         Self { client, unanswered: Some(pick), session, kind, has_sent: false, has_ended: false, waits_since }
     }
 
     /// Records that the server's side has ended, if the client was still waiting for its first bytes.
-    fn record_unanswered(&mut self, ending: Ending) {
-        let is_new = |pick: &Pick| !self.has_ended && pick.asked_at().elapsed() < TURNED_AWAY_WITHIN;
+    fn record_unanswered(&mut self, ending: AttemptOutcome) {
+        let is_new = |pick: &Pick| !self.has_ended && pick.waiting_since().elapsed() < REJECTION_WINDOW;
         if let Some(pick) = self.unanswered.take_if(|pick| self.waits_since.is_some() || is_new(pick)) {
             pick.record_ending(ending, Instant::now());
         }
@@ -68,7 +68,7 @@ impl<S: ByteStream> ByteStream for WatchedClient<'_, S> {
     }
 
     fn poll_reset(&mut self, cx: &mut Context<'_>) -> Poll<()> {
-        self.record_unanswered(Ending::BrokeOff);
+        self.record_unanswered(AttemptOutcome::ConnectionBroken);
         self.client.poll_reset(cx)
     }
 }
@@ -82,8 +82,8 @@ impl<S: AsyncRead + Unpin> AsyncRead for WatchedClient<'_, S> {
         self.has_ended = buf.filled().len() == before;
         if !self.has_ended {
             (self.has_sent, self.waits_since) = (true, Some(now));
-        } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= WAITED_MIN) {
-            pick.record_ending_since(since, Ending::of_abandoned(self.kind, since, self.session), now);
+        } else if let Some(since) = self.waits_since.take().filter(|since| now - *since >= ABANDONED_WAIT_MIN) {
+            pick.record_ending_since(since, AttemptOutcome::for_abandoned_call(self.kind, since, self.session), now);
         }
         Poll::Ready(read)
     }
@@ -109,7 +109,7 @@ impl<S: AsyncWrite + Unpin> AsyncWrite for WatchedClient<'_, S> {
     }
 
     fn poll_shutdown(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        self.record_unanswered(Ending::Closed);
+        self.record_unanswered(AttemptOutcome::Closed);
         Pin::new(&mut self.client).poll_shutdown(cx)
     }
 }

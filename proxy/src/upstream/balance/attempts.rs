@@ -9,11 +9,11 @@ use std::future::pending;
 use std::pin::Pin;
 use std::time::Duration;
 
-pub(crate) use choice::{Call, Destinations};
-pub use choice::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, Tried};
+pub(crate) use choice::{BalancerContext, Destinations};
+pub use choice::{TRIES_PER_GATEWAY, TRIES_PER_LEVEL, TriedDestinations};
 pub use engine::ATTEMPTS_MAX;
-use engine::{Command, Cost, Engine, Event, Inputs, Payload};
-pub(crate) use engine::{Rules, Safety};
+use engine::{AttemptCommand, AttemptEvent, Engine, EngineInputs, Payload, RetryCost};
+pub(crate) use engine::{AttemptPolicy, RetrySafety};
 pub(crate) use failure::{AttemptFailure, Delivery};
 use isthmus_model::decision::comparison::scope::standbys;
 use isthmus_model::decision::plan::UpstreamKey;
@@ -21,40 +21,40 @@ use tokio::time::{Instant, sleep_until};
 
 use crate::http::replay::Replay;
 use crate::upstream::balance::Pick;
-use crate::upstream::balance::circuit_breaker::{Kind, Permit};
-use crate::upstream::balance::ending::{Ending, Verdict};
-use crate::upstream::balance::silence::CallKind;
-use crate::upstream::suspicion::{Suspected, Suspicion, Watched};
+use crate::upstream::balance::circuit_breaker::{BreakerPermit, ResourceKind};
+use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
+use crate::upstream::stall::{AttemptStall, Suspicion, WatchOutcome};
 
 /// A failure is prompt if it occurs within this time plus [`PROMPT_ROUND_TRIPS`] round trips. Destinations that took
 /// longer to fail are not retried, because the client would wait as long again.
-const PROMPT: Duration = Duration::from_millis(500);
+const PROMPT_FAILURE_TIME_MAX: Duration = Duration::from_millis(500);
 /// The round trips of a first request: TCP, TLS and HTTP.
 const PROMPT_ROUND_TRIPS: u32 = 3;
 
 /// The attempts of one request or connection.
 pub(crate) struct Attempts<'a> {
     destinations: Destinations<'a>,
-    call: Call<'a>,
+    call: BalancerContext<'a>,
     body: Option<&'a Replay>,
     engine: Engine<'a>,
     /// The engine's last command; `None` before the first attempt has ended.
-    command: Option<Command>,
-    tried: Tried,
+    command: Option<AttemptCommand>,
+    tried: TriedDestinations,
     /// The start of the last attempt.
     began: Instant,
     /// The circuit breaker's retry permit, held from the first retry on.
-    place: Option<Permit>,
+    retry_permit: Option<BreakerPermit>,
 }
 
 /// Holds the original attempt, which keeps running while its hedge is in flight. `F` is an attempt's future.
-pub(crate) struct Hedged<'a, F> {
+pub(crate) struct HedgeState<'a, F> {
     /// The overdue signals: the first for attempts up to the one that was hedged, the second for later attempts.
     suspicions: &'a [Suspicion; 2],
     earlier: Option<Pin<Box<F>>>,
 }
 
-impl<'a, T, U, E, F: Future<Output = (T, Result<U, E>)>> Hedged<'a, F> {
+impl<'a, T, U, E, F: Future<Output = (T, Result<U, E>)>> HedgeState<'a, F> {
     pub(crate) fn new(suspicions: &'a [Suspicion; 2]) -> Self {
         Self { suspicions, earlier: None }
     }
@@ -71,29 +71,38 @@ impl<'a> Attempts<'a> {
     /// Begins a call, which adds a fraction of a retry to the service's budget.
     pub(crate) fn new(
         destinations: Destinations<'a>,
-        call: Call<'a>,
+        call: BalancerContext<'a>,
         body: Option<&'a Replay>,
-        rules: Rules<'a>,
+        rules: AttemptPolicy<'a>,
     ) -> Self {
         let (began, engine) = (Instant::now(), Engine::new(rules));
         destinations.traffic.lock_budget().deposit(rules.budget, began);
-        Self { destinations, call, body, engine, command: None, tried: Tried::default(), began, place: None }
+        Self {
+            destinations,
+            call,
+            body,
+            engine,
+            command: None,
+            tried: TriedDestinations::default(),
+            began,
+            retry_permit: None,
+        }
     }
 
     /// Runs the attempts that `start` makes until one ends, and returns its result, which the caller has to record. `None`
     /// if no attempt is left.
     pub(crate) async fn next<'s, T, U, E, F: Future<Output = (T, Result<U, E>)>>(
         &mut self,
-        hedged: &mut Hedged<'s, F>,
+        hedged: &mut HedgeState<'s, F>,
         mut start: impl FnMut(Pick, &'s Suspicion) -> F,
     ) -> Option<F::Output> {
         let mut next = match self.command {
             None => self.destinations.pick_first(&self.call, self.began),
-            Some(command) => Box::pin(self.pick_further(command)).await,
+            Some(command) => Box::pin(self.pick_for_retry(command)).await,
         };
         while let Some(mut pick) = next.take() {
             if !self.call.is_dry_run {
-                pick.compare_as(|| CallKind::of(self.destinations.port, self.call.request));
+                pick.include_in_comparison(|| CallKind::of(self.destinations.port, self.call.request));
             }
             let (to, suspicion) = (pick.key().clone(), &hedged.suspicions[usize::from(hedged.earlier.is_some())]);
             let (mut attempt, mut known) = (Box::pin(start(pick, suspicion)), None);
@@ -102,72 +111,82 @@ impl<'a> Attempts<'a> {
                 tokio::select! {
                     biased;
                     watched = suspicion.watch(attempt.as_mut(), known) => match watched {
-                        Watched::Ended(ended) => return Some(ended),
-                        Watched::Changed(suspected) => known = suspected,
+                        WatchOutcome::Ended(ended) => return Some(ended),
+                        WatchOutcome::Changed(suspected) => known = suspected,
                     },
                     Some(ended) = hedged.response() => return Some(ended),
-                    Some(way) = async { Some(Box::pin(self.leave(&to, known?)).await) } => next = Some(way),
+                    Some(way) = async { Some(Box::pin(self.pick_while_overdue(&to, known?)).await) } => next = Some(way),
                 }
             }
-            if self.command == Some(Command::Hedge) {
+            if self.command == Some(AttemptCommand::Hedge) {
                 hedged.earlier = Some(attempt);
             }
         }
         Some(hedged.earlier.take()?.await)
     }
 
-    fn step(&mut self, event: Event) -> Command {
+    fn step(&mut self, event: AttemptEvent) -> AttemptCommand {
         let Destinations { balancer, traffic, service, port, .. } = self.destinations;
         let (policy, now) = (service.traffic_policy(port), Instant::now());
         let payload = match self.body {
             None | Some(Replay::Whole(..)) => Payload::Whole,
-            Some(body) => body.kept_len().map_or(Payload::Lost, Payload::Streamed),
+            Some(body) => body.buffered_len().map_or(Payload::NotReplayable, Payload::Streamed),
         };
-        let pay = &mut |cost| {
-            let place = self.place.take().or_else(|| traffic.permits().try_acquire(Kind::Retries, &policy.limits).ok());
-            self.place = place.filter(|_| match cost {
-                Cost::Retry => traffic.lock_budget().try_withdraw(&policy.retries, now),
-                Cost::SpareRetry => traffic.lock_budget().spend_spare(&policy.retries, now),
+        let try_charge = &mut |cost| {
+            let place = self
+                .retry_permit
+                .take()
+                .or_else(|| traffic.permits().try_acquire(ResourceKind::Retries, &policy.limits).ok());
+            self.retry_permit = place.filter(|_| match cost {
+                RetryCost::Retry => traffic.lock_budget().try_withdraw(&policy.retries, now),
+                RetryCost::SpareRetry => traffic.lock_budget().spend_spare(&policy.retries, now),
             });
-            self.place.is_some()
+            self.retry_permit.is_some()
         };
-        *self.command.insert(self.engine.step(event, Inputs { now, random: balancer.random(), payload, pay }))
+        *self
+            .command
+            .insert(self.engine.step(event, EngineInputs { now, random: balancer.random(), payload, try_charge }))
     }
 
     /// Executes the engine's commands after a failure, and returns the next destination.
-    async fn pick_further(&mut self, mut command: Command) -> Option<Pick> {
+    async fn pick_for_retry(&mut self, mut command: AttemptCommand) -> Option<Pick> {
         loop {
-            let (Command::Send(backoff) | Command::Revisit(backoff)) = command else { return None };
+            let (AttemptCommand::Send(backoff) | AttemptCommand::Revisit(backoff)) = command else { return None };
             if let Some(until) = backoff {
                 sleep_until(until).await;
             }
             self.began = Instant::now();
-            if matches!(command, Command::Revisit(_)) {
+            if matches!(command, AttemptCommand::Revisit(_)) {
                 return self.destinations.pick_untried(&self.tried.for_revisit()?);
             }
             if let Some(pick) = self.destinations.pick_untried(&self.tried) {
                 return Some(pick);
             }
-            command = self.step(Event::NoneUntried { has_prompt: self.tried.for_revisit().is_some() });
+            command = self.step(AttemptEvent::AllTried { has_prompt_failure: self.tried.for_revisit().is_some() });
         }
     }
 
     /// Executes the engine's commands while the attempt at `to` is overdue. Returns the destination to switch or hedge
     /// to, and never resolves if there is none.
-    async fn leave(&mut self, to: &UpstreamKey, Suspected { doubt, is_sent }: Suspected) -> Pick {
-        let (mut way, grave_at) = (None, doubt.grave_at);
+    async fn pick_while_overdue(&mut self, to: &UpstreamKey, AttemptStall { stall, is_sent }: AttemptStall) -> Pick {
+        let (mut way, grave_at) = (None, stall.severe_at);
         let found = loop {
-            match (self.step(Event::Overdue { grave_at, is_sent, has_way: way.is_some() }), way.take()) {
-                (Command::FindWay, _) => way = Some(self.destinations.find_way(&self.tried, to, doubt.since).await),
-                (Command::Switch | Command::Hedge, Some(found)) => break found,
-                (Command::Wait(Some(until)), _) => sleep_until(until).await,
+            match (self.step(AttemptEvent::Overdue { grave_at, is_sent, has_alternative: way.is_some() }), way.take()) {
+                (AttemptCommand::FindAlternative, _) => {
+                    way = Some(self.destinations.find_responsive(&self.tried, to, stall.since).await)
+                }
+                (AttemptCommand::Switch | AttemptCommand::Hedge, Some(found)) => break found,
+                (AttemptCommand::Wait(Some(until)), _) => sleep_until(until).await,
                 _ => pending().await,
             }
         };
         if let Some(left) = self.destinations.pick_at(to).filter(|_| found.key() != to) {
-            if doubt.is_grave() {
-                let is_instance = self.destinations.sessions.has_answered_since(to, doubt.since);
-                self.record_ending(&left, if is_instance { Ending::Unreachable } else { Ending::AddressSilent });
+            if stall.is_severe() {
+                let is_instance = self.destinations.sessions.has_answered_since(to, stall.since);
+                self.record_ending(
+                    &left,
+                    if is_instance { AttemptOutcome::Unreachable } else { AttemptOutcome::ConnectFailed },
+                );
             }
             if is_sent && self.body.is_some() {
                 self.tried.record_failed(&left, false);
@@ -179,10 +198,10 @@ impl<'a> Attempts<'a> {
 
     /// Records the end of an attempt for outlier detection. A destination that has already failed this request is only
     /// charged if it is on trial.
-    pub(crate) fn record_ending(&self, pick: &Pick, ending: Ending) {
+    pub(crate) fn record_ending(&self, pick: &Pick, ending: AttemptOutcome) {
         let is_excused = |failure| self.engine.revisits > 0 && !pick.is_on_trial(failure);
         // Ignore dry runs: they only connect, and the kernel accepts connections even for a hung application.
-        if !self.call.is_dry_run && !matches!(ending.verdict(), Verdict::Failed(failure) if is_excused(failure)) {
+        if !self.call.is_dry_run && !matches!(ending.verdict(), HealthOutcome::Failed(failure) if is_excused(failure)) {
             pick.record_ending(ending, Instant::now());
         }
     }
@@ -192,29 +211,30 @@ impl<'a> Attempts<'a> {
         let AttemptFailure { delivery, ending, ref reason, .. } = failure;
         tracing::debug!(service = %self.destinations.service.name, upstream = ?pick.key(), reason, ?delivery, "attempt failed");
         self.record_ending(pick, ending);
-        self.tried.silent.extend((ending == Ending::AddressSilent).then(|| pick.key().path()));
+        self.tried.unresponsive.extend((ending == AttemptOutcome::ConnectFailed).then(|| pick.key().path()));
         let round_trip = self.destinations.sessions.round_trip(pick.key()).unwrap_or_default();
         // A route with its own retry policy accepts the time that retries take.
         let is_prompt = self.engine.rules.retry.is_some()
-            || Instant::now() - self.began <= PROMPT + round_trip * PROMPT_ROUND_TRIPS;
+            || Instant::now() - self.began <= PROMPT_FAILURE_TIME_MAX + round_trip * PROMPT_ROUND_TRIPS;
         self.tried.record_failed(pick, is_prompt && delivery != Delivery::NoCapacity);
-        if is_prompt && (delivery == Delivery::Ended || (ending == Ending::TimedOut && !pick.may_hang())) {
+        if is_prompt && (delivery == Delivery::Ended || (ending == AttemptOutcome::TimedOut && !pick.may_be_hung())) {
             self.avoid_standbys(pick);
         }
-        self.step(Event::Failed(Box::new(failure)));
+        self.step(AttemptEvent::Failed(Box::new(failure)));
     }
 
     /// Records a response that the route's `retry` lists. Returns whether another attempt may follow.
-    pub(crate) fn record_rejection(&mut self, pick: &Pick) -> bool {
+    pub(crate) fn record_retriable_response(&mut self, pick: &Pick) -> bool {
         self.tried.record_failed(pick, true);
         self.avoid_standbys(pick);
-        self.step(Event::Rejected) != Command::Fail
+        self.step(AttemptEvent::RetriableResponse) != AttemptCommand::Fail
     }
 
     /// Excludes standby clusters from the next attempt, because the cluster of `alive` failed this call but is still
     /// up.
     fn avoid_standbys(&mut self, alive: &Pick) {
-        self.tried.standbys = standbys(&self.destinations.current(), self.destinations.port, alive.key().cluster());
+        self.tried.standbys =
+            standbys(&self.destinations.current_service(), self.destinations.port, alive.key().cluster());
     }
 
     /// The failure for the client when no attempt is left. `None` if there was no destination.

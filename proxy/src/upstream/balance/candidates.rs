@@ -8,7 +8,7 @@ use isthmus_model::decision::plan::Upstream;
 use isthmus_model::rules::traffic::Warmup;
 use tokio::time::Instant;
 
-use super::load::Target;
+use super::load::UpstreamState;
 use crate::comparisons::SharedComparison;
 
 /// The destinations of a level.
@@ -24,9 +24,9 @@ pub(super) struct Candidates {
 pub(super) struct Candidate {
     pub(super) upstream: Arc<Upstream>,
     pub(super) weight: u32,
-    pub(super) target: Arc<Target>,
+    pub(super) target: Arc<UpstreamState>,
     /// The state of the destination's gateway, if that serves other destinations too.
-    pub(super) gateway: Option<Arc<Target>>,
+    pub(super) gateway: Option<Arc<UpstreamState>>,
     /// The destination's cluster, if its results are compared with other clusters' results.
     pub(super) group: Option<Arc<ComparedGroup>>,
 }
@@ -36,7 +36,7 @@ pub(super) struct Candidate {
 pub(super) struct ComparedGroup {
     pub(super) comparison: Arc<SharedComparison>,
     pub(super) name: Group,
-    pub(super) targets: Vec<Arc<Target>>,
+    pub(super) targets: Vec<Arc<UpstreamState>>,
 }
 
 impl ComparedGroup {

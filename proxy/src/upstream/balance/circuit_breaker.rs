@@ -17,14 +17,14 @@ use isthmus_settings::limits::ClientLimits;
 use prometheus_client::metrics::gauge::Gauge;
 use tokio::time::Instant;
 
-use crate::metrics::Reason;
+use crate::metrics::FailureReason;
 use crate::net::limits::{self as listener, ConnectionLimit, ConnectionPermit};
 
 /// One unit of a limit, released on drop.
 #[derive(Debug)]
-pub struct Permit(Arc<AtomicUsize>);
+pub struct BreakerPermit(Arc<AtomicUsize>);
 
-impl Drop for Permit {
+impl Drop for BreakerPermit {
     fn drop(&mut self) {
         self.0.fetch_sub(1, Ordering::AcqRel);
     }
@@ -32,7 +32,7 @@ impl Drop for Permit {
 
 /// The limited resources.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Kind {
+pub enum ResourceKind {
     /// Concurrent requests.
     Requests,
     /// TCP connections.
@@ -46,12 +46,12 @@ pub enum Kind {
 /// A limit is reached.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, thiserror::Error)]
 #[error("{most} {kind} to this service are under way from here already")]
-pub struct Overflow {
-    kind: Kind,
+pub struct BreakerOverflow {
+    kind: ResourceKind,
     most: usize,
 }
 
-impl fmt::Display for Kind {
+impl fmt::Display for ResourceKind {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Requests => "requests",
@@ -75,7 +75,8 @@ pub struct Permits {
 
 impl Default for Permits {
     fn default() -> Self {
-        let limits = listener::Limits::of_service(CircuitBreaker::default().connections, ClientLimits::DEFAULT);
+        let limits =
+            listener::ListenerLimits::for_service(CircuitBreaker::default().connections, ClientLimits::DEFAULT);
         let strangers = ConnectionLimit::new(limits, Gauge::default());
         let [requests, connections, pending, retries] = Default::default();
         Self { requests, connections, strangers, pending, retries }
@@ -83,7 +84,7 @@ impl Default for Permits {
 }
 
 impl Permits {
-    /// Counts a TCP connection of a client without a sidecar, in addition to [`Kind::Connections`].
+    /// Counts a TCP connection of a client without a sidecar, in addition to [`ResourceKind::Connections`].
     ///
     /// # Errors
     /// The limit that was reached.
@@ -92,8 +93,8 @@ impl Permits {
         source: IpAddr,
         limits: &CircuitBreaker,
         clients: ClientLimits,
-    ) -> Result<ConnectionPermit, Reason> {
-        self.strangers.try_admit_within(source, &listener::Limits::of_service(limits.connections, clients))
+    ) -> Result<ConnectionPermit, FailureReason> {
+        self.strangers.try_admit_within(source, &listener::ListenerLimits::for_service(limits.connections, clients))
     }
 
     /// Whether any permit is held.
@@ -106,17 +107,17 @@ impl Permits {
     /// Takes a permit.
     ///
     /// # Errors
-    /// [`Overflow`], if the limit for `kind` is reached.
-    pub fn try_acquire(&self, kind: Kind, limits: &CircuitBreaker) -> Result<Permit, Overflow> {
+    /// [`BreakerOverflow`], if the limit for `kind` is reached.
+    pub fn try_acquire(&self, kind: ResourceKind, limits: &CircuitBreaker) -> Result<BreakerPermit, BreakerOverflow> {
         let (taken, most) = match kind {
-            Kind::Requests => (&self.requests, limits.requests),
-            Kind::Connections => (&self.connections, limits.connections),
-            Kind::Pending => (&self.pending, limits.pending),
-            Kind::Retries => (&self.retries, limits.retries),
+            ResourceKind::Requests => (&self.requests, limits.requests),
+            ResourceKind::Connections => (&self.connections, limits.connections),
+            ResourceKind::Pending => (&self.pending, limits.pending),
+            ResourceKind::Retries => (&self.retries, limits.retries),
         };
         let one_more = |count: usize| (count < most).then_some(count + 1);
         let free = taken.fetch_update(Ordering::AcqRel, Ordering::Acquire, one_more);
-        free.map(|_| Permit(taken.clone())).map_err(|_| Overflow { kind, most })
+        free.map(|_| BreakerPermit(taken.clone())).map_err(|_| BreakerOverflow { kind, most })
     }
 }
 
@@ -180,16 +181,16 @@ mod tests {
     fn permits_are_released_and_kinds_do_not_share_them() {
         let (permits, limits) =
             (Permits::default(), CircuitBreaker { requests: 1, connections: 1, pending: 0, retries: 1 });
-        let request = permits.try_acquire(Kind::Requests, &limits).expect("free");
-        let full = permits.try_acquire(Kind::Requests, &limits).expect_err("taken");
+        let request = permits.try_acquire(ResourceKind::Requests, &limits).expect("free");
+        let full = permits.try_acquire(ResourceKind::Requests, &limits).expect_err("taken");
         assert_eq!(full.to_string(), "1 requests to this service are under way from here already");
         assert!(
-            permits.try_acquire(Kind::Connections, &limits).is_ok()
-                && permits.try_acquire(Kind::Pending, &limits).is_err()
+            permits.try_acquire(ResourceKind::Connections, &limits).is_ok()
+                && permits.try_acquire(ResourceKind::Pending, &limits).is_err()
         );
         assert!(permits.are_taken());
         drop(request);
-        assert!(permits.try_acquire(Kind::Requests, &limits).is_ok() && !permits.are_taken());
+        assert!(permits.try_acquire(ResourceKind::Requests, &limits).is_ok() && !permits.are_taken());
     }
 
     #[test]
@@ -200,21 +201,23 @@ mod tests {
             permits.admit_connection([10, 0, 0, client].into(), &limits, clients)
         };
         let _held = [enter(1).expect("room"), enter(1).expect("room")];
-        assert_eq!(enter(1).err(), Some(Reason::Source));
+        assert_eq!(enter(1).err(), Some(FailureReason::Source));
         let _other = enter(2).expect("room");
-        assert_eq!(enter(3).err(), Some(Reason::Total));
+        assert_eq!(enter(3).err(), Some(FailureReason::Total));
     }
 
     #[test]
     fn existing_traffic_counts_against_a_new_limit() {
         let (permits, usual) = (Permits::default(), CircuitBreaker::default());
-        let begun: Vec<Permit> = (0..3).filter_map(|_| permits.try_acquire(Kind::Requests, &usual).ok()).collect();
+        let begun: Vec<BreakerPermit> =
+            (0..3).filter_map(|_| permits.try_acquire(ResourceKind::Requests, &usual).ok()).collect();
         let two = CircuitBreaker { requests: 2, ..CircuitBreaker::default() };
-        assert!(permits.try_acquire(Kind::Requests, &two).is_err());
+        assert!(permits.try_acquire(ResourceKind::Requests, &two).is_err());
         drop(begun);
-        let held: Vec<Permit> = (0..3).filter_map(|_| permits.try_acquire(Kind::Requests, &two).ok()).collect();
+        let held: Vec<BreakerPermit> =
+            (0..3).filter_map(|_| permits.try_acquire(ResourceKind::Requests, &two).ok()).collect();
         assert_eq!(held.len(), 2);
-        assert!(permits.try_acquire(Kind::Requests, &usual).is_ok(), "and so does what is wider");
+        assert!(permits.try_acquire(ResourceKind::Requests, &usual).is_ok(), "and so does what is wider");
     }
 
     #[test]

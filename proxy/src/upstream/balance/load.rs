@@ -11,8 +11,8 @@ use isthmus_model::rules::traffic::Warmup;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
-use super::outliers::Record;
-use super::silence::Silence;
+use super::hangs::AbandonedCalls;
+use super::outliers::OutlierRecord;
 
 /// The time constant of the average: after it, an old sample has lost two thirds of its weight. An upstream without a
 /// response for this long has an unknown latency again; otherwise one response that is a thousand times slower than
@@ -92,33 +92,33 @@ fn differ_much(a: u64, b: u64) -> bool {
 }
 
 /// Initial share of a new upstream, in per mille.
-const FIRST_SHARE: u64 = 100;
+const SHARE_PERMILLE_MIN: u64 = 100;
 
 /// Each call has a weight of 1/`ERROR_RATE_SMOOTHING` in an upstream's error rate, the moving average of failed or
 /// declined calls.
-const UNSERVED_OF: u64 = 8;
+const ERROR_RATE_SMOOTHING: u64 = 8;
 /// The error rate is reset this long after the last failed or declined call, because some protocols never show a
 /// success.
-const UNSERVED_MEMORY: Duration = Duration::from_secs(60);
+const ERROR_RATE_TTL: Duration = Duration::from_secs(60);
 /// The time without a successful call after which an upstream may be considered dead.
 const DEAD_AFTER: Duration = Duration::from_secs(2);
 
 /// One upstream of one service, shared by all requests to it.
 #[derive(Debug)]
-pub(super) struct Target {
+pub(super) struct UpstreamState {
     pub(super) key: UpstreamKey,
     in_flight: AtomicU32,
     latency: Latency,
     /// The share of recent calls that the upstream failed or declined, in per mille, and the time of the last such
     /// call.
-    unserved: AtomicU64,
-    unserved_at_micros: AtomicU64,
+    error_permille: AtomicU64,
+    last_error_micros: AtomicU64,
     /// The time of the upstream's last successful call, and the number of failed or declined calls since.
-    served_at_micros: AtomicU64,
-    unserved_in_row: AtomicU64,
+    last_success_micros: AtomicU64,
+    consecutive_errors: AtomicU64,
     /// Whether `record` has failures. If not, its lock is not taken.
-    marked: AtomicBool,
-    record: Mutex<Record>,
+    has_failures: AtomicBool,
+    record: Mutex<OutlierRecord>,
     /// Whether the slow start that began at `arrived` may still be running.
     is_new: AtomicBool,
     arrived: Mutex<Option<Instant>>,
@@ -126,18 +126,18 @@ pub(super) struct Target {
     leads_to_others: AtomicBool,
 }
 
-impl Target {
+impl UpstreamState {
     /// An upstream without slow start.
     pub(super) fn new(key: UpstreamKey, now: Instant) -> Self {
         Self {
             key,
             in_flight: AtomicU32::new(0),
             latency: Latency::unknown(now),
-            unserved: AtomicU64::new(0),
-            unserved_at_micros: AtomicU64::new(0),
-            served_at_micros: AtomicU64::new(0),
-            unserved_in_row: AtomicU64::new(0),
-            marked: AtomicBool::new(false),
+            error_permille: AtomicU64::new(0),
+            last_error_micros: AtomicU64::new(0),
+            last_success_micros: AtomicU64::new(0),
+            consecutive_errors: AtomicU64::new(0),
+            has_failures: AtomicBool::new(false),
             record: Mutex::default(),
             is_new: AtomicBool::new(false),
             arrived: Mutex::default(),
@@ -163,30 +163,31 @@ impl Target {
     /// Returns the share of its normal traffic that the upstream gets, in per mille. Errors reduce the share: an
     /// upstream that fails or declines calls looks fast and idle, and would otherwise attract traffic.
     pub(super) fn share(&self, warmup: &Warmup, now: Instant) -> u64 {
-        self.slow_start_share(warmup, now).min(1_000 - self.unserved(now)).max(FIRST_SHARE)
+        self.slow_start_share(warmup, now).min(1_000 - self.error_permille(now)).max(SHARE_PERMILLE_MIN)
     }
 
     /// Returns the share of recent calls that the upstream failed or declined, in per mille.
-    pub(super) fn unserved(&self, now: Instant) -> u64 {
-        let unserved = self.unserved.load(Ordering::Relaxed);
-        let at = || self.latency.since + Duration::from_micros(self.unserved_at_micros.load(Ordering::Relaxed));
-        if unserved > 0 && now < at() + UNSERVED_MEMORY { unserved } else { 0 }
+    pub(super) fn error_permille(&self, now: Instant) -> u64 {
+        let unserved = self.error_permille.load(Ordering::Relaxed);
+        let at = || self.latency.since + Duration::from_micros(self.last_error_micros.load(Ordering::Relaxed));
+        if unserved > 0 && now < at() + ERROR_RATE_TTL { unserved } else { 0 }
     }
 
     /// Updates the error rate with one call. `is_served` is false if the upstream failed or declined it.
     pub(super) fn record_served(&self, is_served: bool, now: Instant) {
-        let unserved = (self.unserved(now) * (UNSERVED_OF - 1) + if is_served { 0 } else { 1_000 }) / UNSERVED_OF;
-        self.unserved.store(unserved, Ordering::Relaxed);
-        let in_row = if is_served { 0 } else { self.unserved_in_row.load(Ordering::Relaxed) + 1 };
-        self.unserved_in_row.store(in_row, Ordering::Relaxed);
-        let at = if is_served { &self.served_at_micros } else { &self.unserved_at_micros };
+        let unserved = (self.error_permille(now) * (ERROR_RATE_SMOOTHING - 1) + if is_served { 0 } else { 1_000 })
+            / ERROR_RATE_SMOOTHING;
+        self.error_permille.store(unserved, Ordering::Relaxed);
+        let in_row = if is_served { 0 } else { self.consecutive_errors.load(Ordering::Relaxed) + 1 };
+        self.consecutive_errors.store(in_row, Ordering::Relaxed);
+        let at = if is_served { &self.last_success_micros } else { &self.last_error_micros };
         at.store(micros(now.saturating_duration_since(self.latency.since)), Ordering::Relaxed);
     }
 
     /// Whether the upstream failed or declined its last `calls` calls, and has had no success for [`DEAD_AFTER`].
-    pub(super) fn has_served_none(&self, calls: u64, now: Instant) -> bool {
-        let served_at = self.latency.since + Duration::from_micros(self.served_at_micros.load(Ordering::Relaxed));
-        self.unserved_in_row.load(Ordering::Relaxed) >= calls && now >= served_at + DEAD_AFTER
+    pub(super) fn is_failing_all_calls(&self, calls: u64, now: Instant) -> bool {
+        let served_at = self.latency.since + Duration::from_micros(self.last_success_micros.load(Ordering::Relaxed));
+        self.consecutive_errors.load(Ordering::Relaxed) >= calls && now >= served_at + DEAD_AFTER
     }
 
     /// Returns the share of its normal traffic that the upstream gets during slow start, in per mille; 1,000
@@ -202,12 +203,12 @@ impl Target {
             return 1_000;
         }
         let grown = there_for.as_millis() * 1_000 / warmup.slow_start.as_millis().max(1);
-        u64::try_from(grown).unwrap_or(1_000).max(FIRST_SHARE)
+        u64::try_from(grown).unwrap_or(1_000).max(SHARE_PERMILLE_MIN)
     }
 
     /// The cost that upstreams are compared by.
-    pub(super) fn cost(&self, weight: u32, now: Instant) -> Cost {
-        Cost {
+    pub(super) fn cost(&self, weight: u32, now: Instant) -> LoadCost {
+        LoadCost {
             in_flight: self.in_flight.load(Ordering::Relaxed),
             weight: weight.max(1),
             latency: self.latency.expected_latency(now),
@@ -221,26 +222,26 @@ impl Target {
     }
 
     /// Returns the time since the last response, or since the upstream was added if it has never responded.
-    pub(super) fn silent_for(&self, now: Instant) -> Duration {
+    pub(super) fn time_since_response(&self, now: Instant) -> Duration {
         Duration::from_micros(self.latency.age_micros(now))
     }
 
     /// Whether calls were abandoned since the last response, and their record satisfies `predicate`.
-    pub(super) fn has_silence(&self, holds: impl FnOnce(&Silence) -> bool) -> bool {
-        self.is_marked() && self.record.lock().silence().is_some_and(|silence| holds(silence))
+    pub(super) fn has_abandoned_calls(&self, predicate: impl FnOnce(&AbandonedCalls) -> bool) -> bool {
+        self.is_marked() && self.record.lock().abandoned_calls().is_some_and(|silence| predicate(silence))
     }
 
     /// Changes the outlier detection record, and updates `has_failures`.
-    pub(super) fn update_record<T>(&self, change: impl FnOnce(&mut Record) -> T) -> T {
+    pub(super) fn update_record<T>(&self, change: impl FnOnce(&mut OutlierRecord) -> T) -> T {
         let mut record = self.record.lock();
         let result = change(&mut record);
-        self.marked.store(!record.is_clean(), Ordering::Release);
+        self.has_failures.store(!record.is_clean(), Ordering::Release);
         result
     }
 
     /// Whether failures are on record.
     pub(super) fn is_marked(&self) -> bool {
-        self.marked.load(Ordering::Acquire)
+        self.has_failures.load(Ordering::Acquire)
     }
 
     pub(super) fn is_usable(&self, now: Instant) -> bool {
@@ -252,7 +253,7 @@ impl Target {
     }
 
     pub(super) fn is_ejected_for_errors(&self, now: Instant) -> bool {
-        !self.is_usable(now) && self.record.lock().is_for_errors()
+        !self.is_usable(now) && self.record.lock().is_ejected_for_errors()
     }
 
     pub(super) fn is_on_trial(&self) -> bool {
@@ -266,16 +267,16 @@ impl Target {
 
 /// Counts one request in flight to an upstream until it is dropped.
 #[derive(Debug)]
-pub(super) struct Load(pub(super) Arc<Target>);
+pub(super) struct InFlightGuard(pub(super) Arc<UpstreamState>);
 
-impl Load {
-    pub(super) fn for_target(target: &Arc<Target>) -> Self {
+impl InFlightGuard {
+    pub(super) fn for_target(target: &Arc<UpstreamState>) -> Self {
         target.in_flight.fetch_add(1, Ordering::Relaxed);
         Self(target.clone())
     }
 }
 
-impl Drop for Load {
+impl Drop for InFlightGuard {
     fn drop(&mut self) {
         self.0.in_flight.fetch_sub(1, Ordering::Relaxed);
     }
@@ -283,7 +284,7 @@ impl Drop for Load {
 
 /// The cost of sending a request to an upstream.
 #[derive(Clone, Copy, Debug)]
-pub(super) struct Cost {
+pub(super) struct LoadCost {
     pub(super) in_flight: u32,
     pub(super) weight: u32,
     /// The expected latency in microseconds, if known.
@@ -292,7 +293,7 @@ pub(super) struct Cost {
     pub(super) usual: u64,
 }
 
-impl Cost {
+impl LoadCost {
     /// Whether this upstream is the better choice. If the latencies differ, that is the one that would finish the
     /// request sooner; otherwise the one with fewer requests per instance.
     ///
@@ -358,13 +359,13 @@ mod tests {
         assert_eq!(latency.expected_latency(after + MEMORY), None, "forgotten");
     }
 
-    fn cost(in_flight: u32, weight: u32, latency: Option<u64>) -> Cost {
-        Cost { in_flight, weight, latency, usual: latency.unwrap_or(100) }
+    fn cost(in_flight: u32, weight: u32, latency: Option<u64>) -> LoadCost {
+        LoadCost { in_flight, weight, latency, usual: latency.unwrap_or(100) }
     }
 
     #[test]
     fn lower_load_per_weight_wins_unless_much_slower() {
-        let below = |a: Cost, b: Cost| (a.is_below(&b), b.is_below(&a));
+        let below = |a: LoadCost, b: LoadCost| (a.is_below(&b), b.is_below(&a));
         assert_eq!(below(cost(1, 2, None), cost(1, 1, None)), (true, false));
         assert_eq!(below(cost(2, 3, None), cost(0, 1, None)), (false, false), "one of the three is idle");
         assert_eq!(below(cost(2, 3, Some(110)), cost(0, 1, Some(100))), (false, false), "also if slower by chance");
@@ -384,7 +385,7 @@ mod tests {
         assert!(!large(500).is_below(&small) && small.is_below(&large(500)));
         assert!(!large(5_000).is_below(&cost(40, 1, Some(100))), "as one instance");
         let (now, target) =
-            (Instant::now(), Target::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), Instant::now()));
+            (Instant::now(), UpstreamState::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), Instant::now()));
         assert_eq!(target.cost(20, now).believed_weight(&small), 1, "it has not responded yet");
         target.record_latency(Duration::from_micros(100), now);
         target.record_latency(Duration::from_micros(400), now);
@@ -395,11 +396,11 @@ mod tests {
     #[test]
     fn a_newcomer_gets_its_share_little_by_little() {
         let (start, warmup) = (Instant::now(), Warmup::default());
-        let target = Target::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), start);
+        let target = UpstreamState::new(UpstreamKey::Local(([10, 0, 0, 1], 1).into()), start);
         assert_eq!(target.slow_start_share(&warmup, start), 1_000);
         target.begin_slow_start(start);
         let shares = [0, 5, 10].map(|eighth| target.slow_start_share(&warmup, start + warmup.slow_start * eighth / 10));
-        assert_eq!(shares, [FIRST_SHARE, 500, 1_000]);
+        assert_eq!(shares, [SHARE_PERMILLE_MIN, 500, 1_000]);
         assert_eq!(target.slow_start_share(&warmup, start), 1_000, "for good");
     }
 }

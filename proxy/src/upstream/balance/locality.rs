@@ -2,7 +2,7 @@
 
 mod ejection;
 mod pick;
-mod planned;
+mod plan_cache;
 
 use std::collections::{BTreeMap, HashMap};
 use std::hash::Hash;
@@ -10,26 +10,26 @@ use std::sync::atomic::AtomicU64;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use ejection::ErrorLimit;
+use ejection::EjectionLimit;
 use http::uri::Authority;
 use http::{Method, Uri};
 use isthmus_model::decision::affinity::score;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey, plan};
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::locality::Proximity;
-use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Place};
+use isthmus_model::service::{ENDPOINTS_PER_SERVICE_MAX, Topology};
 use isthmus_model::view::Service;
 use parking_lot::{Mutex, MutexGuard};
 pub use pick::Pick;
-use planned::{PlanKey, Planned};
+use plan_cache::{CachedPlan, PlanKey};
 use tokio::time::Instant;
 
 use super::Balancer;
-use super::attempts::Tried;
+use super::attempts::TriedDestinations;
 use super::candidates::{Candidate, Candidates};
 use super::circuit_breaker::{Permits, RetryTokens};
-use super::load::Target;
-use super::silence::{CallKind, Silence};
+use super::hangs::{AbandonedCalls, CallKind};
+use super::load::UpstreamState;
 use crate::comparisons::{Comparisons, SharedComparison};
 use crate::metrics::Metrics;
 
@@ -44,22 +44,22 @@ const TARGETS_MAX: usize = 2 * ENDPOINTS_PER_SERVICE_MAX;
 pub struct PortBalancer {
     service: ServiceName,
     /// The zone and node of the clients.
-    place: Place,
+    place: Topology,
     /// Makes data planes choose different subsets of many sidecars.
     seed: u64,
     permits: Permits,
     metrics: Arc<Metrics>,
-    targets: Mutex<HashMap<UpstreamKey, Arc<Target>>>,
-    plans: Mutex<BTreeMap<PlanKey, Arc<Planned>>>,
+    targets: Mutex<HashMap<UpstreamKey, Arc<UpstreamState>>>,
+    plans: Mutex<BTreeMap<PlanKey, Arc<CachedPlan>>>,
     /// The comparison of clusters for each port, kept for as long as a plan uses it.
     comparisons: Mutex<BTreeMap<u16, Weak<SharedComparison>>>,
     reported: Arc<Comparisons>,
     /// The latest version of the service, and when it was received.
     latest: Mutex<Option<(Weak<Service>, Instant)>>,
     /// Counts ejections and readmissions. A plan made at an older count is stale.
-    turn: AtomicU64,
+    generation: AtomicU64,
     /// A bit for each [`CallKind`] of connections on which the server has spoken first.
-    greeted: AtomicU64,
+    server_first_kinds: AtomicU64,
     budget: Mutex<RetryTokens>,
     /// The authority of each port, as used between data planes.
     authorities: Mutex<BTreeMap<u16, Authority>>,
@@ -79,8 +79,8 @@ impl PortBalancer {
             targets: Mutex::default(),
             plans: Mutex::default(),
             latest: Mutex::default(),
-            turn: AtomicU64::new(0),
-            greeted: AtomicU64::new(0),
+            generation: AtomicU64::new(0),
+            server_first_kinds: AtomicU64::new(0),
             budget: Mutex::new(RetryTokens::new(&service.traffic_policy(port).retries, Instant::now())),
             authorities: Mutex::default(),
         }
@@ -106,7 +106,7 @@ impl PortBalancer {
     /// Lists the ejected destinations, each with its remaining ejection time.
     pub(super) fn ejections(&self, now: Instant) -> Vec<(ServiceName, UpstreamKey, Duration)> {
         let targets = self.targets.lock();
-        let left = |target: &Arc<Target>| target.ejected_until()?.checked_duration_since(now);
+        let left = |target: &Arc<UpstreamState>| target.ejected_until()?.checked_duration_since(now);
         let ejected = targets.values().filter_map(|target| Some((target.key.clone(), left(target)?)));
         ejected.map(|(key, left)| (self.service.clone(), key, left)).collect()
     }
@@ -122,7 +122,7 @@ impl PortBalancer {
         self: &Arc<Self>,
         service: &Arc<Service>,
         port: u16,
-        tried: &Tried,
+        tried: &TriedDestinations,
         random: u64,
         now: Instant,
     ) -> Option<Pick> {
@@ -133,16 +133,16 @@ impl PortBalancer {
             let chosen = candidates.pick_of_two(random >> 32, &planned.policy.warmup, now, fits)?;
             Some(planned.pick(self, proximity, &candidates.members[chosen], now))
         };
-        let fresh = planned.plan.failover_order(low).filter(|level| !tried.has_enough_of(level.proximity));
-        let rest = planned.plan.failover_order(low).filter(|level| tried.has_enough_of(level.proximity));
+        let fresh = planned.plan.failover_order(low).filter(|level| !tried.is_level_exhausted(level.proximity));
+        let rest = planned.plan.failover_order(low).filter(|level| tried.is_level_exhausted(level.proximity));
         let Some(pick) = fresh.chain(rest).find_map(|level| from(level.proximity, planned.candidates(level)?)) else {
             return self.last_resort(service, port, tried, now);
         };
         let receiver = planned
             .redirect(pick.key().cluster(), random >> 16, now)
-            .filter(|(proximity, _)| !tried.has_enough_of(*proximity));
+            .filter(|(proximity, _)| !tried.is_level_exhausted(*proximity));
         let moved = receiver.and_then(|(proximity, candidates)| from(*proximity, candidates));
-        Some(moved.inspect(|_| pick.pass_trial_on(now)).unwrap_or(pick))
+        Some(moved.inspect(|_| pick.release_trial(now)).unwrap_or(pick))
     }
 
     /// Chooses the destination that `client` has affinity to, unless outlier detection does not admit it. Requests to
@@ -178,15 +178,15 @@ impl PortBalancer {
         now: Instant,
     ) -> Option<Pick> {
         let kind = || CallKind::of(port, request);
-        let suspect = Some(pick.target()).filter(|one| one.has_silence(|its| its.wants_probe(kind(), now)))?;
+        let suspect = Some(pick.target()).filter(|one| one.has_abandoned_calls(|its| its.wants_probe(kind(), now)))?;
         let (planned, random) = (self.current_plan(service, port, now), random());
-        let is_silent = |one: &Candidate| one.target.has_silence(|its: &Silence| its.is_recent(now));
+        let is_silent = |one: &Candidate| one.target.has_abandoned_calls(|its: &AbandonedCalls| its.is_recent(now));
         let fits = |one: &Candidate| !Arc::ptr_eq(&one.target, suspect) && !is_silent(one) && one.admits(now);
         let mut probe = planned.plan.levels.iter().zip(&planned.levels).find_map(|(level, candidates)| {
             let chosen = candidates.pick_of_two(random, &planned.policy.warmup, now, fits)?;
             Some(planned.pick(self, level.proximity, &candidates.members[chosen], now))
         })?;
-        suspect.update_record(|record| record.silence().map(|silence| silence.begin_probe(kind(), now)));
+        suspect.update_record(|record| record.abandoned_calls().map(|silence| silence.begin_probe(kind(), now)));
         probe.suspect = Some(suspect.clone());
         Some(probe)
     }
@@ -225,7 +225,13 @@ impl PortBalancer {
 
     /// Picks any untried destination, even an ejected one, then a remote gateway that was already tried: an attempt
     /// that may fail is better than certain failure.
-    fn last_resort(self: &Arc<Self>, service: &Service, port: u16, tried: &Tried, now: Instant) -> Option<Pick> {
+    fn last_resort(
+        self: &Arc<Self>,
+        service: &Service,
+        port: u16,
+        tried: &TriedDestinations,
+        now: Instant,
+    ) -> Option<Pick> {
         let untried = |key: &UpstreamKey| !tried.contains(key);
         let again = |key: &UpstreamKey| tried.may_repeat(key);
         self.pick_any(service, port, now, untried).or_else(|| self.pick_any(service, port, now, again))
@@ -242,7 +248,7 @@ impl PortBalancer {
             let mut destinations = level.destinations.into_iter();
             let destination = destinations.find(|destination| fits(&destination.key(port)))?;
             let (policy, candidate) = (service.traffic_policy(port), self.new_candidate(&destination, port, now));
-            Some(Pick::new(self, policy, ErrorLimit::of(service, port), level.proximity, &candidate, now))
+            Some(Pick::new(self, policy, EjectionLimit::of(service, port), level.proximity, &candidate, now))
         })
     }
 
@@ -256,14 +262,14 @@ impl PortBalancer {
 
     /// Returns the state of a destination, and creates it if needed. A new destination begins a slow start if
     /// `needs_slow_start`.
-    fn target_state(&self, key: UpstreamKey, now: Instant, arrives: bool) -> Arc<Target> {
+    fn target_state(&self, key: UpstreamKey, now: Instant, needs_slow_start: bool) -> Arc<UpstreamState> {
         let mut targets = self.targets.lock();
         if targets.len() >= TARGETS_MAX && !targets.contains_key(&key) {
             targets.retain(|_, target| Arc::strong_count(target) > 1 || target.is_marked());
         }
         let new = |key: &UpstreamKey| {
-            let target = Target::new(key.clone(), now);
-            if arrives {
+            let target = UpstreamState::new(key.clone(), now);
+            if needs_slow_start {
                 target.begin_slow_start(now);
             }
             Arc::new(target)

@@ -22,17 +22,17 @@ use std::time::Duration;
 use isthmus_model::rules::traffic::{COUNT_MAX, OutlierDetection};
 use tokio::time::Instant;
 
-use super::silence::{CallKind, Silence};
+use super::hangs::{AbandonedCalls, CallKind};
 
 /// The minimum ejection time of a hung destination. Each trial request costs a client its whole timeout, and is not
 /// retried.
 const HUNG_EJECTION_MIN: Duration = Duration::from_secs(10);
 /// How long a trial blocks the next one. A trial may never get a result, for example if its client disconnects.
-pub const TRIAL_WITHIN: Duration = Duration::from_secs(3);
+pub const TRIAL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// The kind of a request's failure.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Failure {
+pub enum FailureKind {
     /// The address does not respond. If it is a gateway's, that affects all destinations behind it.
     Address,
     /// The destination is unreachable or does not respond.
@@ -45,7 +45,7 @@ pub enum Failure {
     ServerError,
 }
 
-impl Failure {
+impl FailureKind {
     /// Returns the number of consecutive failures that eject a destination.
     fn failure_threshold(self, policy: &OutlierDetection) -> u32 {
         match self {
@@ -63,7 +63,7 @@ impl Failure {
 }
 
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-enum State {
+enum OutlierState {
     #[default]
     Healthy,
     Ejected {
@@ -78,36 +78,36 @@ enum State {
 
 /// The state of one destination of one service.
 #[derive(Debug, Default)]
-pub struct Record {
-    state: State,
+pub struct OutlierRecord {
+    state: OutlierState,
     failures: u32,
-    /// The number of most recent failures in a row that are not a [`Failure::ServerError`].
+    /// The number of most recent failures in a row that are not a [`FailureKind::ServerError`].
     gateway_errors: u32,
     /// Whether the last ejection for failures was caused by an error or a reset, rather than by a failure to connect.
-    is_for_errors: bool,
+    is_ejected_for_errors: bool,
     ejections: u32,
-    silence: Option<Silence>,
+    abandoned_calls: Option<AbandonedCalls>,
     /// The latency of the probe at another destination. Set only if this destination was ejected for hanging.
-    answered_elsewhere: Option<Duration>,
+    probe_latency: Option<Duration>,
 }
 
-impl Record {
+impl OutlierRecord {
     /// Whether the destination is not ejected at `now`.
     #[must_use]
     pub fn is_usable(&self, now: Instant) -> bool {
-        !matches!(self.state, State::Ejected { until } if now < until)
+        !matches!(self.state, OutlierState::Ejected { until } if now < until)
     }
 
     /// Whether an ejection is for errors, and not because the destination hangs or cannot be reached.
-    pub(super) fn is_for_errors(&self) -> bool {
-        self.is_for_errors && self.answered_elsewhere.is_none()
+    pub(super) fn is_ejected_for_errors(&self) -> bool {
+        self.is_ejected_for_errors && self.probe_latency.is_none()
     }
 
     /// When the ejection ends.
     #[must_use]
     pub fn ejected_until(&self) -> Option<Instant> {
         match self.state {
-            State::Ejected { until } => Some(until),
+            OutlierState::Ejected { until } => Some(until),
             _ => None,
         }
     }
@@ -115,17 +115,17 @@ impl Record {
     /// Whether one request is testing the destination after an ejection.
     #[must_use]
     pub fn is_on_trial(&self) -> bool {
-        matches!(self.state, State::Trial { .. })
+        matches!(self.state, OutlierState::Trial { .. })
     }
 
     /// Whether the destination may take a request now. Starts the trial when an ejection has ended.
     pub fn try_admit(&mut self, now: Instant) -> bool {
         match self.state {
-            State::Healthy | State::Probation => true,
-            State::Ejected { until } | State::Trial { until } => {
+            OutlierState::Healthy | OutlierState::Probation => true,
+            OutlierState::Ejected { until } | OutlierState::Trial { until } => {
                 let admitted = now >= until;
                 if admitted {
-                    self.state = State::Trial { until: now + TRIAL_WITHIN };
+                    self.state = OutlierState::Trial { until: now + TRIAL_TIMEOUT };
                 }
                 admitted
             }
@@ -134,26 +134,26 @@ impl Record {
 
     /// Lets the next request be the trial, because the present one will have no result.
     pub fn pass_trial_on(&mut self, now: Instant) {
-        if let State::Trial { until } = &mut self.state {
+        if let OutlierState::Trial { until } = &mut self.state {
             *until = now;
         }
     }
 
     /// Records the beginning of a response. True if the destination gets all requests again.
-    pub fn record_answer(&mut self) -> bool {
-        self.silence = None;
+    pub fn record_response_start(&mut self) -> bool {
+        self.abandoned_calls = None;
         match self.state {
-            State::Ejected { .. } if self.answered_elsewhere.is_some() => *self = Self::default(),
-            State::Trial { .. } => (self.state, self.answered_elsewhere) = (State::Probation, None),
-            State::Healthy | State::Probation | State::Ejected { .. } => return false,
+            OutlierState::Ejected { .. } if self.probe_latency.is_some() => *self = Self::default(),
+            OutlierState::Trial { .. } => (self.state, self.probe_latency) = (OutlierState::Probation, None),
+            OutlierState::Healthy | OutlierState::Probation | OutlierState::Ejected { .. } => return false,
         }
         true
     }
 
     /// Records a response that has ended well. True if the destination gets all requests again.
     pub fn record_success(&mut self) -> bool {
-        let is_back = self.record_answer();
-        if matches!(self.state, State::Healthy | State::Probation) {
+        let is_back = self.record_response_start();
+        if matches!(self.state, OutlierState::Healthy | OutlierState::Probation) {
             *self = Self::default();
         }
         is_back
@@ -162,19 +162,19 @@ impl Record {
     /// Records an opened TCP connection as a success, but keeps any evidence of a hang: the kernel accepts connections
     /// even for a hung application. True if the destination gets all requests again.
     pub fn record_opened(&mut self) -> bool {
-        if self.answered_elsewhere.is_some() {
+        if self.probe_latency.is_some() {
             return false;
         }
-        let silence = self.silence.take();
+        let silence = self.abandoned_calls.take();
         let is_back = self.record_success();
-        self.silence = silence;
+        self.abandoned_calls = silence;
         is_back
     }
 
     /// Records that a TCP connection has opened soon after a failure. The failure stays on record, because the application
     /// may reset each connection that it accepts.
     pub(super) fn record_opened_after_failure(&mut self) -> bool {
-        self.is_on_trial() && self.answered_elsewhere.is_none() && self.record_answer()
+        self.is_on_trial() && self.probe_latency.is_none() && self.record_response_start()
     }
 
     /// Records a call that its client abandoned after `waited`. `since` is when the destination stopped responding.
@@ -187,27 +187,29 @@ impl Record {
         now: Instant,
     ) -> Option<Duration> {
         match self.state {
-            State::Healthy | State::Probation => {
-                self.silence.get_or_insert_with(|| Silence::new(since)).record_abandoned(kind, waited, now);
+            OutlierState::Healthy | OutlierState::Probation => {
+                self.abandoned_calls
+                    .get_or_insert_with(|| AbandonedCalls::new(since))
+                    .record_abandoned(kind, waited, now);
                 None
             }
-            State::Trial { .. } if self.answered_elsewhere.is_some_and(|took| took < waited) => {
+            OutlierState::Trial { .. } if self.probe_latency.is_some_and(|took| took < waited) => {
                 Some(self.eject(policy, now))
             }
-            State::Trial { .. } | State::Ejected { .. } => None,
+            OutlierState::Trial { .. } | OutlierState::Ejected { .. } => None,
         }
     }
 
     /// The calls that were abandoned since the last answer.
-    pub(super) fn silence(&mut self) -> Option<&mut Silence> {
-        self.silence.as_mut()
+    pub(super) fn abandoned_calls(&mut self) -> Option<&mut AbandonedCalls> {
+        self.abandoned_calls.as_mut()
     }
 
     /// Records that another destination has answered a probe after `took`. Returns the duration of the ejection that it
     /// caused, if any.
     pub(super) fn record_probe(&mut self, took: Duration, policy: &OutlierDetection, now: Instant) -> Option<Duration> {
-        self.silence.take_if(|silence| silence.is_proven_by(took))?;
-        self.answered_elsewhere = Some(took);
+        self.abandoned_calls.take_if(|silence| silence.is_hang_proven(took))?;
+        self.probe_latency = Some(took);
         Some(self.eject(policy, now))
     }
 
@@ -215,53 +217,53 @@ impl Record {
     /// destination from being ejected.
     pub fn record_failure(
         &mut self,
-        failure: Failure,
+        failure: FailureKind,
         policy: &OutlierDetection,
-        spare: bool,
+        is_exempt: bool,
         now: Instant,
     ) -> Option<Duration> {
-        if failure == Failure::ServerError && u64::from(policy.server_errors) == COUNT_MAX {
+        if failure == FailureKind::ServerError && u64::from(policy.server_errors) == COUNT_MAX {
             self.record_success();
             return None;
         }
-        if matches!(failure, Failure::GatewayError | Failure::ServerError) {
-            self.silence = None;
+        if matches!(failure, FailureKind::GatewayError | FailureKind::ServerError) {
+            self.abandoned_calls = None;
         }
         match self.state {
-            State::Ejected { .. } => return None,
-            State::Healthy => {
+            OutlierState::Ejected { .. } => return None,
+            OutlierState::Healthy => {
                 self.failures += 1;
-                self.gateway_errors = if failure == Failure::ServerError { 0 } else { self.gateway_errors + 1 };
+                self.gateway_errors = if failure == FailureKind::ServerError { 0 } else { self.gateway_errors + 1 };
                 let are_too_many = (1..=self.gateway_errors).contains(&policy.gateway_errors);
                 if self.failures < failure.failure_threshold(policy) && !are_too_many {
                     return None;
                 }
-                if spare {
+                if is_exempt {
                     (self.failures, self.gateway_errors) = (0, 0);
                     return None;
                 }
             }
-            State::Trial { .. } | State::Probation => {}
+            OutlierState::Trial { .. } | OutlierState::Probation => {}
         }
-        (self.answered_elsewhere, self.is_for_errors) = (None, !failure.is_certain());
+        (self.probe_latency, self.is_ejected_for_errors) = (None, !failure.is_certain());
         Some(self.eject(policy, now))
     }
 
     fn eject(&mut self, policy: &OutlierDetection, now: Instant) -> Duration {
-        let least = self.answered_elsewhere.map_or(Duration::ZERO, |_| HUNG_EJECTION_MIN);
+        let least = self.probe_latency.map_or(Duration::ZERO, |_| HUNG_EJECTION_MIN);
         let doubled = policy.first.max(least).saturating_mul(1 << self.ejections.min(10));
         let ejected_for = doubled.min(policy.longest.max(least));
-        self.silence = None;
+        self.abandoned_calls = None;
         self.ejections = self.ejections.saturating_add(1);
         (self.failures, self.gateway_errors) = (0, 0);
-        self.state = State::Ejected { until: now + ejected_for };
+        self.state = OutlierState::Ejected { until: now + ejected_for };
         ejected_for
     }
 
     /// Whether the destination is healthy, without failures.
     #[must_use]
     pub fn is_clean(&self) -> bool {
-        self.state == State::Healthy && self.failures == 0 && self.silence.is_none()
+        self.state == OutlierState::Healthy && self.failures == 0 && self.abandoned_calls.is_none()
     }
 }
 
@@ -271,14 +273,14 @@ mod tests {
 
     const FIRST: Duration = Duration::from_secs(1);
 
-    fn fail(record: &mut Record, failure: Failure, now: Instant) -> Option<Duration> {
+    fn fail(record: &mut OutlierRecord, failure: FailureKind, now: Instant) -> Option<Duration> {
         record.record_failure(failure, &OutlierDetection::default(), false, now)
     }
 
     #[test]
     fn a_trial_that_is_passed_on_admits_one_more_request() {
         let now = Instant::now();
-        let mut record = Record { state: State::Ejected { until: now }, ..Record::default() };
+        let mut record = OutlierRecord { state: OutlierState::Ejected { until: now }, ..OutlierRecord::default() };
         assert_eq!([record.try_admit(now), record.try_admit(now)], [true, false]);
         record.pass_trial_on(now);
         assert_eq!([record.try_admit(now), record.try_admit(now)], [true, false]);
@@ -287,17 +289,17 @@ mod tests {
     #[test]
     fn unreachable_ejects_at_once_and_one_trial_decides() {
         let start = Instant::now();
-        let mut record = Record::default();
-        assert_eq!(fail(&mut record, Failure::Connect, start), Some(FIRST));
+        let mut record = OutlierRecord::default();
+        assert_eq!(fail(&mut record, FailureKind::Connect, start), Some(FIRST));
         assert!(!record.is_usable(start) && !record.try_admit(start));
-        assert_eq!(fail(&mut record, Failure::Connect, start), None, "late failures do not prolong");
+        assert_eq!(fail(&mut record, FailureKind::Connect, start), None, "late failures do not prolong");
         assert!(!record.record_success(), "late answers do not shorten");
 
         let expired = start + FIRST;
         assert!(record.is_usable(expired));
         assert!(record.try_admit(expired), "the trial");
         assert!(!record.try_admit(expired), "one at a time");
-        assert_eq!(fail(&mut record, Failure::Reset, expired), Some(FIRST * 2));
+        assert_eq!(fail(&mut record, FailureKind::Reset, expired), Some(FIRST * 2));
 
         let again = expired + FIRST * 2;
         assert!(record.try_admit(again));
@@ -308,10 +310,10 @@ mod tests {
     #[test]
     fn ejections_grow_to_a_bound() {
         let mut now = Instant::now();
-        let mut record = Record::default();
+        let mut record = OutlierRecord::default();
         let mut last = Duration::ZERO;
         for _ in 0..100 {
-            last = fail(&mut record, Failure::Connect, now).expect("ejected");
+            last = fail(&mut record, FailureKind::Connect, now).expect("ejected");
             now += last;
             assert!(record.try_admit(now));
         }
@@ -321,23 +323,23 @@ mod tests {
     #[test]
     fn soft_failures_eject_only_when_consecutive() {
         let now = Instant::now();
-        let mut record = Record::default();
+        let mut record = OutlierRecord::default();
         for _ in 0..4 {
-            assert_eq!(fail(&mut record, Failure::ServerError, now), None);
+            assert_eq!(fail(&mut record, FailureKind::ServerError, now), None);
         }
         record.record_success();
         for _ in 0..4 {
-            assert_eq!(fail(&mut record, Failure::ServerError, now), None);
+            assert_eq!(fail(&mut record, FailureKind::ServerError, now), None);
         }
-        assert!(fail(&mut record, Failure::ServerError, now).is_some());
+        assert!(fail(&mut record, FailureKind::ServerError, now).is_some());
     }
 
     #[test]
-    fn a_destination_that_is_not_ejected_restarts_its_count() {
+    fn failure_count_resets_when_destination_is_exempt_from_ejection() {
         let (now, policy) = (Instant::now(), OutlierDetection::default());
-        let mut record = Record::default();
+        let mut record = OutlierRecord::default();
         for _ in 0..10 {
-            assert_eq!(record.record_failure(Failure::ServerError, &policy, true, now), None);
+            assert_eq!(record.record_failure(FailureKind::ServerError, &policy, true, now), None);
         }
         assert!(record.is_clean() && record.is_usable(now));
     }
@@ -345,10 +347,10 @@ mod tests {
     #[test]
     fn a_trial_without_outcome_makes_room_for_another() {
         let start = Instant::now();
-        let mut record = Record::default();
-        fail(&mut record, Failure::Connect, start);
+        let mut record = OutlierRecord::default();
+        fail(&mut record, FailureKind::Connect, start);
         let expired = start + FIRST;
         assert!(record.try_admit(expired));
-        assert!(record.try_admit(expired + TRIAL_WITHIN));
+        assert!(record.try_admit(expired + TRIAL_TIMEOUT));
     }
 }

@@ -4,12 +4,12 @@ use std::time::Duration;
 use isthmus_model::decision::plan::UpstreamKey;
 use isthmus_model::health::Reach;
 use isthmus_model::name::locality::Proximity;
-use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarId, Sidecars};
-use isthmus_model::service::{AppProtocol, Capacity, Endpoint, Place, ServicePort};
-use isthmus_model::view::{Gateway, RemoteBackend, RemoteCluster, Service};
+use isthmus_model::service::selection::{Selection, SidecarGroup, SidecarGroups, SidecarId};
+use isthmus_model::service::{AppProtocol, Capacity, Endpoint, ServicePort, Topology};
+use isthmus_model::view::{GatewayEndpoint, RemoteBackend, RemoteCluster, Service};
 use prometheus_client::registry::Registry;
 
-use super::outliers::Failure;
+use super::outliers::FailureKind;
 use super::*;
 
 pub(crate) const PORT: u16 = 80;
@@ -41,12 +41,12 @@ pub(crate) fn service(endpoints: u8) -> Arc<Service> {
 /// Returns another cluster with `instances` instances behind its only gateway.
 pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
     let east_west = ([10, 1, 0, number], 15443).into();
-    let gateway = Gateway {
+    let gateway = GatewayEndpoint {
         name: "gw-1".parse().expect("valid"),
         east_west,
         reach: Reach::Up,
-        keeps_clients: false,
-        knows_sidecars: false,
+        supports_affinity: false,
+        can_select_sidecar: false,
         fallbacks: Vec::new(),
         is_indirect: false,
     };
@@ -61,15 +61,15 @@ pub(crate) fn remote(number: u8, instances: u32) -> RemoteBackend {
         cluster: Arc::new(cluster),
         ports: vec![PORT],
         identities: BTreeSet::new(),
-        terminated: false,
+        gateway_terminates_tls: false,
         capacity: Capacity { ready: instances, total: instances },
         variant: None,
-        sidecars: Sidecars::default(),
+        sidecars: SidecarGroups::default(),
     }
 }
 
 pub(crate) fn balancer() -> Balancer {
-    Balancer::new(Arc::new(Metrics::register(&mut Registry::default())), Place::default(), Arc::default())
+    Balancer::new(Arc::new(Metrics::register(&mut Registry::default())), Topology::default(), Arc::default())
 }
 
 struct Fixture {
@@ -84,7 +84,7 @@ impl Fixture {
         Self { traffic: balancer.port_balancer(&service, PORT), balancer, service }
     }
 
-    fn pick(&self, tried: &Tried, now: Instant) -> Option<Pick> {
+    fn pick(&self, tried: &TriedDestinations, now: Instant) -> Option<Pick> {
         self.traffic.pick(&self.service, PORT, tried, self.balancer.random(), now)
     }
 }
@@ -100,7 +100,7 @@ fn clients_stay_with_an_instance_until_it_fails() {
     assert_eq!(before, instances());
     assert_eq!(before.iter().collect::<BTreeSet<_>>().len(), 5, "all have clients");
     let failing = fixture.traffic.pick_for(&fixture.service, PORT, 0_u8, now).expect("an instance");
-    failing.record_failure(Failure::Connect, now);
+    failing.record_failure(FailureKind::Connect, now);
     let after = instances();
     let moved = |(before, after): (&UpstreamKey, &UpstreamKey)| (before == failing.key()) == (before != after);
     assert!(before.iter().zip(&after).all(moved), "only its clients moved");
@@ -110,7 +110,7 @@ fn clients_stay_with_an_instance_until_it_fails() {
 fn load_stays_even_among_equals() {
     let fixture = Fixture::of(5);
     let now = Instant::now();
-    let held: Vec<Pick> = (0..500).filter_map(|_| fixture.pick(&Tried::default(), now)).collect();
+    let held: Vec<Pick> = (0..500).filter_map(|_| fixture.pick(&TriedDestinations::default(), now)).collect();
     let mut counts: HashMap<&UpstreamKey, usize> = HashMap::new();
     for pick in &held {
         *counts.entry(pick.key()).or_default() += 1;
@@ -123,12 +123,12 @@ fn load_stays_even_among_equals() {
 fn a_slow_destination_gets_less() {
     let fixture = Fixture::of(2);
     let now = Instant::now();
-    let slow: Vec<Pick> = (0..20).filter_map(|_| fixture.pick(&Tried::default(), now)).collect();
+    let slow: Vec<Pick> = (0..20).filter_map(|_| fixture.pick(&TriedDestinations::default(), now)).collect();
     let key = slow[0].key().clone();
     let (stuck, done): (Vec<Pick>, Vec<Pick>) = slow.into_iter().partition(|pick| *pick.key() == key);
     drop(done);
     for _ in 0..stuck.len() - 1 {
-        let pick = fixture.pick(&Tried::default(), now).expect("a destination");
+        let pick = fixture.pick(&TriedDestinations::default(), now).expect("a destination");
         assert_ne!(*pick.key(), key, "the idle one is lighter");
     }
 }
@@ -145,7 +145,8 @@ fn idle_destinations_are_chosen_by_weight() {
     fixture.service = Arc::new(Service { remotes: vec![remote(1, 3), remote(2, 1)], ..Service::clone(&service(0)) });
     let now = Instant::now();
     let first = UpstreamKey::Remote("cluster-1".parse().expect("valid"), ([10, 1, 0, 1], 15443).into(), Selection::ALL);
-    let picked = (0..4_000).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == first));
+    let picked = (0..4_000)
+        .filter(|_| fixture.pick(&TriedDestinations::default(), now).is_some_and(|pick| *pick.key() == first));
     let picked = picked.count();
     assert!((2_850..3_150).contains(&picked), "three quarters: {picked}");
 }
@@ -154,20 +155,23 @@ fn idle_destinations_are_chosen_by_weight() {
 fn a_slow_destination_gets_little_until_its_latency_expires() {
     let fixture = Fixture::of(2);
     let start = Instant::now();
-    let slow = fixture.pick(&Tried::default(), start).expect("a destination");
+    let slow = fixture.pick(&TriedDestinations::default(), start).expect("a destination");
     slow.record_success(start + Duration::from_millis(500));
     let slow = key_of(slow);
-    let mut tried = Tried::default();
+    let mut tried = TriedDestinations::default();
     let quick =
         (0..100).filter_map(|_| fixture.pick(&tried, start)).find(|pick| *pick.key() != slow).expect("the other");
     quick.record_success(start + Duration::from_millis(5));
     drop(quick);
     let now = start + Duration::from_millis(600);
-    let picks =
-        |now| (0..100).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == slow)).count();
+    let picks = |now| {
+        (0..100)
+            .filter(|_| fixture.pick(&TriedDestinations::default(), now).is_some_and(|pick| *pick.key() == slow))
+            .count()
+    };
     assert_eq!(picks(now), 0);
     assert!(picks(start + Duration::from_secs(11)) > 20, "it may be better by now");
-    tried.record_failed(&fixture.pick(&Tried::default(), now).expect("the quick one"), false);
+    tried.record_failed(&fixture.pick(&TriedDestinations::default(), now).expect("the quick one"), false);
     assert_eq!(*fixture.pick(&tried, now).expect("the slow one").key(), slow, "better than nothing");
 }
 
@@ -175,25 +179,27 @@ fn a_slow_destination_gets_little_until_its_latency_expires() {
 fn session_setup_does_not_count_as_latency() {
     let fixture = Fixture::of(2);
     let start = Instant::now();
-    let mut new = fixture.pick(&Tried::default(), start).expect("a destination");
+    let mut new = fixture.pick(&TriedDestinations::default(), start).expect("a destination");
     let (asked, answered) = (start + Duration::from_millis(500), start + Duration::from_millis(505));
     new.restart_timer(asked);
     new.record_success(answered);
     let new = key_of(new);
     let known = (0..100)
-        .filter_map(|_| fixture.pick(&Tried::default(), asked))
+        .filter_map(|_| fixture.pick(&TriedDestinations::default(), asked))
         .find(|pick| *pick.key() != new)
         .expect("the other");
     known.record_success(answered);
     drop(known);
-    let picks = (0..100).filter_map(|_| fixture.pick(&Tried::default(), answered)).filter(|pick| *pick.key() == new);
+    let picks = (0..100)
+        .filter_map(|_| fixture.pick(&TriedDestinations::default(), answered))
+        .filter(|pick| *pick.key() == new);
     assert!((30..70).contains(&picks.count()), "both answer within 5 ms");
 }
 
 #[test]
 fn upload_time_does_not_count_as_latency() {
     let (fixture, start) = (Fixture::of(2), Instant::now());
-    let pick = |now| fixture.pick(&Tried::default(), now).expect("a destination");
+    let pick = |now| fixture.pick(&TriedDestinations::default(), now).expect("a destination");
     (0..100).for_each(|_| pick(start).record_success(start + Duration::from_millis(5)));
     let (mut upload, end) = (pick(start), start + Duration::from_secs(1));
     upload.ignore_latency();
@@ -206,11 +212,13 @@ fn upload_time_does_not_count_as_latency() {
 fn a_newcomer_gets_little_at_first() {
     let mut fixture = Fixture::of(1);
     let start = Instant::now();
-    drop(fixture.pick(&Tried::default(), start));
+    drop(fixture.pick(&TriedDestinations::default(), start));
     fixture.service = service(2);
     let newcomer = UpstreamKey::Local(([10, 0, 0, 2], 15006).into());
     let picks = |now| {
-        (0..1_000).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == newcomer)).count()
+        (0..1_000)
+            .filter(|_| fixture.pick(&TriedDestinations::default(), now).is_some_and(|pick| *pick.key() == newcomer))
+            .count()
     };
     let (at_first, later) = (picks(start), picks(start + Duration::from_secs(20)));
     assert!((20..100).contains(&at_first), "a tenth of a half: {at_first}");
@@ -222,12 +230,14 @@ fn at_most_half_are_ejected_for_error_responses() {
     let fixture = Fixture::of(4);
     let now = Instant::now();
     for _ in 0..200 {
-        if let Some(pick) = fixture.pick(&Tried::default(), now) {
-            pick.record_failure(Failure::ServerError, now);
+        if let Some(pick) = fixture.pick(&TriedDestinations::default(), now) {
+            pick.record_failure(FailureKind::ServerError, now);
         }
     }
-    let mut left: Vec<UpstreamKey> =
-        (0..200).filter_map(|_| fixture.pick(&Tried::default(), now)).map(|pick| pick.key().clone()).collect();
+    let mut left: Vec<UpstreamKey> = (0..200)
+        .filter_map(|_| fixture.pick(&TriedDestinations::default(), now))
+        .map(|pick| pick.key().clone())
+        .collect();
     left.sort();
     left.dedup();
     assert_eq!(left.len(), 2);
@@ -240,10 +250,15 @@ fn requests_come_back_to_a_nearer_level_little_by_little() {
     let start = Instant::now();
     let near = UpstreamKey::Local(([10, 0, 0, 1], 15006).into());
     let picks = |now| {
-        (0..1_000).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == near)).count()
+        (0..1_000)
+            .filter(|_| fixture.pick(&TriedDestinations::default(), now).is_some_and(|pick| *pick.key() == near))
+            .count()
     };
     assert_eq!(picks(start), 1_000);
-    fixture.pick(&Tried::default(), start).expect("the near one").record_failure(Failure::Connect, start);
+    fixture
+        .pick(&TriedDestinations::default(), start)
+        .expect("the near one")
+        .record_failure(FailureKind::Connect, start);
     assert_eq!(picks(start), 0);
     let after = |millis| start + EJECTED_FIRST + Duration::from_millis(millis);
     assert_eq!(picks(after(1)), 0, "it is not asked yet");
@@ -252,7 +267,7 @@ fn requests_come_back_to_a_nearer_level_little_by_little() {
     for quarter in 1..=52 {
         // Send enough requests that the near instance is not missed by chance.
         for _ in 0..50 {
-            if let Some(pick) = fixture.pick(&Tried::default(), after(quarter * 250)) {
+            if let Some(pick) = fixture.pick(&TriedDestinations::default(), after(quarter * 250)) {
                 pick.record_success(after(quarter * 250));
             }
         }
@@ -264,20 +279,25 @@ fn requests_come_back_to_a_nearer_level_little_by_little() {
 }
 
 #[test]
-fn a_failback_goes_on_while_nobody_calls() {
+fn failback_progresses_without_traffic() {
     let with = |endpoints| Arc::new(Service { remotes: vec![remote(1, 10)], ..Service::clone(&service(endpoints)) });
     let is_near = |fixture: &Fixture, now| {
         (0..100).all(|_| {
-            fixture.pick(&Tried::default(), now).is_some_and(|pick| matches!(pick.key(), UpstreamKey::Local(_)))
+            fixture
+                .pick(&TriedDestinations::default(), now)
+                .is_some_and(|pick| matches!(pick.key(), UpstreamKey::Local(_)))
         })
     };
     let start = Instant::now();
     let later = start + Duration::from_secs(60);
 
     let ejected = Fixture { service: with(1), ..Fixture::of(1) };
-    ejected.pick(&Tried::default(), start).expect("the near one").record_failure(Failure::Connect, start);
+    ejected
+        .pick(&TriedDestinations::default(), start)
+        .expect("the near one")
+        .record_failure(FailureKind::Connect, start);
     assert!(!is_near(&ejected, start));
-    let trial = ejected.pick(&Tried::default(), later).expect("a destination");
+    let trial = ejected.pick(&TriedDestinations::default(), later).expect("a destination");
     trial.record_success(later);
     assert!(matches!(trial.key(), UpstreamKey::Local(_)) && is_near(&ejected, later));
 
@@ -292,7 +312,7 @@ fn a_failback_goes_on_while_nobody_calls() {
 fn tried_destinations_are_not_tried_again() {
     let fixture = Fixture::of(3);
     let now = Instant::now();
-    let mut tried = Tried::default();
+    let mut tried = TriedDestinations::default();
     for _ in 0..3 {
         let pick = fixture.pick(&tried, now).expect("another destination");
         assert!(!tried.contains(pick.key()));
@@ -305,17 +325,20 @@ fn tried_destinations_are_not_tried_again() {
 fn an_ejected_destination_gets_nothing_then_one_trial_then_its_share() {
     let fixture = Fixture::of(2);
     let start = Instant::now();
-    let pick = fixture.pick(&Tried::default(), start).expect("a destination");
+    let pick = fixture.pick(&TriedDestinations::default(), start).expect("a destination");
     let bad = pick.key().clone();
-    pick.record_failure(Failure::Connect, start);
+    pick.record_failure(FailureKind::Connect, start);
     drop(pick);
-    let picks =
-        |now| (0..50).filter(|_| fixture.pick(&Tried::default(), now).is_some_and(|pick| *pick.key() == bad)).count();
+    let picks = |now| {
+        (0..50)
+            .filter(|_| fixture.pick(&TriedDestinations::default(), now).is_some_and(|pick| *pick.key() == bad))
+            .count()
+    };
     assert_eq!(picks(start), 0);
     let expired = start + EJECTED_FIRST;
     let mut trial = None;
     for _ in 0..50 {
-        let pick = fixture.pick(&Tried::default(), expired).expect("a destination");
+        let pick = fixture.pick(&TriedDestinations::default(), expired).expect("a destination");
         if *pick.key() == bad {
             assert!(trial.replace(pick).is_none(), "one trial at a time");
         }
@@ -329,11 +352,11 @@ fn when_all_are_ejected_all_are_tried() {
     let fixture = Fixture::of(2);
     let now = Instant::now();
     for _ in 0..10 {
-        if let Some(pick) = fixture.pick(&Tried::default(), now) {
-            pick.record_failure(Failure::Connect, now);
+        if let Some(pick) = fixture.pick(&TriedDestinations::default(), now) {
+            pick.record_failure(FailureKind::Connect, now);
         }
     }
-    let mut tried = Tried::default();
+    let mut tried = TriedDestinations::default();
     for _ in 0..2 {
         tried.record_failed(&fixture.pick(&tried, now + Duration::from_millis(1)).expect("another destination"), false);
     }
@@ -344,12 +367,12 @@ fn when_all_are_ejected_all_are_tried() {
 fn a_new_view_applies_and_keeps_destination_state() {
     let mut fixture = Fixture::of(2);
     let now = Instant::now();
-    let pick = fixture.pick(&Tried::default(), now).expect("a destination");
+    let pick = fixture.pick(&TriedDestinations::default(), now).expect("a destination");
     let bad = pick.key().clone();
-    pick.record_failure(Failure::Connect, now);
+    pick.record_failure(FailureKind::Connect, now);
     fixture.service = service(3);
     let mut seen: Vec<UpstreamKey> =
-        (0..100).filter_map(|_| fixture.pick(&Tried::default(), now)).map(|p| p.key().clone()).collect();
+        (0..100).filter_map(|_| fixture.pick(&TriedDestinations::default(), now)).map(|p| p.key().clone()).collect();
     seen.sort();
     seen.dedup();
     assert_eq!(seen.len(), 2);
@@ -363,11 +386,11 @@ fn a_request_looks_further_away_before_it_has_tried_every_near_instance() {
     let mut fixture = Fixture::of(1);
     fixture.service = Arc::new(near);
     let now = Instant::now();
-    let mut tried = Tried::default();
+    let mut tried = TriedDestinations::default();
     let mut remote = Vec::new();
     for _ in 0..4 {
         let pick = fixture.pick(&tried, now).expect("a destination");
-        pick.record_failure(Failure::Connect, now);
+        pick.record_failure(FailureKind::Connect, now);
         tried.record_failed(&pick, false);
         remote.push(matches!(pick.key(), UpstreamKey::Remote(..)));
     }
@@ -378,9 +401,11 @@ fn a_request_looks_further_away_before_it_has_tried_every_near_instance() {
 fn a_remote_sidecar_is_found_through_each_of_its_gateways() {
     let (mut backend, id) = (remote(1, 1), SidecarId::of(([10, 1, 1, 1], 15006).into()));
     let gateways = &mut Arc::make_mut(&mut backend.cluster).gateways;
-    let first = Gateway { knows_sidecars: true, ..gateways[&1].clone() };
-    *gateways =
-        BTreeMap::from([(2, Gateway { east_west: ([10, 1, 0, 2], 15443).into(), ..first.clone() }), (1, first)]);
+    let first = GatewayEndpoint { can_select_sidecar: true, ..gateways[&1].clone() };
+    *gateways = BTreeMap::from([
+        (2, GatewayEndpoint { east_west: ([10, 1, 0, 2], 15443).into(), ..first.clone() }),
+        (1, first),
+    ]);
     backend.sidecars = [SidecarGroup { variant: None, ids: [id].into_iter().collect() }].into_iter().collect();
     let service = Service { remotes: vec![backend.clone()], ..Service::clone(&service(0)) };
     for gateway in backend.cluster.gateways.values() {

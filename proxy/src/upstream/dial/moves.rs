@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::tls::LiveIdentity;
-use isthmus_identity::tls::dial::{Progress, RELAYED_PATIENCE_MIN, Way, dial};
+use isthmus_identity::tls::dial::{ConnectRtt, DialCandidate, RELAYED_HEDGE_DELAY_MIN, dial};
 use isthmus_model::health::Reach;
 use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
@@ -18,55 +18,55 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use super::handshake;
-use crate::http::h2::signals::{MOVE_ALPN, OFFER_LASTS, Offer, Signal, Signals};
-use crate::net::movable::Switch;
-use crate::net::send_queue::Refilled;
+use crate::http::h2::signals::{MOVE_ALPN, MOVE_TIMEOUT, MoveOffer, MoveSignal, Signals};
+use crate::net::movable::MoveSender;
+use crate::net::send_queue::TunableStream;
 use crate::net::socket::connect_with;
 
 /// How often a session checks that its gateway address is still in the view. Only the view shows that a local gateway
 /// is stopping.
-const LOOK_EVERY: Duration = Duration::from_secs(1);
+const VIEW_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The pause after a failed attempt.
 const RETRY_PAUSE: Duration = Duration::from_millis(500);
 /// The maximum number of retries of a failed migration. Together they last as long as a gateway's default drain.
 const RETRIES_MAX: u32 = 40;
 /// How long a session requests no migration offer after [`RETRIES_MAX`] failures.
-const QUIET_FOR: Duration = Duration::from_secs(300);
+const RETRY_COOLDOWN: Duration = Duration::from_secs(300);
 
 /// Migrates a session with a sidecar of another cluster to a new TCP connection.
-pub(in crate::upstream) struct Moves {
+pub(in crate::upstream) struct OutboundMoves {
     pub(super) identity: LiveIdentity,
     pub(super) view: watch::Receiver<Arc<View>>,
     pub(super) peer: SpiffeId,
     pub(super) service: ServiceName,
     /// The remote address of the session's current connection.
-    pub(super) way: SocketAddr,
+    pub(super) current_address: SocketAddr,
     pub(super) signals: Signals,
-    pub(super) switch: Switch<Refilled>,
+    pub(super) switch: MoveSender<TunableStream>,
 }
 
-impl Moves {
+impl OutboundMoves {
     /// Accepts each migration offer from the peer, and requests one when the current address leaves the view. Calls
     /// `on_move` after each migration.
     pub(in crate::upstream) async fn run(mut self: Box<Self>, on_move: impl Fn()) -> Infallible {
         let (mut used, mut failures, mut quiet_until) = (None, 0, Instant::now());
         loop {
-            let offer = match timeout(LOOK_EVERY, self.signals.next()).await {
-                Ok(Signal::Offer(offer)) if used != Some(offer) => offer,
+            let offer = match timeout(VIEW_CHECK_INTERVAL, self.signals.next()).await {
+                Ok(MoveSignal::Offer(offer)) if used != Some(offer) => offer,
                 Ok(_) => continue,
                 Err(_) => {
-                    let ways = self.ways(0);
-                    if !ways.is_empty() && !ways.contains(&self.way) && quiet_until <= Instant::now() {
-                        self.signals.send(&Signal::Ask);
+                    let ways = self.candidate_addresses(0);
+                    if !ways.is_empty() && !ways.contains(&self.current_address) && quiet_until <= Instant::now() {
+                        self.signals.send(&MoveSignal::Ask);
                     }
                     continue;
                 }
             };
-            match timeout(OFFER_LASTS, Box::pin(self.open(offer))).await.unwrap_or_else(|late| Err(late.into())) {
+            match timeout(MOVE_TIMEOUT, Box::pin(self.open(offer))).await.unwrap_or_else(|late| Err(late.into())) {
                 Ok((stream, way)) => {
-                    tracing::debug!(service = %self.service, from = %self.way, to = %way, "moving a session to a new connection");
-                    (used, failures, self.way) = (Some(offer), 0, way);
-                    if self.switch.to(stream).await {
+                    tracing::debug!(service = %self.service, from = %self.current_address, to = %way, "moving a session to a new connection");
+                    (used, failures, self.current_address) = (Some(offer), 0, way);
+                    if self.switch.move_to(stream).await {
                         on_move();
                     }
                 }
@@ -75,9 +75,9 @@ impl Moves {
                     failures = (failures + 1) % RETRIES_MAX;
                     sleep(RETRY_PAUSE).await;
                     if failures > 0 {
-                        self.signals.send(&Signal::Ask);
+                        self.signals.send(&MoveSignal::Ask);
                     } else {
-                        quiet_until = Instant::now() + QUIET_FOR;
+                        quiet_until = Instant::now() + RETRY_COOLDOWN;
                     }
                 }
             }
@@ -87,7 +87,7 @@ impl Moves {
     /// Returns the addresses that lead to the peer's cluster, best first; `turn` spreads sessions over equally good
     /// addresses. The current address is included, because it may be a load balancer's and a stopping gateway has
     /// closed its port.
-    fn ways(&self, turn: usize) -> Vec<SocketAddr> {
+    fn candidate_addresses(&self, turn: usize) -> Vec<SocketAddr> {
         let view = self.view.borrow().clone();
         let gateways = view
             .clusters
@@ -97,7 +97,7 @@ impl Moves {
         let mut up: Vec<_> = gateways.filter(|gateway| gateway.reach != Reach::Down).collect();
         let first = turn % up.len().max(1);
         up.rotate_left(first);
-        up.sort_by_key(|gateway| gateway.east_west == self.way);
+        up.sort_by_key(|gateway| gateway.east_west == self.current_address);
         let mut ways = Vec::new();
         for way in up.iter().map(|gateway| &gateway.east_west).chain(up.iter().flat_map(|gateway| &gateway.fallbacks)) {
             if !ways.contains(way) {
@@ -108,14 +108,15 @@ impl Moves {
     }
 
     /// Returns a connection on which the peer has confirmed the move, and its address.
-    async fn open(&self, Offer { secret, sidecar }: Offer) -> io::Result<(Refilled, SocketAddr)> {
+    async fn open(&self, MoveOffer { secret, sidecar }: MoveOffer) -> io::Result<(TunableStream, SocketAddr)> {
         let label = Selection::Exactly(sidecar).label().ok_or(io::ErrorKind::InvalidData)?;
         let (sni, peer) = (self.peer.trust_domain.instance_sni(&label, &self.service), self.peer.clone());
         let config = self.identity.client_config(Arc::new(move |id: &SpiffeId| *id == peer), &[MOVE_ALPN]);
-        let way = |address| Way { patience_min: RELAYED_PATIENCE_MIN, ..Way::new(address, true) };
-        let ways = || self.ways(secret[0].into()).into_iter().map(way).collect();
+        let way =
+            |address| DialCandidate { hedge_delay_min: RELAYED_HEDGE_DELAY_MIN, ..DialCandidate::new(address, true) };
+        let ways = || self.candidate_addresses(secret[0].into()).into_iter().map(way).collect();
         let (mut tls, way) =
-            dial(ways, connect_with, |tcp| handshake(config.clone(), &sni, tcp), &Progress::new()).await?;
+            dial(ways, connect_with, |tcp| handshake(config.clone(), &sni, tcp), &ConnectRtt::new()).await?;
         tls.write_all(&secret).await?;
         tls.flush().await?;
         tls.read_u8().await?;

@@ -8,40 +8,40 @@ use isthmus_model::name::ServiceName;
 use isthmus_model::name::spiffe::SpiffeId;
 use tokio::time::{Instant, sleep};
 
-use super::super::dial::Word;
-use super::super::streams::Stream;
-use super::super::suspicion::Suspicion;
-use super::{ANSWERED_EVERY, Pulse, Session};
+use super::super::dial::FirstMessage;
+use super::super::stall::Suspicion;
+use super::super::streams::StreamGuard;
+use super::{ANSWER_POLL_INTERVAL, Session, SessionLiveness};
 use crate::http::Body;
-use crate::http::h2::client::NoResponse;
+use crate::http::h2::client::Http2RequestError;
 use crate::observe::Observer;
-use crate::observe::pairs::{Called, End, Pair, Protocol};
+use crate::observe::pairs::{CallProtocol, CalledDestination, Pair, PairEnd};
 
 /// A stream slot on a session, released on drop.
-pub struct Lease(Arc<Session>, #[expect(dead_code, reason = "counts the request")] Stream);
+pub struct Lease(Arc<Session>, #[expect(dead_code, reason = "counts the request")] StreamGuard);
 
 impl Lease {
     /// Takes a slot, even above the limit: the request then waits on the session.
     pub(super) fn new(session: Arc<Session>) -> Self {
         let stream = session.streams.add_stream();
-        session.pulse.record_use();
+        session.liveness.record_use();
         Self(session, stream)
     }
 
     /// Takes a stream slot if the session has fewer than `limit` streams.
-    pub(super) fn within(session: Arc<Session>, most: usize) -> Option<Self> {
-        let stream = session.streams.try_add_stream(most)?;
-        session.pulse.record_use();
+    pub(super) fn try_new(session: Arc<Session>, limit: usize) -> Option<Self> {
+        let stream = session.streams.try_add_stream(limit)?;
+        session.liveness.record_use();
         Some(Self(session, stream))
     }
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
-        self.0.pulse.has_answered_since(since)
+        self.0.liveness.has_answered_since(since)
     }
 
     /// The liveness monitor of the session's peer.
-    pub(crate) fn pulse(&self) -> &Arc<Pulse> {
-        &self.0.pulse
+    pub(crate) fn liveness(&self) -> &Arc<SessionLiveness> {
+        &self.0.liveness
     }
 
     pub(super) fn is_congested(&self) -> bool {
@@ -49,8 +49,8 @@ impl Lease {
     }
 
     /// Whether the peer's flow-control windows may be larger than usual, because the session has carried a long stream.
-    pub(crate) fn may_have_grown(&self) -> bool {
-        self.0.flow.as_ref().is_some_and(|flow| flow.was_long())
+    pub(crate) fn may_have_large_windows(&self) -> bool {
+        self.0.flow.as_ref().is_some_and(|flow| flow.had_long_stream())
     }
 
     /// The peer's identity.
@@ -65,12 +65,12 @@ impl Lease {
         &self,
         observer: &Observer,
         description: Option<HeaderValue>,
-        protocol: Protocol,
+        protocol: CallProtocol,
         service: &ServiceName,
     ) -> Arc<Pair> {
-        let called = || Called::Service(service.clone());
+        let called = || CalledDestination::Service(service.clone());
         let find =
-            |description: Option<&_>| observer.outgoing(protocol, called(), End::of_peer(self.peer(), description));
+            |description: Option<&_>| observer.outgoing(protocol, called(), PairEnd::of_peer(self.peer(), description));
         self.0.last_pair.get(description, protocol, find)
     }
 
@@ -88,32 +88,32 @@ impl Lease {
     /// session a round trip.
     ///
     /// # Errors
-    /// [`SendError::Refused`], if the session ends first.
-    pub(crate) async fn wait_for_settings(&self, suspicion: &Suspicion) -> Result<(), SendError> {
-        let mut heard = self.0.heard.clone();
-        let settled = async { heard.wait_for(|heard| *heard == Word::Settings).await.map(drop) };
+    /// [`SessionSendError::Refused`], if the session ends first.
+    pub(crate) async fn wait_for_settings(&self, suspicion: &Suspicion) -> Result<(), SessionSendError> {
+        let mut heard = self.0.first_message.clone();
+        let settled = async { heard.wait_for(|heard| *heard == FirstMessage::Settings).await.map(drop) };
         tokio::select! {
             biased;
-            settled = settled => settled.map_err(|_| SendError::Refused),
-            never = self.0.pulse.report(suspicion.of_step(false)) => match never {},
+            settled = settled => settled.map_err(|_| SessionSendError::Refused),
+            never = self.0.liveness.report(suspicion.begin_step(false)) => match never {},
         }
     }
 
     /// Waits for the answer to a ping, so that a request is not lost in a session that died while it was idle.
     ///
     /// # Errors
-    /// [`SendError::NotSent`], if the session ends first.
-    pub(crate) async fn confirm(&self, suspicion: Option<&Suspicion>) -> Result<(), SendError> {
+    /// [`SessionSendError::NotSent`], if the session ends first.
+    pub(crate) async fn confirm_alive(&self, suspicion: Option<&Suspicion>) -> Result<(), SessionSendError> {
         let ended = async {
             while self.0.is_open() {
-                sleep(ANSWERED_EVERY).await;
+                sleep(ANSWER_POLL_INTERVAL).await;
             }
         };
         tokio::select! {
             biased;
-            () = self.0.pulse.confirm() => Ok(()),
-            () = ended => Err(SendError::NotSent("the session ended while it was idle".into())),
-            Some(never) = async { Some(self.0.pulse.report(suspicion?.of_step(false)).await) } => match never {},
+            () = self.0.liveness.confirm() => Ok(()),
+            () = ended => Err(SessionSendError::NotSent("the session ended while it was idle".into())),
+            Some(never) = async { Some(self.0.liveness.report(suspicion?.begin_step(false)).await) } => match never {},
         }
     }
 
@@ -121,12 +121,12 @@ impl Lease {
     /// has succeeded. If the peer becomes unresponsive before the response, that is reported to `suspicion`.
     ///
     /// # Errors
-    /// A [`SendError`], which says whether the peer may have seen the request.
+    /// A [`SessionSendError`], which says whether the peer may have seen the request.
     pub(crate) fn send(
         &self,
         request: Request<Body>,
         suspicion: Option<&Suspicion>,
-    ) -> impl Future<Output = Result<Response<Body>, SendError>> + Send {
+    ) -> impl Future<Output = Result<Response<Body>, SessionSendError>> + Send {
         let sender = self.0.lock_sender().clone();
         // Outside the async block, whose future would otherwise hold the request too.
         let mut sent = sender.send(request);
@@ -136,15 +136,19 @@ impl Lease {
                     Some(suspicion) => tokio::select! {
                         biased;
                         answered = exchange => answered,
-                        never = self.0.pulse.report(suspicion.of_step(true)) => match never {},
+                        never = self.0.liveness.report(suspicion.begin_step(true)) => match never {},
                     },
                     None => exchange.await,
                 },
                 Err(error) => Err(error),
             };
-            answered.map_err(
-                |error| if *self.0.heard.borrow() == Word::Refusal { SendError::Refused } else { error.into() },
-            )
+            answered.map_err(|error| {
+                if *self.0.first_message.borrow() == FirstMessage::Refusal {
+                    SessionSendError::Refused
+                } else {
+                    error.into()
+                }
+            })
         }
     }
 }
@@ -156,28 +160,28 @@ impl Drop for Lease {
 }
 
 /// The underlying error.
-type Cause = Box<dyn Error + Send + Sync>;
+type ErrorSource = Box<dyn Error + Send + Sync>;
 
 /// Why no response came.
 #[derive(Debug, thiserror::Error)]
-pub enum SendError {
+pub enum SessionSendError {
     /// The connection ended before the peer took the request.
     #[error("the connection closed before the request was sent: {0}")]
-    NotSent(Cause),
+    NotSent(ErrorSource),
     /// The peer refused the session, or ended it while the request waited for its settings.
     #[error("the peer refused the session; check the certificates and clocks of both sides")]
     Refused,
     /// The connection or stream failed after the request was sent, so the peer may have seen it.
     #[error("the connection broke before an answer came: {0}")]
-    Broken(Cause),
+    Broken(ErrorSource),
 }
 
-impl From<NoResponse> for SendError {
-    fn from(error: NoResponse) -> Self {
+impl From<Http2RequestError> for SessionSendError {
+    fn from(error: Http2RequestError) -> Self {
         match error {
-            NoResponse::NotSent(error) => Self::NotSent(error.into()),
-            NoResponse::Broken(error) => Self::Broken(error.into()),
-            NoResponse::Source(error) => Self::Broken(error.into()),
+            Http2RequestError::NotSent(error) => Self::NotSent(error.into()),
+            Http2RequestError::Broken(error) => Self::Broken(error.into()),
+            Http2RequestError::Source(error) => Self::Broken(error.into()),
         }
     }
 }

@@ -7,49 +7,49 @@ use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
-use isthmus_identity::Peer;
+use isthmus_identity::TlsPeer;
 use isthmus_model::name::spiffe::SpiffeId;
 use parking_lot::{Mutex, MutexGuard};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
-use super::pulse::Pulse;
-use super::{Key, PoolState};
-use crate::http::h2::client::{Connection, Sender};
-use crate::http::h2::flow::Flow;
+use super::liveness::SessionLiveness;
+use super::{PoolState, SessionPoolKey};
+use crate::http::h2::client::{Http2ClientConnection, Sender};
+use crate::http::h2::flow::SessionFlow;
 use crate::http::server::STREAMS_MAX;
-use crate::metrics::Reason;
+use crate::metrics::FailureReason;
 use crate::observe::peer::SessionPair;
 use crate::on_wake::OnWake;
-use crate::upstream::dial::{Opened, Word};
-use crate::upstream::streams::Streams;
+use crate::upstream::dial::{DialedSession, FirstMessage};
+use crate::upstream::streams::StreamCount;
 
 /// The stream limit assumed until the peer's SETTINGS arrive. Earlier Isthmus versions have this limit.
 const STREAMS_ASSUMED: usize = 256;
 /// The idle timeout of a session: long enough for a service that is called about every minute to stay warm.
-pub(super) const SESSION_IDLE: Duration = Duration::from_secs(60);
+pub(super) const SESSION_IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// How often a session checks whether it is still needed. A stopping gateway waits that long for idle sessions: it
 /// passes them through encrypted, and cannot see that they are idle.
-const NEED_CHECK: Duration = Duration::from_secs(1);
+const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// An open session.
 pub(super) struct Session {
     sender: Mutex<Sender>,
-    peer: Arc<Peer>,
+    peer: Arc<TlsPeer>,
     /// [`LiveIdentity::renewals`](isthmus_identity::LiveIdentity::renewals) when it was opened.
     renewals: u64,
     /// The peer's first message: whether it accepted the session.
-    pub(super) heard: watch::Receiver<Word>,
-    pub(super) pulse: Arc<Pulse>,
+    pub(super) first_message: watch::Receiver<FirstMessage>,
+    pub(super) liveness: Arc<SessionLiveness>,
     /// Set for a session to another cluster.
-    pub(super) flow: Option<Arc<Flow>>,
+    pub(super) flow: Option<Arc<SessionFlow>>,
     /// The fallback gateway that forwards the session, if the destination's address did not accept the connection.
     fallback: Option<SocketAddr>,
-    pub(super) streams: Arc<Streams>,
+    pub(super) streams: Arc<StreamCount>,
     /// The peer's stream limit, once its settings have arrived.
     streams_max: OnceLock<usize>,
     /// Whether the peer accepts no more requests on the session.
-    over: AtomicBool,
+    is_retired: AtomicBool,
     opened_at: Instant,
     /// Milliseconds after `opened_at` at which the last stream ended.
     idle_since: AtomicU64,
@@ -58,25 +58,36 @@ pub(super) struct Session {
 
 impl Session {
     /// Starts driving the connection.
-    pub(super) fn start(opened: Opened, pool: &Arc<PoolState>, key: Key) -> Arc<Self> {
-        let Opened { sender, mut connection, peer, renewals, heard, path, round_trip, flow, fallback, moves } = opened;
-        let pulse = Arc::new(Pulse::new(path));
+    pub(super) fn start(opened: DialedSession, pool: &Arc<PoolState>, key: SessionPoolKey) -> Arc<Self> {
+        let DialedSession {
+            sender,
+            mut connection,
+            peer,
+            renewals,
+            first_message,
+            path,
+            round_trip,
+            flow,
+            fallback,
+            migrator,
+        } = opened;
+        let pulse = Arc::new(SessionLiveness::new(path));
         let session = Arc::new(Self {
             sender: Mutex::new(sender),
             peer,
             renewals,
-            heard: heard.clone(),
-            pulse: pulse.clone(),
+            first_message: first_message.clone(),
+            liveness: pulse.clone(),
             flow,
             fallback,
             streams: Arc::default(),
             streams_max: OnceLock::new(),
-            over: AtomicBool::new(false),
+            is_retired: AtomicBool::new(false),
             opened_at: Instant::now(),
             idle_since: AtomicU64::new(0),
             last_pair: SessionPair::default(),
         });
-        let (pinger, word, streams) = (connection.pinger(), heard.clone(), session.streams.clone());
+        let (pinger, word, streams) = (connection.pinger(), first_message.clone(), session.streams.clone());
         let (own, moved) = (Arc::downgrade(&session), pool.metrics.sessions_moved.clone());
         let watching = OnWake::new(async move {
             let on_move = || {
@@ -85,8 +96,9 @@ impl Session {
                 own.upgrade().inspect(|session| session.retire());
                 pulse.leave_path();
             };
-            let moving =
-                async { if let Some(moves) = moves { OnWake::new(moves.run(on_move)).await } else { pending().await } };
+            let moving = async {
+                if let Some(moves) = migrator { OnWake::new(moves.run(on_move)).await } else { pending().await }
+            };
             tokio::select! {
                 () = pulse.watch(pinger, round_trip, word, &streams) => {}
                 never = moving => match never {},
@@ -95,7 +107,7 @@ impl Session {
         tokio::spawn(drive_connection(
             connection,
             watching,
-            heard,
+            first_message,
             Arc::downgrade(&session),
             Arc::downgrade(pool),
             key,
@@ -105,17 +117,17 @@ impl Session {
 
     /// Whether the session accepts new requests. Does not check that the peer is responsive.
     pub(super) fn is_open(&self) -> bool {
-        !self.over.load(Ordering::Relaxed) && self.peer.verified().is_some() && self.lock_sender().is_open()
+        !self.is_retired.load(Ordering::Relaxed) && self.peer.verified().is_some() && self.lock_sender().is_open()
     }
 
     /// Keeps new requests off the session.
     pub(super) fn retire(&self) {
-        self.over.store(true, Ordering::Relaxed);
+        self.is_retired.store(true, Ordering::Relaxed);
     }
 
     /// Whether a long stream is open, behind whose data a request would wait.
     pub(super) fn is_congested(&self) -> bool {
-        self.flow.as_ref().is_some_and(|flow| flow.is_long())
+        self.flow.as_ref().is_some_and(|flow| flow.has_long_stream())
     }
 
     /// Records the end of a stream. Retires the session if this was its last stream and a reader has abandoned a long
@@ -150,7 +162,7 @@ impl Session {
         if let Some(known) = self.streams_max.get() {
             return *known;
         }
-        if *self.heard.borrow() != Word::Settings {
+        if *self.first_message.borrow() != FirstMessage::Settings {
             return STREAMS_ASSUMED;
         }
         *self.streams_max.get_or_init(|| self.lock_sender().streams_max().clamp(1, STREAMS_MAX as usize))
@@ -164,26 +176,26 @@ impl Session {
 
 /// Drives the connection to its end; removes it from the pool when it ended or is not needed.
 async fn drive_connection(
-    connection: Connection,
+    connection: Http2ClientConnection,
     mut watching: impl Future<Output = ()> + Unpin,
-    heard: watch::Receiver<Word>,
+    first_message: watch::Receiver<FirstMessage>,
     session: Weak<Session>,
     pool: Weak<PoolState>,
-    key: Key,
+    key: SessionPoolKey,
 ) {
     let Some(metrics) = pool.upgrade().map(|pool| pool.metrics.clone()) else { return };
     metrics.tunnels.inc();
     let mut connection = pin!(connection.run());
-    let mut check = OnWake::new(sleep(NEED_CHECK));
+    let mut check = OnWake::new(sleep(IDLE_CHECK_INTERVAL));
     let ended = loop {
         tokio::select! {
             biased;
             ended = connection.as_mut() => break ended,
             () = &mut watching => break connection.await,
             () = &mut check => {
-                check = OnWake::new(sleep(NEED_CHECK));
+                check = OnWake::new(sleep(IDLE_CHECK_INTERVAL));
                 if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade())
-                    && (session.idle_for() >= SESSION_IDLE || !session.is_open() || pool.is_gateway_down(&key, session.fallback))
+                    && (session.idle_for() >= SESSION_IDLE_TIMEOUT || !session.is_open() || pool.is_gateway_down(&key, session.fallback))
                 {
                     pool.remove_session(&key, &session);
                 }
@@ -191,12 +203,12 @@ async fn drive_connection(
         }
     };
     metrics.tunnels.dec();
-    if *heard.borrow() != Word::Settings {
+    if *first_message.borrow() != FirstMessage::Settings {
         // Without SETTINGS, the peer never accepted our certificate: that counts as a failed handshake.
-        metrics.handshake_failed(Reason::Tls);
+        metrics.handshake_failed(FailureReason::Tls);
     }
     if let (Some(session), Some(pool)) = (session.upgrade(), pool.upgrade()) {
-        if *heard.borrow() == Word::Refusal {
+        if *first_message.borrow() == FirstMessage::Refusal {
             pool.note_refusal(&key);
         }
         pool.remove_session(&key, &session);

@@ -8,57 +8,57 @@ use isthmus_model::decision::plan::{PathKey, Upstream, UpstreamKey};
 use isthmus_model::name::ServiceName;
 use tokio::sync::watch;
 
-use super::{DESTINATIONS_MAX, Dialing, Key, SESSIONS_MAX, SESSIONS_USUAL, STREAMS_BUSY, Session};
-use crate::http::h2::flow::LastLong;
-use crate::upstream::suspicion::Path;
+use super::{DESTINATIONS_MAX, DialState, SESSIONS_MAX, SESSIONS_USUAL, STREAMS_BUSY, Session, SessionPoolKey};
+use crate::http::h2::flow::LastLongStream;
+use crate::upstream::stall::PathLiveness;
 
 /// The sessions to one destination for one service.
 #[derive(Default)]
-pub(super) struct Slot {
+pub(super) struct SessionSlot {
     pub(super) sessions: Vec<Arc<Session>>,
     /// The dials in progress. Requests share the first, unless each gets a session of its own.
-    pub(super) dials: Vec<watch::Receiver<Dialing>>,
+    pub(super) dials: Vec<watch::Receiver<DialState>>,
     /// When the service last had a long stream. Set for a destination in another cluster.
-    last_long: Option<Arc<LastLong>>,
+    last_long_stream: Option<Arc<LastLongStream>>,
 }
 
 /// The session chosen for a new request, and whether to dial another.
-pub(super) struct Choice {
+pub(super) struct SessionChoice {
     /// The least loaded session whose peer answers.
     pub(super) session: Option<Arc<Session>>,
     /// Whether a further session is needed.
-    pub(super) dials: bool,
+    pub(super) needs_dial: bool,
     /// Whether the request should wait for a new session of its own.
-    pub(super) is_own: bool,
+    pub(super) is_dedicated: bool,
 }
 
-impl Slot {
+impl SessionSlot {
     /// Chooses a session for a request. If `may_spread` and the service has recently had long streams, each stream gets
     /// its own TCP connection: on a shared connection they would have one congestion window, and each lost packet would
     /// block them all.
-    pub(super) fn choose(&self, may_spread: bool) -> Choice {
-        let answering = || self.sessions.iter().filter(|session| !session.pulse.is_silent());
+    pub(super) fn choose(&self, may_spread: bool) -> SessionChoice {
+        let answering = || self.sessions.iter().filter(|session| !session.liveness.is_stalled());
         let session = answering().min_by_key(|session| (session.is_congested(), session.streams())).cloned();
         let streams = session.as_ref().map(|session| (session.streams(), session.streams_max()));
-        let is_own = may_spread
+        let is_dedicated = may_spread
             && !matches!(streams, Some((0, _)))
             && self.sessions.len() + self.dials.len() < SESSIONS_MAX
-            && self.last_long.as_ref().is_some_and(|last| last.is_recent());
-        let dials = match streams {
+            && self.last_long_stream.as_ref().is_some_and(|last| last.is_recent());
+        let needs_dial = match streams {
             None => true,
             Some((streams, _)) if answering().count() < SESSIONS_USUAL => streams >= STREAMS_BUSY,
             // Three quarters of the limit.
             Some((streams, most)) => streams >= most - most / 4 && answering().count() < SESSIONS_MAX,
         };
-        Choice { session, dials, is_own }
+        SessionChoice { session, needs_dial, is_dedicated }
     }
 
     /// Removes a finished dial, and adds its session. At the session limit, unresponsive sessions are evicted.
-    pub(super) fn end_dial(&mut self, dial: &watch::Receiver<Dialing>, opened: Option<&Arc<Session>>) {
+    pub(super) fn end_dial(&mut self, dial: &watch::Receiver<DialState>, opened: Option<&Arc<Session>>) {
         self.dials.retain(|other| !other.same_channel(dial));
         if let Some(session) = opened {
             if self.sessions.len() >= SESSIONS_MAX {
-                self.sessions.retain(|session| !session.pulse.is_silent());
+                self.sessions.retain(|session| !session.liveness.is_stalled());
             }
             self.sessions.push(session.clone());
         }
@@ -74,7 +74,7 @@ impl Slot {
 
     /// Returns the shortest idle time of the usable sessions, or `None` if there are none.
     fn unused_for(&self, renewals: u64) -> Option<Duration> {
-        let answering = self.sessions.iter().filter(|session| session.is_open() && !session.pulse.is_silent());
+        let answering = self.sessions.iter().filter(|session| session.is_open() && !session.liveness.is_stalled());
         let usable = answering.filter(|session| session.has_current_certificate(renewals));
         usable.map(|session| session.idle_for()).min()
     }
@@ -82,41 +82,46 @@ impl Slot {
 
 /// All slots.
 #[derive(Default)]
-pub(super) struct Slots {
-    services: HashMap<ServiceName, HashMap<UpstreamKey, Slot>>,
+pub(super) struct SessionSlots {
+    services: HashMap<ServiceName, HashMap<UpstreamKey, SessionSlot>>,
     /// The number of destinations, as counted against [`DESTINATIONS_MAX`].
-    places: usize,
+    destination_count: usize,
     /// The paths that sessions or dials use.
-    paths: HashMap<PathKey, Weak<Path>>,
+    paths: HashMap<PathKey, Weak<PathLiveness>>,
     /// When each service last had a long stream. An entry outlives the service's sessions while that time is recent.
-    long_streams: HashMap<ServiceName, Arc<LastLong>>,
+    long_streams: HashMap<ServiceName, Arc<LastLongStream>>,
 }
 
-impl Slots {
+impl SessionSlots {
     /// The slot, if there is one.
-    pub(super) fn get_mut(&mut self, (destination, service): &Key) -> Option<&mut Slot> {
+    pub(super) fn get_mut(&mut self, (destination, service): &SessionPoolKey) -> Option<&mut SessionSlot> {
         self.services.get_mut(service)?.get_mut(destination)
     }
 
     /// Returns the slot, creating it if needed. `None` if too many destinations have sessions in use.
-    pub(super) fn get_or_insert(&mut self, (destination, service): &Key) -> Option<&mut Slot> {
+    pub(super) fn get_or_insert(&mut self, (destination, service): &SessionPoolKey) -> Option<&mut SessionSlot> {
         let is_known = self.services.get(service).is_some_and(|slots| slots.contains_key(destination));
         if !is_known && self.adds_place(destination, service) {
-            if self.places >= DESTINATIONS_MAX {
+            if self.destination_count >= DESTINATIONS_MAX {
                 self.forget_idle();
             }
-            if self.places >= DESTINATIONS_MAX {
+            if self.destination_count >= DESTINATIONS_MAX {
                 return None;
             }
-            self.places += 1;
+            self.destination_count += 1;
         }
-        let last_long = (!is_known && matches!(destination, UpstreamKey::Remote(..))).then(|| self.last_long(service));
+        let last_long_stream =
+            (!is_known && matches!(destination, UpstreamKey::Remote(..))).then(|| self.last_long_stream(service));
         let slots = self.services.entry(service.clone()).or_default();
-        Some(slots.entry(destination.clone()).or_insert_with(|| Slot { last_long, ..Slot::default() }))
+        Some(
+            slots
+                .entry(destination.clone())
+                .or_insert_with(|| SessionSlot { last_long_stream, ..SessionSlot::default() }),
+        )
     }
 
     /// The path to `destination`, if it is in use.
-    pub(super) fn known_path(&self, destination: &UpstreamKey) -> Option<Arc<Path>> {
+    pub(super) fn known_path(&self, destination: &UpstreamKey) -> Option<Arc<PathLiveness>> {
         self.paths.get(&destination.path())?.upgrade()
     }
 
@@ -130,19 +135,19 @@ impl Slots {
         keys.filter_map(|key| self.known_path(&key)?.handshake()).max()
     }
 
-    pub(super) fn path(&mut self, destination: &UpstreamKey) -> Arc<Path> {
+    pub(super) fn path(&mut self, destination: &UpstreamKey) -> Arc<PathLiveness> {
         self.known_path(destination).unwrap_or_else(|| {
             // Prune unused paths only when the table would grow, so that the amortized cost is constant.
             if self.paths.len() == self.paths.capacity() {
                 self.paths.retain(|_, path| path.strong_count() > 0);
             }
-            let path = Arc::new(Path::new(matches!(destination, UpstreamKey::Remote(..))));
+            let path = Arc::new(PathLiveness::new(matches!(destination, UpstreamKey::Remote(..))));
             self.paths.insert(destination.path(), Arc::downgrade(&path));
             path
         })
     }
 
-    pub(super) fn last_long(&mut self, service: &ServiceName) -> Arc<LastLong> {
+    pub(super) fn last_long_stream(&mut self, service: &ServiceName) -> Arc<LastLongStream> {
         if self.long_streams.len() == self.long_streams.capacity() {
             self.long_streams.retain(|_, last| Arc::strong_count(last) > 1 || last.is_recent());
         }
@@ -150,16 +155,16 @@ impl Slots {
     }
 
     /// Removes the slot if it has neither sessions nor a dial.
-    pub(super) fn remove_if_empty(&mut self, (destination, service): &Key) {
+    pub(super) fn remove_if_empty(&mut self, (destination, service): &SessionPoolKey) {
         let Some(slots) = self.services.get_mut(service) else { return };
-        if !slots.get(destination).is_some_and(Slot::is_empty) {
+        if !slots.get(destination).is_some_and(SessionSlot::is_empty) {
             return;
         }
         slots.remove(destination);
         if slots.is_empty() {
             self.services.remove(service);
         }
-        self.places -= usize::from(self.adds_place(destination, service));
+        self.destination_count -= usize::from(self.adds_place(destination, service));
     }
 
     /// Returns the remote destinations with a usable session for `service`, and the time since any was last used.
@@ -180,7 +185,7 @@ impl Slots {
     }
 
     fn forget_idle(&mut self) {
-        let idle: Vec<Key> = self
+        let idle: Vec<SessionPoolKey> = self
             .services
             .iter()
             .flat_map(|(service, slots)| slots.iter().map(move |(destination, slot)| (destination, service, slot)))
@@ -204,8 +209,8 @@ mod tests {
 
     use super::*;
 
-    fn busy() -> Slot {
-        Slot { dials: vec![watch::channel(Dialing::Running(None)).1], ..Slot::default() }
+    fn busy() -> SessionSlot {
+        SessionSlot { dials: vec![watch::channel(DialState::Running(None)).1], ..SessionSlot::default() }
     }
 
     #[test]
@@ -216,7 +221,7 @@ mod tests {
             let destination = UpstreamKey::Remote("us-west".parse().expect("valid"), gateway, selection);
             (destination, format!("shop/s{service}").parse().expect("valid"))
         };
-        let mut slots = Slots::default();
+        let mut slots = SessionSlots::default();
         for service in 0..DESTINATIONS_MAX {
             for id in 0..3 {
                 *slots.get_or_insert(&key(service, id)).expect("there is room") = busy();
@@ -225,7 +230,7 @@ mod tests {
         assert!(slots.get_or_insert(&key(DESTINATIONS_MAX, 0)).is_none(), "all are busy");
         assert!(slots.get_or_insert(&key(0, 3)).is_some(), "a further sidecar of a known service");
         for id in 0..4 {
-            *slots.get_mut(&key(7, id)).unwrap_or(&mut Slot::default()) = Slot::default();
+            *slots.get_mut(&key(7, id)).unwrap_or(&mut SessionSlot::default()) = SessionSlot::default();
             slots.remove_if_empty(&key(7, id));
         }
         assert!(slots.get_or_insert(&key(DESTINATIONS_MAX, 0)).is_some(), "there is room again");

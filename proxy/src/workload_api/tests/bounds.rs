@@ -56,7 +56,7 @@ async fn the_connection_after_the_last_is_closed_and_a_place_that_is_left_is_giv
 #[tokio::test]
 async fn unlisted_users_take_no_slot_and_are_disconnected() {
     let federation = Federation::new("us-east");
-    let served = Served::start(&federation, ([127, 0, 0, 1], 1).into(), Callers::Uids([own_uid() + 1].into()));
+    let served = Served::start(&federation, ([127, 0, 0, 1], 1).into(), AllowedUsers::Uids([own_uid() + 1].into()));
     let streams = silent(&served, STRANGERS_MAX).await;
     let surplus = UnixStream::connect(&served.socket).await.expect("a socket");
     assert!(matches!(closed(surplus).await, Ok(0) | Err(_)), "not even greeted");

@@ -13,7 +13,7 @@ use tower::{Service, ServiceExt};
 
 use super::*;
 use crate::agent::tests::gateway::LIFETIME;
-use crate::net::unix::BindError;
+use crate::net::unix::UnixBindError;
 
 /// Returns an address at which no gateway listens.
 fn nowhere() -> SocketAddr {
@@ -59,7 +59,7 @@ async fn users_get_what_they_are_listed_for() {
     let with_callers = |callers| Served::start(&federation, gateway.address, callers);
     let mode = |served: &Served| std::fs::metadata(&served.socket).expect("there").permissions().mode() & 0o7777;
 
-    let others = with_callers(Callers::Uids([own_uid() + 1].into()));
+    let others = with_callers(AllowedUsers::Uids([own_uid() + 1].into()));
     soon(others.agent.ready()).await;
     assert_eq!(mode(&others), 0o666, "anyone may ask");
     let client = others.client().await;
@@ -68,11 +68,11 @@ async fn users_get_what_they_are_listed_for() {
     let bundles = soon(client.fetch_x509_bundles()).await.expect_err("another's");
     assert!(matches!(bundles, WorkloadApiError::NoIdentityIssued), "{bundles}");
 
-    let ours = with_callers(Callers::Uids([own_uid(), own_uid() + 1].into()));
+    let ours = with_callers(AllowedUsers::Uids([own_uid(), own_uid() + 1].into()));
     soon(ours.agent.ready()).await;
     soon(ours.client().await.fetch_x509_svid()).await.expect("listed");
 
-    let owner = with_callers(Callers::Owner);
+    let owner = with_callers(AllowedUsers::Owner);
     soon(owner.agent.ready()).await;
     assert_eq!(mode(&owner), 0o600, "nobody else can connect");
     soon(owner.client().await.fetch_x509_svid()).await.expect("the own user");
@@ -81,7 +81,7 @@ async fn users_get_what_they_are_listed_for() {
 #[tokio::test]
 async fn before_there_is_an_identity_clients_are_asked_to_retry() {
     let federation = Federation::new("us-east");
-    let served = Served::start(&federation, nowhere(), Callers::Owner);
+    let served = Served::start(&federation, nowhere(), AllowedUsers::Owner);
     soon(served.agent.state.clone().wait_for(|state| state.problem.is_some())).await.expect("the agent lives");
     let mut client = SpiffeWorkloadApiClient::new(served.channel().await);
     let svid = soon(client.fetch_x509svid(marked(X509svidRequest {}))).await.expect_err("none yet");
@@ -114,12 +114,12 @@ async fn what_is_not_offered_or_not_grpc_is_refused_and_the_connection_goes_on()
 #[tokio::test]
 async fn a_socket_that_answers_is_not_taken_from_its_owner() {
     let federation = Federation::new("us-east");
-    let served = Served::start(&federation, nowhere(), Callers::Owner);
+    let served = Served::start(&federation, nowhere(), AllowedUsers::Owner);
     let bind = |socket: PathBuf| {
-        WorkloadApi::bind(WorkloadApiConfig { socket, callers: Callers::Owner }, served.agent.clone())
+        WorkloadApi::bind(WorkloadApiConfig { socket, callers: AllowedUsers::Owner }, served.agent.clone())
     };
     let taken = bind(served.socket.clone()).expect_err("taken");
-    assert!(matches!(&taken, BindError::Taken(path) if *path == served.socket), "{taken}");
+    assert!(matches!(&taken, UnixBindError::Taken(path) if *path == served.socket), "{taken}");
     let missing = bind(served.socket.with_file_name("missing/workload.sock")).expect_err("no directory");
     assert!(missing.to_string().contains("does its directory exist"), "{missing}");
 }

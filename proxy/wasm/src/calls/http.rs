@@ -5,26 +5,28 @@ use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::{Kind, Reply};
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Done, Failure, Piece, Status, to_status};
-use crate::headers::{Full, Headers};
-use crate::host::{Answered, Host};
-use crate::stream::Stage;
+use super::{AbiStatus, Done, GuestSlice, HostCall, HostCallError, to_status};
+use crate::headers::{Full, PluginHeaders};
+use crate::host::{Answered, HostState};
+use crate::stream::MessageStage;
 
 /// The most body bytes that this process buffers for all requests together. Writes beyond it fail.
 const BODIES_LEN_MAX: usize = 64 * 1024 * 1024;
 
 /// Returns the headers or trailers for a proxy-wasm map type.
-fn map(host: &mut Host, kind: i32) -> Result<&mut Headers, Status> {
-    let Host { streams, context, answered, is_logging, .. } = host;
+fn map(host: &mut HostState, kind: i32) -> Result<&mut PluginHeaders, AbiStatus> {
+    let HostState { streams, context, answered, is_logging, .. } = host;
     // As in Envoy: while a request is logged, missing headers and trailers are no error.
-    let absent = if *is_logging { Status::NotFound } else { Status::BadArgument };
+    let absent = if *is_logging { AbiStatus::NotFound } else { AbiStatus::BadArgument };
     let stream = streams.get_mut(context);
     let answered = answered.as_mut();
     let headers = match kind {
         0 => stream.map(|stream| &mut stream.request.headers),
         1 => stream.and_then(|stream| stream.request.trailers.as_mut()),
         // Response headers do not exist before the response arrives.
-        2 => stream.filter(|stream| stream.response.stage != Stage::Awaited).map(|stream| &mut stream.response.headers),
+        2 => stream
+            .filter(|stream| stream.response.stage != MessageStage::Awaited)
+            .map(|stream| &mut stream.response.headers),
         3 => stream.and_then(|stream| stream.response.trailers.as_mut()),
         4 | 6 => answered.map(|Answered { headers, .. }| headers),
         5 | 7 => answered.map(|Answered { trailers, .. }| trailers),
@@ -34,32 +36,32 @@ fn map(host: &mut Host, kind: i32) -> Result<&mut Headers, Status> {
 }
 
 /// Serializes a header map for the plug-in.
-fn pairs(host: &mut Host, kind: i32) -> Result<Vec<u8>, Status> {
+fn pairs(host: &mut HostState, kind: i32) -> Result<Vec<u8>, AbiStatus> {
     match map(host, kind) {
         Ok(headers) => Ok(headers.write()),
-        Err(Status::NotFound) => Ok(Headers::default().write()),
+        Err(AbiStatus::NotFound) => Ok(PluginHeaders::default().write()),
         Err(status) => Err(status),
     }
 }
 
-fn change(mut call: Call<'_>, kind: i32, name: Piece, value: Piece, change: Kind) -> Done {
+fn change(mut call: HostCall<'_>, kind: i32, name: GuestSlice, value: GuestSlice, change: Kind) -> Done {
     let value = call.read(value)?;
     let count = map(call.host(), kind)?.len();
     call.charge(count)?;
     let changed = call.with(name, |name, host| {
-        map(host, kind)?.change(change, name, &value).map_err(|Full| Status::InternalFailure)
+        map(host, kind)?.change(change, name, &value).map_err(|Full| AbiStatus::InternalFailure)
     })?;
-    changed.map_err(Failure::Status)
+    changed.map_err(HostCallError::Status)
 }
 
 /// Copies at most `max` bytes of a buffer, from `start`, to the plug-in.
-fn give_part(call: &mut Call<'_>, whole: &[u8], start: i32, max: i32, at: Piece) -> Done {
+fn give_part(call: &mut HostCall<'_>, whole: &[u8], start: i32, max: i32, at: GuestSlice) -> Done {
     let (start, max) = (start.cast_unsigned() as usize, max.cast_unsigned() as usize);
-    let part = whole.get(start..).ok_or(Status::BadArgument)?;
+    let part = whole.get(start..).ok_or(AbiStatus::BadArgument)?;
     call.give(&part[..max.min(part.len())], at)
 }
 
-fn get_buffer(call: &mut Call<'_>, kind: i32, start: i32, max: i32, at: Piece) -> Done {
+fn get_buffer(call: &mut HostCall<'_>, kind: i32, start: i32, max: i32, at: GuestSlice) -> Done {
     let host = call.host();
     let whole = match kind {
         0 | 1 => {
@@ -73,24 +75,24 @@ fn get_buffer(call: &mut Call<'_>, kind: i32, start: i32, max: i32, at: Piece) -
         7 => Some(host.start.configuration.clone()),
         _ => None,
     };
-    give_part(call, &whole.ok_or(Status::NotFound)?, start, max, at)
+    give_part(call, &whole.ok_or(AbiStatus::NotFound)?, start, max, at)
 }
 
-fn set_buffer(mut call: Call<'_>, kind: i32, start: i32, length: i32, bytes: Piece) -> Done {
+fn set_buffer(mut call: HostCall<'_>, kind: i32, start: i32, length: i32, bytes: GuestSlice) -> Done {
     let is_response = match kind {
         0 => false,
         1 => true,
-        _ => return Err(Status::BadArgument.into()),
+        _ => return Err(AbiStatus::BadArgument.into()),
     };
     let (bytes, all) = (call.read(bytes)?, call.host().streams.len());
     call.charge(all)?;
     let host = call.host();
     let (start, length) = (start.cast_unsigned() as usize, length.cast_unsigned() as usize);
     if host.bodies_len() + bytes.len() > BODIES_LEN_MAX {
-        return Err(Status::InternalFailure.into());
+        return Err(AbiStatus::InternalFailure.into());
     }
     let context = host.context;
-    let message = host.streams.get_mut(&context).ok_or(Status::BadArgument)?.message(is_response);
+    let message = host.streams.get_mut(&context).ok_or(AbiStatus::BadArgument)?.message(is_response);
     message.is_written = true;
     // A body that is replaced entirely need not be fetched from the data plane.
     if start == 0 && length >= message.length() {
@@ -107,13 +109,13 @@ fn set_buffer(mut call: Call<'_>, kind: i32, start: i32, length: i32, bytes: Pie
 }
 
 /// Resumes a paused request or response.
-fn resume(host: &mut Host, kind: i32) -> Done {
+fn resume(host: &mut HostState, kind: i32) -> Done {
     let context = host.context;
-    let stream = host.streams.get_mut(&context).ok_or(Status::BadArgument)?;
+    let stream = host.streams.get_mut(&context).ok_or(AbiStatus::BadArgument)?;
     let is_response = match kind {
         0 => false,
         1 => true,
-        _ => return Err(Status::BadArgument.into()),
+        _ => return Err(AbiStatus::BadArgument.into()),
     };
     stream.message(is_response).is_resumed = true;
     host.resumed.insert((context, is_response));
@@ -121,54 +123,62 @@ fn resume(host: &mut Host, kind: i32) -> Done {
 }
 
 /// Sends a local response in place of the application's. Status 0 aborts the request.
-fn reply(host: &mut Host, reply: Reply) -> Done {
+fn reply(host: &mut HostState, reply: Reply) -> Done {
     let context = host.context;
-    let stream = host.streams.get_mut(&context).ok_or(Status::BadArgument)?;
-    let is_response = stream.response.stage != Stage::Awaited;
+    let stream = host.streams.get_mut(&context).ok_or(AbiStatus::BadArgument)?;
+    let is_response = stream.response.stage != MessageStage::Awaited;
     let message = stream.message(is_response);
-    if message.stage != Stage::Over {
-        message.stage = Stage::Over;
-        host.link.send(Host::number(context), Out::Reply(Reply { is_response, ..reply }));
+    if message.stage != MessageStage::Over {
+        message.stage = MessageStage::Over;
+        host.link.send(HostState::number(context), Out::Reply(Reply { is_response, ..reply }));
     }
     Ok(())
 }
 
 const ENV: &str = "env";
-type C<'a> = Caller<'a, Host>;
+type HttpCaller<'a> = Caller<'a, HostState>;
 
-pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
+pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     link_headers(linker)?;
     link_messages(linker)
 }
 
-fn link_headers(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
-    linker.func_wrap(ENV, "proxy_get_header_map_pairs", |caller: C<'_>, kind: i32, at: i32, length_at: i32| {
-        let mut call = Call::new(caller)?;
-        let pairs = pairs(call.host(), kind);
-        to_status(pairs.map_err(Failure::Status).and_then(|pairs| call.give(&pairs, (at, length_at))))
-    })?;
-    linker.func_wrap(ENV, "proxy_get_header_map_size", |caller: C<'_>, kind: i32, at: i32| {
-        let mut call = Call::new(caller)?;
+fn link_headers(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
+    linker.func_wrap(
+        ENV,
+        "proxy_get_header_map_pairs",
+        |caller: HttpCaller<'_>, kind: i32, at: i32, length_at: i32| {
+            let mut call = HostCall::new(caller)?;
+            let pairs = pairs(call.host(), kind);
+            to_status(pairs.map_err(HostCallError::Status).and_then(|pairs| call.give(&pairs, (at, length_at))))
+        },
+    )?;
+    linker.func_wrap(ENV, "proxy_get_header_map_size", |caller: HttpCaller<'_>, kind: i32, at: i32| {
+        let mut call = HostCall::new(caller)?;
         let length = map(call.host(), kind).map(|headers| (headers.len(), headers.written_len()));
-        to_status(length.map_err(Failure::Status).and_then(|(count, length)| {
+        to_status(length.map_err(HostCallError::Status).and_then(|(count, length)| {
             call.charge(count)?;
             call.write_number(at, u32::try_from(length).unwrap_or(u32::MAX))
         }))
     })?;
-    linker.func_wrap(ENV, "proxy_set_header_map_pairs", |caller: C<'_>, kind: i32, pairs: i32, length: i32| {
-        let mut call = Call::new(caller)?;
-        to_status(call.read((pairs, length)).and_then(|pairs| {
-            let headers = Headers::read(&Bytes::from(pairs)).ok_or(Status::BadArgument)?;
-            Ok(map(call.host(), kind)?.replace(headers).map_err(|Full| Status::InternalFailure)?)
-        }))
-    })?;
+    linker.func_wrap(
+        ENV,
+        "proxy_set_header_map_pairs",
+        |caller: HttpCaller<'_>, kind: i32, pairs: i32, length: i32| {
+            let mut call = HostCall::new(caller)?;
+            to_status(call.read((pairs, length)).and_then(|pairs| {
+                let headers = PluginHeaders::read(&Bytes::from(pairs)).ok_or(AbiStatus::BadArgument)?;
+                Ok(map(call.host(), kind)?.replace(headers).map_err(|Full| AbiStatus::InternalFailure)?)
+            }))
+        },
+    )?;
     linker.func_wrap(
         ENV,
         "proxy_get_header_map_value",
-        |caller: C<'_>, kind: i32, name: i32, length: i32, at: i32, length_at: i32| {
-            let mut call = Call::new(caller)?;
+        |caller: HttpCaller<'_>, kind: i32, name: i32, length: i32, at: i32, length_at: i32| {
+            let mut call = HostCall::new(caller)?;
             let value = call.with((name, length), |name, host| {
-                map(host, kind).and_then(|headers| headers.get(name).cloned().ok_or(Status::NotFound))
+                map(host, kind).and_then(|headers| headers.get(name).cloned().ok_or(AbiStatus::NotFound))
             });
             to_status(value.and_then(|value| call.give(&value?, (at, length_at))))
         },
@@ -177,42 +187,46 @@ fn link_headers(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         linker.func_wrap(
             ENV,
             function,
-            move |caller: C<'_>, map: i32, name: i32, name_len: i32, value: i32, value_len: i32| {
-                to_status(change(Call::new(caller)?, map, (name, name_len), (value, value_len), kind))
+            move |caller: HttpCaller<'_>, map: i32, name: i32, name_len: i32, value: i32, value_len: i32| {
+                to_status(change(HostCall::new(caller)?, map, (name, name_len), (value, value_len), kind))
             },
         )?;
     }
-    linker.func_wrap(ENV, "proxy_remove_header_map_value", |caller: C<'_>, map: i32, name: i32, length: i32| {
-        to_status(change(Call::new(caller)?, map, (name, length), (0, 0), Kind::Remove))
-    })?;
+    linker.func_wrap(
+        ENV,
+        "proxy_remove_header_map_value",
+        |caller: HttpCaller<'_>, map: i32, name: i32, length: i32| {
+            to_status(change(HostCall::new(caller)?, map, (name, length), (0, 0), Kind::Remove))
+        },
+    )?;
     Ok(())
 }
 
-fn link_messages(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
+fn link_messages(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     linker.func_wrap(
         ENV,
         "proxy_get_buffer_bytes",
-        |caller: C<'_>, kind: i32, start: i32, max: i32, at: i32, length_at: i32| {
-            to_status(get_buffer(&mut Call::new(caller)?, kind, start, max, (at, length_at)))
+        |caller: HttpCaller<'_>, kind: i32, start: i32, max: i32, at: i32, length_at: i32| {
+            to_status(get_buffer(&mut HostCall::new(caller)?, kind, start, max, (at, length_at)))
         },
     )?;
     linker.func_wrap(
         ENV,
         "proxy_set_buffer_bytes",
-        |caller: C<'_>, kind: i32, start: i32, length: i32, bytes: i32, bytes_len: i32| {
-            to_status(set_buffer(Call::new(caller)?, kind, start, length, (bytes, bytes_len)))
+        |caller: HttpCaller<'_>, kind: i32, start: i32, length: i32, bytes: i32, bytes_len: i32| {
+            to_status(set_buffer(HostCall::new(caller)?, kind, start, length, (bytes, bytes_len)))
         },
     )?;
-    linker.func_wrap(ENV, "proxy_continue_stream", |caller: C<'_>, kind: i32| {
-        to_status(resume(Call::new(caller)?.host(), kind))
+    linker.func_wrap(ENV, "proxy_continue_stream", |caller: HttpCaller<'_>, kind: i32| {
+        to_status(resume(HostCall::new(caller)?.host(), kind))
     })?;
-    linker.func_wrap(ENV, "proxy_close_stream", |caller: C<'_>, _kind: i32| {
-        to_status(reply(Call::new(caller)?.host(), Reply { grpc_status: -1, ..Reply::default() }))
+    linker.func_wrap(ENV, "proxy_close_stream", |caller: HttpCaller<'_>, _kind: i32| {
+        to_status(reply(HostCall::new(caller)?.host(), Reply { grpc_status: -1, ..Reply::default() }))
     })?;
     linker.func_wrap(
         ENV,
         "proxy_send_local_response",
-        |caller: C<'_>,
+        |caller: HttpCaller<'_>,
          status: i32,
          _details: i32,
          _details_len: i32,
@@ -221,7 +235,7 @@ fn link_messages(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
          headers: i32,
          headers_len: i32,
          grpc_status: i32| {
-            let mut call = Call::new(caller)?;
+            let mut call = HostCall::new(caller)?;
             to_status(call.read((body, body_len)).and_then(|body| {
                 let headers = call.read((headers, headers_len))?.into();
                 let status = status.cast_unsigned();

@@ -7,9 +7,9 @@ use isthmus_wire::plugin::from_plugin::Message as Out;
 use isthmus_wire::plugin::{Line, wanted};
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Failure, PROPERTY_FUEL, Status, to_status};
-use crate::host::{Host, ROOT};
-use crate::stream::Stream;
+use super::{AbiStatus, HostCall, HostCallError, PROPERTY_FUEL, to_status};
+use crate::host::{HostState, ROOT};
+use crate::stream::GuestStream;
 
 /// The longest line of the log. The rest is cut off.
 pub(super) const LINE_LEN_MAX: usize = 8 * 1024;
@@ -26,33 +26,33 @@ pub(super) fn nanoseconds() -> u64 {
 }
 
 /// Logs a line, unless its level is too low or the callback has reached `LINES_MAX`.
-pub(super) fn log(host: &mut Host, level: u32, text: &[u8]) {
+pub(super) fn log(host: &mut HostState, level: u32, text: &[u8]) {
     if level >= LOG_LEVEL && host.lines_left > 0 {
         host.lines_left -= 1;
         let text = String::from_utf8_lossy(&text[..text.len().min(LINE_LEN_MAX)]).into_owned();
-        host.link.send(Host::number(host.context), Out::Line(Line { level, text }));
+        host.link.send(HostState::number(host.context), Out::Line(Line { level, text }));
     }
 }
 
 /// Returns a property, given as path segments separated by zero bytes.
-fn property(host: &mut Host, path: &[u8]) -> Result<Bytes, Failure> {
+fn property(host: &mut HostState, path: &[u8]) -> Result<Bytes, HostCallError> {
     let text = |text: &str| Ok(Bytes::copy_from_slice(text.as_bytes()));
     match path {
         b"plugin_name" => return text(&host.start.name),
         b"plugin_root_id" | b"plugin_vm_id" => return text(""),
         _ => {}
     }
-    let Some(stream) = host.streams.get(&host.context) else { return Err(Status::NotFound.into()) };
+    let Some(stream) = host.streams.get(&host.context) else { return Err(AbiStatus::NotFound.into()) };
     if let Some(value) = of_headers(stream, path) {
         return Ok(value);
     }
     let wanted = wanted::What::Property(Bytes::copy_from_slice(path));
-    let given = host.link.ask(Host::number(host.context), wanted).map_err(wasmtime::Error::from)?;
-    given.ok_or(Failure::Status(Status::NotFound))
+    let given = host.link.ask(HostState::number(host.context), wanted).map_err(wasmtime::Error::from)?;
+    given.ok_or(HostCallError::Status(AbiStatus::NotFound))
 }
 
 /// Returns a property that is derived from request or response headers. Numbers are encoded as in Envoy.
-fn of_headers(stream: &Stream, path: &[u8]) -> Option<Bytes> {
+fn of_headers(stream: &GuestStream, path: &[u8]) -> Option<Bytes> {
     let mut names = path.split(|byte| *byte == 0);
     let (message, name, header) = (names.next()?, names.next()?, names.next());
     let headers = match message {
@@ -80,25 +80,25 @@ fn of_headers(stream: &Stream, path: &[u8]) -> Option<Bytes> {
     })
 }
 
-pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
+pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     const ENV: &str = "env";
-    type C<'a> = Caller<'a, Host>;
+    type C<'a> = Caller<'a, HostState>;
     linker.func_wrap(ENV, "proxy_log", |caller: C<'_>, level: i32, text: i32, length: i32| {
-        to_status(Call::new(caller)?.with((text, length), |text, host| log(host, level.cast_unsigned(), text)))
+        to_status(HostCall::new(caller)?.with((text, length), |text, host| log(host, level.cast_unsigned(), text)))
     })?;
     linker.func_wrap(ENV, "proxy_get_log_level", |caller: C<'_>, at: i32| {
-        to_status(Call::new(caller)?.write_number(at, LOG_LEVEL))
+        to_status(HostCall::new(caller)?.write_number(at, LOG_LEVEL))
     })?;
     linker.func_wrap(ENV, "proxy_get_current_time_nanoseconds", |caller: C<'_>, at: i32| {
-        to_status(Call::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
+        to_status(HostCall::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
     })?;
     linker.func_wrap(ENV, "proxy_set_tick_period_milliseconds", |caller: C<'_>, period: i32| {
         let period = Duration::from_millis(u64::from(period.cast_unsigned()));
-        Call::new(caller)?.host().tick = (!period.is_zero()).then(|| period.max(TICK_MIN));
+        HostCall::new(caller)?.host().tick = (!period.is_zero()).then(|| period.max(TICK_MIN));
         Ok(0)
     })?;
     linker.func_wrap(ENV, "proxy_get_property", |caller: C<'_>, path: i32, length: i32, at: i32, length_at: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         call.charge(PROPERTY_FUEL)?;
         let value = call.read((path, length)).and_then(|path| property(call.host(), &path));
         to_status(value.and_then(|value| call.give(&value, (at, length_at))))
@@ -106,10 +106,10 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     // Ignored: nothing else would read a property that a plug-in sets.
     linker.func_wrap(ENV, "proxy_set_property", |_: i32, _: i32, _: i32, _: i32| 0)?;
     linker.func_wrap(ENV, "proxy_set_effective_context", |caller: C<'_>, context: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         let host = call.host();
         if context != ROOT && !host.streams.contains_key(&context) {
-            return Ok(Status::BadArgument as i32);
+            return Ok(AbiStatus::BadArgument as i32);
         }
         host.context = context;
         Ok(0)
@@ -117,7 +117,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
     // Ignored: a context is deleted as soon as its request ends.
     linker.func_wrap(ENV, "proxy_done", || 0)?;
     linker.func_wrap(ENV, "proxy_call_foreign_function", |_: i32, _: i32, _: i32, _: i32, _: i32, _: i32| {
-        Status::NotFound as i32
+        AbiStatus::NotFound as i32
     })?;
     Ok(())
 }
@@ -130,7 +130,7 @@ mod tests {
 
     #[test]
     fn headers_are_properties_too() {
-        let mut stream = Stream::default();
+        let mut stream = GuestStream::default();
         for (name, value) in [(":path", "/a?b"), (":authority", "shop"), ("x-a", "c")] {
             assert!(stream.request.headers.change(Kind::Add, name.as_bytes(), value.as_bytes()).is_ok());
         }

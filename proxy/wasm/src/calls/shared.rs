@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, VecDeque};
 
 use wasmtime::{Caller, Linker};
 
-use super::{Call, Failure, Status, to_status};
-use crate::host::Host;
+use super::{AbiStatus, HostCall, HostCallError, to_status};
+use crate::host::HostState;
 
 /// The most bytes in all values and queues together.
 const BYTES_MAX: usize = 8 * 1024 * 1024;
@@ -26,19 +26,19 @@ pub(crate) struct SharedData {
 
 impl SharedData {
     /// Accounts for `more` bytes that replace `before` bytes. Fails beyond `BYTES_MAX`.
-    fn take(&mut self, more: usize, before: usize) -> Result<(), Status> {
+    fn take(&mut self, more: usize, before: usize) -> Result<(), AbiStatus> {
         let bytes = self.bytes.saturating_sub(before) + more;
         if bytes > BYTES_MAX {
-            return Err(Status::InternalFailure);
+            return Err(AbiStatus::InternalFailure);
         }
         self.bytes = bytes;
         Ok(())
     }
 
-    fn set(&mut self, key: &[u8], value: Vec<u8>, expected: u32) -> Result<(), Status> {
+    fn set(&mut self, key: &[u8], value: Vec<u8>, expected: u32) -> Result<(), AbiStatus> {
         let known = self.values.get(key);
         if expected != 0 && known.is_none_or(|(_, change)| *change != expected) {
-            return Err(Status::CasMismatch);
+            return Err(AbiStatus::CasMismatch);
         }
         let before = known.map_or(0, |(value, _)| ENTRY_BYTES + key.len() + value.len());
         self.take(ENTRY_BYTES + key.len() + value.len(), before)?;
@@ -48,7 +48,7 @@ impl SharedData {
     }
 
     /// Returns the id of the named queue, creating it if necessary.
-    fn register(&mut self, name: &[u8]) -> Result<u32, Status> {
+    fn register(&mut self, name: &[u8]) -> Result<u32, AbiStatus> {
         if let Some(number) = self.find(name) {
             return Ok(number);
         }
@@ -62,36 +62,36 @@ impl SharedData {
         u32::try_from(index + 1).ok()
     }
 
-    fn queue(&mut self, number: i32) -> Result<&mut VecDeque<Vec<u8>>, Status> {
+    fn queue(&mut self, number: i32) -> Result<&mut VecDeque<Vec<u8>>, AbiStatus> {
         let index = usize::try_from(number).ok().and_then(|number| number.checked_sub(1));
-        index.and_then(|index| self.queues.get_mut(index)).map(|(_, queue)| queue).ok_or(Status::NotFound)
+        index.and_then(|index| self.queues.get_mut(index)).map(|(_, queue)| queue).ok_or(AbiStatus::NotFound)
     }
 
-    fn enqueue(&mut self, number: i32, value: Vec<u8>) -> Result<(), Status> {
+    fn enqueue(&mut self, number: i32, value: Vec<u8>) -> Result<(), AbiStatus> {
         self.queue(number)?;
         self.take(ENTRY_BYTES + value.len(), 0)?;
         self.queue(number)?.push_back(value);
         Ok(())
     }
 
-    fn dequeue(&mut self, number: i32) -> Result<Vec<u8>, Status> {
-        let value = self.queue(number)?.pop_front().ok_or(Status::Empty)?;
+    fn dequeue(&mut self, number: i32) -> Result<Vec<u8>, AbiStatus> {
+        let value = self.queue(number)?.pop_front().ok_or(AbiStatus::Empty)?;
         self.bytes = self.bytes.saturating_sub(ENTRY_BYTES + value.len());
         Ok(value)
     }
 }
 
-pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
+pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     const ENV: &str = "env";
-    type C<'a> = Caller<'a, Host>;
+    type C<'a> = Caller<'a, HostState>;
     linker.func_wrap(
         ENV,
         "proxy_get_shared_data",
         |caller: C<'_>, key: i32, key_len: i32, at: i32, length_at: i32, change_at: i32| {
-            let mut call = Call::new(caller)?;
+            let mut call = HostCall::new(caller)?;
             let found = call.with((key, key_len), |key, host| host.shared.values.get(key).cloned());
             to_status(found.and_then(|found| {
-                let (value, change) = found.ok_or(Status::NotFound)?;
+                let (value, change) = found.ok_or(AbiStatus::NotFound)?;
                 call.give(&value, (at, length_at))?;
                 call.write_number(change_at, change)
             }))
@@ -101,15 +101,15 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         ENV,
         "proxy_set_shared_data",
         |caller: C<'_>, key: i32, key_len: i32, value: i32, value_len: i32, expected: i32| {
-            let mut call = Call::new(caller)?;
+            let mut call = HostCall::new(caller)?;
             to_status(call.read((value, value_len)).and_then(|value| {
-                let set = |key: &[u8], host: &mut Host| host.shared.set(key, value, expected.cast_unsigned());
-                call.with((key, key_len), set)?.map_err(Failure::Status)
+                let set = |key: &[u8], host: &mut HostState| host.shared.set(key, value, expected.cast_unsigned());
+                call.with((key, key_len), set)?.map_err(HostCallError::Status)
             }))
         },
     )?;
     linker.func_wrap(ENV, "proxy_register_shared_queue", |caller: C<'_>, name: i32, length: i32, at: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         let count = call.host().shared.queues.len();
         call.charge(count)?;
         let number = call.with((name, length), |name, host| host.shared.register(name));
@@ -119,20 +119,20 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         ENV,
         "proxy_resolve_shared_queue",
         |caller: C<'_>, _vm: i32, _vm_len: i32, name: i32, length: i32, at: i32| {
-            let mut call = Call::new(caller)?;
+            let mut call = HostCall::new(caller)?;
             let count = call.host().shared.queues.len();
             call.charge(count)?;
-            let number = call.with((name, length), |name, host| host.shared.find(name).ok_or(Status::NotFound));
+            let number = call.with((name, length), |name, host| host.shared.find(name).ok_or(AbiStatus::NotFound));
             to_status(number.and_then(|number| call.write_number(at, number?)))
         },
     )?;
     linker.func_wrap(ENV, "proxy_enqueue_shared_queue", |caller: C<'_>, queue: i32, value: i32, length: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         let value = call.read((value, length));
         to_status(value.and_then(|value| {
             let host = call.host();
             if host.queued.len() >= QUEUED_MAX {
-                return Err(Status::InternalFailure.into());
+                return Err(AbiStatus::InternalFailure.into());
             }
             host.shared.enqueue(queue, value)?;
             host.queued.push_back(queue);
@@ -140,9 +140,9 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         }))
     })?;
     linker.func_wrap(ENV, "proxy_dequeue_shared_queue", |caller: C<'_>, queue: i32, at: i32, length_at: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         let value = call.host().shared.dequeue(queue);
-        to_status(value.map_err(Failure::Status).and_then(|value| call.give(&value, (at, length_at))))
+        to_status(value.map_err(HostCallError::Status).and_then(|value| call.give(&value, (at, length_at))))
     })?;
     Ok(())
 }
@@ -154,11 +154,11 @@ mod tests {
     #[test]
     fn a_value_changes_only_from_the_one_that_was_read() {
         let mut shared = SharedData::default();
-        assert_eq!(shared.set(b"a", vec![1], 7), Err(Status::CasMismatch));
+        assert_eq!(shared.set(b"a", vec![1], 7), Err(AbiStatus::CasMismatch));
         assert_eq!(shared.set(b"a", vec![1], 0), Ok(()));
         let change = shared.values[&b"a"[..]].1;
         assert_eq!(shared.set(b"a", vec![2], change), Ok(()));
-        assert_eq!(shared.set(b"a", vec![3], change), Err(Status::CasMismatch));
+        assert_eq!(shared.set(b"a", vec![3], change), Err(AbiStatus::CasMismatch));
     }
 
     #[test]
@@ -167,9 +167,9 @@ mod tests {
         let queue = shared.register(b"a").expect("there is room").cast_signed();
         let full =
             |shared: &mut SharedData| (0..100).find_map(|_| shared.enqueue(queue, vec![0; BYTES_MAX / 10]).err());
-        assert_eq!(full(&mut shared), Some(Status::InternalFailure));
+        assert_eq!(full(&mut shared), Some(AbiStatus::InternalFailure));
         while shared.dequeue(queue).is_ok() {}
-        assert_eq!((shared.dequeue(queue), shared.dequeue(9)), (Err(Status::Empty), Err(Status::NotFound)));
+        assert_eq!((shared.dequeue(queue), shared.dequeue(9)), (Err(AbiStatus::Empty), Err(AbiStatus::NotFound)));
         assert_eq!(shared.set(b"a", vec![0; BYTES_MAX / 2], 0), Ok(()));
     }
 }

@@ -5,8 +5,8 @@ use rustix::rand::{GetRandomFlags, getrandom};
 use wasmtime::{Caller, Linker, bail};
 
 use super::other::{LINE_LEN_MAX, log, nanoseconds};
-use super::{Call, Failure, Status, to_status};
-use crate::host::Host;
+use super::{AbiStatus, HostCall, HostCallError, to_status};
+use crate::host::HostState;
 
 /// `EBADF`: there is no such file.
 const NO_FILE: i32 = 8;
@@ -17,7 +17,7 @@ const INFO: u32 = 2;
 const ERROR: u32 = 4;
 
 /// Converts a result to a WASI errno. Every error status becomes `EINVAL`.
-fn wasi(done: Result<(), Failure>) -> wasmtime::Result<i32> {
+fn wasi(done: Result<(), HostCallError>) -> wasmtime::Result<i32> {
     to_status(done).map(|status| if status == 0 { 0 } else { 28 })
 }
 
@@ -25,7 +25,7 @@ fn number(memory: &[u8]) -> i32 {
     memory.try_into().map(i32::from_le_bytes).unwrap_or_default()
 }
 
-fn write(mut call: Call<'_>, file: i32, pieces: i32, count: i32, written_at: i32) -> Result<(), Failure> {
+fn write(mut call: HostCall<'_>, file: i32, pieces: i32, count: i32, written_at: i32) -> Result<(), HostCallError> {
     let (mut text, mut length) = (Vec::new(), 0_usize);
     let pieces = call.read((pieces, count.clamp(0, PIECES_MAX) * 8))?;
     for piece in pieces.chunks_exact(8) {
@@ -41,18 +41,19 @@ fn write(mut call: Call<'_>, file: i32, pieces: i32, count: i32, written_at: i32
 }
 
 /// Returns the plug-in's environment as zero-terminated `NAME=value` strings.
-fn environment(host: &Host) -> Vec<Vec<u8>> {
+fn environment(host: &HostState) -> Vec<Vec<u8>> {
     let variables = host.start.environment.iter();
     variables.map(|variable| format!("{}={}\0", variable.name, variable.value).into_bytes()).collect()
 }
 
-fn random(mut call: Call<'_>, at: i32, length: i32) -> Result<(), Failure> {
+fn random(mut call: HostCall<'_>, at: i32, length: i32) -> Result<(), HostCallError> {
     call.charge_for(length.cast_unsigned() as usize)?;
     let (memory, _) = call.memory()?;
     let (start, length) = (at.cast_unsigned() as usize, length.cast_unsigned() as usize);
-    let mut place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..length)).ok_or(Status::BadArgument)?;
+    let mut place = memory.get_mut(start..).and_then(|rest| rest.get_mut(..length)).ok_or(AbiStatus::BadArgument)?;
     while !place.is_empty() {
-        let filled = getrandom(&mut *place, GetRandomFlags::empty()).map_err(|error| Failure::Fatal(error.into()))?;
+        let filled =
+            getrandom(&mut *place, GetRandomFlags::empty()).map_err(|error| HostCallError::Fatal(error.into()))?;
         place = &mut place[filled..];
     }
     Ok(())
@@ -60,7 +61,7 @@ fn random(mut call: Call<'_>, at: i32, length: i32) -> Result<(), Failure> {
 
 /// Reports every subscription as ready at once, because a callback must not sleep. Sizes and offsets are those of
 /// WASI's `subscription` and `event`.
-fn poll(mut call: Call<'_>, awaited: i32, events: i32, count: i32, at: i32) -> Result<(), Failure> {
+fn poll(mut call: HostCall<'_>, awaited: i32, events: i32, count: i32, at: i32) -> Result<(), HostCallError> {
     let awaited = call.read((awaited, count * 48))?;
     for (awaited, event) in awaited.chunks_exact(48).zip((events..).step_by(32)) {
         let (user_data, kind) = (&awaited[..8], awaited[8]);
@@ -70,17 +71,17 @@ fn poll(mut call: Call<'_>, awaited: i32, events: i32, count: i32, at: i32) -> R
     call.write_number(at, count.cast_unsigned())
 }
 
-pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
+pub(super) fn link(linker: &mut Linker<HostState>) -> wasmtime::Result<()> {
     const WASI: &str = "wasi_snapshot_preview1";
-    type C<'a> = Caller<'a, Host>;
+    type C<'a> = Caller<'a, HostState>;
     linker.func_wrap(WASI, "fd_write", |caller: C<'_>, file: i32, pieces: i32, count: i32, at: i32| {
         if !matches!(file, 1 | 2) {
             return Ok(NO_FILE);
         }
-        wasi(write(Call::new(caller)?, file, pieces, count, at))
+        wasi(write(HostCall::new(caller)?, file, pieces, count, at))
     })?;
     linker.func_wrap(WASI, "environ_sizes_get", |caller: C<'_>, count_at: i32, length_at: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         let variables = environment(call.host());
         let length = |length: usize| u32::try_from(length).unwrap_or(u32::MAX);
         let total = variables.iter().map(Vec::len).sum();
@@ -90,7 +91,7 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         )
     })?;
     linker.func_wrap(WASI, "environ_get", |caller: C<'_>, places: i32, texts: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         let (mut place, mut text) = (places, texts);
         for variable in environment(call.host()) {
             let written = call.write(place, &text.to_le_bytes()).and_then(|()| call.write(text, &variable));
@@ -103,19 +104,19 @@ pub(super) fn link(linker: &mut Linker<Host>) -> wasmtime::Result<()> {
         Ok(0)
     })?;
     linker.func_wrap(WASI, "args_sizes_get", |caller: C<'_>, count_at: i32, length_at: i32| {
-        let mut call = Call::new(caller)?;
+        let mut call = HostCall::new(caller)?;
         wasi(call.write_number(count_at, 0).and_then(|()| call.write_number(length_at, 0)))
     })?;
     linker.func_wrap(WASI, "args_get", |_: i32, _: i32| 0)?;
     linker.func_wrap(WASI, "clock_time_get", |caller: C<'_>, _clock: i32, _precision: i64, at: i32| {
-        wasi(Call::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
+        wasi(HostCall::new(caller)?.write(at, &nanoseconds().to_le_bytes()))
     })?;
     linker.func_wrap(WASI, "random_get", |caller: C<'_>, at: i32, length: i32| {
-        wasi(random(Call::new(caller)?, at, length))
+        wasi(random(HostCall::new(caller)?, at, length))
     })?;
     linker.func_wrap(WASI, "sched_yield", || 0)?;
     linker.func_wrap(WASI, "poll_oneoff", |caller: C<'_>, awaited: i32, events: i32, count: i32, at: i32| {
-        wasi(poll(Call::new(caller)?, awaited, events, count.clamp(0, PIECES_MAX), at))
+        wasi(poll(HostCall::new(caller)?, awaited, events, count.clamp(0, PIECES_MAX), at))
     })?;
     linker.func_wrap(WASI, "proc_exit", |code: i32| -> wasmtime::Result<()> {
         bail!("it ended itself with code {code}")

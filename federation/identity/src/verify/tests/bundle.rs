@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn a_workload_of_the_federation_verifies_for_both_ends() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let chain = svid(&federation);
     let with_root = [chain.clone(), vec![federation.root.certificate().to_vec()]].concat();
     for chain in [ders(&chain), ders(&with_root)] {
@@ -18,7 +18,7 @@ fn a_workload_of_the_federation_verifies_for_both_ends() {
 
 #[test]
 fn a_strangers_root_in_the_chain_earns_no_trust() {
-    let (ours, theirs) = (Federation::found(), Federation::found());
+    let (ours, theirs) = (TestFederation::found(), TestFederation::found());
     let chain = [svid(&theirs), vec![theirs.root.certificate().to_vec()]].concat();
     let refused = ours.bundle().verify(&ders(&chain), PeerUsage::Client, ours.now);
     assert_eq!(refused, Err(VerifyError::UnknownRoot(federation_domain())));
@@ -26,7 +26,7 @@ fn a_strangers_root_in_the_chain_earns_no_trust() {
 
 #[test]
 fn two_roots_are_trusted_while_one_replaces_the_other() {
-    let (old, new) = (Federation::found(), Federation::found());
+    let (old, new) = (TestFederation::found(), TestFederation::found());
     let roots = vec![old.root.certificate().to_vec(), new.root.certificate().to_vec()];
     let both = TrustBundle::new(federation_domain(), roots).expect("a bundle");
     for federation in [&old, &new] {
@@ -36,7 +36,7 @@ fn two_roots_are_trusted_while_one_replaces_the_other() {
 
 #[test]
 fn a_bundle_refuses_certificates_that_are_not_roots() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let root = federation.root.certificate().to_vec();
     let bundle = |roots| TrustBundle::new(federation_domain(), roots);
     assert!(matches!(bundle(vec![]), Err(IdentityError::RootCount(0))));

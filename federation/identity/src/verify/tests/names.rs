@@ -56,7 +56,7 @@ fn a_second_list_of_names_is_refused() {
 
 #[test]
 fn names_of_hosts_stay_within_the_trust_domain() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let cluster_key = key();
     let csr = CertificateParams::default().serialize_request(&cluster_key).expect("requested");
     let domain = "us-east.acme.mesh".parse().expect("valid");

@@ -4,7 +4,7 @@ use super::*;
 
 #[test]
 fn clocks_may_differ_by_the_skew_and_no_more() {
-    let federation = Federation::found();
+    let federation = TestFederation::found();
     let bundle = federation.bundle();
     let chain = ders(&svid(&federation));
     let verify = |now| bundle.verify(&chain, PeerUsage::Client, now);

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use super::*;
 use crate::name::NamespacedName;
 use crate::rules::authorization::{
-    AccessRequest, AccessRules, Action, AppliedPolicy, Condition, MTLS, Property, Rule, Source, ValueMatch,
-    evaluate_policies,
+    AccessRequest, AccessRules, AppliedPolicy, AuthzAction, AuthzAttribute, AuthzCondition, AuthzRule, AuthzSource,
+    MTLS, ValueMatch, evaluate_policies,
 };
 use crate::rules::pattern::Pattern;
-use crate::rules::tenancy::{Trusted, TrustedForwarders};
+use crate::rules::tenancy::{TrustedForwarders, TrustedSet};
 use crate::view::{Coverage, Site};
 
 const PEER: [u8; 4] = [10, 0, 0, 9];
@@ -39,17 +39,17 @@ fn callers(is_selected: impl Fn(Caller<'_>) -> bool) -> String {
         cluster: "us".parse().expect("valid"),
         locality: "america".parse().expect("valid"),
     };
-    let clusters = Trusted::Listed(["eu".parse().expect("valid")].into());
+    let clusters = TrustedSet::Listed(["eu".parse().expect("valid")].into());
     let forwarders = Arc::new(TrustedForwarders { clusters, ..TrustedForwarders::default() });
     let view = View { forwarders, ..View::empty(site, Coverage::Complete) };
     let selected = CALLERS.into_iter().filter(|(_, certificate, names_client, names_ingress)| {
         let id = format!("spiffe://{}", certificate.trim_start_matches("istio ")).parse().ok();
         let credential = match &id {
-            None => Credential::None,
-            Some(id) if certificate.starts_with("istio ") => Credential::Istio(id),
-            Some(id) => Credential::Federation(id),
+            None => PeerCredential::None,
+            Some(id) if certificate.starts_with("istio ") => PeerCredential::Istio(id),
+            Some(id) => PeerCredential::Federation(id),
         };
-        let statement = Statement {
+        let statement = ForwardedClient {
             client: names_client.then_some(CLIENT.into()),
             ingress: names_ingress.then_some("shop/public"),
         };
@@ -58,48 +58,49 @@ fn callers(is_selected: impl Fn(Caller<'_>) -> bool) -> String {
     selected.map(|(letter, ..)| letter).collect()
 }
 
-fn condition(field: &str, value: &str, is_negated: bool) -> Condition {
-    fn wanted<T>(value: T, is_negated: bool) -> ValueMatch<T> {
+fn condition(field: &str, value: &str, is_negated: bool) -> AuthzCondition {
+    fn value_match<T>(value: T, is_negated: bool) -> ValueMatch<T> {
         if is_negated { ValueMatch::none_of([value]) } else { ValueMatch::any_of([value]) }
     }
-    let label = || wanted(Pattern::of_labels(value).expect("valid"), is_negated);
-    let network = || wanted(value.parse().expect("a network"), is_negated);
-    let mut source = Source::default();
+    let label = || value_match(Pattern::of_labels(value).expect("valid"), is_negated);
+    let network = || value_match(value.parse().expect("a network"), is_negated);
+    let mut source = AuthzSource::default();
     match field {
         "principals" => {
             let scheme = if value.starts_with('*') { "" } else { "spiffe://" };
-            source.principals = wanted(Pattern::of_principals(&format!("{scheme}{value}")).expect("valid"), is_negated);
+            source.principals =
+                value_match(Pattern::of_principals(&format!("{scheme}{value}")).expect("valid"), is_negated);
         }
         "namespaces" => source.namespaces = label(),
         "clusters" => source.clusters = label(),
         "addresses" => source.addresses = network(),
         "clients" => source.client_addresses = network(),
-        _ => return Condition::Text(Property::Region, label()),
+        _ => return AuthzCondition::Text(AuthzAttribute::Region, label()),
     }
-    Condition::Source(source)
+    AuthzCondition::Source(source)
 }
 
 /// Returns the callers that a policy of this name admits.
-fn admitted(name: &str, action: Action, condition: Condition) -> String {
+fn admitted_callers(name: &str, action: AuthzAction, condition: AuthzCondition) -> String {
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: name.to_owned() };
-    let says = AccessRules { action, rules: vec![Rule { when: vec![condition], ..Rule::default() }] };
+    let says = AccessRules { action, rules: vec![AuthzRule { when: vec![condition], ..AuthzRule::default() }] };
     callers(|caller| {
         let request =
             AccessRequest { caller, destination: None, server_name: None, services: &[], port: 80, http: None };
-        evaluate_policies([AppliedPolicy { name: &name, says: &says, waypoint: None }], &request).is_ok()
+        evaluate_policies([AppliedPolicy { name: &name, access_rules: &says, waypoint: None }], &request).is_ok()
     })
 }
 
 #[test]
-fn only_own_gateways_listed_clusters_and_istios_ingress_are_believed() {
-    assert_eq!(callers(|caller| caller.is_believed), "tgie");
-    assert_eq!(callers(|caller| caller.client == Client::At(CLIENT.into())), "tgie");
-    assert_eq!(callers(|caller| caller.client == Client::Unverified), "lsfxy");
-    assert_eq!(callers(|caller| matches!(caller.identity, Identity::Ingress { .. })), "iex");
+fn only_local_or_listed_gateways_and_istio_ingress_are_trusted_forwarders() {
+    assert_eq!(callers(|caller| caller.is_trusted_forwarder), "tgie");
+    assert_eq!(callers(|caller| caller.client == ClientAddress::At(CLIENT.into())), "tgie");
+    assert_eq!(callers(|caller| caller.client == ClientAddress::Unverified), "lsfxy");
+    assert_eq!(callers(|caller| matches!(caller.identity, CallerIdentity::Ingress { .. })), "iex");
 }
 
 #[test]
-fn each_field_admits_only_the_callers_that_it_names() {
+fn each_policy_source_field_admits_only_matching_callers() {
     // The callers that pass ALLOW, ALLOW with the negated field, DENY, and DENY with the negated field.
     for (field, value, expected) in [
         ("principals", "*", ["wlrsft", "", "a", "wlrsft"]),
@@ -123,13 +124,22 @@ fn each_field_admits_only_the_callers_that_it_names() {
         ("clients", "203.0.113.0/24", ["tgie", "aw", "awr", "tgie"]),
         ("clients", "10.0.0.0/8", ["aw", "tgie", "rtgie", "aw"]),
     ] {
-        let policies = [(Action::Allow, false), (Action::Allow, true), (Action::Deny, false), (Action::Deny, true)];
-        let found = policies.map(|(action, is_negated)| admitted("p", action, condition(field, value, is_negated)));
+        let policies = [
+            (AuthzAction::Allow, false),
+            (AuthzAction::Allow, true),
+            (AuthzAction::Deny, false),
+            (AuthzAction::Deny, true),
+        ];
+        let found =
+            policies.map(|(action, is_negated)| admitted_callers("p", action, condition(field, value, is_negated)));
         assert_eq!(found, expected, "{field}: {value}");
     }
 }
 
 #[test]
 fn strict_mode_admits_every_certificate() {
-    assert_eq!(admitted(&format!("{MTLS}p"), Action::Deny, condition("clusters", "*", true)), "wlrsftgiexy");
+    assert_eq!(
+        admitted_callers(&format!("{MTLS}p"), AuthzAction::Deny, condition("clusters", "*", true)),
+        "wlrsftgiexy"
+    );
 }

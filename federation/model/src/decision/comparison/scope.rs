@@ -2,10 +2,10 @@
 //! precedence.
 
 use super::Group;
-use crate::decision::plan::{LocalityPlan, Priority, Upstream, follows_claims, plan};
+use crate::decision::plan::{LocalityPlan, Priority, Upstream, plan, uses_export_steering};
 use crate::name::ClusterName;
-use crate::service::Claim;
-use crate::view::{Service, Standing};
+use crate::service::TrafficClaim;
+use crate::view::{ClusterSteering, Service};
 
 /// The maximum number of clusters tried as receivers, nearest first. If all are bad, the fault is not regional.
 const RECEIVERS_MAX: usize = 4;
@@ -13,19 +13,19 @@ const RECEIVERS_MAX: usize = 4;
 /// Returns the service including its alternative clusters, or `None` if failover by comparison does not apply to
 /// `port`.
 #[must_use]
-pub fn compared(service: &Service, port: u16) -> Option<&Service> {
+pub fn service_to_compare(service: &Service, port: u16) -> Option<&Service> {
     let whole = service.with_alternatives();
     let policy = whole.traffic_policy(port);
-    let is_compared = whole.compares_clusters
+    let is_compared = whole.has_brownout_failover
         && whole.remotes.len() + usize::from(!whole.endpoints.is_empty()) > 1
-        && !(whole.keeps_clients || policy.affinity.is_some() || policy.outliers.is_stated)
+        && !(whole.has_session_affinity || policy.affinity.is_some() || policy.outliers.is_stated)
         && whole.locality_shares(port).len() < 2
-        && !claims(whole, port).any(|claim| matches!(claim, Claim::Share(_)));
+        && !claims(whole, port).any(|claim| matches!(claim, TrafficClaim::Share(_)));
     is_compared.then_some(whole)
 }
 
-fn claims(service: &Service, port: u16) -> impl Iterator<Item = Claim> {
-    let steering = service.steering().filter(|_| follows_claims(service, port)).into_iter();
+fn claims(service: &Service, port: u16) -> impl Iterator<Item = TrafficClaim> {
+    let steering = service.steering().filter(|_| uses_export_steering(service, port)).into_iter();
     steering
         .flat_map(|steering| steering.own.iter().chain(steering.others.values()))
         .filter_map(|standing| standing.claim)
@@ -34,15 +34,15 @@ fn claims(service: &Service, port: u16) -> impl Iterator<Item = Claim> {
 /// Whether any export's priority applies.
 #[must_use]
 pub fn has_priorities(service: &Service, port: u16) -> bool {
-    claims(service, port).any(|claim| matches!(claim, Claim::Priority(_)))
+    claims(service, port).any(|claim| matches!(claim, TrafficClaim::Priority(_)))
 }
 
-fn standing(service: &Service, cluster: Option<&ClusterName>) -> Standing {
-    service.steering().map(|steering| steering.standing(cluster)).unwrap_or_default()
+fn standing(service: &Service, cluster: Option<&ClusterName>) -> ClusterSteering {
+    service.steering().map(|steering| steering.for_cluster(cluster)).unwrap_or_default()
 }
 
 fn rank(service: &Service, port: u16, cluster: Option<&ClusterName>) -> u16 {
-    Claim::rank(standing(service, cluster).claim.filter(|_| follows_claims(service, port)))
+    TrafficClaim::rank(standing(service, cluster).claim.filter(|_| uses_export_steering(service, port)))
 }
 
 /// Returns the clusters that have a lower priority than `active` and currently receive no traffic.
@@ -54,7 +54,7 @@ pub fn standbys(service: &Service, port: u16, active: Option<&ClusterName>) -> V
     let plan = plan(service, port, None, |_| true);
     let all = service.remotes.iter().map(|remote| Some(&remote.cluster.name)).chain([None]);
     let behind = all.filter(|cluster| rank(service, port, *cluster) > rank(service, port, active));
-    behind.filter(|cluster| serving(&plan).all(|other| other != *cluster)).map(Option::<&_>::cloned).collect()
+    behind.filter(|cluster| serving_clusters(&plan).all(|other| other != *cluster)).map(Option::<&_>::cloned).collect()
 }
 
 fn clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
@@ -62,17 +62,18 @@ fn clusters(level: &Priority) -> impl Iterator<Item = Option<&ClusterName>> {
 }
 
 /// Returns the clusters to which `plan` assigns traffic.
-fn serving(plan: &LocalityPlan) -> impl Iterator<Item = Option<&ClusterName>> {
+fn serving_clusters(plan: &LocalityPlan) -> impl Iterator<Item = Option<&ClusterName>> {
     plan.levels.iter().filter(|level| level.share > 0).flat_map(clusters)
 }
 
 /// Returns the clusters of `plan` that may get moved calls, nearest first: no standby, and none that is evacuated.
 #[must_use]
 pub fn receivers(service: &Service, port: u16, plan: &LocalityPlan) -> Vec<Group> {
-    let present = || plan.levels.iter().flat_map(clusters).filter(|cluster| standing(service, *cluster).evacuated == 0);
+    let present =
+        || plan.levels.iter().flat_map(clusters).filter(|cluster| standing(service, *cluster).evacuated_permille == 0);
     // The local cluster may keep its own calls regardless of its priority.
-    let active = serving(plan).chain(present()).map(|cluster| rank(service, port, cluster)).min();
-    let keeps_own = service.steering().is_some_and(|steering| steering.keeps_own);
+    let active = serving_clusters(plan).chain(present()).map(|cluster| rank(service, port, cluster)).min();
+    let keeps_own = service.steering().is_some_and(|steering| steering.prefers_local);
     let mut found: Vec<Group> = Vec::new();
     for cluster in
         present().filter(|cluster| Some(rank(service, port, *cluster)) == active || (keeps_own && cluster.is_none()))

@@ -11,13 +11,13 @@
 //!
 //! An overloaded group thus keeps as many calls as it answers in time. "Near" is the suspect, and "far" the other group.
 
-use super::tally::{TOLERATED_COST, Tally, Window};
-use super::{Group, Moved};
+use super::tally::{TOLERATED_COST, Tally, TallyWindow};
+use super::{Group, MovedTraffic};
 
 /// The initial share of calls for a first trial, and for a retry after an unsuccessful trial. The share grows while the
 /// far group's results look better.
 const TRIAL_SHARE: f64 = 0.2;
-const LEAST_SHARE: f64 = 0.04;
+const TRIAL_SHARE_MIN: f64 = 0.04;
 /// A trial that is still inconclusive after this many calls ends.
 const TRIAL_CALLS_MAX: f64 = 200.0;
 /// The minimum and maximum duration of an inconclusive trial. The minimum lets slow calls finish.
@@ -25,38 +25,38 @@ const TRIAL_SECS: (f64, f64) = (6.0, 300.0);
 /// The minimum number of bad calls for a decision, because the z-test assumes a large sample.
 const BAD_CALLS_MIN: f64 = 4.0;
 /// A group is better if its mean cost is below this fraction of the suspect's.
-const BETTER: f64 = 0.75;
+const BETTER_COST_RATIO: f64 = 0.75;
 /// The z-scores of the cost difference that are needed to start moving calls, and to keep moving them.
-const PROVEN: f64 = 3.0;
-const LIKELY: f64 = 1.5;
-const REST_SECS: f64 = 4.0;
-const REST_SECS_MAX: f64 = 30.0;
+const Z_SCORE_PROVEN: f64 = 3.0;
+const Z_SCORE_LIKELY: f64 = 1.5;
+const TRIAL_BACKOFF_SECS: f64 = 4.0;
+const TRIAL_BACKOFF_SECS_MAX: f64 = 30.0;
 /// The time between changes of the share while moving.
 const STEP_SECS: f64 = 0.25;
 /// The controller's gain (change in the logarithm of the suspect's share per unit of cost), and the most calls per
 /// second that it considers. Higher values would change the share faster than a queue reacts.
 const EVIDENCE_WEIGHT: f64 = 2.5;
-const EVIDENCE_RATE: f64 = 5.0;
+const EVIDENCE_RATE_MAX: f64 = 5.0;
 /// The minimum share that the suspect keeps so that its recovery is detected: if it fails all calls, and if it fails
 /// none.
-const KEPT_MIN: (f64, f64) = (0.006, 0.02);
+const SUSPECT_SHARE_MIN: (f64, f64) = (0.006, 0.02);
 /// The failback rates, as the share that returns to the suspect per second: the maximum, the rate just after bad
 /// results, and the rate without any results.
-const RETURN_MAX: f64 = 0.1;
-const RETURN_CAREFULLY: f64 = 0.02;
-const RETURN_UNSEEN: f64 = 0.001;
-const CAREFUL_FOR_SECS: f64 = 15.0;
+const FAILBACK_RATE_MAX: f64 = 0.1;
+const FAILBACK_RATE_SLOW: f64 = 0.02;
+const FAILBACK_RATE_NO_RESULTS: f64 = 0.001;
+const SLOW_FAILBACK_SECS: f64 = 15.0;
 /// Failback runs at full speed until the suspect has `FAST_FAILBACK_SHARE`, or `FAST_FAILBACK_RATIO` times the share at
 /// which it last degraded.
-const SAFE_KEPT: f64 = 0.35;
-const SAFE_PART: f64 = 0.7;
+const FAST_FAILBACK_SHARE: f64 = 0.35;
+const FAST_FAILBACK_RATIO: f64 = 0.7;
 /// A group is considered to be queueing once its responses have been late for this long.
 const QUEUEING_SECS: f64 = 0.2;
 /// After the share is cut, its growth rate recovers over this period.
-const STRAINED_FOR_SECS: f64 = 120.0;
+const GROWTH_RECOVERY_SECS: f64 = 120.0;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
-enum Phase {
+enum ShiftPhase {
     /// Trial calls are being sent. Holds the trial's initial share.
     Trial(f64),
     Moving,
@@ -69,8 +69,8 @@ pub(super) struct Shift {
     pub(super) to: Group,
     share: f64,
     /// The gap until the next call to the group with the smaller share, in units of the mean gap between such calls.
-    due: Option<f64>,
-    phase: Phase,
+    minority_call_gap: Option<f64>,
+    phase: ShiftPhase,
     /// The start time of the latest `Trial` or `Resting` phase.
     since: f64,
     rest_secs: f64,
@@ -86,30 +86,30 @@ pub(super) struct Shift {
 struct Results {
     /// The results of the near and the far group during the trial.
     trial: (Tally, Tally),
-    near: Window<60, 1_000>,
-    far: Window<100, 2_000>,
+    near: TallyWindow<60, 1_000>,
+    far: TallyWindow<100, 2_000>,
     /// The near group's results since the share was last adjusted.
     step: Tally,
     stepped_at: f64,
     /// The far group's results since the share was last cut. This window is long enough to detect failures;
     /// `far_latest` is short enough to detect queueing early.
-    uncut: Window<40, 1_000>,
-    last: Window<6, 200>,
+    far_since_cut: TallyWindow<40, 1_000>,
+    far_latest: TallyWindow<6, 200>,
     /// The time since which the calls in `far_latest` have been late.
     late_since: Option<f64>,
     /// The share that the near group had when it last turned bad, and the time of its last bad step.
-    turned_at: Option<f64>,
+    degraded_at_share: Option<f64>,
     bad_at: f64,
 }
 
 impl Shift {
     pub(super) fn new(from: Group, to: Group, now: f64) -> Self {
-        let (phase, results) = (Phase::Trial(TRIAL_SHARE), Results::default());
+        let (phase, results) = (ShiftPhase::Trial(TRIAL_SHARE), Results::default());
         Self {
             from,
             to,
             share: TRIAL_SHARE,
-            due: None,
+            minority_call_gap: None,
             phase,
             since: now,
             rest_secs: 0.0,
@@ -120,18 +120,18 @@ impl Shift {
     }
 
     pub(super) fn is_resting(&self) -> bool {
-        self.phase == Phase::Resting
+        self.phase == ShiftPhase::Resting
     }
 
     pub(super) fn is_moving(&self) -> bool {
-        self.phase == Phase::Moving
+        self.phase == ShiftPhase::Moving
     }
 
     /// Returns whether the next call goes to the far group. The gaps between such calls have 50 % jitter: independent
     /// draws would cause bursts that make a busy group queue, and a fixed pattern could align with the client's
     /// requests.
-    pub(super) fn takes(&mut self, random: f64) -> bool {
-        let due = self.due.get_or_insert(random);
+    pub(super) fn takes_next_call(&mut self, random: f64) -> bool {
+        let due = self.minority_call_gap.get_or_insert(random);
         *due -= self.share.min(1.0 - self.share);
         let is_rare = *due < 0.0;
         if is_rare {
@@ -142,17 +142,17 @@ impl Shift {
 
     /// Whether the far group may take more calls.
     pub(super) fn has_room(&self, now: f64) -> bool {
-        !self.is_resting() && now > self.cut_at + REST_SECS_MAX
+        !self.is_resting() && now > self.cut_at + TRIAL_BACKOFF_SECS_MAX
     }
 
     /// Starts another trial if one is due, and returns whether it did. `recent` holds the suspect's results.
-    pub(super) fn try_again(&mut self, recent: &Tally, now: f64) -> bool {
-        let is_worse = recent.worse_than(&self.results.near.tally) >= PROVEN
-            && self.results.near.tally.mean() < BETTER * recent.mean();
+    pub(super) fn restart_trial_if_due(&mut self, recent: &Tally, now: f64) -> bool {
+        let is_worse = recent.z_score_above(&self.results.near.tally) >= Z_SCORE_PROVEN
+            && self.results.near.tally.mean() < BETTER_COST_RATIO * recent.mean();
         let is_due = self.is_resting() && (is_worse || now >= self.since + self.rest_secs);
         if is_due {
-            self.share = if is_worse || self.rest_secs == 0.0 { TRIAL_SHARE } else { LEAST_SHARE };
-            (self.phase, self.since, self.results) = (Phase::Trial(self.share), now, Results::default());
+            self.share = if is_worse || self.rest_secs == 0.0 { TRIAL_SHARE } else { TRIAL_SHARE_MIN };
+            (self.phase, self.since, self.results) = (ShiftPhase::Trial(self.share), now, Results::default());
         }
         is_due
     }
@@ -161,7 +161,7 @@ impl Shift {
         if self.is_resting() || began < self.since {
             return;
         }
-        let (results, is_trial) = (&mut self.results, self.phase != Phase::Moving);
+        let (results, is_trial) = (&mut self.results, self.phase != ShiftPhase::Moving);
         if *group == self.from {
             results.near.add(new, now);
             *if is_trial { &mut results.trial.0 } else { &mut results.step } += new;
@@ -173,11 +173,11 @@ impl Shift {
             if is_trial {
                 results.trial.1 += new;
             } else {
-                results.uncut.add(new, now);
+                results.far_since_cut.add(new, now);
             }
-            results.last.add(new, now);
-            if results.last.tally.calls - results.last.tally.failed >= 3.0 {
-                self.least_lateness = self.least_lateness.min(results.last.tally.lateness());
+            results.far_latest.add(new, now);
+            if results.far_latest.tally.calls - results.far_latest.tally.failed >= 3.0 {
+                self.least_lateness = self.least_lateness.min(results.far_latest.tally.lateness());
             }
             self.results.late_since = self.is_late().then(|| self.results.late_since.unwrap_or(now));
         }
@@ -186,45 +186,46 @@ impl Shift {
     /// Updates the share. Returns `false` once the shift has been inactive long enough to be dropped.
     pub(super) fn advance(&mut self, now: f64) -> bool {
         match self.phase {
-            Phase::Trial(share) => self.judge_trial(share, now),
-            Phase::Moving if self.is_queueing() || self.is_failing() => self.cut(now),
-            Phase::Moving if now >= self.results.stepped_at + STEP_SECS => self.step(now),
-            Phase::Moving | Phase::Resting => {}
+            ShiftPhase::Trial(share) => self.evaluate_trial(share, now),
+            ShiftPhase::Moving if self.is_queueing() || self.is_failing() => self.cut_share(now),
+            ShiftPhase::Moving if now >= self.results.stepped_at + STEP_SECS => self.adjust_share(now),
+            ShiftPhase::Moving | ShiftPhase::Resting => {}
         }
-        !self.is_resting() || now < self.since + 2.0 * REST_SECS_MAX
+        !self.is_resting() || now < self.since + 2.0 * TRIAL_BACKOFF_SECS_MAX
     }
 
-    fn judge_trial(&mut self, first_share: f64, now: f64) {
+    fn evaluate_trial(&mut self, first_share: f64, now: f64) {
         let near = self.results.trial.0;
         let far = self.results.trial.1.with_refusals_beyond(&near);
-        let is_better = far.mean() < BETTER * near.mean();
-        let certainty = if is_better && far.calls >= 3.0 { near.worse_than(&far) } else { 0.0 };
+        let is_better = far.mean() < BETTER_COST_RATIO * near.mean();
+        let certainty = if is_better && far.calls >= 3.0 { near.z_score_above(&far) } else { 0.0 };
         // If the near group fails every call, moving cannot make things worse, so skip the gradual ramp-up.
-        let fails_all = near.failed >= near.total().max(BAD_CALLS_MIN) && far.bad() == 0.0 && self.has_room(now);
+        let fails_all = near.failed >= near.total().max(BAD_CALLS_MIN) && far.bad_calls() == 0.0 && self.has_room(now);
         // A growing queue or a low call rate delays a significant result. Meanwhile, raise the share of a far group
         // that has no bad calls.
-        let is_unrivalled = (near.bad() >= near.total() || certainty >= LIKELY && now > self.since + 2.0)
+        let is_unrivalled = (near.bad_calls() >= near.total() || certainty >= Z_SCORE_LIKELY && now > self.since + 2.0)
             && far.calls >= 3.0
-            && far.bad() == 0.0;
+            && far.bad_calls() == 0.0;
         let is_no_better = !is_better
             && far.cost >= 1.25 * BAD_CALLS_MIN * near.cost_of_bad()
-            && (near.bad() >= 2.0 * BAD_CALLS_MIN || far.worse_than(&near) >= PROVEN && near.calls >= BAD_CALLS_MIN);
+            && (near.bad_calls() >= 2.0 * BAD_CALLS_MIN
+                || far.z_score_above(&near) >= Z_SCORE_PROVEN && near.calls >= BAD_CALLS_MIN);
         let is_well = near.total() >= TRIAL_CALLS_MAX / 2.0 && near.mean() < TOLERATED_COST;
         let is_exhausted = is_well || far.total() >= TRIAL_CALLS_MAX;
         if self.is_queueing() {
             self.cut_at = now;
             self.rest(true, now);
-        } else if certainty >= PROVEN && near.bad() >= BAD_CALLS_MIN {
-            (self.phase, self.results.stepped_at, self.results.bad_at) = (Phase::Moving, now, now);
-            self.share = if fails_all { 1.0 - KEPT_MIN.0 } else { self.share.max(first_share) };
+        } else if certainty >= Z_SCORE_PROVEN && near.bad_calls() >= BAD_CALLS_MIN {
+            (self.phase, self.results.stepped_at, self.results.bad_at) = (ShiftPhase::Moving, now, now);
+            self.share = if fails_all { 1.0 - SUSPECT_SHARE_MIN.0 } else { self.share.max(first_share) };
         } else if is_no_better || now > self.since + if is_exhausted { TRIAL_SECS.0 } else { TRIAL_SECS.1 } {
             self.rest(is_no_better || !is_well, now);
         } else {
             self.share = match () {
-                () if fails_all && far.calls > 0.0 => 1.0 - KEPT_MIN.0,
+                () if fails_all && far.calls > 0.0 => 1.0 - SUSPECT_SHARE_MIN.0,
                 () if fails_all => 4.0 * TRIAL_SHARE,
                 () if is_unrivalled && !is_exhausted => 3.0 * first_share,
-                () if is_exhausted => LEAST_SHARE,
+                () if is_exhausted => TRIAL_SHARE_MIN,
                 () if certainty >= 1.0 && far.mean() < near.mean() / 4.0 => 2.0 * first_share,
                 () if far.cost >= 3.0 * near.cost_of_bad() => first_share.min(TRIAL_SHARE / 3.0),
                 () => first_share,
@@ -232,23 +233,27 @@ impl Shift {
         }
     }
 
-    fn rest(&mut self, was_in_vain: bool, now: f64) {
-        self.rest_secs = if was_in_vain { (2.0 * self.rest_secs).clamp(REST_SECS, REST_SECS_MAX) } else { 0.0 };
-        (self.phase, self.share, self.since) = (Phase::Resting, 0.0, now);
+    fn rest(&mut self, should_back_off: bool, now: f64) {
+        self.rest_secs = if should_back_off {
+            (2.0 * self.rest_secs).clamp(TRIAL_BACKOFF_SECS, TRIAL_BACKOFF_SECS_MAX)
+        } else {
+            0.0
+        };
+        (self.phase, self.share, self.since) = (ShiftPhase::Resting, 0.0, now);
     }
 
-    fn cut(&mut self, now: f64) {
-        if self.share <= LEAST_SHARE {
+    fn cut_share(&mut self, now: f64) {
+        if self.share <= TRIAL_SHARE_MIN {
             // The share is already minimal, so stop. A later trial shows whether so few calls overloaded the far group.
             return self.rest(true, now);
         }
-        let rise = (self.results.last.tally.lateness() - self.least_lateness).max(0.0);
-        self.share = (self.share * (0.5 - rise)).max(LEAST_SHARE);
+        let rise = (self.results.far_latest.tally.lateness() - self.least_lateness).max(0.0);
+        self.share = (self.share * (0.5 - rise)).max(TRIAL_SHARE_MIN);
         self.cut_at = now;
-        (self.results.uncut, self.results.last, self.results.late_since) = Default::default();
+        (self.results.far_since_cut, self.results.far_latest, self.results.late_since) = Default::default();
     }
 
-    fn step(&mut self, now: f64) {
+    fn adjust_share(&mut self, now: f64) {
         let results = &mut self.results;
         let (step, elapsed) = (std::mem::take(&mut results.step), now - results.stepped_at);
         results.stepped_at = now;
@@ -257,10 +262,11 @@ impl Shift {
         // Slow the failback near the share that last overloaded the group: at full speed, all callers would overshoot
         // together.
         let kept = 1.0 - self.share;
-        let speed = if kept < results.turned_at.map_or(SAFE_KEPT, |kept| SAFE_PART * kept) {
-            RETURN_MAX
+        let speed = if kept < results.degraded_at_share.map_or(FAST_FAILBACK_SHARE, |kept| FAST_FAILBACK_RATIO * kept) {
+            FAILBACK_RATE_MAX
         } else {
-            (RETURN_CAREFULLY * ((now - results.bad_at) / CAREFUL_FOR_SECS).powi(2)).clamp(RETURN_CAREFULLY, RETURN_MAX)
+            (FAILBACK_RATE_SLOW * ((now - results.bad_at) / SLOW_FAILBACK_SECS).powi(2))
+                .clamp(FAILBACK_RATE_SLOW, FAILBACK_RATE_MAX)
         };
         // Each call is evidence for one of two claims: the group is as bad as it has been, or as good as the other.
         let between = far.mean() + ((near.mean() - far.mean()) / 2.0).max(2.0 * TOLERATED_COST);
@@ -268,18 +274,20 @@ impl Shift {
         // make them all fail back.
         let is_rare = elapsed > 3.0 * STEP_SECS;
         let counted_secs = if is_rare && step.mean() < between { STEP_SECS / 3.0 } else { elapsed };
-        let evidence = EVIDENCE_WEIGHT * step.calls.min(EVIDENCE_RATE * counted_secs) * (between - step.mean());
-        let is_worse = near.worse_than(&far) >= LIKELY || step.worse_than(&far) >= PROVEN;
-        let wanted = if is_worse { kept * evidence.exp() + RETURN_UNSEEN * elapsed } else { 1.0 };
+        let evidence = EVIDENCE_WEIGHT * step.calls.min(EVIDENCE_RATE_MAX * counted_secs) * (between - step.mean());
+        let is_worse = near.z_score_above(&far) >= Z_SCORE_LIKELY || step.z_score_above(&far) >= Z_SCORE_PROVEN;
+        let wanted = if is_worse { kept * evidence.exp() + FAILBACK_RATE_NO_RESULTS * elapsed } else { 1.0 };
         if wanted < kept {
             if now > results.bad_at + 3.0 && kept > 0.1 {
-                results.turned_at = Some(kept);
+                results.degraded_at_share = Some(kept);
             }
             results.bad_at = now;
         }
         // A recovery takes more calls to show if the far group has bad calls too.
-        let kept_min = KEPT_MIN.1 + (KEPT_MIN.0 - KEPT_MIN.1) * near.per_call(near.failed) + far.variance() / 4.0;
-        let doublings = STEP_SECS * ((now - self.cut_at) / STRAINED_FOR_SECS).min(1.0);
+        let kept_min = SUSPECT_SHARE_MIN.1
+            + (SUSPECT_SHARE_MIN.0 - SUSPECT_SHARE_MIN.1) * near.per_call(near.failed)
+            + far.variance() / 4.0;
+        let doublings = STEP_SECS * ((now - self.cut_at) / GROWTH_RECOVERY_SECS).min(1.0);
         let most = (self.share * doublings.exp2()).min(1.0 - kept_min);
         self.share = (1.0 - wanted).max(self.share - speed * elapsed).min(most);
         if self.share <= 0.0 {
@@ -289,7 +297,7 @@ impl Shift {
 
     /// Whether the far group's last calls were late, and later than its distance explains.
     fn is_late(&self) -> bool {
-        let (last, near) = (self.results.last.tally, self.results.near.tally);
+        let (last, near) = (self.results.far_latest.tally, self.results.near.tally);
         // Tolerate more lateness at the far group the more calls the near group fails.
         let tolerated = TOLERATED_COST + 0.2 * near.per_call(near.failed).powi(4);
         last.late >= (0.7 * last.calls).max(3.0) && last.lateness() > 2.0 * self.least_lateness + tolerated
@@ -298,24 +306,24 @@ impl Shift {
     /// Whether the far group's responses have been late for [`QUEUEING_SECS`]. This excludes a pause, as for garbage
     /// collection, after which all late calls end at once.
     fn is_queueing(&self) -> bool {
-        self.results.late_since.is_some_and(|since| self.results.last.at >= since + QUEUEING_SECS)
+        self.results.late_since.is_some_and(|since| self.results.far_latest.updated_at >= since + QUEUEING_SECS)
     }
 
     /// Whether the far group fails more calls than during its trial. It may still be better for the moved calls, but
     /// the extra load harms its own callers.
     fn is_failing(&self) -> bool {
-        let Results { trial, uncut, near, .. } = &self.results;
-        let [before, lately] = [trial.1, uncut.tally].map(|far| far.with_refusals_beyond(&near.tally));
+        let Results { trial, far_since_cut, near, .. } = &self.results;
+        let [before, lately] = [trial.1, far_since_cut.tally].map(|far| far.with_refusals_beyond(&near.tally));
         // Recheck the gain, because the trial may have succeeded by chance. The floor from the trial keeps the failback
         // to a recovered near group gradual.
         let has_lost_gain =
-            lately.calls >= 20.0 && lately.mean() > (BETTER * near.tally.mean()).max(trial.0.mean() / 4.0);
-        let enough = if before.cost < 2.0 && before.calls >= 10.0 { 2.0 } else { PROVEN };
-        lately.bad() >= BAD_CALLS_MIN && (has_lost_gain || lately.worse_than(&before) >= enough)
+            lately.calls >= 20.0 && lately.mean() > (BETTER_COST_RATIO * near.tally.mean()).max(trial.0.mean() / 4.0);
+        let enough = if before.cost < 2.0 && before.calls >= 10.0 { 2.0 } else { Z_SCORE_PROVEN };
+        lately.bad_calls() >= BAD_CALLS_MIN && (has_lost_gain || lately.z_score_above(&before) >= enough)
     }
 
-    pub(super) fn moved(&self) -> Option<Moved> {
-        self.is_moving().then(|| Moved {
+    pub(super) fn moved_traffic(&self) -> Option<MovedTraffic> {
+        self.is_moving().then(|| MovedTraffic {
             from: (self.from.clone(), self.results.near.tally),
             to: (self.to.clone(), self.results.far.tally),
             share: self.share,

@@ -5,21 +5,21 @@
 
 use std::ops::AddAssign;
 
-use super::USUAL_AFTER_SECS;
+use super::BASELINE_ADAPTATION_SECS;
 
 /// The mean cost up to which no calls are moved: two failures in a hundred calls.
 pub(super) const TOLERATED_COST: f64 = 0.02;
 /// A response is late if it takes twice the usual latency, and at least this much longer than usual. Smaller delays are
 /// common on busy machines, and do not justify the cost of cross-region traffic.
-const MARGIN_SECS: f64 = 0.2;
+const LATENESS_MARGIN_SECS: f64 = 0.2;
 /// The number of responses that a latency class needs before any response is classified as late.
-const JUDGED_AFTER: u8 = 4;
+const BASELINE_SAMPLES_MIN: u8 = 4;
 /// The number of answers after which the usual latency changes from a plain mean to a moving average.
-const LEARNED_AFTER: u8 = 16;
+const MOVING_AVERAGE_SAMPLES_MIN: u8 = 16;
 
 /// The result of a call.
 #[derive(Clone, Copy, Debug, PartialEq)]
-pub enum Outcome {
+pub enum CallOutcome {
     /// A successful response began after this many seconds. `None` for an upload or a stream, whose latency is not
     /// meaningful.
     Answered(Option<f64>),
@@ -70,18 +70,24 @@ impl Tally {
     }
 
     /// Returns the tally of one call. `limit` is the latency in seconds above which the call is late, if known.
-    pub(super) fn of(outcome: Outcome, limit: Option<f64>) -> Self {
+    pub(super) fn of(outcome: CallOutcome, limit: Option<f64>) -> Self {
         let one = Self { calls: 1.0, ..Self::default() };
         match (outcome, limit) {
-            (Outcome::Answered(Some(seconds)) | Outcome::Abandoned(seconds), Some(limit)) if seconds > limit => {
+            (CallOutcome::Answered(Some(seconds)) | CallOutcome::Abandoned(seconds), Some(limit))
+                if seconds > limit =>
+            {
                 // Double the latency of an abandoned call: its response would have arrived even later.
-                let took = if outcome == Outcome::Abandoned(seconds) { 2.0 * seconds } else { seconds };
+                let took = if outcome == CallOutcome::Abandoned(seconds) { 2.0 * seconds } else { seconds };
                 let cost = (1.0 - limit / took).powi(2);
                 Self { late: 1.0, cost, squares: cost * cost, seconds, ..one }
             }
-            (Outcome::Answered(seconds), _) => Self { seconds: seconds.unwrap_or_default(), ..one },
-            (Outcome::Failed, _) | (Outcome::Closed, Some(_)) => Self { failed: 1.0, cost: 1.0, squares: 1.0, ..one },
-            (Outcome::Refused | Outcome::Closed | Outcome::Abandoned(_), _) => Self { refused: 1.0, ..Self::default() },
+            (CallOutcome::Answered(seconds), _) => Self { seconds: seconds.unwrap_or_default(), ..one },
+            (CallOutcome::Failed, _) | (CallOutcome::Closed, Some(_)) => {
+                Self { failed: 1.0, cost: 1.0, squares: 1.0, ..one }
+            }
+            (CallOutcome::Refused | CallOutcome::Closed | CallOutcome::Abandoned(_), _) => {
+                Self { refused: 1.0, ..Self::default() }
+            }
         }
     }
 
@@ -97,7 +103,7 @@ impl Tally {
         self.calls + self.refused
     }
 
-    pub(super) fn bad(&self) -> f64 {
+    pub(super) fn bad_calls(&self) -> f64 {
         self.failed + self.late
     }
 
@@ -133,12 +139,12 @@ impl Tally {
     /// Whether the mean cost is three standard errors above `mean`, with at least three bad calls.
     pub(super) fn exceeds(&self, mean: f64) -> bool {
         let expected = mean * self.calls;
-        self.bad() >= 3.0 && self.cost > expected + 3.0 * (expected * self.cost_of_bad()).sqrt()
+        self.bad_calls() >= 3.0 && self.cost > expected + 3.0 * (expected * self.cost_of_bad()).sqrt()
     }
 
     /// By how many standard errors the mean cost is above that of `other` (a two-sample z-test with pooled variance).
     /// 0 if the difference is tolerated.
-    pub(super) fn worse_than(&self, other: &Self) -> f64 {
+    pub(super) fn z_score_above(&self, other: &Self) -> f64 {
         let (mut both, difference) = (*self, self.mean() - other.mean());
         both += other;
         if difference < TOLERATED_COST || other.calls <= 0.0 {
@@ -153,7 +159,7 @@ impl Tally {
     pub(super) fn with_refusals_beyond(&self, other: &Self) -> Self {
         let expected = self.total() * (other.refused + 1.0) / (other.total() - other.failed + 1.0);
         let mut all =
-            Self::of(Outcome::Failed, None).scaled((self.refused - expected - 2.0 * expected.sqrt()).max(0.0));
+            Self::of(CallOutcome::Failed, None).scaled((self.refused - expected - 2.0 * expected.sqrt()).max(0.0));
         all += self;
         all
     }
@@ -161,16 +167,16 @@ impl Tally {
 
 /// The results of about the last `CALLS` calls or the last `MILLIS` milliseconds, whichever covers more calls.
 #[derive(Clone, Copy, Debug, Default)]
-pub(super) struct Window<const CALLS: u32, const MILLIS: u32> {
+pub(super) struct TallyWindow<const CALLS: u32, const MILLIS: u32> {
     pub(super) tally: Tally,
     /// The time of the last results.
-    pub(super) at: f64,
+    pub(super) updated_at: f64,
 }
 
-impl<const CALLS: u32, const MILLIS: u32> Window<CALLS, MILLIS> {
+impl<const CALLS: u32, const MILLIS: u32> TallyWindow<CALLS, MILLIS> {
     /// Decays the window and adds `results`. Returns the seconds since the previous update.
     pub(super) fn add(&mut self, results: &Tally, now: f64) -> f64 {
-        let elapsed = (now - std::mem::replace(&mut self.at, now)).max(0.0);
+        let elapsed = (now - std::mem::replace(&mut self.updated_at, now)).max(0.0);
         let by_time = (1.0 + elapsed * 1_000.0 / f64::from(MILLIS)).recip();
         let by_count = (f64::from(CALLS) - results.total()) / self.tally.total().max(1.0);
         self.tally = self.tally.scaled(by_time.max(by_count).min(1.0));
@@ -183,39 +189,44 @@ impl<const CALLS: u32, const MILLIS: u32> Window<CALLS, MILLIS> {
 
 /// The usual latency of each kind of call, so that long polls and slow paths are not late.
 #[derive(Debug, Default)]
-pub(super) struct UsualLatency(Vec<Usual>);
+pub(super) struct LatencyBaselines(Vec<LatencyBaseline>);
 
 #[derive(Debug)]
-struct Usual {
+struct LatencyBaseline {
     kind: u8,
     answers: u8,
     /// The geometric mean of the latency, which is robust against a few slow responses.
     seconds: f64,
     first_at: f64,
-    at: f64,
+    updated_at: f64,
 }
 
-impl UsualLatency {
+impl LatencyBaselines {
     /// The seconds after which an answer is late.
     pub(super) fn limit(&self, kind: u8) -> Option<f64> {
-        let usual = self.0.iter().find(|usual| usual.kind == kind && usual.answers >= JUDGED_AFTER)?;
-        Some(usual.seconds + usual.seconds.max(MARGIN_SECS))
+        let usual = self.0.iter().find(|usual| usual.kind == kind && usual.answers >= BASELINE_SAMPLES_MIN)?;
+        Some(usual.seconds + usual.seconds.max(LATENESS_MARGIN_SECS))
     }
 
     /// Updates the baseline with a response's latency. An established baseline changes only if `is_healthy`, so that it
     /// does not adapt to a fault.
-    pub(super) fn learn(&mut self, kind: u8, seconds: f64, is_calm: bool, now: f64) {
+    pub(super) fn learn(&mut self, kind: u8, seconds: f64, is_healthy: bool, now: f64) {
         let (seconds, is_late) = (seconds.max(0.001), self.limit(kind).is_some_and(|limit| seconds > limit));
         let Some(usual) = self.0.iter_mut().find(|usual| usual.kind == kind) else {
-            return self.0.push(Usual { kind, answers: 1, seconds, first_at: now, at: now });
+            return self.0.push(LatencyBaseline { kind, answers: 1, seconds, first_at: now, updated_at: now });
         };
-        let elapsed = (now - std::mem::replace(&mut usual.at, now)).max(0.0);
-        if is_calm || usual.answers < JUDGED_AFTER {
-            usual.answers = (usual.answers + 1).min(LEARNED_AFTER);
+        let elapsed = (now - std::mem::replace(&mut usual.updated_at, now)).max(0.0);
+        if is_healthy || usual.answers < BASELINE_SAMPLES_MIN {
+            usual.answers = (usual.answers + 1).min(MOVING_AVERAGE_SAMPLES_MIN);
             // Timely answers soon outweigh the first ones, which a cold start may have delayed.
-            let memory = if is_late { USUAL_AFTER_SECS } else { (now - usual.first_at).clamp(1.0, USUAL_AFTER_SECS) };
+            let memory = if is_late {
+                BASELINE_ADAPTATION_SECS
+            } else {
+                (now - usual.first_at).clamp(1.0, BASELINE_ADAPTATION_SECS)
+            };
             let by_count = f64::from(usual.answers).recip();
-            let weight = if usual.answers < LEARNED_AFTER { by_count } else { by_count.min(elapsed / memory) };
+            let weight =
+                if usual.answers < MOVING_AVERAGE_SAMPLES_MIN { by_count } else { by_count.min(elapsed / memory) };
             usual.seconds *= (seconds / usual.seconds).powf(weight);
         }
     }

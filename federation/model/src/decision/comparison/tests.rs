@@ -3,8 +3,8 @@
 
 use super::*;
 
-const GOOD: Outcome = Outcome::Answered(Some(0.02));
-const SLOW: Outcome = Outcome::Answered(Some(1.0));
+const GOOD: CallOutcome = CallOutcome::Answered(Some(0.02));
+const SLOW: CallOutcome = CallOutcome::Answered(Some(1.0));
 
 /// A caller that makes 40 calls a second, with three groups that have been healthy so far.
 struct Caller {
@@ -19,27 +19,27 @@ impl Caller {
         let mut caller = Self { comparison: Comparison::default(), groups: groups.clone(), now: 0.0 };
         caller.comparison.set_groups(groups, |_| true);
         assert_eq!(caller.run(10, [GOOD; 3]), [100, 0, 0]);
-        assert!(!caller.comparison.has_news(caller.now));
+        assert!(!caller.comparison.should_report(caller.now));
         caller
     }
 
     /// Returns each group's percentage of the calls.
-    fn run(&mut self, seconds: u32, outcomes: [Outcome; 3]) -> [u32; 3] {
+    fn run(&mut self, seconds: u32, outcomes: [CallOutcome; 3]) -> [u32; 3] {
         let mut calls = [0; 3];
         for _ in 0..40 * seconds {
             self.now += 0.025;
             let group = self.comparison.redirect(None, 0.5, self.now).flatten();
             let index = self.groups.iter().position(|known| *known == group).expect("a group");
             calls[index] += 1;
-            self.comparison.record(&group, Sample { kind: 0, began: self.now, outcome: outcomes[index] }, self.now);
+            self.comparison.record(&group, CallSample { kind: 0, began: self.now, outcome: outcomes[index] }, self.now);
         }
         calls.map(|calls| calls * 100 / (40 * seconds))
     }
 }
 
 #[test]
-fn calls_pass_a_group_that_is_no_better() {
-    for second in [SLOW, Outcome::Failed, Outcome::Refused, Outcome::Closed, Outcome::Abandoned(3.0)] {
+fn calls_move_to_third_group_if_second_is_no_better() {
+    for second in [SLOW, CallOutcome::Failed, CallOutcome::Refused, CallOutcome::Closed, CallOutcome::Abandoned(3.0)] {
         let mut caller = Caller::new();
         caller.run(10, [SLOW, second, GOOD]);
         assert!(caller.run(600, [SLOW, second, GOOD])[2] >= 97, "{second:?}");
@@ -50,38 +50,38 @@ fn calls_pass_a_group_that_is_no_better() {
 fn calls_leave_a_group_that_fails_after_they_moved_there() {
     let mut caller = Caller::new();
     caller.run(60, [SLOW, GOOD, GOOD]);
-    caller.run(10, [SLOW, Outcome::Failed, GOOD]);
-    assert!(caller.run(60, [SLOW, Outcome::Failed, GOOD])[2] >= 95);
+    caller.run(10, [SLOW, CallOutcome::Failed, GOOD]);
+    assert!(caller.run(60, [SLOW, CallOutcome::Failed, GOOD])[2] >= 95);
 }
 
 #[test]
-fn calls_return_gradually() {
+fn calls_return_gradually_after_local_group_recovers() {
     let mut caller = Caller::new();
     caller.run(10, [SLOW, GOOD, GOOD]);
     let near: Vec<u32> = (0..40).map(|_| caller.run(1, [GOOD; 3])[0]).collect();
     assert!(near[0] < 10 && near.windows(2).all(|pair| pair[1] <= pair[0] + 20) && near[39] == 100, "{near:?}");
-    assert!(!caller.comparison.has_news(caller.now));
+    assert!(!caller.comparison.should_report(caller.now));
 }
 
 #[test]
-fn calls_that_all_end_badly_at_one_moment_cause_no_trial() {
+fn single_burst_of_failures_starts_no_trial() {
     let mut caller = Caller::new();
-    let broken = Sample { kind: 0, began: caller.now - 0.1, outcome: Outcome::Failed };
+    let broken = CallSample { kind: 0, began: caller.now - 0.1, outcome: CallOutcome::Failed };
     (0..50).for_each(|_| caller.comparison.record(&None, broken, caller.now));
     assert_eq!(caller.run(10, [GOOD; 3]), [100, 0, 0]);
 }
 
 #[test]
-fn results_of_others_move_no_caller_whose_own_calls_are_good() {
+fn pooled_failures_are_ignored_while_own_calls_succeed() {
     let mut caller = Caller::new();
     for _ in 0..10 {
-        caller.comparison.add_pooled(&[(None, Tally::of(Outcome::Failed, None).scaled(1_000.0))], caller.now);
+        caller.comparison.add_pooled(&[(None, Tally::of(CallOutcome::Failed, None).scaled(1_000.0))], caller.now);
         assert_eq!(caller.run(1, [GOOD; 3]), [100, 0, 0]);
     }
 }
 
 #[test]
-fn a_lasting_latency_becomes_the_usual_one() {
+fn sustained_latency_in_all_groups_becomes_the_baseline() {
     let mut caller = Caller::new();
     caller.run(900, [SLOW; 3]);
     assert_eq!(caller.run(120, [SLOW; 3]), [100, 0, 0]);
@@ -90,12 +90,12 @@ fn a_lasting_latency_becomes_the_usual_one() {
 #[test]
 fn calls_do_not_stay_with_the_second_best_group() {
     let mut caller = Caller::new();
-    caller.run(60, [Outcome::Failed, SLOW, GOOD]);
-    assert!(caller.run(60, [Outcome::Failed, SLOW, GOOD])[2] >= 95);
+    caller.run(60, [CallOutcome::Failed, SLOW, GOOD]);
+    assert!(caller.run(60, [CallOutcome::Failed, SLOW, GOOD])[2] >= 95);
 }
 
 #[test]
-fn calls_leave_again_after_a_long_fault_and_a_lost_receiver() {
+fn calls_move_to_next_group_if_receiver_is_removed_during_long_fault() {
     let mut caller = Caller::new();
     caller.run(1_800, [SLOW, GOOD, GOOD]);
     caller.comparison.set_groups(vec![None, caller.groups[2].clone()], |_| true);
@@ -103,43 +103,44 @@ fn calls_leave_again_after_a_long_fault_and_a_lost_receiver() {
 }
 
 #[test]
-fn a_cold_start_does_not_become_the_usual() {
+fn cold_start_latency_does_not_become_the_baseline() {
     let mut caller = Caller::new();
-    caller.comparison.usual = UsualLatency::default();
+    caller.comparison.usual = LatencyBaselines::default();
     caller.run(2, [SLOW; 3]);
     caller.run(10, [GOOD; 3]);
     assert!(caller.run(30, [SLOW, GOOD, GOOD])[1] >= 90);
 }
 
 #[test]
-fn a_latency_that_rises_for_minutes_is_noticed() {
+fn slowly_rising_latency_triggers_failover() {
     let mut caller = Caller::new();
     caller.run(60, [GOOD; 3]);
-    let far: Vec<u32> =
-        (4..120).map(|step| caller.run(1, [Outcome::Answered(Some(0.005 * f64::from(step))), GOOD, GOOD])[1]).collect();
+    let far: Vec<u32> = (4..120)
+        .map(|step| caller.run(1, [CallOutcome::Answered(Some(0.005 * f64::from(step))), GOOD, GOOD])[1])
+        .collect();
     assert!(far[100] >= 90, "{far:?}");
 }
 
 #[test]
-fn a_pause_of_the_receiver_sends_no_calls_back() {
+fn brief_stall_of_receiving_group_causes_no_failback() {
     let mut caller = Caller::new();
-    caller.run(20, [SLOW, GOOD, Outcome::Failed]);
-    let delayed = Sample { kind: 0, began: caller.now - 0.4, outcome: Outcome::Answered(Some(0.4)) };
+    caller.run(20, [SLOW, GOOD, CallOutcome::Failed]);
+    let delayed = CallSample { kind: 0, began: caller.now - 0.4, outcome: CallOutcome::Answered(Some(0.4)) };
     (0..8).for_each(|_| caller.comparison.record(&caller.groups[1], delayed, caller.now));
-    assert!(caller.run(10, [SLOW, GOOD, Outcome::Failed])[1] >= 95);
+    assert!(caller.run(10, [SLOW, GOOD, CallOutcome::Failed])[1] >= 95);
 }
 
 proptest::proptest! {
     #[test]
-    fn a_group_that_fails_all_calls_gets_ten_of_the_first_hundred(draws in proptest::collection::vec(0.0..1.0_f64, 100)) {
+    fn always_failing_group_gets_at_most_10_of_first_100_calls(draws in proptest::collection::vec(0.0..1.0_f64, 100)) {
         let (mut comparison, mut now, mut failed) = (Comparison::default(), 0.0, 0);
         comparison.set_groups(vec![None, "second".parse().ok()], |_| true);
         for random in draws {
             now += 0.01;
             let group = comparison.redirect(None, random, now).flatten();
-            let outcome = if group.is_some() { GOOD } else { Outcome::Failed };
+            let outcome = if group.is_some() { GOOD } else { CallOutcome::Failed };
             failed += u32::from(group.is_none());
-            comparison.record(&group, Sample { kind: 0, began: now, outcome }, now);
+            comparison.record(&group, CallSample { kind: 0, began: now, outcome }, now);
         }
         assert!(failed <= 10, "{failed}");
     }

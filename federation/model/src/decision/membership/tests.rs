@@ -62,7 +62,7 @@ fn view() -> View {
     view
 }
 
-fn ask(peer: &str, service: &str, port: u16, own_address: IpAddr) -> Result<SocketAddr, Denial> {
+fn ask(peer: &str, service: &str, port: u16, own_address: IpAddr) -> Result<SocketAddr, MembershipDenial> {
     may_call_at(&view(), &id(peer), &name(service), port, own_address)
 }
 
@@ -78,15 +78,15 @@ fn members_reach_exported_services_at_the_applications_port() {
 fn an_unexported_service_is_only_for_its_own_cluster() {
     assert_eq!(ask(OWN, "shop/internal", 9080, HERE), Ok(SocketAddr::new(HERE, 8080)));
     let denied = ask(MEMBER, "shop/internal", 9080, HERE).expect_err("not exported");
-    assert_eq!(denied, Denial::NotExported(name("shop/internal")));
+    assert_eq!(denied, MembershipDenial::NotExported(name("shop/internal")));
     // A service that does not exist gets the same denial.
-    assert_eq!(ask(MEMBER, "shop/absent", 9080, HERE), Err(Denial::NotExported(name("shop/absent"))));
-    assert_eq!(ask(OWN, "shop/absent", 9080, HERE), Err(Denial::NotExported(name("shop/absent"))));
+    assert_eq!(ask(MEMBER, "shop/absent", 9080, HERE), Err(MembershipDenial::NotExported(name("shop/absent"))));
+    assert_eq!(ask(OWN, "shop/absent", 9080, HERE), Err(MembershipDenial::NotExported(name("shop/absent"))));
 }
 
 #[test]
-fn a_non_member_reaches_nothing() {
-    let denied = |cluster: &str| Err(Denial::NotMember(cluster.parse().expect("a cluster name")));
+fn caller_from_non_member_cluster_is_denied() {
+    let denied = |cluster: &str| Err(MembershipDenial::NotMember(cluster.parse().expect("a cluster name")));
     let left = "spiffe://eu-central.acme.mesh/ns/shop/sa/productpage";
     assert_eq!(ask(left, "shop/reviews", 9080, HERE), denied("eu-central"));
     let namesake = "spiffe://us-west.evil.mesh/ns/shop/sa/productpage";
@@ -97,16 +97,16 @@ fn a_non_member_reaches_nothing() {
 
 #[test]
 fn only_the_services_own_ports_and_places_are_reached() {
-    assert_eq!(ask(MEMBER, "shop/reviews", 22, HERE), Err(Denial::NoSuchPort(name("shop/reviews"), 22)));
+    assert_eq!(ask(MEMBER, "shop/reviews", 22, HERE), Err(MembershipDenial::NoSuchPort(name("shop/reviews"), 22)));
     // The port of the application is not a port of the service.
-    assert_eq!(ask(MEMBER, "shop/reviews", 8080, HERE), Err(Denial::NoSuchPort(name("shop/reviews"), 8080)));
-    assert_eq!(ask(MEMBER, "shop/reviews", 9080, ELSEWHERE), Err(Denial::NotHere(name("shop/reviews"))));
+    assert_eq!(ask(MEMBER, "shop/reviews", 8080, HERE), Err(MembershipDenial::NoSuchPort(name("shop/reviews"), 8080)));
+    assert_eq!(ask(MEMBER, "shop/reviews", 9080, ELSEWHERE), Err(MembershipDenial::NotHere(name("shop/reviews"))));
 }
 
 #[test]
 fn authorization_is_decided_before_place_and_port() {
     let denied = ask(MEMBER, "shop/internal", 22, ELSEWHERE);
-    assert_eq!(denied, Err(Denial::NotExported(name("shop/internal"))));
+    assert_eq!(denied, Err(MembershipDenial::NotExported(name("shop/internal"))));
     let view = view();
     assert!(may_call(&view, &id(MEMBER), &name("shop/reviews")).is_ok());
     assert!(may_call(&view, &id(MEMBER), &name("shop/internal")).is_err());

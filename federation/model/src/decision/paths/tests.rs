@@ -16,8 +16,12 @@ fn direct(host: u8) -> Hop {
     Hop::Direct(address(host))
 }
 
-fn hears_target(attached: Option<Duration>) -> Links {
-    Links { relays: true, heard: OrdMap::unit(TARGET, Heard { attached, ..Heard::default() }), ..Links::default() }
+fn report_with_target(relay_round_trip: Option<Duration>) -> ReachabilityReport {
+    ReachabilityReport {
+        is_relay: true,
+        connected: OrdMap::unit(TARGET, PeerReachability { relay_round_trip, ..PeerReachability::default() }),
+        ..ReachabilityReport::default()
+    }
 }
 
 /// The network as observed by gateway 1 of cluster `c1`.
@@ -35,14 +39,14 @@ impl World {
     fn member(&mut self, id: NodeId, probes: &[(usize, Hop, bool)]) -> &mut Self {
         self.members.insert(id, fixture::member(&format!("c{id}"), "r1", 1).contact());
         let probe = |(rank, hop, answers): &(usize, Hop, bool)| {
-            let verdict = if *answers { Verdict::Answers } else { Verdict::Failed("refused".to_owned()) };
+            let verdict = if *answers { ProbeStatus::Answers } else { ProbeStatus::Failed("refused".to_owned()) };
             Probe { hop: hop.clone(), rank: *rank, verdict }
         };
         self.probes.insert(id, probes.iter().map(probe).collect());
         self
     }
 
-    fn reports(&mut self, id: NodeId, millis: u64, links: Links) -> &mut Self {
+    fn set_report(&mut self, id: NodeId, millis: u64, links: ReachabilityReport) -> &mut Self {
         let (round_trip, links) = (Some(Duration::from_millis(millis)), Some(Arc::new(links)));
         self.peers.insert(id, PeerHealth { reach: Reach::Up, round_trip, links, ..PeerHealth::default() });
         self
@@ -51,13 +55,13 @@ impl World {
     /// Adds a relay for the target. `to` and `beyond` are the round trips to the relay and from there to the target, in
     /// milliseconds.
     fn relay(&mut self, id: u8, to: u64, beyond: u64) -> &mut Self {
-        let links = hears_target(Some(Duration::from_millis(beyond)));
-        self.member(id.into(), &[(0, direct(id), true)]).reports(id.into(), to, links)
+        let links = report_with_target(Some(Duration::from_millis(beyond)));
+        self.member(id.into(), &[(0, direct(id), true)]).set_report(id.into(), to, links)
     }
 
-    fn read<T>(&self, read: impl FnOnce(Observations<'_>) -> T) -> T {
+    fn read<T>(&self, read: impl FnOnce(PathObservations<'_>) -> T) -> T {
         let (Self { members, peers, probes, attached, avoided }, cluster) = (self, &"c1".parse().expect("valid"));
-        read(Observations { own: OWN, cluster, members, peers, probes, attached, avoided })
+        read(PathObservations { own: OWN, cluster, members, peers, probes, attached, avoided })
     }
 
     fn paths(&self, last: Option<&Paths>) -> Paths {
@@ -76,18 +80,18 @@ fn unreachable_target() -> World {
 }
 
 #[test]
-fn the_first_entry_that_answers_wins_with_all_its_addresses() {
+fn all_reachable_addresses_of_the_best_rank_are_preferred() {
     let mut world = World::default();
     let probes = [(0, direct(1), false), (1, direct(2), true), (1, direct(3), false), (1, direct(4), true)];
     world.member(TARGET, &[&probes[..], &[(2, direct(5), true)]].concat()).relay(2, 1, 1).attached.insert(TARGET);
-    assert_eq!(world.paths(None).preferred, [Path::Dial(direct(2)), Path::Dial(direct(4))]);
+    assert_eq!(world.paths(None).preferred, [GatewayPath::Dial(direct(2)), GatewayPath::Dial(direct(4))]);
 }
 
 #[test]
-fn the_nearest_relays_share_the_sessions_and_others_stand_by() {
+fn nearest_relays_are_preferred_and_farther_relays_are_standby() {
     let mut world = unreachable_target();
     world.relay(2, 10, 190).relay(3, 40, 40).relay(4, 70, 20);
-    let relay = |id: u8| Path::Relay(id.into(), direct(id));
+    let relay = |id: u8| GatewayPath::Relay(id.into(), direct(id));
     let paths = world.paths(None);
     assert_eq!(paths, Paths { preferred: vec![relay(3), relay(4)], standby: vec![relay(2)] });
 
@@ -96,62 +100,80 @@ fn the_nearest_relays_share_the_sessions_and_others_stand_by() {
     assert_eq!(world.paths(Some(&paths)), paths, "noise moves no session");
 
     world.attached.insert(TARGET);
-    assert_eq!(world.paths(None), Paths { preferred: vec![Path::DialBack], standby: [2, 3, 4].map(relay).into() });
+    assert_eq!(
+        world.paths(None),
+        Paths { preferred: vec![GatewayPath::DialBack], standby: [2, 3, 4].map(relay).into() }
+    );
 }
 
 #[test]
-fn a_relay_counts_only_if_it_is_dialed_and_hears_the_target() {
+fn relay_is_used_only_if_dialable_and_target_is_attached_to_it() {
     let mut world = unreachable_target();
     world.relay(2, 1, 1).member(2, &[(0, direct(2), false)]).attached.insert(2);
     assert_eq!(world.paths(None), Paths::default(), "no second relay");
 
-    world.relay(2, 1, 1).reports(2, 1, hears_target(None));
+    world.relay(2, 1, 1).set_report(2, 1, report_with_target(None));
     assert_eq!(world.paths(None), Paths::default());
 }
 
 #[test]
-fn a_relay_that_does_not_deliver_is_avoided_while_there_is_another() {
+fn failed_relay_is_avoided_while_another_path_exists() {
     let mut world = unreachable_target();
     world.relay(2, 1, 1).relay(3, 100, 100).attached.insert(TARGET);
-    let relay = |id: u8| Path::Relay(id.into(), direct(id));
-    for (avoided, next) in [(OWN, relay(2)), (2, relay(3)), (3, Path::DialBack)] {
+    let relay = |id: u8| GatewayPath::Relay(id.into(), direct(id));
+    for (avoided, next) in [(OWN, relay(2)), (2, relay(3)), (3, GatewayPath::DialBack)] {
         world.avoided.insert((TARGET, avoided));
         assert_eq!(world.paths(None).preferred, [next]);
     }
 }
 
 #[test]
-fn a_gateway_attaches_for_a_live_member_and_not_for_a_dead_one() {
+fn gateway_attaches_only_if_a_live_peer_cannot_dial_it() {
     let mut world = unreachable_target();
-    world.member(2, &[]).reports(2, 1, Links { absent: [TARGET].into(), ..Links::default() });
-    assert!(!world.read(|seen| seen.is_missed(false)));
-    world.reports(2, 1, hears_target(None));
-    assert!(world.read(|seen| seen.is_missed(false)), "only gateway 2 hears it");
+    world.member(2, &[]).set_report(
+        2,
+        1,
+        ReachabilityReport { absent: [TARGET].into(), ..ReachabilityReport::default() },
+    );
+    assert!(!world.read(|seen| seen.needs_dial_back(false)));
+    world.set_report(2, 1, report_with_target(None));
+    assert!(world.read(|seen| seen.needs_dial_back(false)), "only gateway 2 hears it");
 
-    world.reports(2, 1, Links { absent: [TARGET].into(), undialed: [OWN].into(), ..Links::default() });
-    assert!(world.read(|seen| seen.is_missed(false)));
+    world.set_report(
+        2,
+        1,
+        ReachabilityReport { absent: [TARGET].into(), undialable: [OWN].into(), ..ReachabilityReport::default() },
+    );
+    assert!(world.read(|seen| seen.needs_dial_back(false)));
     world.peers.get_mut(&2).expect("known").reach = Reach::Down;
-    assert_eq!([false, true].map(|is_attached| world.read(|seen| seen.is_missed(is_attached))), [false, true]);
+    assert_eq!([false, true].map(|is_attached| world.read(|seen| seen.needs_dial_back(is_attached))), [false, true]);
 }
 
 #[test]
 fn a_gateway_that_does_not_relay_reports_no_attachment() {
     let mut world = unreachable_target();
-    world.reports(TARGET, 0, Links::default()).attached.insert(TARGET);
-    let links = |relays| world.read(|seen| seen.links(relays, |_| true, &Links::default()));
-    assert_eq!((links(true).attached(TARGET), links(false).attached(TARGET)), (Some(Duration::ZERO), None));
-    assert_eq!(links(false).undialed, [TARGET].into());
+    world.set_report(TARGET, 0, ReachabilityReport::default()).attached.insert(TARGET);
+    let links = |relays| world.read(|seen| seen.links(relays, |_| true, &ReachabilityReport::default()));
+    assert_eq!(
+        (links(true).relay_round_trip(TARGET), links(false).relay_round_trip(TARGET)),
+        (Some(Duration::ZERO), None)
+    );
+    assert_eq!(links(false).undialable, [TARGET].into());
 }
 
 #[test]
-fn sidecars_go_through_their_gateways_where_they_have_no_address_or_are_told_to() {
+fn sidecars_use_local_gateways_if_configured_or_without_direct_path() {
     let targets = |addresses: &[SocketAddr], fallbacks: &[SocketAddr], is_indirect| DialTargets {
         addresses: addresses.into(),
         fallbacks: fallbacks.into(),
         is_indirect,
     };
     let (mut world, controls) = (World::default(), [(OWN, CONTROL), (2, address(102)), (3, address(103))]);
-    world.reports(2, 0, Links::default()).reports(3, 0, Links { absent: [TARGET].into(), ..Links::default() });
+    world.set_report(2, 0, ReachabilityReport::default()).set_report(
+        3,
+        0,
+        ReachabilityReport { absent: [TARGET].into(), ..ReachabilityReport::default() },
+    );
     let own = [CONTROL, address(102)];
     world.member(TARGET, &[(0, direct(9), true)]);
     assert_eq!(world.targets(SidecarPath::Auto, &controls), targets(&[address(9)], &own, false));

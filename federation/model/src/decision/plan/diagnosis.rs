@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use super::{follows_claims, plan};
+use super::{plan, uses_export_steering};
 use crate::name::ClusterName;
 use crate::service::Preference;
 use crate::view::{Extent, Service};
@@ -21,17 +21,17 @@ pub fn deciding_rule(service: &Service, port: u16, own: &ClusterName) -> String 
         _ if !service.locality_shares(port).is_empty() => "the shares of localities in a DestinationRule".to_owned(),
         Some(region) => format!("the nearest healthy instances first, then {region}, as a DestinationRule says"),
         None if claims.is_empty() => "the nearest healthy instances first".to_owned(),
-        None if steering.is_some_and(|steering| steering.keeps_own) => format!(
+        None if steering.is_some_and(|steering| steering.prefers_local) => format!(
             "the instances of {own} first, because its export states no share or priority and no export rule names the others; \
              then the exports ({claims})"
         ),
         None => format!("the exports ({claims})"),
     };
-    let overruled =
-        (!claims.is_empty() && !follows_claims(service, port)).then(|| format!("it overrules the exports ({claims})"));
-    let evacuated = standings().filter(|(_, standing)| standing.evacuated > 0);
-    let evacuated =
-        evacuated.map(|(cluster, standing)| format!("{cluster} is evacuated by {} %", standing.evacuated / 10));
+    let overruled = (!claims.is_empty() && !uses_export_steering(service, port))
+        .then(|| format!("it overrules the exports ({claims})"));
+    let evacuated = standings().filter(|(_, standing)| standing.evacuated_permille > 0);
+    let evacuated = evacuated
+        .map(|(cluster, standing)| format!("{cluster} is evacuated by {} %", standing.evacuated_permille / 10));
     std::iter::once(rule).chain(overruled).chain(evacuated).collect::<Vec<_>>().join("; ")
 }
 

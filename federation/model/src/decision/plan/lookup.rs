@@ -25,14 +25,14 @@ pub enum Lookup {
 
 impl Lookup {
     fn port_of(service: Arc<Service>, port: u16) -> Self {
-        match service.called_port(port) {
+        match service.port_for_caller(port) {
             Some(found) => Self::Service(service, found),
             None => Self::NoSuchPort(service),
         }
     }
 
     /// Restricts the result to exported ports, the only ones that a service's global name and address have.
-    fn if_offered(self) -> Self {
+    fn require_exported_port(self) -> Self {
         match self {
             Self::Service(service, found) if service.offered_ports().all(|port| port.port != found.port) => {
                 Self::NoSuchPort(service)
@@ -59,7 +59,7 @@ impl View {
         if let Some(name) = ServiceName::from_host(host) {
             return match self.find_service(&name, port) {
                 Lookup::Service(service, _) | Lookup::NoSuchPort(service) if !service.federated => Lookup::NotFound,
-                found => found.if_offered(),
+                found => found.require_exported_port(),
             };
         }
         if let Some(name) = InstanceName::from_host(host) {
@@ -81,7 +81,7 @@ impl View {
         let found = self.find_service(name, port);
         let (Lookup::Service(service, _) | Lookup::NoSuchPort(service)) = found else { return found };
         let Some(named) = service.named_cluster(cluster.as_str()) else { return Lookup::NotFound };
-        Lookup::port_of(service.for_extent(named.extent()), port).if_offered()
+        Lookup::port_of(service.for_extent(named.extent()), port).require_exported_port()
     }
 
     /// Returns the service narrowed to one instance. `port` is the instance's own port, as for clients that connect to
@@ -134,7 +134,7 @@ impl View {
             let found = self.find_service(name, address.port());
             let is_global =
                 self.services.get(name).is_some_and(|service| service.extent_of(address.ip()) != Extent::Cluster);
-            return if is_global { found.if_offered() } else { found };
+            return if is_global { found.require_exported_port() } else { found };
         }
         match self.instance_at(address) {
             Some((service, port)) => Lookup::Service(service.clone(), port.clone()),

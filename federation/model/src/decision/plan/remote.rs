@@ -7,14 +7,14 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use super::{Candidate, INSTANCE, Upstream, UpstreamKey};
+use super::{INSTANCE, PlanCandidate, Upstream, UpstreamKey};
 use crate::decision::affinity::score;
 use crate::health::Reach;
 use crate::name::locality::Proximity;
 use crate::registry::node::NodeId;
 use crate::service::Capacity;
 use crate::service::selection::{Selection, SidecarId};
-use crate::view::{Gateway, RemoteBackend, RemoteCluster, Service};
+use crate::view::{GatewayEndpoint, RemoteBackend, RemoteCluster, Service};
 
 /// Maximum number of sidecars among which a caller itself divides the clients of a service with session affinity; each
 /// needs a session. For larger services, the remote gateways assign client groups to instances.
@@ -28,7 +28,7 @@ pub(super) fn remote_candidates(
     share: usize,
     backend: &RemoteBackend,
     usable: &dyn Fn(&UpstreamKey) -> bool,
-) -> Vec<Candidate> {
+) -> Vec<PlanCandidate> {
     let cluster = &backend.cluster;
     let proximity = match cluster.proximity {
         Proximity::OtherRegion
@@ -39,30 +39,31 @@ pub(super) fn remote_candidates(
         proximity => proximity,
     };
     let shared = Arc::new(backend.clone());
-    let candidate = |(node, gateway): (&NodeId, &Gateway), selection: &Selection, of: Capacity, parts: usize| {
-        let part = |instances: u32| (INSTANCE * u64::from(instances)).div_ceil(parts.max(1) as u64);
-        let instances = of.ready.div_ceil(u32::try_from(parts).unwrap_or(u32::MAX).max(1));
-        Candidate {
-            share,
-            proximity,
-            reachable: gateway.reach != Reach::Down,
-            total: part(of.total),
-            ready: part(of.ready),
-            destination: Upstream::Remote {
-                backend: shared.clone(),
-                node: *node,
-                east_west: gateway.east_west,
-                selection: selection.clone(),
-                instances: instances.max(1),
-            },
-        }
-    };
+    let candidate =
+        |(node, gateway): (&NodeId, &GatewayEndpoint), selection: &Selection, of: Capacity, parts: usize| {
+            let part = |instances: u32| (INSTANCE * u64::from(instances)).div_ceil(parts.max(1) as u64);
+            let instances = of.ready.div_ceil(u32::try_from(parts).unwrap_or(u32::MAX).max(1));
+            PlanCandidate {
+                share,
+                proximity,
+                reachable: gateway.reach != Reach::Down,
+                total: part(of.total),
+                ready: part(of.ready),
+                destination: Upstream::Remote {
+                    backend: shared.clone(),
+                    node: *node,
+                    east_west: gateway.east_west,
+                    selection: selection.clone(),
+                    instances: instances.max(1),
+                },
+            }
+        };
     let via = SidecarGateways::find(cluster, usable);
     let sidecars = if via.0.is_empty() { Vec::new() } else { addressable_sidecars(service, port, backend) };
     let one = Capacity { ready: 1, total: 1 };
     let selection = |id| Selection::Sidecar { id, variant: backend.variant };
     let named = sidecars.iter().filter_map(|id| Some(candidate(via.gateway_for(*id)?, &selection(*id), one, 1)));
-    let mut all: Vec<Candidate> = named.collect();
+    let mut all: Vec<PlanCandidate> = named.collect();
     let known = u32::try_from(all.len()).unwrap_or(u32::MAX);
     let rest = Capacity {
         ready: backend.capacity.ready.saturating_sub(known),
@@ -75,7 +76,7 @@ pub(super) fn remote_candidates(
     };
     if known == 0 || rest.total > 0 {
         // An older gateway would mistake the label of `Selection::Plain` for an instance's host name.
-        let is_known = |gateway: &Gateway| known == 0 || cluster.knows_sidecars_at(gateway.east_west);
+        let is_known = |gateway: &GatewayEndpoint| known == 0 || cluster.can_select_sidecar_at(gateway.east_west);
         let gateways = one_per_address(cluster, is_known);
         all.extend(gateways.iter().map(|gateway| candidate(*gateway, &selection, rest, gateways.len())));
     }
@@ -84,8 +85,11 @@ pub(super) fn remote_candidates(
 
 /// Returns the gateways that pass the filter, one per address. Gateways behind one load balancer are one destination,
 /// which is up as long as one of them is.
-fn one_per_address(cluster: &RemoteCluster, is_meant: impl Fn(&Gateway) -> bool) -> Vec<(&NodeId, &Gateway)> {
-    let mut found: Vec<(&NodeId, &Gateway)> = Vec::new();
+fn one_per_address(
+    cluster: &RemoteCluster,
+    is_meant: impl Fn(&GatewayEndpoint) -> bool,
+) -> Vec<(&NodeId, &GatewayEndpoint)> {
+    let mut found: Vec<(&NodeId, &GatewayEndpoint)> = Vec::new();
     for gateway in cluster.gateways.iter().filter(|(_, gateway)| is_meant(gateway)) {
         match found.iter_mut().find(|(_, other)| other.east_west == gateway.1.east_west) {
             Some(there) if there.1.reach == Reach::Down => *there = gateway,
@@ -108,22 +112,22 @@ fn addressable_sidecars(service: &Service, port: u16, backend: &RemoteBackend) -
     if service.instance.is_some() {
         return Vec::new();
     }
-    let sidecars: Vec<SidecarId> = backend.own_sidecars().collect();
-    let has_affinity = service.keeps_clients || service.traffic_policy(port).affinity.is_some();
+    let sidecars: Vec<SidecarId> = backend.variant_sidecars().collect();
+    let has_affinity = service.has_session_affinity || service.traffic_policy(port).affinity.is_some();
     if has_affinity && sidecars.len() > AFFINITY_SIDECARS_MAX { Vec::new() } else { sidecars }
 }
 
 /// The gateways that can forward to a named sidecar, narrowed to reachable and non-ejected ones if there are any.
-struct SidecarGateways<'a>(Vec<(&'a NodeId, &'a Gateway)>);
+struct SidecarGateways<'a>(Vec<(&'a NodeId, &'a GatewayEndpoint)>);
 
 impl<'a> SidecarGateways<'a> {
     fn find(cluster: &'a RemoteCluster, usable: &dyn Fn(&UpstreamKey) -> bool) -> Self {
         let mut known: Vec<_> =
-            cluster.gateways.iter().filter(|(_, gateway)| cluster.knows_sidecars_at(gateway.east_west)).collect();
-        let is_up = |gateway: &Gateway| gateway.reach != Reach::Down;
+            cluster.gateways.iter().filter(|(_, gateway)| cluster.can_select_sidecar_at(gateway.east_west)).collect();
+        let is_up = |gateway: &GatewayEndpoint| gateway.reach != Reach::Down;
         let key = |at: SocketAddr| UpstreamKey::Remote(cluster.name.clone(), at, Selection::ALL);
-        let is_free = |gateway: &Gateway| usable(&key(gateway.east_west));
-        for is_better in [&is_up as &dyn Fn(&Gateway) -> bool, &is_free] {
+        let is_free = |gateway: &GatewayEndpoint| usable(&key(gateway.east_west));
+        for is_better in [&is_up as &dyn Fn(&GatewayEndpoint) -> bool, &is_free] {
             if known.iter().any(|(_, gateway)| is_better(gateway)) {
                 known.retain(|(_, gateway)| is_better(gateway));
             }
@@ -133,7 +137,7 @@ impl<'a> SidecarGateways<'a> {
 
     /// Returns the gateway for sessions to a sidecar, which stays the same while it is healthy. The sidecars are spread
     /// over all gateways.
-    fn gateway_for(&self, sidecar: SidecarId) -> Option<(&'a NodeId, &'a Gateway)> {
+    fn gateway_for(&self, sidecar: SidecarId) -> Option<(&'a NodeId, &'a GatewayEndpoint)> {
         self.0.iter().copied().max_by_key(|(_, gateway)| score(sidecar, gateway.east_west))
     }
 }

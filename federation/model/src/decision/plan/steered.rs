@@ -6,40 +6,50 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use super::{Candidate, Pool, Priority, WHOLE, scale};
+use super::{CandidatePool, PlanCandidate, Priority, WHOLE, scale};
 use crate::name::ClusterName;
-use crate::service::Claim;
-use crate::view::{Standing, Steering};
+use crate::service::TrafficClaim;
+use crate::view::{ClusterSteering, Steering};
 
 /// An exporting cluster; `None` is the local one.
 type Exporter<'a> = Option<&'a ClusterName>;
 
-struct Division<'a> {
-    pool: &'a Pool<'a>,
+struct SteeredSplit<'a> {
+    pool: &'a CandidatePool<'a>,
     /// The clusters that can take requests.
-    serving: BTreeMap<Exporter<'a>, Standing>,
-    /// The shares of localities, which [`Candidate::share`] refers to.
+    serving: BTreeMap<Exporter<'a>, ClusterSteering>,
+    /// The shares of localities, which [`PlanCandidate::share`] refers to.
     localities: &'a [u32],
-    keeps_own: bool,
+    prefers_local: bool,
 }
 
 /// Returns the priority levels that receive traffic, followed by the standby clusters' levels in rank order.
-pub(super) fn levels(pool: &Pool<'_>, steering: &Steering, localities: &[u32], follows_claims: bool) -> Vec<Priority> {
-    let is_listed = |candidate: &Candidate| localities[candidate.share] > 0;
+pub(super) fn levels(
+    pool: &CandidatePool<'_>,
+    steering: &Steering,
+    localities: &[u32],
+    uses_export_steering: bool,
+) -> Vec<Priority> {
+    let is_listed = |candidate: &PlanCandidate| localities[candidate.share] > 0;
     let serving = pool.serving().filter(|candidate| is_listed(candidate)).map(|candidate| {
         let exporter = candidate.destination.cluster();
-        let Standing { claim, evacuated } = steering.standing(exporter);
-        (exporter, Standing { claim: claim.filter(|_| follows_claims), evacuated })
+        let ClusterSteering { claim, evacuated_permille } = steering.for_cluster(exporter);
+        (exporter, ClusterSteering { claim: claim.filter(|_| uses_export_steering), evacuated_permille })
     });
-    let division =
-        Division { pool, serving: serving.collect(), localities, keeps_own: steering.keeps_own && follows_claims };
-    let bounds: BTreeSet<u32> = division.serving.values().map(|standing| standing.evacuated).chain([WHOLE]).collect();
+    let division = SteeredSplit {
+        pool,
+        serving: serving.collect(),
+        localities,
+        prefers_local: steering.prefers_local && uses_export_steering,
+    };
+    let bounds: BTreeSet<u32> =
+        division.serving.values().map(|standing| standing.evacuated_permille).chain([WHOLE]).collect();
     let (mut levels, mut from) = (Vec::new(), 0);
     for to in bounds.into_iter().filter(|to| *to > 0) {
-        levels.extend(division.part(to - from, to));
+        levels.extend(division.distribute_slice(to - from, to));
         from = to;
     }
-    deduct_local(&mut levels, steering.bypassing);
+    deduct_local(&mut levels, steering.bypass_permille);
     let is_served = |exporter: Exporter<'_>| {
         levels.iter().flat_map(|level| &level.destinations).any(|destination| destination.cluster() == exporter)
     };
@@ -54,23 +64,25 @@ pub(super) fn levels(pool: &Pool<'_>, steering: &Steering, localities: &[u32], f
 }
 
 /// Returns a cluster's sort key, lowest first. Clusters that are evacuated by at least `bound` per mille rank last.
-fn rank(standing: &Standing, bound: u32) -> (bool, u16) {
-    (standing.evacuated >= bound, Claim::rank(standing.claim))
+fn rank(standing: &ClusterSteering, bound: u32) -> (bool, u16) {
+    (standing.evacuated_permille >= bound, TrafficClaim::rank(standing.claim))
 }
 
-impl<'a> Division<'a> {
+impl<'a> SteeredSplit<'a> {
     /// Distributes a slice of `whole` per mille of the requests, avoiding clusters that are evacuated by at least
     /// `bound` per mille.
-    fn part(&self, whole: u32, bound: u32) -> Vec<Priority> {
+    fn distribute_slice(&self, whole: u32, bound: u32) -> Vec<Priority> {
         let mut levels = Vec::new();
-        let is_own_first = self.keeps_own && self.serving.get(&None).is_some_and(|own| own.evacuated < bound);
-        let is_eligible = |(exporter, standing): &(&Exporter<'_>, &Standing)| {
-            !is_own_first || (exporter.is_some() && standing.evacuated < bound)
+        let is_own_first =
+            self.prefers_local && self.serving.get(&None).is_some_and(|own| own.evacuated_permille < bound);
+        let is_eligible = |(exporter, standing): &(&Exporter<'_>, &ClusterSteering)| {
+            !is_own_first || (exporter.is_some() && standing.evacuated_permille < bound)
         };
         let eligible = || self.serving.iter().filter(is_eligible);
         let first = eligible().map(|(_, standing)| rank(standing, bound)).min();
         let members = eligible().filter(|(_, standing)| Some(rank(standing, bound)) == first);
-        let mut others = self.by_shares(&members.map(|(exporter, standing)| (*exporter, standing.claim)).collect());
+        let mut others =
+            self.distribute_by_shares(&members.map(|(exporter, standing)| (*exporter, standing.claim)).collect());
         let rest = self.pool.fill_levels(&mut levels, whole, |one| is_own_first && one.destination.cluster().is_none());
         scale(&mut others, rest);
         levels.append(&mut others);
@@ -81,13 +93,13 @@ impl<'a> Division<'a> {
     /// Distributes all requests among the clusters of one rank. Clusters without a configured share get the unassigned
     /// requests and the overflow of unhealthy clusters, nearest first. Any remainder goes to the clusters that can
     /// serve their whole share.
-    fn by_shares(&self, members: &BTreeMap<Exporter<'a>, Option<Claim>>) -> Vec<Priority> {
+    fn distribute_by_shares(&self, members: &BTreeMap<Exporter<'a>, Option<TrafficClaim>>) -> Vec<Priority> {
         let stated = members.iter().filter_map(|(exporter, claim)| match claim {
-            Some(Claim::Share(permille @ 1..)) => Some((*exporter, u32::from(*permille))),
+            Some(TrafficClaim::Share(permille @ 1..)) => Some((*exporter, u32::from(*permille))),
             _ => None,
         });
         let shares: BTreeMap<Exporter<'_>, u32> = stated.collect();
-        let is_member = |candidate: &Candidate| members.contains_key(&candidate.destination.cluster());
+        let is_member = |candidate: &PlanCandidate| members.contains_key(&candidate.destination.cluster());
         if shares.is_empty() {
             return self.pool.divide(self.localities, |one| is_member(one).then_some(one.share)).0;
         }
@@ -98,7 +110,7 @@ impl<'a> Division<'a> {
             rest += unserved;
             if unserved == 0 { &mut sound } else { &mut others }.append(&mut levels);
         }
-        let states_none = |one: &Candidate| is_member(one) && !shares.contains_key(&one.destination.cluster());
+        let states_none = |one: &PlanCandidate| is_member(one) && !shares.contains_key(&one.destination.cluster());
         let remainder = if rest > 0 { self.pool.fill_levels(&mut others, rest, states_none) } else { 0 };
         let served: u32 = sound.iter().map(|level| level.share).sum();
         scale(&mut sound, served + remainder);

@@ -11,9 +11,9 @@ use super::*;
 use crate::health::Reach;
 use crate::name::ServiceName;
 use crate::rules::traffic::TrafficPolicy;
-use crate::service::selection::{SidecarGroup, SidecarId, Sidecars, VariantId};
+use crate::service::selection::{SidecarGroup, SidecarGroups, SidecarId, VariantId};
 use crate::service::{AppProtocol, Capacity, ServicePort};
-use crate::view::{Extent, Gateway, RemoteCluster};
+use crate::view::{Extent, GatewayEndpoint, RemoteCluster};
 
 pub(super) const PORT: u16 = 9080;
 
@@ -54,12 +54,12 @@ pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready:
         let name = format!("gw-{index}").parse().expect("a label");
         (
             NodeId::from(number) * 100 + NodeId::from(index),
-            Gateway {
+            GatewayEndpoint {
                 name,
                 east_west,
                 reach: *reach,
-                keeps_clients: false,
-                knows_sidecars: false,
+                supports_affinity: false,
+                can_select_sidecar: false,
                 fallbacks: Vec::new(),
                 is_indirect: false,
             },
@@ -76,10 +76,10 @@ pub(super) fn remote(number: u8, proximity: Proximity, reaches: &[Reach], ready:
         cluster: Arc::new(cluster),
         ports: vec![PORT],
         identities: BTreeSet::new(),
-        terminated: false,
+        gateway_terminates_tls: false,
         capacity: Capacity { ready, total },
         variant: None,
-        sidecars: Sidecars::default(),
+        sidecars: SidecarGroups::default(),
     }
 }
 
@@ -305,7 +305,7 @@ fn weights_divide_a_cluster_among_its_gateways_and_are_never_zero() {
 /// Makes the backend's gateways forward to named sidecars: `sidecars` of one variant, and `others` of another.
 fn with_sidecars(backend: RemoteBackend, sidecars: u64, others: u64) -> RemoteBackend {
     let mut cluster = RemoteCluster::clone(&backend.cluster);
-    cluster.gateways.values_mut().for_each(|gateway| gateway.knows_sidecars = true);
+    cluster.gateways.values_mut().for_each(|gateway| gateway.can_select_sidecar = true);
     let group = |variant, ids: std::ops::Range<u64>| SidecarGroup { variant, ids: ids.map(SidecarId).collect() };
     let groups = [group(Some(VariantId(1)), 0..sidecars), group(Some(VariantId(2)), 100..100 + others)];
     RemoteBackend { cluster: Arc::new(cluster), sidecars: Arc::new(groups), ..backend }
@@ -344,7 +344,7 @@ fn sidecars_are_named_only_where_every_gateway_at_an_address_knows_them() {
         let mut cluster = RemoteCluster::clone(&backend.cluster);
         let address = cluster.gateways[&100].east_west;
         let second = cluster.gateways.get_mut(&101).expect("there");
-        (second.east_west, second.knows_sidecars, second.reach) = (address, false, second_reach);
+        (second.east_west, second.can_select_sidecar, second.reach) = (address, false, second_reach);
         let backend = RemoteBackend { cluster: Arc::new(cluster), ..backend.clone() };
         selections(&plan(&service(0, 0, vec![backend]), PORT, all_usable))
     };
@@ -371,7 +371,7 @@ fn sidecars_are_reached_through_a_gateway_that_works() {
 fn a_service_that_keeps_its_clients_names_few_sidecars() {
     let of = |sidecars: u32| {
         let backend = with_sidecars(remote(1, OtherRegion, &[Up], sidecars, sidecars), sidecars.into(), 0);
-        let service = Service { keeps_clients: true, ..service(0, 0, vec![backend]) };
+        let service = Service { has_session_affinity: true, ..service(0, 0, vec![backend]) };
         selections(&plan(&service, PORT, all_usable)).len()
     };
     assert_eq!((of(16), of(17)), (16, 1));

@@ -7,22 +7,22 @@ use serde::{Deserialize, Serialize};
 
 use super::Declaration;
 use crate::registry::Registry;
-use crate::registry::audit::{Event, Record};
+use crate::registry::audit::{AuditEvent, AuditRecord};
 use crate::registry::node::NodeId;
 use crate::registry::restoration::Lineage;
 use crate::value::time::UnixMillis;
 
 /// The declaration in a gateway's configuration, and whether it has been applied.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct History {
+pub struct DeclarationHistory {
     /// The declaration; `None` if the configuration has none.
     pub configured: Option<Declaration>,
-    fate: Fate,
+    fate: DeclarationState,
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
-enum Fate {
+enum DeclarationState {
     /// The declaration was already configured at the gateway's first start, so its age is unknown.
     Brought,
     /// An operator has changed the declaration, and it has not been applied since.
@@ -33,27 +33,27 @@ enum Fate {
     Replaced,
 }
 
-impl History {
+impl DeclarationHistory {
     /// The history of a gateway that starts with `configured`, and had `stored` at its last start.
     #[must_use]
     pub fn at_start(stored: Option<Self>, configured: Option<Declaration>) -> Self {
         match stored {
             Some(stored) if stored.configured == configured => stored,
-            Some(_) => Self { configured, fate: Fate::Changed },
-            None => Self { configured, fate: Fate::Brought },
+            Some(_) => Self { configured, fate: DeclarationState::Changed },
+            None => Self { configured, fate: DeclarationState::Brought },
         }
     }
 
     /// Returns the updated history if `registry` shows that the declaration has been applied or replaced; otherwise
     /// `None`.
     #[must_use]
-    pub fn seen_in(&self, registry: &Registry) -> Option<Self> {
-        let before = if let Fate::Applied(_, since) = self.fate { Some(since) } else { None };
+    pub fn updated_from(&self, registry: &Registry) -> Option<Self> {
+        let before = if let DeclarationState::Applied(_, since) = self.fate { Some(since) } else { None };
         let fate = if registry.declaration()? == self.configured.as_ref()? {
             let since = last_declared(registry).map(|record| record.at).or(before);
-            Fate::Applied(registry.lineage().copied(), since.unwrap_or_default())
-        } else if before.is_some() && !self.was_lost_by(registry) {
-            Fate::Replaced
+            DeclarationState::Applied(registry.lineage().copied(), since.unwrap_or_default())
+        } else if before.is_some() && !self.was_rolled_back_in(registry) {
+            DeclarationState::Replaced
         } else {
             self.fate
         };
@@ -62,14 +62,14 @@ impl History {
 
     /// Whether a takeover or a restore has rolled back to an earlier declaration. A missing audit record is no evidence
     /// of a rollback, because old records are dropped.
-    fn was_lost_by(&self, registry: &Registry) -> bool {
-        matches!(self.fate, Fate::Applied(lineage, since)
+    fn was_rolled_back_in(&self, registry: &Registry) -> bool {
+        matches!(self.fate, DeclarationState::Applied(lineage, since)
             if lineage != registry.lineage().copied() && last_declared(registry).is_some_and(|record| record.at < since))
     }
 
     /// Whether gateway `own` has to apply its declaration to `registry`, which must be up to date.
     #[must_use]
-    pub fn is_due(&self, registry: &Registry, own: NodeId) -> bool {
+    pub fn should_apply(&self, registry: &Registry, own: NodeId) -> bool {
         let node = registry.nodes().get(&own).filter(|node| registry.is_administrator(&node.cluster));
         let Some((node, configured)) = node.zip(self.configured.as_ref()) else { return false };
         let Some(in_force) = registry.declaration() else { return true };
@@ -77,12 +77,12 @@ impl History {
             return registry.differs_from((&node.cluster, &node.gateway), configured) == Ok(true);
         }
         match self.fate {
-            Fate::Changed => true,
-            Fate::Replaced => false,
-            Fate::Applied(..) => self.was_lost_by(registry),
+            DeclarationState::Changed => true,
+            DeclarationState::Replaced => false,
+            DeclarationState::Applied(..) => self.was_rolled_back_in(registry),
             // Apply an initial declaration only if this cluster also made the last declaration: it was rebuilt or
             // upgraded with the new one.
-            Fate::Brought => {
+            DeclarationState::Brought => {
                 let is_oldest = registry.nodes().range(..own).all(|(_, older)| older.cluster != node.cluster);
                 is_oldest
                     && last_declared(registry).is_some_and(|last| last.origin == node.cluster)
@@ -92,11 +92,11 @@ impl History {
     }
 }
 
-fn last_declared(registry: &Registry) -> Option<&Record> {
-    registry.audit().iter().rfind(|record| record.event == Event::Declared)
+fn last_declared(registry: &Registry) -> Option<&AuditRecord> {
+    registry.audit().iter().rfind(|record| record.event == AuditEvent::Declared)
 }
 
 fn revives_credential(declaration: &Declaration, registry: &Registry) -> bool {
     let mut known = declaration.credentials.iter().flatten().filter_map(|one| registry.token(&one.fingerprint.id).ok());
-    known.any(|token| token.revoked_at.is_none() && !token.is_open_credential())
+    known.any(|token| token.revoked_at.is_none() && !token.is_active_credential())
 }

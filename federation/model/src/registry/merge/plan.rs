@@ -4,24 +4,24 @@
 use std::collections::BTreeSet;
 use std::ops::RangeInclusive;
 
-use super::Report;
+use super::MergeReport;
 use crate::name::ClusterName;
 use crate::registry::admission::DER_LEN_MAX;
-use crate::registry::command::{Carried, ExportScope};
+use crate::registry::command::{CarriedChange, ExportScope};
 use crate::registry::departure::DepartureKind;
 use crate::registry::exporters::ExportRules;
-use crate::registry::node::{ISSUED_MAX, Issued, Node, NodeId};
+use crate::registry::node::{ISSUED_MAX, Issued, NodeId, NodeRecord};
 use crate::registry::takeover::Fork;
-use crate::registry::terms::Terms;
+use crate::registry::terms::MembershipTerms;
 use crate::registry::token::ClusterRole;
-use crate::registry::trust::{Phase, Rotation};
+use crate::registry::trust::{Rotation, RotationPhase};
 use crate::registry::voucher::WITHDRAWN_PER_CLUSTER_MAX;
 use crate::registry::{NODES_MAX, Registry};
 use crate::value::digest::Digest;
 
 /// Whether a gateway discards its registry automatically or on an operator's command.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Consent {
+pub enum RejoinMode {
     /// The gateway decides by itself. The merge must not lose any revocation or restriction.
     Automatic,
     /// An operator decides. Changes that conflict with the new registry are dropped.
@@ -30,7 +30,7 @@ pub enum Consent {
 
 /// The reason why a gateway cannot rejoin after a takeover.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Conflict {
+pub enum MergeConflict {
     /// No recorded takeover links the two registries.
     #[error("no takeover links the two registries: stop the gateway, and run `isthmus registry discard`")]
     Unrelated,
@@ -58,26 +58,26 @@ impl Registry {
     /// `report`, can rejoin.
     ///
     /// # Errors
-    /// The [`Conflict`].
-    pub fn plan_return(
+    /// The [`MergeConflict`].
+    pub fn plan_rejoin(
         &self,
         host: &ClusterName,
         (cluster, node): (&ClusterName, NodeId),
-        report: &Report,
-        consent: Consent,
-    ) -> Result<Vec<Carried>, Conflict> {
+        report: &MergeReport,
+        mode: RejoinMode,
+    ) -> Result<Vec<CarriedChange>, MergeConflict> {
         if report.nodes.len() > NODES_MAX {
-            return Err(Conflict::Unrelated);
+            return Err(MergeConflict::Unrelated);
         }
         let is_common = |fork: &&Fork| report.ancestry.contains(&fork.signed.takeover.replaces);
-        let fork = self.forks().iter().rfind(is_common).ok_or(Conflict::Unrelated)?;
+        let fork = self.forks().iter().rfind(is_common).ok_or(MergeConflict::Unrelated)?;
         let keys = self
             .nodes
             .values()
-            .flat_map(Node::keys)
+            .flat_map(NodeRecord::keys)
             .chain(self.denied.keys().chain(self.retiring.keys()).copied())
             .collect();
-        let sides = Sides { ours: self, theirs: report, fork, keys };
+        let sides = MergeInputs { ours: self, theirs: report, fork, keys };
         let is_parent = report.ancestry.first() == Some(&fork.signed.takeover.replaces);
         let all = if is_parent && report.revision <= fork.merged { Vec::new() } else { sides.differences() };
         let is_trusted = sides.is_trusted(cluster);
@@ -85,39 +85,39 @@ impl Registry {
         let (against, all): (Vec<_>, Vec<_>) =
             all.into_iter().partition(|change| sides.restricts(change, taker) || sides.restricts(change, host));
         let (mut changes, dropped): (Vec<_>, Vec<_>) =
-            all.into_iter().partition(|change| is_trusted || sides.is_own_affair(change, cluster));
-        let is_carried = changes.iter().any(|change| matches!(change, Carried::Gateway(id, ..) if *id == node));
+            all.into_iter().partition(|change| is_trusted || sides.affects_only(change, cluster));
+        let is_carried = changes.iter().any(|change| matches!(change, CarriedChange::Gateway(id, ..) if *id == node));
         let record = report.nodes.get(&node).filter(|record| record.cluster == *cluster);
         if !record.is_some_and(|record| is_carried || sides.same_gateway(node, record).is_some()) {
-            return Err(Conflict::NotMember);
+            return Err(MergeConflict::NotMember);
         }
         let lost = dropped.iter().filter(|change| sides.must_be_carried(change)).count();
-        match consent {
-            Consent::Automatic if sides.have_roots_diverged(cluster) => return Err(Conflict::RootChanged),
-            Consent::Automatic if !against.is_empty() => return Err(Conflict::TakerRestricted(taker.clone())),
-            Consent::Automatic if lost > 0 => return Err(Conflict::Unconfirmed(lost)),
-            Consent::Automatic | Consent::Operator => {}
+        match mode {
+            RejoinMode::Automatic if sides.have_roots_diverged(cluster) => return Err(MergeConflict::RootChanged),
+            RejoinMode::Automatic if !against.is_empty() => return Err(MergeConflict::TakerRestricted(taker.clone())),
+            RejoinMode::Automatic if lost > 0 => return Err(MergeConflict::Unconfirmed(lost)),
+            RejoinMode::Automatic | RejoinMode::Operator => {}
         }
         let may_merge = self.is_administrator(host) && self.role_of(host) == ClusterRole::Keeper;
         if !changes.is_empty() && !may_merge {
-            return Err(Conflict::NotEntitled(host.clone()));
+            return Err(MergeConflict::NotEntitled(host.clone()));
         }
         let merged = (is_parent && is_trusted).then_some((fork.signed.takeover.lineage, report.committed));
-        changes.push(Carried::Return { node, merged, is_later: report.restored_at >= self.epoch().restored_at });
+        changes.push(CarriedChange::Return { node, merged, is_later: report.restored_at >= self.epoch().restored_at });
         Ok(changes)
     }
 }
 
 /// The new registry (`ours`), the replaced registry (`theirs`), and the point at which they diverged.
-struct Sides<'a> {
+struct MergeInputs<'a> {
     ours: &'a Registry,
-    theirs: &'a Report,
+    theirs: &'a MergeReport,
     fork: &'a Fork,
     /// The keys that the new registry trusts or denies.
     keys: BTreeSet<Digest>,
 }
 
-impl Sides<'_> {
+impl MergeInputs<'_> {
     /// Whether the replaced registry may have changed the roots in a way that the new one lacks.
     fn have_roots_diverged(&self, cluster: &ClusterName) -> bool {
         let (ours, theirs, takeover) = (self.ours, self.theirs, &self.fork.signed.takeover);
@@ -128,7 +128,7 @@ impl Sides<'_> {
         // Tolerate only a rotation that began after the takeover: the replaced registry may have aborted an earlier
         // rotation.
         let is_new = |rotation: &Rotation| {
-            rotation.phase == Phase::Distribute && rotation.started_at >= ours.epoch().restored_at
+            rotation.phase == RotationPhase::Distribute && rotation.started_at >= ours.epoch().restored_at
         };
         let lacks_only_new_root = ours.trust().is_some_and(|trust| {
             trust.rotation().is_some_and(is_new) && theirs.roots == BTreeSet::from([trust.issuer().key])
@@ -144,11 +144,11 @@ impl Sides<'_> {
         let before = &self.fork.rights;
         (before.administrators.contains(cluster) || before.roles.get(cluster) == Some(&ClusterRole::Keeper))
             && (self.ours.is_administrator(cluster) || self.ours.role_of(cluster) == ClusterRole::Keeper)
-            && self.is_old_member(cluster)
+            && self.is_member_since_takeover(cluster)
     }
 
     /// Whether a cluster has been a member of the new registry since the takeover.
-    fn is_old_member(&self, cluster: &ClusterName) -> bool {
+    fn is_member_since_takeover(&self, cluster: &ClusterName) -> bool {
         let (before, departure) = (&self.fork.rights, self.ours.departed.get(cluster));
         before.roles.contains_key(cluster)
             && departure.is_none_or(|gone| before.departures.get(cluster) == Some(&gone.at))
@@ -160,42 +160,44 @@ impl Sides<'_> {
     }
 
     /// Whether an earlier merge added a gateway of `cluster` to the new registry.
-    fn was_carried(&self, cluster: &ClusterName) -> bool {
+    fn was_added_by_merge(&self, cluster: &ClusterName) -> bool {
         self.ours.nodes.range(self.skipped_ids()).any(|(_, node)| node.cluster == *cluster)
     }
 
     /// Whether the replaced registry's grants can be trusted: all administrators from the time of the takeover are
     /// still administrators in the new registry.
-    fn may_widen(&self) -> bool {
+    fn trusts_their_grants(&self) -> bool {
         self.fork
             .rights
             .administrators
             .iter()
-            .all(|cluster| self.ours.is_administrator(cluster) && self.is_old_member(cluster))
+            .all(|cluster| self.ours.is_administrator(cluster) && self.is_member_since_takeover(cluster))
     }
 
     /// Whether a change takes a right from `cluster`, or is a part of its fence.
-    fn restricts(&self, change: &Carried, cluster: &ClusterName) -> bool {
+    fn restricts(&self, change: &CarriedChange, cluster: &ClusterName) -> bool {
         match change {
-            Carried::Fence(one, _) | Carried::Leave(one) | Carried::Dismissal(one) | Carried::Demotion(one, _) => {
-                one == cluster
-            }
-            Carried::Denial(owner, ..) => {
+            CarriedChange::Fence(one, _)
+            | CarriedChange::Leave(one)
+            | CarriedChange::Dismissal(one)
+            | CarriedChange::Demotion(one, _) => one == cluster,
+            CarriedChange::Denial(owner, ..) => {
                 owner == cluster
-                    && (self.has_departed_there(cluster) || self.is_removed_there(self.fork.signed.takeover.node))
+                    && (self.has_departed_in_theirs(cluster)
+                        || self.is_removed_in_theirs(self.fork.signed.takeover.node))
             }
-            Carried::Removal(id) => *id == self.fork.signed.takeover.node,
+            CarriedChange::Removal(id) => *id == self.fork.signed.takeover.node,
             _ => false,
         }
     }
 
     /// Whether `change` affects only `cluster`.
-    fn is_own_affair(&self, change: &Carried, cluster: &ClusterName) -> bool {
+    fn affects_only(&self, change: &CarriedChange, cluster: &ClusterName) -> bool {
         match change {
-            Carried::Revocation(owner, _) => owner == cluster,
+            CarriedChange::Revocation(owner, _) => owner == cluster,
             // The renewals must fit within `ISSUED_MAX`: an overflow would evict a valid key, which a fence could then
             // not deny.
-            Carried::Renewal(id, _) => {
+            CarriedChange::Renewal(id, _) => {
                 self.ours.nodes.get(id).zip(self.theirs.nodes.get(id)).is_some_and(|(ours, theirs)| {
                     ours.cluster == *cluster && ours.issued.len() + theirs.issued.len() <= ISSUED_MAX
                 })
@@ -205,30 +207,33 @@ impl Sides<'_> {
     }
 
     /// Whether dropping `change` would restore revoked trust, or let an address be reassigned to another service.
-    fn must_be_carried(&self, change: &Carried) -> bool {
+    fn must_be_carried(&self, change: &CarriedChange) -> bool {
         match change {
-            Carried::Gateway(..) | Carried::Renewal(..) => false,
-            Carried::Terms(cluster, terms) => {
+            CarriedChange::Gateway(..) | CarriedChange::Renewal(..) => false,
+            CarriedChange::Terms(cluster, terms) => {
                 self.ours.is_member(cluster) && terms.region != self.ours.terms_of(cluster).region
             }
-            Carried::Address(_, number) => !self.ours.vips.is_reserved(*number),
+            CarriedChange::Address(_, number) => !self.ours.vips.is_reserved(*number),
             _ => true,
         }
     }
 
     /// Returns the new registry's record for `id`, if it is the same gateway as `theirs`. After two takeovers, the id
     /// may belong to different gateways.
-    fn same_gateway(&self, id: NodeId, theirs: &Node) -> Option<&Node> {
+    fn same_gateway(&self, id: NodeId, theirs: &NodeRecord) -> Option<&NodeRecord> {
         self.ours.nodes.get(&id).filter(|ours| ours.has_name_of(theirs) && ours.sealing_key == theirs.sealing_key)
     }
 
-    fn differences(&self) -> Vec<Carried> {
+    fn differences(&self) -> Vec<CarriedChange> {
         let (ours, theirs) = (self.ours, self.theirs);
-        let members =
-            ours.clusters().into_iter().filter(|cluster| self.is_old_member(cluster) || self.was_carried(cluster));
-        let mut changes: Vec<Carried> = members.flat_map(|cluster| self.lost_rights(cluster)).collect();
-        changes.extend(theirs.nodes.iter().flat_map(|(id, node)| self.keys_of(*id, node)));
-        changes.extend(ours.nodes.keys().copied().filter(|id| self.is_removed_there(*id)).map(Carried::Removal));
+        let members = ours
+            .clusters()
+            .into_iter()
+            .filter(|cluster| self.is_member_since_takeover(cluster) || self.was_added_by_merge(cluster));
+        let mut changes: Vec<CarriedChange> = members.flat_map(|cluster| self.lost_rights(cluster)).collect();
+        changes.extend(theirs.nodes.iter().flat_map(|(id, node)| self.key_changes(*id, node)));
+        changes
+            .extend(ours.nodes.keys().copied().filter(|id| self.is_removed_in_theirs(*id)).map(CarriedChange::Removal));
         // The keys of a cluster that was fenced before the takeover are denied here too, unless the fence was lifted.
         let is_pardoned =
             |cluster| self.fork.rights.departures.contains_key(cluster) && !ours.departed.contains_key(cluster);
@@ -238,38 +243,38 @@ impl Sides<'_> {
                 && !ours.retiring.contains_key(*key)
                 && !is_pardoned(&denied.cluster)
         });
-        changes.extend(denied.map(|(key, denied)| Carried::Denial(denied.cluster.clone(), *key, denied.until)));
+        changes.extend(denied.map(|(key, denied)| CarriedChange::Denial(denied.cluster.clone(), *key, denied.until)));
         for (cluster, tokens) in &theirs.revoked {
             let missing =
                 tokens.iter().filter(|token| !ours.is_withdrawn(cluster, token)).take(WITHDRAWN_PER_CLUSTER_MAX);
-            changes.extend(missing.map(|token| Carried::Revocation(cluster.clone(), token.clone())));
+            changes.extend(missing.map(|token| CarriedChange::Revocation(cluster.clone(), token.clone())));
         }
         let rules = [&self.fork.rights.export_rules, &ours.export_rules, &theirs.rights.export_rules];
         let scopes: BTreeSet<&ExportScope> = rules.into_iter().flat_map(ExportRules::keys).collect();
-        let may_widen = self.may_widen();
+        let may_widen = self.trusts_their_grants();
         changes.extend(scopes.into_iter().filter_map(|scope| merged_rule(rules, scope, may_widen)));
         let addresses = theirs.addresses.iter().filter(|(service, number)| !ours.vips.has_adopted(service, **number));
         // Adopt free VIP numbers first, so that they are not given to a service that loses its number in a conflict.
         let taken: BTreeSet<_> = ours.vips.services().map(|(_, number)| number).collect();
         let (contested, free): (Vec<_>, Vec<_>) = addresses.partition(|(_, number)| taken.contains(number));
         changes.extend(
-            free.into_iter().chain(contested).map(|(service, number)| Carried::Address(service.clone(), *number)),
+            free.into_iter().chain(contested).map(|(service, number)| CarriedChange::Address(service.clone(), *number)),
         );
         changes
     }
 
     /// Returns the changes by which the replaced registry took rights from `cluster`, which both registries knew.
-    fn lost_rights(&self, cluster: &ClusterName) -> Vec<Carried> {
+    fn lost_rights(&self, cluster: &ClusterName) -> Vec<CarriedChange> {
         let (before, after) = (&self.fork.rights, &self.theirs.rights);
-        if self.has_departed_there(cluster) {
+        if self.has_departed_in_theirs(cluster) {
             return vec![match self.theirs.departed.get(cluster) {
-                Some(DepartureKind::Fenced { why }) => Carried::Fence(cluster.clone(), why.clone()),
-                _ => Carried::Leave(cluster.clone()),
+                Some(DepartureKind::Fenced { why }) => CarriedChange::Fence(cluster.clone(), why.clone()),
+                _ => CarriedChange::Leave(cluster.clone()),
             }];
         }
         let is_dismissed = before.administrators.contains(cluster) && !after.administrators.contains(cluster);
         let dismissal =
-            (is_dismissed && self.ours.is_administrator(cluster)).then(|| Carried::Dismissal(cluster.clone()));
+            (is_dismissed && self.ours.is_administrator(cluster)).then(|| CarriedChange::Dismissal(cluster.clone()));
         let (was, present) = (before.roles.get(cluster).copied(), self.ours.role_of(cluster));
         let role = match after.roles.get(cluster).copied().filter(|role| Some(*role) != was) {
             Some(ClusterRole::Voter) if was.is_none_or(|was| was == ClusterRole::Keeper) => present.without_key(),
@@ -277,12 +282,12 @@ impl Sides<'_> {
             Some(ClusterRole::Untrusted) => ClusterRole::Untrusted,
             _ => present,
         };
-        let demotion = (role != present).then(|| Carried::Demotion(cluster.clone(), role));
+        let demotion = (role != present).then(|| CarriedChange::Demotion(cluster.clone(), role));
         [dismissal, demotion, self.changed_terms(cluster)].into_iter().flatten().collect()
     }
 
     /// Returns the merged terms of `cluster`, if only the replaced registry has changed its `region` or `may_be_off`.
-    fn changed_terms(&self, cluster: &ClusterName) -> Option<Carried> {
+    fn changed_terms(&self, cluster: &ClusterName) -> Option<CarriedChange> {
         let [before, theirs] =
             [&self.fork.rights, &self.theirs.rights].map(|rights| rights.terms.as_ref()?.get(cluster).cloned());
         let (before, theirs, ours) = (before.unwrap_or_default(), theirs?, self.ours.terms_of(cluster));
@@ -290,13 +295,13 @@ impl Sides<'_> {
         let may_be_off = if ours.may_be_off == before.may_be_off { theirs.may_be_off } else { ours.may_be_off };
         let is_named = if self.ours.terms().is_some() { ours.is_named } else { theirs.is_named };
         ((&region, may_be_off) != (&ours.region, ours.may_be_off))
-            .then(|| Carried::Terms(cluster.clone(), Terms { region, may_be_off, is_named }))
+            .then(|| CarriedChange::Terms(cluster.clone(), MembershipTerms { region, may_be_off, is_named }))
     }
 
     /// Whether the replaced registry has removed a gateway of the new one, and kept its cluster.
-    fn is_removed_there(&self, id: NodeId) -> bool {
+    fn is_removed_in_theirs(&self, id: NodeId) -> bool {
         let theirs = self.theirs;
-        let is_denied = |node: &Node| {
+        let is_denied = |node: &NodeRecord| {
             theirs.rights.roles.contains_key(&node.cluster)
                 && node.issued.iter().any(|issued| theirs.denied.contains_key(&issued.gateway_key))
         };
@@ -305,13 +310,13 @@ impl Sides<'_> {
             && self.ours.nodes.get(&id).is_some_and(is_denied)
     }
 
-    fn has_departed_there(&self, cluster: &ClusterName) -> bool {
+    fn has_departed_in_theirs(&self, cluster: &ClusterName) -> bool {
         self.theirs.rights.departures.get(cluster) > self.fork.rights.departures.get(cluster)
     }
 
     /// Returns changes that record or deny each key that the replaced registry certified for a gateway. An unrecorded
     /// key would stay trusted, and a fence could not deny it.
-    fn keys_of(&self, id: NodeId, node: &Node) -> Vec<Carried> {
+    fn key_changes(&self, id: NodeId, node: &NodeRecord) -> Vec<CarriedChange> {
         let ours = self.ours;
         let is_unknown = |key| !self.keys.contains(&key);
         let is_new = |issued: &&Issued| {
@@ -323,36 +328,40 @@ impl Sides<'_> {
         };
         let new = node.issued.iter().take(ISSUED_MAX).filter(is_new);
         if self.same_gateway(id, node).is_some() {
-            return new.map(|issued| Carried::Renewal(id, issued.clone())).collect();
+            return new.map(|issued| CarriedChange::Renewal(id, issued.clone())).collect();
         }
         if self.may_stay(id, node) {
             let role = self.theirs.rights.roles.get(&node.cluster).copied().unwrap_or(ClusterRole::Guest);
             let terms = self.theirs.rights.terms.as_ref().and_then(|all| all.get(&node.cluster));
             let terms = terms
                 .filter(|_| !ours.is_member(&node.cluster))
-                .map(|terms| Carried::Terms(node.cluster.clone(), terms.clone()));
-            return terms.into_iter().chain([Carried::Gateway(id, Box::new(node.clone()), role)]).collect();
+                .map(|terms| CarriedChange::Terms(node.cluster.clone(), terms.clone()));
+            return terms.into_iter().chain([CarriedChange::Gateway(id, Box::new(node.clone()), role)]).collect();
         }
         let deny = |issued: &Issued| {
             [issued.gateway_key, issued.authority_key]
-                .map(|key| Carried::Denial(node.cluster.clone(), key, issued.certificates.not_after))
+                .map(|key| CarriedChange::Denial(node.cluster.clone(), key, issued.certificates.not_after))
         };
         new.flat_map(deny).collect()
     }
 
     /// Whether a gateway that joined the replaced registry becomes a member of the new registry. Its id and names must
     /// not conflict with the new registry, and the takeover must not have revoked its token.
-    fn may_stay(&self, id: NodeId, node: &Node) -> bool {
+    fn may_stay(&self, id: NodeId, node: &NodeRecord) -> bool {
         let (ours, skipped, cluster) = (self.ours, self.skipped_ids(), &node.cluster);
         let mut siblings = ours.nodes.iter().filter(|(_, known)| known.cluster == *cluster);
-        let is_name_free = if self.is_old_member(cluster) {
-            !self.has_departed_there(cluster)
+        let is_name_free = if self.is_member_since_takeover(cluster) {
+            !self.has_departed_in_theirs(cluster)
                 && siblings.all(|(known_id, known)| *known_id < id || !known.has_name_of(node))
         } else {
             !ours.departed.contains_key(cluster) && siblings.all(|(known_id, _)| skipped.contains(known_id))
         };
         let is_revoked = self.theirs.joined_with.get(&id).is_some_and(|token| ours.tokens.contains_key(token));
-        skipped.contains(&id) && !ours.nodes.contains_key(&id) && is_name_free && !is_revoked && self.may_widen()
+        skipped.contains(&id)
+            && !ours.nodes.contains_key(&id)
+            && is_name_free
+            && !is_revoked
+            && self.trusts_their_grants()
     }
 }
 
@@ -361,8 +370,8 @@ impl Sides<'_> {
 fn merged_rule(
     rules @ [base_rules, our_rules, their_rules]: [&ExportRules; 3],
     scope: &ExportScope,
-    may_widen: bool,
-) -> Option<Carried> {
+    trusts_their_grants: bool,
+) -> Option<CarriedChange> {
     let [base, ours, theirs] = rules.map(|rules| match scope {
         ExportScope::Service(service) if !rules.contains_key(scope) => {
             rules.get(&ExportScope::Namespace(service.namespace.clone()))
@@ -371,9 +380,9 @@ fn merged_rule(
     });
     let theirs = theirs.filter(|_| theirs != base || their_rules.get(scope) != base_rules.get(scope))?;
     let stays = |cluster: &&ClusterName| theirs.contains(*cluster) || base.is_some_and(|base| !base.contains(*cluster));
-    let merged = match ours.filter(|_| ours != base || !may_widen) {
+    let merged = match ours.filter(|_| ours != base || !trusts_their_grants) {
         Some(ours) => ours.iter().filter(stays).cloned().collect(),
         None => theirs.clone(),
     };
-    (our_rules.get(scope) != Some(&merged)).then(|| Carried::Exporters(scope.clone(), merged))
+    (our_rules.get(scope) != Some(&merged)).then(|| CarriedChange::Exporters(scope.clone(), merged))
 }

@@ -1,16 +1,16 @@
 //! Credentials that admit a rebuilt cluster, and declared lists.
 
-use super::takeovers::{administer, fence};
+use super::takeovers::{fence, set_administrator_command};
 use super::*;
 use crate::registry::credential::{Credential, Fingerprint};
-use crate::registry::declaration::{Declaration, History, Right, Withheld};
-use crate::registry::merge::Consent;
+use crate::registry::declaration::{Declaration, DeclarationHistory, Right, WithholdReason};
+use crate::registry::merge::RejoinMode;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper};
-use crate::registry::token::Lasting;
+use crate::registry::token::CredentialTerms;
 
 fn credential(number: u8, name: &str, role: ClusterRole, administrator: bool) -> Credential {
     let fingerprint = Fingerprint { id: token_id(number), secret_hash: SECRET, root: Digest([ROOT; 32]) };
-    Credential { cluster: cluster(name), fingerprint, role, terms: Lasting { administrator, silence_secs: 60 } }
+    Credential { cluster: cluster(name), fingerprint, role, terms: CredentialTerms { administrator, silence_secs: 60 } }
 }
 
 fn names(names: &[&str]) -> Option<BTreeSet<ClusterName>> {
@@ -21,14 +21,14 @@ fn declare(declaration: &Declaration) -> Command {
     Command::Declare { declaration: declaration.clone(), gateway: gateway("gw-1") }
 }
 
-fn with(credentials: impl Into<Vec<Credential>>) -> Declaration {
+fn declaration_with(credentials: impl Into<Vec<Credential>>) -> Declaration {
     Declaration { credentials: Some(credentials.into()), ..Declaration::default() }
 }
 
 impl Federated {
     /// Redeems the credential `number` through the cluster `by`, certifies the new gateway, and returns its id.
     #[track_caller]
-    fn rebuilds(&mut self, by: &str, number: u8, name: &str, key: u8) -> NodeId {
+    fn join_with_credential(&mut self, by: &str, number: u8, name: &str, key: u8) -> NodeId {
         self.now += 1;
         let admitted = self.apply(by, redeem(number, introduction(name, key)));
         let Ok(Outcome::Admitted { node }) = admitted else { panic!("not admitted: {admitted:?}") };
@@ -38,16 +38,16 @@ impl Federated {
 }
 
 #[test]
-fn a_credential_replaces_its_whole_cluster_with_its_own_rights() {
-    let mut fed = Federated::of_keepers();
-    fed.admits("us-east", "us-west", 3, Keeper);
-    fed.changes("us-east", administer("us-west", true));
+fn redeeming_credential_replaces_all_gateways_and_resets_cluster_rights() {
+    let mut fed = Federated::with_two_keepers();
+    fed.join_gateway("us-east", "us-west", 3, Keeper);
+    fed.changes("us-east", set_administrator_command("us-west", true));
     fed.changes("us-west", mint(4, join("us-west")));
-    fed.changes("us-east", declare(&with([credential(9, "us-west", Guest, false)])));
+    fed.changes("us-east", declare(&declaration_with([credential(9, "us-west", Guest, false)])));
     let other = Refusal::TokenWrongCluster { granted: cluster("us-west"), presented: cluster("eu") };
     fed.refuses("us-east", redeem(9, introduction("eu", 5)), other);
     for key in 20..40 {
-        let node = fed.rebuilds("us-east", 9, "us-west", key);
+        let node = fed.join_with_credential("us-east", 9, "us-west", key);
         assert!(fed.registry.nodes().keys().eq(&[1, node]));
     }
     assert!([2, 3, 20, 38].into_iter().all(|key| fed.denies(key)) && !fed.denies(39));
@@ -58,69 +58,69 @@ fn a_credential_replaces_its_whole_cluster_with_its_own_rights() {
 }
 
 #[test]
-fn only_an_administrators_declaration_makes_a_credential() {
-    let (mut fed, own) = (Federated::of_keepers(), credential(9, "us-west", Keeper, true));
+fn credential_must_be_declared_by_an_administrator() {
+    let (mut fed, own) = (Federated::with_two_keepers(), credential(9, "us-west", Keeper, true));
     let not_administrator = || Refusal::NotAdministrator { origin: cluster("us-west") };
-    fed.refuses("us-west", declare(&with([own.clone()])), not_administrator());
+    fed.refuses("us-west", declare(&declaration_with([own.clone()])), not_administrator());
     fed.refuses("us-west", mint(9, invite("us-west", |it| it.lasting = Some(own.terms))), Refusal::TokenWrongKind);
-    fed.changes("us-east", administer("us-west", true));
-    fed.changes("us-west", declare(&with([own.clone()])));
-    fed.changes("us-east", administer("us-west", false));
+    fed.changes("us-east", set_administrator_command("us-west", true));
+    fed.changes("us-west", declare(&declaration_with([own.clone()])));
+    fed.changes("us-east", set_administrator_command("us-west", false));
     fed.refuses("us-east", redeem(9, introduction("us-west", 5)), not_administrator());
-    fed.changes("us-east", declare(&with([own])));
-    fed.rebuilds("us-east", 9, "us-west", 5);
+    fed.changes("us-east", declare(&declaration_with([own])));
+    fed.join_with_credential("us-east", 9, "us-west", 5);
 }
 
 #[test]
-fn a_credential_gains_no_right_and_loses_those_that_its_cluster_loses() {
-    let (mut fed, eu) = (Federated::of_keepers(), cluster("eu"));
+fn demoted_cluster_cannot_regain_rights_through_its_credential() {
+    let (mut fed, eu) = (Federated::with_two_keepers(), cluster("eu"));
     let rights = |fed: &Federated| (fed.registry.role_of(&eu), fed.registry.is_administrator(&eu));
-    let declared = with([credential(9, "eu", Keeper, true)]);
+    let declared = declaration_with([credential(9, "eu", Keeper, true)]);
     fed.changes("us-east", declare(&declared));
-    fed.rebuilds("us-east", 9, "eu", 5);
+    fed.join_with_credential("us-east", 9, "eu", 5);
     assert_eq!(rights(&fed), (Keeper, true));
     fed.changes("us-east", declare(&Declaration { administrators: names(&["us-east"]), ..declared.clone() }));
-    fed.rebuilds("us-east", 9, "eu", 6);
+    fed.join_with_credential("us-east", 9, "eu", 6);
     assert_eq!(rights(&fed), (Keeper, false));
     fed.changes("us-east", declare(&declared));
-    fed.rebuilds("us-east", 9, "eu", 7);
-    fed.changes("us-east", administer("eu", false));
+    fed.join_with_credential("us-east", 9, "eu", 7);
+    fed.changes("us-east", set_administrator_command("eu", false));
     fed.changes("us-east", Command::SetRole { cluster: eu.clone(), role: Guest });
     fed.changes("eu", Command::Leave { cluster: eu.clone() });
     fed.leaves_as_is("us-east", declare(&declared));
-    fed.rebuilds("us-east", 9, "eu", 8);
+    fed.join_with_credential("us-east", 9, "eu", 8);
     assert_eq!(rights(&fed), (Guest, false));
 }
 
 #[test]
-fn a_newcomer_cannot_choose_a_declared_name() {
-    let mut fed = Federated::of_keepers();
+fn token_for_any_cluster_is_refused_for_a_declared_name() {
+    let mut fed = Federated::with_two_keepers();
     fed.changes("us-east", declare(&Declaration { administrators: names(&["eu"]), ..Declaration::default() }));
     fed.changes("us-east", mint(7, invite("eu", |it| it.cluster = None)));
     fed.refuses("us-east", redeem(7, introduction("eu", 5)), Refusal::NameDeclared { cluster: cluster("eu") });
-    fed.rebuilds("us-east", 7, "shop", 5);
+    fed.join_with_credential("us-east", 7, "shop", 5);
 }
 
 #[test]
-fn a_cluster_that_has_left_can_be_fenced_and_a_takeover_keeps_that() {
-    let (mut old, declared) = (Federated::of_keepers(), with([credential(9, "eu", Guest, false)]));
+fn fencing_departed_cluster_revokes_its_credential_across_takeover() {
+    let (mut old, declared) = (Federated::with_two_keepers(), declaration_with([credential(9, "eu", Guest, false)]));
     let mut new = old.taken_over(2);
     old.changes("us-east", declare(&declared));
-    old.rebuilds("us-east", 9, "eu", 5);
+    old.join_with_credential("us-east", 9, "eu", 5);
     old.changes("eu", Command::Leave { cluster: cluster("eu") });
     old.changes("us-east", fence("eu"));
     old.refuses("us-east", redeem(9, introduction("eu", 6)), Refusal::TokenRevoked);
-    new.takes_back(("us-east", 1), &old, Consent::Automatic).expect("it returns");
+    new.rejoin_gateway(("us-east", 1), &old, RejoinMode::Automatic).expect("it returns");
     new.changes("us-west", declare(&declared));
     new.refuses("us-west", redeem(9, introduction("eu", 6)), Refusal::TokenRevoked);
 }
 
 #[test]
-fn a_credential_never_costs_the_last_key_or_administrator() {
+fn credential_is_refused_if_it_removes_last_keeper_or_administrator() {
     let mut fed = Federated::of_two();
     fed.changes(
         "us-east",
-        declare(&with([credential(8, "us-east", Keeper, false), credential(9, "us-east", Keeper, true)])),
+        declare(&declaration_with([credential(8, "us-east", Keeper, false), credential(9, "us-east", Keeper, true)])),
     );
     let east = || cluster("us-east");
     fed.refuses("us-west", redeem(8, introduction("us-east", 5)), Refusal::LastAdministrator { cluster: east() });
@@ -128,18 +128,18 @@ fn a_credential_never_costs_the_last_key_or_administrator() {
 }
 
 #[test]
-fn a_credential_ends_with_its_declaration_and_for_good_with_a_revocation() {
-    let (mut fed, declared) = (Federated::of_keepers(), with([credential(9, "eu", Guest, false)]));
+fn redeclaring_revives_an_expired_credential_but_not_a_revoked_one() {
+    let (mut fed, declared) = (Federated::with_two_keepers(), declaration_with([credential(9, "eu", Guest, false)]));
     fed.changes("us-east", declare(&declared));
     fed.leaves_as_is("us-east", declare(&declared));
-    fed.changes("us-east", declare(&with([])));
+    fed.changes("us-east", declare(&declaration_with([])));
     fed.refuses("us-east", redeem(9, introduction("eu", 5)), Refusal::TokenExpired);
     fed.changes("us-east", declare(&declared));
-    fed.rebuilds("us-east", 9, "eu", 5);
+    fed.join_with_credential("us-east", 9, "eu", 5);
     fed.changes("eu", Command::Leave { cluster: cluster("eu") });
-    fed.rebuilds("us-east", 9, "eu", 6);
+    fed.join_with_credential("us-east", 9, "eu", 6);
     fed.changes("us-east", Command::RevokeToken { id: token_id(9) });
-    fed.changes("us-east", declare(&with([])));
+    fed.changes("us-east", declare(&declaration_with([])));
     // Minting drops the records that have expired.
     fed.now += 1_000_000 * MINUTE;
     fed.changes("us-east", mint(7, join("shop")));
@@ -149,18 +149,21 @@ fn a_credential_ends_with_its_declaration_and_for_good_with_a_revocation() {
 
 #[test]
 fn a_credential_and_its_revocation_outlast_a_takeover() {
-    let mut old = Federated::of_keepers();
-    old.changes("us-east", declare(&with([credential(8, "eu", Guest, false), credential(9, "us-east", Keeper, true)])));
+    let mut old = Federated::with_two_keepers();
+    old.changes(
+        "us-east",
+        declare(&declaration_with([credential(8, "eu", Guest, false), credential(9, "us-east", Keeper, true)])),
+    );
     let mut new = old.taken_over(2);
-    new.clone().rebuilds("us-west", 9, "us-east", 5);
+    new.clone().join_with_credential("us-west", 9, "us-east", 5);
     old.changes("us-east", Command::RevokeToken { id: token_id(8) });
-    new.takes_back(("us-east", 1), &old, Consent::Automatic).expect("it returns");
+    new.rejoin_gateway(("us-east", 1), &old, RejoinMode::Automatic).expect("it returns");
     new.refuses("us-west", redeem(8, introduction("eu", 6)), Refusal::TokenRevoked);
 }
 
 #[test]
 fn a_declaration_never_undoes_a_fence() {
-    let (mut fed, west) = (Federated::of_keepers(), cluster("us-west"));
+    let (mut fed, west) = (Federated::with_two_keepers(), cluster("us-west"));
     let both = names(&["us-east", "us-west"]);
     let lists = Declaration { keepers: both.clone(), administrators: both, ..Declaration::default() };
     let declared =
@@ -172,62 +175,70 @@ fn a_declaration_never_undoes_a_fence() {
     fed.refuses("us-east", redeem(8, introduction("us-west", 5)), Refusal::TokenRevoked);
     fed.changes("us-east", declare(&declared(9)));
     fed.refuses("us-east", redeem(9, introduction("us-west", 5)), Refusal::Fenced { cluster: west.clone() });
-    fed.admits("us-east", "us-west", 6, Guest);
+    fed.join_gateway("us-east", "us-west", 6, Guest);
     fed.leaves_as_is("us-east", declare(&declared(9)));
-    assert_eq!(fed.registry.withheld(&west, Right::Keeper), Some(Withheld::Fenced));
+    assert_eq!(fed.registry.withhold_reason(&west, Right::Keeper), Some(WithholdReason::Fenced));
     assert!(!fed.registry.is_administrator(&west));
 }
 
 #[test]
-fn lists_follow_the_members_within_the_rights_of_their_credentials() {
-    let (mut fed, all) = (Federated::of_keepers(), names(&["us-west", "eu", "shop"]));
+fn declared_rights_apply_to_new_members_unless_credential_lacks_them() {
+    let (mut fed, all) = (Federated::with_two_keepers(), names(&["us-west", "eu", "shop"]));
     fed.changes("us-west", set("shop/reviews", export([80])));
     let declared = Declaration {
         export_rules: Some([("shop".parse().expect("a scope"), [cluster("eu")].into())].into()),
         keepers: all.clone(),
         administrators: all,
-        ..with([credential(9, "shop", Guest, false)])
+        ..declaration_with([credential(9, "shop", Guest, false)])
     };
     fed.changes("us-east", declare(&declared));
     assert!(fed.registry.exports().is_empty(), "the rule holds before its cluster has joined");
-    fed.admits("us-east", "eu", 3, Guest);
-    fed.rebuilds("us-east", 9, "shop", 4);
+    fed.join_gateway("us-east", "eu", 3, Guest);
+    fed.join_with_credential("us-east", 9, "shop", 4);
     assert_eq!(fed.registry.differs_from((&cluster("us-east"), &gateway("gw-1")), &declared), Ok(true));
     fed.changes("us-east", declare(&declared));
     fed.changes("us-east", declare(&Declaration { credentials: Some(Vec::new()), ..declared }));
     let federation = fed.registry.federation().expect("founded");
     assert_eq!(Some(federation.administrators.clone()), names(&["us-east", "us-west", "eu"]));
     assert_eq!(federation.trust.keepers().cloned(), names(&["us-west", "eu"]));
-    assert_eq!(fed.registry.withheld(&cluster("shop"), Right::Administrator), Some(Withheld::Credential));
+    assert_eq!(fed.registry.withhold_reason(&cluster("shop"), Right::Administrator), Some(WithholdReason::Credential));
 }
 
 /// Simulates the start of gateway `node` with `declaration`. Returns whether the gateway applied the declaration.
-fn starts(fed: &mut Federated, node: NodeId, stored: &mut Option<History>, declaration: &Declaration) -> bool {
+fn applies_at_start(
+    fed: &mut Federated,
+    node: NodeId,
+    stored: &mut Option<DeclarationHistory>,
+    declaration: &Declaration,
+) -> bool {
     fed.now += 1;
-    let history = History::at_start(stored.take(), Some(declaration.clone()));
-    let is_due = history.is_due(&fed.registry, node);
+    let history = DeclarationHistory::at_start(stored.take(), Some(declaration.clone()));
+    let is_due = history.should_apply(&fed.registry, node);
     if is_due {
         fed.changes(&fed.registry.nodes()[&node].cluster.to_string(), declare(declaration));
     }
-    *stored = Some(history.seen_in(&fed.registry).unwrap_or(history));
+    *stored = Some(history.updated_from(&fed.registry).unwrap_or(history));
     is_due
 }
 
 #[test]
 fn only_a_declaration_that_is_newer_replaces_another() {
-    let (older, newer) = (with([credential(9, "shop", Guest, false)]), with([]));
-    let (mut old, mut east, mut west) = (Federated::of_keepers(), None, None);
-    assert!(starts(&mut old, 1, &mut east, &older) && !starts(&mut old, 2, &mut west, &older));
+    let (older, newer) = (declaration_with([credential(9, "shop", Guest, false)]), declaration_with([]));
+    let (mut old, mut east, mut west) = (Federated::with_two_keepers(), None, None);
+    assert!(applies_at_start(&mut old, 1, &mut east, &older) && !applies_at_start(&mut old, 2, &mut west, &older));
 
     let mut new = old.taken_over(2);
-    assert!(starts(&mut new, 2, &mut west, &newer));
-    assert!(!starts(&mut new, 1, &mut east.clone(), &older), "a return");
-    assert!(!starts(&mut new, 1, &mut None, &older) && !starts(&mut new, 2, &mut None, &older), "a lost disk");
-    assert!(starts(&mut new, 2, &mut west, &older), "a revert");
+    assert!(applies_at_start(&mut new, 2, &mut west, &newer));
+    assert!(!applies_at_start(&mut new, 1, &mut east.clone(), &older), "a return");
+    assert!(
+        !applies_at_start(&mut new, 1, &mut None, &older) && !applies_at_start(&mut new, 2, &mut None, &older),
+        "a lost disk"
+    );
+    assert!(applies_at_start(&mut new, 2, &mut west, &older), "a revert");
 
     let mut new = old.taken_over(2);
-    assert!(starts(&mut old, 1, &mut east, &newer));
-    assert!(!starts(&mut old.taken_over(2), 2, &mut None, &older), "a takeover alone");
-    assert!(starts(&mut new, 1, &mut east, &newer), "the takeover had lost it");
-    assert!(!starts(&mut new, 2, &mut west, &older), "a restart");
+    assert!(applies_at_start(&mut old, 1, &mut east, &newer));
+    assert!(!applies_at_start(&mut old.taken_over(2), 2, &mut None, &older), "a takeover alone");
+    assert!(applies_at_start(&mut new, 1, &mut east, &newer), "the takeover had lost it");
+    assert!(!applies_at_start(&mut new, 2, &mut west, &older), "a restart");
 }

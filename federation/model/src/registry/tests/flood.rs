@@ -5,9 +5,9 @@ use super::*;
 #[test]
 fn a_cluster_that_does_much_covers_up_nothing_that_others_did() {
     let mut fed = Federated::of_two();
-    let of_east = |record: &&audit::Record| {
+    let of_east = |record: &&audit::AuditRecord| {
         record.origin == cluster("us-east")
-            && !matches!(record.event, Event::TokenRedeemed { .. } | Event::Certified { .. })
+            && !matches!(record.event, AuditEvent::TokenRedeemed { .. } | AuditEvent::Certified { .. })
     };
     let others: Vec<_> = fed.registry.audit().iter().filter(of_east).cloned().collect();
     for number in 0..2 * audit::RECORDS_MAX {
@@ -21,7 +21,7 @@ fn a_cluster_that_does_much_covers_up_nothing_that_others_did() {
     for number in 0..audit::RECORDS_MAX {
         let requests = requests(u8::try_from(20 + number % 2 * 50).expect("small"));
         fed.changes("us-west", Command::RequestCertificates { node: 2, requests: requests.clone() });
-        let certificates = node::Certificates { not_after: UnixMillis(fed.now), ..fixture::certificates(ROOT) };
+        let certificates = node::NodeCertificates { not_after: UnixMillis(fed.now), ..fixture::certificates(ROOT) };
         let authority_key = requests.authority_key;
         fed.changes("us-east", Command::Issue { node: 2, authority_key, certificates });
         fed.now += 1;
@@ -46,10 +46,7 @@ fn a_cluster_cannot_push_denied_keys_out_by_asking_again_and_again() {
         Command::RequestCertificates { node: 2, requests }
     };
     let refused = (0..).map(ask).map(|ask| fed.apply("us-west", ask)).find_map(Result::err);
-    assert_eq!(
-        refused,
-        Some(limit_reached("denied keys per cluster", departure::DENIED_BY_ITSELF_MAX))
-    );
+    assert_eq!(refused, Some(limit_reached("denied keys per cluster", departure::DENIED_BY_ITSELF_MAX)));
     for key in [of_stolen.gateway_key, of_stolen.authority_key] {
         assert!(fed.registry.denied().contains_key(&key));
     }

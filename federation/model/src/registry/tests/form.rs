@@ -33,7 +33,7 @@ fn rich() -> Registry {
     fed.changes("us-east", Command::Fence { cluster: cluster("ap-south"), why: "because".to_owned() });
     fed.changes("us-west", Command::RequestCertificates { node: 2, requests: requests(9) });
     fed.changes("us-east", Command::StartRotation { root: fixture::root(0xbb, [FOUNDER]) });
-    let (root, phase) = (Digest([0xbb; 32]), Phase::Distribute);
+    let (root, phase) = (Digest([0xbb; 32]), RotationPhase::Distribute);
     fed.changes("us-east", Command::Acknowledge { node: FOUNDER, root, phase });
     let restoration = Restoration {
         lineage: Digest([42; 32]),
@@ -55,7 +55,7 @@ fn the_stored_format_round_trips() {
 }
 
 #[test]
-fn the_same_entries_produce_the_stored_registry() {
+fn replayed_entries_serialize_to_the_golden_file() {
     assert_eq!(serde_json::to_string_pretty(&rich()).expect("a registry is JSON"), WRITTEN.trim_end());
 }
 

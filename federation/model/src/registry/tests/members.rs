@@ -1,9 +1,9 @@
 //! The names that a token admits, the terms of clusters, and gateways that are removed, skipped or readmitted.
 
 use super::roles::set_role;
-use super::takeovers::{administer, fence};
+use super::takeovers::{fence, set_administrator_command};
 use super::*;
-use crate::registry::merge::Consent;
+use crate::registry::merge::RejoinMode;
 use crate::registry::readmission::Readmission;
 use crate::registry::terms::TermsChange;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper, Untrusted};
@@ -11,7 +11,7 @@ use crate::registry::token::Invitation;
 use crate::registry::trust::Succession;
 use crate::service::{ClusterTrust, ServiceSettings};
 
-fn of_region(role: ClusterRole) -> Grant {
+fn regional_grant(role: ClusterRole) -> Grant {
     Grant::Join(Invitation {
         region: Some(gateway("r1")),
         binds_region: true,
@@ -21,7 +21,7 @@ fn of_region(role: ClusterRole) -> Grant {
     })
 }
 
-fn presents(token: u8, name: &str, key: u8) -> Command {
+fn redeem_in_region(token: u8, name: &str, key: u8) -> Command {
     redeem(token, fixture::introduction(name, &format!("gw-{key}"), "r1", key))
 }
 
@@ -29,7 +29,7 @@ pub(super) fn remove(nodes: &[NodeId]) -> Command {
     Command::RemoveGateways { nodes: nodes.iter().copied().collect(), grace_secs: 60 }
 }
 
-pub(super) fn bind(name: &str, region: &str) -> Command {
+pub(super) fn set_region(name: &str, region: &str) -> Command {
     Command::SetTerms { cluster: cluster(name), change: TermsChange::Region(Some(gateway(region))) }
 }
 
@@ -40,46 +40,49 @@ pub(super) fn readmit(node: NodeId, old: u8, new: u8) -> Command {
     }
 }
 
-pub(super) fn skip(node: NodeId) -> Command {
+pub(super) fn skip_guest(node: NodeId) -> Command {
     let succession =
         Succession { root: fixture::root(7, []).certificate, signer: Blob::default(), signature: Blob::default() };
     Command::SkipGuests { root: Digest([7; 32]), nodes: [node].into(), succession: Some(succession) }
 }
 
 #[test]
-fn a_token_without_a_cluster_admits_only_new_names_and_their_further_gateways() {
+fn token_for_any_cluster_admits_only_new_clusters_and_their_gateways() {
     for (role, member) in [(Keeper, "us-east"), (Keeper, "us-west"), (Guest, "shop")] {
-        let mut fed = Federated::of_keepers();
-        fed.admits("us-east", "shop", 3, Guest);
-        fed.changes("us-east", mint(9, of_region(role)));
+        let mut fed = Federated::with_two_keepers();
+        fed.join_gateway("us-east", "shop", 3, Guest);
+        fed.changes("us-east", mint(9, regional_grant(role)));
         fed.refuses(
             "us-east",
-            presents(9, member, 4),
+            redeem_in_region(9, member, 4),
             Refusal::TokenWrongRole { cluster: cluster(member), present: role },
         );
         for key in [4, 5] {
-            assert_eq!(fed.apply("us-east", presents(9, "new", key)), Ok(Outcome::Admitted { node: key.into() }));
+            assert_eq!(
+                fed.apply("us-east", redeem_in_region(9, "new", key)),
+                Ok(Outcome::Admitted { node: key.into() })
+            );
         }
-        fed.changes("us-east", administer("new", true));
+        fed.changes("us-east", set_administrator_command("new", true));
         fed.refuses(
             "us-east",
-            presents(9, "new", 6),
+            redeem_in_region(9, "new", 6),
             Refusal::TokenWrongRole { cluster: cluster("new"), present: role },
         );
         fed.now += 1;
         fed.changes("us-east", fence("shop"));
         fed.changes("us-east", mint(10, join("invited")));
         for name in ["shop", "invited"] {
-            fed.refuses("us-east", presents(9, name, 6), Refusal::NameDeclared { cluster: cluster(name) });
+            fed.refuses("us-east", redeem_in_region(9, name, 6), Refusal::NameDeclared { cluster: cluster(name) });
         }
     }
 }
 
 #[test]
-fn the_region_of_a_token_binds_until_an_administrator_changes_it() {
-    let mut fed = Federated::of_keepers();
-    fed.changes("us-east", mint(9, of_region(Untrusted)));
-    fed.apply("us-east", presents(9, "shop", 3)).expect("admitted");
+fn token_pins_cluster_region_until_an_administrator_changes_it() {
+    let mut fed = Federated::with_two_keepers();
+    fed.changes("us-east", mint(9, regional_grant(Untrusted)));
+    fed.apply("us-east", redeem_in_region(9, "shop", 3)).expect("admitted");
     fed.changes("shop", mint(10, join("shop")));
     fed.apply("shop", redeem(10, introduction("shop", 4))).expect("a sibling that states another region");
     let (east_west, locality) = (fed.registry.nodes()[&3].east_west, "eu".parse().expect("valid"));
@@ -89,7 +92,7 @@ fn the_region_of_a_token_binds_until_an_administrator_changes_it() {
     );
     let regions = |fed: &Federated| [3, 4].map(|node| fed.registry.nodes()[&node].locality.region.to_string());
     assert_eq!(regions(&fed), ["r1", "r1"]);
-    fed.changes("us-east", bind("shop", "eu"));
+    fed.changes("us-east", set_region("shop", "eu"));
     assert_eq!(regions(&fed), ["eu", "eu"]);
     fed.changes("us-east", set_role("us-west", Untrusted));
     assert_eq!(
@@ -99,9 +102,9 @@ fn the_region_of_a_token_binds_until_an_administrator_changes_it() {
 }
 
 #[test]
-fn a_removed_gateway_loses_its_keys_and_is_never_the_last_of_its_kind() {
+fn removal_denies_keys_and_is_refused_for_last_gateway_or_keeper() {
     let mut fed = Federated::of_two();
-    let sibling = fed.admits("us-east", "us-east", 3, Keeper);
+    let sibling = fed.join_gateway("us-east", "us-east", 3, Keeper);
     fed.refuses("us-east", remove(&[2]), Refusal::LastGateway { cluster: cluster("us-west") });
     fed.refuses("us-east", remove(&[1]), Refusal::LastKeeper { cluster: cluster("us-east") });
     fed.changes("us-east", remove(&[sibling]));
@@ -112,14 +115,14 @@ fn a_removed_gateway_loses_its_keys_and_is_never_the_last_of_its_kind() {
     fed.changes("us-east", Command::DenyRetired);
     assert!(fed.denies(3));
 
-    let other = fed.admits("us-east", "us-west", 4, Keeper);
+    let other = fed.join_gateway("us-east", "us-west", 4, Keeper);
     fed.changes("us-west", remove(&[other]));
     fed.changes("us-east", fence("us-west"));
     assert!(fed.denies(4), "a fence ends the grace period");
 }
 
 #[test]
-fn only_the_newest_key_of_a_member_is_readmitted() {
+fn readmission_requires_membership_and_the_newest_gateway_key() {
     let mut fed = Federated::of_two();
     fed.refuses("us-east", readmit(2, 1, 8), Refusal::KeyOutdated);
     fed.changes("us-east", readmit(2, 2, 8));
@@ -134,11 +137,11 @@ fn only_the_newest_key_of_a_member_is_readmitted() {
 
 #[test]
 fn a_rotation_skips_a_gateway_only_while_its_cluster_is_a_guest() {
-    let mut fed = Federated::of_keepers();
-    let shop = fed.admits("us-east", "shop", 3, Guest);
+    let mut fed = Federated::with_two_keepers();
+    let shop = fed.join_gateway("us-east", "shop", 3, Guest);
     fed.changes("us-east", Command::StartRotation { root: fixture::root(7, [1]) });
-    fed.refuses("us-east", skip(2), Refusal::RotationWaits { nodes: vec![2] });
-    fed.changes("us-east", skip(shop));
+    fed.refuses("us-east", skip_guest(2), Refusal::RotationWaits { nodes: vec![2] });
+    fed.changes("us-east", skip_guest(shop));
     assert_eq!(fed.registry.rotation_waits_for(), [1, 2]);
     fed.changes("us-east", set_role("shop", Keeper));
     assert_eq!(fed.registry.rotation_waits_for(), [1, 2, shop]);
@@ -147,28 +150,28 @@ fn a_rotation_skips_a_gateway_only_while_its_cluster_is_a_guest() {
 }
 
 #[test]
-fn removals_terms_distrust_and_ended_drains_outlast_a_takeover() {
-    let (mut old, shop) = (Federated::of_keepers(), cluster("shop"));
-    let [_, sibling] = [3, 4].map(|key| old.admits("us-east", "shop", key, Guest));
+fn removal_region_demotion_and_drain_end_are_merged_after_takeover() {
+    let (mut old, shop) = (Federated::with_two_keepers(), cluster("shop"));
+    let [_, sibling] = [3, 4].map(|key| old.join_gateway("us-east", "shop", key, Guest));
     let drain = |draining| Command::Drain { cluster: cluster("us-east"), draining };
     old.changes("us-east", drain(true));
     let mut new = old.taken_over(2);
-    for command in [remove(&[sibling]), bind("shop", "eu"), set_role("shop", Untrusted), drain(false)] {
+    for command in [remove(&[sibling]), set_region("shop", "eu"), set_role("shop", Untrusted), drain(false)] {
         old.changes("us-east", command);
     }
-    new.takes_back(("us-east", 1), &old, Consent::Automatic).expect("no conflict");
+    new.rejoin_gateway(("us-east", 1), &old, RejoinMode::Automatic).expect("no conflict");
     assert!(!new.registry.nodes().contains_key(&sibling) && new.denies(4) && new.registry.is_untrusted(&shop));
     assert_eq!(new.registry.terms_of(&shop), old.registry.terms_of(&shop));
-    let ended: Vec<Record> = old.registry.ended_maintenance().into_iter().cloned().collect();
-    assert_eq!(new.registry.ended_elsewhere(&cluster("us-east"), &ended), [drain(false)]);
-    assert_eq!(new.registry.ended_elsewhere(&shop, &ended), []);
+    let ended: Vec<AuditRecord> = old.registry.ended_maintenance().into_iter().cloned().collect();
+    assert_eq!(new.registry.maintenance_to_end(&cluster("us-east"), &ended), [drain(false)]);
+    assert_eq!(new.registry.maintenance_to_end(&shop, &ended), []);
     [false, true].into_iter().for_each(|draining| new.changes("us-west", drain(draining)));
-    assert_eq!(new.registry.ended_elsewhere(&cluster("us-east"), &ended), [], "a later drain stays");
+    assert_eq!(new.registry.maintenance_to_end(&cluster("us-east"), &ended), [], "a later drain stays");
 }
 
 #[test]
-fn an_export_is_no_substitute_for_one_that_admits_more_callers() {
-    let mut fed = Federated::of_keepers();
+fn restricted_export_cannot_substitute_for_unrestricted_export() {
+    let mut fed = Federated::with_two_keepers();
     let settings = ServiceSettings { export_to: Some(Default::default()), ..Default::default() };
     fed.changes("us-east", set("shop/web", export([80])));
     fed.changes("us-west", set("shop/web", Export { settings: Some(settings.into()), ..export([80]) }));

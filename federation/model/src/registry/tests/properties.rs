@@ -76,7 +76,7 @@ fn any_departure() -> impl Strategy<Value = Command> {
 
 fn any_change_of_root() -> impl Strategy<Value = Command> {
     (0..3_u8, 0..6_u64, any::<bool>(), 0..5_u8).prop_map(|(key, node, late, kind)| {
-        let (root, phase) = (Digest([key; 32]), if late { Phase::Reissue } else { Phase::Distribute });
+        let (root, phase) = (Digest([key; 32]), if late { RotationPhase::Reissue } else { RotationPhase::Distribute });
         match kind {
             0 => Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([node]) },
             1 => Command::StartRotation { root: fixture::root(key, [node]) },
@@ -88,7 +88,7 @@ fn any_change_of_root() -> impl Strategy<Value = Command> {
 }
 
 /// Entries with non-monotonic timestamps. The first usually founds the federation.
-fn any_entries() -> impl Strategy<Value = Vec<Entry>> {
+fn any_entries() -> impl Strategy<Value = Vec<RegistryEntry>> {
     let founding = entry("us-east", 1, found_by(introduction("us-east", 1)));
     let rest =
         (any_cluster(), 0..2_000_u64, any_command()).prop_map(|(origin, at, command)| entry(origin, at, command));
@@ -104,7 +104,7 @@ fn reread(registry: &Registry) -> Registry {
 }
 
 /// The exports of other clusters, which an entry of `origin` must not change.
-fn exports_of_others(registry: &Registry, origin: &ClusterName) -> Vec<(ServiceName, ClusterName, Exported)> {
+fn exports_of_others(registry: &Registry, origin: &ClusterName) -> Vec<(ServiceName, ClusterName, RegisteredExport)> {
     let all = registry.exports().iter().flat_map(|(service, offers)| {
         offers.iter().map(|(cluster, offer)| (service.clone(), cluster.clone(), (**offer).clone()))
     });

@@ -1,24 +1,25 @@
 //! Tests the permission matrix: every action of a member against every role. The member under test, `m`, is not an
 //! administrator.
 
-use super::members::{bind, readmit, remove, skip};
+use super::members::{readmit, remove, set_region, skip_guest};
 use super::roles::set_role;
-use super::takeovers::{administer, fence};
+use super::takeovers::{fence, set_administrator_command};
 use super::*;
 use crate::catalog::LocalCatalog;
-use crate::decision::caller::{Credential, Statement, identify};
+use crate::decision::caller::{ForwardedClient, PeerCredential, identify};
 use crate::decision::membership::may_call;
 use crate::name::NamespacedName;
-use crate::registry::command::Carried;
+use crate::registry::command::CarriedChange;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper, Untrusted, Voter, Witness};
 use crate::registry::token::Invitation;
 use crate::rules::authorization::{
-    AccessRequest, AccessRules, Action, AppliedPolicy, Condition, Property, Rule, Source, ValueMatch, evaluate_policies,
+    AccessRequest, AccessRules, AppliedPolicy, AuthzAction, AuthzAttribute, AuthzCondition, AuthzRule, AuthzSource,
+    ValueMatch, evaluate_policies,
 };
 use crate::rules::pattern::Pattern;
-use crate::rules::tenancy::{Trusted, TrustedForwarders};
+use crate::rules::tenancy::{TrustedForwarders, TrustedSet};
 use crate::service::{ExportTo, LocalService, ServiceSettings};
-use crate::view::{Site, Sources, View};
+use crate::view::{Site, View, ViewSources};
 
 /// The roles, each with its letter in the expected results. `s` is an untrusted cluster that has chosen its own name.
 const ROLES: [(char, ClusterRole); 6] =
@@ -28,22 +29,22 @@ const TRUSTED: &str = "kvwg";
 const NONE: &str = "";
 
 /// An action that the member attempts.
-enum Deed {
+enum MemberAction {
     Proposes(Box<Command>),
     /// The member resolves and calls an export with this `export-to`.
     Calls(Option<&'static str>),
     /// The member's workload `shop/web` is checked against an authorization policy with these fields.
-    Passes(Action, &'static str),
-    Is(fn(&Registry, &ClusterName) -> bool),
+    PassesPolicy(AuthzAction, &'static str),
+    Satisfies(fn(&Registry, &ClusterName) -> bool),
 }
 
-type Row = (&'static str, Deed, &'static str);
+type Row = (&'static str, MemberAction, &'static str);
 
 fn proposes(what: &'static str, command: Command, roles: &'static str) -> Row {
-    (what, Deed::Proposes(command.into()), roles)
+    (what, MemberAction::Proposes(command.into()), roles)
 }
 
-fn about_itself() -> Vec<Row> {
+fn own_cluster_cases() -> Vec<Row> {
     let (east_west, locality) = (introduction("m", 9).east_west, "r1".parse().expect("valid"));
     vec![
         proposes("invite a sibling", mint(30, join("m")), ALL),
@@ -57,7 +58,7 @@ fn about_itself() -> Vec<Row> {
         ),
         proposes(
             "follow a root",
-            Command::Acknowledge { node: 3, root: Digest([7; 32]), phase: Phase::Distribute },
+            Command::Acknowledge { node: 3, root: Digest([7; 32]), phase: RotationPhase::Distribute },
             ALL,
         ),
         proposes("drain", Command::Drain { cluster: cluster("m"), draining: true }, ALL),
@@ -68,15 +69,15 @@ fn about_itself() -> Vec<Row> {
         proposes("export what a rule gives it", set("given/web", export([80])), "kvgus"),
         proposes("withdraw", Command::WithdrawExport { service: service("shop/web") }, ALL),
         proposes("set its role", set_role("m", Keeper), NONE),
-        proposes("set its region", bind("m", "eu"), NONE),
-        proposes("promote itself", administer("m", true), NONE),
+        proposes("set its region", set_region("m", "eu"), NONE),
+        proposes("promote itself", set_administrator_command("m", true), NONE),
         proposes("take the key", Command::SetKeepers { clusters: [cluster("m")].into() }, NONE),
-        proposes("give itself exports", gives("bank"), NONE),
+        proposes("give itself exports", allow_export("bank"), NONE),
     ]
 }
 
-fn about_others() -> Vec<Row> {
-    let (root, changes) = (Digest([ROOT; 32]), vec![Carried::Dismissal(cluster("us-east"))]);
+fn other_cluster_cases() -> Vec<Row> {
+    let (root, changes) = (Digest([ROOT; 32]), vec![CarriedChange::Dismissal(cluster("us-east"))]);
     vec![
         proposes("invite a cluster", mint(30, join("new")), NONE),
         proposes("admit another's workload", mint(30, workload("us-west")), NONE),
@@ -93,18 +94,22 @@ fn about_others() -> Vec<Row> {
         proposes("declare", Command::Declare { declaration: Default::default(), gateway: gateway("gw-3") }, NONE),
         proposes("merge", Command::Merge { changes }, NONE),
         proposes("rotate", Command::StartRotation { root: fixture::root(7, [1]) }, NONE),
-        proposes("advance", Command::AdvanceRotation { root, from: Phase::Distribute }, NONE),
-        proposes("skip", skip(5), NONE),
+        proposes("advance", Command::AdvanceRotation { root, from: RotationPhase::Distribute }, NONE),
+        proposes("skip", skip_guest(5), NONE),
         proposes("abort", Command::AbortRotation, NONE),
-        ("vote", Deed::Is(|registry, own| registry.role_of(own).may_vote()), "kvw"),
-        ("take over", Deed::Is(|registry, _| registry.takeover_by(3, Digest([1; 32])).is_ok()), "k"),
-        ("be a newcomer's contact", Deed::Is(|registry, _| registry.seeds(1).contains_key(&3)), TRUSTED),
-        ("relay, and report on gateways", Deed::Is(|registry, own| !registry.is_untrusted(own)), TRUSTED),
-        ("name a client's address", Deed::Is(is_believed), TRUSTED),
+        ("vote", MemberAction::Satisfies(|registry, own| registry.role_of(own).may_vote()), "kvw"),
+        ("take over", MemberAction::Satisfies(|registry, _| registry.takeover_by(3, Digest([1; 32])).is_ok()), "k"),
+        ("be a newcomer's contact", MemberAction::Satisfies(|registry, _| registry.seeds(1).contains_key(&3)), TRUSTED),
+        (
+            "relay, and report on gateways",
+            MemberAction::Satisfies(|registry, own| !registry.is_untrusted(own)),
+            TRUSTED,
+        ),
+        ("name a client's address", MemberAction::Satisfies(is_trusted_forwarder), TRUSTED),
     ]
 }
 
-fn calls() -> Vec<Row> {
+fn call_cases() -> Vec<Row> {
     let listed = [("*", TRUSTED), ("m*", "kvwgu"), ("m", ALL), ("x m", ALL), ("mm x*", NONE), ("", NONE)];
     let allowed = [
         ("", ALL),
@@ -133,16 +138,16 @@ fn calls() -> Vec<Row> {
         ("clusters!=m*", "kvwgu"),
         ("clusters!=m", ALL),
     ];
-    let mut rows = vec![("call any export", Deed::Calls(None), TRUSTED)];
-    rows.extend(listed.map(|(list, roles)| (list, Deed::Calls(Some(list)), roles)));
-    rows.extend(allowed.map(|(fields, roles)| (fields, Deed::Passes(Action::Allow, fields), roles)));
-    rows.extend(denied.map(|(fields, roles)| (fields, Deed::Passes(Action::Deny, fields), roles)));
+    let mut rows = vec![("call any export", MemberAction::Calls(None), TRUSTED)];
+    rows.extend(listed.map(|(list, roles)| (list, MemberAction::Calls(Some(list)), roles)));
+    rows.extend(allowed.map(|(fields, roles)| (fields, MemberAction::PassesPolicy(AuthzAction::Allow, fields), roles)));
+    rows.extend(denied.map(|(fields, roles)| (fields, MemberAction::PassesPolicy(AuthzAction::Deny, fields), roles)));
     rows
 }
 
 #[test]
-fn each_role_gets_only_what_it_was_given() {
-    let rows: Vec<Row> = [about_itself(), about_others(), calls()].into_iter().flatten().collect();
+fn each_role_is_allowed_exactly_the_actions_in_the_permission_matrix() {
+    let rows: Vec<Row> = [own_cluster_cases(), other_cluster_cases(), call_cases()].into_iter().flatten().collect();
     let members = ROLES.map(|(letter, role)| (letter, with_member(role, letter != 's')));
     for (what, deed, expected) in &rows {
         let allowed: String =
@@ -154,20 +159,20 @@ fn each_role_gets_only_what_it_was_given() {
     let all = serde_json::from_str::<Command>(r#"{"kind":"?"}"#).expect_err("no such kind").to_string();
     let has_row = |kind: &&str| {
         rows.iter()
-            .any(|(_, deed, _)| matches!(deed, Deed::Proposes(command) if serde_json::json!(command)["kind"] == **kind))
+            .any(|(_, deed, _)| matches!(deed, MemberAction::Proposes(command) if serde_json::json!(command)["kind"] == **kind))
     };
     let missing: Vec<&str> = all.split('`').skip(3).step_by(2).filter(|kind| !has_row(kind)).collect();
     assert_eq!(missing, ["found", "require_signatures", "release_addresses", "deny_retired"]);
 }
 
-fn gives(namespace: &str) -> Command {
+fn allow_export(namespace: &str) -> Command {
     Command::SetExporters { scope: namespace.parse().expect("valid"), clusters: [cluster("m")].into() }
 }
 
 /// Returns a federation in which `m` has `role` and the gateways 3 and 4. Gateway 5, of another cluster, waits for its
 /// role and certificates.
 fn with_member(role: ClusterRole, is_named: bool) -> Federated {
-    let mut fed = Federated::of_keepers();
+    let mut fed = Federated::with_two_keepers();
     let invitation =
         Invitation { cluster: is_named.then(|| cluster("m")), role: Some(role), uses: 2, ..Invitation::default() };
     fed.changes("us-east", mint(3, Grant::Join(invitation)));
@@ -178,7 +183,7 @@ fn with_member(role: ClusterRole, is_named: bool) -> Federated {
     let envelopes = fixture::envelopes(fed.registry.keepers(&BTreeSet::new()));
     for command in [
         Command::Reseal { root: Digest([ROOT; 32]), envelopes },
-        gives("given"),
+        allow_export("given"),
         mint(20, join("invited")),
         mint(5, invite("waiting", |invitation| invitation.if_dialed = true)),
         redeem(5, introduction("waiting", 5)),
@@ -195,11 +200,11 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         locality: "r1".parse().expect("valid"),
     };
     let (peers, targets, health, pod_networks, agreement) = Default::default();
-    Sources {
+    ViewSources {
         site: site.into(),
         registry: registry.clone().into(),
         catalog: catalog.into(),
-        forwarders: TrustedForwarders { clusters: Trusted::All, ..Default::default() }.into(),
+        forwarders: TrustedForwarders { clusters: TrustedSet::All, ..Default::default() }.into(),
         peers,
         targets,
         health,
@@ -209,37 +214,37 @@ fn view(registry: &Registry, own: &str, catalog: LocalCatalog) -> View {
         ingress: None,
         health_path: None,
         has_flat_network: false,
-        compares_clusters: false,
+        has_brownout_failover: false,
     }
     .build(1)
 }
 
-fn is_believed(registry: &Registry, _: &ClusterName) -> bool {
+fn is_trusted_forwarder(registry: &Registry, _: &ClusterName) -> bool {
     let (view, id) = (
         view(registry, "us-east", LocalCatalog::default()),
         "spiffe://m.acme.mesh/gateway/gw-3".parse().expect("valid"),
     );
-    identify(&view, Credential::Federation(&id), None, Statement::default()).is_believed
+    identify(&view, PeerCredential::Federation(&id), None, ForwardedClient::default()).is_trusted_forwarder
 }
 
-fn condition(field: &str) -> Condition {
+fn condition(field: &str) -> AuthzCondition {
     let (name, value) = field.split_once('=').expect("a field");
     let patterns = [Pattern::of_texts(value).expect("valid")];
     let wanted = if name.ends_with('!') { ValueMatch::none_of(patterns) } else { ValueMatch::any_of(patterns) };
     match name.trim_end_matches('!') {
-        "principals" => Condition::Source(Source { principals: wanted, ..Source::default() }),
-        "namespaces" => Condition::Source(Source { namespaces: wanted, ..Source::default() }),
-        "clusters" => Condition::Source(Source { clusters: wanted, ..Source::default() }),
-        _ => Condition::Text(Property::Region, wanted),
+        "principals" => AuthzCondition::Source(AuthzSource { principals: wanted, ..AuthzSource::default() }),
+        "namespaces" => AuthzCondition::Source(AuthzSource { namespaces: wanted, ..AuthzSource::default() }),
+        "clusters" => AuthzCondition::Source(AuthzSource { clusters: wanted, ..AuthzSource::default() }),
+        _ => AuthzCondition::Text(AuthzAttribute::Region, wanted),
     }
 }
 
-fn is_allowed(mut fed: Federated, deed: &Deed) -> bool {
+fn is_allowed(mut fed: Federated, deed: &MemberAction) -> bool {
     let (id, name) = ("spiffe://m.acme.mesh/ns/shop/sa/web".parse().expect("valid"), service("shop/reviews"));
     match deed {
-        Deed::Proposes(command) => fed.apply("m", Command::clone(command)).is_ok(),
-        Deed::Is(holds) => holds(&fed.registry, &cluster("m")),
-        Deed::Calls(list) => {
+        MemberAction::Proposes(command) => fed.apply("m", Command::clone(command)).is_ok(),
+        MemberAction::Satisfies(holds) => holds(&fed.registry, &cluster("m")),
+        MemberAction::Calls(list) => {
             let export_to = list
                 .map(|list| ExportTo(list.split_whitespace().map(|one| one.parse().expect("valid")).collect()).into());
             let local = LocalService {
@@ -254,17 +259,18 @@ fn is_allowed(mut fed: Federated, deed: &Deed) -> bool {
             assert_eq!([has_name, fed.registry.exports_to(&cluster("m")).contains_key(&name)], [is_admitted; 2]);
             is_admitted
         }
-        Deed::Passes(action, fields) => {
+        MemberAction::PassesPolicy(action, fields) => {
             let view = view(&fed.registry, "us-east", LocalCatalog::default());
-            let caller = identify(&view, Credential::Federation(&id), None, Statement::default());
+            let caller = identify(&view, PeerCredential::Federation(&id), None, ForwardedClient::default());
             let request =
                 AccessRequest { caller, destination: None, server_name: None, services: &[], port: 80, http: None };
-            let rules = vec![Rule { when: fields.split_whitespace().map(condition).collect(), ..Rule::default() }];
-            let (name, says) = (
+            let rules =
+                vec![AuthzRule { when: fields.split_whitespace().map(condition).collect(), ..AuthzRule::default() }];
+            let (name, access_rules) = (
                 &NamespacedName { namespace: name.namespace, name: "a".to_owned() },
                 &AccessRules { action: action.clone(), rules },
             );
-            evaluate_policies([AppliedPolicy { name, says, waypoint: None }], &request).is_ok()
+            evaluate_policies([AppliedPolicy { name, access_rules, waypoint: None }], &request).is_ok()
         }
     }
 }

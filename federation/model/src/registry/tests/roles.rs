@@ -1,7 +1,7 @@
 //! Roles: the root's key, votes and exports, and the losses that the federation survives.
 
 use super::*;
-use crate::decision::survival::Survival;
+use crate::decision::survival::FaultTolerance;
 use crate::registry::token::ClusterRole::{self, Guest, Keeper, Voter, Witness};
 use crate::registry::token::Invitation;
 
@@ -11,7 +11,7 @@ pub(super) fn set_role(name: &str, role: ClusterRole) -> Command {
 
 impl Federated {
     /// Returns a federation of the keepers `us-east` (node 1) and `us-west` (node 2).
-    pub(super) fn of_keepers() -> Self {
+    pub(super) fn with_two_keepers() -> Self {
         let mut fed = Self::of_two();
         fed.changes("us-east", set_role("us-west", Keeper));
         fed.changes("us-east", Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([1, 2]) });
@@ -20,7 +20,7 @@ impl Federated {
 
     /// Joins and certifies the gateway `gw-KEY` of cluster `name` through the cluster `by`, and returns its id.
     #[track_caller]
-    pub(super) fn admits(&mut self, by: &str, name: &str, key: u8, role: ClusterRole) -> NodeId {
+    pub(super) fn join_gateway(&mut self, by: &str, name: &str, key: u8, role: ClusterRole) -> NodeId {
         self.changes(by, mint(key, invite(name, |invitation| invitation.role = Some(role))));
         let admitted = self.apply(by, redeem(key, fixture::introduction(name, &format!("gw-{key}"), "r1", key)));
         let Ok(Outcome::Admitted { node }) = admitted else { panic!("not admitted: {admitted:?}") };
@@ -30,9 +30,10 @@ impl Federated {
 }
 
 #[test]
-fn every_gateway_of_a_keeper_gets_the_key_and_no_other_voter() {
-    let mut fed = Federated::of_keepers();
-    let (voter, sibling) = (fed.admits("us-east", "eu", 3, Voter), fed.admits("us-east", "us-west", 4, Keeper));
+fn root_key_is_sealed_to_all_keeper_gateways_but_not_to_other_voters() {
+    let mut fed = Federated::with_two_keepers();
+    let (voter, sibling) =
+        (fed.join_gateway("us-east", "eu", 3, Voter), fed.join_gateway("us-east", "us-west", 4, Keeper));
     assert_eq!(fed.registry.keepers(&[1, voter].into()), [1, 2, sibling].into());
     let reseal = Command::Reseal { root: Digest([ROOT; 32]), envelopes: fixture::envelopes([1, voter]) };
     fed.refuses("us-east", reseal, Refusal::NotKeeper { origin: cluster("eu") });
@@ -41,17 +42,17 @@ fn every_gateway_of_a_keeper_gets_the_key_and_no_other_voter() {
 }
 
 #[test]
-fn a_large_cluster_leaves_envelopes_for_the_others() {
-    let mut fed = Federated::of_keepers();
-    (10..30).for_each(|key| _ = fed.admits("us-east", "us-east", key, Keeper));
-    let last = fed.admits("us-east", "eu", 3, Keeper);
+fn every_keeper_gets_the_root_key_even_if_one_has_many_gateways() {
+    let mut fed = Federated::with_two_keepers();
+    (10..30).for_each(|key| _ = fed.join_gateway("us-east", "us-east", key, Keeper));
+    let last = fed.join_gateway("us-east", "eu", 3, Keeper);
     assert!(fed.registry.keepers(&[1].into()).is_superset(&[1, 2, last].into()));
 }
 
 #[test]
 fn a_cluster_cannot_raise_its_own_role() {
-    let mut fed = Federated::of_keepers();
-    fed.admits("us-east", "shop", 3, Guest);
+    let mut fed = Federated::with_two_keepers();
+    fed.join_gateway("us-east", "shop", 3, Guest);
     fed.refuses("shop", set_role("shop", Keeper), Refusal::NotAdministrator { origin: cluster("shop") });
     fed.changes("shop", mint(4, invite("shop", |invitation| invitation.role = Some(Keeper))));
     fed.apply("shop", redeem(4, fixture::introduction("shop", "gw-3", "r1", 4))).expect("it replaces itself");
@@ -59,8 +60,8 @@ fn a_cluster_cannot_raise_its_own_role() {
 }
 
 #[test]
-fn a_default_role_begins_when_another_cluster_has_dialed_the_new_one() {
-    let mut fed = Federated::of_keepers();
+fn new_cluster_stays_guest_until_another_cluster_has_dialed_it() {
+    let mut fed = Federated::with_two_keepers();
     let confirm = |name| Command::ConfirmRole { cluster: cluster(name) };
     for (name, key) in [("shop", 3), ("eu", 4), ("lab", 5)] {
         let by_default = |invitation: &mut Invitation| (invitation.role, invitation.if_dialed) = (Some(Keeper), true);
@@ -78,16 +79,16 @@ fn a_default_role_begins_when_another_cluster_has_dialed_the_new_one() {
 }
 
 #[test]
-fn a_token_admits_no_gateway_to_a_member_with_more_rights() {
+fn join_is_refused_if_cluster_has_more_rights_than_the_token() {
     let all = [Keeper, Voter, Witness, Guest];
     let admitted_to = [&all[..], &all[1..], &[Witness], &[Guest]];
     for ((granted, admitted_to), present) in
         all.into_iter().zip(admitted_to).flat_map(|one| all.map(|role| (one, role)))
     {
-        let mut fed = Federated::of_keepers();
+        let mut fed = Federated::with_two_keepers();
         let for_any_name = |invitation: &mut Invitation| (invitation.cluster, invitation.role) = (None, Some(granted));
         fed.changes("us-east", mint(4, invite("eu", for_any_name)));
-        fed.admits("us-east", "eu", 3, present);
+        fed.join_gateway("us-east", "eu", 3, present);
         let join = redeem(4, fixture::introduction("eu", "gw-4", "r1", 4));
         if admitted_to.contains(&present) {
             fed.apply("us-east", join).expect("the token covers the role");
@@ -99,8 +100,8 @@ fn a_token_admits_no_gateway_to_a_member_with_more_rights() {
 }
 
 #[test]
-fn three_clusters_get_the_key_by_default_even_if_all_tokens_are_made_first() {
-    let mut fed = Federated::of_keepers();
+fn unredeemed_tokens_count_towards_the_default_of_three_keepers() {
+    let mut fed = Federated::with_two_keepers();
     let role = |fed: &Federated, name: Option<&str>, uses| {
         fed.registry
             .default_role(&Invitation { cluster: name.map(cluster), uses, ..Invitation::default() }, UnixMillis(1))
@@ -111,8 +112,8 @@ fn three_clusters_get_the_key_by_default_even_if_all_tokens_are_made_first() {
 }
 
 #[test]
-fn a_witness_exports_nothing_and_the_last_keeper_stays() {
-    let mut fed = Federated::of_keepers();
+fn witness_cannot_export_and_last_keeper_cannot_be_demoted() {
+    let mut fed = Federated::with_two_keepers();
     fed.changes("us-west", set("shop/reviews", export([80])));
     fed.changes("us-east", set_role("us-west", Witness));
     assert!(fed.registry.exports().is_empty());
@@ -122,21 +123,25 @@ fn a_witness_exports_nothing_and_the_last_keeper_stays() {
 }
 
 #[test]
-fn the_status_line_follows_the_voters_and_the_gateways_that_are_up() {
+fn fault_tolerance_summary_reflects_voters_and_reachable_gateways() {
     let line = |fed: &Federated, voters: &[NodeId], up: &[NodeId]| {
-        Survival { registry: &fed.registry, voters: voters.iter().copied().collect(), up: up.iter().copied().collect() }
-            .describe()
+        FaultTolerance {
+            registry: &fed.registry,
+            voters: voters.iter().copied().collect(),
+            up: up.iter().copied().collect(),
+        }
+        .describe()
     };
     let upgraded = line(&Federated::of_two(), &[1], &[1, 2]);
     assert_eq!(upgraded, "only gateways without a vote, and us-west; if us-east is lost, only a backup helps");
-    let mut fed = Federated::of_keepers();
-    fed.admits("us-east", "us-east", 3, Keeper);
+    let mut fed = Federated::with_two_keepers();
+    fed.join_gateway("us-east", "us-east", 3, Keeper);
     assert_eq!(
         line(&fed, &[1, 2, 3], &[1, 2, 3]),
         "any one gateway, and us-west; if us-east is lost, take over in us-west"
     );
     assert!(line(&fed, &[1, 2, 3], &[1, 2]).starts_with("only gateways without a vote; "));
     assert!(line(&fed, &[1, 2, 3], &[2]).starts_with("nothing"));
-    fed.admits("us-east", "witness", 4, Witness);
+    fed.join_gateway("us-east", "witness", 4, Witness);
     assert_eq!(line(&fed, &[1, 2, 4], &[1, 2, 3, 4]), "any one gateway, and any one cluster");
 }

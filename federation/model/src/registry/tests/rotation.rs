@@ -9,11 +9,11 @@ fn start() -> Command {
     Command::StartRotation { root: fixture::root(NEW, [FOUNDER]) }
 }
 
-fn done(node: NodeId, phase: Phase) -> Command {
+fn done(node: NodeId, phase: RotationPhase) -> Command {
     Command::Acknowledge { node, root: Digest([NEW; 32]), phase }
 }
 
-fn advance(from: Phase) -> Command {
+fn advance(from: RotationPhase) -> Command {
     Command::AdvanceRotation { root: Digest([NEW; 32]), from }
 }
 
@@ -29,27 +29,27 @@ fn a_rotation_goes_on_only_when_every_gateway_has_done_its_part() {
     fed.leaves_as_is("us-east", start());
     assert_eq!((fed.registry.root_certificates().len(), issuer(&fed)), (2, Digest([ROOT; 32])));
 
-    fed.changes("us-east", done(1, Phase::Distribute));
-    fed.leaves_as_is("us-east", done(1, Phase::Reissue));
-    fed.refuses("us-east", done(2, Phase::Distribute), Refusal::NotOwner { origin: cluster("us-east") });
-    fed.refuses("us-east", advance(Phase::Distribute), Refusal::RotationWaits { nodes: vec![2] });
+    fed.changes("us-east", done(1, RotationPhase::Distribute));
+    fed.leaves_as_is("us-east", done(1, RotationPhase::Reissue));
+    fed.refuses("us-east", done(2, RotationPhase::Distribute), Refusal::NotOwner { origin: cluster("us-east") });
+    fed.refuses("us-east", advance(RotationPhase::Distribute), Refusal::RotationWaits { nodes: vec![2] });
     assert_eq!(fed.registry.rotation_waits_for(), [2]);
-    fed.changes("us-west", done(2, Phase::Distribute));
-    fed.changes("us-east", advance(Phase::Distribute));
-    fed.leaves_as_is("us-east", advance(Phase::Distribute));
+    fed.changes("us-west", done(2, RotationPhase::Distribute));
+    fed.changes("us-east", advance(RotationPhase::Distribute));
+    fed.leaves_as_is("us-east", advance(RotationPhase::Distribute));
     assert_eq!(issuer(&fed), Digest([NEW; 32]));
     assert_eq!(fed.registry.rotation_waits_for(), [1, 2]);
 
     // An acknowledgement is not enough: the gateway's certificates must be signed by the new root.
     for (origin, node, key) in [("us-east", 1, 11), ("us-west", 2, 12)] {
-        fed.changes(origin, done(node, Phase::Reissue));
+        fed.changes(origin, done(node, RotationPhase::Reissue));
         fed.changes(origin, Command::RequestCertificates { node, requests: requests(key) });
-        assert!(matches!(fed.apply("us-east", advance(Phase::Reissue)), Err(Refusal::RotationWaits { .. })));
+        assert!(matches!(fed.apply("us-east", advance(RotationPhase::Reissue)), Err(Refusal::RotationWaits { .. })));
         fed.refuses("us-east", issue(node, key, ROOT), Refusal::WrongIssuer);
         fed.changes("us-east", issue(node, key, NEW));
     }
-    fed.changes("us-east", advance(Phase::Reissue));
-    fed.leaves_as_is("us-east", advance(Phase::Reissue));
+    fed.changes("us-east", advance(RotationPhase::Reissue));
+    fed.leaves_as_is("us-east", advance(RotationPhase::Reissue));
     let trust = fed.registry.trust().expect("founded");
     assert_eq!((trust.roots().len(), trust.issuer().key, trust.rotation()), (1, Digest([NEW; 32]), None));
     assert!(fed.registry.rotation_waits_for().is_empty());
@@ -60,9 +60,9 @@ fn a_rotation_goes_on_only_when_every_gateway_has_done_its_part() {
 fn a_gateway_that_is_gone_is_not_waited_for() {
     let mut fed = Federated::of_two();
     fed.changes("us-east", start());
-    fed.changes("us-east", done(1, Phase::Distribute));
+    fed.changes("us-east", done(1, RotationPhase::Distribute));
     fed.changes("us-east", Command::Fence { cluster: cluster("us-west"), why: String::new() });
-    fed.changes("us-east", advance(Phase::Distribute));
+    fed.changes("us-east", advance(RotationPhase::Distribute));
 }
 
 #[test]
@@ -77,14 +77,14 @@ fn a_fence_is_not_taken_back_once_another_root_signs() {
     assert_eq!(fed.registry.rotation_waits_for(), [1, 2]);
 
     fed.changes("us-east", fence());
-    fed.changes("us-east", done(1, Phase::Distribute));
-    fed.changes("us-east", advance(Phase::Distribute));
+    fed.changes("us-east", done(1, RotationPhase::Distribute));
+    fed.changes("us-east", advance(RotationPhase::Distribute));
     let missed = || Refusal::MissedRotation { cluster: cluster("us-west") };
     fed.refuses("us-east", unfence(), missed());
-    fed.changes("us-east", done(1, Phase::Reissue));
+    fed.changes("us-east", done(1, RotationPhase::Reissue));
     fed.changes("us-east", Command::RequestCertificates { node: 1, requests: requests(11) });
     fed.changes("us-east", issue(1, 11, NEW));
-    fed.changes("us-east", advance(Phase::Reissue));
+    fed.changes("us-east", advance(RotationPhase::Reissue));
     fed.refuses("us-east", unfence(), missed());
 }
 
@@ -96,17 +96,17 @@ fn a_rotation_is_given_up_only_before_the_new_root_has_signed() {
     fed.refuses("us-east", Command::StartRotation { root: fixture::root(9, [FOUNDER]) }, Refusal::RotationUnderWay);
     fed.changes("us-east", Command::AbortRotation);
     assert_eq!(fed.registry.root_certificates().len(), 1);
-    fed.refuses("us-east", advance(Phase::Distribute), Refusal::RootUnknown);
+    fed.refuses("us-east", advance(RotationPhase::Distribute), Refusal::RootUnknown);
     fed.changes("us-east", start());
-    fed.refuses("us-east", advance(Phase::Reissue), Refusal::RotationUnderWay);
-    fed.changes("us-east", done(1, Phase::Distribute));
-    fed.changes("us-east", advance(Phase::Distribute));
+    fed.refuses("us-east", advance(RotationPhase::Reissue), Refusal::RotationUnderWay);
+    fed.changes("us-east", done(1, RotationPhase::Distribute));
+    fed.changes("us-east", advance(RotationPhase::Distribute));
     // The new root is the issuer but has signed nothing, so an abort is allowed: its key may be lost.
     fed.changes("us-east", Command::AbortRotation);
     assert_eq!(issuer(&fed), Digest([ROOT; 32]));
     fed.changes("us-east", start());
-    fed.changes("us-east", done(1, Phase::Distribute));
-    fed.changes("us-east", advance(Phase::Distribute));
+    fed.changes("us-east", done(1, RotationPhase::Distribute));
+    fed.changes("us-east", advance(RotationPhase::Distribute));
     fed.changes("us-east", Command::RequestCertificates { node: 1, requests: requests(11) });
     fed.changes("us-east", issue(1, 11, NEW));
     fed.refuses("us-east", Command::AbortRotation, Refusal::RotationUnderWay);
@@ -117,13 +117,13 @@ fn a_root_may_go_offline_and_come_back() {
     let mut fed = Federated::new();
     let offline = Root { custody: trust::Custody::Offline, ..fixture::root(NEW, []) };
     fed.changes("us-east", Command::StartRotation { root: offline });
-    fed.changes("us-east", done(1, Phase::Distribute));
-    fed.changes("us-east", advance(Phase::Distribute));
+    fed.changes("us-east", done(1, RotationPhase::Distribute));
+    fed.changes("us-east", advance(RotationPhase::Distribute));
     fed.changes("us-east", Command::RequestCertificates { node: 1, requests: requests(11) });
     fed.refuses("us-east", issue(1, 11, ROOT), Refusal::WrongIssuer);
     fed.changes("us-east", issue(1, 11, NEW));
-    fed.changes("us-east", done(1, Phase::Reissue));
-    fed.changes("us-east", advance(Phase::Reissue));
+    fed.changes("us-east", done(1, RotationPhase::Reissue));
+    fed.changes("us-east", advance(RotationPhase::Reissue));
     let trust = fed.registry.trust().expect("founded");
     assert_eq!((trust.roots().len(), &trust.issuer().custody), (1, &trust::Custody::Offline));
     let next = fixture::root(0xcc, [FOUNDER]);
@@ -139,12 +139,12 @@ fn a_root_that_was_replaced_does_not_come_back_while_something_that_it_signed_ma
         let advance = |from| Command::AdvanceRotation { root: Digest([root; 32]), from };
         let done = |phase| Command::Acknowledge { node: 1, root: Digest([root; 32]), phase };
         fed.changes("us-east", Command::StartRotation { root: fixture::root(root, [FOUNDER]) });
-        fed.changes("us-east", done(Phase::Distribute));
-        fed.changes("us-east", advance(Phase::Distribute));
+        fed.changes("us-east", done(RotationPhase::Distribute));
+        fed.changes("us-east", advance(RotationPhase::Distribute));
         fed.changes("us-east", Command::RequestCertificates { node: 1, requests: requests(key) });
         fed.changes("us-east", issue(1, key, root));
-        fed.changes("us-east", done(Phase::Reissue));
-        fed.changes("us-east", advance(Phase::Reissue));
+        fed.changes("us-east", done(RotationPhase::Reissue));
+        fed.changes("us-east", advance(RotationPhase::Reissue));
     };
     rotate(&mut fed, NEW, 11);
     let back = || Command::StartRotation { root: fixture::root(ROOT, [FOUNDER]) };
@@ -152,13 +152,13 @@ fn a_root_that_was_replaced_does_not_come_back_while_something_that_it_signed_ma
     fed.now = UnixMillis(fed.now).saturating_add(RETIRED_ROOT_KEPT).0;
     // Certificates that the root signed before this rotation do not prevent an abort.
     fed.changes("us-east", back());
-    fed.changes("us-east", done_by(ROOT, Phase::Distribute));
-    fed.changes("us-east", Command::AdvanceRotation { root: Digest([ROOT; 32]), from: Phase::Distribute });
+    fed.changes("us-east", done_by(ROOT, RotationPhase::Distribute));
+    fed.changes("us-east", Command::AdvanceRotation { root: Digest([ROOT; 32]), from: RotationPhase::Distribute });
     fed.changes("us-east", Command::AbortRotation);
     assert_eq!(issuer(&fed), Digest([NEW; 32]));
 }
 
-fn done_by(root: u8, phase: Phase) -> Command {
+fn done_by(root: u8, phase: RotationPhase) -> Command {
     Command::Acknowledge { node: 1, root: Digest([root; 32]), phase }
 }
 

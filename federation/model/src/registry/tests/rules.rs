@@ -62,7 +62,7 @@ fn a_signature_counts_once_and_for_its_own_cluster() {
     fed.leaves_as_is("us-east", Command::RequireSignatures);
     let signed = |node, number| {
         let signature = Signature { node, number, key: Blob::default(), bytes: Blob::default() };
-        Entry { signature: Some(signature), ..entry("us-west", 1, set("shop/reviews", export([9080]))) }
+        RegistryEntry { signature: Some(signature), ..entry("us-west", 1, set("shop/reviews", export([9080]))) }
     };
     let refused = Err(Refusal::NotSigned { origin: cluster("us-west") });
     assert_eq!(fed.registry.apply(&signed(1, 1)), refused, "of another cluster's gateway");

@@ -90,7 +90,7 @@ fn revoking_works_until_a_token_is_used() {
 }
 
 #[test]
-fn only_its_cluster_revokes_a_tokens_certificates_also_after_its_record_is_gone() {
+fn only_owning_cluster_revokes_token_certificates_even_without_record() {
     let mut fed = Federated::of_two();
     let (east, west) = (cluster("us-east"), cluster("us-west"));
     fed.changes("us-west", mint(2, workload("us-west")));

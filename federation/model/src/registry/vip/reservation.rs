@@ -3,7 +3,7 @@
 
 use std::collections::BTreeSet;
 
-use super::{Held, RANGES, VIP_COUNT_MAX, VipNumber, VipTable};
+use super::{ClusterVips, RANGES, VIP_COUNT_MAX, VipNumber, VipTable};
 use crate::name::ServiceName;
 
 /// The minimum count of VIP numbers that a restore or a takeover reserves.
@@ -11,13 +11,13 @@ const RESERVED_MIN: u32 = 32;
 
 /// Returns the placeholder service name that reserves `number`. The placeholder is stored as a withdrawn service, so it
 /// is released after the usual quarantine, and earlier versions can read the table.
-fn reservation(number: VipNumber) -> ServiceName {
+fn reservation_name(number: VipNumber) -> ServiceName {
     format!("isthmus-system/reserved-{}", number.0).parse().expect("a number is valid in a label")
 }
 
 /// Returns the placeholder service name that blocks a conflicting `number` which clients may have resolved. It differs
 /// from the reservation's name, so that the quarantine restarts.
-fn contested(number: VipNumber) -> ServiceName {
+fn conflict_name(number: VipNumber) -> ServiceName {
     format!("isthmus-system/contested-{}", number.0).parse().expect("a number is valid in a label")
 }
 
@@ -25,14 +25,14 @@ impl VipTable {
     /// Reserves the numbers that would be assigned next, which a lost registry may have given to other services: half of
     /// those that are left in the range, so that new services still get an address in it.
     pub(crate) fn reserve_next(&mut self) {
-        let starts: BTreeSet<u32> = self.held.values().map(Held::lowest_number).chain([1]).collect();
+        let starts: BTreeSet<u32> = self.held.values().map(ClusterVips::lowest_number).chain([1]).collect();
         for least in starts {
             let first_new = least.max(self.highest() + 1);
             let end = (first_new + 1).next_power_of_two().max(RANGES[0]);
             let freed = self.free.range(VipNumber(least)..).copied();
             let next = freed.chain((first_new..=VIP_COUNT_MAX).map(VipNumber));
             let next: Vec<VipNumber> = next.take(((end - first_new) / 2).max(RESERVED_MIN) as usize).collect();
-            next.into_iter().for_each(|number| self.assign_retired(&reservation(number), number));
+            next.into_iter().for_each(|number| self.assign_retired(&reservation_name(number), number));
         }
     }
 
@@ -44,12 +44,12 @@ impl VipTable {
     }
 
     pub(crate) fn is_reserved(&self, number: VipNumber) -> bool {
-        self.get(&reservation(number)) == Some(number)
+        self.get(&reservation_name(number)) == Some(number)
     }
 
     /// Whether `number` is already assigned to `service` or blocked, so that [`adopt`](Self::adopt) would do nothing.
     pub(crate) fn has_adopted(&self, service: &ServiceName, number: VipNumber) -> bool {
-        self.get(service) == Some(number) || self.get(&contested(number)).is_some()
+        self.get(service) == Some(number) || self.get(&conflict_name(number)).is_some()
     }
 
     /// The services that have a number, without reservations.
@@ -64,17 +64,17 @@ impl VipTable {
         if self.has_adopted(service, number) || !(1..=VIP_COUNT_MAX).contains(&number.0) {
             return;
         }
-        self.release(&reservation(number));
+        self.release(&reservation_name(number));
         let is_free = self.free.contains(&number) || number.0 > self.highest();
         let rival = if is_free { None } else { self.assigned.iter().find(|(_, known)| **known == number) };
         let Some(rival) = rival.map(|(rival, _)| rival.clone()) else {
-            let owner = if self.get(service).is_none() { service.clone() } else { contested(number) };
+            let owner = if self.get(service).is_none() { service.clone() } else { conflict_name(number) };
             return self.assign_retired(&owner, number);
         };
         let is_exported = !self.retired.turns.contains_key(&rival);
         self.retired.push(&rival);
         self.release(&rival);
-        self.assign_retired(&contested(number), number);
+        self.assign_retired(&conflict_name(number), number);
         if is_exported {
             self.assign(&rival);
         }

@@ -11,15 +11,15 @@
 
 use std::net::IpAddr;
 
-use super::{Source, ValueMatch};
+use super::{AuthzSource, ValueMatch};
 use crate::name::spiffe::{SpiffeId, WorkloadName};
 use crate::rules::pattern::Pattern;
 use crate::service::ClusterTrust;
 
 /// The namespaces in which istioctl and Istio's Helm instructions install Istio's ingress.
-const NAMESPACES: [&str; 2] = ["istio-system", "istio-ingress"];
+const INGRESS_NAMESPACES: [&str; 2] = ["istio-system", "istio-ingress"];
 /// The service accounts of Istio's ingress, from its `manifests/charts/gateways` and `manifests/charts/gateway`.
-const ACCOUNTS: [&str; 3] = ["istio-ingressgateway-service-account", "istio-ingressgateway", "istio-ingress"];
+const INGRESS_ACCOUNTS: [&str; 3] = ["istio-ingressgateway-service-account", "istio-ingressgateway", "istio-ingress"];
 /// Istio runs a Gateway of the Gateway API with the account `<name>-<class>`.
 const CLASS_SUFFIX: &str = "-istio";
 
@@ -28,7 +28,7 @@ const CLASS_SUFFIX: &str = "-istio";
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub struct Caller<'a> {
     /// Its kind and identity.
-    pub identity: Identity<'a>,
+    pub identity: CallerIdentity<'a>,
     /// The trust level of the caller's cluster.
     pub trust: ClusterTrust,
     /// The region of its cluster.
@@ -36,14 +36,14 @@ pub struct Caller<'a> {
     /// Its address; `None` if it is hidden behind gateways.
     pub address: Option<IpAddr>,
     /// The original client's address if the caller forwards for a client, otherwise the caller's own.
-    pub client: Client,
+    pub client: ClientAddress,
     /// Whether the caller is trusted to report the original client of a request.
-    pub is_believed: bool,
+    pub is_trusted_forwarder: bool,
 }
 
 /// The kinds of callers.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Identity<'a> {
+pub enum CallerIdentity<'a> {
     /// A client without a certificate.
     #[default]
     Anonymous,
@@ -59,13 +59,13 @@ pub enum Identity<'a> {
         objects: &'a str,
         /// Whether the gateway is in the local cluster. Istio's ingress names match another cluster's ingress in `DENY`
         /// policies, but not in `ALLOW` policies.
-        is_own: bool,
+        is_local: bool,
     },
 }
 
 /// The address of the original client.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub enum Client {
+pub enum ClientAddress {
     /// The client's address is known.
     At(IpAddr),
     /// The client is a workload in another cluster, so no listed network contains it.
@@ -79,22 +79,22 @@ pub enum Client {
 #[must_use]
 pub fn has_ingress_account(workload: &WorkloadName) -> bool {
     let account = workload.service_account.as_str();
-    ACCOUNTS.contains(&account) || account.ends_with(CLASS_SUFFIX)
+    INGRESS_ACCOUNTS.contains(&account) || account.ends_with(CLASS_SUFFIX)
 }
 
 /// A service account by which Istio policies refer to the ingress.
-struct Account<'a> {
+struct IngressAccount<'a> {
     namespace: &'a str,
     name: String,
     principal: String,
 }
 
-impl Account<'_> {
+impl IngressAccount<'_> {
     /// Whether a principal pattern explicitly names this account, or its namespace if that is one of Istio's. Naming a
     /// Gateway's own namespace is not enough: a policy that allows a team's workloads would then allow the internet.
     fn is_named_by(&self, pattern: &Pattern) -> bool {
         let path = path_of(pattern);
-        let has_namespace = NAMESPACES.contains(&self.namespace) && path.contains(self.namespace);
+        let has_namespace = INGRESS_NAMESPACES.contains(&self.namespace) && path.contains(self.namespace);
         pattern.matches(&self.principal) && (path.ends_with(&self.name) || has_namespace)
     }
 }
@@ -107,37 +107,37 @@ fn path_of(pattern: &Pattern) -> &str {
 }
 
 /// The names of a caller with a certificate, prepared for comparison with rules.
-pub(super) struct Names<'a> {
-    identity: Identity<'a>,
+pub(super) struct CallerNames<'a> {
+    identity: CallerIdentity<'a>,
     id: &'a SpiffeId,
     principal: String,
-    accounts: Vec<Account<'a>>,
+    accounts: Vec<IngressAccount<'a>>,
 }
 
-impl<'a> Names<'a> {
+impl<'a> CallerNames<'a> {
     /// Returns `None` for an anonymous caller.
-    pub(super) fn of(identity: Identity<'a>) -> Option<Self> {
+    pub(super) fn of(identity: CallerIdentity<'a>) -> Option<Self> {
         let (id, accounts) = match identity {
-            Identity::Anonymous => return None,
-            Identity::Workload(id) | Identity::Gateway(id) => (id, Vec::new()),
-            Identity::Ingress { gateway, objects, .. } => (gateway, ingress_accounts(gateway, objects)),
+            CallerIdentity::Anonymous => return None,
+            CallerIdentity::Workload(id) | CallerIdentity::Gateway(id) => (id, Vec::new()),
+            CallerIdentity::Ingress { gateway, objects, .. } => (gateway, ingress_accounts(gateway, objects)),
         };
         Some(Self { identity, id, principal: id.to_string(), accounts })
     }
 
     /// Whether the caller's identity matches `source`. `denies` is false for a policy that allows.
-    pub(super) fn matches(&self, source: &Source, denies: bool) -> bool {
-        let Source { principals, namespaces, .. } = source;
+    pub(super) fn matches(&self, source: &AuthzSource, denies: bool) -> bool {
+        let AuthzSource { principals, namespaces, .. } = source;
         let accounts = match self.identity {
-            Identity::Workload(_) => return self.matches_certificate(source),
-            Identity::Ingress { is_own: true, .. } => self.accounts.as_slice(),
+            CallerIdentity::Workload(_) => return self.matches_certificate(source),
+            CallerIdentity::Ingress { is_local: true, .. } => self.accounts.as_slice(),
             _ => &[],
         };
         if denies {
             let is_exempt = self.is_named(accounts, &principals.none_of, &namespaces.none_of);
             return !is_exempt && self.compare(source, &self.accounts).is_included;
         }
-        if !source.is_about_identity() {
+        if !source.has_identity_condition() {
             return true;
         }
         // A gateway's client may be in any namespace.
@@ -147,7 +147,7 @@ impl<'a> Names<'a> {
     }
 
     /// Whether a `DENY` applies to a caller of an untrusted cluster, because no exclusion names that cluster.
-    pub(super) fn lacks_exemption(&self, source: &Source, trust: ClusterTrust) -> bool {
+    pub(super) fn is_denied_as_untrusted(&self, source: &AuthzSource, trust: ClusterTrust) -> bool {
         self.compare(source, &self.accounts).is_included
             && !self.is_cluster_named(&source.principals.none_of, &source.clusters.none_of, trust)
     }
@@ -168,60 +168,61 @@ impl<'a> Names<'a> {
     }
 
     /// Whether the caller's own certificate matches `source`, regardless of the original client.
-    pub(super) fn matches_certificate(&self, source: &Source) -> bool {
+    pub(super) fn matches_certificate(&self, source: &AuthzSource) -> bool {
         self.compare(source, &[]).is_match()
     }
 
     /// Whether the workload matches `source`, and a principal there explicitly names its service account.
-    pub(super) fn is_spelt_out(&self, source: &Source) -> bool {
+    pub(super) fn is_named_explicitly(&self, source: &AuthzSource) -> bool {
         let account = self.principal.find("/ns/").map_or(self.principal.as_str(), |start| &self.principal[start..]);
         let is_named = |one: &Pattern| one.text().ends_with(account) && one.matches(&self.principal);
         source.principals.any_of.iter().any(is_named) && self.matches_certificate(source)
     }
 
     /// Whether any of the patterns explicitly names the gateway, or one of `accounts`.
-    fn is_named(&self, accounts: &[Account<'_>], principals: &[Pattern], namespaces: &[Pattern]) -> bool {
+    fn is_named(&self, accounts: &[IngressAccount<'_>], principals: &[Pattern], namespaces: &[Pattern]) -> bool {
         let names_gateway = |one: &Pattern| path_of(one).contains("/gateway") && one.matches(&self.principal);
         let names_account = |one: &Pattern| accounts.iter().any(|account| account.is_named_by(one));
         principals.iter().any(|one| names_gateway(one) || names_account(one))
-            || (!accounts.is_empty() && namespaces.iter().any(|one| NAMESPACES.contains(&one.text())))
+            || (!accounts.is_empty() && namespaces.iter().any(|one| INGRESS_NAMESPACES.contains(&one.text())))
     }
 
     /// Compares the lists of a source with the caller's certificate and with `accounts`.
-    fn compare(&self, source: &Source, accounts: &[Account<'_>]) -> Comparison {
+    fn compare(&self, source: &AuthzSource, accounts: &[IngressAccount<'_>]) -> NameMatch {
         let own = self.id.as_workload().map(|workload| workload.namespace.as_str());
         let principals = accounts.iter().map(|account| account.principal.as_str()).chain([self.principal.as_str()]);
         let namespaces = accounts.iter().map(|account| account.namespace).chain(own);
         let all = [
-            Comparison::of(&source.principals, principals),
-            Comparison::of(&source.namespaces, namespaces),
-            Comparison::of(&source.clusters, std::iter::once(self.id.trust_domain.cluster.as_str())),
+            NameMatch::of(&source.principals, principals),
+            NameMatch::of(&source.namespaces, namespaces),
+            NameMatch::of(&source.clusters, std::iter::once(self.id.trust_domain.cluster.as_str())),
         ];
-        Comparison {
+        NameMatch {
             is_included: all.iter().all(|one| one.is_included),
             is_excluded: all.iter().any(|one| one.is_excluded),
         }
     }
 }
 
-fn ingress_accounts<'a>(gateway: &SpiffeId, objects: &'a str) -> Vec<Account<'a>> {
-    let installed = NAMESPACES.into_iter().flat_map(|namespace| ACCOUNTS.map(|name| (namespace, name.to_owned())));
+fn ingress_accounts<'a>(gateway: &SpiffeId, objects: &'a str) -> Vec<IngressAccount<'a>> {
+    let installed =
+        INGRESS_NAMESPACES.into_iter().flat_map(|namespace| INGRESS_ACCOUNTS.map(|name| (namespace, name.to_owned())));
     let deployed = objects.split(',').filter_map(|object| object.split_once('/'));
     let deployed = deployed.map(|(namespace, name)| (namespace, format!("{name}{CLASS_SUFFIX}")));
     let account = |(namespace, name): (&'a str, String)| {
         let principal = format!("spiffe://{}/ns/{namespace}/sa/{name}", gateway.trust_domain);
-        Account { namespace, name, principal }
+        IngressAccount { namespace, name, principal }
     };
     installed.chain(deployed).map(account).collect()
 }
 
 /// The result of matching names against a condition's `any_of` and `none_of` lists.
-struct Comparison {
+struct NameMatch {
     is_included: bool,
     is_excluded: bool,
 }
 
-impl Comparison {
+impl NameMatch {
     fn of<'a>(wanted: &ValueMatch<Pattern>, names: impl Iterator<Item = &'a str> + Clone) -> Self {
         let is_among = |patterns: &[Pattern]| patterns.iter().any(|one| names.clone().any(|name| one.matches(name)));
         Self {

@@ -6,11 +6,13 @@ use std::sync::Arc;
 
 use ipnet::IpNet;
 
-use super::caller::{Caller, Client, Identity, Names};
-use super::{AccessRules, Action, Condition, Operation, Property, Rule, Source, ValueMatch};
+use super::caller::{Caller, CallerIdentity, CallerNames, ClientAddress};
+use super::{
+    AccessRules, AuthzAction, AuthzAttribute, AuthzCondition, AuthzOperation, AuthzRule, AuthzSource, ValueMatch,
+};
 use crate::name::spiffe::SpiffeId;
 use crate::name::{NamespacedName, ServiceName};
-use crate::rules::authentication::Token;
+use crate::rules::authentication::VerifiedJwt;
 use crate::rules::http::authorizer::ExternalAuthorizer;
 use crate::rules::path::{PathError, RequestPath};
 use crate::rules::pattern::Pattern;
@@ -42,7 +44,7 @@ pub struct AppliedPolicy<'a> {
     /// Its name.
     pub name: &'a NamespacedName,
     /// Its action and rules.
-    pub says: &'a AccessRules,
+    pub access_rules: &'a AccessRules,
     /// The waypoint at which Istio would enforce the policy; `None` if the workload enforces it.
     pub waypoint: Option<SpiffeId>,
 }
@@ -58,7 +60,7 @@ pub trait HttpRequest {
     /// Returns the values of a header, by its lower-case name.
     fn header(&self, name: &str) -> Vec<Cow<'_, str>>;
     /// Returns the request's token, if it has a valid one.
-    fn token(&self) -> Option<&Token>;
+    fn token(&self) -> Option<&VerifiedJwt>;
 }
 
 /// Proof that the policies allow a request or connection. [`evaluate_policies`] returns it.
@@ -121,7 +123,7 @@ impl Permitted {
 /// The reason for a denial. Callers learn the name of the policy that denies them, but not which other callers are
 /// allowed.
 #[derive(Clone, Debug, PartialEq, Eq, thiserror::Error)]
-pub enum Denial {
+pub enum AuthzDenial {
     /// This `DENY` policy matched.
     #[error("{}", denied_by(.0))]
     Denied(NamespacedName),
@@ -146,101 +148,110 @@ fn denied_by(policy: &NamespacedName) -> String {
 /// Evaluates the policies that apply to the destination workload.
 ///
 /// # Errors
-/// The [`Denial`].
+/// The [`AuthzDenial`].
 pub fn evaluate_policies<'a>(
     rules: impl IntoIterator<Item = AppliedPolicy<'a>>,
     access: &AccessRequest<'_>,
-) -> Result<Permitted, Denial> {
+) -> Result<Permitted, AuthzDenial> {
     let rules: Vec<_> = rules.into_iter().collect();
     if rules.is_empty() {
         return Ok(Permitted::default());
     }
     // External authorizers may compare paths too.
-    let about_paths = rules.iter().any(|AppliedPolicy { says, .. }| match says.action {
-        Action::Allow | Action::Deny => says.is_about_paths(),
-        Action::Custom(_) => true,
-        Action::Audit | Action::DryAllow | Action::DryDeny => false,
+    let about_paths = rules.iter().any(|AppliedPolicy { access_rules, .. }| match access_rules.action {
+        AuthzAction::Allow | AuthzAction::Deny => access_rules.is_about_paths(),
+        AuthzAction::Custom(_) => true,
+        AuthzAction::Audit | AuthzAction::DryAllow | AuthzAction::DryDeny => false,
     });
     let path = access.http.filter(|_| about_paths).map(|http| RequestPath::read(http.path())).transpose()?;
     // Policies that only log never cause a path to be rejected.
     let is_audited = |says: &AccessRules| says.action.logs_since().is_some() && says.is_about_paths();
-    let for_audit =
-        access.http.filter(|_| path.is_none() && rules.iter().any(|AppliedPolicy { says, .. }| is_audited(says)));
+    let for_audit = access
+        .http
+        .filter(|_| path.is_none() && rules.iter().any(|AppliedPolicy { access_rules, .. }| is_audited(access_rules)));
     let for_audit = for_audit.and_then(|http| RequestPath::read(http.path()).ok());
     let compared_path = path.as_ref().or(for_audit.as_ref()).map(RequestPath::with_all_slashes);
-    let names = Names::of(access.caller.identity);
-    let request = Request {
+    let names = CallerNames::of(access.caller.identity);
+    let request = AuthzRequest {
         names: names.as_ref(),
-        is_about_connection: false,
+        is_connection_policy: false,
         waypoint: None,
         access,
         path: compared_path.as_deref().or(access.http.map(HttpRequest::path)),
     };
-    let mut denies = rules.iter().filter(|AppliedPolicy { says, .. }| says.action == Action::Deny);
-    if let Some(policy) = denies.find(|policy| request.for_policy(policy.name).matches(policy.says)) {
-        return Err(Denial::Denied(policy.name.clone()));
+    let mut denies = rules.iter().filter(|AppliedPolicy { access_rules, .. }| access_rules.action == AuthzAction::Deny);
+    if let Some(policy) = denies.find(|policy| request.for_policy(policy.name).matches(policy.access_rules)) {
+        return Err(AuthzDenial::Denied(policy.name.clone()));
     }
-    if request.missed_allow(&rules, &Action::Allow).is_some() {
-        return Err(Denial::NotAllowed);
+    if request.unmatched_allow_policy(&rules, &AuthzAction::Allow).is_some() {
+        return Err(AuthzDenial::NotAllowed);
     }
     let mut checks: Vec<Arc<ExternalAuthorizer>> = Vec::new();
-    for AppliedPolicy { says, .. } in &rules {
-        if let Action::Custom(authorizer) = &says.action
+    for AppliedPolicy { access_rules, .. } in &rules {
+        if let AuthzAction::Custom(authorizer) = &access_rules.action
             && !checks.contains(authorizer)
-            && request.matches(says)
+            && request.matches(access_rules)
         {
             checks.push(authorizer.clone());
         }
     }
     let audited = request.audit_policy(&rules);
     let is_connect = access.http.is_some_and(|http| http.method() == "CONNECT");
-    let hides_requests = is_connect && rules.iter().any(|policy| policy.says.is_about_requests());
+    let hides_requests = is_connect && rules.iter().any(|policy| policy.access_rules.needs_per_request_check());
     drop(compared_path);
     Ok(Permitted { path: path.and_then(RequestPath::into_changed), checks, audited, hides_requests })
 }
 
 /// A request, prepared for comparison with rules.
 #[derive(Clone, Copy)]
-struct Request<'a> {
+struct AuthzRequest<'a> {
     access: &'a AccessRequest<'a>,
     /// The caller's names; `None` if it is anonymous.
-    names: Option<&'a Names<'a>>,
+    names: Option<&'a CallerNames<'a>>,
     /// Whether the policy checks the connection's peer certificate, so that a gateway is matched by its own identity.
-    is_about_connection: bool,
+    is_connection_policy: bool,
     /// The waypoint whose policy has admitted the request. In Istio, that is the caller which the workload sees.
-    waypoint: Option<&'a Names<'a>>,
+    waypoint: Option<&'a CallerNames<'a>>,
     /// The path; in canonical form with repeated slashes kept, if any rule compares paths.
     path: Option<&'a str>,
 }
 
-impl Request<'_> {
+impl AuthzRequest<'_> {
     fn for_policy(self, policy: &NamespacedName) -> Self {
-        Self { is_about_connection: policy.name.starts_with(MTLS), ..self }
+        Self { is_connection_policy: policy.name.starts_with(MTLS), ..self }
     }
 
     /// Returns the policy because of which the request is logged. As in Istio (`authz/builder/builder.go`), dry runs are
     /// evaluated apart from the policies that are enforced.
     fn audit_policy(&self, policies: &[AppliedPolicy<'_>]) -> Option<Audited> {
-        let matching =
-            |action| policies.iter().find(|policy| policy.says.action == action && self.matches(policy.says));
-        let dry_run = matching(Action::DryDeny).or_else(|| self.missed_allow(policies, &Action::DryAllow));
-        let policy = dry_run.or_else(|| matching(Action::Audit))?;
+        let matching = |action| {
+            policies.iter().find(|policy| policy.access_rules.action == action && self.matches(policy.access_rules))
+        };
+        let dry_run =
+            matching(AuthzAction::DryDeny).or_else(|| self.unmatched_allow_policy(policies, &AuthzAction::DryAllow));
+        let policy = dry_run.or_else(|| matching(AuthzAction::Audit))?;
         Some(Audited { policy: policy.name.clone(), would_deny: dry_run.is_some() })
     }
 
     /// Checks the waypoint's policies with this `action`, then the workload's. Returns the first policy of the first of
     /// these groups in which no policy matches; `None` if the request passes both.
-    fn missed_allow<'p>(&self, policies: &'p [AppliedPolicy<'p>], action: &Action) -> Option<&'p AppliedPolicy<'p>> {
+    fn unmatched_allow_policy<'p>(
+        &self,
+        policies: &'p [AppliedPolicy<'p>],
+        action: &AuthzAction,
+    ) -> Option<&'p AppliedPolicy<'p>> {
         let layer = |of_waypoint: bool| {
             policies
                 .iter()
-                .filter(move |policy| policy.says.action == *action && policy.waypoint.is_some() == of_waypoint)
+                .filter(move |policy| policy.access_rules.action == *action && policy.waypoint.is_some() == of_waypoint)
         };
-        let waypoint = layer(true).find(|policy| self.matches(policy.says)).and_then(|policy| policy.waypoint.as_ref());
-        let waypoint = waypoint.and_then(|id| Names::of(Identity::Workload(id)));
-        let passed = Request { waypoint: waypoint.as_ref(), ..*self };
+        let waypoint =
+            layer(true).find(|policy| self.matches(policy.access_rules)).and_then(|policy| policy.waypoint.as_ref());
+        let waypoint = waypoint.and_then(|id| CallerNames::of(CallerIdentity::Workload(id)));
+        let passed = AuthzRequest { waypoint: waypoint.as_ref(), ..*self };
         let at_waypoint = layer(true).next().filter(|_| waypoint.is_none());
-        at_waypoint.or_else(|| layer(false).next().filter(|_| !layer(false).any(|policy| passed.matches(policy.says))))
+        at_waypoint
+            .or_else(|| layer(false).next().filter(|_| !layer(false).any(|policy| passed.matches(policy.access_rules))))
     }
 
     /// Whether any rule matches. An ambiguous case counts as a match, except in an `ALLOW` policy.
@@ -249,9 +260,9 @@ impl Request<'_> {
         says.rules.iter().any(|rule| self.matches_rule(rule, denies))
     }
 
-    fn matches_rule(&self, Rule { from, to, when }: &Rule, denies: bool) -> bool {
-        let is_vouched = |source| denies || self.is_vouched(source, when);
-        let is_from = |source| self.is_from(source, denies) && is_vouched(Some(source));
+    fn matches_rule(&self, AuthzRule { from, to, when }: &AuthzRule, denies: bool) -> bool {
+        let is_vouched = |source| denies || self.may_allow_cluster(source, when);
+        let is_from = |source| self.matches_source(source, denies) && is_vouched(Some(source));
         (if from.is_empty() { is_vouched(None) } else { from.iter().any(is_from) })
             && (to.is_empty() || to.iter().any(|operation| self.is_for(operation, denies)))
             && when.iter().all(|condition| self.matches_condition(condition, denies))
@@ -259,34 +270,36 @@ impl Request<'_> {
 
     /// Whether a rule may allow callers from this cluster: the cluster is trusted, the rule names it explicitly, or the
     /// rule has no identity conditions.
-    fn is_vouched(&self, from: Option<&Source>, when: &[Condition]) -> bool {
+    fn may_allow_cluster(&self, from: Option<&AuthzSource>, when: &[AuthzCondition]) -> bool {
         let trust = self.access.caller.trust;
         let Some(names) = self.names.filter(|_| trust != ClusterTrust::Trusted) else { return true };
         let further =
-            when.iter().filter_map(|one| if let Condition::Source(source) = one { Some(source) } else { None });
-        let mut sources = from.into_iter().chain(further).filter(|source| source.is_about_identity()).peekable();
+            when.iter().filter_map(|one| if let AuthzCondition::Source(source) = one { Some(source) } else { None });
+        let mut sources = from.into_iter().chain(further).filter(|source| source.has_identity_condition()).peekable();
         sources.peek().is_none()
             || sources.any(|source| {
                 names.is_cluster_named(&source.principals.any_of, &source.clusters.any_of, trust)
-                    || self.waypoint.is_some_and(|waypoint| waypoint.is_spelt_out(source))
+                    || self.waypoint.is_some_and(|waypoint| waypoint.is_named_explicitly(source))
             })
     }
 
-    fn is_from(&self, source: &Source, denies: bool) -> bool {
-        let Source { principals, namespaces, clusters, addresses, client_addresses, token_principals } = source;
+    fn matches_source(&self, source: &AuthzSource, denies: bool) -> bool {
+        let AuthzSource { principals, namespaces, clusters, addresses, client_addresses, token_principals } = source;
         let trust = self.access.caller.trust;
         let has_identity = match self.names {
-            Some(names) if self.is_about_connection => names.matches_certificate(source),
-            Some(names) if denies && trust != ClusterTrust::Trusted && names.lacks_exemption(source, trust) => true,
+            Some(names) if self.is_connection_policy => names.matches_certificate(source),
+            Some(names) if denies && trust != ClusterTrust::Trusted && names.is_denied_as_untrusted(source, trust) => {
+                true
+            }
             Some(names) => names.matches(source, denies),
             None => [principals, namespaces, clusters].into_iter().all(|wanted| matches_unknown(wanted, denies)),
         };
         let has_client = match self.access.caller.client {
-            Client::At(address) => is_in(client_addresses, Some(address), denies),
-            Client::Hidden => matches_unknown(client_addresses, denies),
-            Client::Unverified => denies || client_addresses.is_any(),
+            ClientAddress::At(address) => is_in(client_addresses, Some(address), denies),
+            ClientAddress::Hidden => matches_unknown(client_addresses, denies),
+            ClientAddress::Unverified => denies || client_addresses.is_any(),
         };
-        (has_identity || self.waypoint.is_some_and(|waypoint| waypoint.is_spelt_out(source)))
+        (has_identity || self.waypoint.is_some_and(|waypoint| waypoint.is_named_explicitly(source)))
             && has_client
             && is_in(addresses, self.access.caller.address, denies)
             && self.has_token(token_principals, denies)
@@ -296,7 +309,7 @@ impl Request<'_> {
         let Caller { identity, trust, region, .. } = self.access.caller;
         let is_there = is_known(wanted, region, denies);
         match identity {
-            Identity::Workload(_) if trust == ClusterTrust::Trusted => is_there,
+            CallerIdentity::Workload(_) if trust == ClusterTrust::Trusted => is_there,
             // A gateway's client may be in any region, and a region condition cannot allow an untrusted cluster.
             _ => matches_unknown(wanted, denies) || (denies && is_there),
         }
@@ -304,12 +317,12 @@ impl Request<'_> {
 
     fn has_token(&self, wanted: &ValueMatch<Pattern>, denies: bool) -> bool {
         match self.access.http {
-            Some(http) => has_claim(wanted, http.token().and_then(Token::principal).into_iter()),
+            Some(http) => has_claim(wanted, http.token().and_then(VerifiedJwt::principal).into_iter()),
             None => denies || wanted.is_any(),
         }
     }
 
-    fn is_for(&self, Operation { services, ports, methods, paths, hosts }: &Operation, denies: bool) -> bool {
+    fn is_for(&self, AuthzOperation { services, ports, methods, paths, hosts }: &AuthzOperation, denies: bool) -> bool {
         let access = self.access;
         let of_http = match access.http {
             Some(http) => {
@@ -323,19 +336,19 @@ impl Request<'_> {
         of_http && ports.matches(|port| *port == access.port) && is_service(services, access.services, denies)
     }
 
-    fn matches_condition(&self, condition: &Condition, denies: bool) -> bool {
+    fn matches_condition(&self, condition: &AuthzCondition, denies: bool) -> bool {
         let (property, wanted) = match condition {
-            Condition::Source(source) => return self.is_from(source, denies),
-            Condition::Operation(operation) => return self.is_for(operation, denies),
-            Condition::Destination(wanted) => return is_in(wanted, self.access.destination, denies),
-            Condition::Text(property, wanted) => (property, wanted),
+            AuthzCondition::Source(source) => return self.matches_source(source, denies),
+            AuthzCondition::Operation(operation) => return self.is_for(operation, denies),
+            AuthzCondition::Destination(wanted) => return is_in(wanted, self.access.destination, denies),
+            AuthzCondition::Text(property, wanted) => (property, wanted),
         };
         match (property, self.access.http) {
-            (Property::ServerName, _) => is_known(wanted, self.access.server_name, denies),
-            (Property::Region, _) => self.is_from_region(wanted, denies),
-            (Property::Header(_) | Property::Claim(_), None) => denies || wanted.is_any(),
-            (Property::Header(name), Some(http)) => is_header(wanted, &http.header(name), denies),
-            (Property::Claim(claim), Some(http)) => {
+            (AuthzAttribute::ServerName, _) => is_known(wanted, self.access.server_name, denies),
+            (AuthzAttribute::Region, _) => self.is_from_region(wanted, denies),
+            (AuthzAttribute::Header(_) | AuthzAttribute::Claim(_), None) => denies || wanted.is_any(),
+            (AuthzAttribute::Header(name), Some(http)) => is_header(wanted, &http.header(name), denies),
+            (AuthzAttribute::Claim(claim), Some(http)) => {
                 let texts = http.token().map(|token| token.texts(claim)).unwrap_or_default();
                 match claim.as_slice() {
                     [name] if LISTS_WITH_SPACES.contains(&name.as_str()) => {

@@ -8,7 +8,7 @@ use std::time::Duration;
 use super::*;
 use crate::name::NamespacedName;
 use crate::name::spiffe::SpiffeId;
-use crate::rules::authentication::{Claim, Token};
+use crate::rules::authentication::{JwtClaim, VerifiedJwt};
 use crate::rules::http::authorizer::CheckProtocol;
 
 const REVIEWS: &str = "spiffe://us-east.acme.mesh/ns/shop/sa/reviews";
@@ -32,32 +32,32 @@ fn methods(texts: &[&str]) -> Vec<Pattern> {
     texts.iter().map(|text| Pattern::of_methods(text).expect("a method")).collect()
 }
 
-fn from(source: Source) -> Rule {
-    Rule { from: vec![source], ..Rule::default() }
+fn from(source: AuthzSource) -> AuthzRule {
+    AuthzRule { from: vec![source], ..AuthzRule::default() }
 }
 
-fn to(operation: Operation) -> Rule {
-    Rule { to: vec![operation], ..Rule::default() }
+fn to(operation: AuthzOperation) -> AuthzRule {
+    AuthzRule { to: vec![operation], ..AuthzRule::default() }
 }
 
-fn from_principals(texts: &[&str]) -> Rule {
-    from(Source { principals: ValueMatch::any_of(principals(texts)), ..Source::default() })
+fn from_principals(texts: &[&str]) -> AuthzRule {
+    from(AuthzSource { principals: ValueMatch::any_of(principals(texts)), ..AuthzSource::default() })
 }
 
-fn to_paths(texts: &[&str]) -> Rule {
-    to(Operation { paths: ValueMatch::any_of(paths(texts)), ..Operation::default() })
+fn to_paths(texts: &[&str]) -> AuthzRule {
+    to(AuthzOperation { paths: ValueMatch::any_of(paths(texts)), ..AuthzOperation::default() })
 }
 
-fn allow(rules: Vec<Rule>) -> AccessRules {
-    AccessRules { action: Action::Allow, rules }
+fn allow(rules: Vec<AuthzRule>) -> AccessRules {
+    AccessRules { action: AuthzAction::Allow, rules }
 }
 
-fn deny(rules: Vec<Rule>) -> AccessRules {
-    AccessRules { action: Action::Deny, rules }
+fn deny(rules: Vec<AuthzRule>) -> AccessRules {
+    AccessRules { action: AuthzAction::Deny, rules }
 }
 
-fn of_workload<'a>(name: &'a NamespacedName, says: &'a AccessRules) -> AppliedPolicy<'a> {
-    AppliedPolicy { name, says, waypoint: None }
+fn workload_policy<'a>(name: &'a NamespacedName, access_rules: &'a AccessRules) -> AppliedPolicy<'a> {
+    AppliedPolicy { name, access_rules, waypoint: None }
 }
 
 /// A caller's identity and, for HTTP, the method and path.
@@ -71,7 +71,7 @@ struct Http<'a> {
     path: &'a str,
     host: Option<(&'a str, u16)>,
     headers: &'a [(&'a str, &'a str)],
-    token: Option<Token>,
+    token: Option<VerifiedJwt>,
 }
 
 impl HttpRequest for Http<'_> {
@@ -91,7 +91,7 @@ impl HttpRequest for Http<'_> {
         self.headers.iter().filter(|(known, _)| *known == name).map(|(_, value)| Cow::Borrowed(*value)).collect()
     }
 
-    fn token(&self) -> Option<&Token> {
+    fn token(&self) -> Option<&VerifiedJwt> {
         self.token.as_ref()
     }
 }
@@ -106,7 +106,7 @@ impl Ask<'_> {
         Ask(Some(PAGE), Some(("GET", path)))
     }
 
-    fn of(self, policies: &[AccessRules]) -> Result<Permitted, Denial> {
+    fn of(self, policies: &[AccessRules]) -> Result<Permitted, AuthzDenial> {
         let name = |number| NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("p{number}") };
         let names: Vec<NamespacedName> = (0..policies.len()).map(name).collect();
         let peer = self.0.map(|peer| peer.parse::<SpiffeId>().expect("an identity"));
@@ -114,12 +114,12 @@ impl Ask<'_> {
         let http = self.1.map(|(method, path)| Http { method, path, ..Http::default() });
         let http = http.as_ref().map(|http| http as &dyn HttpRequest);
         let identity = match &peer {
-            None => Identity::Anonymous,
-            Some(id) if id.is_gateway() => Identity::Gateway(id),
-            Some(id) => Identity::Workload(id),
+            None => CallerIdentity::Anonymous,
+            Some(id) if id.is_gateway() => CallerIdentity::Gateway(id),
+            Some(id) => CallerIdentity::Workload(id),
         };
         let asking = AccessRequest { caller: Caller { identity, ..Caller::default() }, http, ..unknown(&services) };
-        evaluate_policies(names.iter().zip(policies).map(|(name, says)| of_workload(name, says)), &asking)
+        evaluate_policies(names.iter().zip(policies).map(|(name, says)| workload_policy(name, says)), &asking)
     }
 
     fn may(self, policies: &[AccessRules]) -> bool {
@@ -132,33 +132,39 @@ fn a_denial_comes_before_a_permission_and_a_permission_excludes_the_rest() {
     let page = allow(vec![from_principals(&[PAGE])]);
     assert!(Ask::get("/").may(&[]), "no policy is about it");
     assert!(Ask::get("/").may(std::slice::from_ref(&page)));
-    assert_eq!(Ask(Some(REVIEWS), Some(("GET", "/"))).of(std::slice::from_ref(&page)), Err(Denial::NotAllowed));
+    assert_eq!(Ask(Some(REVIEWS), Some(("GET", "/"))).of(std::slice::from_ref(&page)), Err(AuthzDenial::NotAllowed));
     let both = [page.clone(), deny(vec![from_principals(&["spiffe://us-west.acme.mesh/*"])])];
-    assert!(matches!(Ask::get("/").of(&both), Err(Denial::Denied(name)) if name.name == "p1"));
+    assert!(matches!(Ask::get("/").of(&both), Err(AuthzDenial::Denied(name)) if name.name == "p1"));
     assert!(Ask::get("/").may(&[page.clone(), allow(vec![])]), "one that allows it is enough");
     assert!(!Ask::get("/").may(&[allow(vec![])]), "nothing is allowed");
     assert!(Ask::get("/").may(&[deny(vec![])]), "nothing is denied");
-    assert!(!Ask::get("/").may(&[deny(vec![Rule::default()])]), "everything is denied");
-    assert!(Ask::get("/").may(&[allow(vec![Rule::default()])]));
+    assert!(!Ask::get("/").may(&[deny(vec![AuthzRule::default()])]), "everything is denied");
+    assert!(Ask::get("/").may(&[allow(vec![AuthzRule::default()])]));
 }
 
 #[test]
-fn all_of_a_source_and_of_an_operation_has_to_hold() {
-    let source = Source { namespaces: ValueMatch::any_of(labels(&["sh*"])), ..Source::default() };
-    let west = Source { clusters: ValueMatch::any_of(labels(&["us-west"])), ..source.clone() };
-    let ask = |source: &Source| Ask::get("/").may(&[allow(vec![from(source.clone())])]);
+fn source_or_operation_matches_only_if_all_its_fields_match() {
+    let source = AuthzSource { namespaces: ValueMatch::any_of(labels(&["sh*"])), ..AuthzSource::default() };
+    let west = AuthzSource { clusters: ValueMatch::any_of(labels(&["us-west"])), ..source.clone() };
+    let ask = |source: &AuthzSource| Ask::get("/").may(&[allow(vec![from(source.clone())])]);
     assert!(ask(&source) && ask(&west));
-    assert!(!ask(&Source { clusters: ValueMatch::none_of(labels(&["us-west"])), ..source }));
-    let get = Operation { methods: ValueMatch::any_of(methods(&["GET"])), ..Operation::default() };
-    let on = |operation: &Operation| Ask::get("/").may(&[allow(vec![to(operation.clone())])]);
+    assert!(!ask(&AuthzSource { clusters: ValueMatch::none_of(labels(&["us-west"])), ..source }));
+    let get = AuthzOperation { methods: ValueMatch::any_of(methods(&["GET"])), ..AuthzOperation::default() };
+    let on = |operation: &AuthzOperation| Ask::get("/").may(&[allow(vec![to(operation.clone())])]);
     assert!(on(&get));
-    assert!(!on(&Operation { ports: ValueMatch::any_of([PORT + 1]), ..get.clone() }));
-    assert!(!on(&Operation { services: ValueMatch::any_of(["shop/ratings".parse().expect("valid")]), ..get.clone() }));
-    assert!(on(&Operation { services: ValueMatch::any_of(["shop/reviews".parse().expect("valid")]), ..get.clone() }));
-    assert!(!on(&Operation { methods: ValueMatch::none_of(methods(&["GET"])), ..Operation::default() }));
-    let one_of_two = Rule {
-        from: vec![west, Source { clusters: ValueMatch::any_of(labels(&["x"])), ..Source::default() }],
-        ..Rule::default()
+    assert!(!on(&AuthzOperation { ports: ValueMatch::any_of([PORT + 1]), ..get.clone() }));
+    assert!(!on(&AuthzOperation {
+        services: ValueMatch::any_of(["shop/ratings".parse().expect("valid")]),
+        ..get.clone()
+    }));
+    assert!(on(&AuthzOperation {
+        services: ValueMatch::any_of(["shop/reviews".parse().expect("valid")]),
+        ..get.clone()
+    }));
+    assert!(!on(&AuthzOperation { methods: ValueMatch::none_of(methods(&["GET"])), ..AuthzOperation::default() }));
+    let one_of_two = AuthzRule {
+        from: vec![west, AuthzSource { clusters: ValueMatch::any_of(labels(&["x"])), ..AuthzSource::default() }],
+        ..AuthzRule::default()
     };
     assert!(Ask::get("/").may(&[allow(vec![one_of_two])]));
 }
@@ -186,14 +192,18 @@ fn identities_are_compared_byte_for_byte() {
 #[test]
 fn a_caller_without_an_identity_matches_no_principal() {
     let stranger = Ask(None, Some(("GET", "/")));
-    let not = |texts| from(Source { principals: ValueMatch::none_of(principals(texts)), ..Source::default() });
+    let not =
+        |texts| from(AuthzSource { principals: ValueMatch::none_of(principals(texts)), ..AuthzSource::default() });
     assert!(!stranger.may(&[allow(vec![from_principals(&["*"])])]));
     assert!(!stranger.may(&[allow(vec![not(&[PAGE])])]), "nobody knows that it is not");
     assert!(stranger.may(&[deny(vec![from_principals(&[PAGE])])]), "it is not known to be that one");
     assert!(!stranger.may(&[deny(vec![not(&["*"])])]), "only who shows an identity");
-    assert!(stranger.may(&[allow(vec![to(Operation { ports: ValueMatch::any_of([PORT]), ..Operation::default() })])]));
+    assert!(
+        stranger
+            .may(&[allow(vec![to(AuthzOperation { ports: ValueMatch::any_of([PORT]), ..AuthzOperation::default() })])])
+    );
     // A gateway has no namespace.
-    let shop = from(Source { namespaces: ValueMatch::any_of(labels(&["*"])), ..Source::default() });
+    let shop = from(AuthzSource { namespaces: ValueMatch::any_of(labels(&["*"])), ..AuthzSource::default() });
     assert!(!Ask(Some(GATEWAY), None).may(&[allow(vec![shop.clone()])]));
     assert!(Ask(Some(GATEWAY), None).may(&[deny(vec![shop])]));
 }
@@ -201,7 +211,9 @@ fn a_caller_without_an_identity_matches_no_principal() {
 #[test]
 fn a_gateways_identity_counts_only_if_a_rule_names_it() {
     let may = |caller, rules: AccessRules| Ask(Some(caller), None).may(&[rules]);
-    let not = |texts: &[&str]| from(Source { principals: ValueMatch::none_of(principals(texts)), ..Source::default() });
+    let not = |texts: &[&str]| {
+        from(AuthzSource { principals: ValueMatch::none_of(principals(texts)), ..AuthzSource::default() })
+    };
     for (texts, of_workload, of_gateway) in [
         (&["*"][..], true, false),
         (&["spiffe://us-east.acme.mesh/*", PAGE], true, false),
@@ -214,7 +226,7 @@ fn a_gateways_identity_counts_only_if_a_rule_names_it() {
         assert_eq!((may(PAGE, rules.clone()), may(GATEWAY, rules)), (of_workload, of_gateway), "{texts:?}");
     }
     assert!(!may(GATEWAY, allow(vec![not(&[PAGE])])), "anybody may be behind it");
-    let of_cluster = from(Source { clusters: ValueMatch::any_of(labels(&["us-east"])), ..Source::default() });
+    let of_cluster = from(AuthzSource { clusters: ValueMatch::any_of(labels(&["us-east"])), ..AuthzSource::default() });
     assert!(may(REVIEWS, allow(vec![of_cluster.clone()])) && !may(GATEWAY, allow(vec![of_cluster])));
     assert!(!may(GATEWAY, deny(vec![from_principals(&["*"])])), "a denial is for its identity too");
     assert!(!may(GATEWAY, deny(vec![not(&["*"])])), "and for those without one");
@@ -226,11 +238,11 @@ fn a_gateways_identity_counts_only_if_a_rule_names_it() {
 #[test]
 fn http_conditions_match_tcp_in_deny_but_not_in_allow() {
     let bytes = Ask(Some(PAGE), None);
-    let get = to(Operation { methods: ValueMatch::any_of(methods(&["GET"])), ..Operation::default() });
+    let get = to(AuthzOperation { methods: ValueMatch::any_of(methods(&["GET"])), ..AuthzOperation::default() });
     for rule in [get, to_paths(&["/admin"])] {
         assert!(!bytes.may(&[allow(vec![rule.clone()])]));
         assert!(!bytes.may(&[deny(vec![rule.clone()])]));
-        let from_reviews = Rule { from: from_principals(&[REVIEWS]).from, ..rule };
+        let from_reviews = AuthzRule { from: from_principals(&[REVIEWS]).from, ..rule };
         assert!(bytes.may(&[deny(vec![from_reviews])]), "the rest does not match");
     }
     let either = [allow(vec![to_paths(&["/a"]), from_principals(&[PAGE])])];
@@ -239,12 +251,14 @@ fn http_conditions_match_tcp_in_deny_but_not_in_allow() {
 
 #[test]
 fn a_service_that_is_not_known_may_be_any() {
-    let operation =
-        Operation { services: ValueMatch::any_of(["shop/reviews".parse().expect("valid")]), ..Operation::default() };
+    let operation = AuthzOperation {
+        services: ValueMatch::any_of(["shop/reviews".parse().expect("valid")]),
+        ..AuthzOperation::default()
+    };
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "p".to_owned() };
     let may = |says: &Arc<AccessRules>, services: &[&str]| {
         let services: Vec<ServiceName> = services.iter().map(|name| name.parse().expect("valid")).collect();
-        evaluate_policies([of_workload(&name, says)], &unknown(&services)).is_ok()
+        evaluate_policies([workload_policy(&name, says)], &unknown(&services)).is_ok()
     };
     let (allow, deny) = (Arc::new(allow(vec![to(operation.clone())])), Arc::new(deny(vec![to(operation)])));
     for (services, allowed, denied) in [
@@ -285,12 +299,15 @@ fn a_denied_path_is_denied_however_it_is_written() {
     ] {
         assert!(!Ask::get(path).may(&rules), "{path}");
     }
-    assert_eq!(Ask::get("/public/..;/admin").of(&rules), Err(Denial::Path(crate::rules::path::PathError::Ambiguous)));
+    assert_eq!(
+        Ask::get("/public/..;/admin").of(&rules),
+        Err(AuthzDenial::Path(crate::rules::path::PathError::Ambiguous))
+    );
     assert!(Ask::get("/Admin").may(&rules) && Ask::get("/administrator").may(&rules));
 }
 
 #[test]
-fn an_allowed_path_matches_in_every_normalization_and_is_forwarded_as_evaluated() {
+fn allowed_path_must_match_all_normalizations_and_is_forwarded_normalized() {
     let rules = [allow(vec![to_paths(&["/public/*", "/a%40b", "/v;1/*"])])];
     let passed_on = Ask::get("/x/..//public/%61;v=1").of(&rules).map(Permitted::into_path);
     assert_eq!(passed_on, Ok(Some("/public/a;v=1".to_owned())));
@@ -304,7 +321,7 @@ fn an_allowed_path_matches_in_every_normalization_and_is_forwarded_as_evaluated(
 }
 
 #[test]
-fn a_denial_matches_every_spelling() {
+fn deny_rule_matches_every_encoding_of_its_path() {
     let denied = |pattern, path| !Ask::get(path).may(&[deny(vec![to_paths(&[pattern])])]);
     for (pattern, path) in [
         ("/users/root%40corp", "/users/root@corp"),
@@ -317,19 +334,23 @@ fn a_denial_matches_every_spelling() {
     }
     assert!(denied("/admin;v=1*", "/admin") && denied("/admin;v=1*", "/admin/x") && denied("*;v=1", "/a;v=1"));
     assert!(!denied("/admin;v=1*", "/administrator") && !denied("*;v=1", "/other") && !denied("/;x*", "/other"));
-    let no_post =
-        [deny(vec![to(Operation { methods: ValueMatch::any_of(methods(&["POST"])), ..Operation::default() })])];
+    let no_post = [deny(vec![to(AuthzOperation {
+        methods: ValueMatch::any_of(methods(&["POST"])),
+        ..AuthzOperation::default()
+    })])];
     for method in ["POST", "post", "Post"] {
         assert!(!Ask(Some(PAGE), Some((method, "/"))).may(&no_post), "{method}");
     }
-    let only_get =
-        [allow(vec![to(Operation { methods: ValueMatch::any_of(methods(&["GET"])), ..Operation::default() })])];
+    let only_get = [allow(vec![to(AuthzOperation {
+        methods: ValueMatch::any_of(methods(&["GET"])),
+        ..AuthzOperation::default()
+    })])];
     assert!(!Ask(Some(PAGE), Some(("get", "/"))).may(&only_get));
 }
 
 #[test]
 fn an_exclusion_is_read_against_the_caller_too() {
-    let not = |texts| to(Operation { paths: ValueMatch::none_of(paths(texts)), ..Operation::default() });
+    let not = |texts| to(AuthzOperation { paths: ValueMatch::none_of(paths(texts)), ..AuthzOperation::default() });
     let only_public = [deny(vec![not(&["/public/*"])])];
     assert!(Ask::get("/public/a").may(&only_public) && !Ask::get("/admin").may(&only_public));
     assert!(!Ask::get("/public%2Fa").may(&only_public), "for some readers it is not below");
@@ -340,23 +361,23 @@ fn an_exclusion_is_read_against_the_caller_too() {
 
 #[test]
 fn a_policy_has_a_size() {
-    let rule = Rule {
-        from: vec![Source::default()],
-        to: vec![Operation { ports: ValueMatch::any_of([1, 2]), ..Operation::default() }],
+    let rule = AuthzRule {
+        from: vec![AuthzSource::default()],
+        to: vec![AuthzOperation { ports: ValueMatch::any_of([1, 2]), ..AuthzOperation::default() }],
         when: Vec::new(),
     };
     assert_eq!(allow(vec![rule.clone(); SIZE_MAX / 5]).check_size(), Ok(()));
-    assert_eq!(allow(vec![rule; SIZE_MAX / 5 + 1]).check_size(), Err(TooLarge(4_100)));
+    assert_eq!(allow(vec![rule; SIZE_MAX / 5 + 1]).check_size(), Err(PolicyTooLarge(4_100)));
 }
 
 /// Returns whether the caller is admitted with the condition in an `ALLOW` policy, and in a `DENY` policy.
-fn outcomes(condition: &Condition, asking: &AccessRequest<'_>) -> (bool, bool) {
+fn outcomes(condition: &AuthzCondition, asking: &AccessRequest<'_>) -> (bool, bool) {
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "p".to_owned() };
     let may = |action| {
-        let rules = vec![Rule { when: vec![condition.clone()], ..Rule::default() }];
-        evaluate_policies([of_workload(&name, &AccessRules { action, rules })], asking).is_ok()
+        let rules = vec![AuthzRule { when: vec![condition.clone()], ..AuthzRule::default() }];
+        evaluate_policies([workload_policy(&name, &AccessRules { action, rules })], asking).is_ok()
     };
-    (may(Action::Allow), may(Action::Deny))
+    (may(AuthzAction::Allow), may(AuthzAction::Deny))
 }
 
 fn texts(any_of: &[&str], none_of: &[&str]) -> ValueMatch<Pattern> {
@@ -369,7 +390,7 @@ fn a_header_that_is_there_twice_admits_only_if_each_reading_does() {
     let check = |headers: &[(&str, &str)], wanted: ValueMatch<Pattern>| {
         let http = Http { method: "GET", path: "/", headers, ..Http::default() };
         outcomes(
-            &Condition::Text(Property::Header("x-role".to_owned()), wanted),
+            &AuthzCondition::Text(AuthzAttribute::Header("x-role".to_owned()), wanted),
             &AccessRequest { http: Some(&http), ..unknown(&[]) },
         )
     };
@@ -392,7 +413,7 @@ fn a_header_that_is_there_twice_admits_only_if_each_reading_does() {
     ] {
         assert_eq!(check(headers, texts(&[], &["admin"])), expected, "{headers:?}");
     }
-    let condition = Condition::Text(Property::Header("x-role".to_owned()), texts(&["admin"], &[]));
+    let condition = AuthzCondition::Text(AuthzAttribute::Header("x-role".to_owned()), texts(&["admin"], &[]));
     assert_eq!(outcomes(&condition, &unknown(&[])), (false, false), "bytes have no headers");
 }
 
@@ -401,7 +422,7 @@ fn hosts_are_compared_with_and_without_their_port() {
     let check = |pattern: &str, host: Option<(&str, u16)>| {
         let hosts = ValueMatch::any_of([Pattern::of_hosts(pattern).expect("valid")]);
         let http = Http { method: "GET", path: "/", host, ..Http::default() };
-        let condition = Condition::Operation(Operation { hosts, ..Operation::default() });
+        let condition = AuthzCondition::Operation(AuthzOperation { hosts, ..AuthzOperation::default() });
         outcomes(&condition, &AccessRequest { http: Some(&http), ..unknown(&[]) }).0
     };
     let host = Some(("a.example", 8080));
@@ -416,7 +437,7 @@ fn an_unknown_address_matches_no_listed_network() {
     let network: IpNet = "10.0.0.0/8".parse().expect("valid");
     let check = |addresses: ValueMatch<IpNet>, address: Option<&str>| {
         let address = address.map(|address| address.parse().expect("an address"));
-        let condition = Condition::Source(Source { addresses, ..Source::default() });
+        let condition = AuthzCondition::Source(AuthzSource { addresses, ..AuthzSource::default() });
         outcomes(&condition, &AccessRequest { caller: Caller { address, ..Caller::default() }, ..unknown(&[]) })
     };
     for (address, of, not) in [
@@ -434,11 +455,14 @@ fn an_unknown_address_matches_no_listed_network() {
 fn claims_are_compared_text_by_text() {
     let claims =
         r#"{"iss": "idp", "sub": "ann", "groups": ["dev", "ops"], "scope": "read write", "org": {"name": "shop"}}"#;
-    let token = Token::from(serde_json::from_str::<Claim>(claims).expect("claims"));
-    let check = |token: Option<&Token>, claim: &[&str], wanted| {
+    let token = VerifiedJwt::from(serde_json::from_str::<JwtClaim>(claims).expect("claims"));
+    let check = |token: Option<&VerifiedJwt>, claim: &[&str], wanted| {
         let http = Http { method: "GET", path: "/", token: token.cloned(), ..Http::default() };
         let claim = claim.iter().map(|name| (*name).to_owned()).collect();
-        outcomes(&Condition::Text(Property::Claim(claim), wanted), &AccessRequest { http: Some(&http), ..unknown(&[]) })
+        outcomes(
+            &AuthzCondition::Text(AuthzAttribute::Claim(claim), wanted),
+            &AccessRequest { http: Some(&http), ..unknown(&[]) },
+        )
     };
     for (claim, value) in
         [(&["groups"][..], "ops"), (&["scope"], "write"), (&["org", "name"], "sh*"), (&["iss"], "idp")]
@@ -449,9 +473,9 @@ fn claims_are_compared_text_by_text() {
         assert_eq!(check(None, claim, texts(&[value], &[])), (false, true), "{claim:?} without a token");
         assert_eq!(check(None, claim, texts(&[], &[value])), (true, false), "{claim:?} without a token");
     }
-    let principal = |token: Option<&Token>, wanted| {
+    let principal = |token: Option<&VerifiedJwt>, wanted| {
         let http = Http { method: "GET", path: "/", token: token.cloned(), ..Http::default() };
-        let condition = Condition::Source(Source { token_principals: wanted, ..Source::default() });
+        let condition = AuthzCondition::Source(AuthzSource { token_principals: wanted, ..AuthzSource::default() });
         outcomes(&condition, &AccessRequest { http: Some(&http), ..unknown(&[]) })
     };
     assert_eq!(principal(Some(&token), texts(&["idp/ann"], &[])), (true, false));
@@ -470,7 +494,7 @@ fn a_service_is_asked_once_unless_another_policy_denies() {
         status_on_error: 403,
         body: None,
     });
-    let custom = |rules| AccessRules { action: Action::Custom(authorizer.clone()), rules };
+    let custom = |rules| AccessRules { action: AuthzAction::Custom(authorizer.clone()), rules };
     let admin = || vec![to_paths(&["/admin*"])];
     let both = [custom(admin()), custom(vec![from_principals(&[PAGE])])];
     let checks = |path, policies: &[AccessRules]| Ask::get(path).of(policies).map(|permitted| permitted.checks().len());

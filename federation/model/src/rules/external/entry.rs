@@ -89,7 +89,7 @@ pub struct ExternalPort {
 
 /// A server of an external host.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(from = "Stored")]
+#[serde(from = "StoredEndpoint")]
 pub struct ExternalEndpoint {
     /// Its address, or a name that DNS resolves.
     pub address: String,
@@ -114,16 +114,16 @@ impl From<String> for ExternalEndpoint {
 /// An endpoint in a saved catalog. Earlier releases saved only its address.
 #[derive(Deserialize)]
 #[serde(untagged)]
-enum Stored {
+enum StoredEndpoint {
     Address(String),
     Whole { address: String, ports: Vec<(u16, u16)> },
 }
 
-impl From<Stored> for ExternalEndpoint {
-    fn from(stored: Stored) -> Self {
+impl From<StoredEndpoint> for ExternalEndpoint {
+    fn from(stored: StoredEndpoint) -> Self {
         match stored {
-            Stored::Address(address) => address.into(),
-            Stored::Whole { address, ports } => Self { address, ports },
+            StoredEndpoint::Address(address) => address.into(),
+            StoredEndpoint::Whole { address, ports } => Self { address, ports },
         }
     }
 }

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use serde::{Deserialize, Serialize};
 
-use super::Field;
+use super::HeaderField;
 use crate::name::ServiceName;
 use crate::rules::pattern::Pattern;
 
@@ -64,7 +64,7 @@ pub struct HttpCheck {
     /// Additional request headers sent to the authorizer. `Host` and `Authorization` are always sent.
     pub from_request: Vec<Pattern>,
     /// Headers added to the check request.
-    pub added: Vec<Field>,
+    pub added: Vec<HeaderField>,
     /// Headers of the authorizer's response that are passed to the application.
     pub to_application: Vec<Pattern>,
     /// Headers of the authorizer's response that the client gets with a denial. Empty means all.

@@ -12,7 +12,7 @@ pub const CALLED_PORT: u16 = 0;
 
 /// A service that requests are forwarded to.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Backend {
+pub struct RouteBackend {
     /// The service's name.
     pub service: ServiceName,
     /// The external host that gets the requests instead: a name, or a wildcard for the host that was called. `service`
@@ -39,7 +39,7 @@ pub struct BackendHeaders {
     pub response: HeaderChange,
 }
 
-impl Backend {
+impl RouteBackend {
     /// Creates a backend without a subset or header changes.
     #[must_use]
     pub fn new(service: ServiceName, port: u16, weight: u32) -> Self {

@@ -6,13 +6,13 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{HttpRoute, Match, Rule};
+use super::{HttpRoute, Match, RouteRule};
 use crate::name::Label;
 use crate::name::spiffe::WorkloadName;
 
 /// Workloads with a sidecar, as Istio's `sourceNamespace` and `sourceLabels` select them.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
-pub struct Callers {
+pub struct CallerSelector {
     /// Their namespace; `None` for any.
     pub namespace: Option<Label>,
     /// Labels that their pods have.
@@ -21,7 +21,7 @@ pub struct Callers {
     pub addresses: BTreeSet<IpAddr>,
 }
 
-impl Callers {
+impl CallerSelector {
     /// Whether the workload at this address is selected.
     #[must_use]
     pub fn matches(&self, workload: Option<&WorkloadName>, address: Option<IpAddr>) -> bool {
@@ -33,14 +33,15 @@ impl Callers {
 
 /// Maps every match of the rules through `change`. Drops matches for which it returns `None`, and rules that are left
 /// without matches.
-pub(super) fn with_matches(rules: &[Rule], change: impl Fn(&Match) -> Option<Match>) -> Arc<[Rule]> {
-    let changed =
-        rules.iter().map(|rule| Rule { matches: rule.matches.iter().filter_map(&change).collect(), ..rule.clone() });
+pub(super) fn with_matches(rules: &[RouteRule], change: impl Fn(&Match) -> Option<Match>) -> Arc<[RouteRule]> {
+    let changed = rules
+        .iter()
+        .map(|rule| RouteRule { matches: rule.matches.iter().filter_map(&change).collect(), ..rule.clone() });
     changed.filter(|rule| !rule.matches.is_empty()).collect()
 }
 
 /// Whether any match is restricted to selected callers.
-pub(super) fn select_callers(rules: &[Rule]) -> bool {
+pub(super) fn select_callers(rules: &[RouteRule]) -> bool {
     rules.iter().flat_map(|rule| &rule.matches).any(|one| one.callers.is_some())
 }
 
@@ -52,14 +53,14 @@ impl HttpRoute {
 
     /// Looks up the addresses of the workloads that its matches select by labels. `None` if there is nothing to look up.
     #[must_use]
-    pub fn with_callers(&self, look_up: impl Fn(&Callers) -> BTreeSet<IpAddr>) -> Option<Self> {
+    pub fn with_callers(&self, look_up: impl Fn(&CallerSelector) -> BTreeSet<IpAddr>) -> Option<Self> {
         if !self.selects_callers() {
             return None;
         }
         let found = |one: &Match| {
             let by_labels = one.callers.as_deref().filter(|callers| !callers.labels.is_empty());
             let Some(callers) = by_labels else { return Some(one.clone()) };
-            let callers = Callers { addresses: look_up(callers), ..callers.clone() };
+            let callers = CallerSelector { addresses: look_up(callers), ..callers.clone() };
             Some(Match { callers: Some(Arc::new(callers)), ..one.clone() })
         };
         let mut route = self.clone();

@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::rules::path::{after_characters, after_segments};
+use crate::rules::path::{after_segments, strip_canonical_prefix};
 use crate::rules::text::{Regex, Replacement};
 
 /// A condition on the canonical path ([`crate::rules::path`]).
@@ -90,7 +90,7 @@ impl PathRewrite {
                 if written.is_empty() { "/".to_owned() } else { written }
             }
             (Self::Prefix(replacement), PathMatch::Start(start) | PathMatch::StartInAnyCase(start)) => {
-                let rest = after_characters(start, written);
+                let rest = strip_canonical_prefix(start, written);
                 // Istio's users write `/` for `/old/` and for `/old` alike.
                 format!("{replacement}{}", if replacement.ends_with('/') { rest.trim_start_matches('/') } else { rest })
             }

@@ -14,10 +14,12 @@ use imbl::ordmap::DiffItem;
 use serde::{Deserialize, Serialize};
 
 use super::callers::{select_callers, with_matches};
-use super::table::{Entry, Request, compare_paths, first_match, has_part, rule_entries, sort_by_precedence};
+use super::table::{
+    RoutableRequest, RouteEntry, compare_paths, first_match, has_part, rule_entries, sort_by_precedence,
+};
 use super::{
-    Action, Condition, Field, HeaderChange, HostPattern, HttpRoute, Match, Matched, PARENTS_MAX, Parent, PathRewrite,
-    Rule,
+    HeaderChange, HeaderField, HostPattern, HttpRoute, Match, MatchedRule, NameValueMatch, PARENTS_MAX, Parent,
+    PathRewrite, RouteAction, RouteRule,
 };
 use crate::name::spiffe::WorkloadName;
 use crate::name::{Label, ServiceName};
@@ -35,13 +37,13 @@ pub const TEXT_PER_SERVICE_MAX: usize = 256 * 1024;
 /// The routes of one service, in order of precedence. Cheap to clone, and an empty table allocates nothing.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
 #[serde(from = "Vec<ServiceRoute>", into = "Vec<ServiceRoute>")]
-pub struct ServiceRoutes(Option<Arc<Table>>);
+pub struct ServiceRoutes(Option<Arc<ServiceRouteTable>>);
 
 #[derive(Debug)]
-struct Table {
+struct ServiceRouteTable {
     routes: Vec<ServiceRoute>,
     /// The matches of the request routes, in order of precedence.
-    entries: Vec<Entry<Arc<[u16]>>>,
+    entries: Vec<RouteEntry<Arc<[u16]>>>,
     form: u32,
     /// Whether any match is restricted to selected callers.
     selects_callers: bool,
@@ -53,7 +55,7 @@ pub struct ServiceRoute {
     /// The service ports that the route applies to, sorted; empty means all.
     pub ports: Arc<[u16]>,
     /// The rules.
-    pub rules: Arc<[Rule]>,
+    pub rules: Arc<[RouteRule]>,
     /// `None` for routes of requests. For routes of connections (TLSRoute, TCPRoute), the TLS server names; empty means any.
     pub server_names: Option<Arc<[HostPattern]>>,
     /// As in [`HttpRoute`].
@@ -86,7 +88,7 @@ impl ServiceRoute {
     MATCHES_PER_SERVICE_MAX,
     TEXT_PER_SERVICE_MAX
 )]
-pub struct TooLarge;
+pub struct RoutesTooLarge;
 
 impl PartialEq for ServiceRoute {
     fn eq(&self, other: &Self) -> bool {
@@ -126,16 +128,16 @@ impl ServiceRoutes {
     ///
     /// # Errors
     /// When the routes exceed the size limits of one service.
-    pub fn new(routes: Vec<ServiceRoute>) -> Result<Self, TooLarge> {
+    pub fn new(routes: Vec<ServiceRoute>) -> Result<Self, RoutesTooLarge> {
         let mut size = Size::default();
-        if routes.iter().all(|route| size.try_add(route)) { Ok(Self::from_routes(routes)) } else { Err(TooLarge) }
+        if routes.iter().all(|route| size.try_add(route)) { Ok(Self::from_routes(routes)) } else { Err(RoutesTooLarge) }
     }
 
     /// Builds the table of a VirtualService for all ports of an external host.
     ///
     /// # Errors
     /// As for [`new`](Self::new).
-    pub fn for_external(route: &HttpRoute) -> Result<Self, TooLarge> {
+    pub fn for_external(route: &HttpRoute) -> Result<Self, RoutesTooLarge> {
         Self::new(service_routes(RouteKind::Virtual, route, None))
     }
 
@@ -151,7 +153,7 @@ impl ServiceRoutes {
             for_requests.flat_map(|route| rule_entries(&route.rules, route.in_order, &route.ports)).collect();
         sort_by_precedence(&mut all);
         let form = |route: &ServiceRoute| {
-            let rules = route.rules.iter().map(Rule::form).max().unwrap_or(0);
+            let rules = route.rules.iter().map(RouteRule::form).max().unwrap_or(0);
             match (route.in_order, route.server_names.is_some()) {
                 (true, _) => rules.max(3),
                 (false, true) => rules.max(2),
@@ -160,7 +162,7 @@ impl ServiceRoutes {
         };
         let form = routes.iter().map(form).max().unwrap_or(0);
         let selects_callers = routes.iter().any(|route| select_callers(&route.rules));
-        Self(Some(Arc::new(Table { routes, entries: all, form, selects_callers })))
+        Self(Some(Arc::new(ServiceRouteTable { routes, entries: all, form, selects_callers })))
     }
 
     /// Returns the routes for the calling workload at this address; `None` if they are the same for all callers.
@@ -211,7 +213,7 @@ impl ServiceRoutes {
 
     /// The rule for a connection with this TLS server name. The most specific name has precedence, then the first route.
     #[must_use]
-    pub fn find_connection(&self, port: u16, server_name: Option<&str>) -> Option<&Rule> {
+    pub fn find_connection(&self, port: u16, server_name: Option<&str>) -> Option<&RouteRule> {
         let taking =
             self.connection_routes(port).filter_map(|(route, _)| Some((route.match_server_name(server_name)?, route)));
         let (_, route) = taking.reduce(|best, other| if other.0 > best.0 { other } else { best })?;
@@ -233,7 +235,7 @@ fn is_among(port: u16, ports: &[u16]) -> bool {
 /// The routes of one port of a service, of which there is at least one.
 #[derive(Clone, Copy, Debug)]
 pub struct PortRoutes<'a> {
-    entries: &'a [Entry<Arc<[u16]>>],
+    entries: &'a [RouteEntry<Arc<[u16]>>],
     port: u16,
 }
 
@@ -246,8 +248,8 @@ impl<'a> PortRoutes<'a> {
 
     /// Returns the rule for a request; `None` if no rule matches.
     #[must_use]
-    pub fn match_request(&self, request: &impl Request) -> Option<Matched<'a>> {
-        first_match(self.entries, |ports| is_among(self.port, ports), request).map(Entry::to_matched)
+    pub fn match_request(&self, request: &impl RoutableRequest) -> Option<MatchedRule<'a>> {
+        first_match(self.entries, |ports| is_among(self.port, ports), request).map(RouteEntry::to_matched)
     }
 }
 
@@ -268,11 +270,12 @@ impl Size {
     }
 }
 
-fn text_of(rule: &Rule) -> usize {
+fn text_of(rule: &RouteRule) -> usize {
     let lengths = |all: &[String]| all.iter().map(String::len).sum::<usize>();
-    let fields = |all: &[Field]| all.iter().map(|one| one.name.len() + one.value.len()).sum::<usize>();
+    let fields = |all: &[HeaderField]| all.iter().map(|one| one.name.len() + one.value.len()).sum::<usize>();
     let change = |change: &HeaderChange| fields(&change.set) + fields(&change.add) + lengths(&change.remove);
-    let conditions = |all: &[Condition]| all.iter().map(|one| one.name.len() + one.value.text().len()).sum::<usize>();
+    let conditions =
+        |all: &[NameValueMatch]| all.iter().map(|one| one.name.len() + one.value.text().len()).sum::<usize>();
     let matched = |condition: &Match| {
         let named = [&condition.headers, &condition.query, &condition.without];
         condition.path.text().len() + named.into_iter().map(|all| conditions(all)).sum::<usize>()
@@ -290,9 +293,9 @@ fn text_of(rule: &Rule) -> usize {
             + one.external.as_deref().map_or(0, str::len)
     });
     let redirect = match &rule.action {
-        Action::Forward(_) => 0,
-        Action::Redirect(to) => to.host.as_ref().map_or(0, String::len) + rewrite(&to.path),
-        Action::Respond(response) => response.body.len(),
+        RouteAction::Forward(_) => 0,
+        RouteAction::Redirect(to) => to.host.as_ref().map_or(0, String::len) + rewrite(&to.path),
+        RouteAction::Respond(response) => response.body.len(),
     };
     let cors = rule.cors.as_ref().map_or(0, |cors| {
         let origins: usize = cors.origins.iter().map(|origin| origin.text().len()).sum();
@@ -329,14 +332,14 @@ pub fn changed_routes<'a>(
 
 /// All routes of a cluster, by parent service. Cheap to clone.
 #[derive(Clone, Debug, Default)]
-pub struct ByService(OrdMap<Place, ServiceRoute>);
+pub struct ByService(OrdMap<RouteSortKey, ServiceRoute>);
 
 /// A sort key: the service, then a route's namespace, creation time, name and part. `None` sorts before the service's
 /// first route.
-type Place = (ServiceName, Option<(Label, i64, RouteName, usize)>);
+type RouteSortKey = (ServiceName, Option<(Label, i64, RouteName, usize)>);
 
 /// The routes for a service, by client namespace. Namespaces without routes of their own are absent.
-pub type ByNamespace = BTreeMap<Label, ServiceRoutes>;
+pub type RoutesByNamespace = BTreeMap<Label, ServiceRoutes>;
 
 impl ByService {
     /// Indexes the routes of a catalog.
@@ -402,7 +405,7 @@ impl ByService {
     /// Returns the [`routes_for`](Self::routes_for) of each client namespace that has its own routes for the service, or that an
     /// `exportTo` names.
     #[must_use]
-    pub fn by_namespace(&self, service: &ServiceName, ports: &[ServicePort]) -> ByNamespace {
+    pub fn by_namespace(&self, service: &ServiceName, ports: &[ServicePort]) -> RoutesByNamespace {
         let mut namespaces = BTreeSet::new();
         for ((namespace, ..), route) in self.attachments_of(service) {
             namespaces.extend(Some(namespace).filter(|namespace| **namespace != service.namespace));

@@ -8,17 +8,17 @@ use imbl::OrdMap;
 
 use super::ConnectionRule;
 use super::callers::select_callers;
-use super::{CLAIMS, Condition, HostPattern, HttpRoute, Match, Parent, PathMatch, Rule, Scheme};
+use super::{CLAIMS, HostPattern, HttpRoute, Match, NameValueMatch, Parent, PathMatch, RouteRule, Scheme};
 use crate::name::NamespacedName;
 use crate::rules::RouteName;
 use crate::rules::text::TextMatch;
 
 /// Routes by host, in order of precedence for each host. Cheap to clone.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Routes(Arc<Hosts>);
+pub struct RouteTable(Arc<VirtualHosts>);
 
 #[derive(Debug, Default, PartialEq, Eq)]
-struct Hosts {
+struct VirtualHosts {
     exact: HashMap<String, Vec<Sectioned>>,
     below: HashMap<String, Vec<Sectioned>>,
     any: Vec<Sectioned>,
@@ -33,15 +33,15 @@ struct Hosts {
 /// A rule for connections, and the Gateway objects that accept its route.
 #[derive(Clone, Debug, PartialEq, Eq)]
 struct ForConnections {
-    rules: Arc<[Rule]>,
+    rules: Arc<[RouteRule]>,
     gateways: Arc<[NamespacedName]>,
 }
 
 /// A match, with the ingress listeners and Gateway objects that it applies to.
-type Sectioned = Entry<Section>;
+type Sectioned = RouteEntry<ListenerSection>;
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-struct Section {
+struct ListenerSection {
     schemes: Vec<Scheme>,
     gateways: Arc<[NamespacedName]>,
     health_path: Option<Arc<str>>,
@@ -49,17 +49,17 @@ struct Section {
 
 /// The rule that matched a request.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub struct Matched<'a> {
+pub struct MatchedRule<'a> {
     /// The rule.
-    pub rule: &'a Rule,
+    pub rule: &'a RouteRule,
     /// The path condition that matched.
     pub path: &'a PathMatch,
 }
 
 /// One match of one rule, and the part of the parent (ports or listeners) that it applies to.
 #[derive(Debug, PartialEq, Eq)]
-pub(super) struct Entry<P> {
-    rules: Arc<[Rule]>,
+pub(super) struct RouteEntry<P> {
+    rules: Arc<[RouteRule]>,
     rule: usize,
     matched: usize,
     /// Whether the entry keeps its position instead of being sorted by specificity.
@@ -103,7 +103,7 @@ impl Beginning {
 }
 
 /// The attributes of a request that rules can match.
-pub trait Request {
+pub trait RoutableRequest {
     /// The canonical path.
     fn path(&self) -> &str;
     /// The method.
@@ -121,7 +121,7 @@ pub trait Request {
 }
 
 /// A route, and the traffic that it gets from a listener.
-pub(crate) struct Attached<'a> {
+pub(crate) struct AttachedRoute<'a> {
     pub(crate) name: &'a RouteName,
     pub(crate) route: &'a HttpRoute,
     /// The schemes of its requests.
@@ -136,8 +136,11 @@ pub(crate) struct Attached<'a> {
     pub(crate) health_path: Option<&'a Arc<str>>,
 }
 
-impl Hosts {
-    fn add_connections(&mut self, Attached { name, route, has_names, has_streams, ports, .. }: &Attached<'_>) {
+impl VirtualHosts {
+    fn add_connections(
+        &mut self,
+        AttachedRoute { name, route, has_names, has_streams, ports, .. }: &AttachedRoute<'_>,
+    ) {
         let is_here = |one: &&ConnectionRule| {
             let has_port =
                 ports.is_empty() || one.ports.is_empty() || one.ports.iter().any(|port| ports.contains(port));
@@ -161,9 +164,10 @@ impl Hosts {
         }
     }
 
-    fn add_requests(&mut self, Attached { route, schemes, health_path, .. }: Attached<'_>) {
+    fn add_requests(&mut self, AttachedRoute { route, schemes, health_path, .. }: AttachedRoute<'_>) {
         self.health_paths.extend(health_path.cloned());
-        let section = Section { schemes, gateways: route.gateways.clone().into(), health_path: health_path.cloned() };
+        let section =
+            ListenerSection { schemes, gateways: route.gateways.clone().into(), health_path: health_path.cloned() };
         let rules = route.ingress_rules.as_ref().unwrap_or(&route.rules);
         // The rules after a catch-all get no requests. Moving the catch-all would change that.
         let reachable = || {
@@ -186,7 +190,7 @@ impl Hosts {
     }
 }
 
-impl Routes {
+impl RouteTable {
     /// Builds the table of the routes that attach to `gateway`.
     #[must_use]
     pub fn for_gateway(
@@ -203,13 +207,13 @@ impl Routes {
             };
             let (schemes, has_names) =
                 ([Scheme::Http, Scheme::Https].into_iter().filter(has).collect(), has(&Scheme::Https));
-            Attached { name, route, schemes, has_names, has_streams: false, ports: Vec::new(), health_path }
+            AttachedRoute { name, route, schemes, has_names, has_streams: false, ports: Vec::new(), health_path }
         });
         Self::build(attached.collect())
     }
 
-    pub(crate) fn build(mut attached: Vec<Attached<'_>>) -> Self {
-        let mut hosts = Hosts::default();
+    pub(crate) fn build(mut attached: Vec<AttachedRoute<'_>>) -> Self {
+        let mut hosts = VirtualHosts::default();
         attached.sort_by_key(|one| (one.route.created, one.name));
         for one in attached {
             hosts.add_connections(&one);
@@ -239,18 +243,19 @@ impl Routes {
         &self,
         scheme: Scheme,
         host: &str,
-        request: &impl Request,
-    ) -> Option<(Matched<'_>, &[NamespacedName])> {
-        let entry = first_match(self.of_host(scheme, host), |section| section.schemes.contains(&scheme), request)?;
+        request: &impl RoutableRequest,
+    ) -> Option<(MatchedRule<'_>, &[NamespacedName])> {
+        let entry =
+            first_match(self.entries_or_default(scheme, host), |section| section.schemes.contains(&scheme), request)?;
         Some((entry.to_matched(), &entry.part.gateways))
     }
 
     /// Returns the rules for `host`, if `path` is the health check path of a gateway that serves this host. At a shared
     /// address, one gateway's health check thus never shadows a path on another gateway's hosts.
     #[must_use]
-    pub fn checked_rules(&self, scheme: Scheme, host: &str, path: &str) -> Option<Vec<&Rule>> {
+    pub fn health_checked_rules(&self, scheme: Scheme, host: &str, path: &str) -> Option<Vec<&RouteRule>> {
         self.0.health_paths.get(path)?;
-        let entries = self.of_host(scheme, host).iter().filter(|entry| entry.part.schemes.contains(&scheme));
+        let entries = self.entries_or_default(scheme, host).iter().filter(|entry| entry.part.schemes.contains(&scheme));
         let is_checked = entries.clone().any(|entry| entry.part.health_path.as_deref() == Some(path));
         is_checked.then(|| entries.map(|entry| entry.to_matched().rule).collect())
     }
@@ -265,7 +270,7 @@ impl Routes {
     /// gateway terminates TLS itself. The most specific name wins, including the names of request routes, and then the
     /// oldest route.
     #[must_use]
-    pub fn find_connection(&self, server_name: &str) -> Option<(&Rule, &[NamespacedName])> {
+    pub fn find_connection(&self, server_name: &str) -> Option<(&RouteRule, &[NamespacedName])> {
         let matching = self.0.connections.iter().filter(|(host, _)| host.matches(server_name));
         let (host, found) =
             matching.reduce(|best, other| if other.0.specificity() > best.0.specificity() { other } else { best })?;
@@ -277,7 +282,7 @@ impl Routes {
 
     /// Returns the rule for connections whatever their server name is, and the Gateway objects that accept its route.
     #[must_use]
-    pub fn find_stream(&self) -> Option<(&Rule, &[NamespacedName])> {
+    pub fn find_stream(&self) -> Option<(&RouteRule, &[NamespacedName])> {
         let ForConnections { rules, gateways } = self.0.stream.as_ref()?;
         Some((rules.first()?, gateways))
     }
@@ -285,10 +290,10 @@ impl Routes {
     /// Whether any rule for `host` compares paths.
     #[must_use]
     pub fn compare_paths(&self, scheme: Scheme, host: &str) -> bool {
-        compare_paths(self.of_host(scheme, host))
+        compare_paths(self.entries_or_default(scheme, host))
     }
 
-    fn of_host(&self, scheme: Scheme, host: &str) -> &[Sectioned] {
+    fn entries_or_default(&self, scheme: Scheme, host: &str) -> &[Sectioned] {
         self.entries_for_host(scheme, host).map_or(&self.0.any, |(_, entries)| entries)
     }
 
@@ -310,52 +315,56 @@ impl Routes {
 }
 
 /// Returns all matches of a route's rules, except those restricted to selected callers, which only sidecars apply.
-pub(super) fn rule_entries<P: Clone>(rules: &Arc<[Rule]>, in_order: bool, part: &P) -> impl Iterator<Item = Entry<P>> {
+pub(super) fn rule_entries<P: Clone>(
+    rules: &Arc<[RouteRule]>,
+    in_order: bool,
+    part: &P,
+) -> impl Iterator<Item = RouteEntry<P>> {
     let matches = rules.iter().enumerate().flat_map(|(rule, of)| {
         let for_all = of.matches.iter().enumerate().filter(|(_, one)| one.callers.is_none());
         for_all.map(move |(matched, _)| (rule, matched))
     });
     matches.map(move |(rule, matched)| {
         let beginning = Beginning::from_path(&rules[rule].matches[matched].path);
-        Entry { rules: rules.clone(), rule, matched, in_order, beginning, part: part.clone() }
+        RouteEntry { rules: rules.clone(), rule, matched, in_order, beginning, part: part.clone() }
     })
 }
 
 /// Sorts matches by precedence. The sort is stable: ties go to the oldest route, then the first by name, then its first
 /// rule.
-pub(super) fn sort_by_precedence<P>(entries: &mut [Entry<P>]) {
-    entries.sort_by_key(Entry::precedence);
+pub(super) fn sort_by_precedence<P>(entries: &mut [RouteEntry<P>]) {
+    entries.sort_by_key(RouteEntry::precedence);
 }
 
 /// Whether any match compares paths. Usually the first does.
-pub(super) fn compare_paths<P>(entries: &[Entry<P>]) -> bool {
+pub(super) fn compare_paths<P>(entries: &[RouteEntry<P>]) -> bool {
     entries.iter().any(|entry| !entry.beginning.is_any)
 }
 
 /// Whether any match applies to the given part of the parent.
-pub(super) fn has_part<P>(entries: &[Entry<P>], is_meant: impl Fn(&P) -> bool) -> bool {
+pub(super) fn has_part<P>(entries: &[RouteEntry<P>], is_meant: impl Fn(&P) -> bool) -> bool {
     entries.iter().any(|entry| is_meant(&entry.part))
 }
 
 /// Returns the first entry that matches a request to the given part of the parent.
 pub(super) fn first_match<'a, P>(
-    entries: &'a [Entry<P>],
-    is_meant: impl Fn(&P) -> bool,
-    request: &impl Request,
-) -> Option<&'a Entry<P>> {
+    entries: &'a [RouteEntry<P>],
+    matches_part: impl Fn(&P) -> bool,
+    request: &impl RoutableRequest,
+) -> Option<&'a RouteEntry<P>> {
     let path = request.path();
     entries.iter().find(|entry| {
         if !entry.beginning.matches_path(path) {
             return false;
         }
         let condition = entry.condition();
-        condition.path.matches(path) && is_meant(&entry.part) && condition.matches_except_path(request)
+        condition.path.matches(path) && matches_part(&entry.part) && condition.matches_except_path(request)
     })
 }
 
-impl<P> Entry<P> {
-    pub(super) fn to_matched(&self) -> Matched<'_> {
-        Matched { rule: &self.rules[self.rule], path: &self.condition().path }
+impl<P> RouteEntry<P> {
+    pub(super) fn to_matched(&self) -> MatchedRule<'_> {
+        MatchedRule { rule: &self.rules[self.rule], path: &self.condition().path }
     }
 
     fn condition(&self) -> &Match {
@@ -389,7 +398,7 @@ impl<P> Entry<P> {
 impl Match {
     /// Whether a request meets all conditions.
     #[must_use]
-    pub fn matches(&self, request: &impl Request) -> bool {
+    pub fn matches(&self, request: &impl RoutableRequest) -> bool {
         self.path.matches(request.path()) && self.matches_except_path(request)
     }
 
@@ -403,8 +412,8 @@ impl Match {
             && self.query.is_empty()
     }
 
-    fn matches_except_path(&self, request: &impl Request) -> bool {
-        let is_known = |header: &&Condition| request.has_checked_token() || !header.name.starts_with(CLAIMS);
+    fn matches_except_path(&self, request: &impl RoutableRequest) -> bool {
+        let is_known = |header: &&NameValueMatch| request.has_checked_token() || !header.name.starts_with(CLAIMS);
         self.method.as_deref().is_none_or(|method| method == request.method())
             && self.port.is_none_or(|port| request.has_port(port))
             && self.headers.iter().filter(is_known).all(|header| request.has_header(&header.name, &header.value))

@@ -17,7 +17,7 @@ struct Asked {
     query: Vec<(String, String)>,
 }
 
-impl Request for Asked {
+impl RoutableRequest for Asked {
     fn path(&self) -> &str {
         &self.path
     }
@@ -43,12 +43,12 @@ fn get(path: &str) -> Asked {
     Asked { path: path.to_owned(), method: "GET".to_owned(), ..Asked::default() }
 }
 
-fn to(service: &str) -> Action {
-    Action::Forward(vec![Backend::new(format!("shop/{service}").parse().expect("valid"), 80, 1)])
+fn to(service: &str) -> RouteAction {
+    RouteAction::Forward(vec![RouteBackend::new(format!("shop/{service}").parse().expect("valid"), 80, 1)])
 }
 
-fn rule(matches: Vec<Match>, action: Action) -> Rule {
-    Rule::new(matches, action)
+fn rule(matches: Vec<Match>, action: RouteAction) -> RouteRule {
+    RouteRule::new(matches, action)
 }
 
 fn prefix(path: &str) -> Match {
@@ -63,30 +63,30 @@ fn regex(text: &str) -> PathMatch {
     PathMatch::Regex(text.parse().expect("valid"))
 }
 
-fn condition(name: &str, value: &str) -> Condition {
-    Condition { name: name.to_owned(), value: TextMatch::Exact(value.to_owned()) }
+fn condition(name: &str, value: &str) -> NameValueMatch {
+    NameValueMatch { name: name.to_owned(), value: TextMatch::Exact(value.to_owned()) }
 }
 
 fn public(section: Option<Scheme>) -> Parent {
     Parent::Gateway { gateway: "public".to_owned(), section }
 }
 
-fn route(hosts: &[&str], rules: Vec<Rule>) -> HttpRoute {
+fn route(hosts: &[&str], rules: Vec<RouteRule>) -> HttpRoute {
     let hostnames = hosts.iter().map(|host| host.parse().expect("valid")).collect();
     HttpRoute { parents: vec![public(None)], hostnames, rules: rules.into(), ..HttpRoute::default() }
 }
 
-fn routes(routes: Vec<HttpRoute>) -> Routes {
+fn routes(routes: Vec<HttpRoute>) -> RouteTable {
     let named = routes.into_iter().enumerate().map(|(number, route)| {
         let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: format!("r{number}") };
         let name = RouteName { kind: RouteKind::Http, name };
         (name, Arc::new(route))
     });
-    Routes::for_gateway(&named.collect::<OrdMap<_, _>>(), "public", None)
+    RouteTable::for_gateway(&named.collect::<OrdMap<_, _>>(), "public", None)
 }
 
 /// The service that a request goes to.
-fn found(routes: &Routes, host: &str, asked: &Asked) -> String {
+fn found(routes: &RouteTable, host: &str, asked: &Asked) -> String {
     let rule = routes.match_request(Scheme::Https, host, asked);
     rule.and_then(|(matched, _)| matched.rule.pick_backend(0))
         .map_or("-".to_owned(), |backend| backend.service.name.to_string())
@@ -160,7 +160,7 @@ fn a_route_is_for_its_parents_only() {
 }
 
 #[test]
-fn host_patterns_match_their_names() {
+fn host_patterns_reject_invalid_syntax_and_match_host_names() {
     for text in ["", "*", "*.", "a..b", "A.b", "a.b.", "*.*.a", "10.0.0.1", "a.b:80", "a_b"] {
         assert!(text.parse::<HostPattern>().is_err(), "{text}");
     }
@@ -191,9 +191,9 @@ fn a_rewrite_replaces_the_matched_part_of_a_path() {
 fn weights_share_requests_out() {
     let weighted = |weights: &[u32]| {
         let backend = |(number, weight): (usize, &u32)| {
-            Backend::new(format!("shop/b{number}").parse().expect("valid"), 80, *weight)
+            RouteBackend::new(format!("shop/b{number}").parse().expect("valid"), 80, *weight)
         };
-        rule(vec![Match::default()], Action::Forward(weights.iter().enumerate().map(backend).collect()))
+        rule(vec![Match::default()], RouteAction::Forward(weights.iter().enumerate().map(backend).collect()))
     };
     let shared = weighted(&[3, 0, 1]);
     let hits = |service: &str| {
@@ -207,7 +207,7 @@ fn weights_share_requests_out() {
 }
 
 /// Finds the rule by checking every rule, as a reference for the table.
-fn slowly<'a>(all: &'a [HttpRoute], host: &str, asked: &Asked) -> Option<&'a Rule> {
+fn slowly<'a>(all: &'a [HttpRoute], host: &str, asked: &Asked) -> Option<&'a RouteRule> {
     let specificity = |route: &HttpRoute| -> Option<usize> {
         if route.hostnames.is_empty() {
             return Some(0);
@@ -221,7 +221,7 @@ fn slowly<'a>(all: &'a [HttpRoute], host: &str, asked: &Asked) -> Option<&'a Rul
             .max()
     };
     let best = all.iter().filter_map(specificity).max()?;
-    let mut candidates: Vec<(_, &Rule)> = Vec::new();
+    let mut candidates: Vec<(_, &RouteRule)> = Vec::new();
     for route in all.iter().filter(|route| specificity(route) == Some(best)) {
         for rule in route.rules.iter() {
             for condition in &rule.matches {
@@ -318,7 +318,7 @@ fn a_beginning_is_replaced_as_in_istio() {
 #[test]
 fn connections_are_passed_on_for_hosts_of_their_own_route_only() {
     let hosts = |names: &[&str]| names.iter().map(|name| name.parse().expect("valid")).collect::<Vec<HostPattern>>();
-    let rules: Arc<[Rule]> = Arc::from([Rule::new(vec![Match::default()], Action::Forward(Vec::new()))]);
+    let rules: Arc<[RouteRule]> = Arc::from([RouteRule::new(vec![Match::default()], RouteAction::Forward(Vec::new()))]);
     let route = |names: &[&str]| HttpRoute {
         parents: vec![Parent::Gateway { gateway: "public".to_owned(), section: None }],
         hostnames: hosts(names),
@@ -334,7 +334,7 @@ fn connections_are_passed_on_for_hosts_of_their_own_route_only() {
         ("VirtualService shop/old", of_istio),
     ];
     let routes = routes.map(|(name, route)| (name.to_owned().try_into().expect("valid"), Arc::new(route)));
-    let routes = Routes::for_gateway(&routes.into_iter().collect(), "public", None);
+    let routes = RouteTable::for_gateway(&routes.into_iter().collect(), "public", None);
     for (name, expected) in
         [("vault.example.com", true), ("www.example.com", false), ("a.example.org", true), ("foreign.example", false)]
     {

@@ -40,7 +40,7 @@ pub(super) struct Normalization {
 
 impl Normalization {
     /// Whether this normalization strips `;` parameters from the last segment of `text`.
-    pub(super) fn cuts_end_of(&self, text: &str) -> bool {
+    pub(super) fn strips_trailing_parameters(&self, text: &str) -> bool {
         let whole = Self { cuts: false, ..*self }.normalize(text);
         self.cuts && whole.rsplit(|byte| *byte == b'/').next().is_some_and(|segment| segment.contains(&b';'))
     }
@@ -94,7 +94,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn readers_differ_where_they_do() {
+    fn normalizations_differ_on_escapes_parameters_and_repeated_slashes() {
         let normalizations =
             |text| NORMALIZATIONS.map(|normalization| String::from_utf8(normalization.normalize(text)).expect("text"));
         assert_eq!(normalizations("/a/b"), ["/a/b"; 8]);

@@ -30,7 +30,7 @@ pub struct Edge {
 
 /// Counts of calls, failures and durations.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
-pub struct Tally {
+pub struct CallCounts {
     /// All calls.
     pub count: u32,
     /// Failed calls: a 5xx status, an equivalent gRPC status, or no response.
@@ -39,7 +39,7 @@ pub struct Tally {
     pub durations: [u32; DURATION_BUCKETS],
 }
 
-impl Tally {
+impl CallCounts {
     /// Adds the counts of `other`.
     pub fn add(&mut self, other: &Self) {
         self.count = self.count.saturating_add(other.count);
@@ -87,9 +87,9 @@ mod tests {
 
     #[test]
     fn parts_add_up_to_the_whole() {
-        let whole = Tally { count: 17, failed: 3, durations: std::array::from_fn(|bucket| bucket as u32 * 7) };
+        let whole = CallCounts { count: 17, failed: 3, durations: std::array::from_fn(|bucket| bucket as u32 * 7) };
         for parts in 1..20 {
-            let mut sum = Tally::default();
+            let mut sum = CallCounts::default();
             (0..parts).for_each(|part| sum.add(&whole.part(part, parts)));
             assert_eq!(sum, whole, "{parts}");
         }
@@ -97,7 +97,7 @@ mod tests {
 
     #[test]
     fn quantiles_lie_in_the_bucket_that_has_them() {
-        let mut tally = Tally::default();
+        let mut tally = CallCounts::default();
         assert_eq!(tally.quantile(0.5), None);
         // 90 between 2.5 and 5 ms, 10 above 30 s.
         (tally.durations[3], tally.durations[15]) = (90, 10);

@@ -19,22 +19,22 @@ const DEPTH_MAX: usize = 16;
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct Expression {
     text: Arc<str>,
-    root: Node,
+    root: ExpressionNode,
 }
 
 #[derive(Clone, Debug, PartialEq, Eq)]
-enum Node {
-    All(Vec<Node>),
-    Any(Vec<Node>),
-    Not(Box<Node>),
-    Number(Property, Comparison, u64),
-    Text(Property, TextTest, String),
+enum ExpressionNode {
+    All(Vec<ExpressionNode>),
+    Any(Vec<ExpressionNode>),
+    Not(Box<ExpressionNode>),
+    Number(RequestAttribute, ComparisonOperator, u64),
+    Text(RequestAttribute, TextTest, String),
     MutualTls,
 }
 
 /// A request attribute that an expression can test.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub enum Property {
+pub enum RequestAttribute {
     /// The status; 0 if no response began.
     Code,
     /// The time until the last byte.
@@ -49,7 +49,7 @@ pub enum Property {
     MutualTls,
 }
 
-impl Property {
+impl RequestAttribute {
     const ALL: [(&'static str, Self); 6] = [
         ("response.code", Self::Code),
         ("request.duration", Self::Duration),
@@ -61,7 +61,7 @@ impl Property {
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-enum Comparison {
+enum ComparisonOperator {
     Equal,
     NotEqual,
     AtLeast,
@@ -70,7 +70,7 @@ enum Comparison {
     Below,
 }
 
-impl Comparison {
+impl ComparisonOperator {
     /// Longer operators come first, because shorter ones are their prefixes.
     const ALL: [(&'static str, Self); 6] = [
         ("==", Self::Equal),
@@ -141,7 +141,7 @@ impl FromStr for Expression {
     }
 }
 
-impl Node {
+impl ExpressionNode {
     fn matches(&self, request: &LoggedRequest<'_>) -> bool {
         match self {
             Self::All(nodes) => nodes.iter().all(|node| node.matches(request)),
@@ -149,20 +149,21 @@ impl Node {
             Self::Not(node) => !node.matches(request),
             Self::MutualTls => request.is_mutual_tls,
             Self::Number(property, comparison, wanted) => {
-                let number = if *property == Property::Code { request.code.into() } else { request.milliseconds };
+                let number =
+                    if *property == RequestAttribute::Code { request.code.into() } else { request.milliseconds };
                 match comparison {
-                    Comparison::Equal => number == *wanted,
-                    Comparison::NotEqual => number != *wanted,
-                    Comparison::AtLeast => number >= *wanted,
-                    Comparison::AtMost => number <= *wanted,
-                    Comparison::Above => number > *wanted,
-                    Comparison::Below => number < *wanted,
+                    ComparisonOperator::Equal => number == *wanted,
+                    ComparisonOperator::NotEqual => number != *wanted,
+                    ComparisonOperator::AtLeast => number >= *wanted,
+                    ComparisonOperator::AtMost => number <= *wanted,
+                    ComparisonOperator::Above => number > *wanted,
+                    ComparisonOperator::Below => number < *wanted,
                 }
             }
             Self::Text(property, test, wanted) => {
                 let text = match property {
-                    Property::Method => request.method,
-                    Property::Host => request.host,
+                    RequestAttribute::Method => request.method,
+                    RequestAttribute::Host => request.host,
                     _ => request.path,
                 };
                 match test {
@@ -203,29 +204,29 @@ impl<'a> Parser<'a> {
         ExpressionError::Unexpected { expected, rest: self.rest.trim_start().chars().take(40).collect() }
     }
 
-    fn any(&mut self) -> Result<Node, ExpressionError> {
+    fn any(&mut self) -> Result<ExpressionNode, ExpressionError> {
         let mut nodes = vec![self.all()?];
         while self.takes("||") {
             nodes.push(self.all()?);
         }
-        Ok(if nodes.len() == 1 { nodes.remove(0) } else { Node::Any(nodes) })
+        Ok(if nodes.len() == 1 { nodes.remove(0) } else { ExpressionNode::Any(nodes) })
     }
 
-    fn all(&mut self) -> Result<Node, ExpressionError> {
+    fn all(&mut self) -> Result<ExpressionNode, ExpressionError> {
         let mut nodes = vec![self.unary()?];
         while self.takes("&&") {
             nodes.push(self.unary()?);
         }
-        Ok(if nodes.len() == 1 { nodes.remove(0) } else { Node::All(nodes) })
+        Ok(if nodes.len() == 1 { nodes.remove(0) } else { ExpressionNode::All(nodes) })
     }
 
-    fn unary(&mut self) -> Result<Node, ExpressionError> {
+    fn unary(&mut self) -> Result<ExpressionNode, ExpressionError> {
         self.depth += 1;
         if self.depth > DEPTH_MAX {
             return Err(ExpressionError::TooDeep);
         }
         let node = if self.takes("!") {
-            Node::Not(Box::new(self.unary()?))
+            ExpressionNode::Not(Box::new(self.unary()?))
         } else if self.takes("(") {
             let node = self.any()?;
             self.take(")", ")")?;
@@ -237,32 +238,32 @@ impl<'a> Parser<'a> {
         Ok(node)
     }
 
-    fn condition(&mut self) -> Result<Node, ExpressionError> {
+    fn condition(&mut self) -> Result<ExpressionNode, ExpressionError> {
         const PROPERTIES: &str =
             "response.code, request.duration, request.method, request.host, request.url_path or connection.mtls";
         self.skip_blanks();
         let is_name = |c: char| c.is_ascii_alphanumeric() || c == '_';
-        let known = Property::ALL
+        let known = RequestAttribute::ALL
             .into_iter()
             .find(|(name, _)| self.rest.strip_prefix(name).is_some_and(|rest| !rest.starts_with(is_name)));
         let Some((name, property)) = known else { return Err(self.expected(PROPERTIES)) };
         self.rest = &self.rest[name.len()..];
         match property {
-            Property::Code => {
+            RequestAttribute::Code => {
                 let comparison = self.comparison()?;
-                Ok(Node::Number(property, comparison, self.number()?))
+                Ok(ExpressionNode::Number(property, comparison, self.number()?))
             }
-            Property::Duration => {
+            RequestAttribute::Duration => {
                 let comparison = self.comparison()?;
-                Ok(Node::Number(property, comparison, self.duration()?))
+                Ok(ExpressionNode::Number(property, comparison, self.duration()?))
             }
-            Property::Method | Property::Host | Property::Path => self.text_test(property),
-            Property::MutualTls => self.mutual_tls(),
+            RequestAttribute::Method | RequestAttribute::Host | RequestAttribute::Path => self.text_test(property),
+            RequestAttribute::MutualTls => self.mutual_tls(),
         }
     }
 
-    fn comparison(&mut self) -> Result<Comparison, ExpressionError> {
-        let found = Comparison::ALL.into_iter().find(|(sign, _)| self.takes(sign));
+    fn comparison(&mut self) -> Result<ComparisonOperator, ExpressionError> {
+        let found = ComparisonOperator::ALL.into_iter().find(|(sign, _)| self.takes(sign));
         found.map(|(_, comparison)| comparison).ok_or_else(|| self.expected("==, !=, <, <=, > or >="))
     }
 
@@ -297,10 +298,10 @@ impl<'a> Parser<'a> {
         Ok(milliseconds as u64)
     }
 
-    fn text_test(&mut self, property: Property) -> Result<Node, ExpressionError> {
+    fn text_test(&mut self, property: RequestAttribute) -> Result<ExpressionNode, ExpressionError> {
         let signs = [("==", TextTest::Is), ("!=", TextTest::IsNot)];
         if let Some((_, test)) = signs.into_iter().find(|(sign, _)| self.takes(sign)) {
-            return Ok(Node::Text(property, test, self.text()?));
+            return Ok(ExpressionNode::Text(property, test, self.text()?));
         }
         let functions = [
             (".startsWith(", TextTest::StartsWith),
@@ -312,7 +313,7 @@ impl<'a> Parser<'a> {
         };
         let text = self.text()?;
         self.take(")", ")")?;
-        Ok(Node::Text(property, test, text))
+        Ok(ExpressionNode::Text(property, test, text))
     }
 
     /// Parses a string in single or double quotes, without escapes.
@@ -327,13 +328,13 @@ impl<'a> Parser<'a> {
     }
 
     /// Parses the optional comparison of `connection.mtls` with `true` or `false`.
-    fn mutual_tls(&mut self) -> Result<Node, ExpressionError> {
+    fn mutual_tls(&mut self) -> Result<ExpressionNode, ExpressionError> {
         let is_equal = if self.takes("==") {
             true
         } else if self.takes("!=") {
             false
         } else {
-            return Ok(Node::MutualTls);
+            return Ok(ExpressionNode::MutualTls);
         };
         let wanted = if self.takes("true") {
             true
@@ -341,7 +342,11 @@ impl<'a> Parser<'a> {
             self.take("false", "true or false")?;
             false
         };
-        Ok(if wanted == is_equal { Node::MutualTls } else { Node::Not(Box::new(Node::MutualTls)) })
+        Ok(if wanted == is_equal {
+            ExpressionNode::MutualTls
+        } else {
+            ExpressionNode::Not(Box::new(ExpressionNode::MutualTls))
+        })
     }
 }
 

@@ -4,13 +4,13 @@ use proptest::prelude::*;
 
 use super::*;
 use crate::name::NamespacedName;
-use crate::rules::authorization::{AccessRules, Action, AuthorizationPolicy};
-use crate::rules::http::{Action as HttpAction, HttpRoute, Match, Parent, PathMatch, Rule};
+use crate::rules::authorization::{AccessRules, AuthorizationPolicy, AuthzAction};
+use crate::rules::http::{HttpRoute, Match, Parent, PathMatch, RouteAction as HttpAction, RouteRule};
 use crate::rules::selector::Selector;
 use crate::rules::traffic::{CircuitBreaker, TrafficPolicy};
 use crate::rules::{RouteKind, RouteName};
 use crate::service::selection::SidecarGroup;
-use crate::service::{Claim, ServiceSettings};
+use crate::service::{ServiceSettings, TrafficClaim};
 
 const CLUSTERS: [&str; 4] = ["us-east", "us-west", "eu-central", "ap-south"];
 /// Enough for maps of several nodes.
@@ -47,7 +47,7 @@ fn name(number: u8) -> ServiceName {
 /// have a share.
 fn settings(number: u8) -> Option<Arc<ServiceSettings>> {
     let (headless, has_cluster_name) = (number.is_multiple_of(3), number.is_multiple_of(5));
-    let claim = number.is_multiple_of(4).then_some(Claim::Share(300));
+    let claim = number.is_multiple_of(4).then_some(TrafficClaim::Share(300));
     let settings = ServiceSettings { headless, claim, has_cluster_name, ..ServiceSettings::default() };
     (settings != ServiceSettings::default()).then(|| Arc::new(settings))
 }
@@ -110,14 +110,14 @@ fn any_health() -> impl Strategy<Value = PeerHealth> {
     let reach = prop_oneof![Just(Reach::Unknown), Just(Reach::Up), Just(Reach::Down)];
     let services = prop::collection::btree_map(0..SERVICES, 0..3_u32, 0..4);
     (reach, prop::option::weighted(0.8, 1..3_u64), services).prop_map(|(reach, heard_at, services)| {
-        let reported = |(number, ready): (&u8, &u32)| -> (ServiceName, Instances) {
+        let reported = |(number, ready): (&u8, &u32)| -> (ServiceName, NamedInstances) {
             (name(*number), (0..*ready).map(|_| instance(*number)).collect())
         };
-        let instances: OrdMap<ServiceName, Instances> =
+        let instances: OrdMap<ServiceName, NamedInstances> =
             services.iter().filter(|(_, ready)| **ready > 0).map(reported).collect();
         let capacity = |(number, ready)| (name(number), Capacity { ready, total: 3 });
         let services = services.into_iter().map(capacity).collect();
-        let sidecars = |(name, instances): (&ServiceName, &Instances)| -> (ServiceName, Sidecars) {
+        let sidecars = |(name, instances): (&ServiceName, &NamedInstances)| -> (ServiceName, SidecarGroups) {
             let ids = (0..instances.len() as u64).map(SidecarId).collect();
             (name.clone(), Arc::new([SidecarGroup { variant: None, ids }]))
         };
@@ -163,7 +163,7 @@ fn route_for(services: &[u8], length: usize) -> HttpRoute {
         |number: &u8| Parent::Service { service: name(*number), port: number.is_multiple_of(2).then_some(9080) };
     let gateway = Parent::Gateway { gateway: "public".to_owned(), section: None };
     let path = PathMatch::Prefix(format!("/{}", "a".repeat(length)));
-    let rule = Rule::new(vec![Match { path, ..Match::default() }], HttpAction::Forward(Vec::new()));
+    let rule = RouteRule::new(vec![Match { path, ..Match::default() }], HttpAction::Forward(Vec::new()));
     let parents = services.iter().map(parent).chain([gateway]).collect();
     HttpRoute { parents, rules: Arc::from([rule]), ..HttpRoute::default() }
 }
@@ -186,7 +186,7 @@ impl World {
         match step {
             Step::Agreed(origin, command) => {
                 self.clock += 1;
-                let entry = Entry::new(cluster(origin), UnixMillis(self.clock), *command);
+                let entry = RegistryEntry::new(cluster(origin), UnixMillis(self.clock), *command);
                 // A refusal changes nothing, and refusals are tested elsewhere.
                 let _ = self.registry.apply(&entry);
             }
@@ -208,7 +208,7 @@ impl World {
             Step::Stops(number) => drop(self.catalog.services.remove(&name(number))),
             Step::Guards(number, guards) => {
                 let name = NamespacedName { namespace: name(number).namespace, name: format!("p{number}") };
-                let says = Arc::new(AccessRules { action: Action::Allow, rules: Vec::new() });
+                let says = Arc::new(AccessRules { action: AuthzAction::Allow, rules: Vec::new() });
                 match guards {
                     true => drop(
                         self.catalog.authorizations.insert(name, AuthorizationPolicy { selects: Vec::new(), says }),
@@ -234,10 +234,10 @@ impl World {
             Step::Hears(node, health) => drop(self.peers.insert(node, health)),
             Step::Forgets(node) => drop(self.peers.remove(&node)),
             Step::Fails(host) => {
-                self.health.silent.insert(([127, 0, 11, host], 8080).into());
+                self.health.unresponsive.insert(([127, 0, 11, host], 8080).into());
             }
             Step::Answers(host) => {
-                self.health.silent.remove(&([127, 0, 11, host], 8080).into());
+                self.health.unresponsive.remove(&([127, 0, 11, host], 8080).into());
             }
             Step::Leads(leader) => self.agreement.leader = leader.map(cluster),
             Step::Installed => {
@@ -251,7 +251,7 @@ impl World {
 
 proptest! {
     #[test]
-    fn an_incremental_view_equals_a_fresh_one(steps in prop::collection::vec(any_step(), 0..40)) {
+    fn incrementally_updated_view_equals_a_full_rebuild(steps in prop::collection::vec(any_step(), 0..40)) {
         let mut world = World::of_three();
         let mut builder = Builder::new(world.sources());
         let mut last = builder.view().clone();
@@ -353,7 +353,7 @@ fn a_policy_applies_to_the_workloads_that_it_selects() {
     .enumerate()
     {
         let name = NamespacedName { namespace: "shop".parse().expect("a label"), name: format!("p{number}") };
-        let says = Arc::new(AccessRules { action: Action::Deny, rules: Vec::new() });
+        let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: Vec::new() });
         view.authorizations.insert(name, AuthorizationPolicy { selects: vec![selector], says });
     }
     let about = |text, host| {
@@ -377,11 +377,11 @@ fn a_policy_applies_to_the_workloads_that_it_selects() {
 }
 
 #[test]
-fn offered_capacity_follows_exports_and_probes() {
+fn advertised_capacity_reflects_exports_and_probe_results() {
     let mut world = World::new();
     world.runs("shop/reviews", true, &[endpoint(21), endpoint(22)]);
     world.runs("shop/internal", false, &[endpoint(21)]);
-    world.health.silent.insert(([127, 0, 11, 21], 8080).into());
+    world.health.unresponsive.insert(([127, 0, 11, 21], 8080).into());
     let mut builder = Builder::new(world.sources());
     let view = builder.view().clone();
     let offered: Vec<_> = view.offered.iter().map(|(name, capacity)| (name.to_string(), *capacity)).collect();

@@ -24,7 +24,7 @@ fn an_instance_of_another_cluster_is_reached_through_its_gateway() {
     let address = |number: u8| SocketAddr::from(([127, 0, 11, number], 8080));
     let (db, port) = view.instance_at(address(30)).expect("it is there");
     assert_eq!((db.name.to_string().as_str(), port.port), ("shop/db", 9080));
-    let unknown = Sources { pod_networks: Arc::default(), ..world.sources() }.build(7);
+    let unknown = ViewSources { pod_networks: Arc::default(), ..world.sources() }.build(7);
     assert_eq!(unknown.instance_at(address(30)), None, "its cluster alone says so");
     assert_eq!(unknown.elsewhere_at(address(30).ip()).count(), 0);
     let there = db.for_extent(db.extent_of(address(30).ip()));
@@ -46,7 +46,7 @@ fn an_instance_of_another_cluster_is_reached_through_its_gateway() {
 }
 
 #[test]
-fn an_instance_keeps_its_virtual_address_when_it_is_replaced_and_whatever_its_real_one_is() {
+fn remote_instance_keeps_its_vip_when_its_real_address_changes() {
     let mut world = World::new();
     let (west, db, hostname) =
         (world.join(introduction("us-west", "gw-1", "us-west-2", 2)), service("shop/db"), "db-0");
@@ -59,7 +59,7 @@ fn an_instance_keeps_its_virtual_address_when_it_is_replaced_and_whatever_its_re
         let (hostname, address) = (hostname.parse().expect("a label"), [127, 0, 11, number].into());
         let instance = NamedInstance { hostname, address, ports: [(9080, 8080)].into(), addressable: false };
         world.peers.get_mut(&west).expect("heard").instances.insert(db.clone(), [instance].into());
-        Sources { pod_networks: Arc::default(), ..world.sources() }
+        ViewSources { pod_networks: Arc::default(), ..world.sources() }
     };
     let addresses =
         |view: &View| view.distinct_instances(&view.services[&db]).map(|(_, one)| one.address).collect::<Vec<_>>();
@@ -70,14 +70,14 @@ fn an_instance_keeps_its_virtual_address_when_it_is_replaced_and_whatever_its_re
     assert_eq!(addresses(builder.view()), [vip], "a local pod has the real address too");
     let found = builder.view().find_remote_instance(&db, (vip, 8080).into());
     assert!(matches!(found, Lookup::Service(_, port) if port.port == 9080));
-    let flat = Sources { has_flat_network: true, ..sources(&mut world, 30) }.build(1);
+    let flat = ViewSources { has_flat_network: true, ..sources(&mut world, 30) }.build(1);
     assert_eq!(addresses(&flat), [IpAddr::from([127, 0, 11, 30])]);
 
     // In Kubernetes, the name exists once the cluster has assigned the address.
     let mut imports = Imports { namespaces: OrdMap::unit(db.namespace.clone(), ()), ..Imports::default() };
     world.catalog.imports = Some(imports.clone());
     builder.next(sources(&mut world, 31));
-    assert!(addresses(builder.view()).is_empty() && builder.view().aliasing.contains_key(&db));
+    assert!(addresses(builder.view()).is_empty() && builder.view().aliased_services.contains_key(&db));
     let assigned = vec![IpAddr::from([10, 96, 0, 7])];
     let alias = db.instance_alias(&cluster("us-west"), &hostname.parse().expect("a label"));
     imports.services.insert(alias, Arc::new(Import { addresses: assigned.clone(), ..Import::default() }));
@@ -87,7 +87,7 @@ fn an_instance_keeps_its_virtual_address_when_it_is_replaced_and_whatever_its_re
 }
 
 #[test]
-fn a_pod_without_a_host_name_waits_for_no_address_and_cannot_claim_a_virtual_one() {
+fn unnamed_remote_pod_keeps_its_real_address_unless_in_the_vip_range() {
     let mut world = World::new();
     let (west, db) = (world.join(introduction("us-west", "gw-1", "us-west-2", 2)), service("shop/db"));
     let instances = ["db-0".parse().expect("a label")].into();
@@ -102,6 +102,6 @@ fn a_pod_without_a_host_name_waits_for_no_address_and_cannot_claim_a_virtual_one
         addressable: false,
     });
     world.peers.get_mut(&west).expect("heard").instances.insert(db.clone(), reported.into());
-    let view = Sources { pod_networks: Arc::default(), ..world.sources() }.build(1);
+    let view = ViewSources { pod_networks: Arc::default(), ..world.sources() }.build(1);
     assert_eq!(view.services[&db].instances().map(|(_, one)| one.address).collect::<Vec<_>>(), [real]);
 }

@@ -5,9 +5,10 @@ use isthmus_model::rules::authentication::{
     ClaimHeader, Jwk, JwtRule, Keys, PublicKey, RequestAuthentication, TokenPlace,
 };
 use isthmus_model::rules::authorization::{
-    AccessRules, Action, AuthorizationPolicy, Condition, Operation, Property, Rule, Source, ValueMatch,
+    AccessRules, AuthorizationPolicy, AuthzAction, AuthzAttribute, AuthzCondition, AuthzOperation, AuthzRule,
+    AuthzSource, ValueMatch,
 };
-use isthmus_model::rules::http::Field;
+use isthmus_model::rules::http::HeaderField;
 use isthmus_model::rules::http::authorizer::{BodyCheck, CheckProtocol, ExternalAuthorizer, HttpCheck};
 use isthmus_model::rules::pattern::{Pattern, PatternError};
 use isthmus_model::rules::selector::Selector;
@@ -36,7 +37,7 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
     let networks =
         || networks().prop_map(|all| ValueMatch::any_of(all.iter().map(|text| text.parse().expect("valid"))));
     let source = (principals, labels(), labels(), networks(), networks(), texts()).prop_map(
-        |(principals, namespaces, clusters, addresses, client_addresses, token_principals)| Source {
+        |(principals, namespaces, clusters, addresses, client_addresses, token_principals)| AuthzSource {
             principals,
             namespaces,
             clusters,
@@ -49,7 +50,7 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
     let paths = pattern(Pattern::of_paths, &["/", "/a%2Fb/*", "*.jpg", "/a/{*}/{**}"]);
     let hosts = pattern(Pattern::of_hosts, &["a.example", "a.example:*"]);
     let operation = (vec((0..3_u8).prop_map(service_name), 0..2), vec(any::<u16>(), 0..2), methods, paths, hosts);
-    let operation = operation.prop_map(|(services, ports, methods, paths, hosts)| Operation {
+    let operation = operation.prop_map(|(services, ports, methods, paths, hosts)| AuthzOperation {
         services: ValueMatch::any_of(services),
         ports: ValueMatch::none_of(ports),
         methods,
@@ -57,19 +58,19 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
         hosts,
     });
     let property = prop::sample::select(std::vec![
-        Property::Header("x-role".to_owned()),
-        Property::Claim(std::vec!["org".to_owned(), "name".to_owned()]),
-        Property::ServerName,
-        Property::Region,
+        AuthzAttribute::Header("x-role".to_owned()),
+        AuthzAttribute::Claim(std::vec!["org".to_owned(), "name".to_owned()]),
+        AuthzAttribute::ServerName,
+        AuthzAttribute::Region,
     ]);
     let condition = prop_oneof![
-        source.clone().prop_map(Condition::Source),
-        operation.clone().prop_map(Condition::Operation),
-        networks().prop_map(Condition::Destination),
-        (property, texts()).prop_map(|(property, wanted)| Condition::Text(property, wanted)),
+        source.clone().prop_map(AuthzCondition::Source),
+        operation.clone().prop_map(AuthzCondition::Operation),
+        networks().prop_map(AuthzCondition::Destination),
+        (property, texts()).prop_map(|(property, wanted)| AuthzCondition::Text(property, wanted)),
     ];
     let rule = (vec(source, 0..2), vec(operation, 0..2), vec(condition, 0..2));
-    let rule = rule.prop_map(|(from, to, when)| Rule { from, to, when });
+    let rule = rule.prop_map(|(from, to, when)| AuthzRule { from, to, when });
     let custom = [CheckProtocol::Grpc, CheckProtocol::Http(http_check())].map(|protocol| {
         let authorizer = ExternalAuthorizer {
             service: "auth/checker".parse().expect("valid"),
@@ -80,14 +81,14 @@ pub(super) fn authorizations() -> impl Strategy<Value = OrdMap<NamespacedName, A
             status_on_error: 503,
             body: Some(BodyCheck { max_len: 8192, allow_partial: true, as_bytes: false }),
         };
-        Just(Action::Custom(Arc::new(authorizer)))
+        Just(AuthzAction::Custom(Arc::new(authorizer)))
     });
     let [grpc, http] = custom;
-    let action = prop_oneof![Just(Action::Allow), Just(Action::Deny), Just(Action::Audit), grpc, http];
+    let action = prop_oneof![Just(AuthzAction::Allow), Just(AuthzAction::Deny), Just(AuthzAction::Audit), grpc, http];
     let at_ports = (0..3_u8).prop_map(service_name).prop_map(Selector::TargetPorts);
     let waypoint = prop::option::of(Just("shop/waypoint".parse().expect("valid")));
     let selector =
-        (prop_oneof![selector, at_ports], waypoint).prop_map(|(selector, waypoint)| selector.behind(waypoint));
+        (prop_oneof![selector, at_ports], waypoint).prop_map(|(selector, waypoint)| selector.with_waypoint(waypoint));
     let policy = (vec(selector, 1..3), action, vec(rule, 0..2)).prop_map(|(selects, action, rules)| {
         AuthorizationPolicy { selects, says: Arc::new(AccessRules { action, rules }) }
     });
@@ -100,7 +101,7 @@ fn http_check() -> HttpCheck {
     HttpCheck {
         path_prefix: "/check".to_owned(),
         from_request: patterns(&["cookie", "x-*"]),
-        added: std::vec![Field { name: "x-mesh".to_owned(), value: "a b".to_owned() }],
+        added: std::vec![HeaderField { name: "x-mesh".to_owned(), value: "a b".to_owned() }],
         to_application: patterns(&["x-user"]),
         to_refused: patterns(&["location"]),
         to_admitted: patterns(&["set-cookie"]),
@@ -157,7 +158,7 @@ fn guarded() -> View {
     let service = Service::clone(&full.services[&service_name(1)]);
     full.insert(Arc::new(Service { endpoints: Arc::from([endpoint(1), endpoint(2)]), ..service }));
     let name = NamespacedName { namespace: "shop".parse().expect("valid"), name: "nobody".to_owned() };
-    let says = Arc::new(AccessRules { action: Action::Allow, rules: Vec::new() });
+    let says = Arc::new(AccessRules { action: AuthzAction::Allow, rules: Vec::new() });
     full.authorizations.insert(name, AuthorizationPolicy { selects: std::vec![Selector::All], says });
     full
 }
@@ -192,7 +193,7 @@ fn policies_come_with_the_services_that_they_are_about_or_nobody_is_let_in() {
 }
 
 #[test]
-fn an_old_sidecar_refuses_unlisted_and_untrusted_clusters_by_a_policy() {
+fn old_sidecar_gets_a_deny_policy_for_unlisted_and_untrusted_clusters() {
     for (list, trust, denials) in
         [(Some("*"), Trusted, 0), (Some("other"), Trusted, 1), (None, Untrusted, 1), (None, SelfNamed, 1)]
     {
@@ -268,7 +269,7 @@ fn a_service_of_another_namespace_cannot_claim_an_address() {
         let any = Service::clone(full.services.values().next().expect("two"));
         let endpoints = [own, database].map(endpoint).into();
         full.insert(Arc::new(Service { name: name.clone(), vip: None, endpoints, ..any }));
-        let says = Arc::new(AccessRules { action: Action::Deny, rules: std::vec![Rule::default()] });
+        let says = Arc::new(AccessRules { action: AuthzAction::Deny, rules: std::vec![AuthzRule::default()] });
         let policy = AuthorizationPolicy { selects: std::vec![Selector::Service(name.clone())], says };
         full.authorizations.insert("other/deny".to_owned().try_into().expect("valid"), policy);
         let workload = Some("shop/reviews".parse().expect("valid"));

@@ -3,8 +3,9 @@
 use isthmus_model::name::spiffe::WorkloadName;
 use isthmus_model::rules::http::valid::Invalid;
 use isthmus_model::rules::http::{
-    Action, Backend, BackendHeaders, Callers, Condition, Cors, DirectResponse, Fault, Field, HeaderChange, Match,
-    PathMatch, PathRewrite, Processed, Processor, RateLimit, Redirect, Retry, Rule, Scheme, ServiceRoute, TooLarge,
+    BackendHeaders, CallerSelector, Cors, DirectResponse, FaultInjection, HeaderChange, HeaderField, Match,
+    NameValueMatch, PathMatch, PathRewrite, Processed, Processor, RateLimit, Redirect, Retry, RouteAction,
+    RouteBackend, RouteRule, RoutesTooLarge, Scheme, ServiceRoute,
 };
 use isthmus_model::rules::text::{Replacement, TextMatch};
 
@@ -20,12 +21,12 @@ fn text_match() -> impl Strategy<Value = TextMatch> {
     prop_oneof![text(&["", "1", "ä b"]).prop_map(TextMatch::Exact), regex]
 }
 
-fn conditions(names: &[&'static str]) -> impl Strategy<Value = Vec<Condition>> + use<> {
-    vec((text(names), text_match()).prop_map(|(name, value)| Condition { name, value }), 0..3)
+fn conditions(names: &[&'static str]) -> impl Strategy<Value = Vec<NameValueMatch>> + use<> {
+    vec((text(names), text_match()).prop_map(|(name, value)| NameValueMatch { name, value }), 0..3)
 }
 
-fn fields(names: &[&'static str]) -> impl Strategy<Value = Vec<Field>> + use<> {
-    vec((text(names), text(&["", "1", "ä b"])).prop_map(|(name, value)| Field { name, value }), 0..3)
+fn fields(names: &[&'static str]) -> impl Strategy<Value = Vec<HeaderField>> + use<> {
+    vec((text(names), text(&["", "1", "ä b"])).prop_map(|(name, value)| HeaderField { name, value }), 0..3)
 }
 
 fn rewrite() -> impl Strategy<Value = PathRewrite> {
@@ -54,18 +55,16 @@ fn condition() -> impl Strategy<Value = Match> {
         })
 }
 
-fn backend() -> impl Strategy<Value = Backend> {
+fn backend() -> impl Strategy<Value = RouteBackend> {
     let headers = (change(), change()).prop_map(|(request, response)| Arc::new(BackendHeaders { request, response }));
     let headers = prop::option::of(headers.prop_filter("something", |headers| **headers != BackendHeaders::default()));
     let subset = prop::option::of(text(&["v1", "v2"]).prop_map(|name| name.parse().expect("valid")));
-    (0..9_u8, 0..4_u16, 0..1_000_001_u32, headers, subset).prop_map(|(number, port, weight, headers, subset)| Backend {
-        headers,
-        subset,
-        ..Backend::new(service_name(number), port, weight)
+    (0..9_u8, 0..4_u16, 0..1_000_001_u32, headers, subset).prop_map(|(number, port, weight, headers, subset)| {
+        RouteBackend { headers, subset, ..RouteBackend::new(service_name(number), port, weight) }
     })
 }
 
-fn action() -> impl Strategy<Value = Action> {
+fn action() -> impl Strategy<Value = RouteAction> {
     let scheme = prop::option::of(prop_oneof![Just(Scheme::Http), Just(Scheme::Https)]);
     let host = prop::option::of(text(&["www.example.com"]));
     let status = prop::sample::select(std::vec![301, 302, 303, 307, 308]);
@@ -81,9 +80,9 @@ fn action() -> impl Strategy<Value = Action> {
     );
     let respond = (200..600_u16, text(&["", "closed"])).prop_map(|(status, body)| DirectResponse { status, body });
     prop_oneof![
-        vec(backend(), 0..3).prop_map(Action::Forward),
-        redirect.prop_map(Action::Redirect),
-        respond.prop_map(Action::Respond),
+        vec(backend(), 0..3).prop_map(RouteAction::Forward),
+        redirect.prop_map(RouteAction::Redirect),
+        respond.prop_map(RouteAction::Respond),
     ]
 }
 
@@ -121,7 +120,7 @@ fn cors() -> impl Strategy<Value = Cors> {
     )
 }
 
-fn rule() -> impl Strategy<Value = Rule> {
+fn rule() -> impl Strategy<Value = RouteRule> {
     let timeout = || prop::option::of((1..86_400_001_u64).prop_map(Duration::from_millis));
     let changes = (change(), change(), prop::option::of(rewrite()), prop::option::of(text(&["www.example.com"])));
     let sent = (timeout(), timeout(), prop::option::of(retry()), prop::option::of(cors().prop_map(Arc::new)));
@@ -130,7 +129,7 @@ fn rule() -> impl Strategy<Value = Rule> {
         |(matches, changes, (action, mirrors, (fault, limits, processors)), sent)| {
             let (request_headers, response_headers, rewrite, host) = changes;
             let (timeout, attempt_timeout, retry, cors) = sent;
-            Rule {
+            RouteRule {
                 matches,
                 request_headers,
                 response_headers,
@@ -176,10 +175,10 @@ fn limit() -> impl Strategy<Value = RateLimit> {
     )
 }
 
-fn fault() -> impl Strategy<Value = Fault> {
+fn fault() -> impl Strategy<Value = FaultInjection> {
     let delay = (1..1_000_u64, 0..1_000_001_u32).prop_map(|(delay, share)| (Duration::from_millis(delay), share));
     (prop::option::of(delay), prop::option::of((200..600_u16, 0..1_000_001_u32)))
-        .prop_map(|(delay, abort)| Fault { delay, abort })
+        .prop_map(|(delay, abort)| FaultInjection { delay, abort })
 }
 
 /// Routes that a manifest could contain.
@@ -316,14 +315,14 @@ fn missing_or_oversized_fields_are_refused_by_name() {
     let mut two = valid();
     two.rules.push(rule());
     let too_many = spoilt(|update| update.services[0].routes = std::vec![two; 513]);
-    assert_eq!(too_many, Some(WireError::Routes(TooLarge)));
+    assert_eq!(too_many, Some(WireError::Routes(RoutesTooLarge)));
 }
 
 #[test]
 fn a_sidecar_gets_only_routes_that_it_understands() {
     let full = two_services(Reach::Up);
-    let plain = Rule::new(std::vec![Match::default()], Action::Forward(Vec::new()));
-    let later = Rule { host: Some("www.example.com".to_owned()), ..plain.clone() };
+    let plain = RouteRule::new(std::vec![Match::default()], RouteAction::Forward(Vec::new()));
+    let later = RouteRule { host: Some("www.example.com".to_owned()), ..plain.clone() };
     for (rule, form, expected) in [(&plain, 0, 1), (&later, 1, 0), (&later, FORM, 1)] {
         let rules = Arc::from([rule.clone()]);
         let routes = ServiceRoutes::new(std::vec![ServiceRoute {
@@ -347,8 +346,8 @@ fn a_sidecar_gets_only_routes_that_it_understands() {
 fn a_sidecar_gets_the_routes_of_its_own_namespace() {
     let full = two_services(Reach::Up);
     let routes = |host: &str| {
-        let rule = Rule::new(std::vec![Match::default()], Action::Forward(Vec::new()));
-        let rules = Arc::from([Rule { host: Some(host.to_owned()), ..rule }]);
+        let rule = RouteRule::new(std::vec![Match::default()], RouteAction::Forward(Vec::new()));
+        let rules = Arc::from([RouteRule { host: Some(host.to_owned()), ..rule }]);
         ServiceRoutes::new(std::vec![ServiceRoute {
             ports: Arc::from([]),
             rules,
@@ -378,11 +377,12 @@ fn a_sidecar_gets_the_routes_of_its_own_namespace() {
 #[test]
 fn a_match_for_some_workloads_is_sent_only_to_them() {
     let [own, other]: [IpAddr; 2] = ["10.9.9.1", "10.9.9.2"].map(|address| address.parse().expect("valid"));
-    let callers = Callers { labels: [("app".to_owned(), "web".to_owned())].into(), ..Callers::default() };
+    let callers = CallerSelector { labels: [("app".to_owned(), "web".to_owned())].into(), ..CallerSelector::default() };
     let selecting =
-        Match { callers: Some(Arc::new(Callers { addresses: [own].into(), ..callers })), ..Match::default() };
-    let to = |weight| Action::Forward(std::vec![Backend::new(service_name(2), 80, weight)]);
-    let rules = Arc::from([Rule::new(std::vec![selecting], to(1)), Rule::new(std::vec![Match::default()], to(2))]);
+        Match { callers: Some(Arc::new(CallerSelector { addresses: [own].into(), ..callers })), ..Match::default() };
+    let to = |weight| RouteAction::Forward(std::vec![RouteBackend::new(service_name(2), 80, weight)]);
+    let rules =
+        Arc::from([RouteRule::new(std::vec![selecting], to(1)), RouteRule::new(std::vec![Match::default()], to(2))]);
     let (ports, server_names) = (Arc::from([]), None);
     let routes = std::vec![ServiceRoute { ports, rules, server_names, in_order: true, clients: None }];
     let mut routed = two_services(Reach::Up);
@@ -393,7 +393,7 @@ fn a_match_for_some_workloads_is_sent_only_to_them() {
         let (to, update) = difference(&start(), &routed, &asked);
         let routes = to.services[&service_name(1)].routes.routes();
         let received: Vec<u32> =
-            routes[0].rules.iter().flat_map(Rule::backends).map(|backend| backend.weight).collect();
+            routes[0].rules.iter().flat_map(RouteRule::backends).map(|backend| backend.weight).collect();
         assert_eq!(received, weights, "{address}");
         assert_eq!(apply(&start(), update.expect("news")), Ok(to));
     }
@@ -403,7 +403,7 @@ fn a_match_for_some_workloads_is_sent_only_to_them() {
 fn a_change_of_routes_alone_is_sent() {
     let full = two_services(Reach::Up);
     let (from, _) = difference(&start(), &full, &asking(&[1, 2]));
-    let rules = Arc::from([Rule::new(std::vec![Match::default()], Action::Forward(Vec::new()))]);
+    let rules = Arc::from([RouteRule::new(std::vec![Match::default()], RouteAction::Forward(Vec::new()))]);
     let routes = ServiceRoutes::new(std::vec![ServiceRoute {
         ports: Arc::from([]),
         rules,

@@ -3,7 +3,7 @@
 use super::*;
 
 #[test]
-fn a_gateway_that_goes_down_costs_no_service_on_the_wire() {
+fn gateway_going_down_updates_clusters_without_resending_services() {
     let (from, _) = difference(&start(), &two_services(Reach::Up), &asking(&[1, 2]));
     let (to, update) = difference(&from, &two_services(Reach::Down), &asking(&[1, 2]));
     let update = update.expect("the reach changed");
@@ -38,7 +38,7 @@ fn a_traffic_policy_is_sent_only_when_it_is_not_the_default() {
 }
 
 #[test]
-fn the_kubernetes_api_and_the_clusters_dns_are_sent_unasked() {
+fn kubernetes_api_and_cluster_dns_are_sent_without_a_subscription() {
     let local = |(name, host): (&str, u8)| Service {
         cluster_ips: Arc::<[IpAddr]>::from([IpAddr::from([10, 96, 0, host])]).into(),
         ..Service::new(name.parse().expect("valid"))
@@ -59,7 +59,7 @@ fn a_new_generation_without_changes_is_not_sent() {
 }
 
 #[test]
-fn a_name_can_come_and_go() {
+fn subscribed_service_is_marked_absent_before_creation_and_after_removal() {
     let asked = Asked { addresses: HashSet::from([vip(1, 0)]), ..asking(&[1]) };
     let mut without = two_services(Reach::Up);
     without.services.remove(&service_name(1));
@@ -78,7 +78,7 @@ fn a_name_can_come_and_go() {
 }
 
 #[test]
-fn questions_are_bounded_per_stream() {
+fn subscriptions_beyond_the_stream_limit_are_refused() {
     let ask = |range: std::ops::Range<usize>| control::Ask {
         services: range.map(|number| format!("shop/s{number}")).collect(),
         addresses: Vec::new(),

@@ -69,7 +69,7 @@ fn with_link(meaning: &str) -> String {
 }
 
 /// Renders the reference page for a commented YAML file. `column` is the heading of the value column.
-fn page(title: &str, file: &str, column: &str) -> String {
+fn render_page(title: &str, file: &str, column: &str) -> String {
     let (introduction, keys) = read(file);
     let mut page =
         format!("# {title}\n\n{introduction}\n\n`just reference` writes this page from [{file}](../../{file}).\n");
@@ -118,7 +118,7 @@ fn the_reference_has_every_key_of_a_gateway() {
         problems.into_iter().map(|problem| problem.message).collect()
     };
     assert_has_every_key(file, &parsed_keys(&[], &problems));
-    assert_is_current("gateway-yaml.md", &page("gateway.yaml", file, "example"));
+    assert_is_current("gateway-yaml.md", &render_page("gateway.yaml", file, "example"));
 }
 
 #[test]
@@ -129,7 +129,7 @@ fn the_reference_has_every_key_of_a_sidecar() {
         problems.unwrap_or_default().into_iter().map(|problem| problem.message).collect()
     };
     assert_has_every_key(file, &parsed_keys(&[], &problems));
-    assert_is_current("sidecar-yaml.md", &page("sidecar.yaml", file, "example"));
+    assert_is_current("sidecar-yaml.md", &render_page("sidecar.yaml", file, "example"));
 }
 
 #[test]
@@ -146,5 +146,5 @@ fn the_reference_has_every_value_of_the_chart() {
             assert!(documented.contains(&key), "{file} lacks {key}");
         }
     }
-    assert_is_current("chart.md", &page("Chart values", file, "default"));
+    assert_is_current("chart.md", &render_page("Chart values", file, "default"));
 }

@@ -15,11 +15,11 @@ use serde::Serialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 
-use super::{Finding, warning};
+use super::{CheckFinding, warning};
 use crate::kube::chart;
 
 /// Returns the API server's message, if it refuses an object with this `spec` and names one of the `causes`.
-async fn refusal<K>(client: &Client, namespace: &str, spec: Value, causes: &[&str]) -> Option<String>
+async fn dry_run_rejection<K>(client: &Client, namespace: &str, spec: Value, causes: &[&str]) -> Option<String>
 where
     K: Resource<Scope = NamespaceResourceScope, DynamicType = ()> + Clone + Debug + DeserializeOwned + Serialize,
 {
@@ -44,35 +44,38 @@ fn pod(capabilities: &[&str]) -> Value {
 
 /// Whether pods of `namespace` cannot have the init container that redirects them.
 pub(super) async fn refuses_redirection(client: &Client, namespace: &str) -> bool {
-    refusal::<Pod>(client, namespace, pod(&["NET_ADMIN"]), &["capabilit", "net_admin", "baseline"]).await.is_some()
+    dry_run_rejection::<Pod>(client, namespace, pod(&["NET_ADMIN"]), &["capabilit", "net_admin", "baseline"])
+        .await
+        .is_some()
 }
 
 /// Returns the warning for a namespace that forbids the redirecting init container. `install` is the command that
 /// applies the chart.
-pub(super) fn needs_agents(namespace: &str, install: &str) -> Finding {
+pub(super) fn node_agents_warning(namespace: &str, install: &str) -> CheckFinding {
     let what = format!("pod security of namespace {namespace} forbids the redirection, which needs NET_ADMIN");
     warning(what, format!("{install} --set inject.redirectBy=node"))
 }
 
 /// Returns a warning if the cluster rejects pods that tolerate every taint, as the node agents do by default.
-pub(super) async fn tolerations(client: &Client, namespace: &str) -> Option<Finding> {
+pub(super) async fn check_tolerations(client: &Client, namespace: &str) -> Option<CheckFinding> {
     let mut spec = pod(&[]);
     spec["tolerations"] = json!([{ "operator": "Exists" }]);
-    let said = refusal::<Pod>(client, namespace, spec, &["tolerat", "taint"]).await?;
+    let said = dry_run_rejection::<Pod>(client, namespace, spec, &["tolerat", "taint"]).await?;
     let what = format!("the cluster refuses pods that tolerate every taint, as the node agents do: {said}");
     Some(warning(what, "list your nodes' taints in inject.agentTolerations: see docs/how-to/platforms.md"))
 }
 
 /// Returns a warning if the cluster rejects a Service with the same selector as an existing Service in `namespace`. The
 /// Services of the chart and of Gateways all select the gateways' pods.
-pub(super) async fn selectors(client: &Client, namespace: &str) -> Option<Finding> {
-    const SERVICES_READ: u32 = 20;
-    let services =
-        Api::<Service>::namespaced(client.clone(), namespace).list(&ListParams::default().limit(SERVICES_READ)).await;
+pub(super) async fn check_duplicate_selectors(client: &Client, namespace: &str) -> Option<CheckFinding> {
+    const SERVICES_LISTED_MAX: u32 = 20;
+    let services = Api::<Service>::namespaced(client.clone(), namespace)
+        .list(&ListParams::default().limit(SERVICES_LISTED_MAX))
+        .await;
     let specs = services.ok()?.into_iter().filter_map(|service| service.spec);
     let model = specs.max_by_key(|spec| spec.selector.is_some())?;
     let spec = json!({ "selector": model.selector, "ports": [{ "port": model.ports?.first()?.port }] });
-    let said = refusal::<Service>(client, namespace, spec, &["selector"]).await?;
+    let said = dry_run_rejection::<Service>(client, namespace, spec, &["selector"]).await?;
     let what = format!("the cluster refuses Services with equal selectors, which the gateways need: {said}");
     Some(warning(what, format!("exempt {NAMESPACE} from that policy: see docs/how-to/platforms.md")))
 }

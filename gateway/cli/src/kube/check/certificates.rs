@@ -14,7 +14,7 @@ use kube::{Api, Client, ResourceExt};
 use tokio_rustls::rustls::pki_types::CertificateDer;
 use tokio_rustls::rustls::pki_types::pem::PemObject;
 
-use super::{Finding, broken, warning};
+use super::{CheckFinding, broken, warning};
 use crate::kube::statuses::own_classes;
 
 const DAY: Duration = Duration::from_secs(24 * 60 * 60);
@@ -29,7 +29,7 @@ pub(super) fn of_federation(
     requests: &CaRequests,
     now: SystemTime,
     command: impl Fn(&str) -> String,
-) -> Vec<Finding> {
+) -> Vec<CheckFinding> {
     let mut findings = Vec::new();
     let root = ca.roots.iter().find(|root| root.signs).and_then(|root| root.not_after);
     if let Some(end) = root.filter(|end| *end < UnixMillis::from(now + ROOT_VALIDITY_LEFT_MIN)) {
@@ -46,7 +46,7 @@ pub(super) fn of_federation(
 }
 
 /// Checks the certificates that Gateways present to external clients. Skips Secrets that the user may not read.
-pub(super) async fn of_listeners(client: &Client, now: SystemTime) -> Vec<Finding> {
+pub(super) async fn of_listeners(client: &Client, now: SystemTime) -> Vec<CheckFinding> {
     let resource = GroupVersionKind::gvk("gateway.networking.k8s.io", "v1", "Gateway");
     let gateways: Api<DynamicObject> = Api::all_with(client.clone(), &ApiResource::from_gvk(&resource));
     let gateways = gateways.list(&ListParams::default()).await.map(|list| list.items).unwrap_or_default();
@@ -79,7 +79,7 @@ fn secrets(gateway: &DynamicObject) -> Vec<(String, String)> {
         .collect()
 }
 
-fn ending(what: &str, end: UnixMillis, now: SystemTime, remedy: String) -> Finding {
+fn ending(what: &str, end: UnixMillis, now: SystemTime, remedy: String) -> CheckFinding {
     if end <= UnixMillis::from(now) {
         broken(format!("{what} ended at {}", moment(end)), remedy)
     } else {

@@ -10,19 +10,19 @@ use kube::api::ListParams;
 use kube::{Api, Client};
 
 use super::preflight::minor;
-use super::{Finding, installed_config, warning};
+use super::{CheckFinding, installed_config, warning};
 
 /// The first minor versions in which a terminating endpoint can become ready, and in which `endPort` is sure to apply.
 const REVIVES_ENDPOINTS_SINCE: u32 = 18;
 const PORT_RANGES_SINCE: u32 = 17;
 /// The names of the Cilium agent's DaemonSet, upstream and on GKE. Google builds its own agent, whose version says
 /// little about its features.
-const AGENTS: &str = "cilium";
-const GKE_AGENTS: &str = "anetd";
+const AGENT_DAEMON_SET: &str = "cilium";
+const GKE_AGENT_DAEMON_SET: &str = "anetd";
 
 /// Returns the settings that are missing. `install` is the command that applies the chart.
-pub(super) async fn check(client: &Client, install: &str) -> Vec<Finding> {
-    let mut findings = Vec::from_iter(translation(client).await);
+pub(super) async fn check(client: &Client, install: &str) -> Vec<CheckFinding> {
+    let mut findings = Vec::from_iter(check_socket_lb(client).await);
     let Some(version) = version(client).await else { return findings };
     let config = installed_config(client).await;
     if version < REVIVES_ENDPOINTS_SINCE && config.as_ref().is_none_or(|config| config["standby_endpoints"] != false) {
@@ -38,30 +38,30 @@ pub(super) async fn check(client: &Client, install: &str) -> Vec<Finding> {
     findings
 }
 
-fn named(name: &str) -> ListParams {
+fn select_by_name(name: &str) -> ListParams {
     ListParams::default().fields(&format!("metadata.name={name}"))
 }
 
 /// Returns the agents' minor version, which is 0 if it is unknown; `None` without Cilium.
 async fn version(client: &Client) -> Option<u32> {
-    let find = async |name| Api::<DaemonSet>::all(client.clone()).list(&named(name)).await.ok()?.items.pop();
-    let Some(agents) = find(AGENTS).await else { return find(GKE_AGENTS).await.map(|_| 0) };
+    let find = async |name| Api::<DaemonSet>::all(client.clone()).list(&select_by_name(name)).await.ok()?.items.pop();
+    let Some(agents) = find(AGENT_DAEMON_SET).await else { return find(GKE_AGENT_DAEMON_SET).await.map(|_| 0) };
     let image = agents.spec?.template.spec?.containers.into_iter().next()?.image?;
     Some(image.split(':').find_map(minor).unwrap_or(0))
 }
 
 /// Returns a warning if Cilium's socket load balancer translates Service addresses in `connect()`, before sidecars see
 /// them.
-async fn translation(client: &Client) -> Option<Finding> {
-    let maps = Api::<ConfigMap>::all(client.clone()).list(&named("cilium-config")).await.ok()?;
+async fn check_socket_lb(client: &Client) -> Option<CheckFinding> {
+    let maps = Api::<ConfigMap>::all(client.clone()).list(&select_by_name("cilium-config")).await.ok()?;
     let what = "Cilium translates the addresses of Services before sidecars see them, so routes and failover do not apply to calls";
     let remedy = "set Cilium's Helm value socketLB.hostNamespaceOnly=true, and restart its agents";
-    maps.into_iter().filter_map(|map| map.data).any(|data| translates_in_pods(&data)).then(|| warning(what, remedy))
+    maps.into_iter().filter_map(|map| map.data).any(|data| has_socket_lb_in_pods(&data)).then(|| warning(what, remedy))
 }
 
 /// Whether Cilium's socket load balancer is active in pods. The kube-proxy replacement enables it regardless of
 /// `bpf-lb-sock` (`pkg/kpr/kpr.go`).
-fn translates_in_pods(config: &BTreeMap<String, String>) -> bool {
+fn has_socket_lb_in_pods(config: &BTreeMap<String, String>) -> bool {
     let is_on = |key: &str| config.get(key).is_some_and(|value| ["true", "strict"].contains(&value.as_str()));
     (is_on("kube-proxy-replacement") || is_on("bpf-lb-sock")) && !is_on("bpf-lb-sock-hostns-only")
 }
@@ -71,9 +71,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn cilium_translates_unless_it_is_confined_to_the_host() {
+    fn kube_proxy_replacement_enables_socket_lb_in_pods_unless_host_namespace_only() {
         let translates = |entries: &[(&str, &str)]| {
-            translates_in_pods(&entries.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect())
+            has_socket_lb_in_pods(&entries.iter().map(|(key, value)| (key.to_string(), value.to_string())).collect())
         };
         assert!(translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock", "false")]));
         assert!(!translates(&[("kube-proxy-replacement", "true"), ("bpf-lb-sock-hostns-only", "true")]));

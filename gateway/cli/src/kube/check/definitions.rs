@@ -6,7 +6,7 @@ use isthmus_sources::GroupKind;
 use kube::error::DiscoveryError;
 use kube::{Client, Error, discovery};
 
-use super::{Finding, broken};
+use super::{CheckFinding, broken};
 use crate::CliError;
 use crate::kube::failed;
 
@@ -41,7 +41,7 @@ pub(super) fn commands(kinds: &BTreeSet<GroupKind>) -> impl Iterator<Item = Stri
 ///
 /// # Errors
 /// When the API server does not answer.
-pub(super) async fn missing(client: &Client, kinds: &BTreeSet<GroupKind>) -> Result<Vec<Finding>, CliError> {
+pub(super) async fn missing(client: &Client, kinds: &BTreeSet<GroupKind>) -> Result<Vec<CheckFinding>, CliError> {
     let mut findings = Vec::new();
     for (groups, name, file) in PROJECTS {
         let mut lacking = Vec::new();

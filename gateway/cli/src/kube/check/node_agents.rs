@@ -7,7 +7,7 @@ use k8s_openapi::api::core::v1::Pod;
 use kube::api::ListParams;
 use kube::{Api, ResourceExt};
 
-use super::{Finding, Installation, broken};
+use super::{CheckFinding, Installation, broken};
 
 impl Installation {
     /// The agents' DaemonSet, if it is installed.
@@ -16,7 +16,7 @@ impl Installation {
     }
 
     /// Returns an error finding if some node agents are not ready, or if pods need a node agent and none is installed.
-    pub(super) async fn node_agents(&self) -> Option<Finding> {
+    pub(super) async fn check_node_agents(&self) -> Option<CheckFinding> {
         if let Some(agents) = self.agents().await.ok()? {
             let status = agents.status.unwrap_or_default();
             let (ready, all) = (status.number_ready, status.desired_number_scheduled);

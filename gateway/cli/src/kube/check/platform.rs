@@ -8,11 +8,11 @@ use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 use serde::Serialize;
 
-use super::{Finding, warning};
+use super::{CheckFinding, warning};
 
 /// A platform, with its values for the chart.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
-pub(super) struct Platform {
+pub(super) struct KubePlatform {
     name: &'static str,
     /// The chart values as YAML; empty if the platform needs none.
     values: String,
@@ -29,19 +29,19 @@ const PLATFORMS: [(&str, &str, &str); 8] = [
     ),
     ("-eks-", "EKS", include_str!("../../../../../deploy/chart/examples/eks.yaml")),
     // A new Autopilot cluster has no nodes. Standard clusters have the API group `auto.gke.io` too.
-    ("sasecret-redacter.config.common-webhooks.networking.gke.io", "GKE Autopilot", AUTOPILOT),
-    ("kubernetes.io/hostname=gk3-", "GKE Autopilot", AUTOPILOT),
+    ("sasecret-redacter.config.common-webhooks.networking.gke.io", "GKE Autopilot", AUTOPILOT_VALUES),
+    ("kubernetes.io/hostname=gk3-", "GKE Autopilot", AUTOPILOT_VALUES),
     ("-gke.", "GKE", ""),
     ("kubernetes.azure.com/cluster=", "AKS", ""),
     ("+k3s", "k3s", ""),
 ];
 /// The prefix that comments out an IPv6-only value in the example files.
-const FOR_IPV6: &str = "# With IPv6: ";
-const AUTOPILOT: &str = include_str!("../../../../../deploy/chart/examples/gke-autopilot.yaml");
+const IPV6_COMMENT_PREFIX: &str = "# With IPv6: ";
+const AUTOPILOT_VALUES: &str = include_str!("../../../../../deploy/chart/examples/gke-autopilot.yaml");
 
-impl Platform {
+impl KubePlatform {
     /// Returns the cluster's platform, if it is a known one. Objects that the user may not read count as absent.
-    pub(super) async fn of(client: &Client) -> Option<Self> {
+    pub(super) async fn detect(client: &Client) -> Option<Self> {
         let all = ListParams::default();
         let mut marks: BTreeSet<String> =
             client.apiserver_version().await.map(|version| version.git_version).into_iter().collect();
@@ -52,14 +52,17 @@ impl Platform {
             marks.extend(node.labels().iter().map(|(name, value)| format!("{name}={value}")));
         }
         let own = Api::<Service>::namespaced(client.clone(), "default").get("kubernetes").await.ok();
-        Self::with(&marks, own.and_then(|own| own.spec?.cluster_ip).is_some_and(|address| address.contains(':')))
+        Self::from_markers(
+            &marks,
+            own.and_then(|own| own.spec?.cluster_ip).is_some_and(|address| address.contains(':')),
+        )
     }
 
-    fn with(marks: &BTreeSet<String>, is_ipv6: bool) -> Option<Self> {
+    fn from_markers(marks: &BTreeSet<String>, is_ipv6: bool) -> Option<Self> {
         let known = PLATFORMS.into_iter().find(|(part, ..)| marks.iter().any(|mark| mark.contains(part)));
         known.map(|(_, name, values)| Self {
             name,
-            values: if is_ipv6 { values.replace(FOR_IPV6, "") } else { values.to_owned() },
+            values: if is_ipv6 { values.replace(IPV6_COMMENT_PREFIX, "") } else { values.to_owned() },
         })
     }
 
@@ -76,7 +79,7 @@ impl Platform {
     }
 
     /// Returns the warning that `isthmus install` prints if the platform needs its own chart values.
-    pub(super) fn hint(&self) -> Option<Finding> {
+    pub(super) fn hint(&self) -> Option<CheckFinding> {
         let what = format!("this is {}, which needs platform-specific chart values", self.name);
         (!self.values.is_empty()).then(|| warning(what, "`isthmus check --pre` prints them"))
     }
@@ -86,10 +89,10 @@ impl Platform {
 mod tests {
     use super::*;
     use crate::kube::chart;
-    use crate::kube::settings::Settings;
+    use crate::kube::settings::ValueOverrides;
 
     #[test]
-    fn the_most_special_platform_is_recognized() {
+    fn most_specific_platform_is_detected_when_several_match() {
         for (marks, expected) in [
             (&["v1.33.4-eks-e386d34"][..], Some("EKS")),
             (&["v1.33.4-eks-e386d34", "eks.amazonaws.com/compute-type=auto"], Some("EKS Auto Mode")),
@@ -100,16 +103,16 @@ mod tests {
             (&["v1.34.1+k3s1"], Some("k3s")),
             (&["v1.34.1", "apps"], None),
         ] {
-            let platform = Platform::with(&marks.iter().map(ToString::to_string).collect(), false);
+            let platform = KubePlatform::from_markers(&marks.iter().map(ToString::to_string).collect(), false);
             assert_eq!(platform.map(|platform| platform.name), expected, "{marks:?}");
         }
     }
 
     #[test]
-    fn the_values_of_each_platform_install() {
+    fn chart_renders_with_the_values_of_each_platform() {
         for (_, name, values) in PLATFORMS.into_iter().filter(|(.., values)| !values.is_empty()) {
             let values: serde_json::Value = serde_saphyr::from_str(values).expect(name);
-            let mut settings = Settings::former(&values.to_string()).expect(name);
+            let mut settings = ValueOverrides::former(&values.to_string()).expect(name);
             for assignment in ["config.federation=acme.mesh", "config.cluster=us-east", "config.locality=us-east-1"] {
                 settings.assign(assignment).expect("an assignment");
             }
@@ -118,10 +121,10 @@ mod tests {
     }
 
     #[test]
-    fn only_eks_with_ipv6_gets_a_load_balancer_for_both_families() {
+    fn eks_gets_a_dual_stack_load_balancer_only_with_ipv6() {
         for mark in ["-eks-", "eks.amazonaws.com/compute-type=auto"] {
             for is_ipv6 in [false, true] {
-                let platform = Platform::with(&[mark.to_owned()].into(), is_ipv6).expect("known");
+                let platform = KubePlatform::from_markers(&[mark.to_owned()].into(), is_ipv6).expect("known");
                 let values: serde_json::Value = serde_saphyr::from_str(&platform.values).expect("YAML");
                 let kind =
                     &values["eastWest"]["annotations"]["service.beta.kubernetes.io/aws-load-balancer-ip-address-type"];

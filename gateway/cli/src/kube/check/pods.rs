@@ -14,7 +14,7 @@ use kube::api::{ListParams, PartialObjectMeta};
 use kube::{Api, ResourceExt};
 use serde_json::json;
 
-use super::{Finding, Installation, admission, broken, warning};
+use super::{CheckFinding, Installation, admission, broken, warning};
 use crate::client::{AdminAddress, AdminClient};
 use crate::kube::{each_object, forbids_redirection, restart_command, running};
 
@@ -26,7 +26,7 @@ const ISTIO_WEBHOOK: &str = "istio.inject.isthmus.dev";
 
 impl Installation {
     /// Checks the cluster's pods. `image` is the image of new sidecars.
-    pub(super) async fn pods(&self, image: &str) -> Result<Vec<Finding>, kube::Error> {
+    pub(super) async fn pods(&self, image: &str) -> Result<Vec<CheckFinding>, kube::Error> {
         let mut findings = self.without_sidecar().await?;
         findings.extend(self.plaintext().await?);
         findings.extend(self.sidecars(image).await?);
@@ -34,7 +34,7 @@ impl Installation {
     }
 
     /// Finds pods with an outdated sidecar, or with another mesh's sidecar too.
-    async fn sidecars(&self, image: &str) -> Result<Vec<Finding>, kube::Error> {
+    async fn sidecars(&self, image: &str) -> Result<Vec<CheckFinding>, kube::Error> {
         let pods: Api<Pod> = Api::all(self.client.clone());
         let (mut outdated, mut doubled): (BTreeMap<String, usize>, BTreeMap<String, usize>) = Default::default();
         each_object(&pods, running().labels(SIDECAR_LABEL), |pod| {
@@ -65,7 +65,7 @@ impl Installation {
     }
 
     /// Finds workloads with a sidecar that were called in plaintext within the last hour.
-    async fn plaintext(&self) -> Result<Vec<Finding>, kube::Error> {
+    async fn plaintext(&self) -> Result<Vec<CheckFinding>, kube::Error> {
         let gateways: Api<Pod> = Api::namespaced(self.client.clone(), NAMESPACE);
         let gateways = gateways.list_metadata(&running().labels(GATEWAY_PODS)).await?;
         let mut clients: BTreeMap<String, BTreeSet<IpAddr>> = BTreeMap::new();
@@ -107,14 +107,14 @@ impl Installation {
     }
 
     /// Finds namespaces that are labelled for injection but have pods without a sidecar, or forbid the redirection.
-    async fn without_sidecar(&self) -> Result<Vec<Finding>, kube::Error> {
+    async fn without_sidecar(&self) -> Result<Vec<CheckFinding>, kube::Error> {
         let (mut findings, has_agents) = (Vec::new(), matches!(self.agents().await, Ok(Some(_))));
         for namespace in self.labelled_namespaces().await? {
             let name = namespace.name_any();
             // Check the Pod Security label too, because the dry run needs permission to create pods.
             let is_labelled = forbids_redirection(&json!(namespace.labels())).is_some();
             if !has_agents && (is_labelled || admission::refuses_redirection(&self.client, &name).await) {
-                findings.push(admission::needs_agents(&name, &self.install()));
+                findings.push(admission::node_agents_warning(&name, &self.install()));
             }
             let bare = running().labels(&format!("!{SIDECAR_LABEL},{INJECT_LABEL}!=disabled"));
             let pods: Api<Pod> = Api::namespaced(self.client.clone(), &name);

@@ -10,7 +10,7 @@ use k8s_openapi::jiff::Timestamp;
 use kube::api::{ListParams, PostParams};
 use kube::{Api, Client, ResourceExt, discovery};
 
-use super::{Finding, MCS_GROUP, admission, broken, cilium, other_importer, warning};
+use super::{CheckFinding, MCS_GROUP, admission, broken, cilium, other_importer, warning};
 
 /// Kubernetes 1.30 is the first version with ValidatingAdmissionPolicy, and with exec over WebSocket.
 const MINOR_VERSION_MIN: u32 = 30;
@@ -33,7 +33,7 @@ const CREATED: [(&str, &str); 5] = [
 ///
 /// # Errors
 /// When the API server does not answer.
-pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> {
+pub(super) async fn check(client: &Client) -> Result<Vec<CheckFinding>, kube::Error> {
     let mut findings = versions(client).await?;
     findings.extend(rights(client).await?);
     findings.extend(clock(client).await?);
@@ -46,10 +46,12 @@ pub(super) async fn check(client: &Client) -> Result<Vec<Finding>, kube::Error> 
     // Make the dry runs in `default`, because the installation's namespaces do not exist yet.
     let namespace = "default";
     findings.extend(
-        admission::refuses_redirection(client, namespace).await.then(|| admission::needs_agents(namespace, INSTALL)),
+        admission::refuses_redirection(client, namespace)
+            .await
+            .then(|| admission::node_agents_warning(namespace, INSTALL)),
     );
-    findings.extend(admission::tolerations(client, namespace).await);
-    findings.extend(admission::selectors(client, namespace).await);
+    findings.extend(admission::check_tolerations(client, namespace).await);
+    findings.extend(admission::check_duplicate_selectors(client, namespace).await);
     findings.extend(ClusterDns::new(client.clone()).obstacle().await.map(|reason| {
         let what = format!("the gateways cannot configure the cluster's DNS: {reason}");
         warning(what, "after the installation, `isthmus check` prints what to do")
@@ -63,7 +65,7 @@ pub(super) fn minor(version: &str) -> Option<u32> {
     minor.split(|character: char| !character.is_ascii_digit()).next()?.parse().ok()
 }
 
-async fn versions(client: &Client) -> Result<Vec<Finding>, kube::Error> {
+async fn versions(client: &Client) -> Result<Vec<CheckFinding>, kube::Error> {
     let server = client.apiserver_version().await?.git_version;
     let nodes = Api::<Node>::all(client.clone()).list(&ListParams::default()).await?.items.into_iter();
     let nodes = nodes.filter_map(|node| {
@@ -79,7 +81,7 @@ async fn versions(client: &Client) -> Result<Vec<Finding>, kube::Error> {
     Ok(old.collect())
 }
 
-async fn rights(client: &Client) -> Result<Option<Finding>, kube::Error> {
+async fn rights(client: &Client) -> Result<Option<CheckFinding>, kube::Error> {
     let reviews: Api<SelfSubjectAccessReview> = Api::all(client.clone());
     let mut missing = Vec::new();
     for (group, resource) in CREATED {
@@ -102,14 +104,14 @@ async fn rights(client: &Client) -> Result<Option<Finding>, kube::Error> {
 }
 
 /// Compares this machine's clock with the API server's.
-async fn clock(client: &Client) -> Result<Option<Finding>, kube::Error> {
+async fn clock(client: &Client) -> Result<Option<CheckFinding>, kube::Error> {
     let Some(server) = server_time(client).await? else { return Ok(None) };
     let apart = Timestamp::now().duration_since(server).unsigned_abs();
     let what = format!("the clocks of this machine and of the API server are {} s apart", apart.as_secs());
     Ok((apart > CLOCK_SKEW_MAX).then(|| warning(what, "synchronize both by NTP")))
 }
 
-async fn storage(client: &Client) -> Result<Option<Finding>, kube::Error> {
+async fn storage(client: &Client) -> Result<Option<CheckFinding>, kube::Error> {
     let classes = Api::<StorageClass>::all(client.clone()).list(&ListParams::default()).await?.items;
     let is_default = |class: &StorageClass| class.annotations().get(DEFAULT_CLASS).is_some_and(|it| it == "true");
     let what = "no StorageClass is the default one, so that the gateways' volumes may wait for ever";
@@ -118,7 +120,7 @@ async fn storage(client: &Client) -> Result<Option<Finding>, kube::Error> {
 }
 
 /// Detects CRDs of the Multi-Cluster Services API that are served only in versions which gateways do not support.
-async fn definitions(client: &Client) -> Option<Finding> {
+async fn definitions(client: &Client) -> Option<CheckFinding> {
     let group = discovery::group(client, MCS_GROUP).await.ok()?;
     let versions: Vec<&str> = group.versions().collect();
     let what = format!("the cluster serves {MCS_GROUP} only as {}", versions.join(", "));
@@ -127,7 +129,7 @@ async fn definitions(client: &Client) -> Option<Finding> {
 }
 
 /// Detects the injection webhook of Istio or Linkerd. A pod cannot have sidecars of two meshes.
-async fn other_mesh(client: &Client) -> Result<Option<Finding>, kube::Error> {
+async fn other_mesh(client: &Client) -> Result<Option<CheckFinding>, kube::Error> {
     let webhooks = Api::<MutatingWebhookConfiguration>::all(client.clone());
     let webhooks = webhooks.list_metadata(&ListParams::default()).await?.items;
     let other = webhooks

@@ -2,7 +2,7 @@
 
 use isthmus_api::{Problem, Problems};
 
-use super::{Finding, broken, warning};
+use super::{CheckFinding, broken, warning};
 use crate::table::printable;
 
 /// The most problems that are listed individually.
@@ -10,7 +10,7 @@ const LISTED_MAX: usize = 30;
 
 /// Returns a finding for each error and warning, up to `LISTED_MAX`. `command` is suggested for listing the remaining
 /// problems.
-pub(super) fn listed(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<Finding> {
+pub(super) fn to_findings(Problems { problems, suppressed }: &Problems, command: &str) -> Vec<CheckFinding> {
     let mut serious = problems.iter().filter(|problem| problem.severity != "notice");
     // Only outages are errors: other problems, such as an API server's restart, stay listed for a minute.
     let finding = |problem: &Problem| {
@@ -18,7 +18,7 @@ pub(super) fn listed(Problems { problems, suppressed }: &Problems, command: &str
         let what = printable(&format!("{about}: {}", problem.reason));
         if problem.is_outage() { broken(what, "") } else { warning(what, "") }
     };
-    let mut findings: Vec<Finding> = serious.by_ref().take(LISTED_MAX).map(finding).collect();
+    let mut findings: Vec<CheckFinding> = serious.by_ref().take(LISTED_MAX).map(finding).collect();
     if let further @ 1.. = serious.count() + suppressed {
         findings.push(warning(format!("{further} more problems"), command));
     }

@@ -2,12 +2,12 @@
 
 use std::collections::BTreeMap;
 
-use isthmus_sources::{Reference, Target};
+use isthmus_sources::{CrossReference, ObjectIdentity};
 use kube::api::DynamicObject;
 use kube::error::DiscoveryError;
 use kube::{Api, Client, Error, discovery};
 
-use super::{Finding, warning};
+use super::{CheckFinding, warning};
 use crate::CliError;
 use crate::kube::failed;
 
@@ -15,10 +15,10 @@ use crate::kube::failed;
 ///
 /// # Errors
 /// When the API server does not answer.
-pub(super) async fn missing(client: &Client, references: &[Reference]) -> Result<Vec<Finding>, CliError> {
-    let mut known: BTreeMap<&Target, Result<Option<DynamicObject>, String>> = BTreeMap::new();
+pub(super) async fn missing(client: &Client, references: &[CrossReference]) -> Result<Vec<CheckFinding>, CliError> {
+    let mut known: BTreeMap<&ObjectIdentity, Result<Option<DynamicObject>, String>> = BTreeMap::new();
     let mut findings = Vec::new();
-    for Reference { place, from, to, port } in references {
+    for CrossReference { place, from, to, port } in references {
         if !known.contains_key(to) {
             known.insert(to, look_up(client, to).await?);
         }
@@ -38,12 +38,12 @@ pub(super) async fn missing(client: &Client, references: &[Reference]) -> Result
 }
 
 /// Looks up the object. The inner error says why its existence is unknown.
-async fn look_up(client: &Client, target: &Target) -> Result<Result<Option<DynamicObject>, String>, CliError> {
+async fn look_up(client: &Client, target: &ObjectIdentity) -> Result<Result<Option<DynamicObject>, String>, CliError> {
     let found = match get(client, target).await {
         // Routes may lead to services that only other clusters have.
         Ok(None) if target.group.is_empty() && target.kind == "Service" => {
             let (group, kind) = ("multicluster.x-k8s.io".to_owned(), "ServiceImport".to_owned());
-            get(client, &Target { group, kind, ..target.clone() }).await
+            get(client, &ObjectIdentity { group, kind, ..target.clone() }).await
         }
         found => found,
     };
@@ -54,7 +54,7 @@ async fn look_up(client: &Client, target: &Target) -> Result<Result<Option<Dynam
     }
 }
 
-async fn get(client: &Client, target: &Target) -> Result<Option<DynamicObject>, Error> {
+async fn get(client: &Client, target: &ObjectIdentity) -> Result<Option<DynamicObject>, Error> {
     let group = match discovery::group(client, &target.group).await {
         Err(Error::Discovery(DiscoveryError::MissingApiGroup(_))) => return Ok(None),
         group => group?,

@@ -5,16 +5,16 @@ use k8s_openapi::api::core::v1::{Node, PersistentVolumeClaim, Pod};
 use kube::api::ListParams;
 use kube::{Api, Client, ResourceExt};
 
-use super::{Finding, broken};
+use super::{CheckFinding, broken};
 
 /// Returns a finding, with the replacement command, for each gateway that is tied to a failed node. Another gateway of
 /// the cluster invites the replacement, which keeps the name.
-pub(super) async fn gateways(client: &Client, context: &str) -> Vec<Finding> {
+pub(super) async fn gateways(client: &Client, context: &str) -> Vec<CheckFinding> {
     let pods =
         Api::<Pod>::namespaced(client.clone(), NAMESPACE).list(&ListParams::default().labels(GATEWAY_PODS)).await;
     let mut findings = Vec::new();
     for pod in pods.map(|pods| pods.items).unwrap_or_default() {
-        let Some(why) = obstacle(client, &pod).await else { continue };
+        let Some(why) = stranded_reason(client, &pod).await else { continue };
         let (name, kubectl) = (pod.name_any(), format!("kubectl --context {context} -n {NAMESPACE}"));
         findings.push(broken(
             format!("gateway {name} {why}. If that node is gone for good, and another gateway here has a quorum, replace it:"),
@@ -24,7 +24,7 @@ pub(super) async fn gateways(client: &Client, context: &str) -> Vec<Finding> {
     findings
 }
 
-async fn obstacle(client: &Client, pod: &Pod) -> Option<String> {
+async fn stranded_reason(client: &Client, pod: &Pod) -> Option<String> {
     let conditions = pod.status.as_ref()?.conditions.as_deref()?;
     let has_reason =
         |reason| conditions.iter().any(|one| one.status == "False" && one.reason.as_deref() == Some(reason));

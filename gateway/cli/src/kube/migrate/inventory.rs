@@ -11,7 +11,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::linkerd;
-use super::workload::{Workload, entries, own_sidecar_config, variable};
+use super::workload::{MigrationWorkload, entries, own_sidecar_config, variable};
 use crate::CliError;
 use crate::kube::{each_object, failed, running};
 
@@ -54,13 +54,13 @@ impl ControlPlane {
 
 /// The certificate authority that a proxy of Istio uses, as the section `istio` of the gateways' configuration.
 #[derive(Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
-pub(super) struct Authority {
+pub(super) struct IstioCa {
     pub(super) address: String,
     #[serde(skip_serializing_if = "Option::is_none")]
     cluster_id: Option<String>,
 }
 
-impl Authority {
+impl IstioCa {
     fn of(pod: &Value) -> Option<Self> {
         let cluster_id = variable(pod, "ISTIO_META_CLUSTER_ID").filter(|id| *id != DEFAULT_CLUSTER_ID);
         Some(Self { address: variable(pod, "CA_ADDR")?.to_owned(), cluster_id: cluster_id.map(str::to_owned) })
@@ -72,7 +72,7 @@ impl Authority {
 pub(super) struct Contents {
     pub(super) metadata: Value,
     /// By kind and name.
-    pub(super) workloads: BTreeMap<String, Workload>,
+    pub(super) workloads: BTreeMap<String, MigrationWorkload>,
     /// The objects of meshes, and the Services that configure one.
     pub(super) objects: Vec<Value>,
     /// The addresses of istiod that our sidecars got when their pods were created.
@@ -85,7 +85,7 @@ pub(super) struct Inventory {
     pub(super) namespaces: BTreeMap<String, Contents>,
     pub(super) control_planes: BTreeSet<ControlPlane>,
     /// The number of Istio's proxies that use each authority. Each revision has its own address.
-    pub(super) authorities: BTreeMap<Authority, usize>,
+    pub(super) authorities: BTreeMap<IstioCa, usize>,
     /// Istio's MeshConfig, or null.
     pub(super) mesh_config: Value,
     /// The names and labels of the Secrets in Istio's namespace; `None` if the user may not list them.
@@ -160,12 +160,12 @@ impl Inventory {
             Some("Namespace") => contents.metadata = object["metadata"].take(),
             Some("Pod") => {
                 self.control_planes.extend(ControlPlane::of(&object));
-                if let Some(authority) = Authority::of(&object) {
+                if let Some(authority) = IstioCa::of(&object) {
                     *self.authorities.entry(authority).or_default() += 1;
                 }
                 let istiod = |config: Value| config["istio"]["address"].as_str().map(str::to_owned);
                 contents.istiods.extend(own_sidecar_config(&object).map(istiod));
-                contents.workloads.entry(Workload::name(&object)).or_default().add(&object);
+                contents.workloads.entry(MigrationWorkload::name(&object)).or_default().add(&object);
             }
             Some("Service") if !is_for_linkerd("labels") && !is_for_linkerd("annotations") => {}
             _ if linkerd::is_part(&object) => {}

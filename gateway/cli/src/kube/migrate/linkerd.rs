@@ -1,7 +1,7 @@
 //! The plan's remarks about Linkerd's pods, Services and policies. Pure.
 
 use isthmus_model::service::OPAQUE_PORTS;
-use isthmus_sources::{Remark, Survey};
+use isthmus_sources::{ClusterSurvey, Remark};
 use serde_json::Value;
 
 use super::workload::{containers, entries, variable};
@@ -60,7 +60,7 @@ pub(super) fn is_default((name, value): (&str, &str)) -> bool {
 }
 
 /// Returns what changes because of Linkerd's settings on an object.
-pub(super) fn of_object(object: &Value, survey: &Survey) -> Vec<Remark> {
+pub(super) fn of_object(object: &Value, survey: &ClusterSurvey) -> Vec<Remark> {
     let all = entries(&object["metadata"]["annotations"]).chain(entries(&object["metadata"]["labels"]));
     let remark = |(name, value): (&str, &str)| {
         let instead = match name.split_once(".linkerd.io/")? {

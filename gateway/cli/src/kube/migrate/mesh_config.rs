@@ -18,7 +18,7 @@ const ALIASES: &str =
 
 /// A MeshConfig in the terms of Isthmus.
 #[derive(Debug)]
-pub(super) struct Translation {
+pub(super) struct MeshConfigTranslation {
     /// The settings that the installation lacks, as arguments of `--set`.
     pub(super) settings: Vec<String>,
     /// The fields that no setting stands for.
@@ -27,7 +27,7 @@ pub(super) struct Translation {
     pub(super) options: ReadOptions,
 }
 
-impl Translation {
+impl MeshConfigTranslation {
     /// `installed` is the configuration of the cluster's gateways. Its values have precedence.
     pub(super) fn new(mesh: &Value, installed: Option<&Value>) -> Result<Self, CliError> {
         // The names are arbitrary: policies refer to the own cluster as `cluster.local`.
@@ -123,7 +123,7 @@ fn parse(config: &Value) -> Result<GatewayConfig, String> {
 
 #[cfg(test)]
 mod tests {
-    use isthmus_sources::Severity;
+    use isthmus_sources::ProblemSeverity;
 
     use super::*;
 
@@ -144,7 +144,8 @@ mod tests {
 
     #[test]
     fn every_field_becomes_a_setting_or_a_remark() {
-        let Translation { settings, remarks, options } = Translation::new(&mesh(), None).expect("valid");
+        let MeshConfigTranslation { settings, remarks, options } =
+            MeshConfigTranslation::new(&mesh(), None).expect("valid");
         let names: Vec<&str> = settings.iter().filter_map(|setting| setting.split('=').next()).collect();
         assert_eq!(
             names,
@@ -153,10 +154,10 @@ mod tests {
         assert_eq!(options.aliases.trust_domains, ["corp.example.com"]);
         assert_eq!(options.providers.keys().collect::<Vec<_>>(), ["login"]);
         let expected = [
-            (Severity::Warning, "concurrency"),
-            (Severity::Error, "outside"),
-            (Severity::Warning, "otel"),
-            (Severity::Warning, "in policies only"),
+            (ProblemSeverity::Warning, "concurrency"),
+            (ProblemSeverity::Error, "outside"),
+            (ProblemSeverity::Warning, "otel"),
+            (ProblemSeverity::Warning, "in policies only"),
         ];
         assert_eq!(remarks.len(), expected.len(), "{remarks:?}");
         for (remark, (severity, word)) in remarks.iter().zip(expected) {
@@ -170,7 +171,8 @@ mod tests {
             "federation": "acme.mesh", "cluster": "a", "locality": "a", "source": "kubernetes", "data_dir": "/data",
             "trustDomainAliases": ["old.example.com"], "extensionProviders": [], "access_log": { "requests": "off" },
         });
-        let Translation { settings, options, .. } = Translation::new(&mesh(), Some(&installed)).expect("valid");
+        let MeshConfigTranslation { settings, options, .. } =
+            MeshConfigTranslation::new(&mesh(), Some(&installed)).expect("valid");
         assert_eq!(settings, [""; 0]);
         assert_eq!(options.aliases.trust_domains, ["old.example.com"]);
     }

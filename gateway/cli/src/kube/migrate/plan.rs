@@ -3,14 +3,14 @@
 use std::collections::BTreeMap;
 
 use isthmus_config::kube::INJECT_LABEL;
-use isthmus_sources::{Remark, Severity, Survey};
+use isthmus_sources::{ClusterSurvey, ProblemSeverity, Remark};
 use serde::Serialize;
 use serde_json::Value;
 
 use super::inventory::{Contents, ControlPlane, ISTIO_NAMESPACE, Inventory};
 use super::linkerd;
-use super::mesh_config::Translation;
-use super::workload::{DataPlane, sidecar_settings};
+use super::mesh_config::MeshConfigTranslation;
+use super::workload::{DataPlaneKind, sidecar_settings};
 use crate::advice::quoted;
 use crate::kube::{forbids_redirection, restart_command};
 
@@ -30,7 +30,7 @@ const IDENTITIES: [&str; 9] = [
 
 /// The answer of `isthmus migrate plan`.
 #[derive(Debug, Serialize)]
-pub(super) struct Plan {
+pub(super) struct MigrationPlan {
     pub(super) context: String,
     pub(super) control_planes: Vec<ControlPlane>,
     /// The findings about the whole cluster.
@@ -48,7 +48,7 @@ pub(super) struct NamespacePlan {
     /// Its place in the move, from 1; `None` if it has no pod in another mesh.
     pub(super) order: Option<usize>,
     /// The number of each workload's pods by their data plane.
-    pub(super) workloads: BTreeMap<String, BTreeMap<DataPlane, usize>>,
+    pub(super) workloads: BTreeMap<String, BTreeMap<DataPlaneKind, usize>>,
     #[serde(flatten)]
     pub(super) findings: Findings,
 }
@@ -57,13 +57,13 @@ pub(super) struct NamespacePlan {
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Findings {
     pub(super) unchanged: Vec<String>,
-    pub(super) different: Vec<Finding>,
-    pub(super) replace: Vec<Finding>,
+    pub(super) different: Vec<MigrationFinding>,
+    pub(super) replace: Vec<MigrationFinding>,
 }
 
 /// An object with its remarks.
 #[derive(Debug, Serialize)]
-pub(super) struct Finding {
+pub(super) struct MigrationFinding {
     pub(super) object: String,
     pub(super) reasons: Vec<String>,
 }
@@ -73,8 +73,8 @@ impl Findings {
         let reasons = remarks.iter().map(|remark| remark.reason.clone()).collect();
         match remarks.iter().map(|remark| remark.severity).min() {
             None => self.unchanged.push(object),
-            Some(Severity::Warning) => self.different.push(Finding { object, reasons }),
-            Some(Severity::Error) => self.replace.push(Finding { object, reasons }),
+            Some(ProblemSeverity::Warning) => self.different.push(MigrationFinding { object, reasons }),
+            Some(ProblemSeverity::Error) => self.replace.push(MigrationFinding { object, reasons }),
         }
     }
 
@@ -86,13 +86,13 @@ impl Findings {
     }
 }
 
-impl Plan {
+impl MigrationPlan {
     /// With `only`, the plan shows that namespace, and its next step is that namespace's.
     pub(super) fn new(
         context: &str,
         inventory: &Inventory,
-        translation: &Translation,
-        survey: &Survey,
+        translation: &MeshConfigTranslation,
+        survey: &ClusterSurvey,
         only: Option<&str>,
     ) -> Self {
         let has_plaintext = has_plaintext(inventory);
@@ -102,9 +102,9 @@ impl Plan {
         // The least risk first: teams learn on namespaces where nothing changes.
         namespaces.sort_by_key(|plan| {
             let Findings { different, replace, .. } = &plan.findings;
-            (!plan.has(DataPlane::is_other_mesh), replace.len(), different.len(), plan.workloads.len())
+            (!plan.has(DataPlaneKind::is_other_mesh), replace.len(), different.len(), plan.workloads.len())
         });
-        for (plan, order) in namespaces.iter_mut().filter(|plan| plan.has(DataPlane::is_other_mesh)).zip(1..) {
+        for (plan, order) in namespaces.iter_mut().filter(|plan| plan.has(DataPlaneKind::is_other_mesh)).zip(1..) {
             plan.order = Some(order);
         }
         let mut cluster = Findings::default();
@@ -167,8 +167,11 @@ impl Plan {
                 "# First let Linkerd admit clients without an identity, where moved pods call: {refusing}."
             ));
         }
-        let ambient =
-            if first.has(|plane| plane == DataPlane::Ambient) { format!(" {AMBIENT_LABEL}-") } else { String::new() };
+        let ambient = if first.has(|plane| plane == DataPlaneKind::Ambient) {
+            format!(" {AMBIENT_LABEL}-")
+        } else {
+            String::new()
+        };
         let restore = if ambient.is_empty() { String::new() } else { format!(" {AMBIENT_LABEL}=ambient") };
         let label = format!("kubectl --context {context} label namespace {name}");
         lines.extend([
@@ -181,12 +184,12 @@ impl Plan {
 }
 
 impl NamespacePlan {
-    fn new(name: &str, contents: &Contents, survey: &Survey, has_plaintext: bool) -> Self {
+    fn new(name: &str, contents: &Contents, survey: &ClusterSurvey, has_plaintext: bool) -> Self {
         let workloads = contents.workloads.iter().map(|(name, workload)| (name.clone(), workload.pods.clone()));
         let mut plan =
             Self { name: name.to_owned(), order: None, workloads: workloads.collect(), findings: Findings::default() };
-        if plan.has(DataPlane::is_other_mesh) {
-            let remarks = of_namespace(&contents.metadata, plan.has(|plane| plane == DataPlane::Ambient));
+        if plan.has(DataPlaneKind::is_other_mesh) {
+            let remarks = of_namespace(&contents.metadata, plan.has(|plane| plane == DataPlaneKind::Ambient));
             plan.findings.note(&format!("Namespace {name}"), &remarks);
             contents.workloads.iter().for_each(|(name, workload)| plan.findings.note(name, &workload.remarks));
         }
@@ -210,13 +213,13 @@ impl NamespacePlan {
     }
 
     /// Whether a pod has such a data plane.
-    fn has(&self, is_meant: impl Fn(DataPlane) -> bool) -> bool {
+    fn has(&self, is_meant: impl Fn(DataPlaneKind) -> bool) -> bool {
         self.workloads.values().flat_map(BTreeMap::keys).copied().any(is_meant)
     }
 
     fn is_concerned(&self) -> bool {
         let Findings { unchanged, different, replace } = &self.findings;
-        self.has(|plane| plane != DataPlane::None) || unchanged.len() + different.len() + replace.len() > 0
+        self.has(|plane| plane != DataPlaneKind::None) || unchanged.len() + different.len() + replace.len() > 0
     }
 }
 
@@ -240,7 +243,7 @@ fn of_namespace(metadata: &Value, is_ambient: bool) -> Vec<Remark> {
 /// Returns the namespaces in which Linkerd may refuse the calls of moved pods.
 fn refusing(inventory: &Inventory) -> Vec<&str> {
     let refuses = |contents: &Contents| {
-        let mut workloads = contents.workloads.values().filter(|one| one.pods.contains_key(&DataPlane::Linkerd));
+        let mut workloads = contents.workloads.values().filter(|one| one.pods.contains_key(&DataPlaneKind::Linkerd));
         let has_server = contents.objects.iter().any(linkerd::refuses_plaintext);
         workloads.any(|workload| has_server || workload.refuses_plaintext)
     };
@@ -252,7 +255,7 @@ fn has_plaintext(inventory: &Inventory) -> bool {
     let workloads = inventory.namespaces.values().flat_map(|contents| contents.workloads.values());
     workloads
         .flat_map(|workload| workload.pods.keys())
-        .any(|plane| matches!(plane, DataPlane::Ambient | DataPlane::Linkerd))
+        .any(|plane| matches!(plane, DataPlaneKind::Ambient | DataPlaneKind::Linkerd))
 }
 
 /// Whether an object is a policy that demands mutual TLS, or depends on the callers' certificates.

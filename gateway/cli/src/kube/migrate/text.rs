@@ -3,11 +3,11 @@
 use std::fmt::{self, Formatter};
 
 use super::inventory::{ControlPlane, DEFAULT_REVISION};
-use super::plan::{Findings, NamespacePlan, Plan};
-use super::workload::DataPlane;
+use super::plan::{Findings, MigrationPlan, NamespacePlan};
+use super::workload::DataPlaneKind;
 use crate::table::printable;
 
-impl fmt::Display for Plan {
+impl fmt::Display for MigrationPlan {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         writeln!(f, "Cluster {}", printable(&self.context))?;
         for ControlPlane { mesh, namespace, revision, version } in &self.control_planes {
@@ -60,7 +60,7 @@ impl fmt::Display for Findings {
     }
 }
 
-impl fmt::Display for DataPlane {
+impl fmt::Display for DataPlaneKind {
     fn fmt(&self, f: &mut Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
             Self::Istio => "with Istio's sidecar",

@@ -27,7 +27,7 @@ const OVERRIDES: &str = "proxy.istio.io/overrides";
 /// The proxy that carries a pod's traffic.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Serialize)]
 #[serde(rename_all = "kebab-case")]
-pub(super) enum DataPlane {
+pub(super) enum DataPlaneKind {
     Istio,
     Ambient,
     Linkerd,
@@ -37,7 +37,7 @@ pub(super) enum DataPlane {
     None,
 }
 
-impl DataPlane {
+impl DataPlaneKind {
     fn of(pod: &Value) -> Self {
         let (labels, annotations) = (&pod["metadata"]["labels"], &pod["metadata"]["annotations"]);
         let is_proxy = |one: &Value| ["router", "waypoint", "ztunnel"].iter().any(|role| one["args"][1] == *role);
@@ -60,16 +60,16 @@ impl DataPlane {
 
 /// The pods of a Deployment or another owner.
 #[derive(Debug, Default)]
-pub(super) struct Workload {
+pub(super) struct MigrationWorkload {
     /// The number of pods by their data plane.
-    pub(super) pods: BTreeMap<DataPlane, usize>,
+    pub(super) pods: BTreeMap<DataPlaneKind, usize>,
     /// Each once, because pods are alike.
     pub(super) remarks: Vec<Remark>,
     /// Whether Linkerd's default policy for a pod demands an identity.
     pub(super) refuses_plaintext: bool,
 }
 
-impl Workload {
+impl MigrationWorkload {
     /// Returns the kind and name of a pod's workload.
     pub(super) fn name(pod: &Value) -> String {
         let (metadata, text) = (&pod["metadata"], |value: &Value| value.as_str().unwrap_or_default().to_owned());
@@ -85,17 +85,17 @@ impl Workload {
     }
 
     pub(super) fn add(&mut self, pod: &Value) {
-        let plane = DataPlane::of(pod);
+        let plane = DataPlaneKind::of(pod);
         *self.pods.entry(plane).or_default() += 1;
-        self.refuses_plaintext |= plane == DataPlane::Linkerd && linkerd::refuses_plaintext(pod);
+        self.refuses_plaintext |= plane == DataPlaneKind::Linkerd && linkerd::refuses_plaintext(pod);
         let remarks = match plane {
-            DataPlane::Istio | DataPlane::Ambient | DataPlane::Linkerd => changes(pod),
-            DataPlane::None if !declines_sidecar(&pod["metadata"]) && unsuitable(&pod["spec"]).is_none() => {
+            DataPlaneKind::Istio | DataPlaneKind::Ambient | DataPlaneKind::Linkerd => changes(pod),
+            DataPlaneKind::None if !declines_sidecar(&pod["metadata"]) && unsuitable(&pod["spec"]).is_none() => {
                 vec![Remark::warning(
                     "it gets a sidecar too, unless its pods have the label isthmus.dev/inject: disabled",
                 )]
             }
-            DataPlane::None | DataPlane::Isthmus | DataPlane::PartOfMesh => Vec::new(),
+            DataPlaneKind::None | DataPlaneKind::Isthmus | DataPlaneKind::PartOfMesh => Vec::new(),
         };
         for remark in remarks {
             if !self.remarks.contains(&remark) {
@@ -159,7 +159,7 @@ fn changes(pod: &Value) -> Vec<Remark> {
     };
     let settings = sidecar_settings(metadata).filter(|name| !is_followed(name) && !INJECTED.contains(name));
     remarks.extend(settings.map(|name| Remark::warning(format!("the annotation {name} has no effect"))));
-    if Workload::name(pod).starts_with("Pod ") {
+    if MigrationWorkload::name(pod).starts_with("Pod ") {
         remarks.push(Remark::warning("a rolling restart does not replace it: delete it and create it again"));
     }
     remarks

@@ -22,14 +22,14 @@ use crate::object::{EntryRecord, ObjectKey, RuleHost};
 /// copy.
 const PARTS_PER_ENTRY: usize = 64;
 
-type Route<'a> = (&'a RouteName, &'a HttpRoute);
+type NamedRoute<'a> = (&'a RouteName, &'a HttpRoute);
 
 /// Objects by the host that they name; `None` for all hosts.
 type ByHost<T> = BTreeMap<Option<HostPattern>, Vec<T>>;
 
 /// A summary of one namespace's rules for some hosts.
 #[derive(Default)]
-struct Summary<'a> {
+struct RuleSummary<'a> {
     hosts: BTreeSet<HostPattern>,
     /// The namespaces that the rules list in `exportTo`.
     clients: BTreeSet<&'a Label>,
@@ -37,22 +37,22 @@ struct Summary<'a> {
 }
 
 /// Summaries by namespace.
-type Summaries<'a> = BTreeMap<&'a str, (&'a Label, Summary<'a>)>;
+type Summaries<'a> = BTreeMap<&'a str, (&'a Label, RuleSummary<'a>)>;
 
 /// The DestinationRules and VirtualServices that may apply to external hosts.
 #[derive(Default)]
-pub(super) struct Rules<'a> {
+pub(super) struct ExternalRules<'a> {
     destinations: ByHost<DestinationRule<'a>>,
-    routes: ByHost<Route<'a>>,
+    routes: ByHost<NamedRoute<'a>>,
     /// Rule summaries by the exact host or wildcard that the rules name.
-    at: BTreeMap<Option<HostPattern>, Summaries<'a>>,
+    by_host: BTreeMap<Option<HostPattern>, Summaries<'a>>,
     /// The rules for the hosts below each wildcard.
-    below: BTreeMap<HostPattern, Summaries<'a>>,
+    below_wildcard: BTreeMap<HostPattern, Summaries<'a>>,
     /// A cache of compiled route tables, shared by all entries that use the same route.
     tables: RefCell<BTreeMap<&'a RouteName, ServiceRoutes>>,
 }
 
-impl<'a> Rules<'a> {
+impl<'a> ExternalRules<'a> {
     pub(super) fn of(
         destinations: &[DestinationRule<'a>],
         routes: &'a OrdMap<RouteName, Arc<HttpRoute>>,
@@ -89,33 +89,33 @@ impl<'a> Rules<'a> {
         });
         for (host, namespace, clients, subsets) in destinations.chain(routes) {
             let add = |summaries: &mut Summaries<'a>, subsets: &dyn Fn(usize) -> usize| {
-                let (_, summary) = summaries.entry(namespace.as_str()).or_insert((namespace, Summary::default()));
+                let (_, summary) = summaries.entry(namespace.as_str()).or_insert((namespace, RuleSummary::default()));
                 summary.hosts.extend(host.clone());
                 summary.clients.extend(clients.into_iter().flatten());
                 summary.subsets = subsets(summary.subsets).min(SUBSETS_MAX);
                 summary.subsets
             };
-            let of_host = add(self.at.entry(host.clone()).or_default(), &|known| known + subsets);
+            let of_host = add(self.by_host.entry(host.clone()).or_default(), &|known| known + subsets);
             for wildcard in host.iter().flat_map(|host| host.covering_patterns().skip(1)) {
-                add(self.below.entry(wildcard).or_default(), &|known| known.max(of_host));
+                add(self.below_wildcard.entry(wildcard).or_default(), &|known| known.max(of_host));
             }
         }
     }
 
     /// Returns the summaries of the rules for `host` and for the wildcards that include it.
     fn covering<'r>(&'r self, host: &'r HostPattern) -> impl Iterator<Item = &'r Summaries<'a>> {
-        host.covering_patterns().map(Some).chain([None]).filter_map(|pattern| self.at.get(&pattern))
+        host.covering_patterns().map(Some).chain([None]).filter_map(|pattern| self.by_host.get(&pattern))
     }
 
     /// Returns the summaries of all rules that may apply to a ServiceEntry.
-    fn concerning<'r>(&'r self, record: &'r EntryRecord) -> impl Iterator<Item = &'r Summaries<'a>> {
-        record.entry.hosts.iter().flat_map(|host| self.covering(host).chain(self.below.get(host)))
+    fn summaries_for_entry<'r>(&'r self, record: &'r EntryRecord) -> impl Iterator<Item = &'r Summaries<'a>> {
+        record.entry.hosts.iter().flat_map(|host| self.covering(host).chain(self.below_wildcard.get(host)))
     }
 
     /// Returns the client namespaces that may have namespace-specific rules for a ServiceEntry in namespace `home`.
     pub(super) fn consumers(&self, home: &Label, record: &EntryRecord) -> BTreeSet<&'a Label> {
         let mut named = BTreeSet::new();
-        for (namespace, summary) in self.concerning(record).flat_map(BTreeMap::values) {
+        for (namespace, summary) in self.summaries_for_entry(record).flat_map(BTreeMap::values) {
             named.extend(Some(*namespace).filter(|namespace| *namespace != home));
             named.extend(summary.clients.iter().filter(|_| *namespace == home || is_root(namespace)));
         }
@@ -131,22 +131,26 @@ impl<'a> Rules<'a> {
         home: &'r Label,
         client: Option<&'r Label>,
     ) -> impl Iterator<Item = &'r BTreeSet<HostPattern>> {
-        self.below.get(host).into_iter().flat_map(move |all| followed(all, home, client)).map(|summary| &summary.hosts)
+        self.below_wildcard
+            .get(host)
+            .into_iter()
+            .flat_map(move |all| applicable_summaries(all, home, client))
+            .map(|summary| &summary.hosts)
     }
 
     /// Returns the hosts of a ServiceEntry that have rules specific to `client`, or rules for all clients if `client`
     /// is `None`.
-    fn ruled_hosts<'r>(
+    fn hosts_with_rules<'r>(
         &'r self,
         home: &'r Label,
         record: &'r EntryRecord,
         client: Option<&'r Label>,
     ) -> impl Iterator<Item = &'r HostPattern> {
         let has_rules = move |all: &Summaries<'a>| match client {
-            None => followed(all, home, None).next().is_some(),
+            None => applicable_summaries(all, home, None).next().is_some(),
             Some(client) => {
                 (client != home && all.contains_key(client.as_str()))
-                    || followed(all, home, None).any(|summary| summary.clients.contains(client))
+                    || applicable_summaries(all, home, None).any(|summary| summary.clients.contains(client))
             }
         };
         record.entry.hosts.iter().filter(move |host| self.covering(host).any(has_rules))
@@ -156,9 +160,13 @@ impl<'a> Rules<'a> {
     /// endpoints is charged as several.
     pub(super) fn cost(&self, home: &Label, record: &EntryRecord, client: Option<&Label>) -> usize {
         let ExternalHost { hosts, ports, endpoints, .. } = &record.entry;
-        let ruled = self.ruled_hosts(home, record, client).count();
+        let ruled = self.hosts_with_rules(home, record, client).count();
         let below: usize = hosts.iter().flat_map(|host| self.hosts_below(host, home, client)).map(BTreeSet::len).sum();
-        let subsets = self.concerning(record).flat_map(|all| followed(all, home, client)).map(|one| one.subsets).max();
+        let subsets = self
+            .summaries_for_entry(record)
+            .flat_map(|all| applicable_summaries(all, home, client))
+            .map(|one| one.subsets)
+            .max();
         let endpoints = if record.selector.is_some() { ADDRESSES_MAX } else { endpoints.len() };
         let size = ((ports.len() + endpoints) * (1 + subsets.unwrap_or(0))).div_ceil(PARTS_PER_ENTRY).max(1);
         (ruled + below) * size + usize::from(client.is_none() && ruled < hosts.len())
@@ -174,7 +182,7 @@ impl<'a> Rules<'a> {
         let home = &key.namespace;
         let below = record.entry.hosts.iter().flat_map(|host| self.hosts_below(host, home, client)).flatten();
         let (mut entries, mut rest) = (Vec::new(), record.entry.clone());
-        for host in self.ruled_hosts(home, record, client).chain(below).collect::<BTreeSet<_>>() {
+        for host in self.hosts_with_rules(home, record, client).chain(below).collect::<BTreeSet<_>>() {
             let plain = ExternalHost { hosts: vec![host.clone()], ..record.entry.clone() };
             let usual = self.apply(home, record, &plain, None);
             // `#` cannot occur in object names, so these names cannot collide. `##` sorts the entry for one client
@@ -223,7 +231,7 @@ impl<'a> Rules<'a> {
                 objects_for_host(&self.routes, host).filter(|(name, _)| name.name.namespace.as_str() == namespace);
             there.find(|(_, route)| is_exported(route.clients.as_deref(), client))
         });
-        let compile = |(name, route): Route<'a>| {
+        let compile = |(name, route): NamedRoute<'a>| {
             let mut tables = self.tables.borrow_mut();
             tables.entry(name).or_insert_with(|| ServiceRoutes::for_external(route).unwrap_or_default()).clone()
         };
@@ -232,11 +240,11 @@ impl<'a> Rules<'a> {
 }
 
 /// Returns the summaries of the rules that apply when `client` calls a host defined in namespace `home`.
-fn followed<'r, 'a>(
+fn applicable_summaries<'r, 'a>(
     all: &'r Summaries<'a>,
     home: &'r Label,
     client: Option<&'r Label>,
-) -> impl Iterator<Item = &'r Summary<'a>> {
+) -> impl Iterator<Item = &'r RuleSummary<'a>> {
     rule_namespaces(client, home).filter_map(|namespace| all.get(namespace)).map(|(_, summary)| summary)
 }
 

@@ -1,7 +1,7 @@
 //! Tests of rate limits, TLS and source matches in rules.
 
 use isthmus_model::rules::external::ENTRIES_MAX;
-use isthmus_model::rules::http::Rule;
+use isthmus_model::rules::http::RouteRule;
 
 use super::*;
 
@@ -35,7 +35,7 @@ spec:
     let policies = limit("a", "Gateway", "public", 1) + &limit("b", "HTTPRoute", "own", 2);
     let manifests = format!("{SERVICE}{}{}{policies}{}", route("own"), route("plain"), limit("c", "Gateway", "x", 3));
     let (catalog, errors) = build_text(&manifests);
-    let requests = |rules: &[Rule]| rules[0].limits.iter().map(|limit| limit.requests).collect::<Vec<_>>();
+    let requests = |rules: &[RouteRule]| rules[0].limits.iter().map(|limit| limit.requests).collect::<Vec<_>>();
     let limits =
         catalog.routes.values().map(|route| (requests(&route.rules), route.ingress_rules.as_deref().map(requests)));
     assert_eq!(limits.collect::<Vec<_>>(), [(vec![2], None), (vec![], Some(vec![1]))]);

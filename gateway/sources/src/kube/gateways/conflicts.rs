@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use isthmus_model::name::NamespacedName;
-use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol, Refusal};
+use isthmus_model::rules::ingress::{IngressGateway, IngressListener, ListenerProtocol, StatusReason};
 use isthmus_model::rules::tenancy::{SharedLimit, TrustedNamespaces};
 
 use super::{ISTIO, SET, name_in_istio};
@@ -43,19 +43,19 @@ pub(super) fn within(gateway: &mut IngressGateway) {
         {
             let message =
                 format!("the listener {} has port {} too: use another port or hostname", other.name, other.port);
-            listener.protocol = Err(Refusal::new(reason, message));
+            listener.protocol = Err(StatusReason::new(reason, message));
         }
     }
 }
 
 /// The [claims](IngressListener::claim) of served listeners, by the Gateway that owns the address. The key `None` is
 /// the shared address.
-pub(super) type Claims = BTreeMap<Option<NamespacedName>, BTreeSet<String>>;
+pub(super) type ListenerClaims = BTreeMap<Option<NamespacedName>, BTreeSet<String>>;
 
 /// Returns the claims of the listeners that are served.
 #[must_use]
-pub fn claims_of(gateways: &Gateways) -> Claims {
-    let mut claims = Claims::new();
+pub fn claims_of(gateways: &Gateways) -> ListenerClaims {
+    let mut claims = ListenerClaims::new();
     for (name, gateway) in gateways {
         for listener in &gateway.listeners {
             let addresses =
@@ -73,37 +73,40 @@ fn owner_of<'a>(name: &'a NamespacedName, gateway: &'a IngressGateway) -> &'a Na
 
 /// A listener that may be served.
 #[derive(Clone, Copy)]
-struct Candidate<'a> {
+struct ListenerCandidate<'a> {
     object: &'a NamespacedName,
     /// The parent Gateway if `object` is a ListenerSet, otherwise `object` itself.
     owner: &'a NamespacedName,
     listener: &'a IngressListener,
     /// The position of the object, and of the listener in it.
-    place: (usize, usize),
+    position: (usize, usize),
 }
 
-impl Candidate<'_> {
+impl ListenerCandidate<'_> {
     /// Returns the listener's sort key; the lowest wins a conflict. `served` holds the claims already served at the
     /// address.
     fn rank(&self, trusted: &TrustedNamespaces, served: Option<&BTreeSet<String>>) -> impl Ord + use<> {
         let namespace = &self.object.namespace;
-        let (claim, host) = (self.listener.claim(namespace), self.listener.claim_to_host(namespace));
+        let (claim, host) = (self.listener.claim(namespace), self.listener.claim_prefix(namespace));
         let is_served = served.zip(claim).is_some_and(|(served, claim)| served.contains(&claim));
         let next = served.and_then(|served| served.range(host.clone()..).next());
-        (!trusted.contains(namespace), !is_served, !next.is_some_and(|claim| claim.starts_with(&host)), self.place)
+        (!trusted.contains(namespace), !is_served, !next.is_some_and(|claim| claim.starts_with(&host)), self.position)
     }
 
-    fn refusal(&self, reason: &str) -> Refusal {
+    fn refusal(&self, reason: &str) -> StatusReason {
         let NamespacedName { namespace, name } = self.object;
         let (kind, name) =
             name.strip_prefix(SET).map_or(("Gateway", name.trim_start_matches(ISTIO)), |name| ("ListenerSet", name));
         let what = if reason == HOSTNAME_CONFLICT { "these hosts" } else { "this port" };
-        Refusal::new(reason, format!("the {kind} {namespace}/{name} has {what}: change this listener, or attach routes to that {kind}"))
+        StatusReason::new(
+            reason,
+            format!("the {kind} {namespace}/{name} has {what}: change this listener, or attach routes to that {kind}"),
+        )
     }
 
     /// Whether `other` is in a different namespace and its hosts overlap with this listener's. The port is irrelevant:
     /// a team that receives traffic for another team's host could pass a certificate authority's challenges.
-    fn has_hosts_of(&self, other: &Self) -> bool {
+    fn overlaps_foreign_hosts(&self, other: &Self) -> bool {
         let hosts = self.listener.host.as_ref().zip(other.listener.host.as_ref());
         self.object.namespace != other.object.namespace
             && self.both_have_hosts(other)
@@ -116,7 +119,7 @@ impl Candidate<'_> {
 
     /// Whether this is a catch-all listener, whose hosts ListenerSets may overlap. That holds for a wildcard listener
     /// of the Gateway itself, and for a listener without a host in the Gateway's namespace or a trusted namespace.
-    fn is_default(&self, trusted: &TrustedNamespaces) -> bool {
+    fn is_catch_all(&self, trusted: &TrustedNamespaces) -> bool {
         let namespace = &self.object.namespace;
         match &self.listener.host {
             Some(host) => self.object == self.owner && host.exact_name().is_none(),
@@ -126,40 +129,40 @@ impl Candidate<'_> {
 
     /// Returns the refusal for `other` if it conflicts with this listener. Both belong to the same Gateway, through
     /// different objects.
-    fn disputes_within(&self, other: &Self, trusted: &TrustedNamespaces) -> Option<Refusal> {
-        let is_below_default = self.is_default(trusted) || other.is_default(trusted);
-        let taken = (!is_below_default && self.has_hosts_of(other)).then_some(HOSTNAME_CONFLICT);
+    fn conflict_within_gateway(&self, other: &Self, trusted: &TrustedNamespaces) -> Option<StatusReason> {
+        let is_below_default = self.is_catch_all(trusted) || other.is_catch_all(trusted);
+        let taken = (!is_below_default && self.overlaps_foreign_hosts(other)).then_some(HOSTNAME_CONFLICT);
         Some(self.refusal(conflict(self.listener, other.listener, false).or(taken)?))
     }
 
     /// Returns the refusal for `other`, a listener of another Gateway, if it conflicts with this listener at the shared
     /// address.
-    fn disputes_shared(&self, other: &Self) -> Option<Refusal> {
+    fn conflict_at_shared_address(&self, other: &Self) -> Option<StatusReason> {
         let may_merge = self.object.namespace == other.object.namespace || self.both_have_hosts(other);
-        let taken = self.has_hosts_of(other).then_some(HOSTNAME_CONFLICT);
+        let taken = self.overlaps_foreign_hosts(other).then_some(HOSTNAME_CONFLICT);
         Some(self.refusal(taken.or_else(|| conflict(self.listener, other.listener, may_merge))?))
     }
 }
 
 type Objects = Vec<(NamespacedName, IngressGateway)>;
 
-fn candidates(objects: &Objects) -> impl Iterator<Item = Candidate<'_>> {
+fn candidates(objects: &Objects) -> impl Iterator<Item = ListenerCandidate<'_>> {
     objects.iter().enumerate().flat_map(|(number, (object, gateway))| {
         let served = gateway.listeners.iter().enumerate().filter(|(_, listener)| listener.protocol.is_ok());
         let owner = owner_of(object, gateway);
-        served.map(move |(index, listener)| Candidate { object, owner, listener, place: (number, index) })
+        served.map(move |(index, listener)| ListenerCandidate { object, owner, listener, position: (number, index) })
     })
 }
 
 /// Returns the position and refusal of each listener that conflicts with a higher-ranked listener.
-fn losers<'a>(
-    ranked: &[Candidate<'a>],
-    disputes: impl Fn(&Candidate<'a>, &Candidate<'a>) -> Option<Refusal>,
-) -> Vec<((usize, usize), Refusal)> {
+fn refused_listeners<'a>(
+    ranked: &[ListenerCandidate<'a>],
+    find_conflict: impl Fn(&ListenerCandidate<'a>, &ListenerCandidate<'a>) -> Option<StatusReason>,
+) -> Vec<((usize, usize), StatusReason)> {
     let (mut winners, mut losers) = (Vec::new(), Vec::new());
     for candidate in ranked {
-        match winners.iter().find_map(|winner| disputes(winner, candidate)) {
-            Some(refusal) => losers.push((candidate.place, refusal)),
+        match winners.iter().find_map(|winner| find_conflict(winner, candidate)) {
+            Some(refusal) => losers.push((candidate.position, refusal)),
             None => winners.push(*candidate),
         }
     }
@@ -168,7 +171,7 @@ fn losers<'a>(
 
 /// Resolves listener conflicts, and returns the gateways with a refusal set on each losing listener. `served` holds the
 /// claims that are currently served.
-pub(super) fn settle(mut objects: Objects, trusted: &TrustedNamespaces, served: &Claims) -> Gateways {
+pub(super) fn resolve(mut objects: Objects, trusted: &TrustedNamespaces, served: &ListenerClaims) -> Gateways {
     let owners: BTreeMap<_, _> =
         objects.iter().map(|(name, one)| (name.clone(), (one.since, one.infrastructure.is_some()))).collect();
     objects.sort_by_cached_key(|(name, gateway)| {
@@ -177,13 +180,15 @@ pub(super) fn settle(mut objects: Objects, trusted: &TrustedNamespaces, served: 
     });
     refuse_unserved(&mut objects);
 
-    let mut by_owner: BTreeMap<&NamespacedName, Vec<Candidate<'_>>> = BTreeMap::new();
+    let mut by_owner: BTreeMap<&NamespacedName, Vec<ListenerCandidate<'_>>> = BTreeMap::new();
     candidates(&objects).for_each(|one| by_owner.entry(one.owner).or_default().push(one));
     let lost = by_owner.into_iter().flat_map(|(owner, mut siblings)| {
         // The Gateway API puts a Gateway's own listeners before those of its ListenerSets.
         let served = served.get(&Some(owner.clone()));
         siblings.sort_by_cached_key(|one| (one.object != owner, one.rank(trusted, served)));
-        losers(&siblings, |winner, one| winner.disputes_within(one, trusted).filter(|_| winner.object != one.object))
+        refused_listeners(&siblings, |winner, one| {
+            winner.conflict_within_gateway(one, trusted).filter(|_| winner.object != one.object)
+        })
     });
     for ((number, index), refusal) in lost.collect::<Vec<_>>() {
         objects[number].1.listeners[index].protocol = Err(refusal);
@@ -194,7 +199,9 @@ pub(super) fn settle(mut objects: Objects, trusted: &TrustedNamespaces, served: 
 
     let mut shared: Vec<_> = candidates(&objects).filter(|one| one.listener.is_shared).collect();
     shared.sort_by_cached_key(|one| one.rank(trusted, served.get(&None)));
-    let lost = losers(&shared, |winner, one| winner.disputes_shared(one).filter(|_| winner.owner != one.owner));
+    let lost = refused_listeners(&shared, |winner, one| {
+        winner.conflict_at_shared_address(one).filter(|_| winner.owner != one.owner)
+    });
     for ((number, index), refusal) in lost {
         let (name, gateway) = &mut objects[number];
         let has_service = owners.get(owner_of(name, gateway)).is_some_and(|(_, has_service)| *has_service);
@@ -219,7 +226,7 @@ fn refuse_unserved(objects: &mut Objects) {
         for listener in gateway.listeners.iter_mut().filter(|listener| listener.protocol.is_ok()) {
             listener.is_shared |= name_in_istio(name).is_some();
             let is_beyond = !admitted.contains(&(since, owner.clone(), listener.port));
-            let beyond = || is_beyond.then(|| Refusal::new("PortUnavailable", PORTS.left_out(&name.namespace)));
+            let beyond = || is_beyond.then(|| StatusReason::new("PortUnavailable", PORTS.left_out(&name.namespace)));
             if let Some(refusal) = gateway.refused.clone().or_else(beyond) {
                 listener.protocol = Err(refusal);
             }

@@ -6,7 +6,8 @@ use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::RouteKind;
 use isthmus_model::rules::http::HostPattern;
 use isthmus_model::rules::ingress::{
-    Authority, ClientMode, ClientValidation, Infrastructure, IngressGateway, IngressListener, ListenerProtocol, Refusal,
+    CaBundleRef, ClientMode, ClientValidation, Infrastructure, IngressGateway, IngressListener, ListenerProtocol,
+    StatusReason,
 };
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use kube::core::Selector;
@@ -47,25 +48,25 @@ pub(super) enum Allowed {
 }
 
 /// A check of clients, and the reason why one of its references is left out.
-pub(super) type Frontend = (ClientValidation, Option<Refusal>);
+pub(super) type Frontend = (ClientValidation, Option<StatusReason>);
 
 #[derive(Deserialize)]
 #[serde(rename_all = "camelCase")]
-struct Listener {
+struct GatewayListenerSpec {
     name: String,
     #[serde(default)]
     hostname: String,
     port: u16,
     protocol: String,
     #[serde(default)]
-    tls: Tls,
+    tls: ListenerTlsSpec,
     #[serde(default)]
     allowed_routes: AllowedRoutes,
 }
 
 #[derive(Default, Deserialize)]
 #[serde(default, rename_all = "camelCase")]
-struct Tls {
+struct ListenerTlsSpec {
     mode: Option<String>,
     certificate_refs: Vec<Value>,
     /// The place of `tls.frontend` before version 1.4 of the Gateway API.
@@ -90,21 +91,22 @@ fn referred(reference: &Value, kind: &str, default_kind: &str, own: Option<Label
     let namespace = reference["namespace"].as_str().map_or(own, |namespace| namespace.parse().ok())?;
     let name = reference["name"]
         .as_str()
-        .filter(|name| crate::object::check_name(crate::Kind::Secret, name).is_ok())?
+        .filter(|name| crate::object::check_name(crate::ObjectKind::Secret, name).is_ok())?
         .to_owned();
     (is_core && reference["kind"].as_str().unwrap_or(default_kind) == kind)
         .then_some(NamespacedName { namespace, name })
 }
 
 /// Reads a `parametersRef`, which may be absent.
-pub(super) fn parameters(reference: &Value, own: Option<Label>) -> Result<Option<NamespacedName>, Refusal> {
-    let refusal = || Refusal::new(INVALID_PARAMETERS, "parametersRef: name a ConfigMap".to_owned());
+pub(super) fn parameters(reference: &Value, own: Option<Label>) -> Result<Option<NamespacedName>, StatusReason> {
+    let refusal = || StatusReason::new(INVALID_PARAMETERS, "parametersRef: name a ConfigMap".to_owned());
     (!reference.is_null()).then(|| referred(reference, "ConfigMap", "", own).ok_or_else(refusal)).transpose()
 }
 
 /// Reads the `spec` of an object of the namespace `own`.
 pub(super) fn read(own: &Label, since: i64, spec: &Value) -> GatewayRecord {
-    let listeners = items(&spec["listeners"]).take(LISTENERS_MAX).filter_map(|one| Listener::deserialize(one).ok());
+    let listeners =
+        items(&spec["listeners"]).take(LISTENERS_MAX).filter_map(|one| GatewayListenerSpec::deserialize(one).ok());
     let (listeners, routes_from) = listeners.map(|listener| listener.read(own)).unzip();
     let parent = spec["parentRef"]["name"].as_str().map(|name| {
         let namespace = spec["parentRef"]["namespace"].as_str().and_then(|namespace| namespace.parse().ok());
@@ -141,11 +143,14 @@ pub(super) fn without_effect(spec: &Value) -> Vec<String> {
     fields.map(|field| field[1..].replace('/', ".")).chain(options).collect()
 }
 
-fn infrastructure(own: &Label, spec: &Value) -> Result<Infrastructure, Refusal> {
+fn infrastructure(own: &Label, spec: &Value) -> Result<Infrastructure, StatusReason> {
     let address = |address: &Value| {
         let ip = address["value"].as_str().filter(|value| !value.is_empty()).map(str::parse).transpose().ok();
         let unsupported = || {
-            Refusal::new("UnsupportedAddress", "addresses: only those of the type IPAddress are supported".to_owned())
+            StatusReason::new(
+                "UnsupportedAddress",
+                "addresses: only those of the type IPAddress are supported".to_owned(),
+            )
         };
         ip.filter(|_| address["type"].as_str().is_none_or(|kind| kind == "IPAddress"))
             .ok_or_else(unsupported)
@@ -181,21 +186,21 @@ fn allowed(namespaces: &Value, default: Allowed) -> Result<Allowed, String> {
 fn validation(spec: &Value, own: &Label) -> Option<Frontend> {
     let authority = |reference: &Value| {
         let of = |kind| referred(reference, kind, "", Some(own.clone()));
-        of("ConfigMap").map(Authority::ConfigMap).or_else(|| of("Secret").map(Authority::Secret))
+        of("ConfigMap").map(CaBundleRef::ConfigMap).or_else(|| of("Secret").map(CaBundleRef::Secret))
     };
     let references = || items(&spec["caCertificateRefs"]);
     let other = references().find(|reference| authority(reference).is_none()).map(|reference| {
         let name = reference["name"].as_str().unwrap_or_default();
-        Refusal::new("InvalidCACertificateKind", format!("caCertificateRefs: {name} is no ConfigMap or Secret"))
+        StatusReason::new("InvalidCACertificateKind", format!("caCertificateRefs: {name} is no ConfigMap or Secret"))
     });
     let mode = if spec["mode"] == "AllowInsecureFallback" { ClientMode::Any } else { ClientMode::Valid };
     (!spec.is_null())
         .then(|| (ClientValidation { authorities: references().filter_map(authority).collect(), mode }, other))
 }
 
-impl Listener {
+impl GatewayListenerSpec {
     /// Returns the listener's protocol, and the route kinds that it allows.
-    fn protocol(&self) -> Result<(ListenerProtocol, &'static [RouteKind]), Refusal> {
+    fn protocol(&self) -> Result<(ListenerProtocol, &'static [RouteKind]), StatusReason> {
         const REQUESTS: &[RouteKind] = &[RouteKind::Http, RouteKind::Grpc];
         match (self.protocol.as_str(), self.tls.mode.as_deref().unwrap_or("Terminate")) {
             ("HTTP", _) => Ok((ListenerProtocol::Http, REQUESTS)),
@@ -203,12 +208,14 @@ impl Listener {
             ("TLS", "Terminate") => Ok((ListenerProtocol::Tls, &[RouteKind::Tls, RouteKind::Tcp])),
             ("TLS", "Passthrough") => Ok((ListenerProtocol::Passthrough, &[RouteKind::Tls])),
             ("TCP", _) => Ok((ListenerProtocol::Tcp, &[RouteKind::Tcp])),
-            ("HTTPS" | "TLS", mode) => {
-                Err(Refusal::new(UNSUPPORTED_VALUE, format!("tls.mode: {mode} is not served with {}", self.protocol)))
-            }
-            (other, _) => {
-                Err(Refusal::new("UnsupportedProtocol", format!("{other} is not served: use HTTP, HTTPS, TLS or TCP")))
-            }
+            ("HTTPS" | "TLS", mode) => Err(StatusReason::new(
+                UNSUPPORTED_VALUE,
+                format!("tls.mode: {mode} is not served with {}", self.protocol),
+            )),
+            (other, _) => Err(StatusReason::new(
+                "UnsupportedProtocol",
+                format!("{other} is not served: use HTTP, HTTPS, TLS or TCP"),
+            )),
         }
     }
 
@@ -228,7 +235,7 @@ impl Listener {
         };
         let unknown = kinds.iter().find(|asked| kind(asked).is_none()).map(|asked| {
             let name = asked["kind"].as_str().unwrap_or_default();
-            Refusal::new(
+            StatusReason::new(
                 "InvalidRouteKinds",
                 format!("allowedRoutes.kinds: a listener with this protocol takes no {name}"),
             )
@@ -238,13 +245,14 @@ impl Listener {
         let secret = |reference: &Value| referred(reference, "Secret", "Secret", Some(own.clone()));
         let other = references.iter().find(|reference| secret(reference).is_none()).map(|reference| {
             let name = reference["name"].as_str().unwrap_or_default();
-            Refusal::new("InvalidCertificateRef", format!("certificateRefs: {name} is no Secret"))
+            StatusReason::new("InvalidCertificateRef", format!("certificateRefs: {name} is no Secret"))
         });
         let (clients, other_authority) =
             validation(&self.tls.frontend_validation, own).filter(|_| is_terminated).unzip();
         let kinds = if kinds.is_empty() { known.to_vec() } else { kinds.iter().filter_map(kind).collect() };
-        let protocol = protocol
-            .and_then(|(protocol, _)| wrong.map_or(Ok(protocol), |wrong| Err(Refusal::new(UNSUPPORTED_VALUE, wrong))));
+        let protocol = protocol.and_then(|(protocol, _)| {
+            wrong.map_or(Ok(protocol), |wrong| Err(StatusReason::new(UNSUPPORTED_VALUE, wrong)))
+        });
         let listener = IngressListener {
             unresolved: unknown.or(other).or(other_authority.flatten()),
             host: host.ok().flatten(),

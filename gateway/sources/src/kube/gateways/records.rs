@@ -5,20 +5,20 @@ use std::sync::Arc;
 
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::ingress::{
-    Authority, IngressGateway, IngressListener, IngressService, ListenerProtocol, Refusal,
+    CaBundleRef, IngressGateway, IngressListener, IngressService, ListenerProtocol, StatusReason,
 };
 use isthmus_model::rules::tenancy::TrustedNamespaces;
 use kube::core::SelectorExt;
 use serde::Serialize;
 
 use super::manifest::{Allowed, GatewayRecord};
-use super::{GATEWAY_NAMESPACE, INGRESS, INVALID_PARAMETERS, Part, conflicts};
+use super::{GATEWAY_NAMESPACE, INGRESS, INVALID_PARAMETERS, IngressKind, conflicts};
 use crate::kube::attachment::Gateways;
-use crate::object::{GrantRecord, Kind};
+use crate::object::{GrantRecord, ObjectKind};
 
 /// The labels of each namespace.
-pub(in crate::kube) type Namespaces = BTreeMap<Label, BTreeMap<String, String>>;
-type Grants<'a> = [(&'a Label, &'a GrantRecord)];
+pub(in crate::kube) type NamespaceLabels = BTreeMap<Label, BTreeMap<String, String>>;
+type GrantRecords<'a> = [(&'a Label, &'a GrantRecord)];
 
 /// The addresses at which Gateways of the Gateway API are served.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize)]
@@ -34,11 +34,11 @@ pub enum IngressSharing {
 
 /// An object of the ingress.
 #[derive(Debug, PartialEq, Eq)]
-pub(in crate::kube) enum Record {
+pub(in crate::kube) enum IngressRecord {
     /// A Gateway of any class, or a ListenerSet.
     Gateway(Box<GatewayRecord>),
     /// An own GatewayClass, with its ConfigMap.
-    Class(Result<Option<NamespacedName>, Refusal>),
+    Class(Result<Option<NamespacedName>, StatusReason>),
     Service {
         service: IngressService,
         /// Whether it is the shared one, and Gateways of the Gateway API use it.
@@ -51,12 +51,12 @@ pub(in crate::kube) enum Record {
 pub(in crate::kube) struct Records {
     /// The operator's choice. Without one, an installation keeps the shared address as long as it has it.
     pub(in crate::kube) sharing: Option<IngressSharing>,
-    pub(in crate::kube) all: BTreeMap<(Part, NamespacedName), Record>,
+    pub(in crate::kube) all: BTreeMap<(IngressKind, NamespacedName), IngressRecord>,
 }
 
 impl Allowed {
     /// Returns the chosen namespaces; `None` for all.
-    fn namespaces(&self, own: &Label, all: &Namespaces) -> Option<BTreeSet<Label>> {
+    fn namespaces(&self, own: &Label, all: &NamespaceLabels) -> Option<BTreeSet<Label>> {
         match self {
             Self::None => Some(BTreeSet::new()),
             Self::Same => Some([own.clone()].into()),
@@ -70,7 +70,8 @@ impl Allowed {
 
 impl Records {
     pub(in crate::kube) fn sharing(&self) -> IngressSharing {
-        let is_shared = self.all.values().any(|record| matches!(record, Record::Service { is_for_all: true, .. }));
+        let is_shared =
+            self.all.values().any(|record| matches!(record, IngressRecord::Service { is_for_all: true, .. }));
         self.sharing.unwrap_or(if is_shared { IngressSharing::Shared } else { IngressSharing::Separate })
     }
 
@@ -78,16 +79,16 @@ impl Records {
         self.all
             .values()
             .filter_map(
-                |record| if let Record::Service { service, .. } = record { Some(service.clone()) } else { None },
+                |record| if let IngressRecord::Service { service, .. } = record { Some(service.clone()) } else { None },
             )
             .collect()
     }
 
     /// Returns the ConfigMap of a class, if it is an own one.
-    fn class(&self, name: &str) -> Option<&Result<Option<NamespacedName>, Refusal>> {
+    fn class(&self, name: &str) -> Option<&Result<Option<NamespacedName>, StatusReason>> {
         let key = NamespacedName { namespace: GATEWAY_NAMESPACE.parse().ok()?, name: name.to_owned() };
-        match self.all.get(&(Part::GatewayClass, key)) {
-            Some(Record::Class(parameters)) => Some(parameters),
+        match self.all.get(&(IngressKind::GatewayClass, key)) {
+            Some(IngressRecord::Class(parameters)) => Some(parameters),
             // Gateways create this one themselves.
             _ => (name == INGRESS).then_some(&Ok(None)),
         }
@@ -100,15 +101,15 @@ impl Records {
         record: &'a GatewayRecord,
     ) -> Option<(&'a NamespacedName, &'a GatewayRecord)> {
         let name = record.gateway.parent.as_ref().unwrap_or(name);
-        match self.all.get(&(Part::Gateway, name.clone()))? {
-            Record::Gateway(owner) if self.class(&owner.class).is_some() => Some((name, owner)),
+        match self.all.get(&(IngressKind::Gateway, name.clone()))? {
+            IngressRecord::Gateway(owner) if self.class(&owner.class).is_some() => Some((name, owner)),
             _ => None,
         }
     }
 
     fn served(&self) -> impl Iterator<Item = (&NamespacedName, &GatewayRecord, (&NamespacedName, &GatewayRecord))> {
         self.all.iter().filter_map(|((_, name), record)| match record {
-            Record::Gateway(record) => Some((name, &**record, self.owner(name, record)?)),
+            IngressRecord::Gateway(record) => Some((name, &**record, self.owner(name, record)?)),
             _ => None,
         })
     }
@@ -123,8 +124,8 @@ impl Records {
     pub(in crate::kube) fn gateways(
         &self,
         of_istio: impl Iterator<Item = (NamespacedName, IngressGateway)>,
-        namespaces: &Namespaces,
-        grants: &Grants<'_>,
+        namespaces: &NamespaceLabels,
+        grants: &GrantRecords<'_>,
         trusted: &TrustedNamespaces,
         before: &Gateways,
     ) -> Gateways {
@@ -148,7 +149,7 @@ impl Records {
             // They may keep a Gateway off the internet, which the shared address would not.
             let is_apart = has_parameters && sharing == IngressSharing::Shared;
             let apart = || {
-                Refusal::new(
+                StatusReason::new(
                     INVALID_PARAMETERS,
                     "parametersRef needs a Service for each Gateway: see `ingress_services`".to_owned(),
                 )
@@ -169,15 +170,15 @@ impl Records {
         for service in self.services().iter() {
             served.entry(service.gateway.clone()).or_default().extend(service.claims.iter().cloned());
         }
-        conflicts::settle(own.chain(of_istio).collect(), trusted, &served)
+        conflicts::resolve(own.chain(of_istio).collect(), trusted, &served)
     }
 }
 
-fn set_refusal(is_allowed: bool, of_parent: Option<Refusal>) -> Option<Refusal> {
+fn set_refusal(is_allowed: bool, of_parent: Option<StatusReason>) -> Option<StatusReason> {
     if is_allowed {
-        of_parent.map(|refusal| Refusal::new("ParentNotAccepted", refusal.message))
+        of_parent.map(|refusal| StatusReason::new("ParentNotAccepted", refusal.message))
     } else {
-        Some(Refusal::new("NotAllowed", "the Gateway's allowedListeners do not name this namespace".to_owned()))
+        Some(StatusReason::new("NotAllowed", "the Gateway's allowedListeners do not name this namespace".to_owned()))
     }
 }
 
@@ -185,20 +186,25 @@ fn set_refusal(is_allowed: bool, of_parent: Option<Refusal>) -> Option<Refusal> 
 type Referrer<'a> = (&'static str, &'a Label);
 
 /// Returns the reason why an object may not be used.
-fn forbidden((kind, own): Referrer<'_>, of: Kind, object: &NamespacedName, grants: &Grants<'_>) -> Option<Refusal> {
+fn forbidden(
+    (kind, own): Referrer<'_>,
+    of: ObjectKind,
+    object: &NamespacedName,
+    grants: &GrantRecords<'_>,
+) -> Option<StatusReason> {
     let NamespacedName { namespace, name } = object;
     let mut there = grants.iter().filter(|(of, _)| *of == namespace);
     let is_permitted = namespace == own || there.any(|(_, grant)| grant.permits_listeners(kind, own, of, name));
     let message =
         || format!("no ReferenceGrant in namespace {namespace} lets {kind}s of namespace {own} use {of:?} {name}");
-    (!is_permitted).then(|| Refusal::new("RefNotPermitted", message()))
+    (!is_permitted).then(|| StatusReason::new("RefNotPermitted", message()))
 }
 
 /// Removes the objects of other namespaces that no ReferenceGrant permits.
-fn permit(listener: &mut IngressListener, referrer: Referrer<'_>, grants: &Grants<'_>) {
+fn permit(listener: &mut IngressListener, referrer: Referrer<'_>, grants: &GrantRecords<'_>) {
     let IngressListener { secrets, unresolved, .. } = listener;
     secrets.retain(|secret| {
-        forbidden(referrer, Kind::Secret, secret, grants).map(|refusal| *unresolved = Some(refusal)).is_none()
+        forbidden(referrer, ObjectKind::Secret, secret, grants).map(|refusal| *unresolved = Some(refusal)).is_none()
     });
     permit_authorities(listener, referrer, grants);
 }
@@ -206,17 +212,21 @@ fn permit(listener: &mut IngressListener, referrer: Referrer<'_>, grants: &Grant
 fn permit_authorities(
     IngressListener { clients, unresolved, .. }: &mut IngressListener,
     referrer: Referrer<'_>,
-    grants: &Grants<'_>,
+    grants: &GrantRecords<'_>,
 ) {
     let Some(clients) = clients else { return };
     clients.authorities.retain(|authority| {
-        let kind = if matches!(authority, Authority::Secret(_)) { Kind::Secret } else { Kind::ConfigMap };
+        let kind = if matches!(authority, CaBundleRef::Secret(_)) { ObjectKind::Secret } else { ObjectKind::ConfigMap };
         forbidden(referrer, kind, authority.name(), grants).map(|refusal| *unresolved = Some(refusal)).is_none()
     });
 }
 
 /// Gives a listener the check of clients that its Gateway has for the port.
-fn add_frontend(listener: &mut IngressListener, (name, owner): (&NamespacedName, &GatewayRecord), grants: &Grants<'_>) {
+fn add_frontend(
+    listener: &mut IngressListener,
+    (name, owner): (&NamespacedName, &GatewayRecord),
+    grants: &GrantRecords<'_>,
+) {
     let frontend = owner.frontend.get(&Some(listener.port)).or(owner.frontend.get(&None)).cloned().flatten();
     let is_terminated = listener.protocol.as_ref().copied().is_ok_and(ListenerProtocol::is_terminated);
     if let Some((clients, unresolved)) = frontend.filter(|_| is_terminated) {

@@ -25,7 +25,7 @@ fn listener(port: u16, protocol: &str, host: &str) -> Value {
 
 fn records(objects: &[Value], sharing: Option<IngressSharing>) -> Records {
     let all = objects.iter().zip(1..).filter_map(|(object, day)| {
-        let part = Part::ALL.into_iter().find(|part| object["kind"] == format!("{part:?}"))?;
+        let part = IngressKind::ALL.into_iter().find(|part| object["kind"] == format!("{part:?}"))?;
         let mut object = object.clone();
         object["metadata"]["creationTimestamp"] = format!("2026-01-0{day}T00:00:00Z").into();
         let object = serde_json::from_value(object).expect("an object");
@@ -104,7 +104,7 @@ fn set_for(name: &str, listeners: &[Value]) -> Value {
 }
 
 #[test]
-fn an_object_counts_as_its_own_namespace_and_trusted_ones_win() {
+fn host_conflicts_use_each_objects_namespace_and_trusted_namespaces_win() {
     let www = |port| listener(port, "HTTP", "www.example.com");
     let parent = gateway_for("edge/public", &[listener(80, "HTTP", "*.example.org")]);
     let at_shared = |objects: &[Value]| resolved(objects, IngressSharing::Shared, &[]);
@@ -123,11 +123,11 @@ fn an_object_counts_as_its_own_namespace_and_trusted_ones_win() {
 }
 
 #[test]
-fn an_edit_takes_no_host_or_port_that_another_namespace_serves() {
+fn editing_older_gateway_cannot_take_host_or_port_of_another_namespace() {
     let (own, www) = (listener(81, "HTTP", "old.example.org"), listener(80, "HTTP", "www.example.com"));
     let settled = |objects: &[Value], before: &Gateways| {
         let records = records(objects, Some(IngressSharing::Shared));
-        records.gateways(std::iter::empty(), &Namespaces::new(), &[], &Default::default(), before)
+        records.gateways(std::iter::empty(), &NamespaceLabels::new(), &[], &Default::default(), before)
     };
     for more in [www.clone(), listener(82, "HTTP", "*.example.com"), listener(80, "HTTP", ""), listener(80, "TCP", "")]
     {
@@ -145,7 +145,7 @@ fn an_edit_takes_no_host_or_port_that_another_namespace_serves() {
                 let mut service = object("Service", &format!("isthmus-system/{name}"), json!({}));
                 let serves = gateway.map_or("all".to_owned(), |gateway| gateway.to_string());
                 service["metadata"]["annotations"] =
-                    json!({ SERVES: serves, CLAIMS: Vec::from_iter(claims).join(" ") });
+                    json!({ SERVES_ANNOTATION: serves, CLAIMS_ANNOTATION: Vec::from_iter(claims).join(" ") });
                 edited.push(service);
             }
             assert_eq!(settled(&edited, &Gateways::new()), after, "{more}");
@@ -154,14 +154,14 @@ fn an_edit_takes_no_host_or_port_that_another_namespace_serves() {
 }
 
 #[test]
-fn an_installation_keeps_the_shared_address_that_it_has() {
+fn existing_installation_keeps_its_shared_ingress_address() {
     let sharing = |annotations: Value| {
         let mut service = object("Service", "isthmus-system/isthmus-ingress", json!({}));
         service["metadata"]["annotations"] = annotations;
         records(&[service], None).sharing()
     };
     assert_eq!(sharing(Value::Null), IngressSharing::Shared);
-    assert_eq!(sharing(json!({ SERVES: ISTIO_ONLY })), IngressSharing::Separate);
+    assert_eq!(sharing(json!({ SERVES_ANNOTATION: ISTIO_ONLY })), IngressSharing::Separate);
     assert_eq!(records(&[], None).sharing(), IngressSharing::Separate);
 }
 

@@ -5,14 +5,14 @@ use std::collections::BTreeMap;
 use isthmus_model::name::ServiceName;
 use isthmus_model::rules::tenancy::SharedLimit;
 
-use super::{Index, IndexedObject};
+use super::{IndexedObject, KubeIndex};
 use crate::annotations;
 use crate::catalog::service_of;
 use crate::kube::attachment::is_foreign;
-use crate::object::{Exporting, Kind, Object, ObjectKey};
-use crate::problem::{PROBLEMS_MAX, Problem, Problems, Severity, printable};
+use crate::object::{ExportMode, Object, ObjectKey, ObjectKind};
+use crate::problem::{PROBLEMS_MAX, Problem, ProblemSeverity, Problems, printable};
 
-impl Index {
+impl KubeIndex {
     /// Returns the current problems. A cluster has many unexported Services, so a problem of a Service or EndpointSlice
     /// is included only if the service is exported or the problem concerns an Isthmus annotation.
     pub(in crate::kube) fn problems(&self) -> Problems {
@@ -33,10 +33,10 @@ impl Index {
         }
         self.overflow.reasons().for_each(|reason| problems.push(limit, Problem::of_source(&reason)));
         for (namespace, error) in
-            self.namespaces.iter().filter_map(|(name, labels)| Some((name, Exporting::of(labels).err()?)))
+            self.namespaces.iter().filter_map(|(name, labels)| Some((name, ExportMode::from_labels(labels).err()?)))
         {
             let problem = Problem::of_source(&format!("namespace {namespace}: {}", error.reason));
-            problems.push(limit, Problem { severity: Severity::Warning, ..problem });
+            problems.push(limit, Problem { severity: ProblemSeverity::Warning, ..problem });
         }
         let about = |key: &ObjectKey, severity, reason: &str, cause| Problem {
             cause,
@@ -45,8 +45,8 @@ impl Index {
             ..Problem::of_source(&printable(reason))
         };
         let mut of_objects = Vec::new();
-        for (key, known) in self.objects.iter().filter(|(_, known)| !known.remarks.is_empty()) {
-            let is_of_service = matches!(key.kind, Kind::Service | Kind::EndpointSlice);
+        for (key, known) in self.objects.iter().filter(|(_, known)| !known.diagnostics.is_empty()) {
+            let is_of_service = matches!(key.kind, ObjectKind::Service | ObjectKind::EndpointSlice);
             let route = match known.object.as_deref() {
                 Some(Object::HttpRoute(route)) => Some(route),
                 _ => None,
@@ -56,20 +56,21 @@ impl Index {
             }
             let is_used = !is_of_service || self.is_exported(key, known);
             let remarks =
-                known.remarks.iter().filter(|(_, error)| is_used || error.reason.contains(annotations::PREFIX));
+                known.diagnostics.iter().filter(|(_, error)| is_used || error.reason.contains(annotations::PREFIX));
             of_objects.extend(remarks.map(|(severity, error)| (key, *severity, &error.reason, error.cause)));
         }
         let exported = self.services.errors().filter(|(name, _)| self.has_export(name));
         let errors = exported.map(|(_, error)| error).chain(&self.rule_errors);
-        of_objects.extend(errors.map(|error| (&error.key, Severity::Warning, &error.reason, error.cause)));
+        of_objects.extend(errors.map(|error| (&error.key, ProblemSeverity::Warning, &error.reason, error.cause)));
         // Object status is derived from these problems, so one namespace must not crowd out those of another.
         let room = SharedLimit { limit: limit - problems.list.len(), unit: "problems" };
         let shown = room.admit(of_objects.iter().zip(0..).map(|((key, ..), number)| (&key.namespace, number, 1)));
         problems.suppressed += of_objects.len() - shown.len();
         let shown = shown.into_iter().map(|number: usize| of_objects[number]);
         problems.list.extend(shown.map(|(key, severity, reason, cause)| about(key, severity, reason, cause)));
-        for reason in self.mistakes.values().flatten() {
-            problems.push(limit, Problem { severity: Severity::Warning, ..Problem::of_source(&printable(reason)) });
+        for reason in self.metadata_warnings.values().flatten() {
+            problems
+                .push(limit, Problem { severity: ProblemSeverity::Warning, ..Problem::of_source(&printable(reason)) });
         }
         problems.list.sort();
         problems
@@ -85,7 +86,7 @@ impl Index {
     }
 
     fn has_export(&self, service: &ServiceName) -> bool {
-        let (kind, namespace, name) = (Kind::ServiceExport, service.namespace.clone(), service.name.to_string());
+        let (kind, namespace, name) = (ObjectKind::ServiceExport, service.namespace.clone(), service.name.to_string());
         self.objects.contains_key(&ObjectKey { kind, namespace, name })
             || self.catalog.services.get(service).is_some_and(|known| known.exported)
     }

@@ -15,9 +15,9 @@ use crate::kube::watch::read_custom;
 use crate::object::CATALOG_KINDS;
 use crate::object::{ExportRecord, ReadOptions, endpoint_slice, service};
 
-const SERVICES: Watched = Watched::Objects(Kind::Service);
+const SERVICES: WatchedResource = WatchedResource::Objects(ObjectKind::Service);
 
-fn key(kind: Kind, name: &str) -> ObjectKey {
+fn key(kind: ObjectKind, name: &str) -> ObjectKey {
     ObjectKey { kind, namespace: "shop".parse().expect("valid"), name: name.to_owned() }
 }
 
@@ -25,18 +25,18 @@ fn name() -> ServiceName {
     "shop/reviews".parse().expect("valid")
 }
 
-fn service(port: i32) -> Change {
+fn service(port: i32) -> IndexUpdate {
     let service: Service = from(json!({"spec": {"ports": [{"name": "http", "port": port}]}}));
     let mut warnings = Vec::new();
     let object = service::convert(&service, &ReadOptions::default(), &mut warnings).map(Object::Service);
-    Change::Object(
-        key(Kind::Service, "reviews"),
+    IndexUpdate::Object(
+        key(ObjectKind::Service, "reviews"),
         Box::new(ParsedObject { warnings, ..ParsedObject::from_parser(|_| object) }),
     )
 }
 
 /// A slice with the pods `reviews-1`, `reviews-2` and so on.
-fn slice(name: &str, pods: &[u8]) -> Change {
+fn slice(name: &str, pods: &[u8]) -> IndexUpdate {
     let endpoint = |pod: &u8| json!({"addresses": [format!("10.0.0.{pod}")], "targetRef": {"kind": "Pod", "name": format!("reviews-{pod}")}});
     let slice: EndpointSlice = from(json!({
         "metadata": {"labels": {"kubernetes.io/service-name": "reviews"}},
@@ -47,7 +47,7 @@ fn slice(name: &str, pods: &[u8]) -> Change {
     let read = |warnings: &mut _| {
         endpoint_slice::convert(&slice, &ReadOptions::default(), warnings).map(Object::EndpointSlice)
     };
-    Change::Object(key(Kind::EndpointSlice, name), Box::new(ParsedObject::from_parser(read)))
+    IndexUpdate::Object(key(ObjectKind::EndpointSlice, name), Box::new(ParsedObject::from_parser(read)))
 }
 
 /// The documents of a text.
@@ -55,52 +55,53 @@ fn objects(text: &str) -> Vec<Value> {
     serde_saphyr::from_multiple(text).expect("YAML")
 }
 
-fn kind_of(object: &Value) -> Option<Kind> {
+fn kind_of(object: &Value) -> Option<ObjectKind> {
     let group = object["apiVersion"].as_str()?.split_once('/').map_or("", |(group, _)| group);
     let known = CATALOG_KINDS.iter().find(|(of, name, ..)| *of == group && object["kind"] == *name);
     known.map(|(.., kind)| *kind)
 }
 
 /// The change that a watch reports for an object that was created on that day.
-fn created(object: &Value, namespace: &str, day: u8, options: &ReadOptions) -> Change {
+fn created(object: &Value, namespace: &str, day: u8, options: &ReadOptions) -> IndexUpdate {
     let mut object = object.clone();
     object["metadata"]["namespace"] = namespace.into();
     object["metadata"]["creationTimestamp"] = format!("2026-01-0{day}T00:00:00Z").into();
     let Some(kind) = kind_of(&object) else {
-        let part = Part::ALL.into_iter().find(|part| object["kind"] == format!("{part:?}")).expect("of the ingress");
+        let part =
+            IngressKind::ALL.into_iter().find(|part| object["kind"] == format!("{part:?}")).expect("of the ingress");
         return part.change(Event::Apply(from(object))).expect("it has a name");
     };
     let object: DynamicObject = from(object);
     let name = object.metadata.name.clone().expect("it has a name");
     let key = ObjectKey { kind, namespace: namespace.parse().expect("valid"), name };
     let reading = read_custom(&key, &object, options);
-    Change::Object(key, Box::new(reading))
+    IndexUpdate::Object(key, Box::new(reading))
 }
 
 fn from<T: serde::de::DeserializeOwned>(value: Value) -> T {
     serde_json::from_value(value).expect("of that type")
 }
 
-fn export() -> Change {
-    Change::Object(
-        key(Kind::ServiceExport, "reviews"),
+fn export() -> IndexUpdate {
+    IndexUpdate::Object(
+        key(ObjectKind::ServiceExport, "reviews"),
         Box::new(ParsedObject::from_parser(|_| Ok(Object::ServiceExport(ExportRecord::default())))),
     )
 }
 
-fn pod(number: u8, account: &str) -> Change {
-    let pod = Pod {
+fn pod(number: u8, account: &str) -> IndexUpdate {
+    let pod = PodRecord {
         service_account: account.parse().expect("valid"),
         sidecar_port: Some(15006),
         labels: Arc::default(),
         addresses: Vec::new(),
         istio: None,
     };
-    Change::Pod(("shop".parse().expect("valid"), format!("reviews-{number}")), pod)
+    IndexUpdate::Pod(("shop".parse().expect("valid"), format!("reviews-{number}")), pod)
 }
 
-fn index(changes: impl IntoIterator<Item = Change>) -> Index {
-    let mut index = Index::default();
+fn index(changes: impl IntoIterator<Item = IndexUpdate>) -> KubeIndex {
+    let mut index = KubeIndex::default();
     changes.into_iter().for_each(|change| index.apply(change));
     index
 }
@@ -118,7 +119,7 @@ fn endpoints_get_their_properties_from_their_pods() {
     assert_eq!(of(service), [("shop/reader".to_owned(), Some(15006)), ("shop/default".to_owned(), None)]);
     // The pod is seen with its sidecar only after it is in the slice.
     index.apply(pod(2, "writer"));
-    index.apply(Change::PodGone(("shop".parse().expect("valid"), "reviews-1".to_owned())));
+    index.apply(IndexUpdate::PodGone(("shop".parse().expect("valid"), "reviews-1".to_owned())));
     let expected = [("shop/default".to_owned(), None), ("shop/writer".to_owned(), Some(15006))];
     assert_eq!(of(&index.catalog().services[&name()]), expected);
 }
@@ -127,13 +128,13 @@ fn endpoints_get_their_properties_from_their_pods() {
 fn objects_missing_from_a_relist_are_removed_at_its_end() {
     let mut index = index([service(80), slice("a", &[1]), export()]);
     let before = index.catalog();
-    index.apply(Change::ListBegins(SERVICES));
+    index.apply(IndexUpdate::ListBegins(SERVICES));
     assert!(Arc::ptr_eq(&before, &index.catalog()), "a list is no deletion");
     index.apply(service(80));
-    index.apply(Change::ListEnds(SERVICES));
+    index.apply(IndexUpdate::ListEnds(SERVICES));
     assert!(Arc::ptr_eq(&before, &index.catalog()), "nothing changed");
-    index.apply(Change::ListBegins(SERVICES));
-    index.apply(Change::ListEnds(SERVICES));
+    index.apply(IndexUpdate::ListBegins(SERVICES));
+    index.apply(IndexUpdate::ListEnds(SERVICES));
     assert!(index.catalog().services.is_empty());
     let reasons: Vec<String> = index.problems().list.into_iter().map(|problem| problem.reason).collect();
     assert!(
@@ -149,18 +150,18 @@ fn an_invalid_version_leaves_the_last_good_one_in_use() {
     index.apply(service(0));
     assert!(Arc::ptr_eq(&before, &index.catalog()));
     let problems = index.problems().list;
-    assert!(problems.iter().any(|problem| problem.severity == Severity::Error), "{problems:?}");
-    index.apply(Change::ObjectGone(key(Kind::ServiceExport, "reviews")));
+    assert!(problems.iter().any(|problem| problem.severity == ProblemSeverity::Error), "{problems:?}");
+    index.apply(IndexUpdate::ObjectGone(key(ObjectKind::ServiceExport, "reviews")));
     index.catalog();
     assert!(index.problems().list.is_empty(), "a Service that is not exported gets no remarks");
 }
 
 #[test]
 fn a_failure_is_reported_until_the_watch_works_again() {
-    let mut index = index([service(80), Change::Failed(SERVICES, Some("connection refused".to_owned()))]);
+    let mut index = index([service(80), IndexUpdate::Failed(SERVICES, Some("connection refused".to_owned()))]);
     assert_eq!(index.catalog().services.len(), 1);
     assert!(index.problems().list[0].reason.contains("connection refused"));
-    index.apply(Change::Failed(SERVICES, None));
+    index.apply(IndexUpdate::Failed(SERVICES, None));
     assert!(index.problems().list.is_empty());
 }
 
@@ -170,8 +171,8 @@ fn an_istio_gateway_without_hosts_of_its_own_is_reported() {
         let listener = IngressListener::new("http/*".to_owned(), 80, Ok(ListenerProtocol::Http));
         let object =
             Object::IstioGateway(IngressGateway { since, listeners: vec![listener], ..IngressGateway::default() });
-        let key = ObjectKey { namespace: namespace.parse().expect("valid"), ..key(Kind::IstioGateway, "public") };
-        Change::Object(key, Box::new(ParsedObject::from_parser(|_| Ok(object))))
+        let key = ObjectKey { namespace: namespace.parse().expect("valid"), ..key(ObjectKind::IstioGateway, "public") };
+        IndexUpdate::Object(key, Box::new(ParsedObject::from_parser(|_| Ok(object))))
     };
     let mut index = index([gateway("shop", 2), gateway("books", 1)]);
     index.catalog();

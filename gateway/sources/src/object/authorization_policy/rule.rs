@@ -5,7 +5,9 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use isthmus_model::name::Label;
-use isthmus_model::rules::authorization::{Condition, Operation, Property, Rule, Source, ValueMatch};
+use isthmus_model::rules::authorization::{
+    AuthzAttribute, AuthzCondition, AuthzOperation, AuthzRule, AuthzSource, ValueMatch,
+};
 use isthmus_model::rules::http::valid;
 use isthmus_model::rules::pattern::{Pattern, PatternError};
 use serde::{Deserialize, Serialize};
@@ -105,17 +107,17 @@ pub(super) struct RuleReader<'a> {
 
 impl RuleReader<'_> {
     /// Reads a rule. Returns `None` if it can never match.
-    pub(super) fn rule(&mut self, RuleSpec { from, to, when, unknown }: RuleSpec) -> Option<Rule> {
+    pub(super) fn rule(&mut self, RuleSpec { from, to, when, unknown }: RuleSpec) -> Option<AuthzRule> {
         self.known(&unknown).ok()?;
         let (has_from, has_to) = (!from.is_empty(), !to.is_empty());
-        let from: Vec<Source> = from.into_iter().filter_map(|from| self.source(from).ok()).collect();
-        let to: Vec<Operation> = to.into_iter().filter_map(|to| self.operation(to).ok()).collect();
+        let from: Vec<AuthzSource> = from.into_iter().filter_map(|from| self.source(from).ok()).collect();
+        let to: Vec<AuthzOperation> = to.into_iter().filter_map(|to| self.operation(to).ok()).collect();
         let when = when.into_iter().map(|when| self.condition(when)).collect::<Result<Vec<_>, Never>>().ok()?;
         let may_hold = from.is_empty() != has_from && to.is_empty() != has_to;
-        may_hold.then(|| Rule { from, to, when: when.into_iter().flatten().collect() })
+        may_hold.then(|| AuthzRule { from, to, when: when.into_iter().flatten().collect() })
     }
 
-    fn source(&mut self, FromSpec { source, unknown }: FromSpec) -> Result<Source, Never> {
+    fn source(&mut self, FromSpec { source, unknown }: FromSpec) -> Result<AuthzSource, Never> {
         self.known(&unknown)?;
         let source = source.unwrap_or_default();
         self.known(&source.unknown)?;
@@ -132,7 +134,7 @@ impl RuleReader<'_> {
         let options = self.options;
         let clusters = |text: &str, effect| principal::clusters(text, effect, options);
         let names_domains = [&source.not_principals, &source.not_trust_domains].iter().any(|all| !all.is_empty());
-        let source = Source {
+        let source = AuthzSource {
             principals,
             namespaces: self.values(&source.namespaces, &source.not_namespaces, Pattern::of_labels)?,
             clusters: self.identities(&source.trust_domains, &source.not_trust_domains, clusters)?,
@@ -144,7 +146,7 @@ impl RuleReader<'_> {
                 Pattern::of_texts,
             )?,
         };
-        if source == Source::default() && !names_domains {
+        if source == AuthzSource::default() && !names_domains {
             self.unsupported("source", "a source without conditions")?;
         }
         Ok(source)
@@ -194,25 +196,25 @@ impl RuleReader<'_> {
         })
     }
 
-    fn operation(&mut self, ToSpec { operation, unknown }: ToSpec) -> Result<Operation, Never> {
+    fn operation(&mut self, ToSpec { operation, unknown }: ToSpec) -> Result<AuthzOperation, Never> {
         self.known(&unknown)?;
         let operation = operation.unwrap_or_default();
         self.known(&operation.unknown)?;
-        let operation = Operation {
+        let operation = AuthzOperation {
             services: ValueMatch::default(),
             ports: self.values(&operation.ports, &operation.not_ports, port)?,
             methods: self.values(&operation.methods, &operation.not_methods, Pattern::of_methods)?,
             paths: self.values(&operation.paths, &operation.not_paths, Pattern::of_paths)?,
             hosts: self.values(&operation.hosts, &operation.not_hosts, Pattern::of_hosts)?,
         };
-        if operation == Operation::default() {
+        if operation == AuthzOperation::default() {
             self.unsupported("operation", "an operation without conditions")?;
         }
         Ok(operation)
     }
 
     /// Reads a condition of `when`. Returns `None` if the condition is unknown and is treated as always matching.
-    fn condition(&mut self, when: WhenSpec) -> Result<Option<Condition>, Never> {
+    fn condition(&mut self, when: WhenSpec) -> Result<Option<AuthzCondition>, Never> {
         let WhenSpec { key, values, not_values, unknown } = when;
         self.known(&unknown)?;
         if values.is_empty() && not_values.is_empty() {
@@ -220,24 +222,32 @@ impl RuleReader<'_> {
             return Ok(None);
         }
         let (of, not) = (&values[..], &not_values[..]);
-        let source = |source| Some(Condition::Source(source));
+        let source = |source| Some(AuthzCondition::Source(source));
         Ok(match key.as_str() {
-            "source.ip" => source(Source { addresses: self.values(of, not, network)?, ..Source::default() }),
-            "remote.ip" => source(Source { client_addresses: self.values(of, not, network)?, ..Source::default() }),
+            "source.ip" => source(AuthzSource { addresses: self.values(of, not, network)?, ..AuthzSource::default() }),
+            "remote.ip" => {
+                source(AuthzSource { client_addresses: self.values(of, not, network)?, ..AuthzSource::default() })
+            }
             "source.namespace" => {
-                source(Source { namespaces: self.values(of, not, Pattern::of_labels)?, ..Source::default() })
+                source(AuthzSource { namespaces: self.values(of, not, Pattern::of_labels)?, ..AuthzSource::default() })
             }
-            "source.principal" => source(Source { principals: self.principals(of, not)?, ..Source::default() }),
-            "source.serviceAccount" => source(Source { principals: self.accounts(of, not)?, ..Source::default() }),
-            "request.auth.principal" => {
-                source(Source { token_principals: self.values(of, not, Pattern::of_texts)?, ..Source::default() })
+            "source.principal" => {
+                source(AuthzSource { principals: self.principals(of, not)?, ..AuthzSource::default() })
             }
-            "destination.port" => {
-                Some(Condition::Operation(Operation { ports: self.values(of, not, port)?, ..Operation::default() }))
+            "source.serviceAccount" => {
+                source(AuthzSource { principals: self.accounts(of, not)?, ..AuthzSource::default() })
             }
-            "destination.ip" => Some(Condition::Destination(self.values(of, not, network)?)),
+            "request.auth.principal" => source(AuthzSource {
+                token_principals: self.values(of, not, Pattern::of_texts)?,
+                ..AuthzSource::default()
+            }),
+            "destination.port" => Some(AuthzCondition::Operation(AuthzOperation {
+                ports: self.values(of, not, port)?,
+                ..AuthzOperation::default()
+            })),
+            "destination.ip" => Some(AuthzCondition::Destination(self.values(of, not, network)?)),
             _ => match property(&key) {
-                Some(property) => Some(Condition::Text(property, self.values(of, not, Pattern::of_texts)?)),
+                Some(property) => Some(AuthzCondition::Text(property, self.values(of, not, Pattern::of_texts)?)),
                 None => {
                     self.unsupported(&key, &format!("the condition {key:?}"))?;
                     None
@@ -291,20 +301,22 @@ impl RuleReader<'_> {
 }
 
 /// Returns the request property that a key of `when` names.
-fn property(key: &str) -> Option<Property> {
-    let claim = |name: &str| Some(Property::Claim(vec![name.to_owned()]));
+fn property(key: &str) -> Option<AuthzAttribute> {
+    let claim = |name: &str| Some(AuthzAttribute::Claim(vec![name.to_owned()]));
     match key {
-        "connection.sni" => Some(Property::ServerName),
-        "source.region" => Some(Property::Region),
+        "connection.sni" => Some(AuthzAttribute::ServerName),
+        "source.region" => Some(AuthzAttribute::Region),
         "request.auth.audiences" => claim("aud"),
         "request.auth.presenter" => claim("azp"),
         _ => {
             if let Some(name) = key.strip_prefix("request.headers[").and_then(|rest| rest.strip_suffix(']')) {
-                return valid::header(name).ok().map(Property::Header);
+                return valid::header(name).ok().map(AuthzAttribute::Header);
             }
             let path = key.strip_prefix("request.auth.claims[")?.strip_suffix(']')?;
             let path: Vec<String> = path.split("][").map(str::to_owned).collect();
-            path.iter().all(|name| !name.is_empty() && !name.contains(['[', ']'])).then_some(Property::Claim(path))
+            path.iter()
+                .all(|name| !name.is_empty() && !name.contains(['[', ']']))
+                .then_some(AuthzAttribute::Claim(path))
         }
     }
 }

@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use isthmus_model::rules::authorization::{Condition, Operation, Property, Source, ValueMatch};
+use isthmus_model::rules::authorization::{AuthzAttribute, AuthzCondition, AuthzOperation, AuthzSource, ValueMatch};
 use isthmus_model::rules::http::authorizer::{CheckProtocol, ExternalAuthorizer};
 use isthmus_model::rules::pattern::Pattern;
 use isthmus_model::rules::selector::Selector;
@@ -31,7 +31,7 @@ fn read(spec: Value) -> (PolicyRecord, usize) {
     (record, warnings.len())
 }
 
-fn rules(action: &str, rules: Value) -> (Vec<Rule>, usize) {
+fn rules(action: &str, rules: Value) -> (Vec<AuthzRule>, usize) {
     let (record, warnings) = read(json!({"action": action, "rules": rules}));
     (record.says.rules, warnings)
 }
@@ -71,9 +71,9 @@ fn what_is_not_understood_denies_and_never_allows() {
         let (allowed, warnings) = rules("ALLOW", json!([rule]));
         assert!(allowed.is_empty() && warnings > 0, "{rule}");
         let (denied, warnings) = rules("DENY", json!([rule]));
-        let is_any = |rule: &Rule| {
-            rule.from.iter().all(|s| *s == Source::default())
-                && rule.to.iter().all(|o| *o == Operation::default())
+        let is_any = |rule: &AuthzRule| {
+            rule.from.iter().all(|s| *s == AuthzSource::default())
+                && rule.to.iter().all(|o| *o == AuthzOperation::default())
                 && rule.when.is_empty()
         };
         assert!(denied.len() == 1 && is_any(&denied[0]) && warnings > 0, "{rule}");
@@ -89,27 +89,32 @@ fn what_is_not_understood_denies_and_never_allows() {
 
 #[test]
 fn conditions_are_read_by_their_keys() {
-    let text =
-        |property, text: &str| Condition::Text(property, ValueMatch::any_of([Pattern::of_texts(text).expect("valid")]));
+    let text = |property, text: &str| {
+        AuthzCondition::Text(property, ValueMatch::any_of([Pattern::of_texts(text).expect("valid")]))
+    };
     let network = |text: &str| ValueMatch::any_of([text.parse().expect("a network")]);
-    let source = |source| Condition::Source(source);
+    let source = |source| AuthzCondition::Source(source);
     for (key, value, expected) in [
-        ("request.headers[User-Agent]", "Mozilla*", text(Property::Header("user-agent".to_owned()), "Mozilla*")),
-        ("request.auth.audiences", "shop", text(Property::Claim(vec!["aud".to_owned()]), "shop")),
+        ("request.headers[User-Agent]", "Mozilla*", text(AuthzAttribute::Header("user-agent".to_owned()), "Mozilla*")),
+        ("request.auth.audiences", "shop", text(AuthzAttribute::Claim(vec!["aud".to_owned()]), "shop")),
         (
             "request.auth.claims[org][name]",
             "shop",
-            text(Property::Claim(vec!["org".to_owned(), "name".to_owned()]), "shop"),
+            text(AuthzAttribute::Claim(vec!["org".to_owned(), "name".to_owned()]), "shop"),
         ),
-        ("connection.sni", "www.example.com", text(Property::ServerName, "www.example.com")),
-        ("source.region", "us-east", text(Property::Region, "us-east")),
-        ("source.ip", "10.1.2.3", source(Source { addresses: network("10.1.2.3/32"), ..Source::default() })),
-        ("remote.ip", "10.0.0.0/8", source(Source { client_addresses: network("10.0.0.0/8"), ..Source::default() })),
-        ("destination.ip", "10.0.0.0/8", Condition::Destination(network("10.0.0.0/8"))),
+        ("connection.sni", "www.example.com", text(AuthzAttribute::ServerName, "www.example.com")),
+        ("source.region", "us-east", text(AuthzAttribute::Region, "us-east")),
+        ("source.ip", "10.1.2.3", source(AuthzSource { addresses: network("10.1.2.3/32"), ..AuthzSource::default() })),
+        (
+            "remote.ip",
+            "10.0.0.0/8",
+            source(AuthzSource { client_addresses: network("10.0.0.0/8"), ..AuthzSource::default() }),
+        ),
+        ("destination.ip", "10.0.0.0/8", AuthzCondition::Destination(network("10.0.0.0/8"))),
         (
             "destination.port",
             "80",
-            Condition::Operation(Operation { ports: ValueMatch::any_of([80]), ..Operation::default() }),
+            AuthzCondition::Operation(AuthzOperation { ports: ValueMatch::any_of([80]), ..AuthzOperation::default() }),
         ),
     ] {
         for action in ["ALLOW", "DENY"] {
@@ -144,12 +149,12 @@ fn a_misspelt_field_of_the_specification_is_an_error() {
 #[test]
 fn an_action_that_is_not_supported_lets_nobody_in() {
     for (spec, action, rules) in [
-        (json!({}), Action::Allow, 0),
-        (json!({"rules": [{}]}), Action::Allow, 1),
-        (json!({"action": "CUSTOM", "provider": {"name": "x"}, "rules": [{}]}), Action::Deny, 1),
-        (json!({"action": "CUSTOM", "rules": [{}]}), Action::Deny, 1),
-        (json!({"action": "AUDIT", "rules": [{}]}), Action::Audit, 1),
-        (json!({"action": "DENNY", "rules": []}), Action::Deny, 1),
+        (json!({}), AuthzAction::Allow, 0),
+        (json!({"rules": [{}]}), AuthzAction::Allow, 1),
+        (json!({"action": "CUSTOM", "provider": {"name": "x"}, "rules": [{}]}), AuthzAction::Deny, 1),
+        (json!({"action": "CUSTOM", "rules": [{}]}), AuthzAction::Deny, 1),
+        (json!({"action": "AUDIT", "rules": [{}]}), AuthzAction::Audit, 1),
+        (json!({"action": "DENNY", "rules": []}), AuthzAction::Deny, 1),
     ] {
         let (record, _) = read(spec.clone());
         assert_eq!((record.says.action, record.says.rules.len()), (action, rules), "{spec}");
@@ -159,5 +164,5 @@ fn an_action_that_is_not_supported_lets_nobody_in() {
 #[test]
 fn a_provider_decides_by_its_name() {
     let (record, warnings) = read(json!({"action": "CUSTOM", "provider": {"name": "checker"}, "rules": [{}]}));
-    assert!(matches!(record.says.action, Action::Custom(authorizer) if authorizer.port == 9000) && warnings == 0);
+    assert!(matches!(record.says.action, AuthzAction::Custom(authorizer) if authorizer.port == 9000) && warnings == 0);
 }

@@ -39,7 +39,7 @@ pub(super) fn read(
 }
 
 /// Returns the localities that these policies name, each once.
-pub(super) fn named_in<'a>(policies: impl Iterator<Item = &'a PolicySpec>) -> Vec<LocalityShare> {
+pub(super) fn referenced_localities<'a>(policies: impl Iterator<Item = &'a PolicySpec>) -> Vec<LocalityShare> {
     let balancers = policies.flat_map(|policy| {
         policy.load_balancer.iter().chain(policy.port_level_settings.iter().flat_map(|port| &port.load_balancer))
     });

@@ -108,7 +108,7 @@ fn what_cannot_be_followed_is_named() {
 }
 
 #[test]
-fn settings_of_tcp_may_last_for_days_and_a_wrong_one_leaves_the_rule_in_force() {
+fn tcp_durations_of_days_are_accepted_and_invalid_duration_only_warns() {
     let settings = |tcp: Value| {
         let (record, warnings) =
             read(json!({"host": "db", "trafficPolicy": {"connectionPool": {"tcp": tcp}}})).expect("valid");

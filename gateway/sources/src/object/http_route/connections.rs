@@ -3,7 +3,7 @@
 use isthmus_model::rules::http::{HttpRoute, Parent, Scheme};
 use serde::{Deserialize, Serialize};
 
-use super::super::{FieldError, Kind, ObjectKey, ReadOptions};
+use super::super::{FieldError, ObjectKey, ObjectKind, ReadOptions};
 use super::hosts;
 use super::manifest::{self, BackendRef, Spec};
 
@@ -30,7 +30,7 @@ pub(crate) fn convert(
 ) -> Result<HttpRoute, FieldError> {
     let created = manifest.created();
     let Spec { parent_refs, hostnames, rules: given } = manifest.spec;
-    if key.kind == Kind::TcpRoute && !hostnames.is_empty() {
+    if key.kind == ObjectKind::TcpRoute && !hostnames.is_empty() {
         return Err(FieldError::about("hostnames", "spec.hostnames: use a TLSRoute: other connections name no host"));
     }
     if given.len() != 1 {
@@ -58,7 +58,7 @@ pub(crate) fn convert(
     let mut route = super::read(spec, &key.namespace, rules, warnings)?;
     route.parents.retain_mut(|parent| {
         let Parent::Gateway { gateway, section } = parent else { return true };
-        let problem = if key.kind == Kind::TcpRoute {
+        let problem = if key.kind == ObjectKind::TcpRoute {
             "the ingress of gateway.yaml has no ports for TCP: use a TLSRoute, or a Service as the parent"
         } else if hostnames.is_empty() {
             "gateways tell connections apart by hostnames: name some"

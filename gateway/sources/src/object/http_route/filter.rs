@@ -5,46 +5,48 @@ use std::sync::Arc;
 
 use isthmus_model::name::Label;
 use isthmus_model::rules::http::{
-    Action, BACKENDS_MAX, Backend, BackendHeaders, CHANGES_MAX, Field, HeaderChange, PathRewrite, Redirect, Rule,
-    Scheme, WEIGHT_MAX, valid,
+    BACKENDS_MAX, BackendHeaders, CHANGES_MAX, HeaderChange, HeaderField, PathRewrite, Redirect, RouteAction,
+    RouteBackend, RouteRule, Scheme, WEIGHT_MAX, valid,
 };
 
 use super::super::FieldError;
-use super::manifest::{Filter, Fraction, MirrorSpec, Modifier, NamedValue, PathModifier, RedirectSpec};
+use super::manifest::{Fraction, MirrorSpec, Modifier, NamedValue, PathModifier, RedirectSpec, RouteFilterSpec};
 use super::{at_most, backend, checked, cors, external_auth};
 
 /// Applies filters to a rule.
 pub(super) fn apply(
-    filters: Vec<Filter>,
+    filters: Vec<RouteFilterSpec>,
     namespace: &Label,
-    rule: &mut Rule,
+    rule: &mut RouteRule,
     warnings: &mut Vec<FieldError>,
 ) -> Result<(), FieldError> {
     let kinds = each_once(&filters)?;
     for filter in filters {
         match filter {
-            Filter::RequestHeaderModifier { request_header_modifier: spec } => {
+            RouteFilterSpec::RequestHeaderModifier { request_header_modifier: spec } => {
                 rule.request_headers = change(spec, "filters.requestHeaderModifier")?;
             }
-            Filter::ResponseHeaderModifier { response_header_modifier: spec } => {
+            RouteFilterSpec::ResponseHeaderModifier { response_header_modifier: spec } => {
                 rule.response_headers = change(spec, "filters.responseHeaderModifier")?;
             }
-            Filter::RequestRedirect { request_redirect: spec } => {
-                if matches!(&rule.action, Action::Forward(backends) if !backends.is_empty()) {
+            RouteFilterSpec::RequestRedirect { request_redirect: spec } => {
+                if matches!(&rule.action, RouteAction::Forward(backends) if !backends.is_empty()) {
                     return Err(FieldError::about("RequestRedirect", "a rule that redirects has no backendRefs"));
                 }
-                rule.action = Action::Redirect(redirect(spec)?);
+                rule.action = RouteAction::Redirect(redirect(spec)?);
             }
-            Filter::UrlRewrite { url_rewrite: spec } => {
+            RouteFilterSpec::UrlRewrite { url_rewrite: spec } => {
                 if let Some(host) = &spec.hostname {
                     checked("urlRewrite.hostname", host, valid::host(host))?;
                 }
                 rule.host = spec.hostname;
                 rule.rewrite = spec.path.map(rewritten).transpose()?;
             }
-            Filter::RequestMirror { request_mirror: spec } => rule.mirrors.push(mirror(spec, namespace, warnings)?),
-            Filter::Cors { cors: spec } => rule.cors = Some(Arc::new(cors::read(spec)?)),
-            Filter::ExternalAuth { external_auth: spec } => {
+            RouteFilterSpec::RequestMirror { request_mirror: spec } => {
+                rule.mirrors.push(mirror(spec, namespace, warnings)?)
+            }
+            RouteFilterSpec::Cors { cors: spec } => rule.cors = Some(Arc::new(cors::read(spec)?)),
+            RouteFilterSpec::ExternalAuth { external_auth: spec } => {
                 rule.authorizer = Some(Arc::new(external_auth::read(spec, namespace)?));
             }
         }
@@ -61,24 +63,24 @@ pub(super) fn apply(
 }
 
 /// Returns the filter types. Each may occur only once, except `RequestMirror`.
-fn each_once(filters: &[Filter]) -> Result<BTreeSet<&'static str>, FieldError> {
+fn each_once(filters: &[RouteFilterSpec]) -> Result<BTreeSet<&'static str>, FieldError> {
     let mut kinds = BTreeSet::new();
-    match filters.iter().map(Filter::name).find(|kind| !kinds.insert(*kind) && *kind != "RequestMirror") {
+    match filters.iter().map(RouteFilterSpec::name).find(|kind| !kinds.insert(*kind) && *kind != "RequestMirror") {
         Some(twice) => Err(FieldError::about(twice, format!("filters: {twice} is there twice"))),
         None => Ok(kinds),
     }
 }
 
 /// Returns the header changes that a backend's filters make.
-pub(super) fn of_backend(filters: Vec<Filter>) -> Result<Option<BackendHeaders>, FieldError> {
+pub(super) fn of_backend(filters: Vec<RouteFilterSpec>) -> Result<Option<BackendHeaders>, FieldError> {
     each_once(&filters)?;
     let mut headers = BackendHeaders::default();
     for filter in filters {
         match filter {
-            Filter::RequestHeaderModifier { request_header_modifier: spec } => {
+            RouteFilterSpec::RequestHeaderModifier { request_header_modifier: spec } => {
                 headers.request = change(spec, "backendRefs.filters.requestHeaderModifier")?;
             }
-            Filter::ResponseHeaderModifier { response_header_modifier: spec } => {
+            RouteFilterSpec::ResponseHeaderModifier { response_header_modifier: spec } => {
                 headers.response = change(spec, "backendRefs.filters.responseHeaderModifier")?;
             }
             other => {
@@ -94,7 +96,7 @@ pub(super) fn of_backend(filters: Vec<Filter>) -> Result<Option<BackendHeaders>,
 }
 
 /// Reads a mirror backend. Its weight is the share of requests that are mirrored.
-fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<Backend, FieldError> {
+fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -> Result<RouteBackend, FieldError> {
     let MirrorSpec { backend_ref, percent, fraction } = spec;
     if backend_ref.weight.is_some() || !backend_ref.filters.is_empty() {
         let reason = "requestMirror.backendRef has neither weight nor filters: use requestMirror.percent";
@@ -120,14 +122,14 @@ fn mirror(spec: MirrorSpec, namespace: &Label, warnings: &mut Vec<FieldError>) -
 }
 
 /// Reads a header to set or add.
-fn written(spec: NamedValue, field: &str) -> Result<Field, FieldError> {
+fn written(spec: NamedValue, field: &str) -> Result<HeaderField, FieldError> {
     let NamedValue { r#type, name, value } = spec;
     if r#type.is_some() {
         return Err(FieldError::about(&name, format!("{field}: {name:?} is written as it is: it has no type")));
     }
     let valued = valid::value(&value);
     valued.map_err(|error| FieldError::about(&name, format!("{field}: the value of {name:?}: {error}")))?;
-    Ok(Field { name: checked(field, &name, valid::writable(&name))?, value })
+    Ok(HeaderField { name: checked(field, &name, valid::writable(&name))?, value })
 }
 
 fn change(spec: Modifier, field: &str) -> Result<HeaderChange, FieldError> {

@@ -7,7 +7,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::super::{FieldError, ReadOptions};
-use super::manifest::{self, BackendRef, Filter, NamedValue, Spec, TypedValue};
+use super::manifest::{self, BackendRef, NamedValue, RouteFilterSpec, Spec, TypedValue};
 
 /// The manifest.
 pub(crate) type Manifest = super::super::Manifest<Spec<RuleSpec>>;
@@ -19,7 +19,7 @@ pub(crate) struct RuleSpec {
     #[serde(default)]
     matches: Vec<MatchSpec>,
     #[serde(default)]
-    filters: Vec<Filter>,
+    filters: Vec<RouteFilterSpec>,
     #[serde(default)]
     backend_refs: Vec<BackendRef>,
     session_persistence: Option<Value>,

@@ -38,7 +38,7 @@ pub(crate) struct RuleSpec {
     #[serde(default)]
     pub(super) matches: Vec<MatchSpec>,
     #[serde(default)]
-    pub(super) filters: Vec<Filter>,
+    pub(super) filters: Vec<RouteFilterSpec>,
     #[serde(default)]
     pub(super) backend_refs: Vec<BackendRef>,
     pub(super) timeouts: Option<Timeouts>,
@@ -74,7 +74,7 @@ pub(super) struct NamedValue {
 
 #[derive(Deserialize, Serialize)]
 #[serde(tag = "type", rename_all_fields = "camelCase", deny_unknown_fields)]
-pub(super) enum Filter {
+pub(super) enum RouteFilterSpec {
     RequestHeaderModifier {
         request_header_modifier: Modifier,
     },
@@ -100,7 +100,7 @@ pub(super) enum Filter {
     },
 }
 
-impl Filter {
+impl RouteFilterSpec {
     pub(super) fn name(&self) -> &'static str {
         match self {
             Self::RequestHeaderModifier { .. } => "RequestHeaderModifier",
@@ -218,7 +218,7 @@ pub(super) struct BackendRef {
     pub(super) port: Option<u16>,
     pub(super) weight: Option<u32>,
     #[serde(default)]
-    pub(super) filters: Vec<Filter>,
+    pub(super) filters: Vec<RouteFilterSpec>,
 }
 
 #[derive(Deserialize, Serialize)]

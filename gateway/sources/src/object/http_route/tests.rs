@@ -1,7 +1,7 @@
-use isthmus_model::rules::http::{Field, Parent, PathRewrite, Scheme};
+use isthmus_model::rules::http::{HeaderField, Parent, PathRewrite, Scheme};
 use serde_json::{Value, json};
 
-use super::super::{Kind, Object, ObjectKey, check};
+use super::super::{Object, ObjectKey, ObjectKind, check};
 use super::*;
 
 fn read(spec: Value) -> (Result<HttpRoute, String>, Vec<String>) {
@@ -10,7 +10,7 @@ fn read(spec: Value) -> (Result<HttpRoute, String>, Vec<String>) {
         "metadata": {"name": "web", "namespace": "shop"}, "spec": spec,
     });
     let namespace = "shop".parse().expect("valid");
-    let key = ObjectKey { kind: Kind::HttpRoute, namespace, name: "web".to_owned() };
+    let key = ObjectKey { kind: ObjectKind::HttpRoute, namespace, name: "web".to_owned() };
     let rules = ReadOptions { ingress: Some("public".to_owned()), ..ReadOptions::default() };
     let mut warnings = Vec::new();
     let read = check(&key, &manifest, &rules, &mut warnings).map(|object| match object {
@@ -44,14 +44,14 @@ fn a_route_as_people_write_it() {
     let rule = &route.rules[0];
     assert_eq!(
         rule.matches[0].headers,
-        [Condition { name: "x-canary".to_owned(), value: TextMatch::Exact("1".to_owned()) }]
+        [NameValueMatch { name: "x-canary".to_owned(), value: TextMatch::Exact("1".to_owned()) }]
     );
     assert_eq!(rule.request_headers.remove, ["x-c"]);
     assert_eq!(rule.rewrite, Some(PathRewrite::Prefix("/".to_owned())));
     assert_eq!(rule.timeout, Some(Duration::from_secs(90)));
-    let Action::Forward(backends) = &rule.action else { panic!("{rule:?}") };
+    let RouteAction::Forward(backends) = &rule.action else { panic!("{rule:?}") };
     assert_eq!((backends[0].service.to_string().as_str(), backends[0].weight), ("shop/reviews", 90));
-    assert!(matches!(&route.rules[1].action, Action::Redirect(redirect) if redirect.status == 301));
+    assert!(matches!(&route.rules[1].action, RouteAction::Redirect(redirect) if redirect.status == 301));
     assert_eq!(route.rules[1].matches, [Match::default()], "a rule without matches is for everything");
 }
 
@@ -172,9 +172,9 @@ fn everything_that_a_rule_can_do_beside_forwarding() {
     assert!(origin.matches("https://a.b.example.com") && !origin.matches("https://example.com"));
     assert_eq!(cors.origins[1], TextMatch::Exact("https://www.example.org".to_owned()));
     assert_eq!((cors.max_age, cors.credentials), (5, false));
-    let Action::Forward(backends) = &rule.action else { panic!("{rule:?}") };
+    let RouteAction::Forward(backends) = &rule.action else { panic!("{rule:?}") };
     let headers = backends[0].headers.as_ref().expect("there");
-    assert_eq!(headers.request.set, [Field { name: "x-a".to_owned(), value: "b".to_owned() }]);
+    assert_eq!(headers.request.set, [HeaderField { name: "x-a".to_owned(), value: "b".to_owned() }]);
 }
 
 #[test]
@@ -186,8 +186,10 @@ fn a_backend_that_is_not_valid_keeps_its_share() {
     ] {
         let spec = json!({"rules": [{"backendRefs": [{"name": "b", "port": 80, "weight": 90}, backend]}]});
         let (route, warnings) = read(spec);
-        let Action::Forward(backends) = &route.as_ref().expect("valid").rules[0].action else { panic!("it forwards") };
-        assert_eq!(backends[1], Backend::invalid(10));
+        let RouteAction::Forward(backends) = &route.as_ref().expect("valid").rules[0].action else {
+            panic!("it forwards")
+        };
+        assert_eq!(backends[1], RouteBackend::invalid(10));
         assert!(warnings[0].contains(expected) && warnings[0].contains("with 500"), "{warnings:?}");
     }
 }
@@ -277,8 +279,11 @@ fn the_methods_of_calls_are_paths() {
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GRPCRoute",
             "metadata": {"name": "web", "namespace": "shop"}, "spec": {"rules": [rule]},
         });
-        let key =
-            ObjectKey { kind: Kind::GrpcRoute, namespace: "shop".parse().expect("valid"), name: "web".to_owned() };
+        let key = ObjectKey {
+            kind: ObjectKind::GrpcRoute,
+            namespace: "shop".parse().expect("valid"),
+            name: "web".to_owned(),
+        };
         check(&key, &manifest, &ReadOptions::default(), &mut Vec::new()).map_err(|error| error.reason)
     };
     let calls = ["/shop.Reviews/Get", "/shop.Reviews/List", "/shop.Ratings/Get", "/shop.ReviewsV2/Get"];
@@ -309,7 +314,7 @@ fn the_methods_of_calls_are_paths() {
 
 #[test]
 fn connections_go_by_server_name_or_not_at_all() {
-    let read = |kind: Kind, spec: Value| {
+    let read = |kind: ObjectKind, spec: Value| {
         let manifest = json!({
             "apiVersion": "gateway.networking.k8s.io/v1alpha2", "kind": format!("{kind:?}"),
             "metadata": {"name": "db", "namespace": "shop"}, "spec": spec,
@@ -321,13 +326,13 @@ fn connections_go_by_server_name_or_not_at_all() {
         json!([{"backendRefs": [{"name": "db", "port": 5432, "weight": 9}, {"name": "db-next", "port": 5432}]}]);
     let parents = json!([{"group": "", "kind": "Service", "name": "db"}]);
     let spec = json!({"parentRefs": parents, "hostnames": ["db.example.com"], "rules": backends});
-    let Ok(Object::HttpRoute(route)) = read(Kind::TlsRoute, spec.clone()) else { panic!("valid") };
+    let Ok(Object::HttpRoute(route)) = read(ObjectKind::TlsRoute, spec.clone()) else { panic!("valid") };
     assert_eq!(route.hostnames, ["db.example.com".parse().expect("valid")]);
     assert_eq!(route.rules[0].backends().map(|backend| backend.weight).collect::<Vec<_>>(), [9, 1]);
     for (kind, spec, expected) in [
-        (Kind::TcpRoute, spec, "use a TLSRoute"),
-        (Kind::TcpRoute, json!({"rules": []}), "spec.rules has 0 entries"),
-        (Kind::TcpRoute, json!({"rules": [{"matches": []}]}), "unknown field `matches`"),
+        (ObjectKind::TcpRoute, spec, "use a TLSRoute"),
+        (ObjectKind::TcpRoute, json!({"rules": []}), "spec.rules has 0 entries"),
+        (ObjectKind::TcpRoute, json!({"rules": [{"matches": []}]}), "unknown field `matches`"),
     ] {
         let error = read(kind, spec.clone()).expect_err(expected);
         assert!(error.contains(expected), "{spec}: {error}");

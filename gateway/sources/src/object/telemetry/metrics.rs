@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use isthmus_model::rules::telemetry::{METRICS, MetricRule, PerSide, REMOVED_LABELS_MAX};
 use serde::{Deserialize, Serialize};
 
-use super::{Mode, Provider, sides};
+use super::{TelemetryMode, TelemetryProviderRef, sides};
 use crate::object::FieldError;
 
 const ALL: &str = "ALL_METRICS";
@@ -16,7 +16,7 @@ const PROMETHEUS: &str = "prometheus";
 #[serde(rename_all = "camelCase")]
 pub(super) struct MetricsSpec {
     #[serde(default)]
-    providers: Vec<Provider>,
+    providers: Vec<TelemetryProviderRef>,
     #[serde(default)]
     overrides: Vec<Override>,
 }
@@ -36,18 +36,18 @@ struct Override {
 struct MetricMatch {
     metric: Option<String>,
     custom_metric: Option<String>,
-    mode: Option<Mode>,
+    mode: Option<TelemetryMode>,
 }
 
 #[derive(Deserialize, Serialize)]
 struct TagOverride {
-    operation: Option<Operation>,
+    operation: Option<TagOperation>,
     value: Option<String>,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq, Deserialize, Serialize)]
 #[serde(rename_all = "SCREAMING_SNAKE_CASE")]
-enum Operation {
+enum TagOperation {
     #[default]
     Upsert,
     Remove,
@@ -57,7 +57,7 @@ enum Operation {
 pub(super) fn read(specs: Vec<MetricsSpec>, warnings: &mut Vec<FieldError>) -> PerSide<Vec<MetricRule>> {
     let mut rules: PerSide<Vec<MetricRule>> = PerSide::default();
     for MetricsSpec { providers, overrides } in specs {
-        for Provider { name } in providers.into_iter().filter(|provider| provider.name != PROMETHEUS) {
+        for TelemetryProviderRef { name } in providers.into_iter().filter(|provider| provider.name != PROMETHEUS) {
             let reason = format!("metrics: provider {name} is not supported: the metrics are those at /metrics");
             warnings.push(FieldError::about(name, reason));
         }
@@ -89,7 +89,7 @@ pub(super) fn read(specs: Vec<MetricsSpec>, warnings: &mut Vec<FieldError>) -> P
 fn removed(tags: BTreeMap<String, TagOverride>, warnings: &mut Vec<FieldError>) -> BTreeSet<String> {
     let mut removed = BTreeSet::new();
     for (name, TagOverride { operation, .. }) in tags {
-        if operation == Some(Operation::Remove) && removed.len() < REMOVED_LABELS_MAX {
+        if operation == Some(TagOperation::Remove) && removed.len() < REMOVED_LABELS_MAX {
             removed.insert(name);
         } else {
             let reason =

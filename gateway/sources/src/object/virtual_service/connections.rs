@@ -1,7 +1,7 @@
 //! The `tls` and `tcp` rules of a VirtualService, which route connections.
 
 use isthmus_model::name::Label;
-use isthmus_model::rules::http::{Action, ConnectionRule, HOSTNAMES_MAX, Match, Rule};
+use isthmus_model::rules::http::{ConnectionRule, HOSTNAMES_MAX, Match, RouteAction, RouteRule};
 
 use super::super::FieldError;
 use super::manifest::{ConnectionMatch, ConnectionSpec};
@@ -44,7 +44,7 @@ pub(super) fn read(
         };
         let hosts = spec.sni_hosts.iter().map(host).collect::<Result<_, _>>()?;
         let callers = callers(spec.source_namespace, spec.source_labels)?;
-        let rule = Rule::new(vec![Match { callers, ..Match::default() }], Action::Forward(backends.clone()));
+        let rule = RouteRule::new(vec![Match { callers, ..Match::default() }], RouteAction::Forward(backends.clone()));
         let clients = Clients::of(spec.gateways.as_deref(), outside)?;
         Ok((ConnectionRule { ports: spec.port.into_iter().collect(), hosts, rules: [rule].into() }, clients))
     };

@@ -5,14 +5,14 @@
 
 use std::sync::Arc;
 
-use isthmus_model::rules::http::{Action, ConnectionRule, Match, Rule, VIRTUAL_RULES_MAX};
+use isthmus_model::rules::http::{ConnectionRule, Match, RouteAction, RouteRule, VIRTUAL_RULES_MAX};
 
 use super::merge::merged;
 
 /// Whether a rule forwards only to Istio's egress gateway, which its installers call `istio-egress` or
 /// `istio-egressgateway`.
-pub(super) fn leads_there(rule: &Rule) -> bool {
-    let Action::Forward(backends) = &rule.action else { return false };
+pub(super) fn leads_there(rule: &RouteRule) -> bool {
+    let RouteAction::Forward(backends) = &rule.action else { return false };
     !backends.is_empty()
         && backends.iter().all(|one| {
             one.external.is_none()
@@ -21,10 +21,10 @@ pub(super) fn leads_there(rule: &Rule) -> bool {
 }
 
 /// Returns the sidecars' rules, with the gateway's in place of those that lead to it.
-pub(super) fn requests(of_sidecars: &[Rule], of_gateway: &[Rule]) -> Arc<[Rule]> {
-    let at_any_port = |rule: &Rule| {
+pub(super) fn requests(of_sidecars: &[RouteRule], of_gateway: &[RouteRule]) -> Arc<[RouteRule]> {
+    let at_any_port = |rule: &RouteRule| {
         let matches = rule.matches.iter().map(|one| Match { port: None, ..one.clone() });
-        Rule { matches: matches.collect(), ..rule.clone() }
+        RouteRule { matches: matches.collect(), ..rule.clone() }
     };
     let rules = of_sidecars.iter().flat_map(|rule| match leads_there(rule) {
         true => of_gateway.iter().filter_map(|next| merged(rule, &at_any_port(next))).collect(),

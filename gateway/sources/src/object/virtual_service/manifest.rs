@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::super::istio::{Headers, Percent, PortSelector, StringMatch};
+use super::super::istio::{HeadersSpec, Percent, PortSelector, StringMatch};
 
 /// The manifest.
 pub(crate) type Manifest = super::super::Manifest<Spec>;
@@ -67,14 +67,14 @@ pub(super) struct HttpRule {
     pub(super) timeout: Option<String>,
     pub(super) retries: Option<RetrySpec>,
     pub(super) fault: Option<FaultSpec>,
-    pub(super) mirror: Option<Destination>,
+    pub(super) mirror: Option<DestinationSpec>,
     pub(super) mirror_percentage: Option<Percent>,
     pub(super) mirror_percent: Option<f64>,
     #[serde(default)]
     pub(super) mirrors: Vec<MirrorSpec>,
     pub(super) cors_policy: Option<CorsSpec>,
     #[serde(default)]
-    pub(super) headers: Headers,
+    pub(super) headers: HeadersSpec,
 }
 
 #[derive(Default, Deserialize, Serialize)]
@@ -111,15 +111,15 @@ pub(super) struct DelegateSpec {
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct Weighted {
-    pub(super) destination: Destination,
+    pub(super) destination: DestinationSpec,
     pub(super) weight: Option<u32>,
     #[serde(default)]
-    pub(super) headers: Headers,
+    pub(super) headers: HeadersSpec,
 }
 
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
-pub(super) struct Destination {
+pub(super) struct DestinationSpec {
     pub(super) host: String,
     pub(super) subset: Option<String>,
     pub(super) port: Option<PortSelector>,
@@ -206,7 +206,7 @@ pub(super) struct AbortSpec {
 #[derive(Deserialize, Serialize)]
 #[serde(deny_unknown_fields)]
 pub(super) struct MirrorSpec {
-    pub(super) destination: Destination,
+    pub(super) destination: DestinationSpec,
     pub(super) percentage: Option<Percent>,
 }
 

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use isthmus_model::rules::http::valid::{self, Invalid};
-use isthmus_model::rules::http::{CLAIMS, CONDITIONS_MAX, Callers, Condition, Match, PathMatch};
+use isthmus_model::rules::http::{CLAIMS, CONDITIONS_MAX, CallerSelector, Match, NameValueMatch, PathMatch};
 use isthmus_model::rules::text::{TextMatch, escape};
 
 use super::super::istio::StringMatch;
@@ -15,15 +15,15 @@ use super::rule::{at_most, checked};
 pub(super) fn read(spec: MatchSpec) -> Result<Match, FieldError> {
     let mut headers = named("match.headers", spec.headers, header)?;
     if let Some(authority) = spec.authority {
-        headers.push(Condition { name: "host".to_owned(), value: authority_match(authority)? });
+        headers.push(NameValueMatch { name: "host".to_owned(), value: authority_match(authority)? });
     }
     if let Some(scheme) = spec.scheme {
-        headers.push(Condition { name: ":scheme".to_owned(), value: scheme.read("match.scheme")? });
+        headers.push(NameValueMatch { name: ":scheme".to_owned(), value: scheme.read("match.scheme")? });
     }
     let mut method = None;
     match spec.method.map(|method| method.read("match.method")).transpose()? {
         Some(TextMatch::Exact(usual)) if valid::method(&usual).is_ok() => method = Some(usual),
-        other => headers.extend(other.map(|value| Condition { name: ":method".to_owned(), value })),
+        other => headers.extend(other.map(|value| NameValueMatch { name: ":method".to_owned(), value })),
     }
     for (field, count) in [
         ("headers", headers.len()),
@@ -48,12 +48,12 @@ pub(super) fn read(spec: MatchSpec) -> Result<Match, FieldError> {
 pub(super) fn callers(
     namespace: Option<String>,
     labels: BTreeMap<String, String>,
-) -> Result<Option<Arc<Callers>>, FieldError> {
+) -> Result<Option<Arc<CallerSelector>>, FieldError> {
     // In Istio, an empty namespace means unset.
     let namespace = namespace.filter(|namespace| !namespace.is_empty());
     let namespace = namespace.map(|namespace| label("match.sourceNamespace", &namespace)).transpose()?;
     let selects = namespace.is_some() || !labels.is_empty();
-    Ok(selects.then(|| Arc::new(Callers { namespace, labels, ..Callers::default() })))
+    Ok(selects.then(|| Arc::new(CallerSelector { namespace, labels, ..CallerSelector::default() })))
 }
 
 /// Validates the name of a header, a pseudo-header, or a claim, whose path is written `.a.b` or `[a][b]`.
@@ -68,9 +68,9 @@ fn named(
     field: &str,
     all: BTreeMap<String, StringMatch>,
     name: impl Fn(&str) -> Result<String, Invalid>,
-) -> Result<Vec<Condition>, FieldError> {
+) -> Result<Vec<NameValueMatch>, FieldError> {
     let condition = |(given, value): (String, StringMatch)| {
-        Ok(Condition { name: checked(field, &given, name(&given))?, value: value.read(field)? })
+        Ok(NameValueMatch { name: checked(field, &given, name(&given))?, value: value.read(field)? })
     };
     all.into_iter().map(condition).collect()
 }

@@ -1,10 +1,12 @@
 //! Merges a rule with one that it leads to, as Istio's `mergeHTTPRoute` does for delegates.
 
-use isthmus_model::rules::http::{CONDITIONS_MAX, Condition, HeaderChange, MATCHES_MAX, Match, PathMatch, Rule};
+use isthmus_model::rules::http::{
+    CONDITIONS_MAX, HeaderChange, MATCHES_MAX, Match, NameValueMatch, PathMatch, RouteRule,
+};
 
 /// Returns the rule for the requests that match both. `inner` has precedence in each setting. `None` if one of its matches
 /// conflicts with all of `outer`.
-pub(crate) fn merged(outer: &Rule, inner: &Rule) -> Option<Rule> {
+pub(crate) fn merged(outer: &RouteRule, inner: &RouteRule) -> Option<RouteRule> {
     let mut matches = Vec::new();
     for one in &inner.matches {
         let before = matches.len();
@@ -17,7 +19,7 @@ pub(crate) fn merged(outer: &Rule, inner: &Rule) -> Option<Rule> {
     let headers = if has_headers { inner } else { outer };
     let rewriting = if inner.rewrite.is_some() || inner.host.is_some() { inner } else { outer };
     let retrying = if inner.retry.is_some() { inner } else { outer };
-    Some(Rule {
+    Some(RouteRule {
         matches,
         request_headers: headers.request_headers.clone(),
         response_headers: headers.response_headers.clone(),
@@ -47,7 +49,7 @@ fn both(outer: &Match, inner: &Match) -> Option<Match> {
         ) if outer.matches(text) => path,
         _ => return None,
     };
-    let all = |outer: &[Condition], inner: &[Condition]| {
+    let all = |outer: &[NameValueMatch], inner: &[NameValueMatch]| {
         Some([outer, inner].concat()).filter(|conditions| conditions.len() <= CONDITIONS_MAX)
     };
     Some(Match {
@@ -62,12 +64,12 @@ fn both(outer: &Match, inner: &Match) -> Option<Match> {
 }
 
 /// Two values that differ.
-struct Conflict;
+struct ValueConflict;
 
 /// Returns the value that either match has.
-fn agreed<T: PartialEq>(outer: Option<T>, inner: Option<T>) -> Result<Option<T>, Conflict> {
+fn agreed<T: PartialEq>(outer: Option<T>, inner: Option<T>) -> Result<Option<T>, ValueConflict> {
     match (outer, inner) {
-        (Some(outer), Some(inner)) if outer != inner => Err(Conflict),
+        (Some(outer), Some(inner)) if outer != inner => Err(ValueConflict),
         (outer, inner) => Ok(inner.or(outer)),
     }
 }

@@ -6,14 +6,15 @@ use std::time::Duration;
 use isthmus_model::name::{Label, NamespacedName};
 use isthmus_model::rules::http::valid::{self, Invalid};
 use isthmus_model::rules::http::{
-    Action, BACKENDS_MAX, Backend, BackendHeaders, CALLED_PORT, Cors, DirectResponse, Fault, Field, HeaderChange,
-    LIST_MAX, MATCHES_MAX, PathRewrite, RETRIES_MAX, Redirect, RedirectPort, Retry, Rule, Scheme, WEIGHT_MAX,
+    BACKENDS_MAX, BackendHeaders, CALLED_PORT, Cors, DirectResponse, FaultInjection, HeaderChange, HeaderField,
+    LIST_MAX, MATCHES_MAX, PathRewrite, RETRIES_MAX, Redirect, RedirectPort, Retry, RouteAction, RouteBackend,
+    RouteRule, Scheme, WEIGHT_MAX,
 };
 
 use super::super::istio::{Percent, StringMatch, duration, service_of};
 use super::super::{FieldError, label};
 use super::manifest::{
-    AbortSpec, CorsSpec, DelaySpec, DelegateSpec, Destination, FaultSpec, HttpRule, MatchSpec, RedirectSpec,
+    AbortSpec, CorsSpec, DelaySpec, DelegateSpec, DestinationSpec, FaultSpec, HttpRule, MatchSpec, RedirectSpec,
     RegexRewriteSpec, RetrySpec, RewriteSpec, Weighted,
 };
 use super::{MESH, matches};
@@ -82,7 +83,7 @@ pub(super) fn read(
     outside: &[&String],
     namespace: &Label,
     warnings: &mut Vec<FieldError>,
-) -> Result<(Rule, Vec<Clients>), FieldError> {
+) -> Result<(RouteRule, Vec<Clients>), FieldError> {
     let delegate = spec.delegate.take().map(|to| delegate(to, &spec, namespace)).transpose()?;
     at_most("match", spec.matches.len(), MATCHES_MAX)?;
     if spec.matches.is_empty() {
@@ -92,19 +93,19 @@ pub(super) fn read(
     let clients = clients.collect::<Result<Vec<_>, _>>()?;
     let matches = spec.matches.into_iter().map(matches::read).collect::<Result<Vec<_>, _>>()?;
     let mut action = match (spec.redirect, spec.direct_response) {
-        (Some(redirect), _) => Action::Redirect(self::redirect(redirect)?),
+        (Some(redirect), _) => RouteAction::Redirect(self::redirect(redirect)?),
         (None, Some(response)) => {
             let body = response.body.map(|body| body.string).unwrap_or_default();
             checked("directResponse.status", &response.status.to_string(), valid::response(response.status))?;
             checked("directResponse.body", "body", valid::body(&body))?;
-            Action::Respond(DirectResponse { status: response.status, body })
+            RouteAction::Respond(DirectResponse { status: response.status, body })
         }
-        (None, None) => Action::Forward(forward(spec.route, namespace)?),
+        (None, None) => RouteAction::Forward(forward(spec.route, namespace)?),
     };
     let mut headers = spec.headers;
     let authority = headers.take_host();
     let (request_headers, response_headers) = headers.read()?;
-    if let Action::Forward(backends) = &mut action {
+    if let RouteAction::Forward(backends) = &mut action {
         let own = backends.iter_mut().filter_map(|backend| backend.headers.as_mut());
         own.for_each(|own| yield_to(&request_headers, &mut Arc::make_mut(own).request));
     }
@@ -124,7 +125,7 @@ pub(super) fn read(
     let limit = |field, text: Option<String>| text.map(|text| duration(field, &text)).transpose();
     let retries = spec.retries.as_ref().filter(|retries| retries.attempts > 0);
     let attempt = retries.and_then(|retries| retries.per_try_timeout.clone());
-    let rule = Rule {
+    let rule = RouteRule {
         request_headers,
         response_headers,
         rewrite,
@@ -136,7 +137,7 @@ pub(super) fn read(
         mirrors,
         fault: spec.fault.map(fault).transpose()?.map(Arc::new),
         delegate,
-        ..Rule::new(matches, action)
+        ..RouteRule::new(matches, action)
     };
     Ok((rule, clients))
 }
@@ -154,14 +155,14 @@ fn delegate(to: DelegateSpec, rule: &HttpRule, own: &Label) -> Result<Arc<Namesp
 
 /// Removes the changes of a destination that its rule overrides. Envoy applies the rule's last, and a data plane first.
 fn yield_to(of_rule: &HeaderChange, own: &mut HeaderChange) {
-    let writes = |fields: &[Field], name: &String| fields.iter().any(|field| field.name == *name);
-    let stays = |field: &Field| !writes(&of_rule.set, &field.name) && !of_rule.remove.contains(&field.name);
+    let writes = |fields: &[HeaderField], name: &String| fields.iter().any(|field| field.name == *name);
+    let stays = |field: &HeaderField| !writes(&of_rule.set, &field.name) && !of_rule.remove.contains(&field.name);
     own.set.retain(stays);
     own.add.retain(stays);
     own.remove.retain(|name| !writes(&of_rule.set, name));
 }
 
-pub(super) fn forward(route: Vec<Weighted>, namespace: &Label) -> Result<Vec<Backend>, FieldError> {
+pub(super) fn forward(route: Vec<Weighted>, namespace: &Label) -> Result<Vec<RouteBackend>, FieldError> {
     at_most("route", route.len(), BACKENDS_MAX)?;
     let is_only = route.len() == 1;
     let backends = route.into_iter().map(|Weighted { destination, weight, headers }| {
@@ -171,21 +172,21 @@ pub(super) fn forward(route: Vec<Weighted>, namespace: &Label) -> Result<Vec<Bac
         let (request, response) = headers.read()?;
         let headers = BackendHeaders { request, response };
         let headers = (headers != BackendHeaders::default()).then(|| Arc::new(headers));
-        Ok(Backend { headers, ..backend(destination, namespace, weight)? })
+        Ok(RouteBackend { headers, ..backend(destination, namespace, weight)? })
     });
     backends.collect()
 }
 
 /// Returns the backend for a destination: a Service, or an external host.
-fn backend(spec: Destination, namespace: &Label, weight: u32) -> Result<Backend, FieldError> {
-    let Destination { host, subset, port } = spec;
+fn backend(spec: DestinationSpec, namespace: &Label, weight: u32) -> Result<RouteBackend, FieldError> {
+    let DestinationSpec { host, subset, port } = spec;
     let port = port.map_or(CALLED_PORT, |port| port.number);
     let backend = match (service_of(&host, namespace), host.to_ascii_lowercase().parse()) {
-        (Some(service), _) => Backend::new(service, port, weight),
-        (None, Ok(host)) => Backend::external(&host, namespace, port, weight),
+        (Some(service), _) => RouteBackend::new(service, port, weight),
+        (None, Ok(host)) => RouteBackend::external(&host, namespace, port, weight),
         (None, Err(error)) => return Err(FieldError::about(host, format!("destination.host: {error}"))),
     };
-    Ok(Backend { subset: subset.map(|subset| label("destination.subset", &subset)).transpose()?, ..backend })
+    Ok(RouteBackend { subset: subset.map(|subset| label("destination.subset", &subset)).transpose()?, ..backend })
 }
 
 fn redirect(spec: RedirectSpec) -> Result<Redirect, FieldError> {
@@ -284,7 +285,7 @@ fn retry(spec: RetrySpec, warnings: &mut Vec<FieldError>) -> Result<Retry, Field
     Ok(Retry { attempts: spec.attempts.min(RETRIES_MAX), codes, grpc_codes, pause })
 }
 
-fn fault(spec: FaultSpec) -> Result<Fault, FieldError> {
+fn fault(spec: FaultSpec) -> Result<FaultInjection, FieldError> {
     let share = |field, share: Option<Percent>| share.map_or(Ok(0), |share| share.share(field));
     let delay = |DelaySpec { fixed_delay, exponential_delay, percentage, percent }| {
         let Some(fixed) = fixed_delay.filter(|_| exponential_delay.is_none()) else {
@@ -301,7 +302,7 @@ fn fault(spec: FaultSpec) -> Result<Fault, FieldError> {
         checked("fault.abort.httpStatus", &status.to_string(), valid::response(status))?;
         Ok((status, share("fault.abort.percentage", percentage)?))
     };
-    Ok(Fault { delay: spec.delay.map(delay).transpose()?, abort: spec.abort.map(abort).transpose()? })
+    Ok(FaultInjection { delay: spec.delay.map(delay).transpose()?, abort: spec.abort.map(abort).transpose()? })
 }
 
 fn cors(spec: CorsSpec, warnings: &mut Vec<FieldError>) -> Result<Cors, FieldError> {

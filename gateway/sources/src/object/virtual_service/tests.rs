@@ -1,6 +1,6 @@
 use std::time::Duration;
 
-use isthmus_model::rules::http::{Action, CALLED_PORT, Match, PathMatch, Redirect};
+use isthmus_model::rules::http::{CALLED_PORT, Match, PathMatch, Redirect, RouteAction};
 use isthmus_model::rules::text::TextMatch;
 use serde_json::{Value, json};
 
@@ -23,7 +23,7 @@ fn the_guides_example_splits_requests_between_subsets() {
     let (route, warnings) = read(spec).expect("valid");
     let reviews = "shop/reviews".parse().expect("valid");
     assert_eq!((route.parents, warnings.len()), (vec![Parent::Service { service: reviews, port: None }], 0));
-    let Action::Forward(backends) = &route.rules[0].action else { unreachable!("it forwards") };
+    let RouteAction::Forward(backends) = &route.rules[0].action else { unreachable!("it forwards") };
     let backends: Vec<_> =
         backends.iter().map(|one| (one.subset.as_ref().map(Label::as_str), one.port, one.weight)).collect();
     assert_eq!(backends, [(Some("v1"), CALLED_PORT, 90), (Some("v2"), CALLED_PORT, 10)]);
@@ -82,7 +82,7 @@ fn hosts_of_a_gateway_are_those_of_external_clients() {
         read(json!({"hosts": ["a.example"], "gateways": ["edge/public"], "http": [rule]})).expect("valid");
     assert_eq!(route.parents, [Parent::Gateway { gateway: "public".to_owned(), section: None }]);
     assert_eq!((route.hostnames.len(), warnings), (1, vec![]));
-    assert!(matches!(&route.rules[0].action, Action::Redirect(Redirect { status: 301, .. })));
+    assert!(matches!(&route.rules[0].action, RouteAction::Redirect(Redirect { status: 301, .. })));
     let (route, _) = read(json!({"hosts": ["*"], "gateways": ["public"], "http": []})).expect("valid");
     assert!(route.hostnames.is_empty());
 }
@@ -112,7 +112,7 @@ fn matches_may_be_for_some_clients_and_ports_only() {
     let http = [rule("/in", &["mesh"]), rule("/out", &["public"]), rule("/both", &["public", "mesh"])];
     let spec = json!({"hosts": ["a"], "gateways": ["mesh", "public"], "http": http, "exportTo": [".", "b"]});
     let (route, warnings) = read(spec).expect("valid");
-    let paths = |rules: &[Rule]| -> Vec<String> {
+    let paths = |rules: &[RouteRule]| -> Vec<String> {
         rules.iter().flat_map(|rule| &rule.matches).map(|one| one.path.text().to_owned()).collect()
     };
     assert_eq!((paths(&route.rules), warnings), (vec!["/in".to_owned(), "/both".to_owned()], vec![]));
@@ -130,7 +130,7 @@ fn matches_may_be_for_some_workloads_and_paths_changed_by_an_expression() {
         "route": [{"destination": {"host": "a"}}],
     });
     let (route, _) = read(json!({"hosts": ["a"], "http": [rule]})).expect("valid");
-    let Rule { matches, rewrite, .. } = &route.rules[0];
+    let RouteRule { matches, rewrite, .. } = &route.rules[0];
     let callers = matches[0].callers.as_deref().expect("some");
     assert_eq!((callers.namespace.as_ref().map(Label::as_str), callers.labels["app"].as_str()), (Some("books"), "web"));
     let written = rewrite.as_ref().map(|rewrite| rewrite.apply(&matches[0].path, "/old/a%2Fb"));

@@ -20,8 +20,8 @@ use tokio::time::Instant;
 
 use super::{ATTEMPTS_MAX, AttemptFailure};
 use crate::upstream::balance::{Balancer, Pick, PortBalancer};
-use crate::upstream::session::{Callee, Pool, Readiness};
-use crate::upstream::suspicion::{Suspicion, Watched};
+use crate::upstream::session::{SessionPool, SessionReadiness, SessionTarget};
+use crate::upstream::stall::{Suspicion, WatchOutcome};
 
 /// The number of failures within one priority level after which a request prefers the next level: upstreams that fail
 /// together are usually close together, and a request has few attempts.
@@ -33,10 +33,10 @@ pub const TRIES_PER_GATEWAY: usize = 3;
 
 /// Destinations that failed one request.
 #[derive(Clone, Debug, Default)]
-pub struct Tried {
-    destinations: Vec<Destination>,
+pub struct TriedDestinations {
+    destinations: Vec<TriedDestination>,
     /// The addresses that did not respond, with one entry per failed attempt.
-    pub(super) silent: Vec<PathKey>,
+    pub(super) unresponsive: Vec<PathKey>,
     /// The clusters that the next attempt leaves out.
     pub(super) standbys: Vec<Group>,
     /// Destinations that have not failed, but are being tried already.
@@ -44,26 +44,30 @@ pub struct Tried {
 }
 
 #[derive(Clone, Debug)]
-struct Destination {
+struct TriedDestination {
     key: UpstreamKey,
     proximity: Proximity,
     /// Whether the destination failed promptly, and so may be retried.
-    promptly: bool,
+    failed_promptly: bool,
 }
 
-impl Tried {
-    /// Records a failed destination. One that failed `promptly` may be retried.
-    pub fn record_failed(&mut self, pick: &Pick, promptly: bool) {
+impl TriedDestinations {
+    /// Records a failed destination. One that failed `failed_promptly` may be retried.
+    pub fn record_failed(&mut self, pick: &Pick, failed_promptly: bool) {
         self.standbys.clear();
-        self.destinations.push(Destination { key: pick.key().clone(), proximity: pick.proximity, promptly });
+        self.destinations.push(TriedDestination {
+            key: pick.key().clone(),
+            proximity: pick.proximity,
+            failed_promptly,
+        });
     }
 
     /// Returns a copy that makes some destinations eligible again: among the destinations that only failed promptly,
     /// the ones with the fewest failures. `None` if there is no such destination.
     pub(super) fn for_revisit(&self) -> Option<Self> {
-        let prompt_failures = |of: &Destination| {
+        let prompt_failures = |of: &TriedDestination| {
             let mut same = self.destinations.iter().filter(|tried| tried.key == of.key);
-            same.try_fold(0, |count, tried| tried.promptly.then_some(count + 1))
+            same.try_fold(0, |count, tried| tried.failed_promptly.then_some(count + 1))
         };
         let fewest: usize = self.destinations.iter().filter_map(prompt_failures).min()?;
         let others = self.destinations.iter().filter(|tried| prompt_failures(tried) != Some(fewest));
@@ -77,7 +81,7 @@ impl Tried {
         self.destinations.iter().any(|tried| tried.key == *key)
             || self.is_standby(key)
             || self.racing.iter().any(|(racing, _)| racing == key)
-            || self.silent.iter().filter(|path| **path == key.path()).count() >= TRIES_PER_GATEWAY
+            || self.unresponsive.iter().filter(|path| **path == key.path()).count() >= TRIES_PER_GATEWAY
     }
 
     /// Whether `key` may be tried again because it is a remote gateway that could choose another instance.
@@ -94,7 +98,7 @@ impl Tried {
     }
 
     /// Whether [`TRIES_PER_LEVEL`] attempts have failed or are overdue at this level.
-    pub(crate) fn has_enough_of(&self, level: Proximity) -> bool {
+    pub(crate) fn is_level_exhausted(&self, level: Proximity) -> bool {
         let failed = self.destinations.iter().map(|tried| tried.proximity);
         let all = failed.chain(self.racing.iter().map(|(_, proximity)| *proximity));
         all.filter(|proximity| *proximity == level).count() >= TRIES_PER_LEVEL
@@ -105,7 +109,7 @@ impl Tried {
 pub(crate) struct Destinations<'a> {
     pub(crate) balancer: &'a Balancer,
     pub(crate) traffic: &'a Arc<PortBalancer>,
-    pub(crate) sessions: &'a Pool,
+    pub(crate) sessions: &'a SessionPool,
     pub(crate) site: &'a Arc<Site>,
     pub(crate) service: &'a Arc<Service>,
     /// Returns the service if it has changed. During an attempt, an instance may become unready or lose its address.
@@ -115,7 +119,7 @@ pub(crate) struct Destinations<'a> {
 
 /// The properties of a call that choose its first destination.
 #[derive(Default)]
-pub(crate) struct Call<'a> {
+pub(crate) struct BalancerContext<'a> {
     /// The client's address; `None` for this sidecar's own workload.
     pub(crate) client: Option<IpAddr>,
     /// The method and URI, for matching the request against abandoned requests; `None` for a TCP connection.
@@ -129,42 +133,42 @@ pub(crate) struct Call<'a> {
 }
 
 impl Destinations<'_> {
-    pub(super) fn pick_first(&self, call: &Call<'_>, now: Instant) -> Option<Pick> {
+    pub(super) fn pick_first(&self, call: &BalancerContext<'_>, now: Instant) -> Option<Pick> {
         let Self { balancer, traffic, service, port, .. } = *self;
         if let Some(preferred) = call.preferred.as_ref().and_then(|key| traffic.pick_at(service, port, key, now)) {
             return Some(preferred);
         }
         let kept = match call.affinity {
             Some(key) => traffic.pick_for(service, port, key, now),
-            None if service.keeps_clients => {
+            None if service.has_session_affinity => {
                 traffic.pick_for(service, port, call.client.ok_or(balancer.own_client), now)
             }
             None => None,
         };
-        let pick = kept.or_else(|| self.pick_from(service, &Tried::default(), now))?;
+        let pick = kept.or_else(|| self.pick_from(service, &TriedDestinations::default(), now))?;
         let probe = || traffic.pick_probe(service, (port, call.request), &pick, || balancer.random(), now);
         Some((!call.is_dry_run).then(probe).flatten().unwrap_or(pick))
     }
 
-    pub(super) fn current(&self) -> Arc<Service> {
+    pub(super) fn current_service(&self) -> Arc<Service> {
         (self.refresh)().unwrap_or_else(|| self.service.clone())
     }
 
-    pub(super) fn pick_untried(&self, tried: &Tried) -> Option<Pick> {
-        self.pick_from(&self.current(), tried, Instant::now())
+    pub(super) fn pick_untried(&self, tried: &TriedDestinations) -> Option<Pick> {
+        self.pick_from(&self.current_service(), tried, Instant::now())
     }
 
     pub(super) fn pick_at(&self, key: &UpstreamKey) -> Option<Pick> {
-        self.traffic.pick_at(&self.current(), self.port, key, Instant::now())
+        self.traffic.pick_at(&self.current_service(), self.port, key, Instant::now())
     }
 
     /// Prefers remote sidecars that have an open session, so that no request waits for an additional handshake.
-    fn pick_from(&self, service: &Arc<Service>, tried: &Tried, now: Instant) -> Option<Pick> {
+    fn pick_from(&self, service: &Arc<Service>, tried: &TriedDestinations, now: Instant) -> Option<Pick> {
         let Self { balancer, traffic, sessions, port, .. } = *self;
         let pick = traffic.pick(service, port, tried, balancer.random(), now)?;
         let readiness =
             pick.key().is_remote_sidecar().then(|| sessions.readiness(&pick.destination, pick.key(), &service.name));
-        let Some(Readiness::Others(mut open, opening)) = readiness else { return Some(pick) };
+        let Some(SessionReadiness::Others(mut open, opening)) = readiness else { return Some(pick) };
         open.retain(|other| !tried.contains(other));
         let Some(instead) = traffic.pick_open(service, port, &pick, &open, balancer.random(), now) else {
             return Some(pick);
@@ -172,7 +176,7 @@ impl Destinations<'_> {
         if let Some(opening) = opening {
             tokio::spawn(async move {
                 match opening.wait_for_error().await {
-                    None => pick.pass_trial_on(Instant::now()),
+                    None => pick.release_trial(Instant::now()),
                     Some(error) => pick.record_ending(AttemptFailure::from(error).ending, Instant::now()),
                 }
             });
@@ -183,7 +187,12 @@ impl Destinations<'_> {
     /// Returns the first destination whose session responds, which may be `suspect` itself. `since` is when `suspect`
     /// stopped responding. Each probe that fails or is overdue starts a probe of another destination. If none responds,
     /// this never resolves.
-    pub(super) async fn find_way(&self, tried: &Tried, suspect: &UpstreamKey, since: Instant) -> Pick {
+    pub(super) async fn find_responsive(
+        &self,
+        tried: &TriedDestinations,
+        suspect: &UpstreamKey,
+        since: Instant,
+    ) -> Pick {
         let (wants_next, Self { sessions, site, service, .. }) = (&Notify::new(), self);
         let probe = |pick: Pick, shares_path: bool| async move {
             if matches!(&*pick.destination, Upstream::Local(endpoint) if endpoint.sidecar_port.is_none()) {
@@ -194,17 +203,18 @@ impl Destinations<'_> {
                 sessions.wait_for_path(pick.key(), since).await;
             }
             let is_alive = {
-                let callee = Callee { destination: &pick.destination, key: pick.key(), service: &service.name, site };
+                let callee =
+                    SessionTarget { destination: &pick.destination, key: pick.key(), service: &service.name, site };
                 // At the suspect's address, require a recent response: other sessions may not have noticed yet that the
                 // gateway hangs.
                 let (since, suspicion) =
                     ((callee.key.address() == suspect.address()).then_some(since), Suspicion::default());
                 let mut alive = pin!(sessions.is_alive(callee, since, &suspicion));
                 let first = suspicion.watch(alive.as_mut(), None).await;
-                if !matches!(first, Watched::Ended(true)) && callee.key != suspect {
+                if !matches!(first, WatchOutcome::Ended(true)) && callee.key != suspect {
                     wants_next.notify_one();
                 }
-                if let Watched::Ended(is_alive) = first { is_alive } else { alive.await }
+                if let WatchOutcome::Ended(is_alive) = first { is_alive } else { alive.await }
             };
             is_alive.then_some(pick)
         };
@@ -231,10 +241,10 @@ impl Destinations<'_> {
 
     /// Picks a destination that is not in `avoided`. Probed addresses that have not responded after `since` are the
     /// last resort.
-    fn pick_other(&self, avoided: &Tried, since: Instant) -> Option<Pick> {
-        let (service, mut elsewhere) = (self.current(), avoided.clone());
+    fn pick_other(&self, avoided: &TriedDestinations, since: Instant) -> Option<Pick> {
+        let (service, mut elsewhere) = (self.current_service(), avoided.clone());
         let silent = avoided.racing.iter().filter(|(key, _)| !self.sessions.has_answered_since(key, since));
-        elsewhere.silent.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
+        elsewhere.unresponsive.extend(silent.flat_map(|(key, _)| std::iter::repeat_n(key.path(), TRIES_PER_GATEWAY)));
         [&elsewhere, avoided].into_iter().find_map(|avoided| {
             let pick = self.traffic.pick(&service, self.port, avoided, self.balancer.random(), Instant::now())?;
             (!avoided.contains(pick.key())).then_some(pick)

@@ -20,13 +20,13 @@ pub const ATTEMPTS_MAX: u32 = 6;
 /// bridges a restart of a few tens of milliseconds, and reports a longer outage quickly.
 const REVISITS_MAX: u32 = 2;
 /// The time to send one byte at 1 Mbit/s. A peer seems unresponsive while a ping is queued behind an upload.
-const BYTE_WITHIN: Duration = Duration::from_micros(8);
+const UPLOAD_TIME_PER_BYTE: Duration = Duration::from_micros(8);
 /// The delay before a hedge is tried again after the retry budget or the circuit breaker refused it.
-const BUDGET_PAUSE: Duration = Duration::from_millis(500);
+const HEDGE_RECHECK_DELAY: Duration = Duration::from_millis(500);
 
 /// How safe it is to send a call twice (RFC 9110 §9.2).
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Safety {
+pub(crate) enum RetrySafety {
     /// A TCP connection. A retry is harmless and adds no load, because bytes are sent only once the connection is open.
     Connection,
     Safe,
@@ -34,7 +34,7 @@ pub(crate) enum Safety {
     Unsafe,
 }
 
-impl Safety {
+impl RetrySafety {
     pub(crate) fn of(method: &Method) -> Self {
         match method {
             _ if method.is_safe() => Self::Safe,
@@ -52,8 +52,8 @@ impl Safety {
 
 /// The retry settings of one call.
 #[derive(Clone, Copy)]
-pub(crate) struct Rules<'a> {
-    pub(crate) safety: Safety,
+pub(crate) struct AttemptPolicy<'a> {
+    pub(crate) safety: RetrySafety,
     pub(crate) retry: Option<&'a Retry>,
     pub(crate) budget: &'a RetryBudget,
     /// No backoff may end after this.
@@ -68,30 +68,30 @@ pub(super) enum Payload {
     /// buffered.
     Streamed(usize),
     /// The body cannot be sent again.
-    Lost,
+    NotReplayable,
 }
 
 #[derive(Clone, Debug)]
-pub(super) enum Event {
+pub(super) enum AttemptEvent {
     /// The attempt got no response.
     Failed(Box<AttemptFailure>),
     /// The attempt got a response that the route's `retry` lists.
-    Rejected,
+    RetriableResponse,
     /// All destinations were tried. `has_prompt_failure` says whether one failed fast enough to be worth a retry.
-    NoneUntried { has_prompt: bool },
-    /// The attempt's peer is [unresponsive](crate::upstream::suspicion). `has_alternative` says whether another session
+    AllTried { has_prompt_failure: bool },
+    /// The attempt's peer is [unresponsive](crate::upstream::stall). `has_alternative` says whether another session
     /// has responded.
-    Overdue { grave_at: Instant, is_sent: bool, has_way: bool },
+    Overdue { grave_at: Instant, is_sent: bool, has_alternative: bool },
 }
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Command {
+pub(super) enum AttemptCommand {
     /// Send to an untried destination, after a backoff until this time.
     Send(Option<Instant>),
     /// Send again to a destination that has failed promptly, after a backoff until this time.
     Revisit(Option<Instant>),
     /// Open other sessions, and report `Overdue` again when one answers.
-    FindWay,
+    FindAlternative,
     /// Cancel the attempt, and send to the alternative destination.
     Switch,
     /// Keep the attempt running, and also send to the alternative destination. The first response wins.
@@ -104,120 +104,137 @@ pub(super) enum Command {
 
 /// The cost of an attempt: a circuit breaker permit, and one retry from the retry budget.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum Cost {
+pub(super) enum RetryCost {
     Retry,
     /// A retry that is granted only if half of the budget remains afterwards for delivered requests.
     SpareRetry,
 }
 
 /// The inputs that the engine needs to handle an event.
-pub(super) struct Inputs<'a> {
+pub(super) struct EngineInputs<'a> {
     pub(super) now: Instant,
     pub(super) random: u64,
     pub(super) payload: Payload,
     /// Charges a cost to the circuit breaker and the retry budget. Returns whether both allowed it.
-    pub(super) pay: &'a mut dyn FnMut(Cost) -> bool,
+    pub(super) try_charge: &'a mut dyn FnMut(RetryCost) -> bool,
 }
 
 /// The state of a call whose first attempt has begun.
 pub(super) struct Engine<'a> {
-    pub(super) rules: Rules<'a>,
+    pub(super) rules: AttemptPolicy<'a>,
     /// The failure reported to the client: the first one whose request may have reached an application, or else the
     /// last one.
     pub(super) failure: Option<Box<AttemptFailure>>,
     attempts: u32,
     pub(super) revisits: u32,
     /// The number of retries and hedges after the request may have reached an application.
-    repeats: u32,
+    redeliveries: u32,
     /// Whether the next attempt has already had its backoff and was charged to the retry budget.
-    is_paid: bool,
+    is_retry_charged: bool,
 }
 
 impl<'a> Engine<'a> {
-    pub(super) fn new(rules: Rules<'a>) -> Self {
-        Self { rules, failure: None, attempts: 1, revisits: 0, repeats: 0, is_paid: false }
+    pub(super) fn new(rules: AttemptPolicy<'a>) -> Self {
+        Self { rules, failure: None, attempts: 1, revisits: 0, redeliveries: 0, is_retry_charged: false }
     }
 
-    pub(super) fn step(&mut self, event: Event, mut inputs: Inputs<'_>) -> Command {
+    pub(super) fn step(&mut self, event: AttemptEvent, mut inputs: EngineInputs<'_>) -> AttemptCommand {
         let command = match event {
-            Event::Failed(failure) => {
+            AttemptEvent::Failed(failure) => {
                 let command = self.after_failure(&failure, &mut inputs);
-                self.failure = self.failure.take().filter(|first| first.delivery.may_be_seen()).or(Some(failure));
+                self.failure = self.failure.take().filter(|first| first.delivery.may_be_delivered()).or(Some(failure));
                 command
             }
-            Event::Rejected => {
+            AttemptEvent::RetriableResponse => {
                 self.failure = None;
-                self.repeat(&mut inputs)
+                self.retry_delivered(&mut inputs)
             }
-            Event::NoneUntried { has_prompt: false } => Command::Fail,
-            Event::NoneUntried { .. } if self.is_paid => Command::Revisit(None),
-            Event::NoneUntried { .. } => self
-                .backoff(self.attempts - 1, Cost::SpareRetry, &mut inputs)
-                .map_or(Command::Fail, |at| Command::Revisit(Some(at))),
-            Event::Overdue { grave_at, is_sent, has_way } => {
-                self.while_overdue(grave_at, is_sent, has_way, &mut inputs)
+            AttemptEvent::AllTried { has_prompt_failure: false } => AttemptCommand::Fail,
+            AttemptEvent::AllTried { .. } if self.is_retry_charged => AttemptCommand::Revisit(None),
+            AttemptEvent::AllTried { .. } => self
+                .backoff(self.attempts - 1, RetryCost::SpareRetry, &mut inputs)
+                .map_or(AttemptCommand::Fail, |at| AttemptCommand::Revisit(Some(at))),
+            AttemptEvent::Overdue { grave_at, is_sent, has_alternative } => {
+                self.while_overdue(grave_at, is_sent, has_alternative, &mut inputs)
             }
         };
         match command {
-            Command::Send(backoff) => (self.attempts, self.is_paid) = (self.attempts + 1, backoff.is_some()),
-            Command::Switch | Command::Hedge => self.attempts += 1,
-            Command::Revisit(_) => self.revisits += 1,
-            Command::Fail => self.attempts = ATTEMPTS_MAX,
-            Command::FindWay | Command::Wait(_) => {}
+            AttemptCommand::Send(backoff) => {
+                (self.attempts, self.is_retry_charged) = (self.attempts + 1, backoff.is_some())
+            }
+            AttemptCommand::Switch | AttemptCommand::Hedge => self.attempts += 1,
+            AttemptCommand::Revisit(_) => self.revisits += 1,
+            AttemptCommand::Fail => self.attempts = ATTEMPTS_MAX,
+            AttemptCommand::FindAlternative | AttemptCommand::Wait(_) => {}
         }
         command
     }
 
     /// Returns how often a delivered request may be sent again: once, unless the route says otherwise. A request that
     /// crashes its application must not take down all instances.
-    fn repeats_max(&self) -> u32 {
+    fn redeliveries_max(&self) -> u32 {
         self.rules.retry.map_or(1, |retry| retry.attempts)
     }
 
-    fn may_go_on(&self, inputs: &Inputs<'_>) -> bool {
+    fn may_attempt_again(&self, inputs: &EngineInputs<'_>) -> bool {
         self.attempts < ATTEMPTS_MAX
-            && self.revisits < self.repeats_max().max(REVISITS_MAX)
-            && inputs.payload != Payload::Lost
+            && self.revisits < self.redeliveries_max().max(REVISITS_MAX)
+            && inputs.payload != Payload::NotReplayable
     }
 
-    fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut Inputs<'_>) -> Command {
-        let Rules { safety, retry, .. } = self.rules;
+    fn after_failure(&mut self, failure: &AttemptFailure, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
+        let AttemptPolicy { safety, retry, .. } = self.rules;
         // A route that configures `retry` accepts the risk that the first attempt may still arrive.
-        let is_wanted = |retry: &Retry| safety == Safety::Idempotent || retry.codes.contains(&failure.status.as_u16());
+        let is_wanted =
+            |retry: &Retry| safety == RetrySafety::Idempotent || retry.codes.contains(&failure.status.as_u16());
         match failure.delivery {
-            Delivery::NotDelivered | Delivery::NoCapacity if self.may_go_on(inputs) => Command::Send(None),
-            seen @ (Delivery::Ended | Delivery::Unknown) if safety.may_repeat(seen) || retry.is_some_and(is_wanted) => {
-                self.repeat(inputs)
+            Delivery::NotDelivered | Delivery::NoCapacity if self.may_attempt_again(inputs) => {
+                AttemptCommand::Send(None)
             }
-            _ => Command::Fail,
+            seen @ (Delivery::Ended | Delivery::Unknown) if safety.may_repeat(seen) || retry.is_some_and(is_wanted) => {
+                self.retry_delivered(inputs)
+            }
+            _ => AttemptCommand::Fail,
         }
     }
 
-    fn repeat(&mut self, inputs: &mut Inputs<'_>) -> Command {
-        self.repeats += 1;
-        if !self.may_go_on(inputs) || self.repeats > self.repeats_max() {
-            return Command::Fail;
+    fn retry_delivered(&mut self, inputs: &mut EngineInputs<'_>) -> AttemptCommand {
+        self.redeliveries += 1;
+        if !self.may_attempt_again(inputs) || self.redeliveries > self.redeliveries_max() {
+            return AttemptCommand::Fail;
         }
-        self.backoff(self.attempts, Cost::Retry, inputs).map_or(Command::Fail, |at| Command::Send(Some(at)))
+        self.backoff(self.attempts, RetryCost::Retry, inputs)
+            .map_or(AttemptCommand::Fail, |at| AttemptCommand::Send(Some(at)))
     }
 
-    fn while_overdue(&mut self, grave_at: Instant, is_sent: bool, has_way: bool, inputs: &mut Inputs<'_>) -> Command {
-        let is_free = !is_sent || self.rules.safety == Safety::Connection;
-        let may_hedge = self.rules.safety.may_repeat(Delivery::Unknown) && self.repeats == 0 && self.repeats_max() > 0;
+    fn while_overdue(
+        &mut self,
+        grave_at: Instant,
+        is_sent: bool,
+        has_alternative: bool,
+        inputs: &mut EngineInputs<'_>,
+    ) -> AttemptCommand {
+        let is_free = !is_sent || self.rules.safety == RetrySafety::Connection;
+        let may_hedge =
+            self.rules.safety.may_repeat(Delivery::Unknown) && self.redeliveries == 0 && self.redeliveries_max() > 0;
         // A new attempt takes a streamed body away from the running attempt, so wait until the peer is long overdue.
         let not_before = match inputs.payload {
-            Payload::Streamed(sent) if !is_free => grave_at + BYTE_WITHIN * u32::try_from(sent).unwrap_or(u32::MAX),
+            Payload::Streamed(sent) if !is_free => {
+                grave_at + UPLOAD_TIME_PER_BYTE * u32::try_from(sent).unwrap_or(u32::MAX)
+            }
             _ => inputs.now,
         };
         match () {
-            () if !self.may_go_on(inputs) || !(is_free || may_hedge) => Command::Wait(None),
-            () if inputs.now < not_before => Command::Wait(Some(not_before)),
-            () if !has_way => Command::FindWay,
-            () if is_free => Command::Switch,
-            () if !(inputs.pay)(Cost::Retry) => Command::Wait(Some(inputs.now + BUDGET_PAUSE)),
+            () if !self.may_attempt_again(inputs) || !(is_free || may_hedge) => AttemptCommand::Wait(None),
+            () if inputs.now < not_before => AttemptCommand::Wait(Some(not_before)),
+            () if !has_alternative => AttemptCommand::FindAlternative,
+            () if is_free => AttemptCommand::Switch,
+            () if !(inputs.try_charge)(RetryCost::Retry) => {
+                AttemptCommand::Wait(Some(inputs.now + HEDGE_RECHECK_DELAY))
+            }
             () => {
-                self.repeats += 1;
-                if inputs.payload == Payload::Whole { Command::Hedge } else { Command::Switch }
+                self.redeliveries += 1;
+                if inputs.payload == Payload::Whole { AttemptCommand::Hedge } else { AttemptCommand::Switch }
             }
         }
     }
@@ -225,12 +242,12 @@ impl<'a> Engine<'a> {
     /// Charges `cost` for a retry after `failed` attempts, and returns the end of its backoff; `None` if the deadline
     /// or the budget forbids it. The backoff is exponential with full jitter, so that requests that failed together do
     /// not retry together.
-    fn backoff(&self, failed: u32, cost: Cost, inputs: &mut Inputs<'_>) -> Option<Instant> {
-        let Rules { retry, budget, deadline, .. } = self.rules;
+    fn backoff(&self, failed: u32, cost: RetryCost, inputs: &mut EngineInputs<'_>) -> Option<Instant> {
+        let AttemptPolicy { retry, budget, deadline, .. } = self.rules;
         let longest = budget.pause.saturating_mul(1 << failed.saturating_sub(1)).min(budget.pause_max);
         let pause = longest.mul_f64((inputs.random & 0xFFFF) as f64 / 65_536.0);
         let until = inputs.now + pause.max(retry.map_or(Duration::ZERO, |retry| retry.pause));
-        (deadline.is_none_or(|deadline| until < deadline) && (inputs.pay)(cost)).then_some(until)
+        (deadline.is_none_or(|deadline| until < deadline) && (inputs.try_charge)(cost)).then_some(until)
     }
 }
 
@@ -273,10 +290,10 @@ mod tests {
         POST retry=5         | listed listed listed listed listed listed    | send@24$ send@49$ send@99$ send@199$ send@249$ fail
         connection no-budget | silent silent+way silent+way refused         | find switch switch send";
 
-    fn event(name: &str, grave_at: Instant) -> Event {
+    fn event(name: &str, grave_at: Instant) -> AttemptEvent {
         let failed = |delivery, status| {
             let status = StatusCode::from_u16(status).expect("a status");
-            Event::Failed(Box::new(AttemptFailure { delivery, status, ..AttemptFailure::no_capacity(name) }))
+            AttemptEvent::Failed(Box::new(AttemptFailure { delivery, status, ..AttemptFailure::no_capacity(name) }))
         };
         match name {
             "refused" => failed(Delivery::NotDelivered, 503),
@@ -285,9 +302,13 @@ mod tests {
             "closed" => failed(Delivery::Ended, 502),
             "reset" => failed(Delivery::Unknown, 502),
             "timeout" => failed(Delivery::Unknown, 504),
-            "listed" => Event::Rejected,
-            "prompt" | "slow" => Event::NoneUntried { has_prompt: name == "prompt" },
-            _ => Event::Overdue { grave_at, is_sent: name.starts_with("silent"), has_way: name.ends_with("+way") },
+            "listed" => AttemptEvent::RetriableResponse,
+            "prompt" | "slow" => AttemptEvent::AllTried { has_prompt_failure: name == "prompt" },
+            _ => AttemptEvent::Overdue {
+                grave_at,
+                is_sent: name.starts_with("silent"),
+                has_alternative: name.ends_with("+way"),
+            },
         }
     }
 
@@ -296,7 +317,7 @@ mod tests {
         let (start, has, budget) = (Instant::now(), |word| call.contains(word), RetryBudget::default());
         let (grave_at, now) = (start + Duration::from_millis(600), start + Duration::from_secs(has("grave").into()));
         let method = call.split(' ').next().and_then(|method| method.parse().ok()).expect("a method");
-        let safety = if has("connection") { Safety::Connection } else { Safety::of(&method) };
+        let safety = if has("connection") { RetrySafety::Connection } else { RetrySafety::of(&method) };
         let attempts = call.split_once('=').map(|(_, attempts)| attempts.parse().expect("a number"));
         let retry = attempts.map(|attempts| Retry {
             attempts,
@@ -305,29 +326,31 @@ mod tests {
             pause: Duration::ZERO,
         });
         let deadline = has("deadline").then(|| now + Duration::from_millis(20));
-        let payloads = [("streamed", Payload::Streamed(1_000)), ("lost", Payload::Lost)];
+        let payloads = [("streamed", Payload::Streamed(1_000)), ("lost", Payload::NotReplayable)];
         let payload = payloads.into_iter().find(|(word, _)| has(word)).map_or(Payload::Whole, |(_, payload)| payload);
-        let mut engine = Engine::new(Rules { safety, retry: retry.as_ref(), budget: &budget, deadline });
+        let mut engine = Engine::new(AttemptPolicy { safety, retry: retry.as_ref(), budget: &budget, deadline });
         let commands = events.split(' ').map(|name| {
             let mut paid = "";
-            let pay =
-                &mut |cost| (!has("no-budget")).then(|| paid = if cost == Cost::Retry { "$" } else { "¢" }).is_some();
-            let (word, at) = match engine.step(event(name, grave_at), Inputs { now, random: 0xFFFF, payload, pay }) {
-                Command::Send(at) => ("send", at),
-                Command::Revisit(at) => ("revisit", at),
-                Command::Wait(at) => ("wait", at),
-                Command::FindWay => ("find", None),
-                Command::Switch => ("switch", None),
-                Command::Hedge => ("hedge", None),
-                Command::Fail => ("fail", None),
+            let try_charge = &mut |cost| {
+                (!has("no-budget")).then(|| paid = if cost == RetryCost::Retry { "$" } else { "¢" }).is_some()
             };
+            let (word, at) =
+                match engine.step(event(name, grave_at), EngineInputs { now, random: 0xFFFF, payload, try_charge }) {
+                    AttemptCommand::Send(at) => ("send", at),
+                    AttemptCommand::Revisit(at) => ("revisit", at),
+                    AttemptCommand::Wait(at) => ("wait", at),
+                    AttemptCommand::FindAlternative => ("find", None),
+                    AttemptCommand::Switch => ("switch", None),
+                    AttemptCommand::Hedge => ("hedge", None),
+                    AttemptCommand::Fail => ("fail", None),
+                };
             format!("{word}{}{paid}", at.map(|at| format!("@{}", (at - now).as_millis())).unwrap_or_default())
         });
         (commands.collect::<Vec<_>>().join(" "), engine.failure.map(|failure| failure.reason))
     }
 
     #[test]
-    fn each_event_has_its_command() {
+    fn engine_returns_expected_commands_for_each_event_sequence() {
         for row in TABLE.trim().lines() {
             let [call, events, commands] = row.split('|').map(str::trim).collect::<Vec<_>>()[..] else {
                 panic!("{row}")
@@ -337,7 +360,7 @@ mod tests {
     }
 
     #[test]
-    fn the_client_learns_that_an_application_may_have_seen_its_request() {
+    fn possibly_delivered_failure_is_reported_in_preference_to_later_ones() {
         assert_eq!(run("PUT", "refused closed busy").1.as_deref(), Some("closed"));
         assert_eq!(run("PUT", "refused busy").1.as_deref(), Some("busy"));
     }

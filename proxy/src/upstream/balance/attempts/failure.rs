@@ -3,9 +3,9 @@
 use http::StatusCode;
 use isthmus_wire::observe::Cause;
 
-use crate::upstream::balance::ending::Ending;
+use crate::upstream::balance::outcome::AttemptOutcome;
 use crate::upstream::dial::DialError;
-use crate::upstream::session::SendError;
+use crate::upstream::session::SessionSendError;
 
 /// Whether a failed request has reached an application.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -24,7 +24,7 @@ pub(crate) enum Delivery {
 
 impl Delivery {
     /// Whether an application may have seen the request, or still may.
-    pub(crate) fn may_be_seen(self) -> bool {
+    pub(crate) fn may_be_delivered(self) -> bool {
         matches!(self, Self::Ended | Self::Unknown)
     }
 }
@@ -35,7 +35,7 @@ pub(crate) struct AttemptFailure {
     pub(crate) delivery: Delivery,
     /// The status returned to the client if this is the last attempt.
     pub(crate) status: StatusCode,
-    pub(crate) ending: Ending,
+    pub(crate) ending: AttemptOutcome,
     pub(crate) reason: String,
     /// The step that failed.
     pub(crate) cause: Cause,
@@ -49,7 +49,7 @@ impl AttemptFailure {
         Self {
             delivery,
             status,
-            ending: Ending::Unreachable,
+            ending: AttemptOutcome::Unreachable,
             reason: reason.to_string(),
             cause,
             is_session_over: false,
@@ -59,13 +59,13 @@ impl AttemptFailure {
     pub(crate) fn no_capacity(reason: impl ToString) -> Self {
         Self {
             delivery: Delivery::NoCapacity,
-            ending: Ending::NoCapacity,
+            ending: AttemptOutcome::NoCapacity,
             ..Self::not_delivered(Cause::Connection, reason)
         }
     }
 
     pub(crate) fn no_response(delivery: Delivery, reason: impl ToString) -> Self {
-        let (status, ending) = (StatusCode::BAD_GATEWAY, Ending::BrokeOff);
+        let (status, ending) = (StatusCode::BAD_GATEWAY, AttemptOutcome::ConnectionBroken);
         Self { delivery, status, ending, ..Self::not_delivered(Cause::Instance, reason) }
     }
 }
@@ -75,23 +75,23 @@ impl From<DialError> for AttemptFailure {
         let (delivery, ending, cause) = match error {
             DialError::PoolFull | DialError::Abandoned => return Self::no_capacity(error),
             DialError::Tls(..) | DialError::Identity(_) => {
-                (Delivery::NotDelivered, Ending::Unreachable, Cause::Identity)
+                (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Identity)
             }
-            DialError::Closed(_) => (Delivery::NotDelivered, Ending::Unreachable, Cause::Connection),
-            DialError::Connect(..) => (Delivery::NotDelivered, Ending::AddressSilent, Cause::Connection),
-            DialError::Silent(..) => (Delivery::TimedOut, Ending::AddressSilent, Cause::Connection),
-            DialError::SilentInstance(_) => (Delivery::TimedOut, Ending::Unreachable, Cause::Connection),
+            DialError::Closed(_) => (Delivery::NotDelivered, AttemptOutcome::Unreachable, Cause::Connection),
+            DialError::Connect(..) => (Delivery::NotDelivered, AttemptOutcome::ConnectFailed, Cause::Connection),
+            DialError::TimedOut(..) => (Delivery::TimedOut, AttemptOutcome::ConnectFailed, Cause::Connection),
+            DialError::InstanceTimedOut(_) => (Delivery::TimedOut, AttemptOutcome::Unreachable, Cause::Connection),
         };
         Self { delivery, ending, ..Self::not_delivered(cause, error) }
     }
 }
 
-impl From<SendError> for AttemptFailure {
-    fn from(error: SendError) -> Self {
+impl From<SessionSendError> for AttemptFailure {
+    fn from(error: SessionSendError) -> Self {
         match error {
-            SendError::Broken(_) => Self::no_response(Delivery::Unknown, error),
-            SendError::NotSent(_) => Self::not_delivered(Cause::Connection, error),
-            SendError::Refused => Self::not_delivered(Cause::Identity, error),
+            SessionSendError::Broken(_) => Self::no_response(Delivery::Unknown, error),
+            SessionSendError::NotSent(_) => Self::not_delivered(Cause::Connection, error),
+            SessionSendError::Refused => Self::not_delivered(Cause::Identity, error),
         }
     }
 }

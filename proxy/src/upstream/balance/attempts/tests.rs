@@ -11,7 +11,7 @@ use tokio::time::sleep;
 use super::*;
 use crate::upstream::balance::Balancer;
 use crate::upstream::balance::tests::{PORT, balancer, service};
-use crate::upstream::session::Pool;
+use crate::upstream::session::SessionPool;
 
 const REFUSED: (Delivery, Duration) = (Delivery::NotDelivered, Duration::ZERO);
 
@@ -26,19 +26,21 @@ fn empty_view() -> Arc<View> {
 
 /// Runs a GET whose attempts fail as `fails` says. Retries see `later` as the updated service. Returns the last octet
 /// of each address tried, and the time taken.
-async fn tried(
+async fn run_failing_get(
     service: &Arc<Service>,
     balancer: &Balancer,
     later: Option<Arc<Service>>,
     fails: impl Fn(u8) -> (Delivery, Duration),
 ) -> (Vec<u8>, Duration) {
     let view = empty_view();
-    let sessions = &Pool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
+    let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
     let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| later.clone());
     let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
-    let rules = Rules { safety: Safety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-    let (mut attempts, suspicions) = (Attempts::new(destinations, Call::default(), None, rules), Default::default());
-    let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), Hedged::new(&suspicions));
+    let rules =
+        AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
+    let (mut attempts, suspicions) =
+        (Attempts::new(destinations, BalancerContext::default(), None, rules), Default::default());
+    let (began, mut tried, mut hedged) = (Instant::now(), Vec::new(), HedgeState::new(&suspicions));
     let start = |pick, _| std::future::ready((pick, Err::<(), ()>(())));
     while let Some((pick, _)) = attempts.next(&mut hedged, start).await {
         let IpAddr::V4(ip) = pick.key().address().ip() else { panic!("an address of IPv4") };
@@ -51,18 +53,19 @@ async fn tried(
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_client_comes_to_the_same_instance_if_the_service_keeps_it() {
-    let (service, balancer) = (Arc::new(Service { keeps_clients: true, ..Service::clone(&service(5)) }), balancer());
-    let first = async || tried(&service, &balancer, None, |_| REFUSED).await.0[0];
+async fn client_affinity_always_picks_the_same_instance() {
+    let (service, balancer) =
+        (Arc::new(Service { has_session_affinity: true, ..Service::clone(&service(5)) }), balancer());
+    let first = async || run_failing_get(&service, &balancer, None, |_| REFUSED).await.0[0];
     for _ in 0..20 {
         assert_eq!(first().await, first().await);
     }
 }
 
 #[tokio::test(start_paused = true)]
-async fn a_retry_goes_to_the_instances_that_the_service_has_by_then() {
+async fn retry_uses_the_updated_endpoints_of_the_service() {
     let moved = Service { endpoints: service(2).endpoints[1..].into(), ..Service::clone(&service(2)) };
-    let (who, _) = tried(&service(1), &balancer(), Some(Arc::new(moved)), |_| REFUSED).await;
+    let (who, _) = run_failing_get(&service(1), &balancer(), Some(Arc::new(moved)), |_| REFUSED).await;
     assert_eq!(who, [1, 2, 2]);
 }
 
@@ -71,18 +74,18 @@ async fn a_refusing_destination_is_retried_when_no_other_is_left() {
     let (only, both, many) = (service(1), service(2), service(9));
     let mut pauses = Vec::new();
     for _ in 0..50 {
-        let (who, took) = tried(&only, &balancer(), None, |_| REFUSED).await;
+        let (who, took) = run_failing_get(&only, &balancer(), None, |_| REFUSED).await;
         assert_eq!(who, [1, 1, 1]);
         pauses.push(took);
     }
     let longest = pauses.iter().max().expect("some");
     assert!((Duration::from_millis(30)..Duration::from_millis(78)).contains(longest), "{pauses:?}");
-    let (who, _) = tried(&both, &balancer(), None, |_| REFUSED).await;
+    let (who, _) = run_failing_get(&both, &balancer(), None, |_| REFUSED).await;
     for round in who.chunks(2) {
         assert!(round == [1, 2] || round == [2, 1], "{who:?}");
     }
     assert_eq!(who.len(), 4);
-    let (mut who, took) = tried(&many, &balancer(), None, |_| REFUSED).await;
+    let (mut who, took) = run_failing_get(&many, &balancer(), None, |_| REFUSED).await;
     who.sort_unstable();
     who.dedup();
     assert_eq!((who.len(), took), (ATTEMPTS_MAX as usize, Duration::ZERO), "others are tried at once");
@@ -90,34 +93,34 @@ async fn a_refusing_destination_is_retried_when_no_other_is_left() {
 
 #[tokio::test(start_paused = true)]
 async fn busy_or_slowly_failing_destinations_are_not_retried() {
-    let late = PROMPT + Duration::from_millis(1);
+    let late = PROMPT_FAILURE_TIME_MAX + Duration::from_millis(1);
     for fails in [(Delivery::NoCapacity, Duration::ZERO), (Delivery::Unknown, late), (Delivery::NotDelivered, late)] {
-        let (who, _) = tried(&service(1), &balancer(), None, |_| fails).await;
+        let (who, _) = run_failing_get(&service(1), &balancer(), None, |_| fails).await;
         assert_eq!(who, [1], "{fails:?}");
         let mixed = |last| if last == 1 { fails } else { REFUSED };
         for _ in 0..20 {
-            let (who, took) = tried(&service(2), &balancer(), None, mixed).await;
+            let (who, took) = run_failing_get(&service(2), &balancer(), None, mixed).await;
             assert_eq!(who.iter().filter(|last| **last == 1).count(), 1, "{fails:?}: {who:?}");
             assert_eq!(who.len(), 4, "the other one is: {fails:?}: {who:?}");
             assert!(took < fails.1 + Duration::from_millis(500), "{took:?}");
         }
     }
     for (delivery, attempts) in [(Delivery::Unknown, 2), (Delivery::NotDelivered, 3)] {
-        let (who, _) = tried(&service(1), &balancer(), None, |_| (delivery, PROMPT)).await;
+        let (who, _) = run_failing_get(&service(1), &balancer(), None, |_| (delivery, PROMPT_FAILURE_TIME_MAX)).await;
         assert_eq!(who, vec![1; attempts]);
     }
 }
 
 #[tokio::test(start_paused = true)]
 async fn a_prompt_failure_is_retried_even_if_another_destination_is_slow() {
-    let late = (Delivery::NotDelivered, PROMPT + Duration::from_millis(1));
+    let late = (Delivery::NotDelivered, PROMPT_FAILURE_TIME_MAX + Duration::from_millis(1));
     for again in [late, (Delivery::NoCapacity, Duration::ZERO)] {
         let asked = Cell::new(0);
         let fails = |_| {
             asked.set(asked.get() + 1);
             if asked.get() == 3 { again } else { REFUSED }
         };
-        let (who, _) = tried(&service(2), &balancer(), None, fails).await;
+        let (who, _) = run_failing_get(&service(2), &balancer(), None, fails).await;
         let [_, _, first_over, second_over] = who[..] else { panic!("{who:?}") };
         assert_ne!(first_over, second_over, "{again:?}");
     }
@@ -132,27 +135,30 @@ async fn undelivered_retries_leave_half_of_the_budget_for_delivered_requests() {
     let (both, balancer) = (Arc::new(both), balancer());
     let mut revisits = 0;
     for _ in 0..retries.saved_max {
-        revisits += tried(&both, &balancer, None, |_| REFUSED).await.0.len() as u64 - 2;
+        revisits += run_failing_get(&both, &balancer, None, |_| REFUSED).await.0.len() as u64 - 2;
     }
     let (spare, earned) = (retries.saved_max / 2, retries.saved_max * retries.per_request_permille / 1_000);
     assert!((spare..=spare + earned).contains(&revisits), "{revisits} of {spare} and {earned} earned");
-    let (who, _) = tried(&both, &balancer, None, |_| (Delivery::Unknown, Duration::ZERO)).await;
+    let (who, _) = run_failing_get(&both, &balancer, None, |_| (Delivery::Unknown, Duration::ZERO)).await;
     assert_eq!(who.len(), 2, "a request that was sent is still repeated");
 }
 
 #[tokio::test(start_paused = true)]
-async fn dry_runs_between_failures_do_not_keep_an_instance_from_its_ejection() {
+async fn successful_dry_runs_between_failures_do_not_prevent_ejection() {
     let (service, balancer, view) =
-        (&Arc::new(Service { keeps_clients: true, ..Service::clone(&service(2)) }), &balancer(), empty_view());
-    let sessions = &Pool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
+        (&Arc::new(Service { has_session_affinity: true, ..Service::clone(&service(2)) }), &balancer(), empty_view());
+    let sessions = &SessionPool::new(watch::channel(view.clone()).1, LiveIdentity::new(), balancer.metrics.clone());
     let (traffic, refresh) = (&balancer.port_balancer(service, PORT), &|| None);
-    for (is_dry_run, ending) in [(true, Ending::Grpc(0)), (false, Ending::Grpc(13))].repeat(5) {
+    for (is_dry_run, ending) in [(true, AttemptOutcome::Grpc(0)), (false, AttemptOutcome::Grpc(13))].repeat(5) {
         let destinations = Destinations { balancer, traffic, sessions, site: &view.site, service, refresh, port: PORT };
-        let rules = Rules { safety: Safety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
-        let (mut attempts, suspicions) =
-            (Attempts::new(destinations, Call { is_dry_run, ..Call::default() }, None, rules), Default::default());
+        let rules =
+            AttemptPolicy { safety: RetrySafety::Safe, retry: None, budget: &service.traffic.retries, deadline: None };
+        let (mut attempts, suspicions) = (
+            Attempts::new(destinations, BalancerContext { is_dry_run, ..BalancerContext::default() }, None, rules),
+            Default::default(),
+        );
         let start = |pick, _| std::future::ready((pick, Ok::<(), ()>(())));
-        let (pick, _) = attempts.next(&mut Hedged::new(&suspicions), start).await.expect("an attempt");
+        let (pick, _) = attempts.next(&mut HedgeState::new(&suspicions), start).await.expect("an attempt");
         attempts.record_ending(&pick, ending);
     }
     assert_eq!(balancer.ejections(Instant::now()).len(), 1);

@@ -11,7 +11,7 @@ use super::PortBalancer;
 
 /// How ejections for errors are limited for one service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(super) enum ErrorLimit {
+pub(super) enum EjectionLimit {
     /// Ejections shift traffic only among a cluster's instances, and do not lower the cluster's health. Only the
     /// comparison of clusters moves calls between clusters.
     WithinCluster,
@@ -21,11 +21,11 @@ pub(super) enum ErrorLimit {
     Share,
 }
 
-impl ErrorLimit {
+impl EjectionLimit {
     pub(super) fn of(service: &Service, port: u16) -> Self {
         if scope::has_priorities(service, port) && !service.traffic_policy(port).outliers.is_stated {
             Self::OnlyDead
-        } else if service.steering().is_none() && scope::compared(service, port).is_some() {
+        } else if service.steering().is_none() && scope::service_to_compare(service, port).is_some() {
             Self::WithinCluster
         } else {
             Self::Share
@@ -35,7 +35,7 @@ impl ErrorLimit {
 
 impl PortBalancer {
     /// Whether one more ejection would exceed [`EjectionLimit::Share`].
-    pub(super) fn has_ejected_share(&self, policy: &OutlierDetection, now: Instant) -> bool {
+    pub(super) fn is_at_ejection_limit(&self, policy: &OutlierDetection, now: Instant) -> bool {
         let targets = self.targets.lock();
         let all = || targets.values().filter(|target| !target.leads_to_others());
         let ejected = all().filter(|target| !target.is_usable(now)).count() as u64;

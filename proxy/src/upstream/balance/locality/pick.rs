@@ -4,29 +4,29 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use isthmus_model::decision::comparison::Outcome;
+use isthmus_model::decision::comparison::CallOutcome;
 use isthmus_model::decision::plan::{Upstream, UpstreamKey};
 use isthmus_model::name::locality::Proximity;
 use isthmus_model::rules::traffic::TrafficPolicy;
 use tokio::time::Instant;
 
 use super::PortBalancer;
-use super::ejection::ErrorLimit;
+use super::ejection::EjectionLimit;
 use crate::metrics::ServiceLabels;
 use crate::upstream::balance::candidates::{Candidate, ComparedGroup};
-use crate::upstream::balance::circuit_breaker::{Kind, Overflow, Permit};
-use crate::upstream::balance::ending::{Ending, Verdict};
-use crate::upstream::balance::load::{Load, Target};
-use crate::upstream::balance::outliers::{Failure, Record};
-use crate::upstream::balance::silence::CallKind;
+use crate::upstream::balance::circuit_breaker::{BreakerOverflow, BreakerPermit, ResourceKind};
+use crate::upstream::balance::hangs::CallKind;
+use crate::upstream::balance::load::{InFlightGuard, UpstreamState};
+use crate::upstream::balance::outcome::{AttemptOutcome, HealthOutcome};
+use crate::upstream::balance::outliers::{FailureKind, OutlierRecord};
 
 /// The number of consecutive errors that mark a destination as dead: too many to occur by chance if a third of its
 /// calls succeed. The threshold for resets and timeouts is lower, because each may take long.
-const DEAD_ERRORS: u64 = 20;
-const DEAD_RESETS: u64 = 6;
+const DEAD_ERROR_THRESHOLD: u64 = 20;
+const DEAD_RESET_THRESHOLD: u64 = 6;
 /// A response that lasts longer than this many seconds is treated as a stream, for which ending with an error is
 /// normal.
-const STREAM_SECS: f64 = 5.0;
+const STREAM_SECS_MIN: f64 = 5.0;
 
 /// A destination chosen for one attempt. It counts as load there until it is dropped.
 #[derive(Debug)]
@@ -36,28 +36,28 @@ pub struct Pick {
     pub(in crate::upstream::balance) proximity: Proximity,
     traffic: Arc<PortBalancer>,
     policy: Arc<TrafficPolicy>,
-    error_limit: ErrorLimit,
-    load: Load,
+    ejection_limit: EjectionLimit,
+    load: InFlightGuard,
     /// The destination's cluster, if clusters are compared. The attempt is recorded in that comparison under `kind`.
     group: Option<Arc<ComparedGroup>>,
     kind: Option<CallKind>,
     /// The time to the response headers, in seconds, kept until the response ends.
-    answered_after: Option<f32>,
+    header_latency_secs: Option<f32>,
     /// The state of the destination's gateway, if that serves other destinations too.
-    gateway: Option<Arc<Target>>,
+    gateway: Option<Arc<UpstreamState>>,
     /// When the wait for the response began.
-    asked_at: Instant,
+    waiting_since: Instant,
     /// Whether this attempt's latency goes into the latency average.
     is_timed: bool,
     /// The destination that is suspected of hanging, if this attempt was diverted from it as a probe.
-    pub(super) suspect: Option<Arc<Target>>,
+    pub(super) suspect: Option<Arc<UpstreamState>>,
 }
 
 impl Pick {
     pub(super) fn new(
         traffic: &Arc<PortBalancer>,
         policy: &Arc<TrafficPolicy>,
-        error_limit: ErrorLimit,
+        ejection_limit: EjectionLimit,
         proximity: Proximity,
         candidate: &Candidate,
         now: Instant,
@@ -67,19 +67,19 @@ impl Pick {
             proximity,
             traffic: traffic.clone(),
             policy: policy.clone(),
-            load: Load::for_target(&candidate.target),
+            load: InFlightGuard::for_target(&candidate.target),
             gateway: candidate.gateway.clone(),
-            error_limit,
+            ejection_limit,
             group: candidate.group.clone(),
             kind: None,
-            answered_after: None,
-            asked_at: now,
+            header_latency_secs: None,
+            waiting_since: now,
             is_timed: true,
             suspect: None,
         }
     }
 
-    pub(super) fn target(&self) -> &Arc<Target> {
+    pub(super) fn target(&self) -> &Arc<UpstreamState> {
         &self.load.0
     }
 
@@ -92,25 +92,25 @@ impl Pick {
     /// Takes one of the service's circuit breaker permits.
     ///
     /// # Errors
-    /// [`Overflow`], if the limit for `kind` is reached.
-    pub fn try_acquire(&self, kind: Kind) -> Result<Permit, Overflow> {
+    /// [`BreakerOverflow`], if the limit for `kind` is reached.
+    pub fn try_acquire(&self, kind: ResourceKind) -> Result<BreakerPermit, BreakerOverflow> {
         self.traffic.permits.try_acquire(kind, &self.policy.limits)
     }
 
     /// Includes the attempt's outcome in the comparison of clusters under `kind`, if clusters are compared.
-    pub(in crate::upstream::balance) fn compare_as(&mut self, kind: impl FnOnce() -> CallKind) {
+    pub(in crate::upstream::balance) fn include_in_comparison(&mut self, kind: impl FnOnce() -> CallKind) {
         self.kind = self.group.is_some().then(kind);
     }
 
     /// Restarts the latency measurement. The time to open a session does not count, because later requests find it
     /// open.
     pub fn restart_timer(&mut self, now: Instant) {
-        self.asked_at = now;
+        self.waiting_since = now;
     }
 
     /// Returns when the wait for the response began.
-    pub(crate) fn asked_at(&self) -> Instant {
-        self.asked_at
+    pub(crate) fn waiting_since(&self) -> Instant {
+        self.waiting_since
     }
 
     /// Excludes this attempt from the latency average. The time of an upload depends on its size and its client, and
@@ -121,86 +121,92 @@ impl Pick {
 
     /// Records the start of a response that has not failed so far. Call [`record_ending`](Self::record_ending) when it
     /// ends.
-    pub(crate) fn record_answer(&mut self, now: Instant) {
-        self.record_good(Record::record_answer, now);
-        self.judge_suspect(now);
-        self.answered_after = self.is_timed.then(|| self.waited(now).as_secs_f32());
+    pub(crate) fn record_response_start(&mut self, now: Instant) {
+        self.record_alive_with_latency(OutlierRecord::record_response_start, now);
+        self.eject_suspect_if_hung(now);
+        self.header_latency_secs = self.is_timed.then(|| self.waited(now).as_secs_f32());
         (self.is_timed, self.suspect) = (false, None);
     }
 
     /// Records that the server has spoken first on a connection of this kind.
     pub(crate) fn record_greeting(&self, kind: CallKind) {
-        self.traffic.greeted.fetch_or(kind.bit(), Ordering::Relaxed);
+        self.traffic.server_first_kinds.fetch_or(kind.bit(), Ordering::Relaxed);
     }
 
     /// Whether servers are known to speak first on connections of this kind.
     pub(crate) fn expects_greeting(&self, kind: CallKind) -> bool {
-        self.traffic.greeted.load(Ordering::Relaxed) & kind.bit() != 0
+        self.traffic.server_first_kinds.load(Ordering::Relaxed) & kind.bit() != 0
     }
 
     /// Records that a TCP connection is open. A success is recorded later, when the server sends its first bytes.
     pub(crate) fn record_opened(&mut self, now: Instant) {
-        let has_failed = self.target().unserved(now) > 0;
-        self.record_good(if has_failed { Record::record_opened_after_failure } else { Record::record_opened }, now);
-        (self.is_timed, self.asked_at) = (false, now);
+        let has_failed = self.target().error_permille(now) > 0;
+        self.record_alive_with_latency(
+            if has_failed { OutlierRecord::record_opened_after_failure } else { OutlierRecord::record_opened },
+            now,
+        );
+        (self.is_timed, self.waiting_since) = (false, now);
     }
 
     /// Records a good response: updates the latency, and readmits a destination that is on trial.
     pub fn record_success(&self, now: Instant) {
-        self.record_good(Record::record_success, now);
+        self.record_alive_with_latency(OutlierRecord::record_success, now);
         self.target().record_served(true, now);
-        self.judge_suspect(now);
+        self.eject_suspect_if_hung(now);
     }
 
-    fn record_good(&self, change: fn(&mut Record) -> bool, now: Instant) {
+    fn record_alive_with_latency(&self, change: fn(&mut OutlierRecord) -> bool, now: Instant) {
         if self.is_timed {
             self.target().record_latency(self.waited(now), now);
         }
         self.record_alive(change, now);
     }
 
-    fn record_alive(&self, change: fn(&mut Record) -> bool, now: Instant) {
-        let gateway = self.gateway.iter().map(|gateway| (gateway, Record::record_success as fn(&mut Record) -> bool));
+    fn record_alive(&self, change: fn(&mut OutlierRecord) -> bool, now: Instant) {
+        let gateway = self
+            .gateway
+            .iter()
+            .map(|gateway| (gateway, OutlierRecord::record_success as fn(&mut OutlierRecord) -> bool));
         for (target, change) in gateway.chain([(self.target(), change)]) {
             if target.is_marked() && target.update_record(change) {
                 target.begin_slow_start(now);
-                self.traffic.turn.fetch_add(1, Ordering::AcqRel);
+                self.traffic.generation.fetch_add(1, Ordering::AcqRel);
                 tracing::info!(service = %self.traffic.service, destination = ?target.key, "ejected upstream answers again");
             }
         }
     }
 
     fn waited(&self, now: Instant) -> Duration {
-        now.saturating_duration_since(self.asked_at)
+        now.saturating_duration_since(self.waiting_since)
     }
 
-    fn judge_suspect(&self, now: Instant) {
+    fn eject_suspect_if_hung(&self, now: Instant) {
         if let Some(suspect) = &self.suspect {
-            self.may_eject(suspect, &"it hangs", |record| {
+            self.update_outlier_record(suspect, &"it hangs", |record| {
                 record.record_probe(self.waited(now), &self.policy.outliers, now)
             });
         }
     }
 
     /// Lets the next call be the destination's trial, because this one goes to another destination.
-    pub(in crate::upstream::balance) fn pass_trial_on(&self, now: Instant) {
+    pub(in crate::upstream::balance) fn release_trial(&self, now: Instant) {
         for target in self.gateway.iter().chain([self.target()]) {
             target.update_record(|record| record.pass_trial_on(now));
         }
     }
 
     /// Records the end of the attempt.
-    pub(crate) fn record_ending(&self, ending: Ending, now: Instant) {
-        self.record_ending_since(self.asked_at, ending, now);
+    pub(crate) fn record_ending(&self, ending: AttemptOutcome, now: Instant) {
+        self.record_ending_since(self.waiting_since, ending, now);
     }
 
     /// Records the first bytes from a TCP server. `since` is when the client began to wait for them.
     pub(crate) fn record_first_bytes(&self, since: Instant, now: Instant) {
-        self.compare(since, Outcome::Answered(Some((now - since).as_secs_f64())), now);
+        self.record_in_comparison(since, CallOutcome::Answered(Some((now - since).as_secs_f64())), now);
         self.record_success(now);
     }
 
-    fn compare(&self, since: Instant, outcome: Outcome, now: Instant) {
+    fn record_in_comparison(&self, since: Instant, outcome: CallOutcome, now: Instant) {
         if let Some((group, kind)) = self.group.as_ref().zip(self.kind) {
             group.comparison.record(&group.name, kind.number(), since, outcome, now);
         }
@@ -208,78 +214,80 @@ impl Pick {
 
     /// Records the outcome of an attempt. `since` is when the client began to wait, which excludes a TCP client's
     /// earlier idle time.
-    pub(crate) fn record_ending_since(&self, since: Instant, ending: Ending, now: Instant) {
+    pub(crate) fn record_ending_since(&self, since: Instant, ending: AttemptOutcome, now: Instant) {
         if self.kind.is_some() {
             let waited = (now - since).as_secs_f64();
-            let took = self.answered_after.map(f64::from).or(self.is_timed.then_some(waited));
-            let is_stream = took.is_some_and(|took| waited - took > STREAM_SECS);
-            let outcome = if is_stream { Some(Outcome::Answered(None)) } else { ending.outcome(took, waited) };
-            outcome.into_iter().for_each(|outcome| self.compare(since, outcome, now));
+            let took = self.header_latency_secs.map(f64::from).or(self.is_timed.then_some(waited));
+            let is_stream = took.is_some_and(|took| waited - took > STREAM_SECS_MIN);
+            let outcome =
+                if is_stream { Some(CallOutcome::Answered(None)) } else { ending.comparison_outcome(took, waited) };
+            outcome.into_iter().for_each(|outcome| self.record_in_comparison(since, outcome, now));
         }
         match ending.verdict() {
-            Verdict::Healthy => self.record_success(now),
+            HealthOutcome::Healthy => self.record_success(now),
             // Ignore the latency: a refusal is fast even for calls that would otherwise wait.
-            Verdict::Declined => {
-                self.record_alive(Record::record_success, now);
+            HealthOutcome::Declined => {
+                self.record_alive(OutlierRecord::record_success, now);
                 self.target().record_served(false, now);
             }
-            Verdict::Failed(failure) => self.record_failure(failure, now),
-            Verdict::Unanswered(kind) => {
+            HealthOutcome::Failed(failure) => self.record_failure(failure, now),
+            HealthOutcome::Unanswered(kind) => {
                 let (target, waited) = (self.target(), self.waited(now));
-                let since = now.checked_sub(waited.min(target.silent_for(now))).unwrap_or(now);
+                let since = now.checked_sub(waited.min(target.time_since_response(now))).unwrap_or(now);
                 let policy = &self.policy.outliers;
-                self.may_eject(target, &"it hangs", |record| {
+                self.update_outlier_record(target, &"it hangs", |record| {
                     record.record_abandoned((kind, waited), since, policy, now)
                 });
             }
-            Verdict::Unknown => {}
+            HealthOutcome::Unknown => {}
         }
     }
 
     /// Returns the target that a failure counts against: the gateway, if its address failed.
-    fn blamed_target(&self, failure: Failure) -> &Arc<Target> {
-        self.gateway.as_ref().filter(|_| failure == Failure::Address).unwrap_or(self.target())
+    fn blamed_target(&self, failure: FailureKind) -> &Arc<UpstreamState> {
+        self.gateway.as_ref().filter(|_| failure == FailureKind::Address).unwrap_or(self.target())
     }
 
     /// Whether the destination's last call was unsuccessful, and it has had no recent success.
-    pub(in crate::upstream::balance) fn may_hang(&self) -> bool {
-        self.target().has_served_none(1, Instant::now())
+    pub(in crate::upstream::balance) fn may_be_hung(&self) -> bool {
+        self.target().is_failing_all_calls(1, Instant::now())
     }
 
     /// Whether the target that `failure` is blamed on is on trial after an ejection.
-    pub(in crate::upstream::balance) fn is_on_trial(&self, failure: Failure) -> bool {
+    pub(in crate::upstream::balance) fn is_on_trial(&self, failure: FailureKind) -> bool {
         self.blamed_target(failure).is_on_trial()
     }
 
     /// Records a failure, which may eject the destination or its gateway.
-    pub fn record_failure(&self, failure: Failure, now: Instant) {
+    pub fn record_failure(&self, failure: FailureKind, now: Instant) {
         let policy = &self.policy.outliers;
         if !failure.is_certain() {
             self.target().record_served(false, now);
         }
         let spare = !failure.is_certain()
-            && match self.error_limit {
-                ErrorLimit::WithinCluster => !self.group.as_ref().is_some_and(|group| group.has_room_for_ejection()),
-                ErrorLimit::OnlyDead => !self
-                    .target()
-                    .has_served_none(if failure == Failure::Reset { DEAD_RESETS } else { DEAD_ERRORS }, now),
-                ErrorLimit::Share => self.traffic.has_ejected_share(policy, now),
+            && match self.ejection_limit {
+                EjectionLimit::WithinCluster => !self.group.as_ref().is_some_and(|group| group.has_room_for_ejection()),
+                EjectionLimit::OnlyDead => !self.target().is_failing_all_calls(
+                    if failure == FailureKind::Reset { DEAD_RESET_THRESHOLD } else { DEAD_ERROR_THRESHOLD },
+                    now,
+                ),
+                EjectionLimit::Share => self.traffic.is_at_ejection_limit(policy, now),
             };
-        self.may_eject(self.blamed_target(failure), &failure, |record| {
+        self.update_outlier_record(self.blamed_target(failure), &failure, |record| {
             record.record_failure(failure, policy, spare, now)
         });
     }
 
     /// Applies `change` to the target's outlier record. If it returns an ejection's duration, invalidates the plans,
     /// and counts and logs the ejection.
-    fn may_eject(
+    fn update_outlier_record(
         &self,
-        target: &Target,
+        target: &UpstreamState,
         failure: &dyn std::fmt::Debug,
-        change: impl FnOnce(&mut Record) -> Option<Duration>,
+        change: impl FnOnce(&mut OutlierRecord) -> Option<Duration>,
     ) {
         let Some(ejected_for) = target.update_record(change) else { return };
-        self.traffic.turn.fetch_add(1, Ordering::AcqRel);
+        self.traffic.generation.fetch_add(1, Ordering::AcqRel);
         let labels = ServiceLabels { service: self.traffic.service.to_string() };
         self.traffic.metrics.ejections.get_or_create(&labels).inc();
         tracing::warn!(service = %self.traffic.service, destination = ?target.key, ?failure, ?ejected_for, "ejected");

@@ -35,7 +35,7 @@ fn a_complete_view_reports_a_missing_service_as_absent() {
 }
 
 #[test]
-fn names_of_the_own_cluster_need_no_export() {
+fn cluster_local_names_resolve_without_an_export() {
     let view = view(Coverage::Complete);
     let internal: ServiceName = "shop/internal".parse().expect("a service name");
     let internal = view.services[&internal].clone();
@@ -50,7 +50,7 @@ fn names_of_the_own_cluster_need_no_export() {
 }
 
 #[test]
-fn the_address_of_an_instance_is_that_instance_ready_or_not() {
+fn instance_address_routes_to_that_instance_even_if_not_ready() {
     let view = view(Coverage::Complete).with_services([service(1, 3, vec![remote(1, OtherRegion, &[Up], 5, 5)])]);
     let address = SocketAddr::from(([127, 0, 11, 2], 8080));
     let Lookup::Service(found, port) = view.find_address(address) else { panic!("it has a sidecar") };

@@ -9,7 +9,7 @@ proptest! {
     /// A rule that denies `/admin` blocks every spelling that an application would resolve below `/admin` if it decoded
     /// everything and stripped path parameters.
     #[test]
-    fn no_normalization_reaches_a_denied_path(path in "/([ad]|min|/|[.;\\\\]|%2[eEfF]|%5[cC]|%3[bB]|%61dmin|admin){0,10}") {
+    fn permitted_path_never_normalizes_to_a_denied_path(path in "/([ad]|min|/|[.;\\\\]|%2[eEfF]|%5[cC]|%3[bB]|%61dmin|admin){0,10}") {
         let rules = [deny(vec![to_paths(&["/admin", "/admin/*"])])];
         let Ok(permitted) = Ask::get(&path).of(&rules) else { return Ok(()) };
         let passed_on = permitted.into_path().unwrap_or_else(|| path.clone());
@@ -26,8 +26,8 @@ proptest! {
         let extra = match kind {
             0 => from_principals(&["*"]),
             1 => to_paths(&["/a*"]),
-            2 => to(Operation { ports: ValueMatch::any_of([PORT]), ..Operation::default() }),
-            _ => Rule::default(),
+            2 => to(AuthzOperation { ports: ValueMatch::any_of([PORT]), ..AuthzOperation::default() }),
+            _ => AuthzRule::default(),
         };
         let ask = Ask((!stranger).then_some(PAGE), Some(("GET", &*path)));
         for policies in [vec![], vec![allow(vec![to_paths(&["/*"])])], vec![allow(vec![])]] {

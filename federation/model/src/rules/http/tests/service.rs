@@ -9,7 +9,7 @@ fn service_name(text: &str) -> ServiceName {
     text.parse().expect("valid")
 }
 
-fn for_service(port: Option<u16>, rules: Vec<Rule>) -> HttpRoute {
+fn for_service(port: Option<u16>, rules: Vec<RouteRule>) -> HttpRoute {
     let parents = vec![Parent::Service { service: service_name(SERVICE), port }];
     HttpRoute { parents, rules: rules.into(), ..HttpRoute::default() }
 }
@@ -28,14 +28,14 @@ fn table(routes: Vec<HttpRoute>) -> ServiceRoutes {
 }
 
 /// The service that a request goes to; "itself" where the port has no routes.
-fn found(routes: &ServiceRoutes, port: u16, asked: &Asked) -> String {
+fn routed_backend(routes: &ServiceRoutes, port: u16, asked: &Asked) -> String {
     let Some(routes) = routes.for_port(port) else { return "itself".to_owned() };
     let rule = routes.match_request(asked).and_then(|matched| matched.rule.pick_backend(0));
     rule.map_or("-".to_owned(), |backend| backend.service.name.to_string())
 }
 
 #[test]
-fn a_port_without_routes_differs_from_one_without_a_match() {
+fn port_without_routes_uses_the_service_but_unmatched_request_has_no_backend() {
     let canary = Match { headers: vec![condition("x-canary", "1")], ..Match::default() };
     let mut elsewhere = for_service(None, vec![rule(vec![Match::default()], to("other"))]);
     elsewhere.parents = vec![
@@ -54,10 +54,10 @@ fn a_port_without_routes_differs_from_one_without_a_match() {
         (81, get("/api"), "-"),
         (82, get("/api"), "itself"),
     ] {
-        assert_eq!(found(&routes, port, &asked), expected, "{port} {asked:?}");
+        assert_eq!(routed_backend(&routes, port, &asked), expected, "{port} {asked:?}");
     }
-    assert_eq!(found(&ServiceRoutes::default(), 80, &get("/")), "itself");
-    assert_eq!(found(&table(vec![for_service(None, vec![])]), 80, &get("/")), "itself", "it says nothing");
+    assert_eq!(routed_backend(&ServiceRoutes::default(), 80, &get("/")), "itself");
+    assert_eq!(routed_backend(&table(vec![for_service(None, vec![])]), 80, &get("/")), "itself", "it says nothing");
 }
 
 #[test]
@@ -74,7 +74,7 @@ fn the_most_specific_match_wins_and_the_name_breaks_ties() {
         (81, "/api", "second"),
         (81, "/apis", "root"),
     ] {
-        assert_eq!(found(&routes, port, &get(path)), expected, "{port} {path}");
+        assert_eq!(routed_backend(&routes, port, &get(path)), expected, "{port} {path}");
     }
     let ports: Vec<&[u16]> = routes.routes().iter().map(|route| &*route.ports).collect();
     assert_eq!(ports, [&[][..], &[80], &[]], "as they were read");
@@ -91,7 +91,7 @@ fn one_parent_without_a_port_is_all_ports() {
 }
 
 #[test]
-fn routes_are_left_out_from_the_first_that_exceeds_the_limit() {
+fn route_that_exceeds_the_size_limit_is_dropped_with_all_later_routes() {
     let matches = |count| for_service(None, vec![rule(vec![Match::default(); count], to("any")); 16]);
     let long = "a".repeat(4_096);
     let wordy = Match { headers: vec![condition("a", &long); 16], ..Match::default() };
@@ -135,7 +135,7 @@ fn clients_of_another_namespace_follow_its_routes() {
     }
     let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
     let own = routes.by_namespace(&name, &[port(80), port(81)]);
-    let asked = |routes: &ServiceRoutes| [80, 81].map(|port| found(routes, port, &get("/")));
+    let asked = |routes: &ServiceRoutes| [80, 81].map(|port| routed_backend(routes, port, &get("/")));
     assert_eq!(asked(&routes.routes_for(&name, &[], None)), ["for-all"; 2]);
     let own: Vec<_> = own.iter().map(|(namespace, routes)| (namespace.as_str(), asked(routes))).collect();
     let expected = [("books", ["for-books", "for-all"]), ("games", ["for-games"; 2]), ("jobs", ["for-all"; 2])];
@@ -150,9 +150,10 @@ fn a_route_may_be_for_some_namespaces_only() {
     };
     let routes = all(vec![route("for-shop", Some("shop")), route("for-books", Some("books")), route("for-all", None)]);
     let (routes, name) = (ByService::from_catalog(&routes), service_name(SERVICE));
-    assert_eq!(found(&routes.routes_for(&name, &[], None), 80, &get("/")), "for-all");
+    assert_eq!(routed_backend(&routes.routes_for(&name, &[], None), 80, &get("/")), "for-all");
     let own = routes.by_namespace(&name, &[ServicePort { port: 80, name: None, protocol: AppProtocol::Http }]);
-    let own: Vec<_> = own.iter().map(|(namespace, of)| (namespace.as_str(), found(of, 80, &get("/")))).collect();
+    let own: Vec<_> =
+        own.iter().map(|(namespace, of)| (namespace.as_str(), routed_backend(of, 80, &get("/")))).collect();
     assert_eq!(own, [("books", "for-books".to_owned()), ("shop", "for-shop".to_owned())]);
 }
 
@@ -198,7 +199,7 @@ fn a_route_may_have_rules_for_connections_too() {
     }];
     let route = HttpRoute { connections, ..for_service(None, vec![rule(vec![Match::default()], to("web"))]) };
     let routes = ByService::from_catalog(&all(vec![route])).routes_for(&service_name(SERVICE), &[], None);
-    assert_eq!(found(&routes, 80, &get("/")), "web");
+    assert_eq!(routed_backend(&routes, 80, &get("/")), "web");
     for (port, protocol, expected) in
         [(5432, AppProtocol::Tcp, Some(false)), (5432, AppProtocol::Detect, None), (80, AppProtocol::Tcp, None)]
     {

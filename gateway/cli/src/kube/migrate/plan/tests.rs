@@ -21,14 +21,14 @@ fn object(api_version: &str, kind: &str, namespace: &str, spec: &Value) -> Value
     json!({ "apiVersion": api_version, "kind": kind, "metadata": { "namespace": namespace, "name": "a" }, "spec": spec })
 }
 
-fn plan(objects: Vec<Value>, is_installed: bool) -> Plan {
+fn plan(objects: Vec<Value>, is_installed: bool) -> MigrationPlan {
     let installed = is_installed.then(|| json!({}));
     let mut inventory = Inventory { installed, secrets: Some(BTreeMap::new()), ..Inventory::default() };
     for object in objects {
         inventory.add(object);
     }
-    let translation = Translation::new(&Value::Null, None).expect("valid");
-    Plan::new("it's", &inventory, &translation, &Survey::default(), None)
+    let translation = MeshConfigTranslation::new(&Value::Null, None).expect("valid");
+    MigrationPlan::new("it's", &inventory, &translation, &ClusterSurvey::default(), None)
 }
 
 #[test]
@@ -123,8 +123,8 @@ fn sidecars_follow_the_installed_istiod_until_it_is_removed() {
         inventory.add(pod);
     }
     assert_eq!(inventory.istio_setting(), None);
-    let translation = Translation::new(&Value::Null, None).expect("valid");
-    let plan = Plan::new("a", &inventory, &translation, &Survey::default(), None);
+    let translation = MeshConfigTranslation::new(&Value::Null, None).expect("valid");
+    let plan = MigrationPlan::new("a", &inventory, &translation, &ClusterSurvey::default(), None);
     assert_eq!(plan.next[1..], ["early", "stale"].map(|namespace| restart_command("a", namespace)));
 }
 

@@ -71,10 +71,10 @@ impl Examples {
         let (group, kind) = kind.split_once('/').expect("a group");
         let object =
             json!({"apiVersion": format!("{group}/v1"), "kind": kind, "metadata": {"name": "tried"}, "spec": spec});
-        let mut index = Index::new(TrustedNamespaces::All);
+        let mut index = KubeIndex::new(TrustedNamespaces::All);
         let labels = ["a", "version"].map(|key| (key.to_owned(), "a".to_owned()));
-        index.apply(Change::Namespace("shop".parse().expect("valid"), labels.into()));
-        index.apply(Change::Namespace("books".parse().expect("valid"), BTreeMap::new()));
+        index.apply(IndexUpdate::Namespace("shop".parse().expect("valid"), labels.into()));
+        index.apply(IndexUpdate::Namespace("books".parse().expect("valid"), BTreeMap::new()));
         for object in self.cluster.iter().chain([&object]) {
             index.apply(created(object, object["metadata"]["namespace"].as_str().unwrap_or("shop"), 1, &options));
         }

@@ -3,20 +3,20 @@
 use isthmus_model::rules::external::ENTRIES_MAX;
 
 use super::*;
-use crate::shares::{OBJECTS, POLICIES_ASSURED};
+use crate::shares::{OBJECT_LIMIT, POLICIES_GUARANTEED};
 
-fn object(kind: &str, namespace: &str, name: &str, spec: Value) -> Change {
+fn object(kind: &str, namespace: &str, name: &str, spec: Value) -> IndexUpdate {
     let version = CATALOG_KINDS.iter().find(|(_, known, ..)| *known == kind).expect("a known kind").3;
     let object = json!({ "apiVersion": version, "kind": kind, "metadata": { "name": name }, "spec": spec });
     created(&object, namespace, 1, &ReadOptions::default())
 }
 
-fn entry(namespace: &str, name: &str, host: &str) -> Change {
+fn entry(namespace: &str, name: &str, host: &str) -> IndexUpdate {
     object("ServiceEntry", namespace, name, json!({ "hosts": [host], "ports": [{ "number": 80, "protocol": "HTTP" }] }))
 }
 
 #[test]
-fn wildcards_times_rules_are_counted_before_they_are_made() {
+fn wildcard_service_entry_expansion_is_limited_per_namespace() {
     let entries = (0..200).map(|number| entry("other", &format!("e{number}"), "*.example.com"));
     let rules = (0..75).map(|number| {
         let hosts: Vec<_> = (0..32).map(|host| format!("h{number}-{host}.example.com")).collect();
@@ -31,7 +31,7 @@ fn wildcards_times_rules_are_counted_before_they_are_made() {
 }
 
 #[test]
-fn the_copies_of_delegates_have_shares() {
+fn delegate_rule_copies_are_limited_per_namespace() {
     let rules = vec![json!({ "directResponse": { "status": 418 } }); 250];
     let of = |namespace: &'static str, roots| {
         let root = json!({ "hosts": ["a"], "http": [{ "delegate": { "name": "part" } }] });
@@ -48,7 +48,7 @@ fn the_copies_of_delegates_have_shares() {
 }
 
 #[test]
-fn the_copies_of_wildcard_rules_have_shares() {
+fn wildcard_destination_rule_copies_are_limited_per_namespace() {
     let subsets: Vec<_> = (0..64).map(|number| json!({ "name": format!("s{number}") })).collect();
     let of = |namespace: &'static str, count| {
         let service =
@@ -64,26 +64,26 @@ fn the_copies_of_wildcard_rules_have_shares() {
 }
 
 #[test]
-fn a_full_index_keeps_the_policies_of_others_and_closes_a_namespace_that_lacks_some() {
-    let mut index = Index::default();
+fn full_index_accepts_guaranteed_policies_and_denies_all_on_policy_overflow() {
+    let mut index = KubeIndex::default();
     for number in 0..40 {
         let namespace = format!("flood-{number}").parse().expect("valid");
         let taken =
             std::iter::repeat_with(|| index.shares.try_add(&namespace, false)).take_while(|had_room| *had_room).count();
-        assert!(number > 1 || taken == OBJECTS.each >> number);
+        assert!(number > 1 || taken == OBJECT_LIMIT.per_user_max >> number);
     }
     let policy = |number: usize| object("AuthorizationPolicy", "shop", &format!("p{number}"), json!({}));
-    (0..POLICIES_ASSURED).for_each(|number| index.apply(policy(number)));
-    assert_eq!((index.catalog().authorizations.len(), index.problems().list.len()), (POLICIES_ASSURED, 0));
+    (0..POLICIES_GUARANTEED).for_each(|number| index.apply(policy(number)));
+    assert_eq!((index.catalog().authorizations.len(), index.problems().list.len()), (POLICIES_GUARANTEED, 0));
 
-    index.apply(policy(POLICIES_ASSURED));
+    index.apply(policy(POLICIES_GUARANTEED));
     let is_closed =
-        |index: &mut Index| index.catalog().authorizations.keys().any(|name| name.name.contains("too-many"));
+        |index: &mut KubeIndex| index.catalog().authorizations.keys().any(|name| name.name.contains("too-many"));
     assert!(is_closed(&mut index) && index.problems().list[0].reason.contains("200000 objects"));
     // The deny-all policy is removed when a relist completes without dropping a policy.
-    let policies = Watched::Objects(Kind::AuthorizationPolicy);
-    [Change::ListBegins(policies), policy(0)].into_iter().for_each(|change| index.apply(change));
+    let policies = WatchedResource::Objects(ObjectKind::AuthorizationPolicy);
+    [IndexUpdate::ListBegins(policies), policy(0)].into_iter().for_each(|change| index.apply(change));
     assert!(is_closed(&mut index));
-    index.apply(Change::ListEnds(policies));
+    index.apply(IndexUpdate::ListEnds(policies));
     assert!(!is_closed(&mut index) && index.problems().list.is_empty());
 }

@@ -2,8 +2,8 @@
 //! relax one.
 
 use isthmus_model::name::spiffe::SpiffeId;
-use isthmus_model::rules::authorization::{AccessRequest, Caller, Identity, evaluate_policies};
-use isthmus_model::rules::http::{Backend, Rule};
+use isthmus_model::rules::authorization::{AccessRequest, Caller, CallerIdentity, evaluate_policies};
+use isthmus_model::rules::http::{RouteBackend, RouteRule};
 use isthmus_model::view::{PolicyTarget, View};
 
 use super::tenancy::{SHOP, view_of};
@@ -36,7 +36,10 @@ fn cases() -> Vec<Case> {
 
 fn is_denied(view: &View, target: PolicyTarget<'_>, port: u16, caller: Option<&str>) -> bool {
     let id: Option<SpiffeId> = caller.map(|caller| format!("spiffe://us.acme.mesh/{caller}").parse().expect("valid"));
-    let caller = Caller { identity: id.as_ref().map_or(Identity::Anonymous, Identity::Workload), ..Caller::default() };
+    let caller = Caller {
+        identity: id.as_ref().map_or(CallerIdentity::Anonymous, CallerIdentity::Workload),
+        ..Caller::default()
+    };
     let request = AccessRequest { caller, destination: None, server_name: None, services: &[], port, http: None };
     evaluate_policies(view.access_rules_for(target, port), &request).is_err()
 }
@@ -59,7 +62,7 @@ fn is_refused(call: &str, operator: &[Value], team: &[Value]) -> bool {
         let connections = at_gateways()
             .flat_map(|route| route.ingress_connections.as_ref().unwrap_or(&route.connections))
             .flat_map(|one| one.rules.iter());
-        rules.chain(connections).flat_map(Rule::backends).collect::<Vec<&Backend>>()
+        rules.chain(connections).flat_map(RouteRule::backends).collect::<Vec<&RouteBackend>>()
     };
     match call {
         "a workload" => is_denied(&view, pod, 8080, Some("ns/other/sa/web")),
@@ -83,14 +86,14 @@ fn is_refused(call: &str, operator: &[Value], team: &[Value]) -> bool {
 }
 
 #[test]
-fn every_kind_that_restricts_is_tried() {
-    let tried: BTreeSet<Kind> = cases().iter().flat_map(|case| &case.operator).filter_map(kind_of).collect();
+fn every_policy_kind_has_a_test_case() {
+    let tried: BTreeSet<ObjectKind> = cases().iter().flat_map(|case| &case.operator).filter_map(kind_of).collect();
     let mut kinds = CATALOG_KINDS.iter().map(|(.., kind)| *kind).filter(|kind| kind.is_policy());
     assert_eq!(kinds.find(|kind| !tried.contains(kind)), None, "add the kind to narrowing.yaml");
 }
 
 #[test]
-fn a_team_admits_nothing_that_the_operator_refuses() {
+fn team_policy_cannot_allow_call_that_operator_policy_denies() {
     for Case { refuses, operator, team, specified } in cases() {
         assert!(is_refused(&refuses, &operator, &[]), "{refuses}: {operator:?}");
         assert_eq!(is_refused(&refuses, &operator, &team), specified.is_none(), "{refuses}: {team:?}");

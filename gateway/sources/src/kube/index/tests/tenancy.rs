@@ -2,7 +2,7 @@
 
 use isthmus_model::registry::Registry;
 use isthmus_model::rules::http::Parent;
-use isthmus_model::view::{PolicyTarget, Site, Sources, View};
+use isthmus_model::view::{PolicyTarget, Site, View, ViewSources};
 use proptest::prelude::*;
 use proptest::sample::subsequence;
 
@@ -30,7 +30,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         cluster: "us".parse().expect("valid"),
         locality: "us".parse().expect("valid"),
     };
-    let sources = Sources {
+    let sources = ViewSources {
         site: Arc::new(site),
         registry: Arc::new(Registry::default()),
         catalog: catalog.clone(),
@@ -40,7 +40,7 @@ pub(super) fn view_of(catalog: &Arc<LocalCatalog>, has_gateways: bool) -> View {
         ingress: Some(if has_gateways { INGRESS } else { "public" }.into()),
         pod_networks: Arc::default(),
         has_flat_network: false,
-        compares_clusters: true,
+        has_brownout_failover: true,
         health_path: None,
         forwarders: Arc::default(),
         agreement: Default::default(),
@@ -85,7 +85,7 @@ fn of_shop(others: (&str, &[Value]), has_gateways: bool) -> Vec<String> {
 
 #[test]
 fn every_kind_that_is_read_is_tried() {
-    let tried: BTreeSet<Kind> = objects(OTHER).iter().filter_map(kind_of).collect();
+    let tried: BTreeSet<ObjectKind> = objects(OTHER).iter().filter_map(kind_of).collect();
     assert_eq!(tried, CATALOG_KINDS.iter().map(|(.., kind)| *kind).collect(), "add the kind to other.yaml");
 }
 
@@ -94,7 +94,7 @@ fn no_object_of_another_namespace_changes_anything() {
     let alone = [false, true].map(|has_gateways| of_shop(("other", &[]), has_gateways));
     // Without their Service, many objects would select nothing.
     let (with_service, all): (Vec<Value>, Vec<Value>) =
-        objects(OTHER).into_iter().partition(|object| kind_of(object).is_some_and(Kind::is_of_service));
+        objects(OTHER).into_iter().partition(|object| kind_of(object).is_some_and(ObjectKind::is_of_service));
     for object in all {
         let written = [with_service.clone(), vec![object.clone()]].concat();
         let results = |namespace| [false, true].map(|has_gateways| of_shop((namespace, &written), has_gateways));

@@ -11,16 +11,16 @@ use tokio::time::Instant;
 const DESTINATIONS_MAX: usize = 16_384;
 
 /// A called service, and the cluster that answered the call.
-pub(super) type Destination = (ServiceName, Option<ClusterName>);
+pub(super) type ServiceCluster = (ServiceName, Option<ClusterName>);
 
 #[derive(Default)]
-pub(super) struct Called {
-    destinations: BTreeMap<Destination, Instant>,
+pub(super) struct RecentDestinations {
+    destinations: BTreeMap<ServiceCluster, Instant>,
     /// The time of the last report of any call.
     pub(super) last_at: Option<Instant>,
 }
 
-impl Called {
+impl RecentDestinations {
     pub(super) fn record(&mut self, edge: &Edge) {
         let now = *self.last_at.insert(Instant::now());
         let Ok(service) = edge.service.parse() else { return };
@@ -30,7 +30,7 @@ impl Called {
         }
     }
 
-    pub(super) fn within(&mut self, time: Duration) -> Vec<Destination> {
+    pub(super) fn called_within(&mut self, time: Duration) -> Vec<ServiceCluster> {
         let now = Instant::now();
         self.destinations.retain(|_, at| now - *at < time);
         self.destinations.keys().cloned().collect()

@@ -18,40 +18,42 @@ use socket2::SockRef;
 use tokio::net::{TcpSocket, UdpSocket};
 use tokio::time::{Instant, timeout};
 
-use super::socket::{connect_probed, new_socket, reset_on_close};
+use super::socket::{connect_with_keepalive, new_socket, reset_on_close};
 use super::tcp::TcpStream;
 
 /// The first octets of the private address ranges (RFC 1918) and of the shared address space (RFC 6598).
-pub(crate) const FIRST_BYTES: [u8; 4] = [10, 100, 172, 192];
+pub(crate) const PRIVATE_FIRST_OCTETS: [u8; 4] = [10, 100, 172, 192];
 /// The first and last loopback address that can encode a caller. Excludes localhost and the network and broadcast
 /// addresses.
-pub(crate) const STAND_INS: [Ipv4Addr; 2] = [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 255, 255, 254)];
+pub(crate) const CALLER_LOOPBACK_RANGE: [Ipv4Addr; 2] =
+    [Ipv4Addr::new(127, 0, 0, 2), Ipv4Addr::new(127, 255, 255, 254)];
 /// The delay before a failed test of the source NAT rule is repeated.
-const FAILED_FOR: Duration = Duration::from_secs(1);
+const TEST_RETRY_DELAY: Duration = Duration::from_secs(1);
 /// A firewall may drop the test's datagrams, so the test has a timeout. It is split into steps of this length, so that
 /// a pause of the process uses up only one step.
-const TEST_TURN: Duration = Duration::from_millis(20);
-const TEST_TURNS: usize = 10;
+const TEST_TIMEOUT_STEP: Duration = Duration::from_millis(20);
+const TEST_TIMEOUT_STEP_COUNT: usize = 10;
 
 /// A caller's address, encoded as a loopback address and a TTL.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-struct StandIn {
+struct EncodedCaller {
     caller: IpAddr,
     address: Ipv4Addr,
     ttl: u8,
 }
 
-impl StandIn {
+impl EncodedCaller {
     fn new(caller: IpAddr, application: IpAddr) -> Option<Self> {
         let (IpAddr::V4(four), IpAddr::V4(to)) = (caller, application) else { return None };
         let [ttl, b, c, d] = four.octets();
         let address = Ipv4Addr::new(127, b, c, d);
-        let is_mapped = FIRST_BYTES.contains(&ttl) && (STAND_INS[0]..=STAND_INS[1]).contains(&address);
+        let is_mapped = PRIVATE_FIRST_OCTETS.contains(&ttl)
+            && (CALLER_LOOPBACK_RANGE[0]..=CALLER_LOOPBACK_RANGE[1]).contains(&address);
         (is_mapped && !to.is_loopback() && to != four).then_some(Self { caller, address, ttl })
     }
 
     /// Whether a datagram reaches `application` with the caller's source address, and the reply comes back.
-    async fn works(self, application: IpAddr) -> io::Result<bool> {
+    async fn is_translated(self, application: IpAddr) -> io::Result<bool> {
         let (own, other) = (UdpSocket::bind((self.address, 0)).await?, UdpSocket::bind((application, 0)).await?);
         own.set_ttl(self.ttl.into())?;
         own.connect(other.local_addr()?).await?;
@@ -68,9 +70,9 @@ impl StandIn {
 /// Connects to a sidecar's application from its callers' addresses. Holds the time and result of the last test of the
 /// source NAT rule.
 #[derive(Debug, Default)]
-pub(crate) struct CallerAddresses(Mutex<Option<(Instant, bool)>>);
+pub(crate) struct OriginalSourceConnector(Mutex<Option<(Instant, bool)>>);
 
-impl CallerAddresses {
+impl OriginalSourceConnector {
     /// Connects to `application` from the address of `caller` if possible, and otherwise from the sidecar's own
     /// address.
     pub(crate) async fn connect(
@@ -80,25 +82,25 @@ impl CallerAddresses {
         keepalive: Keepalive,
         within: Duration,
     ) -> io::Result<TcpStream> {
-        if let Some(stand_in) = caller.and_then(|caller| StandIn::new(caller, application.ip()))
+        if let Some(stand_in) = caller.and_then(|caller| EncodedCaller::new(caller, application.ip()))
             && let Some(stream) = Box::pin(self.connect_as(stand_in, application, within)).await?
         {
             return Ok(stream);
         }
-        connect_probed(application, keepalive, within).await
+        connect_with_keepalive(application, keepalive, within).await
     }
 
     /// Connects from the caller's address. Returns `None` if the source NAT rule is missing, or the port is forwarded
     /// to a container.
     async fn connect_as(
         &self,
-        stand_in: StandIn,
+        stand_in: EncodedCaller,
         application: SocketAddr,
         within: Duration,
     ) -> io::Result<Option<TcpStream>> {
         let last = *self.0.lock();
-        let has_just_failed = last.is_some_and(|(at, was_in_force)| !was_in_force && at.elapsed() < FAILED_FOR);
-        if has_just_failed || !self.test(stand_in, application.ip()).await {
+        let has_just_failed = last.is_some_and(|(at, was_in_force)| !was_in_force && at.elapsed() < TEST_RETRY_DELAY);
+        if has_just_failed || !self.test_snat_rule(stand_in, application.ip()).await {
             return Ok(None);
         }
         let socket = new_socket(application, Keepalive::DEFAULT)?;
@@ -110,17 +112,17 @@ impl CallerAddresses {
         let Some(stream) = timeout(within, connect_unless_dropped(socket, application)).await?? else {
             return Ok(None);
         };
-        if self.test(stand_in, application.ip()).await {
+        if self.test_snat_rule(stand_in, application.ip()).await {
             return Ok(Some(stream));
         }
         reset_on_close(Some(&stream));
         Ok(None)
     }
 
-    async fn test(&self, stand_in: StandIn, application: IpAddr) -> bool {
-        let (mut works, mut is_in_force) = (pin!(stand_in.works(application)), false);
-        for _ in 0..TEST_TURNS {
-            if let Ok(works) = timeout(TEST_TURN, &mut works).await {
+    async fn test_snat_rule(&self, stand_in: EncodedCaller, application: IpAddr) -> bool {
+        let (mut works, mut is_in_force) = (pin!(stand_in.is_translated(application)), false);
+        for _ in 0..TEST_TIMEOUT_STEP_COUNT {
+            if let Ok(works) = timeout(TEST_TIMEOUT_STEP, &mut works).await {
                 is_in_force = works.unwrap_or(false);
                 break;
             }
@@ -155,9 +157,9 @@ mod tests {
     use super::*;
 
     #[test]
-    fn private_callers_have_a_stand_in_that_is_never_localhost() {
+    fn private_caller_maps_to_loopback_address_other_than_localhost() {
         let of = |caller: &str, application: &str| {
-            let found = StandIn::new(caller.parse().expect("valid"), application.parse().expect("valid"));
+            let found = EncodedCaller::new(caller.parse().expect("valid"), application.parse().expect("valid"));
             found.map(|found| format!("{} {}", found.address, found.ttl)).unwrap_or_default()
         };
         for (caller, expected) in [

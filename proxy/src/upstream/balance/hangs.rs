@@ -12,17 +12,17 @@ use tokio::time::Instant;
 
 /// A destination is suspected of hanging after this many abandoned calls, if it has sent no response for
 /// [`UNRESPONSIVE_TIME_MIN`].
-const ABANDONED_MIN: u32 = 3;
-const SUSPECTED_AFTER: Duration = Duration::from_secs(3);
+const ABANDONED_CALLS_MIN: u32 = 3;
+const UNRESPONSIVE_TIME_MIN: Duration = Duration::from_secs(3);
 /// Once calls of this many kinds were abandoned, a call of any kind may be the probe, because URL paths that contain
 /// object names never repeat.
-const KINDS_MAX: u32 = 4;
+const ANY_PROBE_KINDS_MIN: u32 = 4;
 /// The pause after the first probe. It doubles, so that few long polls leave their cluster.
 const PROBE_PAUSE: Duration = Duration::from_secs(1);
 const PROBE_PAUSE_MAX: Duration = Duration::from_secs(60);
 /// For this long after its last abandoned call, a destination receives no probes, because it would respond no sooner
 /// than the suspect.
-const UNFIT_FOR: Duration = Duration::from_secs(30);
+const PROBE_TARGET_COOLDOWN: Duration = Duration::from_secs(30);
 
 /// One of 64 hash buckets of similar calls, so that fast calls are not compared with long polls to the same service.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -55,8 +55,8 @@ impl CallKind {
 
 /// The calls that clients have abandoned since a destination last answered.
 #[derive(Debug)]
-pub(super) struct Silence {
-    last: Instant,
+pub(super) struct AbandonedCalls {
+    last_abandoned_at: Instant,
     abandoned: u32,
     /// A bit for each [`CallKind`].
     kinds: u64,
@@ -68,27 +68,35 @@ pub(super) struct Silence {
     is_decisive: bool,
 }
 
-impl Silence {
+impl AbandonedCalls {
     /// Creates an empty record for a destination that stopped responding at `since`.
     pub(super) fn new(since: Instant) -> Self {
-        let (last, next_probe, pause) = (since, since + SUSPECTED_AFTER, PROBE_PAUSE);
-        Self { last, abandoned: 0, kinds: 0, longest_wait: Duration::ZERO, next_probe, pause, is_decisive: false }
+        let (last_abandoned_at, next_probe, pause) = (since, since + UNRESPONSIVE_TIME_MIN, PROBE_PAUSE);
+        Self {
+            last_abandoned_at,
+            abandoned: 0,
+            kinds: 0,
+            longest_wait: Duration::ZERO,
+            next_probe,
+            pause,
+            is_decisive: false,
+        }
     }
 
     pub(super) fn record_abandoned(&mut self, kind: CallKind, waited: Duration, now: Instant) {
-        (self.last, self.abandoned) = (now, self.abandoned.saturating_add(1));
+        (self.last_abandoned_at, self.abandoned) = (now, self.abandoned.saturating_add(1));
         (self.kinds, self.longest_wait) = (self.kinds | kind.bit(), self.longest_wait.max(waited));
     }
 
     /// Whether the destination has lately left a call unanswered.
     pub(super) fn is_recent(&self, now: Instant) -> bool {
-        now < self.last + UNFIT_FOR
+        now < self.last_abandoned_at + PROBE_TARGET_COOLDOWN
     }
 
     /// Whether a call of this kind should go elsewhere as a probe.
     pub(super) fn wants_probe(&self, kind: CallKind, now: Instant) -> bool {
-        let is_comparable = self.kinds & kind.bit() != 0 || self.kinds.count_ones() >= KINDS_MAX;
-        self.abandoned >= ABANDONED_MIN && now >= self.next_probe && is_comparable
+        let is_comparable = self.kinds & kind.bit() != 0 || self.kinds.count_ones() >= ANY_PROBE_KINDS_MIN;
+        self.abandoned >= ABANDONED_CALLS_MIN && now >= self.next_probe && is_comparable
     }
 
     pub(super) fn begin_probe(&mut self, kind: CallKind, now: Instant) {
@@ -97,7 +105,7 @@ impl Silence {
     }
 
     /// Whether a probe that was answered after `took` proves that the destination hangs.
-    pub(super) fn is_proven_by(&self, took: Duration) -> bool {
+    pub(super) fn is_hang_proven(&self, took: Duration) -> bool {
         self.is_decisive && took < self.longest_wait
     }
 }
@@ -111,7 +119,7 @@ mod tests {
     }
 
     #[test]
-    fn ids_and_values_make_no_other_kind() {
+    fn call_kind_ignores_path_ids_and_query_values() {
         assert_eq!(kind("GET", "/poll/17?after=3"), kind("GET", "/poll/9f2c?after=x"));
         for other in [kind("POST", "/messages?wait=30"), kind("GET", "/messages"), kind("GET", "/health?wait=30")] {
             assert_ne!(kind("GET", "/messages?wait=30"), other);
@@ -119,22 +127,25 @@ mod tests {
     }
 
     #[test]
-    fn a_probe_of_another_kind_has_to_be_repeated() {
+    fn probe_of_different_call_kind_proves_a_hang_only_when_repeated() {
         let (start, waited, quickly) = (Instant::now(), Duration::from_secs(1), Duration::from_millis(5));
         for (probe, proofs) in [(CallKind(0), [true, true]), (CallKind(9), [false, true])] {
-            let mut silence = Silence::new(start);
+            let mut silence = AbandonedCalls::new(start);
             (0..3).for_each(|kind| silence.record_abandoned(CallKind(kind), waited, start));
             assert!(
-                !silence.wants_probe(CallKind(0), start) && !silence.wants_probe(CallKind(9), start + SUSPECTED_AFTER)
+                !silence.wants_probe(CallKind(0), start)
+                    && !silence.wants_probe(CallKind(9), start + UNRESPONSIVE_TIME_MIN)
             );
             silence.record_abandoned(CallKind(3), waited, start);
-            for (now, is_proof) in
-                [SUSPECTED_AFTER, SUSPECTED_AFTER + PROBE_PAUSE].map(|after| start + after).into_iter().zip(proofs)
+            for (now, is_proof) in [UNRESPONSIVE_TIME_MIN, UNRESPONSIVE_TIME_MIN + PROBE_PAUSE]
+                .map(|after| start + after)
+                .into_iter()
+                .zip(proofs)
             {
                 assert!(silence.wants_probe(probe, now));
                 silence.begin_probe(probe, now);
-                assert!(!silence.wants_probe(probe, now) && !silence.is_proven_by(waited));
-                assert_eq!(silence.is_proven_by(quickly), is_proof);
+                assert!(!silence.wants_probe(probe, now) && !silence.is_hang_proven(waited));
+                assert_eq!(silence.is_hang_proven(quickly), is_proof);
             }
         }
     }

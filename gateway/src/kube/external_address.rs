@@ -16,19 +16,19 @@ use super::LastFailure;
 /// The Service for connections from other clusters.
 pub const SERVICE: &str = "isthmus-eastwest";
 /// The interval and the duration of fast polling after startup, while the load balancer has no address yet.
-const FIRST_INTERVAL: Duration = Duration::from_secs(1);
-const FIRST_FOR: Duration = Duration::from_secs(300);
+const FAST_POLL_INTERVAL: Duration = Duration::from_secs(1);
+const FAST_POLL_DURATION: Duration = Duration::from_secs(300);
 /// The polling interval once there is an address, or fast polling has ended.
-const NEXT_INTERVAL: Duration = Duration::from_secs(30);
+const SLOW_POLL_INTERVAL: Duration = Duration::from_secs(30);
 
 /// Publishes the external names and addresses of [`SERVICE`] whenever they change. The list is empty if the Service
 /// does not exist.
-pub(super) async fn follow(client: Client, node: IpAddr, publish: watch::Sender<Option<Vec<HostPort>>>) {
+pub(super) async fn poll_external_hosts(client: Client, node: IpAddr, publish: watch::Sender<Option<Vec<HostPort>>>) {
     let services: Api<Service> = Api::namespaced(client, NAMESPACE);
     let (mut last, began) = (LastFailure::default(), Instant::now());
     loop {
         let service = services.get_opt(SERVICE).await.map_err(cause);
-        match service.and_then(|service| service.map_or(Ok(Vec::new()), |service| read(&service, node))) {
+        match service.and_then(|service| service.map_or(Ok(Vec::new()), |service| external_hosts(&service, node))) {
             Ok(found) => {
                 if publish.borrow().as_ref() != Some(&found) {
                     let hosts: Vec<String> = found.iter().map(ToString::to_string).collect();
@@ -44,11 +44,16 @@ pub(super) async fn follow(client: Client, node: IpAddr, publish: watch::Sender<
             }
         }
         let has_address = publish.borrow().as_ref().is_some_and(|hosts| !hosts.is_empty());
-        sleep(if has_address || began.elapsed() >= FIRST_FOR { NEXT_INTERVAL } else { FIRST_INTERVAL }).await;
+        sleep(if has_address || began.elapsed() >= FAST_POLL_DURATION {
+            SLOW_POLL_INTERVAL
+        } else {
+            FAST_POLL_INTERVAL
+        })
+        .await;
     }
 }
 
-fn read(service: &Service, node: IpAddr) -> Result<Vec<HostPort>, String> {
+fn external_hosts(service: &Service, node: IpAddr) -> Result<Vec<HostPort>, String> {
     let spec = service.spec.as_ref();
     let port = spec.and_then(|spec| spec.ports.as_ref()?.first());
     let port = port.ok_or_else(|| format!("Service {SERVICE} has no port"))?;
@@ -77,25 +82,25 @@ mod tests {
 
     use super::*;
 
-    fn outside(spec: &Value, status: &Value) -> Result<String, String> {
+    fn hosts_as_text(spec: &Value, status: &Value) -> Result<String, String> {
         let service = serde_json::from_value(json!({ "spec": spec, "status": status })).expect("a Service");
-        let hosts = read(&service, [10, 0, 0, 7].into())?;
+        let hosts = external_hosts(&service, [10, 0, 0, 7].into())?;
         Ok(hosts.iter().map(ToString::to_string).collect::<Vec<_>>().join(" "))
     }
 
     #[test]
-    fn a_load_balancer_has_addresses_or_a_name() {
+    fn load_balancer_service_yields_its_ingress_ips_or_hostname() {
         let spec = json!({ "type": "LoadBalancer", "ports": [{ "port": 15443, "nodePort": 31000 }] });
-        let at = |ingress: Value| outside(&spec, &json!({ "loadBalancer": { "ingress": ingress } }));
+        let at = |ingress: Value| hosts_as_text(&spec, &json!({ "loadBalancer": { "ingress": ingress } }));
         let both = json!([{ "ip": "203.0.113.9" }, { "ip": "2001:db8::9" }]);
         assert_eq!(at(both).as_deref(), Ok("203.0.113.9:15443 [2001:db8::9]:15443"));
         assert_eq!(at(json!([{ "hostname": "lb.example" }])).as_deref(), Ok("lb.example:15443"));
-        assert!(outside(&spec, &json!({})).is_err_and(|why| why.contains("NodePort")));
+        assert!(hosts_as_text(&spec, &json!({})).is_err_and(|why| why.contains("NodePort")));
     }
 
     #[test]
     fn a_node_port_is_at_the_own_node() {
         let spec = json!({ "type": "NodePort", "ports": [{ "port": 15443, "nodePort": 31000 }] });
-        assert_eq!(outside(&spec, &json!({})).as_deref(), Ok("10.0.0.7:31000"));
+        assert_eq!(hosts_as_text(&spec, &json!({})).as_deref(), Ok("10.0.0.7:31000"));
     }
 }

@@ -11,7 +11,7 @@ use tokio_rustls::rustls::{self, AlertDescription};
 
 /// The peer's first message inside TLS.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) enum Word {
+pub(crate) enum FirstMessage {
     /// No message yet. If the stream ends now, it is unknown how much the peer has received.
     None,
     /// The peer's HTTP/2 settings.
@@ -22,58 +22,58 @@ pub(crate) enum Word {
 }
 
 /// A stream that reports its peer's first message.
-pub(super) struct FirstWord<S> {
+pub(super) struct FirstMessageStream<S> {
     stream: S,
     /// Whether any bytes were read.
-    spoke: bool,
+    has_read: bool,
     /// Publishes the peer's first message. `None` once it has been published.
-    word: Option<watch::Sender<Word>>,
+    first_message: Option<watch::Sender<FirstMessage>>,
 }
 
-impl<S: AsyncRead + Unpin> FirstWord<S> {
-    pub(super) fn new(stream: S) -> (Self, watch::Receiver<Word>) {
-        let (word, heard) = watch::channel(Word::None);
-        (Self { stream, spoke: false, word: Some(word) }, heard)
+impl<S: AsyncRead + Unpin> FirstMessageStream<S> {
+    pub(super) fn new(stream: S) -> (Self, watch::Receiver<FirstMessage>) {
+        let (word, heard) = watch::channel(FirstMessage::None);
+        (Self { stream, has_read: false, first_message: Some(word) }, heard)
     }
 
-    fn report(&mut self, heard: Word) {
-        if let Some(word) = self.word.take() {
-            word.send_replace(heard);
+    fn report(&mut self, message: FirstMessage) {
+        if let Some(word) = self.first_message.take() {
+            word.send_replace(message);
         }
     }
 
     fn after_write<T>(&mut self, cx: &mut Context<'_>, written: Poll<io::Result<T>>) -> Poll<io::Result<T>> {
         // The peer's TLS alert or `close_notify` may arrive a moment after the write error.
-        if matches!(written, Poll::Ready(Err(_))) && !self.spoke && self.hear_refusal(cx).is_pending() {
+        if matches!(written, Poll::Ready(Err(_))) && !self.has_read && self.poll_refusal(cx).is_pending() {
             return Poll::Pending;
         }
         written
     }
 
     /// Checks whether the peer refused the session. No other code reads from the stream after a failed write.
-    fn hear_refusal(&mut self, cx: &mut Context<'_>) -> Poll<()> {
+    fn poll_refusal(&mut self, cx: &mut Context<'_>) -> Poll<()> {
         let mut byte = [0];
         let mut buf = ReadBuf::new(&mut byte);
         Pin::new(&mut self.stream).poll_read(cx, &mut buf).map(|read| {
             if buf.filled().is_empty() && is_refusal(&read) {
-                self.report(Word::Refusal);
+                self.report(FirstMessage::Refusal);
             }
         })
     }
 }
 
-impl<S: AsyncRead + Unpin> AsyncRead for FirstWord<S> {
+impl<S: AsyncRead + Unpin> AsyncRead for FirstMessageStream<S> {
     fn poll_read(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &mut ReadBuf<'_>) -> Poll<io::Result<()>> {
         // A further read shows that the first bytes were processed: HTTP/2's settings apply from then on.
-        if self.spoke {
-            self.report(Word::Settings);
+        if self.has_read {
+            self.report(FirstMessage::Settings);
         }
         let filled = buf.filled().len();
         let read = std::task::ready!(Pin::new(&mut self.stream).poll_read(cx, buf));
         if buf.filled().len() > filled {
-            self.spoke = true;
+            self.has_read = true;
         } else if buf.remaining() > 0 && is_refusal(&read) {
-            self.report(Word::Refusal);
+            self.report(FirstMessage::Refusal);
         }
         Poll::Ready(read)
     }
@@ -100,7 +100,7 @@ fn is_refusal(read: &io::Result<()>) -> bool {
     matches!(cause, Some(rustls::Error::AlertReceived(alert)) if about_handshakes.contains(alert))
 }
 
-impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FirstWord<S> {
+impl<S: AsyncRead + AsyncWrite + Unpin> AsyncWrite for FirstMessageStream<S> {
     delegate_write!(stream: is_write_vectored, poll_shutdown);
 
     fn poll_write(mut self: Pin<&mut Self>, cx: &mut Context<'_>, buf: &[u8]) -> Poll<io::Result<usize>> {

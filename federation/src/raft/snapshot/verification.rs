@@ -28,7 +28,7 @@ use tonic::Status;
 
 use crate::raft::lineage::LineageCheck;
 use crate::raft::message::{self, Head};
-use crate::raft::types::{Image, Raft};
+use crate::raft::types::{Raft, SnapshotImage};
 use crate::rpc::caller::GatewayCaller;
 use crate::rpc::dial::Dialer;
 use crate::rpc::peer::PeerAddress;
@@ -46,7 +46,7 @@ const ASK_PAUSE: Duration = Duration::from_secs(1);
 const SHARED_FROM: usize = 3;
 
 /// Has the Raft library build each snapshot that is due.
-pub(crate) async fn build(raft: Raft, mut due: watch::Receiver<Image>, shutdown: CancellationToken) {
+pub(crate) async fn build(raft: Raft, mut due: watch::Receiver<SnapshotImage>, shutdown: CancellationToken) {
     let build_all = async {
         let mut metrics = raft.metrics();
         loop {
@@ -66,34 +66,34 @@ pub(crate) async fn build(raft: Raft, mut due: watch::Receiver<Image>, shutdown:
 
 /// Decides whether a leader's snapshot is the one that others have.
 #[derive(Clone)]
-pub(crate) struct Agreement {
+pub(crate) struct SnapshotVerifier {
     dialer: Dialer,
     lineage: LineageCheck,
     registry: watch::Receiver<Arc<Registry>>,
     /// The maximum number of voters.
     voters_max: usize,
     /// The digest of the last snapshot checked with witnesses, whether it was accepted, and the time of the check.
-    judged: Arc<Mutex<Option<(Digest, bool, Instant)>>>,
+    last_verdict: Arc<Mutex<Option<(Digest, bool, Instant)>>>,
     asked: Arc<AtomicUsize>,
 }
 
 /// Another gateway's verdict on a snapshot.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Answer {
+enum SnapshotMatch {
     Same,
     Other,
     /// The gateway has not reached the snapshot's position.
     Behind,
 }
 
-impl Agreement {
+impl SnapshotVerifier {
     pub(crate) fn new(
         dialer: Dialer,
         lineage: LineageCheck,
         registry: watch::Receiver<Arc<Registry>>,
         voters_max: usize,
     ) -> Self {
-        Self { dialer, lineage, registry, voters_max, judged: Arc::default(), asked: Arc::default() }
+        Self { dialer, lineage, registry, voters_max, last_verdict: Arc::default(), asked: Arc::default() }
     }
 
     /// Checks that other clusters have the snapshot that `caller` begins to send. Skipped while the local registry
@@ -116,14 +116,14 @@ impl Agreement {
         let is_fresh = |&(digest, accepted, at): &(Digest, bool, Instant)| {
             digest == head.sha256 && (accepted || at.elapsed() < ASK_PAUSE)
         };
-        let known = self.judged.lock().filter(is_fresh);
+        let known = self.last_verdict.lock().filter(is_fresh);
         let is_accepted = match known {
             Some((_, is_accepted, _)) => is_accepted,
             None => {
                 let own = raft.metrics().borrow().id;
                 let is_accepted = self.is_accepted(&registry, own, caller, head).await;
                 let judged = (head.sha256, is_accepted, Instant::now());
-                *self.judged.lock() = Some(judged);
+                *self.last_verdict.lock() = Some(judged);
                 is_accepted
             }
         };
@@ -156,24 +156,24 @@ impl Agreement {
         let of = |answer| all.iter().filter(|(_, one)| *one == answer).count();
         let voting = registry.clusters().into_iter().filter(|cluster| registry.role_of(cluster).may_vote());
         let clusters = registry.trust().and_then(|trust| trust.keepers()).map_or(voting.count(), |named| named.len());
-        match (of(Answer::Same), of(Answer::Other)) {
+        match (of(SnapshotMatch::Same), of(SnapshotMatch::Other)) {
             (0, 0) => all.is_empty() || clusters.min(self.voters_max) < SHARED_FROM,
             (same, other) => same >= other,
         }
     }
 
     /// Asks one witness. `None` if it does not answer.
-    async fn ask_witness(&self, witness: &PeerAddress, head: &Head) -> Option<Answer> {
+    async fn ask_witness(&self, witness: &PeerAddress, head: &Head) -> Option<SnapshotMatch> {
         let (term, leader, index) = message::position(head.meta.last_log_id);
         let position = LogPosition { term, leader, index, lineage: self.lineage.local_mark() };
         let mut client = RaftClient::new(self.dialer.channel(witness));
         let answer =
-            timeout(self.dialer.link(witness).allow(ANSWER_WITHIN), client.digest(position)).await.ok()?.ok()?;
+            timeout(self.dialer.link(witness).call_timeout(ANSWER_WITHIN), client.digest(position)).await.ok()?.ok()?;
         let SnapshotDigest { sha256, last_applied } = answer.into_inner();
         Some(match sha256.as_slice() {
-            [] if last_applied < index => Answer::Behind,
-            known if known == head.sha256.0 => Answer::Same,
-            _ => Answer::Other,
+            [] if last_applied < index => SnapshotMatch::Behind,
+            known if known == head.sha256.0 => SnapshotMatch::Same,
+            _ => SnapshotMatch::Other,
         })
     }
 }

@@ -4,12 +4,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use isthmus_identity::{has_signed, sha256};
-use isthmus_model::decision::watches::Hearsay;
-use isthmus_model::health::{Heard, SignedSummary};
+use isthmus_model::decision::watches::HubCoverage;
+use isthmus_model::health::{PeerReachability, SignedSummary};
 use isthmus_model::registry::Registry;
 use isthmus_model::registry::node::NodeId;
 use isthmus_model::value::time::UnixMillis;
-use isthmus_wire::health::summary::{self, Summary};
+use isthmus_wire::health::summary::{self, VerifiedSummary};
 use tokio::time::Instant;
 
 /// How long to wait for a hub's report before watching a gateway directly. The wait grows with the member count,
@@ -21,31 +21,35 @@ const GRACE_MAX: Duration = Duration::from_secs(30);
 /// new gateway must receive the registry before it selects hubs, and a handshake with every member would slow it down.
 const NEWCOMER_GRACE_PER_MEMBER: Duration = Duration::from_secs(3);
 const NEWCOMER_GRACE_MAX: Duration = Duration::from_secs(300);
-const FEW_MEMBERS: u32 = 10;
+const SMALL_FEDERATION_MAX: u32 = 10;
 
 /// The maximum grace period right after this gateway starts.
-const GRACE_AT_START: Duration = Duration::from_secs(1);
+const STARTUP_GRACE_MAX: Duration = Duration::from_secs(1);
 
 #[derive(Default)]
-pub(super) struct Testimony {
+pub(super) struct HubReports {
     /// The signed summaries that hubs offer, each with its verified content, or `None` if it is forged.
-    checked: Vec<(SignedSummary, Option<Arc<Summary>>)>,
+    checked_summaries: Vec<(SignedSummary, Option<Arc<VerifiedSummary>>)>,
     /// The latest valid summary, and the hub that supplied it.
-    pub(super) latest: Option<(NodeId, Arc<Summary>)>,
+    pub(super) latest: Option<(NodeId, Arc<VerifiedSummary>)>,
     /// Whether any reporting hub can dial the gateway. `None` without reports.
     pub(super) is_dialed: Option<bool>,
     has_hub: bool,
     /// Whether the gateway has hubs, but none offers a summary, so that waiting is pointless.
-    lacks_summary: bool,
+    hubs_have_no_summary: bool,
     /// Since when a valid summary or a path has been missing.
-    lacking_since: Option<Instant>,
+    incomplete_since: Option<Instant>,
 }
 
 /// Verifies that gateway `id` signed a summary. Returns `None` if the registry does not have the key, which may still
 /// arrive. The inner `Option` is `None` if verification fails.
-fn check(signed: &SignedSummary, id: NodeId, registry: &Registry) -> Option<(SignedSummary, Option<Arc<Summary>>)> {
+fn verify_summary(
+    signed: &SignedSummary,
+    id: NodeId,
+    registry: &Registry,
+) -> Option<(SignedSummary, Option<Arc<VerifiedSummary>>)> {
     let (node, mut is_known) = (registry.nodes().get(&id)?, true);
-    let opened = summary::open(signed, |key, text, signature| {
+    let opened = summary::decode_verified(signed, |key, text, signature| {
         let digest = sha256(key);
         is_known = node.issued.iter().any(|issued| issued.gateway_key == digest);
         is_known && !registry.denied().contains_key(&digest) && has_signed(key, text, signature)
@@ -53,27 +57,27 @@ fn check(signed: &SignedSummary, id: NodeId, registry: &Registry) -> Option<(Sig
     is_known.then(|| (signed.clone(), opened.map(Arc::new)))
 }
 
-impl Testimony {
+impl HubReports {
     /// Applies the hubs' `reports` about gateway `id`. Returns whether they show that it has become reachable again.
-    pub(super) fn follow(
+    pub(super) fn update(
         &mut self,
         id: NodeId,
-        reports: &[(NodeId, &Heard)],
+        reports: &[(NodeId, &PeerReachability)],
         registry: &Registry,
         now: UnixMillis,
     ) -> bool {
         let offered = || reports.iter().filter_map(|(hub, heard)| Some((*hub, heard.summary.as_ref()?)));
-        self.checked.retain(|(known, _)| offered().any(|(_, signed)| signed == known));
+        self.checked_summaries.retain(|(known, _)| offered().any(|(_, signed)| signed == known));
         let open = |(hub, signed): (NodeId, &SignedSummary)| {
-            if self.checked.iter().all(|(known, _)| known != signed) {
-                self.checked.extend(check(signed, id, registry));
+            if self.checked_summaries.iter().all(|(known, _)| known != signed) {
+                self.checked_summaries.extend(verify_summary(signed, id, registry));
             }
-            Some((hub, self.checked.iter().find(|(known, _)| known == signed)?.1.clone()?))
+            Some((hub, self.checked_summaries.iter().find(|(known, _)| known == signed)?.1.clone()?))
         };
         let valid = offered().rev().filter_map(open).filter(|(_, summary)| now < summary.expires_at);
         self.latest = valid.max_by_key(|(_, summary)| summary.health.heard_at);
-        self.has_hub = reports.iter().any(|(_, heard)| heard.is_client);
-        self.lacks_summary = self.has_hub && offered().next().is_none();
+        self.has_hub = reports.iter().any(|(_, heard)| heard.is_hub_client);
+        self.hubs_have_no_summary = self.has_hub && offered().next().is_none();
         // Prefer reports from current versions: earlier versions only report whether the gateway is attached to them.
         let best = reports.iter().map(|(_, heard)| (!heard.is_outdated, heard.is_dialed)).max();
         let before = std::mem::replace(&mut self.is_dialed, best.map(|(_, is_dialed)| is_dialed));
@@ -82,71 +86,72 @@ impl Testimony {
 
     /// Returns whether the hubs' reports can replace a direct watch. A gateway that `is_watched` gets no grace period,
     /// so it stays watched until they can.
-    pub(super) fn judge(
+    pub(super) fn evaluate(
         &mut self,
         has_path: bool,
         is_watched: bool,
         grace: impl FnOnce(Instant) -> Duration,
-    ) -> Hearsay {
+    ) -> HubCoverage {
         if self.latest.is_some() && has_path {
-            self.lacking_since = None;
-            return Hearsay::Sufficient;
+            self.incomplete_since = None;
+            return HubCoverage::Sufficient;
         }
-        let since = *self.lacking_since.get_or_insert_with(Instant::now);
-        match is_watched || self.lacks_summary || since.elapsed() >= grace(since) {
-            false => Hearsay::Sufficient,
-            true if self.has_hub => Hearsay::Insufficient,
-            true => Hearsay::Missing,
+        let since = *self.incomplete_since.get_or_insert_with(Instant::now);
+        match is_watched || self.hubs_have_no_summary || since.elapsed() >= grace(since) {
+            false => HubCoverage::Sufficient,
+            true if self.has_hub => HubCoverage::Insufficient,
+            true => HubCoverage::Missing,
         }
     }
 }
 
 /// Returns how long to wait for a hub's report among `members` gateways. A short `uptime` shortens the wait, because
 /// there is no earlier report to rely on.
-pub(super) fn grace(members: usize, uptime: Duration, is_newcomer: bool) -> Duration {
+pub(super) fn grace_period(members: usize, uptime: Duration, is_newcomer: bool) -> Duration {
     let members = u32::try_from(members).unwrap_or(u32::MAX);
-    if is_newcomer && members > FEW_MEMBERS {
+    if is_newcomer && members > SMALL_FEDERATION_MAX {
         return NEWCOMER_GRACE_PER_MEMBER.saturating_mul(members).min(NEWCOMER_GRACE_MAX);
     }
-    GRACE_PER_MEMBER.saturating_mul(members).min(uptime.clamp(GRACE_AT_START, GRACE_MAX))
+    GRACE_PER_MEMBER.saturating_mul(members).min(uptime.clamp(STARTUP_GRACE_MAX, GRACE_MAX))
 }
 
 #[cfg(test)]
 mod tests {
     use isthmus_identity::PrivateKey;
     use isthmus_model::fixture::{self, FOUNDER};
-    use isthmus_model::registry::command::Entry;
+    use isthmus_model::registry::command::RegistryEntry;
     use isthmus_wire::peer::HealthUpdate;
 
     use super::*;
 
     #[test]
-    fn a_large_federation_leaves_a_newcomer_time_to_reach_its_hubs() {
+    fn grace_period_is_longer_for_new_gateway_in_large_federation() {
         let cases = [(5, 900, true), (60, 900, false), (60, 0, true), (60, 0, false), (999, 900, true)];
-        let graces =
-            cases.map(|(members, uptime, is_new)| grace(members, Duration::from_secs(uptime), is_new).as_millis());
+        let graces = cases
+            .map(|(members, uptime, is_new)| grace_period(members, Duration::from_secs(uptime), is_new).as_millis());
         assert_eq!(graces, [500, 6_000, 180_000, 1_000, 300_000]);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn a_hub_can_neither_forge_a_summary_nor_outdo_a_later_one_nor_keep_one_alive() {
+    async fn forged_superseded_and_expired_summaries_from_hubs_are_ignored() {
         let [key, of_hub] = [(); 2].map(|()| PrivateKey::generate().expect("a key"));
         let (mut registry, mut founder) = (Registry::default(), fixture::introduction("shop", "gw-1", "r1", 1));
         founder.requests.gateway_key = key.digest();
         let (cluster, found) = (founder.cluster.clone(), fixture::found("acme.mesh".parse().expect("valid"), founder));
-        registry.apply(&Entry::new(cluster, UnixMillis(0), found)).expect("founded");
+        registry.apply(&RegistryEntry::new(cluster, UnixMillis(0), found)).expect("founded");
         let reports = [(1, &key, &key), (2, &key, &key), (3, &key, &of_hub), (4, &of_hub, &of_hub)].map(
             |(clock, named, signer)| {
                 let update = HealthUpdate { clock, ..HealthUpdate::default() };
-                let summary = summary::seal(&update, UnixMillis(100), named.public(), |text| signer.sign(text).ok());
-                Heard { is_client: true, summary, ..Heard::default() }
+                let summary =
+                    summary::encode_signed(&update, UnixMillis(100), named.public(), |text| signer.sign(text).ok());
+                PeerReachability { is_hub_client: true, summary, ..PeerReachability::default() }
             },
         );
-        let (reports, mut testimony) = (Vec::from_iter((11..).zip(&reports)), Testimony::default());
-        for (now, hub, hearsay) in [(99, Some(12), Hearsay::Sufficient), (100, None, Hearsay::Insufficient)] {
-            testimony.follow(FOUNDER, &reports, &registry, UnixMillis(now));
+        let (reports, mut testimony) = (Vec::from_iter((11..).zip(&reports)), HubReports::default());
+        for (now, hub, hearsay) in [(99, Some(12), HubCoverage::Sufficient), (100, None, HubCoverage::Insufficient)] {
+            testimony.update(FOUNDER, &reports, &registry, UnixMillis(now));
             assert_eq!(testimony.latest.as_ref().map(|(hub, _)| *hub), hub);
-            assert_eq!(testimony.judge(true, false, |_| Duration::ZERO), hearsay);
+            assert_eq!(testimony.evaluate(true, false, |_| Duration::ZERO), hearsay);
         }
     }
 }

@@ -16,9 +16,9 @@ use crate::net::socket::connect;
 
 /// The probe timeout for an address that is not known to be a pod's. Database firewalls drop the connection without an
 /// answer.
-const OTHERS_WITHIN: Duration = Duration::from_millis(250);
+const UNKNOWN_HOST_TIMEOUT: Duration = Duration::from_millis(250);
 /// The maximum number of addresses in one generation of [`Neighbours::sidecars`].
-const GENERATION_MAX: usize = 4_096;
+const GENERATION_LEN_MAX: usize = 4_096;
 
 /// The addresses at which a sidecar is to be expected.
 #[derive(Default)]
@@ -35,7 +35,7 @@ impl Neighbours {
 
     fn remember(&self, address: IpAddr) {
         let [present, before] = &mut *self.sidecars.lock();
-        if present.insert(address) && present.len() == GENERATION_MAX {
+        if present.insert(address) && present.len() == GENERATION_LEN_MAX {
             *before = std::mem::take(present);
         }
     }
@@ -68,7 +68,7 @@ impl Neighbours {
         if address == own || !(is_expected || is_near || is_private) {
             return false;
         }
-        match connect(inbound, if is_expected { CONNECT_WITHIN } else { OTHERS_WITHIN }).await {
+        match connect(inbound, if is_expected { CONNECT_WITHIN } else { UNKNOWN_HOST_TIMEOUT }).await {
             Ok(_) => {
                 self.remember(address);
                 true
@@ -86,7 +86,7 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn silence_permits_plaintext_only_where_no_sidecar_is_expected() {
+    async fn probe_timeout_permits_plaintext_only_if_no_sidecar_is_expected() {
         pace_clock();
         let socket = TcpSocket::new_v4().expect("a socket");
         socket.bind(([127, 0, 0, 1], 0).into()).expect("bound");

@@ -15,87 +15,87 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
-use isthmus_identity::tls::dial::OPEN_WITHIN;
+use isthmus_identity::tls::dial::DIAL_TIMEOUT;
 use isthmus_model::value::round_trip::RoundTrip;
 use parking_lot::Mutex;
 use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, sleep};
 
-use crate::http::h2::ping::{Pinger, Silence};
-use crate::http::server::SESSION_SILENCE_MAX;
-use crate::upstream::dial::Word;
-use crate::upstream::streams::Streams;
-use crate::upstream::suspicion::{Doubt, Path, Step, TURN};
+use crate::http::h2::ping::{PingWait, Pinger};
+use crate::http::server::SESSION_LIVENESS_TIMEOUT;
+use crate::upstream::dial::FirstMessage;
+use crate::upstream::stall::{AttemptWait, IDLE_PING_INTERVAL, PathLiveness, PeerStall};
+use crate::upstream::streams::StreamCount;
 
 /// The minimum interval between pings. At the lowest hedge delay, a frozen gateway delays a request by less than
 /// 500 ms.
-const PING_PAUSE: Duration = Duration::from_millis(125);
+const PING_INTERVAL_MIN: Duration = Duration::from_millis(125);
 
 /// The maximum interval between pings while streams are open. Some NATs forget an idle flow after seconds.
-const OPEN_PAUSE_MAX: Duration = Duration::from_secs(3);
+const PING_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 /// How long a session's last answer stays valid while other sessions on its path answer: one ping rotation among 20
 /// sessions.
-const ANSWER_COUNTS_FOR: Duration = TURN.saturating_mul(20);
+const ANSWER_TTL: Duration = IDLE_PING_INTERVAL.saturating_mul(20);
 
 /// How often an unanswered ping is checked.
-const SILENCE_STEP: Duration = Duration::from_millis(50);
+const PING_CHECK_INTERVAL: Duration = Duration::from_millis(50);
 
 /// Tracks whether one session's peer is responsive.
-pub(crate) struct Pulse {
+pub(crate) struct SessionLiveness {
     /// Whether `state` holds a stall. Kept outside the lock because every request reads it.
-    is_silent: AtomicBool,
-    state: Mutex<State>,
+    is_stalled: AtomicBool,
+    state: Mutex<LivenessState>,
     /// Notified when a stall begins or ends.
     changed: Notify,
     /// Whether a request has begun since the last check. `used` is notified when this becomes true.
     is_used: AtomicBool,
     used: Notify,
     /// Triggers an immediate ping. `answered` is notified of each answer.
-    asked: Notify,
+    ping_requested: Notify,
     answered: Notify,
 }
 
-struct State {
-    path: Arc<Path>,
+struct LivenessState {
+    path: Arc<PathLiveness>,
     /// A lower bound on the time of the peer's last answer. Excludes the handshake, because the peer may send nothing
     /// after it.
-    heard_at: Option<Instant>,
-    doubt: Option<Doubt>,
+    answered_at: Option<Instant>,
+    stall: Option<PeerStall>,
     /// How long a ping may be unanswered before the session is stalled.
-    patience: Duration,
+    hedge_delay: Duration,
 }
 
-impl Pulse {
+impl SessionLiveness {
     /// Starts tracking a peer that has just answered a handshake.
-    pub(super) fn new(path: Arc<Path>) -> Self {
+    pub(super) fn new(path: Arc<PathLiveness>) -> Self {
         path.record_answer(Instant::now());
-        let state = Mutex::new(State { path, heard_at: None, doubt: None, patience: Duration::ZERO });
-        let (is_silent, changed, is_used, used, asked, answered) = Default::default();
-        Self { is_silent, state, changed, is_used, used, asked, answered }
+        let state = Mutex::new(LivenessState { path, answered_at: None, stall: None, hedge_delay: Duration::ZERO });
+        let (is_stalled, changed, is_used, used, ping_requested, answered) = Default::default();
+        Self { is_stalled, state, changed, is_used, used, ping_requested, answered }
     }
 
     /// Stops reporting to the path on which the session was opened.
     pub(super) fn leave_path(&self) {
-        self.state.lock().path = Arc::new(Path::new(true));
+        self.state.lock().path = Arc::new(PathLiveness::new(true));
     }
 
-    pub(crate) fn is_silent(&self) -> bool {
-        self.is_silent.load(Ordering::Acquire)
+    pub(crate) fn is_stalled(&self) -> bool {
+        self.is_stalled.load(Ordering::Acquire)
     }
 
-    pub(super) fn doubt(&self) -> Option<Doubt> {
-        if self.is_silent() { self.state.lock().doubt } else { None }
+    pub(super) fn stall(&self) -> Option<PeerStall> {
+        if self.is_stalled() { self.state.lock().stall } else { None }
     }
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
-        self.state.lock().heard_at >= Some(since)
+        self.state.lock().answered_at >= Some(since)
     }
 
     /// Whether the bytes written at `sent` reached the peer and the return path works: the peer has answered since, and
     /// is still responsive.
     pub(crate) fn confirms_delivery(&self, sent: Instant) -> bool {
-        !self.is_silent() && self.has_answered_since(sent)
+        !self.is_stalled() && self.has_answered_since(sent)
     }
 
     pub(super) fn record_use(&self) {
@@ -104,39 +104,41 @@ impl Pulse {
         }
     }
 
-    pub(super) fn ask(&self) {
-        self.asked.notify_one();
+    pub(super) fn request_ping(&self) {
+        self.ping_requested.notify_one();
     }
 
     /// Whether the peer's last answer is too old to send a non-retryable request without a ping first.
     pub(crate) fn is_unconfirmed(&self) -> bool {
-        let State { path, heard_at: Some(heard_at), patience, .. } = &*self.state.lock() else { return false };
-        let Some(lately) = Instant::now().checked_sub(2 * TURN + *patience) else { return false };
-        *heard_at < lately && (*heard_at + ANSWER_COUNTS_FOR < lately || !path.has_answered_since(lately))
+        let LivenessState { path, answered_at: Some(heard_at), hedge_delay, .. } = &*self.state.lock() else {
+            return false;
+        };
+        let Some(lately) = Instant::now().checked_sub(2 * IDLE_PING_INTERVAL + *hedge_delay) else { return false };
+        *heard_at < lately && (*heard_at + ANSWER_TTL < lately || !path.has_answered_since(lately))
     }
 
     /// Pings the peer, and waits for its answer.
     pub(super) async fn confirm(&self) {
         let answered = self.answered.notified();
-        self.ask();
+        self.request_ping();
         answered.await;
     }
 
     /// Reports to `step` whenever a stall begins or ends.
-    pub(super) async fn report(&self, mut step: Step<'_>) -> Infallible {
+    pub(super) async fn report(&self, mut step: AttemptWait<'_>) -> Infallible {
         loop {
             let mut changed = pin!(self.changed.notified());
             changed.as_mut().enable();
-            step.report(self.doubt());
+            step.report(self.stall());
             changed.await;
         }
     }
 
     /// Resolves when the peer is responsive.
-    pub(super) async fn revived(&self) {
+    pub(super) async fn wait_until_responsive(&self) {
         let mut changed = pin!(self.changed.notified());
         changed.as_mut().enable();
-        if self.is_silent() {
+        if self.is_stalled() {
             changed.await;
         }
     }
@@ -147,52 +149,53 @@ impl Pulse {
         &self,
         mut pinger: Pinger,
         mut measured: RoundTrip,
-        word: watch::Receiver<Word>,
-        streams: &Streams,
+        first_message: watch::Receiver<FirstMessage>,
+        streams: &StreamCount,
     ) {
-        let (mut used_at, counts) = (Instant::now(), pinger.counts());
+        let (mut used_at, counts) = (Instant::now(), pinger.activity_counters());
         loop {
             // Add one for the ping's own write.
             let written = counts().0 + 1;
-            let (sent, patience) = (Instant::now(), self.state.lock().path.patience(measured));
+            let (sent, patience) = (Instant::now(), self.state.lock().path.hedge_delay(measured));
             let mut looked = sent;
-            let look = |silence: Silence| {
+            let look = |silence: PingWait| {
                 let before = std::mem::replace(&mut looked, Instant::now());
                 if silence.lasted.is_zero() {
                     self.record_answer(before);
                 } else if silence.lasted >= patience {
-                    self.record_silence(Doubt::new(silence.since, patience));
+                    self.record_stall(PeerStall::new(silence.since, patience));
                 }
                 // The first message follows the verification of our certificate, and so belongs to the handshake.
-                let most = if *word.borrow() == Word::None { OPEN_WITHIN } else { SESSION_SILENCE_MAX };
+                let most =
+                    if *first_message.borrow() == FirstMessage::None { DIAL_TIMEOUT } else { SESSION_LIVENESS_TIMEOUT };
                 if silence.lasted >= most { ControlFlow::Break(()) } else { ControlFlow::Continue(()) }
             };
-            let Some(round_trip) = pinger.ping(SILENCE_STEP, look).await else { return };
+            let Some(round_trip) = pinger.ping(PING_CHECK_INTERVAL, look).await else { return };
             self.record_answer(sent);
             measured.record(round_trip);
             let path = self.state.lock().path.clone();
-            self.state.lock().patience = path.patience(measured);
+            self.state.lock().hedge_delay = path.hedge_delay(measured);
             let due = async {
                 tokio::select! {
-                    () = self.wait_for_need(&path, streams, (&counts, written), &mut used_at) => {}
+                    () = self.wait_until_ping_due(&path, streams, (&counts, written), &mut used_at) => {}
                     () = path.wait_for_turn() => {}
-                    () = path.doubted.notified() => {}
-                    () = self.asked.notified() => {}
+                    () = path.stalled.notified() => {}
+                    () = self.ping_requested.notified() => {}
                 }
             };
-            pinger.pause(due).await;
+            pinger.wait_for_next_ping(due).await;
         }
     }
 
     /// Waits until an open stream needs a ping. Responses count as answers meanwhile.
-    async fn wait_for_need(
+    async fn wait_until_ping_due(
         &self,
-        path: &Path,
-        streams: &Streams,
+        path: &PathLiveness,
+        streams: &StreamCount,
         (counts, written): (impl Fn() -> (u64, u64), u64),
         used_at: &mut Instant,
     ) {
-        let due_at = Instant::now() + (used_at.elapsed() / 4).min(OPEN_PAUSE_MAX);
+        let due_at = Instant::now() + (used_at.elapsed() / 4).min(PING_INTERVAL_MAX);
         loop {
             if streams.count() == 0 {
                 self.used.notified().await;
@@ -202,7 +205,7 @@ impl Pulse {
                 *used_at = Instant::now();
             }
             let (looked, (_, signs)) = (Instant::now(), counts());
-            sleep(PING_PAUSE).await;
+            sleep(PING_INTERVAL_MIN).await;
             if counts().1 != signs {
                 self.record_answer(looked);
             }
@@ -215,23 +218,23 @@ impl Pulse {
     fn record_answer(&self, at: Instant) {
         let mut state = self.state.lock();
         state.path.record_answer(at);
-        state.heard_at = state.heard_at.max(Some(at));
+        state.answered_at = state.answered_at.max(Some(at));
         self.answered.notify_waiters();
-        if let Some(doubt) = state.doubt.take() {
+        if let Some(doubt) = state.stall.take() {
             // An answer to a ping sent before the stall also ends the stall.
-            state.heard_at = state.heard_at.max(Some(doubt.since));
+            state.answered_at = state.answered_at.max(Some(doubt.since));
             state.path.record_answer(doubt.since);
-            self.is_silent.store(false, Ordering::Release);
+            self.is_stalled.store(false, Ordering::Release);
             self.changed.notify_waiters();
         }
     }
 
-    fn record_silence(&self, doubt: Doubt) {
+    fn record_stall(&self, stall: PeerStall) {
         let mut state = self.state.lock();
-        if state.doubt.is_none() {
-            state.doubt = Some(doubt);
-            state.path.record_silence(doubt.since);
-            self.is_silent.store(true, Ordering::Release);
+        if state.stall.is_none() {
+            state.stall = Some(stall);
+            state.path.record_stall(stall.since);
+            self.is_stalled.store(true, Ordering::Release);
             self.changed.notify_waiters();
         }
     }
@@ -243,14 +246,15 @@ mod tests {
     use tokio::io::duplex;
 
     use super::*;
-    use crate::http::h2::client::{Sender, Server};
+    use crate::http::h2::client::{Sender, ServerKind};
 
     /// Monitors a peer that answers in the seconds for which `answers` is true. Returns the milliseconds at which
     /// stalls began and ended, and at which the session failed.
-    async fn watch(word: Word, answers: fn(u64) -> bool) -> Vec<u128> {
+    async fn watch(word: FirstMessage, answers: fn(u64) -> bool) -> Vec<u128> {
         let (near, far) = duplex(1 << 16);
-        let (_sender, mut connection) = Sender::open(Box::new(near), Server::Near, |_| {}).await.expect("open");
-        let (pulse, start) = (Pulse::new(Arc::new(Path::new(true))), Instant::now());
+        let (_sender, mut connection) =
+            Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
+        let (pulse, start) = (SessionLiveness::new(Arc::new(PathLiveness::new(true))), Instant::now());
         tokio::spawn(async move {
             let mut server = h2::server::Builder::new().handshake::<_, Bytes>(far).await.expect("open");
             for second in 0.. {
@@ -263,7 +267,7 @@ mod tests {
         });
         let pinger = connection.pinger();
         tokio::spawn(connection.run());
-        let streams = Streams::default();
+        let streams = StreamCount::default();
         pulse.record_use();
         let mut watching = pin!(pulse.watch(pinger, RoundTrip::default(), watch::channel(word).1, &streams));
         let mut events = Vec::new();
@@ -280,35 +284,38 @@ mod tests {
     }
 
     #[tokio::test(start_paused = true)]
-    async fn silence_is_a_doubt_soon_and_death_late() {
-        let events = watch(Word::Settings, |second| second == 0 || second == 2).await;
+    async fn unanswered_ping_stalls_session_quickly_and_fails_it_after_a_minute() {
+        let events = watch(FirstMessage::Settings, |second| second == 0 || second == 2).await;
         // After the slow answer at 1,990 ms, the hedge delay is twice its round trip of 990 ms.
         assert_eq!(events, [1_300, 1_990, 4_990, 62_990]);
     }
 
     /// Opens a session on `path`, to a peer that answers.
-    async fn answering(path: &Arc<Path>) -> Arc<Pulse> {
-        let ((near, far), pulse) = (duplex(1 << 16), Arc::new(Pulse::new(path.clone())));
-        let (sender, mut connection) = Sender::open(Box::new(near), Server::Near, |_| {}).await.expect("open");
+    async fn responsive_session(path: &Arc<PathLiveness>) -> Arc<SessionLiveness> {
+        let ((near, far), pulse) = (duplex(1 << 16), Arc::new(SessionLiveness::new(path.clone())));
+        let (sender, mut connection) =
+            Sender::open(Box::new(near), ServerKind::SameCluster, |_| {}).await.expect("open");
         let (pinger, watched) = (connection.pinger(), pulse.clone());
         tokio::spawn(connection.run());
         tokio::spawn(async move { h2::server::handshake(far).await.expect("open").accept().await.map(|_| sender) });
         tokio::spawn(async move {
-            watched.watch(pinger, RoundTrip::default(), watch::channel(Word::Settings).1, &Streams::default()).await
+            watched
+                .watch(pinger, RoundTrip::default(), watch::channel(FirstMessage::Settings).1, &StreamCount::default())
+                .await
         });
         pulse
     }
 
     #[tokio::test(start_paused = true)]
-    async fn sessions_share_the_pings_of_their_path_and_need_one_after_a_rest() {
-        let (path, second) = (Arc::new(Path::new(true)), Duration::from_secs(1));
-        let pulses = futures_util::future::join_all((0..16).map(|_| answering(&path))).await;
+    async fn sessions_on_a_path_ping_in_rotation_and_need_a_ping_after_idling() {
+        let (path, second) = (Arc::new(PathLiveness::new(true)), Duration::from_secs(1));
+        let pulses = futures_util::future::join_all((0..16).map(|_| responsive_session(&path))).await;
         let pinged_within = async |time| {
             let began = Instant::now();
             sleep(time).await;
             pulses.iter().filter(|pulse| pulse.has_answered_since(began)).count()
         };
-        sleep(TURN / 2).await;
+        sleep(IDLE_PING_INTERVAL / 2).await;
         for _ in 0..20 {
             pulses[0].record_use();
             assert!(
@@ -319,13 +326,13 @@ mod tests {
         assert!(pinged_within(50 * second).await == 0 && pulses.iter().all(|pulse| pulse.is_unconfirmed()));
         pulses[3].confirm().await;
         assert!(!pulses[3].is_unconfirmed() && pulses[4].is_unconfirmed());
-        path.record_silence(Instant::now());
-        assert_eq!(pinged_within(SILENCE_STEP).await, 16);
+        path.record_stall(Instant::now());
+        assert_eq!(pinged_within(PING_CHECK_INTERVAL).await, 16);
     }
 
     #[tokio::test(start_paused = true)]
-    async fn the_first_message_may_take_as_long_as_a_dial() {
+    async fn session_without_first_message_fails_after_dial_timeout() {
         // The server's first bytes arrive in the first check interval, which delays both events by that interval.
-        assert_eq!(watch(Word::None, |_| false).await, [350, (SILENCE_STEP + OPEN_WITHIN).as_millis()]);
+        assert_eq!(watch(FirstMessage::None, |_| false).await, [350, (PING_CHECK_INTERVAL + DIAL_TIMEOUT).as_millis()]);
     }
 }

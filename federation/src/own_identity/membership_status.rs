@@ -7,18 +7,18 @@ use isthmus_model::value::time::UnixMillis;
 
 /// The state of a gateway's certificates, and the result of its last inquiry.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub struct Standing {
+pub struct IdentityStatus {
     /// Whether the membership check at startup has finished.
     pub is_checked: bool,
     /// The reason why the federation refuses to readmit this gateway.
     pub refusal: Option<Refusal>,
     /// The reason why this gateway could not obtain the new certificates that it needs.
-    pub obstacle: Option<String>,
+    pub renewal_error: Option<String>,
     pub(super) expires_at: Option<UnixMillis>,
 }
 
-impl Standing {
-    pub(super) fn until(not_after: SystemTime) -> Self {
+impl IdentityStatus {
+    pub(super) fn expiring_at(not_after: SystemTime) -> Self {
         Self { expires_at: Some(not_after.into()), ..Self::default() }
     }
 
@@ -42,12 +42,12 @@ impl Standing {
                 "the federation does not take this gateway back: {refusal} (docs/how-to/sites-that-are-off.md)"
             ));
         }
-        let cause = match &self.obstacle {
+        let cause = match &self.renewal_error {
             _ if self.is_expired(now) => "this gateway's certificate has expired, or its clock is ahead",
             Some(_) => "the root was replaced while this gateway was away",
             None => return None,
         };
-        let obstacle = self.obstacle.as_deref().unwrap_or("the request is in progress");
+        let obstacle = self.renewal_error.as_deref().unwrap_or("the request is in progress");
         Some(format!(
             "{cause}. It gets a new certificate from any member that has a quorum, and has none yet: {obstacle} (docs/how-to/sites-that-are-off.md)"
         ))

@@ -22,7 +22,7 @@ mod tests {
     use super::*;
     use crate::fixture::{self, ROOT};
     use crate::health::PeerHealth;
-    use crate::registry::command::{Command, Entry};
+    use crate::registry::command::{Command, RegistryEntry};
     use crate::registry::node::Introduction;
     use crate::registry::token::TokenId;
     use crate::value::digest::Digest;
@@ -33,7 +33,7 @@ mod tests {
         let mut registry = Registry::default();
         let founder = fixture::introduction("us-east", "gw-1", "r1", 1);
         let mut apply = |command| {
-            let entry = Entry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
+            let entry = RegistryEntry::new("us-east".parse().expect("valid"), UnixMillis(1), command);
             registry.apply(&entry).expect("legal")
         };
         apply(fixture::found("acme.mesh".parse().expect("valid"), founder));

@@ -12,25 +12,25 @@ pub(crate) enum BodyEnd<'a> {
 }
 
 /// A guard that a body keeps alive until the body is dropped.
-pub(crate) trait Held: Send + 'static {
+pub(crate) trait BodyGuard: Send + 'static {
     /// Called when the body ends with trailers or an error, before the reader sees them.
     fn on_end(&mut self, _end: BodyEnd<'_>) {}
 }
 
 /// A guard that only has to stay alive, and ignores how the body ends.
-pub(crate) struct Inert<T>(pub(crate) T);
+pub(crate) struct PassiveGuard<T>(pub(crate) T);
 
-impl<T: Send + 'static> Held for Inert<T> {}
+impl<T: Send + 'static> BodyGuard for PassiveGuard<T> {}
 
-impl Held for () {}
+impl BodyGuard for () {}
 
-impl Held for Box<dyn Held> {
+impl BodyGuard for Box<dyn BodyGuard> {
     fn on_end(&mut self, end: BodyEnd<'_>) {
         (**self).on_end(end);
     }
 }
 
-impl<A: Held, B: Held> Held for (A, B) {
+impl<A: BodyGuard, B: BodyGuard> BodyGuard for (A, B) {
     fn on_end(&mut self, end: BodyEnd<'_>) {
         self.0.on_end(end);
         self.1.on_end(end);

@@ -10,25 +10,25 @@ use isthmus_model::registry::node::NodeId;
 use tokio::time::Instant;
 
 /// The backoff after a gateway's first rejoin. It doubles with each further rejoin.
-const PAUSE_FIRST: Duration = Duration::from_millis(500);
+const BACKOFF_MIN: Duration = Duration::from_millis(500);
 /// The maximum backoff. At this rate, one gateway needs a week to fill the audit trail.
-const PAUSE_MAX: Duration = Duration::from_secs(600);
+const BACKOFF_MAX: Duration = Duration::from_secs(600);
 
 /// The time of the last rejoin and the current backoff, for each gateway that rejoined recently.
 #[derive(Default)]
-pub(super) struct RepeatedReturns(BTreeMap<NodeId, (Instant, Duration)>);
+pub(super) struct RejoinBackoff(BTreeMap<NodeId, (Instant, Duration)>);
 
-impl RepeatedReturns {
+impl RejoinBackoff {
     /// Returns how long `node` must wait before rejoining, or `None` if it may rejoin now.
-    pub(super) fn wait_of(&self, node: NodeId, now: Instant) -> Option<Duration> {
+    pub(super) fn remaining_delay(&self, node: NodeId, now: Instant) -> Option<Duration> {
         let (last, pause) = self.0.get(&node)?;
         (*last + *pause).checked_duration_since(now).filter(|wait| !wait.is_zero())
     }
 
     /// Records a rejoin of `node`, and drops the entries of gateways that have not rejoined for a long time.
     pub(super) fn record(&mut self, node: NodeId, now: Instant) {
-        self.0.retain(|_, (last, pause)| now < *last + 4 * *pause + PAUSE_MAX);
-        let pause = self.0.get(&node).map_or(PAUSE_FIRST, |(_, pause)| (2 * *pause).min(PAUSE_MAX));
+        self.0.retain(|_, (last, pause)| now < *last + 4 * *pause + BACKOFF_MAX);
+        let pause = self.0.get(&node).map_or(BACKOFF_MIN, |(_, pause)| (2 * *pause).min(BACKOFF_MAX));
         self.0.insert(node, (now, pause));
     }
 }
@@ -38,19 +38,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_gateway_that_keeps_returning_waits_longer_each_time_and_alone() {
-        let (mut returns, began) = (RepeatedReturns::default(), Instant::now());
+    fn rejoin_backoff_grows_per_gateway_and_resets_when_idle() {
+        let (mut returns, began) = (RejoinBackoff::default(), Instant::now());
         let (mut now, mut count) = (began, 0);
         while now < began + Duration::from_secs(3_600) {
-            assert_eq!(returns.wait_of(1, now), None);
+            assert_eq!(returns.remaining_delay(1, now), None);
             returns.record(1, now);
-            assert_eq!(returns.wait_of(2, now), None);
-            (now, count) = (now + returns.wait_of(1, now).expect("a pause"), count + 1);
+            assert_eq!(returns.remaining_delay(2, now), None);
+            (now, count) = (now + returns.remaining_delay(1, now).expect("a pause"), count + 1);
         }
         assert_eq!(count, 16);
 
         let next_day = now + Duration::from_secs(86_400);
         returns.record(1, next_day);
-        assert_eq!(returns.wait_of(1, next_day), Some(PAUSE_FIRST));
+        assert_eq!(returns.remaining_delay(1, next_day), Some(BACKOFF_MIN));
     }
 }

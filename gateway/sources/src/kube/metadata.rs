@@ -11,21 +11,21 @@ use crate::annotations;
 const OBJECTS_MAX: usize = 100;
 
 /// The findings about ineffective labels and annotations on the objects of one kind.
-pub(super) struct Mistakes {
+pub(super) struct MetadataFindings {
     kind: String,
     /// The findings by namespace and name.
-    found: BTreeMap<Option<String>, BTreeMap<String, Vec<String>>>,
+    findings: BTreeMap<Option<String>, BTreeMap<String, Vec<String>>>,
 }
 
-impl Mistakes {
+impl MetadataFindings {
     pub(super) fn new(kind: String) -> Self {
-        Self { kind, found: BTreeMap::new() }
+        Self { kind, findings: BTreeMap::new() }
     }
 
     /// Checks the object of an event. Returns all findings if they may have changed.
     pub(super) fn apply<K: Resource>(&mut self, event: &Event<K>) -> Option<BTreeSet<String>> {
         match event {
-            Event::Init => self.found.clear(),
+            Event::Init => self.findings.clear(),
             Event::InitApply(object) => drop(self.set(object, self.check(object))),
             Event::InitDone => return Some(self.list()),
             Event::Apply(object) => return self.set(object, self.check(object)).then(|| self.list()),
@@ -42,17 +42,17 @@ impl Mistakes {
                 object.meta().generate_name.as_ref().map_or_else(|| object.name_any(), |start| format!("{start}*"));
             format!("{} {namespace}{name}: {reason}", self.kind)
         };
-        annotations::of_object(&self.kind, object.meta()).into_iter().map(named).collect()
+        annotations::check_object(&self.kind, object.meta()).into_iter().map(named).collect()
     }
 
     /// Returns whether the object's findings have changed.
     fn set(&mut self, object: &impl Resource, findings: Vec<String>) -> bool {
-        let (objects, name) = (self.found.entry(object.namespace()).or_default(), object.name_any());
+        let (objects, name) = (self.findings.entry(object.namespace()).or_default(), object.name_any());
         let has_changed = objects.remove(&name).unwrap_or_default() != findings;
         if !findings.is_empty() && objects.len() < OBJECTS_MAX {
             objects.insert(name, findings);
         } else if objects.is_empty() {
-            self.found.remove(&object.namespace());
+            self.findings.remove(&object.namespace());
         }
         has_changed
     }
@@ -61,7 +61,7 @@ impl Mistakes {
     /// another.
     fn list(&self) -> BTreeSet<String> {
         let turns = self
-            .found
+            .findings
             .values()
             .flat_map(|objects| BTreeSet::from_iter(objects.values().flatten()).into_iter().enumerate());
         BTreeSet::from_iter(turns).into_iter().take(OBJECTS_MAX).map(|(_, finding)| finding.clone()).collect()

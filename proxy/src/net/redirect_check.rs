@@ -20,14 +20,14 @@ use super::socket::{loopback, new_socket, original_destination};
 /// The loopback port for the test connection. It is open only during a test.
 pub(crate) const PORT: u16 = 15_002;
 /// The timeout of the test connection, which stays within the pod if the rules are installed.
-const RETURNS_WITHIN: Duration = Duration::from_millis(100);
+const TEST_CONNECT_TIMEOUT: Duration = Duration::from_millis(100);
 /// The pause between two tests.
-const PAUSE: Duration = Duration::from_millis(100);
+const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long the sidecar waits for its rules before it logs a warning. Installing them usually takes a fraction of this
 /// time.
-const QUIET_FOR: Duration = Duration::from_secs(2);
+const WARNING_DELAY: Duration = Duration::from_secs(2);
 /// The pause between two tests on a machine.
-const WATCH_EVERY: Duration = Duration::from_secs(1);
+const RULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 
 /// The test's settings.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize)]
@@ -41,7 +41,7 @@ pub struct RedirectTest {
 impl RedirectTest {
     /// Runs the test in a pod with the address `own`: once, or if it is `required`, until it passes.
     pub async fn run(&self, own: IpAddr) {
-        let (mut quiet_until, service) = (Some(Instant::now() + QUIET_FOR), self.destination(own).await);
+        let (mut quiet_until, service) = (Some(Instant::now() + WARNING_DELAY), self.destination(own).await);
         while let Err(error) = attempt(service).await {
             if !self.required {
                 return tracing::debug!(%error, "the redirection was not tested");
@@ -52,14 +52,14 @@ impl RedirectTest {
                     "waiting until the node's agent has redirected this pod; see `kubectl -n isthmus-node logs` of its pod on this node"
                 );
             }
-            sleep(PAUSE).await;
+            sleep(RETRY_DELAY).await;
         }
     }
 
     /// Resolves the Service's address. If DNS fails, returns a documentation address (RFC 5737, RFC 3849), which tests
     /// the rules equally well.
     async fn destination(&self, own: IpAddr) -> SocketAddr {
-        let found = timeout(QUIET_FOR, lookup_host(&self.to)).await.ok().and_then(|found| found.ok()?.next());
+        let found = timeout(WARNING_DELAY, lookup_host(&self.to)).await.ok().and_then(|found| found.ok()?.next());
         found.unwrap_or(match own {
             IpAddr::V4(_) => (Ipv4Addr::new(192, 0, 2, 1), PORT).into(),
             IpAddr::V6(_) => (Ipv6Addr::new(0x2001, 0xdb8, 0, 0, 0, 0, 0, 1), PORT).into(),
@@ -74,7 +74,7 @@ async fn attempt(service: SocketAddr) -> io::Result<()> {
         Err(error) if error.kind() == io::ErrorKind::AddrInUse => return Ok(()),
         listener => listener?,
     };
-    let arrived_for = timeout(RETURNS_WITHIN, returned(&listener, service)).await??;
+    let arrived_for = timeout(TEST_CONNECT_TIMEOUT, connect_and_accept(&listener, service)).await??;
     if let Some(other) = arrived_for.filter(|other| other.ip() != service.ip()) {
         tracing::warn!(
             %service,
@@ -87,7 +87,7 @@ async fn attempt(service: SocketAddr) -> io::Result<()> {
 }
 
 /// Connects to `service`, waits for the connection at `listener`, and returns the destination that the rules saw.
-async fn returned(listener: &TcpListener, service: SocketAddr) -> io::Result<Option<SocketAddr>> {
+async fn connect_and_accept(listener: &TcpListener, service: SocketAddr) -> io::Result<Option<SocketAddr>> {
     let _sent = connect_one_hop(service).await?;
     Ok(original_destination(&listener.accept().await?.0.into()))
 }
@@ -104,7 +104,7 @@ pub(super) async fn connect_one_hop(service: SocketAddr) -> io::Result<TcpStream
 /// sidecars run without rules, so rules that were never present cause only a warning, and only if strict mode
 /// `needs_rules`.
 pub(crate) async fn watch_rules(lost: Gauge, needs_rules: bool) {
-    let mut quiet_until = needs_rules.then(|| Instant::now() + QUIET_FOR);
+    let mut quiet_until = needs_rules.then(|| Instant::now() + WARNING_DELAY);
     let mut had_rules = false;
     loop {
         match has_port_rules() {
@@ -121,7 +121,7 @@ pub(crate) async fn watch_rules(lost: Gauge, needs_rules: bool) {
             }
             Ok(false) | Err(_) => {}
         }
-        sleep(WATCH_EVERY).await;
+        sleep(RULE_CHECK_INTERVAL).await;
     }
 }
 

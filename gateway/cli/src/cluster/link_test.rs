@@ -15,12 +15,12 @@ pub(super) fn report(test: &LinkTest) -> String {
     format!(
         "link to {cluster}, gateway {gateway}\nround trip  {}\ndownload    {}\nupload      {}\n",
         time::round_trip(*round_trip_us),
-        rate(*download_bits_per_second),
-        rate(*upload_bits_per_second),
+        format_rate(*download_bits_per_second),
+        format_rate(*upload_bits_per_second),
     )
 }
 
-fn rate(bits_per_second: u64) -> String {
+fn format_rate(bits_per_second: u64) -> String {
     let mbit = bits_per_second as f64 / 1e6;
     format!("{mbit:.*} Mbit/s", if mbit < 10.0 { 2 } else { 0 })
 }

@@ -13,10 +13,12 @@ use isthmus_model::service::{AppProtocol, Endpoint};
 use isthmus_model::view::View;
 
 use super::LocalEndpoints;
-use super::tokens::checks_tokens;
-use crate::http::for_others::{Inspected, is_tunnel};
-use crate::metrics::{Reason, ReasonLabels};
-use crate::pipeline::context::{Connection, Error, Exchange, LandingSite, Scope, ServiceDestination, has_plugins_for};
+use super::tokens::has_jwt_rules;
+use crate::http::absolute_form::{Inspected, is_tunnel};
+use crate::metrics::FailureReason;
+use crate::pipeline::context::{
+    Connection, ConnectionScope, Error, Exchange, InboundTarget, ServiceDestination, has_plugins_for,
+};
 
 impl Connection {
     /// Whether plug-ins, JWT rules or routes apply to this connection's requests for `port`: the service's port if
@@ -24,10 +26,10 @@ impl Connection {
     /// bytes.
     pub(in crate::pipeline) fn inspects_requests(&self, port: u16) -> bool {
         let has_rules = match &self.scope {
-            Scope::Port(name, ..) => {
+            ConnectionScope::Port(name, ..) => {
                 self.plane.view().services.get(name).is_some_and(|service| service.routes.for_port(port).is_some())
             }
-            _ => checks_tokens(self, port),
+            _ => has_jwt_rules(self, port),
         };
         has_rules || has_plugins_for(self, port)
     }
@@ -37,46 +39,53 @@ impl Connection {
         let (view, own) = (self.plane.view(), self.plane.identity().id());
         let own = own.as_ref().and_then(SpiffeId::as_workload).map(|workload| &workload.namespace);
         let promises = |view: &View, address, namespace| {
-            view.promised_http(SocketAddr::new(address, application.port()), namespace).is_some()
+            view.declared_http_protocol(SocketAddr::new(address, application.port()), namespace).is_some()
         };
         match &self.scope {
-            Scope::Session(session, LandingSite::Workload(workload)) => {
+            ConnectionScope::Session(session, InboundTarget::Workload(workload)) => {
                 let last = self.listener.drain.last_view(&session.service);
                 [&view].into_iter().chain(&last).any(|view| workload.addresses().any(|at| promises(view, at, own)))
             }
-            Scope::Session(session, LandingSite::Gateway) => {
+            ConnectionScope::Session(session, InboundTarget::Gateway) => {
                 promises(&view, application.ip(), Some(&session.service.namespace))
             }
-            Scope::Application(target) => {
+            ConnectionScope::Application(target) => {
                 [target.address].into_iter().chain(target.other_address).any(|at| promises(&view, at, own))
             }
-            Scope::Authority | Scope::Redirected(_) | Scope::Port(..) | Scope::Routes(_) => false,
+            ConnectionScope::Authority
+            | ConnectionScope::Redirected(_)
+            | ConnectionScope::Port(..)
+            | ConnectionScope::Routes(_) => false,
         }
     }
 
     /// Refuses a client's own TLS to a `port` that declares HTTP, if rules for its requests could not be applied.
-    pub(in crate::pipeline) fn may_pass_tls(&self, port: u16) -> Result<(), Error> {
+    pub(in crate::pipeline) fn check_tls_passthrough(&self, port: u16) -> Result<(), Error> {
         if !self.inspects_requests(port) {
             return Ok(());
         }
-        Err(self.refuse_unread(format!(
+        Err(self.refuse_opaque(format!(
             "the client speaks TLS, and routes, token rules or plug-ins apply to the requests of port {port}"
         )))
     }
 
     /// Refuses opaque bytes for an `application` whose port is restricted to HTTP.
-    pub(in crate::pipeline) fn may_pass_bytes(&self, application: SocketAddr) -> Result<(), Error> {
-        if self.is_http_only(application) { Err(self.refuse_unread(only_http(application.port()))) } else { Ok(()) }
+    pub(in crate::pipeline) fn check_opaque_allowed(&self, application: SocketAddr) -> Result<(), Error> {
+        if self.is_http_only(application) {
+            Err(self.refuse_opaque(http_only_reason(application.port())))
+        } else {
+            Ok(())
+        }
     }
 
-    fn refuse_unread(&self, reason: String) -> Error {
-        self.plane.metrics().refused.get_or_create(&ReasonLabels { reason: Reason::Policy }).inc();
+    fn refuse_opaque(&self, reason: String) -> Error {
+        self.plane.metrics().refuse(FailureReason::Policy);
         Error::denied(reason)
     }
 }
 
 /// Returns the reason for refusing opaque bytes at a port.
-pub(in crate::pipeline) fn only_http(port: u16) -> String {
+pub(in crate::pipeline) fn http_only_reason(port: u16) -> String {
     format!("port {port} takes only requests, because its appProtocol is HTTP: for TLS, declare it as https")
 }
 
@@ -92,10 +101,12 @@ pub(super) fn check_bytes(
         // Allow the tunnel: the caller opens it in case the server speaks first, and may still send HTTP requests
         // instead.
         AppProtocol::Detect => Ok(()),
-        AppProtocol::Tcp => addresses.try_for_each(|address| connection.may_pass_bytes(*address)),
+        AppProtocol::Tcp => addresses.try_for_each(|address| connection.check_opaque_allowed(*address)),
         AppProtocol::Http | AppProtocol::Http2 if is_tls && endpoints.tls.is_none() => {
             addresses.try_for_each(|address| {
-                connection.may_pass_bytes(*address).and_then(|()| connection.may_pass_tls(address.port()))
+                connection
+                    .check_opaque_allowed(*address)
+                    .and_then(|()| connection.check_tls_passthrough(address.port()))
             })
         }
         AppProtocol::Http | AppProtocol::Http2 => {
@@ -122,7 +133,7 @@ pub(super) fn check_connect(
     let hides_requests = endpoints.permitted.hides_requests()
         || exchange.request.extensions().get::<Inspected>().is_some()
         || endpoints.addresses.iter().any(is_guarded);
-    if hides_requests && !is_proxy { Err(no_forward_proxy()) } else { Ok(()) }
+    if hides_requests && !is_proxy { Err(not_forward_proxy_error()) } else { Ok(()) }
 }
 
 /// Checks an outbound CONNECT that is addressed to the application. Only a service's own cluster knows whether the
@@ -141,11 +152,13 @@ pub(in crate::pipeline) fn check_outbound_connect(
     let view = connection.plane.view();
     let is_promised = |endpoint: &Endpoint| {
         let application = endpoint.ports.get(&port.port).map(|port| SocketAddr::new(endpoint.address, *port));
-        application.is_some_and(|application| view.promised_http(application, Some(&service.name.namespace)).is_some())
+        application.is_some_and(|application| {
+            view.declared_http_protocol(application, Some(&service.name.namespace)).is_some()
+        })
     };
     let is_http_only = service.is_http_only(port.port) || service.endpoints.iter().any(is_promised);
     if is_http_only || (is_inspected && !service.endpoints.is_empty()) {
-        return Err(no_forward_proxy());
+        return Err(not_forward_proxy_error());
     }
     if is_inspected {
         exchange.request.extensions_mut().insert(Inspected);
@@ -153,7 +166,7 @@ pub(in crate::pipeline) fn check_outbound_connect(
     Ok(())
 }
 
-fn no_forward_proxy() -> Error {
+fn not_forward_proxy_error() -> Error {
     Error::denied(
         "a CONNECT would hide requests that have to be checked: if the Service is a forward proxy, annotate it with \
          isthmus.dev/forward-proxy: \"true\"",

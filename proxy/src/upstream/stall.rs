@@ -18,53 +18,53 @@ use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 /// The multiple of the hedge delay after which a stall is severe. TCP has retransmitted a lost packet twice by then.
-const GRAVE_AFTER: u32 = 3;
+const SEVERE_STALL_FACTOR: u32 = 3;
 /// The minimum hedge delay within a cluster. A slow local peer is more often busy than gone, and the next destination
 /// may be far away.
-const LOCAL_PATIENCE_MIN: Duration = Duration::from_millis(750);
+const LOCAL_HEDGE_DELAY_MIN: Duration = Duration::from_millis(750);
 
 /// The interval between pings on a path's idle sessions, and how long these pings continue after the last request.
-pub(super) const TURN: Duration = Duration::from_millis(250);
-const WARM_FOR: Duration = Duration::from_secs(5);
+pub(super) const IDLE_PING_INTERVAL: Duration = Duration::from_millis(250);
+const IDLE_PING_DURATION: Duration = Duration::from_secs(5);
 
 /// A period in which the answer to a ping or a dial is overdue.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Doubt {
+pub(crate) struct PeerStall {
     /// When the wait for the answer began.
     pub(crate) since: Instant,
-    pub(crate) grave_at: Instant,
+    pub(crate) severe_at: Instant,
 }
 
-impl Doubt {
-    pub(super) fn new(since: Instant, patience: Duration) -> Self {
-        Self { since, grave_at: since + patience * GRAVE_AFTER }
+impl PeerStall {
+    pub(super) fn new(since: Instant, hedge_delay: Duration) -> Self {
+        Self { since, severe_at: since + hedge_delay * SEVERE_STALL_FACTOR }
     }
 
-    pub(crate) fn is_grave(self) -> bool {
-        self.grave_at <= Instant::now()
+    pub(crate) fn is_severe(self) -> bool {
+        self.severe_at <= Instant::now()
     }
 }
 
 /// Liveness and latency state shared by all sessions and dials to one address. It distinguishes a frozen gateway from a
 /// frozen instance behind the gateway.
-pub(super) struct Path {
-    pub(super) patience_min: Duration,
-    state: Mutex<PathState>,
+pub(super) struct PathLiveness {
+    pub(super) hedge_delay_min: Duration,
+    state: Mutex<LivenessState>,
     /// The queue of sessions for the next ping.
-    turns: tokio::sync::Mutex<()>,
+    ping_queue: tokio::sync::Mutex<()>,
     used: Notify,
     /// Notified on a stall, so that all sessions on the path ping immediately.
-    pub(super) doubted: Notify,
+    pub(super) stalled: Notify,
 }
 
 #[derive(Default)]
-struct PathState {
+struct LivenessState {
     /// The time of the last request or dial.
     used_at: Option<Instant>,
     /// A lower bound on the time of the last answer from the address.
-    heard_at: Option<Instant>,
+    answered_at: Option<Instant>,
     /// When the current stall began, if no session or dial has had an answer since.
-    silent_since: Option<Instant>,
+    stalled_since: Option<Instant>,
     /// The time of the last TCP connect.
     connected_at: Option<Instant>,
     /// The round trip measured from TCP connects. Pings are not used, because they may queue behind a session's data.
@@ -73,10 +73,16 @@ struct PathState {
     handshake: Option<Duration>,
 }
 
-impl Path {
+impl PathLiveness {
     pub(super) fn new(is_remote: bool) -> Self {
-        let (state, turns, used, doubted) = Default::default();
-        Self { patience_min: if is_remote { Duration::ZERO } else { LOCAL_PATIENCE_MIN }, state, turns, used, doubted }
+        let (state, ping_queue, used, stalled) = Default::default();
+        Self {
+            hedge_delay_min: if is_remote { Duration::ZERO } else { LOCAL_HEDGE_DELAY_MIN },
+            state,
+            ping_queue,
+            used,
+            stalled,
+        }
     }
 
     pub(super) fn record_use(&self) {
@@ -87,16 +93,16 @@ impl Path {
     /// Waits for a session's turn to ping. Sessions take turns while the path is in use, so the ping rate does not grow
     /// with their number.
     pub(super) async fn wait_for_turn(&self) {
-        let _turn = self.turns.lock().await;
-        sleep(TURN).await;
-        while self.state.lock().used_at.is_none_or(|at| at.elapsed() >= WARM_FOR) {
+        let _turn = self.ping_queue.lock().await;
+        sleep(IDLE_PING_INTERVAL).await;
+        while self.state.lock().used_at.is_none_or(|at| at.elapsed() >= IDLE_PING_DURATION) {
             self.used.notified().await;
         }
     }
 
     /// Returns how long an answer may take on this path before it is overdue, given the `measured` round trip.
-    pub(super) fn patience(&self, measured: RoundTrip) -> Duration {
-        measured.patience().max(self.patience_min)
+    pub(super) fn hedge_delay(&self, measured: RoundTrip) -> Duration {
+        measured.hedge_delay().max(self.hedge_delay_min)
     }
 
     pub(super) fn round_trip(&self) -> RoundTrip {
@@ -121,56 +127,56 @@ impl Path {
 
     pub(super) fn has_accepted_since(&self, since: Instant) -> bool {
         let state = self.state.lock();
-        state.heard_at.max(state.connected_at) >= Some(since)
+        state.answered_at.max(state.connected_at) >= Some(since)
     }
 
     /// Records that the address has answered at `at` or later.
     pub(super) fn record_answer(&self, at: Instant) {
         let mut state = self.state.lock();
-        state.heard_at = state.heard_at.max(Some(at));
-        state.silent_since.take_if(|since| *since <= at);
+        state.answered_at = state.answered_at.max(Some(at));
+        state.stalled_since.take_if(|since| *since <= at);
     }
 
     /// Records that one session or dial has received nothing since `since`.
-    pub(super) fn record_silence(&self, since: Instant) {
+    pub(super) fn record_stall(&self, since: Instant) {
         let mut state = self.state.lock();
-        if state.heard_at < Some(since) {
-            state.silent_since.get_or_insert(since);
+        if state.answered_at < Some(since) {
+            state.stalled_since.get_or_insert(since);
         }
-        self.doubted.notify_waiters();
+        self.stalled.notify_waiters();
     }
 
-    pub(super) fn silent_since(&self) -> Option<Instant> {
-        self.state.lock().silent_since
+    pub(super) fn stalled_since(&self) -> Option<Instant> {
+        self.state.lock().stalled_since
     }
 
     pub(super) fn has_answered_since(&self, since: Instant) -> bool {
-        self.state.lock().heard_at >= Some(since)
+        self.state.lock().answered_at >= Some(since)
     }
 }
 
 /// The stall that currently delays an attempt.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
-pub(crate) struct Suspected {
-    pub(crate) doubt: Doubt,
+pub(crate) struct AttemptStall {
+    pub(crate) stall: PeerStall,
     /// Whether the peer may have received the request.
     pub(crate) is_sent: bool,
 }
 
 /// The cell through which an attempt reports a stall to the task that runs the attempt.
 #[derive(Default)]
-pub(crate) struct Suspicion(Mutex<Option<Suspected>>);
+pub(crate) struct Suspicion(Mutex<Option<AttemptStall>>);
 
 /// The result of [`Suspicion::watch`].
-pub(crate) enum Watched<T> {
+pub(crate) enum WatchOutcome<T> {
     Ended(T),
-    Changed(Option<Suspected>),
+    Changed(Option<AttemptStall>),
 }
 
 impl Suspicion {
     /// Returns the handle through which one step of an attempt reports stalls.
-    pub(super) fn of_step(&self, is_sent: bool) -> Step<'_> {
-        Step { suspicion: self, is_sent, doubt: None }
+    pub(super) fn begin_step(&self, is_sent: bool) -> AttemptWait<'_> {
+        AttemptWait { suspicion: self, is_sent, stall: None }
     }
 
     /// Runs `attempt` until it ends or its reported stall differs from `known`. An attempt only reports while it is
@@ -178,34 +184,34 @@ impl Suspicion {
     pub(crate) fn watch<F: Future>(
         &self,
         mut attempt: Pin<&mut F>,
-        known: Option<Suspected>,
-    ) -> impl Future<Output = Watched<F::Output>> {
+        known: Option<AttemptStall>,
+    ) -> impl Future<Output = WatchOutcome<F::Output>> {
         poll_fn(move |cx| match attempt.as_mut().poll(cx) {
-            Poll::Ready(ended) => Poll::Ready(Watched::Ended(ended)),
+            Poll::Ready(ended) => Poll::Ready(WatchOutcome::Ended(ended)),
             Poll::Pending => {
                 let suspected = *self.0.lock();
-                if suspected == known { Poll::Pending } else { Poll::Ready(Watched::Changed(suspected)) }
+                if suspected == known { Poll::Pending } else { Poll::Ready(WatchOutcome::Changed(suspected)) }
             }
         })
     }
 }
 
 /// Reports stalls during one wait of an attempt. Dropping it clears the reported stall.
-pub(super) struct Step<'a> {
+pub(super) struct AttemptWait<'a> {
     suspicion: &'a Suspicion,
     is_sent: bool,
-    doubt: Option<Doubt>,
+    stall: Option<PeerStall>,
 }
 
-impl Step<'_> {
-    pub(super) fn report(&mut self, doubt: Option<Doubt>) {
-        if std::mem::replace(&mut self.doubt, doubt) != doubt {
-            *self.suspicion.0.lock() = doubt.map(|doubt| Suspected { doubt, is_sent: self.is_sent });
+impl AttemptWait<'_> {
+    pub(super) fn report(&mut self, stall: Option<PeerStall>) {
+        if std::mem::replace(&mut self.stall, stall) != stall {
+            *self.suspicion.0.lock() = stall.map(|doubt| AttemptStall { stall: doubt, is_sent: self.is_sent });
         }
     }
 }
 
-impl Drop for Step<'_> {
+impl Drop for AttemptWait<'_> {
     fn drop(&mut self) {
         self.report(None);
     }
@@ -216,17 +222,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn an_address_is_silent_only_while_no_session_hears_it() {
-        let (path, start) = (Path::new(true), Instant::now());
+    fn path_is_stalled_only_while_no_session_gets_an_answer() {
+        let (path, start) = (PathLiveness::new(true), Instant::now());
         let at = |millis| start + Duration::from_millis(millis);
         path.record_answer(at(100));
-        path.record_silence(at(50));
-        assert_eq!(path.silent_since(), None, "one instance behind it");
-        path.record_silence(at(200));
-        path.record_silence(at(300));
+        path.record_stall(at(50));
+        assert_eq!(path.stalled_since(), None, "one instance behind it");
+        path.record_stall(at(200));
+        path.record_stall(at(300));
         path.record_answer(at(150));
-        assert_eq!((path.silent_since(), path.has_answered_since(at(200))), (Some(at(200)), false));
+        assert_eq!((path.stalled_since(), path.has_answered_since(at(200))), (Some(at(200)), false));
         path.record_answer(at(250));
-        assert_eq!((path.silent_since(), path.has_answered_since(at(200))), (None, true));
+        assert_eq!((path.stalled_since(), path.has_answered_since(at(200))), (None, true));
     }
 }

@@ -18,7 +18,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value, json};
 
 use super::endpoint_slice::{SERVICE_ACCOUNT_ANNOTATION, SIDECAR_PORT_ANNOTATION};
-use super::manifest::mistyped;
+use super::manifest::type_error;
 use super::service::{CLOSE_CONNECTIONS_ANNOTATION, HEALTH_CHECK_ANNOTATION};
 use super::service_export::{CLUSTER_NAME_ANNOTATION, EXPORT_TO_ANNOTATION, PRIORITY_ANNOTATION, SHARE_ANNOTATION};
 use super::{DEFAULT_NAMESPACE, FieldError};
@@ -30,9 +30,9 @@ const SIDECAR_PORT: u16 = 15_006;
 #[serde(deny_unknown_fields)]
 struct Brief {
     service: String,
-    port: Option<Port>,
+    port: Option<PortNumber>,
     #[serde(default)]
-    ports: BTreeMap<String, Port>,
+    ports: BTreeMap<String, PortNumber>,
     instances: Vec<String>,
     /// Whether the instances have a sidecar.
     #[serde(default)]
@@ -60,9 +60,9 @@ struct Brief {
 /// A port number, written as an integer or a string, because templates often quote it.
 #[derive(Deserialize, Serialize)]
 #[serde(try_from = "Value")]
-struct Port(NonZeroU16);
+struct PortNumber(NonZeroU16);
 
-impl TryFrom<Value> for Port {
+impl TryFrom<Value> for PortNumber {
     type Error = String;
 
     fn try_from(value: Value) -> Result<Self, String> {
@@ -78,7 +78,7 @@ fn yes() -> bool {
 /// Expands a service in the short form into Kubernetes objects. Returns `None` for all other manifests.
 pub(crate) fn expand(manifest: &Value) -> Option<Result<Vec<Value>, FieldError>> {
     let is_brief = manifest.get("service").is_some() && manifest.get("kind").is_none();
-    is_brief.then(|| serde_path_to_error::deserialize::<_, Brief>(manifest).map_err(mistyped)?.objects())
+    is_brief.then(|| serde_path_to_error::deserialize::<_, Brief>(manifest).map_err(type_error)?.objects())
 }
 
 impl Brief {

@@ -18,47 +18,47 @@ use tokio::time::{Instant, sleep, timeout_at};
 use tonic::{Request, Response, Status, Streaming};
 
 /// How long a test sends in each direction. Only the second half is measured, to exclude TCP slow start.
-const TRANSFER_FOR: Duration = Duration::from_secs(4);
+const TRANSFER_DURATION: Duration = Duration::from_secs(4);
 /// How long a gateway sends to a peer that does not end the download itself.
-const SEND_FOR_MAX: Duration = Duration::from_secs(10);
+const SEND_DURATION_MAX: Duration = Duration::from_secs(10);
 /// The bytes of one message: 0.13 s at 1 Mbit/s.
-const PIECE: usize = 16 * 1024;
+const CHUNK_BYTES: usize = 16 * 1024;
 /// The maximum number of concurrent transfers that a gateway serves. Each saturates the link, and a test's previous
 /// transfer may not have ended yet.
 const TRANSFERS_MAX: usize = 4;
 /// The maximum number of pings in a test, and the time limit for starting them.
-const TEST_PINGS: (usize, Duration) = (7, Duration::from_secs(1));
+const TEST_PING_LIMITS: (usize, Duration) = (7, Duration::from_secs(1));
 
 /// Measures the link to `peer`. Each direction gets a connection of its own, so that Raft does not wait behind it.
 ///
 /// # Errors
 /// If the gateway cannot be reached, is busy with other tests, or speaks protocol 4.
 pub(crate) async fn test_link(dialer: &Dialer, peer: &PeerAddress) -> Result<LinkTest, Status> {
-    let channel = dialer.own_channel(peer);
+    let channel = dialer.dedicated_channel(peer);
     ping(channel.clone()).await?;
     let (began, mut round_trips) = (Instant::now(), RoundTrip::default());
-    for _ in (0..TEST_PINGS.0).take_while(|_| began.elapsed() < TEST_PINGS.1) {
+    for _ in (0..TEST_PING_LIMITS.0).take_while(|_| began.elapsed() < TEST_PING_LIMITS.1) {
         round_trips.record(ping(channel.clone()).await?);
     }
     let download = measure(LinkClient::new(channel).download(Filler::default()).await?.into_inner()).await?;
-    let upload = LinkClient::new(dialer.own_channel(peer)).upload(filler()).await?.into_inner();
+    let upload = LinkClient::new(dialer.dedicated_channel(peer)).upload(filler_stream()).await?.into_inner();
     Ok(LinkTest {
         cluster: peer.cluster.clone(),
         gateway: peer.gateway.clone(),
-        round_trip_us: round_trips.usual().map_or(0, |usual| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX)),
+        round_trip_us: round_trips.median().map_or(0, |usual| u64::try_from(usual.as_micros()).unwrap_or(u64::MAX)),
         download_bits_per_second: download.bits_per_second,
         upload_bits_per_second: upload.bits_per_second,
     })
 }
 
-fn filler() -> impl Stream<Item = Filler> + Send + 'static {
-    stream::repeat_with(|| Filler { data: vec![0; PIECE] }).take_until(sleep(SEND_FOR_MAX))
+fn filler_stream() -> impl Stream<Item = Filler> + Send + 'static {
+    stream::repeat_with(|| Filler { data: vec![0; CHUNK_BYTES] }).take_until(sleep(SEND_DURATION_MAX))
 }
 
 /// Reads for [`TRANSFER_DURATION`], and returns the throughput during the second half.
 async fn measure(pieces: impl Stream<Item = Result<Filler, Status>>) -> Result<Throughput, Status> {
-    let (mut pieces, end) = (pin!(pieces), Instant::now() + TRANSFER_FOR);
-    let (half, mut bytes) = (TRANSFER_FOR / 2, 0);
+    let (mut pieces, end) = (pin!(pieces), Instant::now() + TRANSFER_DURATION);
+    let (half, mut bytes) = (TRANSFER_DURATION / 2, 0);
     while let Ok(Some(piece)) = timeout_at(end, pieces.next()).await {
         let (len, now) = (piece?.data.len() as u64, Instant::now());
         if now >= end {
@@ -97,7 +97,7 @@ impl link_server::Link for LinkService {
 
     async fn download(&self, request: Request<Filler>) -> Result<Response<Self::DownloadStream>, Status> {
         let permit = self.admit(&request)?;
-        Ok(Response::new(Box::pin(filler().map(move |piece| {
+        Ok(Response::new(Box::pin(filler_stream().map(move |piece| {
             let _held = &permit;
             Ok(piece)
         }))))
@@ -114,10 +114,10 @@ mod tests {
     use super::*;
 
     #[tokio::test(start_paused = true)]
-    async fn the_slow_start_of_a_transfer_does_not_count() {
+    async fn measured_throughput_excludes_slow_start() {
         let start = Instant::now();
         let pieces = stream::repeat(()).then(|()| async move {
-            sleep(Duration::from_millis(if start.elapsed() < TRANSFER_FOR / 4 { 100 } else { 10 })).await;
+            sleep(Duration::from_millis(if start.elapsed() < TRANSFER_DURATION / 4 { 100 } else { 10 })).await;
             Ok(Filler { data: vec![0; 1_250] })
         });
         assert_eq!(measure(pieces).await.expect("measured").bits_per_second, 1_000_000);

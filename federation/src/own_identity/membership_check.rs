@@ -9,7 +9,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
-use isthmus_identity::succession::Known;
+use isthmus_identity::succession::SuccessionVerifier;
 use isthmus_identity::{
     IdentityError, LiveIdentity, ROOTS_MAX, TrustBundle, VerifyError, certificate_key_digest, check_issued, clock,
     unverified_client_config,
@@ -18,7 +18,7 @@ use isthmus_model::name::ClusterName;
 use isthmus_model::name::host::HostPort;
 use isthmus_model::name::spiffe::SpiffeId;
 use isthmus_model::registry::Registry;
-use isthmus_model::registry::node::{self, Certificates, NO_ADDRESS, Node, NodeId};
+use isthmus_model::registry::node::{self, NO_ADDRESS, NodeCertificates, NodeId, NodeRecord};
 use isthmus_model::registry::outcome::Refusal;
 use isthmus_model::registry::token::ClusterRole;
 use isthmus_model::value::digest::Digest;
@@ -30,7 +30,7 @@ use tokio_rustls::rustls::ClientConfig;
 use tonic::transport::Channel;
 use tonic::{Response, Status};
 
-use super::{Shared, Standing};
+use super::{IdentityStatus, SharedIdentity};
 use crate::member::data_dir::DataDirError;
 use crate::node::Handle;
 use crate::raft::signature::sign_readmission;
@@ -40,17 +40,17 @@ use crate::rpc::route::Connect;
 /// The number of addresses queried concurrently in one round. The next round continues with the following addresses.
 const HOSTS_PER_ROUND: usize = 8;
 /// The timeout for connecting and receiving a response, long enough for a satellite link.
-const ANSWER_WITHIN: Duration = Duration::from_secs(8);
+const INQUIRY_TIMEOUT: Duration = Duration::from_secs(8);
 /// The initial delay between rounds. It doubles up to the maximum, because all gateways send inquiries when the quorum
 /// is lost.
-const PAUSE_MIN: Duration = Duration::from_secs(1);
-const PAUSE_MAX: Duration = Duration::from_secs(30);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 /// The inquiry interval of a healthy gateway. It still checks, because a takeover may have superseded the quorum that
 /// it follows.
-const IDLE_PAUSE: Duration = Duration::from_secs(3600);
+const IDLE_INQUIRY_INTERVAL: Duration = Duration::from_secs(3600);
 
 /// The connectors and extra addresses for reaching other gateways.
-pub struct Ways {
+pub struct PeerDialOptions {
     /// The connectors to try for each address.
     pub connectors: Vec<Connect>,
     /// Addresses to try in addition to those in the registry.
@@ -58,17 +58,17 @@ pub struct Ways {
 }
 
 /// The task that asks peers whether this gateway is still a member, and renews its lapsed certificates.
-pub(super) struct Inquirer<'a> {
-    pub(super) own: &'a Shared,
+pub(super) struct MembershipChecker<'a> {
+    pub(super) own: &'a SharedIdentity,
     pub(super) handle: &'a Handle,
     pub(super) node: NodeId,
-    pub(super) standing: watch::Sender<Standing>,
-    pub(super) ways: Ways,
+    pub(super) standing: watch::Sender<IdentityStatus>,
+    pub(super) dial_options: PeerDialOptions,
 }
 
 /// The reason why one contact has not confirmed the membership.
 #[derive(Debug, thiserror::Error)]
-enum Setback {
+enum InquiryError {
     #[error(transparent)]
     Refused(#[from] Refusal),
     #[error("{}", root_cause(.0))]
@@ -82,35 +82,36 @@ enum Setback {
 }
 
 /// A gateway that has answered.
-struct Contact {
+struct ReadmissionPeer {
     client: ReadmissionClient<Channel>,
     /// The roots that both the contact and this gateway trust.
     roots: Vec<Vec<u8>>,
     /// The key digests of the new roots that the contact's signed successions prove.
     successors: Vec<Digest>,
     /// Whether this gateway has missed a root rotation.
-    has_rotated: bool,
+    missed_rotation: bool,
 }
 
-impl Inquirer<'_> {
+impl MembershipChecker<'_> {
     pub(super) async fn run(self) {
-        let (mut status, mut pause) = (self.handle.status(), PAUSE_MIN);
+        let (mut status, mut pause) = (self.handle.status(), RETRY_DELAY_MIN);
         // Bound the wait: a gateway that stopped right after joining may never receive the registry.
-        let _ = timeout(ANSWER_WITHIN, self.handle.registry().wait_for(|registry| !registry.predates(self.node))).await;
+        let _ =
+            timeout(INQUIRY_TIMEOUT, self.handle.registry().wait_for(|registry| !registry.predates(self.node))).await;
         for round in 0.. {
-            let (refusal, obstacle) = self.ask_around(round).await;
+            let (refusal, renewal_error) = self.query_peers(round).await;
             let before = self.standing.borrow().clone();
-            let after = Standing { is_checked: true, refusal, obstacle, ..before.clone() };
+            let after = IdentityStatus { is_checked: true, refusal, renewal_error, ..before.clone() };
             let problem = after.problem(clock::now().into());
             if let Some(problem) = problem.as_ref().filter(|_| after != before) {
                 tracing::error!("{problem}");
             }
             self.standing.send_replace(after);
             if problem.is_none() && status.borrow().stale_since.is_none() {
-                pause = PAUSE_MIN;
+                pause = RETRY_DELAY_MIN;
                 tokio::select! {
                     _ = status.wait_for(|status| status.stale_since.is_some()) => {}
-                    () = clock::pause(IDLE_PAUSE) => {}
+                    () = clock::pause(IDLE_INQUIRY_INTERVAL) => {}
                 }
             }
             // Retry as soon as quorum contact resumes, which may mean that a fence was lifted.
@@ -119,15 +120,15 @@ impl Inquirer<'_> {
                 _ = status.wait_for(|status| was_stale && status.stale_since.is_none()) => {}
                 () = clock::pause(pause) => {}
             }
-            pause = PAUSE_MAX.min(2 * pause);
+            pause = RETRY_DELAY_MAX.min(2 * pause);
         }
     }
 
     /// Returns the addresses of the local cluster's other gateways and of gateways that may vote. Guests are skipped:
     /// they are numerous and rarely dialed.
     fn hosts(&self, registry: &Registry) -> BTreeSet<HostPort> {
-        let of = |node: &Node| match node.cluster == *self.handle.cluster() {
-            true => vec![self.handle.dialer().usual_address(&node.into()).into()],
+        let of = |node: &NodeRecord| match node.cluster == *self.handle.cluster() {
+            true => vec![self.handle.dialer().default_address(&node.into()).into()],
             false if registry.role_of(&node.cluster).may_vote() => node.contact().hosts,
             false => Vec::new(),
         };
@@ -135,18 +136,22 @@ impl Inquirer<'_> {
         let data = registry.predates(self.node).then(|| self.own.lock().data.clone());
         let seeds = data.and_then(|data| data.read_json::<BTreeMap<NodeId, node::Contact>>(&data.seeds_path()).ok()?);
         let seeds = seeds.into_iter().flatten().filter(|(id, _)| *id != self.node).flat_map(|(_, seed)| seed.hosts);
-        known.chain(seeds).chain(self.ways.peers.clone()).filter(|host| host.address() != Some(NO_ADDRESS)).collect()
+        known
+            .chain(seeds)
+            .chain(self.dial_options.peers.clone())
+            .filter(|host| host.address() != Some(NO_ADDRESS))
+            .collect()
     }
 
     /// Queries one round of peers. Returns the federation's refusal, or the reason why needed certificates were not
     /// issued. A confirmation does not end the round, because that peer may have missed a takeover.
-    async fn ask_around(&self, round: usize) -> (Option<Refusal>, Option<String>) {
+    async fn query_peers(&self, round: usize) -> (Option<Refusal>, Option<String>) {
         let registry = self.handle.registry().borrow().clone();
         let (hosts, mut asked) = (self.hosts(&registry), FuturesUnordered::new());
         let first = round * HOSTS_PER_ROUND % hosts.len().max(1);
         for host in hosts.iter().cycle().skip(first).take(HOSTS_PER_ROUND.min(hosts.len())) {
-            for connect in &self.ways.connectors {
-                let reaching = self.reach(&registry, (connect, host));
+            for connect in &self.dial_options.connectors {
+                let reaching = self.query_peer(&registry, (connect, host));
                 asked.push(async move { (host, reaching.await) });
             }
         }
@@ -154,7 +159,7 @@ impl Inquirer<'_> {
         let mut refusal = self.standing.borrow().refusal.clone();
         while let Some((host, reached)) = asked.next().await {
             let result = match reached {
-                Ok(contact) if self.is_expired() || contact.has_rotated => {
+                Ok(contact) if self.is_expired() || contact.missed_rotation => {
                     is_lapsed = true;
                     self.renew_at(&registry, contact).await
                 }
@@ -167,14 +172,14 @@ impl Inquirer<'_> {
             };
             match result {
                 Ok(()) => return (None, None),
-                Err(Setback::Refused(refusal)) => return (Some(refusal), None),
-                Err(Setback::Unsigned) if registry.loses_key_without(&[self.node].into()) => {
+                Err(InquiryError::Refused(refusal)) => return (Some(refusal), None),
+                Err(InquiryError::Unsigned) if registry.are_last_key_holders(&[self.node].into()) => {
                     return (
                         None,
                         Some("no other gateway has the root's key: run `isthmus registry takeover` here".to_owned()),
                     );
                 }
-                Err(unsigned @ Setback::Unsigned) => return (None, Some(unsigned.to_string())),
+                Err(unsigned @ InquiryError::Unsigned) => return (None, Some(unsigned.to_string())),
                 Err(setback) => drop(failures.insert(format!("{host} ({setback})"))),
             }
         }
@@ -193,10 +198,14 @@ impl Inquirer<'_> {
         ReadmissionClient::new(tls_channel(connect, host.clone(), self.handle.dialer().federation().join_sni(), tls))
     }
 
-    async fn reach(&self, registry: &Arc<Registry>, way: (&Connect, &HostPort)) -> Result<Contact, Setback> {
+    async fn query_peer(
+        &self,
+        registry: &Arc<Registry>,
+        way: (&Connect, &HostPort),
+    ) -> Result<ReadmissionPeer, InquiryError> {
         let mut roots = self.own.lock().trusted_roots();
-        let unknown = match self.reach_under(roots.clone(), registry, way).await {
-            Err(Setback::Unanswered(status))
+        let unknown = match self.query_with_roots(roots.clone(), registry, way).await {
+            Err(InquiryError::Unanswered(status))
                 if matches!(VerifyError::find_in(&status), Some(VerifyError::UnknownRoot(_))) =>
             {
                 status
@@ -204,29 +213,30 @@ impl Inquirer<'_> {
             reached => return reached,
         };
         let reply =
-            in_time(self.client(way, unverified_client_config(&[ALPN_H2])).successions(SuccessionsRequest {})).await?;
+            with_timeout(self.client(way, unverified_client_config(&[ALPN_H2])).successions(SuccessionsRequest {}))
+                .await?;
         let mut signers = registry.clusters();
-        signers.retain(|cluster| self.is_cut_off(registry) && has_authority(registry, cluster));
-        let at = UNIX_EPOCH + Duration::from_millis(registry.time().0);
+        signers.retain(|cluster| self.is_cut_off(registry) && is_administrator_or_keeper(registry, cluster));
+        let as_of = UNIX_EPOCH + Duration::from_millis(registry.time().0);
         let denied = Arc::new(registry.denied_in(self.handle.cluster()));
         let (known, count) =
-            (Known { federation: self.handle.dialer().federation(), signers, denied, at }, roots.len());
-        known.follow(&mut roots, &serde_json::from_slice::<Vec<_>>(&reply.successions).unwrap_or_default());
+            (SuccessionVerifier { federation: self.handle.dialer().federation(), signers, denied, as_of }, roots.len());
+        known.extend_roots(&mut roots, &serde_json::from_slice::<Vec<_>>(&reply.successions).unwrap_or_default());
         if roots.len() == count {
             return Err(unknown.into());
         }
         let successors = roots[count..].iter().map(|root| certificate_key_digest(root)).collect::<Result<_, _>>()?;
         let latest = roots.split_off(roots.len().saturating_sub(ROOTS_MAX));
-        Ok(Contact { successors, has_rotated: true, ..self.reach_under(latest, registry, way).await? })
+        Ok(ReadmissionPeer { successors, missed_rotation: true, ..self.query_with_roots(latest, registry, way).await? })
     }
 
     /// Inquires at a gateway whose certificate one of `roots` has signed.
-    async fn reach_under(
+    async fn query_with_roots(
         &self,
         mut roots: Vec<Vec<u8>>,
         registry: &Arc<Registry>,
         way: (&Connect, &HostPort),
-    ) -> Result<Contact, Setback> {
+    ) -> Result<ReadmissionPeer, InquiryError> {
         let (anonymous, known, own) = (LiveIdentity::new(), registry.clone(), self.handle.cluster().clone());
         anonymous.set_trust(self.bundle(registry, roots.clone())?);
         // While this gateway has quorum contact, accept answers only from its own cluster, administrators and keepers.
@@ -234,15 +244,17 @@ impl Inquirer<'_> {
         let expected = move |id: &SpiffeId| {
             let cluster = &id.trust_domain.cluster;
             id.is_gateway()
-                && (*cluster == own || has_authority(&known, cluster) || (is_cut_off && !known.is_untrusted(cluster)))
+                && (*cluster == own
+                    || is_administrator_or_keeper(&known, cluster)
+                    || (is_cut_off && !known.is_untrusted(cluster)))
         };
         let mut client = self.client(way, anonymous.client_config(Arc::new(expected), &[ALPN_H2]));
         let reply = self.inquire(&mut client, registry, Vec::new()).await?;
         let is_current = roots.last().is_some_and(|newest| reply.roots.contains(newest));
         roots.retain(|root| reply.roots.contains(root));
-        let has_rotated =
-            is_current && self.bundle(registry, roots.clone())?.lacks_root_of(&self.own.lock().chain, clock::now());
-        Ok(Contact { client, roots, successors: Vec::new(), has_rotated })
+        let missed_rotation =
+            is_current && self.bundle(registry, roots.clone())?.is_root_unknown(&self.own.lock().chain, clock::now());
+        Ok(ReadmissionPeer { client, roots, successors: Vec::new(), missed_rotation })
     }
 
     fn bundle(&self, registry: &Registry, roots: Vec<Vec<u8>>) -> Result<TrustBundle, IdentityError> {
@@ -255,10 +267,10 @@ impl Inquirer<'_> {
         client: &mut ReadmissionClient<Channel>,
         registry: &Registry,
         readmission: Vec<u8>,
-    ) -> Result<InquiryReply, Setback> {
+    ) -> Result<InquiryReply, InquiryError> {
         let key = self.own.lock().live.key().map(|key| key.digest().0.to_vec()).unwrap_or_default();
         let founded_at = registry.founded_at().map(|at| at.0);
-        let reply = in_time(client.inquire(Inquiry { node: self.node, key, founded_at, readmission })).await?;
+        let reply = with_timeout(client.inquire(Inquiry { node: self.node, key, founded_at, readmission })).await?;
         match serde_json::from_slice::<Refusal>(&reply.refusal) {
             Ok(refusal) => Err(refusal.into()),
             Err(_) => Ok(reply),
@@ -269,18 +281,19 @@ impl Inquirer<'_> {
     async fn renew_at(
         &self,
         registry: &Registry,
-        Contact { mut client, roots, successors, .. }: Contact,
-    ) -> Result<(), Setback> {
+        ReadmissionPeer { mut client, roots, successors, .. }: ReadmissionPeer,
+    ) -> Result<(), InquiryError> {
         let requests = self.own.lock().next_requests()?;
         let live = self.own.lock().live.clone();
         let (key, id) = live.key().zip(live.id()).ok_or(IdentityError::Key)?;
         let request = sign_readmission(&key, self.node, requests.clone())?;
         let reply = self.inquire(&mut client, registry, serde_json::to_vec(&request).unwrap_or_default()).await?;
-        let certificates: Certificates = serde_json::from_slice(&reply.certificates).map_err(|_| Setback::Unsigned)?;
+        let certificates: NodeCertificates =
+            serde_json::from_slice(&reply.certificates).map_err(|_| InquiryError::Unsigned)?;
         let mut own = self.own.lock();
         let former = own.trusted_roots();
         let has_signed = |root: &&Vec<u8>| certificate_key_digest(root).is_ok_and(|key| key == certificates.root);
-        let root = roots.iter().chain(&former).find(has_signed).ok_or(Setback::Unsigned)?;
+        let root = roots.iter().chain(&former).find(has_signed).ok_or(InquiryError::Unsigned)?;
         // Verify at the expiry time at the latest: certificates issued just before the gateway went offline may have
         // expired too. The next round signs its request with their key.
         let at = clock::now().min(UNIX_EPOCH + Duration::from_millis(certificates.not_after.0));
@@ -294,11 +307,11 @@ impl Inquirer<'_> {
     }
 }
 
-fn has_authority(registry: &Registry, cluster: &ClusterName) -> bool {
+fn is_administrator_or_keeper(registry: &Registry, cluster: &ClusterName) -> bool {
     registry.is_administrator(cluster) || registry.role_of(cluster) == ClusterRole::Keeper
 }
 
-async fn in_time<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
-    let answer = timeout(ANSWER_WITHIN, call).await.map_err(|_| Status::deadline_exceeded("no answer"))?;
+async fn with_timeout<T>(call: impl Future<Output = Result<Response<T>, Status>>) -> Result<T, Status> {
+    let answer = timeout(INQUIRY_TIMEOUT, call).await.map_err(|_| Status::deadline_exceeded("no answer"))?;
     answer.map(Response::into_inner)
 }

@@ -8,7 +8,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use isthmus_model::decision::comparison::{Group, scope};
-use isthmus_model::decision::failback::{Shares, hold_back};
+use isthmus_model::decision::failback::{FailbackShares, limit_failback};
 use isthmus_model::decision::plan::{LocalityPlan, Priority, Upstream, UpstreamKey, has_fixed_shares, plan};
 use isthmus_model::name::ClusterName;
 use isthmus_model::name::locality::Proximity;
@@ -16,29 +16,29 @@ use isthmus_model::rules::traffic::TrafficPolicy;
 use isthmus_model::view::{Extent, Service};
 use tokio::time::Instant;
 
-use super::ejection::ErrorLimit;
+use super::ejection::EjectionLimit;
 use super::{Pick, PortBalancer, REMOTE_SIDECARS_MAX};
 use crate::comparisons::SharedComparison;
 use crate::upstream::balance::candidates::{Candidate, Candidates, ComparedGroup};
 
 /// The lifetime of a plan while traffic shifts back to a nearer level.
-const MOVING_FOR: Duration = Duration::from_millis(250);
+const FAILBACK_PLAN_TTL: Duration = Duration::from_millis(250);
 
 /// The key of a cached plan: the port, whether calls may leave the cluster, and the alias that was called.
 pub(super) type PlanKey = (u16, bool, Option<Extent>);
 
 /// A plan with the shared state of its destinations, level by level.
 #[derive(Debug)]
-pub(super) struct Planned {
+pub(super) struct CachedPlan {
     /// The service that the plan was made from. Compared by address, which stays unique while it is held.
     service: Arc<Service>,
     pub(super) policy: Arc<TrafficPolicy>,
-    error_limit: ErrorLimit,
-    turn: u64,
-    at: Instant,
+    ejection_limit: EjectionLimit,
+    generation: u64,
+    built_at: Instant,
     /// When the plan goes stale: the first ejection ends, or failback takes its next step.
     expires: Option<Instant>,
-    shares: Shares,
+    shares: FailbackShares,
     pub(super) plan: LocalityPlan,
     pub(super) levels: Vec<Candidates>,
     comparison: Option<Arc<SharedComparison>>,
@@ -46,9 +46,9 @@ pub(super) struct Planned {
     pub(super) receivers: BTreeMap<Group, (Proximity, Candidates)>,
 }
 
-impl Planned {
+impl CachedPlan {
     pub(super) fn pick(&self, traffic: &Arc<PortBalancer>, proximity: Proximity, of: &Candidate, now: Instant) -> Pick {
-        Pick::new(traffic, &self.policy, self.error_limit, proximity, of, now)
+        Pick::new(traffic, &self.policy, self.ejection_limit, proximity, of, now)
     }
 
     /// Returns the destinations to use if the comparison of clusters diverts this call away from `cluster`, and
@@ -70,7 +70,7 @@ impl Planned {
 }
 
 /// One plan's state for the comparison of clusters.
-struct Compared {
+struct PlanComparison {
     comparison: Arc<SharedComparison>,
     groups: BTreeMap<Group, Arc<ComparedGroup>>,
     receivers: Vec<Group>,
@@ -94,8 +94,8 @@ impl PortBalancer {
         Candidates::new(members)
     }
 
-    pub(super) fn current_plan(&self, service: &Arc<Service>, port: u16, now: Instant) -> Arc<Planned> {
-        let turn = self.turn.load(Ordering::Acquire);
+    pub(super) fn current_plan(&self, service: &Arc<Service>, port: u16, now: Instant) -> Arc<CachedPlan> {
+        let turn = self.generation.load(Ordering::Acquire);
         if service.instance.is_some() {
             // A call to one instance has one destination, so its plan is cheap and not cached.
             return Arc::new(self.build_plan(service, port, turn, None, now));
@@ -104,7 +104,7 @@ impl PortBalancer {
         let key = (port, service.spans_clusters(), service.alias);
         if let Some(known) = plans.get(&key) {
             let fresh = Arc::ptr_eq(&known.service, service)
-                && known.turn == turn
+                && known.generation == turn
                 && known.expires.is_none_or(|expires| now < expires);
             if fresh {
                 return known.clone();
@@ -124,15 +124,15 @@ impl PortBalancer {
         &self,
         service: &Arc<Service>,
         port: u16,
-        turn: u64,
-        before: Option<&Planned>,
+        generation: u64,
+        before: Option<&CachedPlan>,
         now: Instant,
-    ) -> Planned {
+    ) -> CachedPlan {
         let expires: Cell<Option<Instant>> = Cell::new(None);
         // Destinations present at the first request get no slow start.
         let is_first = before.is_none();
-        let (policy, error_limit) = (service.traffic_policy(port).clone(), ErrorLimit::of(service, port));
-        let is_within_cluster = error_limit == ErrorLimit::WithinCluster;
+        let (policy, ejection_limit) = (service.traffic_policy(port).clone(), EjectionLimit::of(service, port));
+        let is_within_cluster = ejection_limit == EjectionLimit::WithinCluster;
         let is_usable = |key: UpstreamKey| {
             let target = self.target_state(key, now, !is_first);
             let usable = target.is_usable(now);
@@ -146,9 +146,9 @@ impl PortBalancer {
                 is_usable(key.clone()) && key.gateway_key().is_none_or(is_usable)
             })
         };
-        let (mut plan, whole) = (plan_for(service), scope::compared(service, port));
+        let (mut plan, whole) = (plan_for(service), scope::service_to_compare(service, port));
         let wider = whole.filter(|_| service.alternatives.is_some()).map(plan_for);
-        let compared = whole.map(|whole| self.compare(whole, port, wider.as_ref().unwrap_or(&plan), now));
+        let compared = whole.map(|whole| self.update_comparison(whole, port, wider.as_ref().unwrap_or(&plan), now));
         let candidates = |destinations: &mut dyn Iterator<Item = &Upstream>| {
             let all = destinations.map(|destination| Candidate {
                 group: compared
@@ -170,22 +170,34 @@ impl PortBalancer {
         });
         let receivers = receivers.collect();
         let shares = if has_fixed_shares(service, port) {
-            Shares::default()
+            FailbackShares::default()
         } else {
             let known = before.map(|before| before.shares.clone()).unwrap_or_default();
             let since = before.map_or(now, |before| self.failback_since(before, service, now));
-            hold_back(&mut plan, &known, now.saturating_duration_since(since), &policy.warmup)
+            limit_failback(&mut plan, &known, now.saturating_duration_since(since), &policy.warmup)
         };
-        let moves = shares.are_moving().then(|| now + MOVING_FOR);
+        let moves = shares.are_moving().then(|| now + FAILBACK_PLAN_TTL);
         let expires = expires.get().into_iter().chain(moves).min();
         let levels = plan.levels.iter().map(|level| candidates(&mut level.destinations.iter())).collect();
         let comparison = compared.map(|compared| compared.comparison);
         let service = service.clone();
-        Planned { service, policy, error_limit, turn, at: now, expires, shares, plan, levels, comparison, receivers }
+        CachedPlan {
+            service,
+            policy,
+            ejection_limit,
+            generation,
+            built_at: now,
+            expires,
+            shares,
+            plan,
+            levels,
+            comparison,
+            receivers,
+        }
     }
 
     /// Updates the port's comparison with the clusters of a new plan, and returns the plan's state for it.
-    fn compare(&self, service: &Service, port: u16, plan: &LocalityPlan, now: Instant) -> Compared {
+    fn update_comparison(&self, service: &Service, port: u16, plan: &LocalityPlan, now: Instant) -> PlanComparison {
         let mut known = self.comparisons.lock();
         known.retain(|_, comparison| comparison.strong_count() > 0);
         let comparison = known.get(&port).and_then(Weak::upgrade).unwrap_or_else(|| {
@@ -212,7 +224,7 @@ impl PortBalancer {
         let group = |(name, targets): (Group, _)| {
             (name.clone(), Arc::new(ComparedGroup { comparison: comparison.clone(), name, targets }))
         };
-        Compared { groups: targets.into_iter().map(group).collect(), comparison, receivers }
+        PlanComparison { groups: targets.into_iter().map(group).collect(), comparison, receivers }
     }
 
     /// Notes that `service` has arrived in a new view.
@@ -222,9 +234,9 @@ impl PortBalancer {
 
     /// Returns the time from which failback progress is measured. Plans are built only on demand, so a level may have
     /// recovered long before the current request: when its ejection ended, or when the view changed.
-    fn failback_since(&self, before: &Planned, service: &Arc<Service>, now: Instant) -> Instant {
+    fn failback_since(&self, before: &CachedPlan, service: &Arc<Service>, now: Instant) -> Instant {
         if before.shares.are_moving() {
-            return before.at;
+            return before.built_at;
         }
         let changed = (!Arc::ptr_eq(&before.service, service)).then(|| {
             let latest = self.latest.lock();
