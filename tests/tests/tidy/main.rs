@@ -196,6 +196,30 @@ fn modules_are_named_after_what_they_do() {
 }
 
 #[test]
+fn a_type_name_has_one_meaning() {
+    // The parts of a command and of a manifest mean the same in each module that has them.
+    let is_conventional =
+        |name: &str| ["Command", "Manifest"].contains(&name) || name.ends_with("Args") || name.ends_with("Spec");
+    // The admin API has the JSON forms of other crates' types, under their names.
+    let is_exempt =
+        |path: &PathBuf| is_test(path) || ["tests/", "gateway/api/"].iter().any(|at| short(path).starts_with(at));
+    let mut files_by_type: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
+    for path in sources().filter(|path| !is_exempt(path)) {
+        for line in without_tests(&path).lines().filter(|line| line.starts_with(char::is_alphabetic)) {
+            let words = line.split([' ', '<', '(', ';', ':']);
+            let name = words.skip_while(|word| !["struct", "enum", "trait", "type"].contains(word)).nth(1);
+            if let Some(name) = name.filter(|name| name.starts_with(char::is_uppercase) && !is_conventional(name)) {
+                files_by_type.entry(name.to_owned()).or_default().insert(short(&path));
+            }
+        }
+    }
+    assert!(files_by_type.contains_key("Registry"), "the types were found");
+    let shared = files_by_type.iter().filter(|(_, files)| files.len() > 1);
+    let shared: Vec<String> = shared.map(|(name, files)| format!("{name}: {files:?}")).collect();
+    assert_none(&shared, "give each of these types a more specific name");
+}
+
+#[test]
 fn every_file_says_what_it_is_for() {
     // The unit tests of a module are for what the module is for.
     let modules = sources().filter(|path| !path.ends_with("tests.rs"));
